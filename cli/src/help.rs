@@ -57,6 +57,7 @@ pub(crate) const GROUPS: &[Group] = &[
             "import-image",
             "export-image",
             "serve-nbd",
+            "csi",
         ],
     },
     Group {
@@ -175,6 +176,7 @@ const UNCHANGING: &[&str] = &[
     "dev ps",
     "node",
     "gateway",
+    "csi",
     "demo",
 ];
 

@@ -73,6 +73,11 @@ enum Command {
     Node(daemon::DaemonArgs),
     /// Run a gateway (a daemon)
     Gateway(daemon::DaemonArgs),
+    /// Run the Kubernetes CSI driver (a daemon)
+    Csi(Box<commands::csi::CsiArgs>),
+    /// Exit 0 if the CSI driver answers, for its pod's probes
+    #[command(hide = true)]
+    CsiProbe(commands::csi::Endpoint),
     /// Create a cluster with this host as its first storage node, and print the commands that join others
     Init(Box<commands::init::InitArgs>),
     /// Add this host to a cluster, as a storage node or as a client with a gateway
@@ -195,7 +200,8 @@ pub fn main() -> ExitCode {
         }
     };
     let daemon = matches!(cli.command, Command::Node(_) | Command::Gateway(_));
-    let outcome = log::init(cli.log.as_deref(), cli.log_format, daemon).and_then(|()| {
+    let is_verbose = daemon || matches!(cli.command, Command::Csi(_));
+    let outcome = log::init(cli.log.as_deref(), cli.log_format, is_verbose).and_then(|()| {
         if matches!(cli.command, Command::Gateway(_)) {
             // Threads inherit the flag. The gateway reports a failure once it has accepted its configuration.
             let _ = rustix::process::configure_io_flusher_behavior(true);
@@ -230,6 +236,8 @@ fn run(config: Option<&Path>, verb: Command) -> LocalBoxFuture<'_, Outcome> {
         Command::Dev(args) => Box::pin(commands::dev::run(args)),
         Command::Node(args) => Box::pin(commands::node::daemon(config, args)),
         Command::Gateway(args) => Box::pin(commands::gateway::daemon(config, args)),
+        Command::Csi(args) => Box::pin(commands::csi::run(*args)),
+        Command::CsiProbe(args) => Box::pin(commands::csi::probe(args)),
         Command::Init(args) => Box::pin(commands::init::init(config, *args)),
         Command::Join(args) => Box::pin(commands::join::run(config, *args)),
         Command::Status(args) => Box::pin(commands::status::run(config, args)),

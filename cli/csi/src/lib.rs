@@ -1,1 +1,38 @@
-//! The CSI driver.
+//! The Kubernetes CSI driver. It is not part of md99's public API.
+//!
+//! The controller service turns calls into requests to the REST API. The node service drives the worker's kernel
+//! initiator and its mounts. Neither keeps any state: the controller's is in labels, and the node's is in the kernel.
+//! A restart therefore interrupts no I/O, and repeating a call completes it.
+
+#![doc(hidden)]
+
+mod api;
+mod calls;
+mod capability;
+mod controller;
+mod credentials;
+mod identity;
+mod labels;
+mod locks;
+mod names;
+mod node;
+mod server;
+mod target;
+mod transport;
+
+pub use self::api::{Address, ApiConfig};
+pub use self::names::{driver_name, node_name};
+pub use self::server::{Config, connect, probe, serve, socket_path};
+pub use self::transport::Host;
+
+/// The messages, clients and servers of `csi.proto`.
+#[allow(clippy::all)]
+pub mod pb {
+    tonic::include_proto!("csi.v1");
+}
+
+/// The result of a call, or of one of its steps.
+type Answer<T = ()> = Result<T, tonic::Status>;
+
+/// Parameters, secrets, contexts and labels.
+type Map = std::collections::BTreeMap<String, String>;

@@ -105,6 +105,31 @@ impl Disk {
         attribute(&self.0, "size").parse().map_or(0, |sectors: u64| sectors * 512)
     }
 
+    /// Whether the kernel has read the size and made the device node.
+    pub fn is_ready(&self) -> bool {
+        self.size_bytes() > 0 && self.node().exists()
+    }
+
+    /// The device whose file system or node is mounted, if it still exists.
+    pub fn of_mount(mount: &MountInfo) -> Option<Self> {
+        let link = match mount.fs_type.as_str() {
+            "devtmpfs" if mount.root != "/" => format!("/sys/block{}", mount.root),
+            _ => format!("/sys/dev/block/{}", mount.majmin),
+        };
+        fs::canonicalize(link).ok().map(Self)
+    }
+
+    /// Whether the mount is of this device's file system, or binds its node. A node that was deleted no longer matches.
+    pub fn provides(&self, mount: &MountInfo) -> bool {
+        let is_node = mount.fs_type.ends_with("tmpfs") && mount.root.strip_prefix('/') == Some(self.name());
+        is_node || mount.majmin == self.number()
+    }
+
+    /// Whether this is a multipath map that has lost all its paths.
+    pub fn is_empty_map(&self) -> bool {
+        attribute(&self.0, "dm/uuid").starts_with("mpath-") && children(&self.0.join("slaves")).next().is_none()
+    }
+
     /// A map's name in `/dev/mapper`.
     pub fn mapper_name(&self) -> String {
         attribute(&self.0, "dm/name")

@@ -2,7 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use procfs::process::{MountInfo, Process};
+pub use procfs::process::MountInfo;
+use procfs::process::Process;
 use proto::id::VolumeId;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
@@ -42,11 +43,14 @@ impl Mounts {
         self.0.iter().filter(|mount| mount_point(mount) == path).collect()
     }
 
-    /// The mount points of the file system on `disk`, and those to which its device node is bound.
+    /// The mounts of the file system on `disk`, and those that bind its device node.
+    pub fn of_disk(&self, disk: &Disk) -> impl Iterator<Item = &MountInfo> {
+        self.0.iter().filter(move |mount| disk.provides(mount))
+    }
+
+    /// The paths of [`Self::of_disk`].
     pub fn points_of(&self, disk: &Disk) -> Vec<PathBuf> {
-        let (number, node) = (disk.number(), format!("/{}", disk.name()));
-        let is_of_disk = |it: &&MountInfo| it.majmin == number || (it.fs_type == "devtmpfs" && it.root == node);
-        self.0.iter().filter(is_of_disk).map(mount_point).collect()
+        self.of_disk(disk).map(mount_point).collect()
     }
 
     /// One path to each file system of `wanted`, newest mount first. A file system in a loop device thus precedes the one that
@@ -75,7 +79,7 @@ fn is_visible(mount: &MountInfo) -> bool {
 }
 
 /// The mount table escapes white space and backslashes in octal.
-fn mount_point(mount: &MountInfo) -> PathBuf {
+pub fn mount_point(mount: &MountInfo) -> PathBuf {
     let escapes = [(r"\040", " "), (r"\011", "\t"), (r"\012", "\n"), (r"\134", r"\")];
     let escaped = mount.mount_point.to_string_lossy().into_owned();
     escapes.iter().fold(escaped, |text, (escape, plain)| text.replace(escape, plain)).into()

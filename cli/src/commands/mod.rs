@@ -8,6 +8,7 @@ pub mod bench;
 pub mod changes;
 pub mod check_config;
 pub mod connect;
+pub(crate) mod csi;
 pub mod demo;
 pub mod dev;
 pub mod drill;

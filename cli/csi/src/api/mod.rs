@@ -1,0 +1,279 @@
+//! A client of md99's REST API. Every request that it makes can be repeated at another server.
+
+mod http;
+mod objects;
+
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use cli_host::{Failure, Outcome};
+use hyper::{Method, StatusCode};
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::{Value, json};
+use tokio::time::timeout;
+use tonic::{Code, Status};
+
+pub use self::http::Address;
+use self::http::escape;
+pub use self::objects::{AccessList, Capacity, Connection, Snapshot, Volume};
+use self::objects::{Page, Problem};
+use crate::{Answer, names};
+
+/// Most servers. More are refused.
+const MAX_ADDRESSES: usize = 8;
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
+/// The server answers every request within 180 s.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(190);
+const PAGE_ITEMS: usize = 1000;
+/// A cluster has at most 32,768 snapshots. A longer list fails the request.
+const MAX_PAGES: usize = 64;
+
+/// The files are read for each request, so that a changed Secret needs no restart.
+pub struct ApiConfig {
+    pub addresses: Vec<Address>,
+    pub token_file: PathBuf,
+    pub ca_file: Option<PathBuf>,
+}
+
+pub struct Api {
+    config: ApiConfig,
+    /// The index of the server that answered last.
+    preferred: AtomicUsize,
+}
+
+impl Api {
+    /// Checks the files, but contacts no server.
+    pub fn new(config: ApiConfig) -> Outcome<Self> {
+        if !(1..=MAX_ADDRESSES).contains(&config.addresses.len()) {
+            return Err(Failure::new(format!("give 1 to {MAX_ADDRESSES} addresses of the API")));
+        }
+        if let Some(path) = &config.ca_file {
+            http::connector(Some(path))?;
+        }
+        let api = Self { config, preferred: AtomicUsize::new(0) };
+        api.token()?;
+        Ok(api)
+    }
+
+    /// The volume, even if Kubernetes has deleted it.
+    pub async fn find_volume(&self, name: &str) -> Answer<Option<Volume>> {
+        if !names::is_valid(name) {
+            return Ok(None);
+        }
+        found(self.get(&format!("/volumes/{name}")).await)
+    }
+
+    /// A volume that Kubernetes has not deleted.
+    pub async fn volume(&self, name: &str) -> Answer<Volume> {
+        let volume = self.find_volume(name).await?.filter(|volume| !volume.is_deleted());
+        volume.ok_or_else(|| Status::not_found(format!("there is no volume {name:?}, or another token owns it")))
+    }
+
+    /// `label` is `KEY` or `KEY=VALUE`.
+    pub async fn volumes(&self, label: Option<&str>) -> Answer<Vec<Volume>> {
+        self.list("/volumes", label).await
+    }
+
+    pub async fn create_volume(&self, body: Value) -> Answer<Volume> {
+        self.call(Method::POST, "/volumes", Some(body)).await
+    }
+
+    pub async fn create_clone(&self, origin: &Snapshot, body: Value) -> Answer<Volume> {
+        self.call(Method::POST, &format!("/volumes/{}/snapshots/{}/clones", origin.volume, origin.name), Some(body))
+            .await
+    }
+
+    pub async fn change_volume(&self, name: &str, change: Value) -> Answer<Volume> {
+        self.call(Method::PATCH, &format!("/volumes/{name}"), Some(change)).await
+    }
+
+    pub async fn set_label(&self, volume: &str, key: &str, value: &str) -> Answer {
+        self.change_volume(volume, json!({"labels": {key: value}})).await.map(drop)
+    }
+
+    pub async fn remove_label(&self, volume: &str, key: &str) -> Answer {
+        self.change_volume(volume, json!({"remove_labels": [key]})).await.map(drop)
+    }
+
+    pub async fn delete_volume(&self, name: &str, with_snapshots: bool) -> Answer {
+        self.delete(&format!("/volumes/{name}?with_snapshots={with_snapshots}")).await
+    }
+
+    pub async fn set_schedule(&self, volume: &str, schedule: Value) -> Answer {
+        self.call::<IgnoredAny>(Method::PUT, &format!("/volumes/{volume}/schedule"), Some(schedule)).await.map(drop)
+    }
+
+    pub async fn delete_schedule(&self, volume: &str) -> Answer {
+        self.delete(&format!("/volumes/{volume}/schedule")).await
+    }
+
+    pub async fn connection(&self, volume: &str) -> Answer<Connection> {
+        self.get(&format!("/volumes/{}/connection", escape(volume))).await
+    }
+
+    /// Without `ha`, the volume keeps its partner, if any.
+    pub async fn export(&self, volume: &str, ha: bool) -> Answer<Connection> {
+        self.call(Method::PUT, &format!("/volumes/{volume}/export"), Some(json!({"ha": ha.then_some(true)}))).await
+    }
+
+    pub async fn unexport(&self, volume: &str) -> Answer {
+        self.delete(&format!("/volumes/{volume}/export")).await
+    }
+
+    pub async fn access_list(&self, volume: &str) -> Answer<AccessList> {
+        self.get(&format!("/volumes/{volume}/access")).await
+    }
+
+    pub async fn admit(&self, volume: &str, initiator: &str, terms: Value) -> Answer {
+        let route = format!("/volumes/{volume}/access/{}", escape(initiator));
+        self.call::<IgnoredAny>(Method::PUT, &route, Some(terms)).await.map(drop)
+    }
+
+    /// Returns once the gateways keep the initiator out, and none of its commands is in flight.
+    pub async fn revoke(&self, volume: &str, initiator: &str) -> Answer {
+        self.delete(&format!("/volumes/{volume}/access/{}", escape(initiator))).await
+    }
+
+    pub async fn find_snapshot(&self, id: &str) -> Answer<Option<Snapshot>> {
+        let Some((volume, name)) = names::split_snapshot_id(id) else { return Ok(None) };
+        found(self.get(&format!("/volumes/{volume}/snapshots/{name}")).await)
+    }
+
+    pub async fn snapshots(&self, label: Option<&str>) -> Answer<Vec<Snapshot>> {
+        self.list("/snapshots", label).await
+    }
+
+    /// Empty if the volume does not exist.
+    pub async fn snapshots_of(&self, volume: &str) -> Answer<Vec<Snapshot>> {
+        if !names::is_valid(volume) {
+            return Ok(Vec::new());
+        }
+        Ok(found(self.list(&format!("/volumes/{volume}/snapshots"), None).await)?.unwrap_or_default())
+    }
+
+    pub async fn create_snapshot(&self, volume: &str, body: Value) -> Answer<Snapshot> {
+        self.call(Method::POST, &format!("/volumes/{volume}/snapshots"), Some(body)).await
+    }
+
+    pub async fn delete_snapshot(&self, volume: &str, name: &str) -> Answer {
+        self.delete(&format!("/volumes/{}/snapshots/{name}", escape(volume))).await
+    }
+
+    pub async fn capacity(&self) -> Answer<Capacity> {
+        self.get("/capacity").await
+    }
+
+    async fn get<T: DeserializeOwned>(&self, route: &str) -> Answer<T> {
+        self.call(Method::GET, route, None).await
+    }
+
+    /// Succeeds if the object does not exist.
+    async fn delete(&self, route: &str) -> Answer {
+        found(self.request(Method::DELETE, route, Bytes::new()).await).map(drop)
+    }
+
+    async fn list<T: DeserializeOwned>(&self, route: &str, label: Option<&str>) -> Answer<Vec<T>> {
+        let filter = label.map(|label| format!("&label={}", escape(label))).unwrap_or_default();
+        let mut items = Vec::new();
+        let mut after = String::new();
+        for _ in 0..MAX_PAGES {
+            let page: Page<T> = self.get(&format!("{route}?limit={PAGE_ITEMS}{filter}{after}")).await?;
+            items.extend(page.items);
+            let Some(next) = page.next else { return Ok(items) };
+            after = format!("&after={}", escape(&next));
+        }
+        Err(Status::internal(format!("md99's list {route} has more than {MAX_PAGES} pages")))
+    }
+
+    async fn call<T: DeserializeOwned>(&self, method: Method, route: &str, body: Option<Value>) -> Answer<T> {
+        let response = self.request(method, route, body.map(|it| it.to_string()).unwrap_or_default().into()).await?;
+        serde_json::from_slice(&response).map_err(|error| {
+            Status::internal(format!("cannot read md99's answer for {route}: {error}; upgrade md99 before the driver"))
+        })
+    }
+
+    /// Tries the servers in turn, until one gives a definite answer.
+    async fn request(&self, method: Method, route: &str, body: Bytes) -> Answer<Bytes> {
+        let token = self.token().map_err(|failure| Status::unavailable(failure.to_string()))?;
+        let limit = if method == Method::GET { READ_TIMEOUT } else { CHANGE_TIMEOUT };
+        let ApiConfig { addresses, ca_file, .. } = &self.config;
+        let first = self.preferred.load(Ordering::Relaxed);
+        let mut failures = Vec::new();
+        for index in (first..addresses.len()).chain(0..first) {
+            let address = &addresses[index];
+            let exchange = address.exchange(ca_file.as_deref(), &token, method.clone(), route, body.clone());
+            let answer = match timeout(limit, exchange).await {
+                Ok(Ok((status, response))) => interpret(status, response),
+                Ok(Err(error)) => Err(error.to_string()),
+                Err(_) => Err(format!("no answer within {} s", limit.as_secs())),
+            };
+            match answer {
+                Ok(answer) => {
+                    self.preferred.store(index, Ordering::Relaxed);
+                    return answer;
+                }
+                Err(why) => failures.push(format!("{address}: {why}")),
+            }
+        }
+        Err(Status::unavailable(format!("md99's API is not available: {}", failures.join("; "))))
+    }
+
+    fn token(&self) -> Outcome<String> {
+        let path = &self.config.token_file;
+        let text = proto::file::read_text(path).map_err(|error| Failure::path(path, "cannot read", error))?;
+        let token = text.trim();
+        if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err(Failure::new(format!("{} holds no token", path.display()))
+                .next("create one with `cluster create-api-token NAME --role provisioner`"));
+        }
+        Ok(token.to_owned())
+    }
+}
+
+/// The server's answer, or the reason to try another server. Only a problem document counts as a refusal: a proxy's 404
+/// must not pass for a completed revocation.
+fn interpret(status: StatusCode, response: Bytes) -> Result<Answer<Bytes>, String> {
+    if status.is_success() {
+        return Ok(Ok(response));
+    }
+    let problem: Problem = serde_json::from_slice(&response).map_err(|_| format!("HTTP status {status}"))?;
+    let message = format!("{}; {}", problem.detail, problem.next);
+    let code = match problem.code.as_str() {
+        "unavailable" | "too-many-requests" => return Err(message),
+        "usage" | "invalid" | "too-large" => Code::InvalidArgument,
+        "unauthenticated" => Code::Unauthenticated,
+        "denied" => Code::PermissionDenied,
+        "not-found" => Code::NotFound,
+        "already-exists" => Code::AlreadyExists,
+        "no-space" => Code::ResourceExhausted,
+        "in-use" | "wrong-state" | "needs-upgrade" | "needs-confirmation" | "damaged" => Code::FailedPrecondition,
+        "interrupted" => Code::Aborted,
+        // The request may have taken effect. With this code, Kubernetes keeps track of it until a repetition succeeds.
+        _ => Code::Unavailable,
+    };
+    Ok(Err(Status::new(code, message)))
+}
+
+fn found<T>(answer: Answer<T>) -> Answer<Option<T>> {
+    match answer {
+        Err(status) if status.code() == Code::NotFound => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_problem_document_says_that_an_object_is_gone() {
+        let problem = |code: &str| Bytes::from(json!({"code": code, "detail": "d", "next": "n"}).to_string());
+        let code = |status, body| interpret(status, body).map(|answer| answer.unwrap_err().code());
+        assert_eq!(code(StatusCode::NOT_FOUND, problem("not-found")), Ok(Code::NotFound));
+        assert_eq!(code(StatusCode::GATEWAY_TIMEOUT, problem("timed-out")), Ok(Code::Unavailable));
+        assert!(code(StatusCode::NOT_FOUND, Bytes::from("<html>")).is_err());
+        assert!(code(StatusCode::SERVICE_UNAVAILABLE, problem("unavailable")).is_err());
+    }
+}

@@ -1,0 +1,100 @@
+//! The ways in which a volume can be used.
+
+use std::fmt;
+
+use tonic::Status;
+
+use crate::calls::missing;
+use crate::pb::volume_capability::AccessType;
+use crate::pb::volume_capability::access_mode::Mode;
+use crate::{Answer, pb};
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum FileSystem {
+    #[default]
+    Ext4,
+    Xfs,
+}
+
+impl FileSystem {
+    pub fn named(name: &str) -> Option<Self> {
+        [Self::Ext4, Self::Xfs].into_iter().find(|kind| kind.name() == name)
+    }
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Ext4 => "ext4",
+            Self::Xfs => "xfs",
+        }
+    }
+}
+
+impl fmt::Display for FileSystem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum Access {
+    Block,
+    /// Without a kind, a blank volume gets ext4, and another is mounted as what it holds.
+    Mount {
+        kind: Option<FileSystem>,
+        flags: Vec<String>,
+    },
+}
+
+/// A capability that the driver supports.
+#[derive(Debug)]
+pub struct Capability {
+    pub access: Access,
+    pub mode: Mode,
+}
+
+impl Capability {
+    pub fn required(given: Option<&pb::VolumeCapability>) -> Answer<Self> {
+        Self::parse(given.ok_or_else(|| missing("volume_capability"))?)
+    }
+
+    pub fn parse(given: &pb::VolumeCapability) -> Answer<Self> {
+        let access = match given.access_type.as_ref().ok_or_else(|| missing("access_type"))? {
+            AccessType::Block(_) => Access::Block,
+            AccessType::Mount(mount) => {
+                let kind = FileSystem::named(&mount.fs_type);
+                if kind.is_none() && !mount.fs_type.is_empty() {
+                    let message = format!("the file system {:?} is not supported; use ext4 or xfs", mount.fs_type);
+                    return Err(Status::invalid_argument(message));
+                }
+                Access::Mount { kind, flags: mount.mount_flags.clone() }
+            }
+        };
+        match given.access_mode.as_ref().map_or(Mode::Unknown, |it| it.mode()) {
+            Mode::Unknown => Err(missing("access_mode")),
+            Mode::MultiNodeSingleWriter => {
+                Err(Status::invalid_argument("one writer with readers on other workers is not supported"))
+            }
+            Mode::MultiNodeMultiWriter if access != Access::Block => Err(Status::invalid_argument(
+                "writers on several workers would corrupt a file system; use ReadWriteOnce, or volumeMode: Block",
+            )),
+            mode => Ok(Self { access, mode }),
+        }
+    }
+
+    pub fn is_read_only(&self) -> bool {
+        matches!(self.mode, Mode::SingleNodeReaderOnly | Mode::MultiNodeReaderOnly)
+    }
+
+    pub fn is_multi_node(&self) -> bool {
+        matches!(self.mode, Mode::MultiNodeReaderOnly | Mode::MultiNodeMultiWriter)
+    }
+
+    /// The smallest volume that can be used in this way. `mkfs.xfs` refuses less, and ext4 needs room for a journal.
+    pub fn min_bytes(&self) -> u64 {
+        match self.access {
+            Access::Block => 1 << 20,
+            Access::Mount { kind: Some(FileSystem::Xfs), .. } => 300 << 20,
+            Access::Mount { .. } => 16 << 20,
+        }
+    }
+}

@@ -1,0 +1,211 @@
+//! Creates a volume: blank, from a snapshot, or as a clone of another volume.
+
+use std::time::Duration;
+
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+use tonic::Status;
+
+use super::Controller;
+use super::attach::HA_ATTRIBUTE;
+use super::parameters::{Class, RESERVED_PREFIX, SizeRange};
+use crate::api::{Snapshot, Volume};
+use crate::calls::{is_uncertain, missing, required, signed};
+use crate::capability::Capability;
+use crate::pb::volume_content_source::Type;
+use crate::{Answer, Map, labels, names, pb};
+
+const DEFAULT_BYTES: u64 = 1 << 30;
+/// How long a repeated call waits for the replicas of the volume that an earlier call has begun.
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+enum Source<'a> {
+    Blank,
+    Snapshot(&'a str),
+    Volume(&'a str),
+}
+
+/// A request that has been checked.
+struct Order<'a> {
+    name: String,
+    class: Class,
+    range: SizeRange,
+    min_bytes: u64,
+    source: Source<'a>,
+    labels: Map,
+}
+
+impl<'a> Order<'a> {
+    fn parse(request: &'a pb::CreateVolumeRequest) -> Answer<Self> {
+        let name = names::object_name(&request.name)?;
+        let capabilities = request.volume_capabilities.iter().map(Capability::parse).collect::<Answer<Vec<_>>>()?;
+        let min_bytes = capabilities.iter().map(Capability::min_bytes).max();
+        let (source, source_id) = match request.volume_content_source.as_ref().map(|source| &source.r#type) {
+            None => (Source::Blank, ""),
+            Some(None) => return Err(missing("snapshot or volume in its volume_content_source")),
+            Some(Some(Type::Snapshot(it))) => {
+                (Source::Snapshot(&it.snapshot_id), required("snapshot_id", &it.snapshot_id)?)
+            }
+            Some(Some(Type::Volume(it))) => (Source::Volume(&it.volume_id), required("volume_id", &it.volume_id)?),
+        };
+        let own: Vec<_> = request.parameters.iter().filter(|(key, _)| !key.starts_with(RESERVED_PREFIX)).collect();
+        let mut labels = Map::from([
+            (labels::NAME.to_owned(), names::label_value(&request.name)),
+            (labels::REQUEST.to_owned(), names::digest(&json!([request.name, source_id, own]).to_string())),
+        ]);
+        for (key, parameter) in [(labels::CLAIM, "pvc/name"), (labels::NAMESPACE, "pvc/namespace")] {
+            if let Some(value) = request.parameters.get(&format!("{RESERVED_PREFIX}{parameter}")) {
+                labels.insert(key.to_owned(), names::label_value(value));
+            }
+        }
+        Ok(Self {
+            name,
+            min_bytes: min_bytes.ok_or_else(|| missing("volume_capabilities"))?,
+            class: Class::parse(&request.parameters, &request.mutable_parameters)?,
+            range: SizeRange::parse(request.capacity_range)?,
+            source,
+            labels,
+        })
+    }
+
+    /// The volume starts unexported and with an empty access list, so it is never open to every initiator.
+    fn body(&self, size_bytes: u64, contents: Option<&str>) -> serde_json::Value {
+        let mut labels = self.labels.clone();
+        if let Some(contents) = contents {
+            labels.insert(labels::CONTENTS.to_owned(), contents.to_owned());
+        }
+        json!({
+            "name": self.name,
+            "size_bytes": size_bytes,
+            "replicas": self.class.replicas,
+            "min_in_sync": self.class.min_in_sync,
+            "stripes": self.class.stripes(size_bytes),
+            "write_cache": self.class.write_cache,
+            "protocol": self.class.protocol,
+            "limits": self.class.limits,
+            "labels": labels,
+            "restricted": true,
+            "export": false,
+        })
+    }
+
+    fn check_repeats(&self, volume: &Volume) -> Answer {
+        let conflict = if volume.is_deleted() {
+            "is deleted, but remains for its snapshots".to_owned()
+        } else if volume.labels.get(labels::REQUEST) != self.labels.get(labels::REQUEST) {
+            "exists with other parameters or another source".to_owned()
+        } else if !self.range.contains(volume.size_bytes) || volume.size_bytes < self.min_bytes {
+            format!("exists with {} bytes", volume.size_bytes)
+        } else {
+            return Ok(());
+        };
+        Err(Status::already_exists(format!("volume {} {conflict}", self.name)))
+    }
+
+    /// The name of the snapshot through which a volume is cloned.
+    fn temporary_snapshot(&self) -> String {
+        format!("clone-{}", names::digest(&self.name))
+    }
+}
+
+impl Controller {
+    pub(super) async fn create(&self, request: pb::CreateVolumeRequest) -> Answer<pb::CreateVolumeResponse> {
+        let order = Order::parse(&request)?;
+        let _locks = match order.source {
+            Source::Volume(source) => self.locks.take(&[&order.name, source]).await?,
+            _ => self.locks.take(&[&order.name]).await?,
+        };
+        let _permit = self.creations.acquire().await;
+        let volume = self.provision(&order).await;
+        // The clone keeps the blocks that it needs.
+        if let Source::Volume(source) = order.source
+            && names::is_valid(source)
+            && !volume.as_ref().is_err_and(is_uncertain)
+        {
+            let deleted = self.api.delete_snapshot(source, &order.temporary_snapshot()).await;
+            if volume.is_ok() {
+                deleted.map_err(|status| Status::unavailable(status.message()))?;
+            }
+        }
+        let volume = volume?;
+        let volume = pb::Volume {
+            capacity_bytes: signed(volume.size_bytes),
+            volume_id: volume.name,
+            volume_context: Map::from([(HA_ATTRIBUTE.to_owned(), order.class.ha.to_string())]),
+            content_source: request.volume_content_source.clone(),
+        };
+        Ok(pb::CreateVolumeResponse { volume: Some(volume) })
+    }
+
+    async fn provision(&self, order: &Order<'_>) -> Answer<Volume> {
+        let existing = self.api.find_volume(&order.name).await?;
+        let is_new = existing.is_none();
+        let volume = match existing {
+            Some(volume) => {
+                order.check_repeats(&volume)?;
+                self.wait_ready(volume).await?
+            }
+            None => self.create_new(order).await?,
+        };
+        if let Some(schedule) = &order.class.schedule
+            && let Err(status) = self.api.set_schedule(&volume.name, schedule.clone()).await
+        {
+            // After a definite error, Kubernetes would never delete the volume.
+            if is_new && !is_uncertain(&status) {
+                self.api.delete_volume(&volume.name, true).await?;
+            }
+            let message = format!("cannot set the schedule of volume {}: {}", volume.name, status.message());
+            return Err(if is_uncertain(&status) {
+                Status::unavailable(message)
+            } else {
+                Status::invalid_argument(message)
+            });
+        }
+        if is_new {
+            tracing::info!(volume = volume.name, bytes = volume.size_bytes, "volume created");
+        }
+        Ok(volume)
+    }
+
+    async fn create_new(&self, order: &Order<'_>) -> Answer<Volume> {
+        let origin = match order.source {
+            Source::Blank => {
+                let size_bytes = order.range.choose(order.min_bytes, DEFAULT_BYTES)?;
+                return self.api.create_volume(order.body(size_bytes, Some(labels::BLANK))).await;
+            }
+            Source::Snapshot(id) => self.snapshot(id).await?,
+            Source::Volume(source) => {
+                let source = self.api.volume(source).await?;
+                let body = json!({"name": order.temporary_snapshot(), "labels": {(labels::FOR_CLONE): order.name}});
+                self.api.create_snapshot(&source.name, body).await?
+            }
+        };
+        let size_bytes = order.range.choose(order.min_bytes.max(origin.size_bytes), origin.size_bytes)?;
+        let mut body = order.body(size_bytes, self.contents_of(&origin).await?.as_deref());
+        body["read_only"] = false.into();
+        self.api.create_clone(&origin, body).await
+    }
+
+    /// A copy of a volume that was never used must be formatted too. A volume that is unused now has always been.
+    async fn contents_of(&self, origin: &Snapshot) -> Answer<Option<String>> {
+        if let Some(contents) = origin.labels.get(labels::CONTENTS) {
+            return Ok(Some(contents.clone()));
+        }
+        Ok(self.api.find_volume(&origin.volume).await?.and_then(|mut volume| volume.labels.remove(labels::CONTENTS)))
+    }
+
+    async fn wait_ready(&self, mut volume: Volume) -> Answer<Volume> {
+        let deadline = Instant::now() + READY_TIMEOUT;
+        while !volume.ready {
+            let name = volume.name;
+            let pending = || Status::unavailable(format!("volume {name} is not ready yet; see `cluster status`"));
+            if Instant::now() >= deadline {
+                return Err(pending());
+            }
+            sleep(READY_POLL_INTERVAL).await;
+            volume = self.api.find_volume(&name).await?.ok_or_else(pending)?;
+        }
+        Ok(volume)
+    }
+}

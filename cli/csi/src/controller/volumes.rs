@@ -1,0 +1,139 @@
+//! Shows, changes and deletes volumes.
+
+use serde_json::json;
+use tonic::Status;
+
+use super::parameters::{Class, SizeRange, parse_attributes};
+use super::{Controller, page};
+use crate::api::{Snapshot, Volume};
+use crate::calls::{missing, required, signed};
+use crate::capability::Capability;
+use crate::{Answer, Map, labels, pb};
+
+fn describe(volume: &Volume) -> Option<pb::Volume> {
+    Some(pb::Volume { capacity_bytes: signed(volume.size_bytes), volume_id: volume.name.clone(), ..Default::default() })
+}
+
+fn condition(volume: &Volume) -> Option<pb::VolumeCondition> {
+    let causes = volume.findings.iter().map(|finding| finding.cause.as_str());
+    let message = [volume.health.as_str()].into_iter().chain(causes).collect::<Vec<_>>().join("; ");
+    Some(pb::VolumeCondition { abnormal: volume.health != "healthy", message })
+}
+
+/// Whether a snapshot must survive its volume. Those of a schedule or of an abandoned clone go with the volume.
+fn outlives_volume(snapshot: &Snapshot) -> bool {
+    !snapshot.scheduled && !snapshot.labels.contains_key(labels::FOR_CLONE)
+}
+
+impl Controller {
+    pub(super) async fn delete(&self, request: pb::DeleteVolumeRequest) -> Answer<pb::DeleteVolumeResponse> {
+        let name = required("volume_id", &request.volume_id)?;
+        let _lock = self.locks.take(&[name]).await?;
+        if let Some(volume) = self.api.find_volume(name).await? {
+            self.retire(&volume).await?;
+        }
+        Ok(pb::DeleteVolumeResponse {})
+    }
+
+    /// Deletes a volume, or hides it while it has snapshots. md99 stores those in the volume, and CSI requires that they
+    /// outlive it. The caller holds the volume's lock.
+    pub(super) async fn retire(&self, volume: &Volume) -> Answer {
+        let name = &volume.name;
+        if !volume.initiators.is_empty() {
+            let initiators = volume.initiators.join(", ");
+            return Err(Status::failed_precondition(format!(
+                "volume {name} is attached to {initiators}; detach it first"
+            )));
+        }
+        let has_snapshots = volume.snapshot_count > 0;
+        if !has_snapshots || !self.api.snapshots_of(name).await?.iter().any(outlives_volume) {
+            self.api.delete_volume(name, has_snapshots).await?;
+            tracing::info!(volume = name, "volume deleted");
+        } else if !volume.is_deleted() {
+            self.api.delete_schedule(name).await?;
+            self.api.unexport(name).await?;
+            self.api.set_label(name, labels::DELETED, "true").await?;
+            tracing::info!(volume = name, "volume kept until its snapshots are deleted");
+        }
+        Ok(())
+    }
+
+    pub(super) async fn expand(
+        &self,
+        request: pb::ControllerExpandVolumeRequest,
+    ) -> Answer<pb::ControllerExpandVolumeResponse> {
+        let name = required("volume_id", &request.volume_id)?;
+        let range = SizeRange::parse(Some(request.capacity_range.ok_or_else(|| missing("capacity_range"))?))?;
+        let _lock = self.locks.take(&[name]).await?;
+        let old_bytes = self.api.volume(name).await?.size_bytes;
+        let size_bytes = range.choose(old_bytes, old_bytes)?;
+        // With an equal size, this waits until the gateways present the size that an earlier call has committed.
+        self.api.change_volume(name, json!({"size_bytes": size_bytes})).await?;
+        tracing::info!(volume = name, bytes = size_bytes, "volume expanded");
+        // A raw block device needs a rescan too.
+        Ok(pb::ControllerExpandVolumeResponse { capacity_bytes: signed(size_bytes), node_expansion_required: true })
+    }
+
+    pub(super) async fn modify(
+        &self,
+        request: pb::ControllerModifyVolumeRequest,
+    ) -> Answer<pb::ControllerModifyVolumeResponse> {
+        let name = required("volume_id", &request.volume_id)?;
+        let _lock = self.locks.take(&[name]).await?;
+        self.api.volume(name).await?;
+        self.api.change_volume(name, json!({"limits": parse_attributes(&request.mutable_parameters)?})).await?;
+        Ok(pb::ControllerModifyVolumeResponse {})
+    }
+
+    pub(super) async fn validate(
+        &self,
+        request: pb::ValidateVolumeCapabilitiesRequest,
+    ) -> Answer<pb::ValidateVolumeCapabilitiesResponse> {
+        let pb::ValidateVolumeCapabilitiesRequest { volume_id, volume_context, volume_capabilities, .. } = request;
+        required("volume_id", &volume_id)?;
+        if volume_capabilities.is_empty() {
+            return Err(missing("volume_capabilities"));
+        }
+        self.api.volume(&volume_id).await?;
+        let checked = Class::parse(&request.parameters, &request.mutable_parameters)
+            .and_then(|_| volume_capabilities.iter().try_for_each(|it| Capability::parse(it).map(drop)));
+        if let Err(status) = checked {
+            return Ok(pb::ValidateVolumeCapabilitiesResponse {
+                confirmed: None,
+                message: status.message().to_owned(),
+            });
+        }
+        let confirmed = pb::validate_volume_capabilities_response::Confirmed {
+            volume_context,
+            volume_capabilities,
+            parameters: request.parameters,
+            mutable_parameters: request.mutable_parameters,
+        };
+        Ok(pb::ValidateVolumeCapabilitiesResponse { confirmed: Some(confirmed), message: String::new() })
+    }
+
+    pub(super) async fn list(&self, request: pb::ListVolumesRequest) -> Answer<pb::ListVolumesResponse> {
+        use pb::list_volumes_response::{Entry, VolumeStatus};
+        let mut volumes = self.api.volumes(None).await?;
+        volumes.retain(|volume| !volume.is_deleted());
+        let (volumes, next_token) = page(volumes, |it| it.name.clone(), request.max_entries, &request.starting_token)?;
+        let entry = |it| Entry { volume: describe(it), status: Some(VolumeStatus { volume_condition: condition(it) }) };
+        Ok(pb::ListVolumesResponse { entries: volumes.iter().map(entry).collect(), next_token })
+    }
+
+    pub(super) async fn show(
+        &self,
+        request: pb::ControllerGetVolumeRequest,
+    ) -> Answer<pb::ControllerGetVolumeResponse> {
+        let volume = self.api.volume(required("volume_id", &request.volume_id)?).await?;
+        let status = pb::controller_get_volume_response::VolumeStatus { volume_condition: condition(&volume) };
+        Ok(pb::ControllerGetVolumeResponse { volume: describe(&volume), status: Some(status) })
+    }
+
+    pub(super) async fn capacity(&self, request: pb::GetCapacityRequest) -> Answer<pb::GetCapacityResponse> {
+        let class = Class::parse(&request.parameters, &Map::new())?;
+        let capacity = self.api.capacity().await?;
+        let bytes = (capacity.available_bytes / class.replicas).min(capacity.quota_left_bytes.unwrap_or(u64::MAX));
+        Ok(pb::GetCapacityResponse { available_capacity: signed(bytes) })
+    }
+}

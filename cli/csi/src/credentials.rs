@@ -1,0 +1,66 @@
+//! The credentials in the Kubernetes Secret of a StorageClass.
+
+use proto::cluster::{Chap, ChapIdentity, ChapSecret, Protocol, chap_user};
+use tonic::Status;
+
+use crate::{Answer, Map};
+
+const KEYS: [&str; 6] =
+    ["chapUser", "chapSecret", "mutualChapUser", "mutualChapSecret", "dhchapSecret", "dhchapControllerSecret"];
+
+/// The credentials for a protocol, or `None` if the class has no Secret. A Secret that lacks them is refused, because
+/// the volume would silently go without authentication.
+pub fn parse(secrets: &Map, protocol: Protocol) -> Answer<Option<Chap>> {
+    if secrets.is_empty() {
+        return Ok(None);
+    }
+    let refuse = |why| Status::invalid_argument(format!("the StorageClass's Secret is not usable: {why}"));
+    read(secrets, protocol).map(Some).map_err(refuse)
+}
+
+fn read(secrets: &Map, protocol: Protocol) -> Result<Chap, String> {
+    if let Some(key) = secrets.keys().find(|key| !KEYS.contains(&key.as_str())) {
+        return Err(format!("the key {key:?} is unknown; the keys are {}", KEYS.join(", ")));
+    }
+    let value = |key: &str| secrets.get(key).filter(|value| !value.is_empty());
+    let lacks = |key: &str| format!("it has no {key}, which a volume with the protocol {protocol} needs");
+    let secret = |key: &str| match value(key) {
+        // open-iscsi's records cannot hold white space.
+        Some(text) if text.contains(char::is_whitespace) => Err(format!("{key} has a space or a line break")),
+        Some(text) => ChapSecret::new(text).map(Some).map_err(|why| format!("{key}: {why}")),
+        None => Ok(None),
+    };
+    let identity = |user_key: &str, secret: ChapSecret| {
+        let user = chap_user(value(user_key).ok_or_else(|| lacks(user_key))?)?;
+        Ok::<_, String>(ChapIdentity { user, secret })
+    };
+    match protocol {
+        Protocol::Iscsi => Ok(Chap {
+            initiator: identity("chapUser", secret("chapSecret")?.ok_or_else(|| lacks("chapSecret"))?)?,
+            target: secret("mutualChapSecret")?.map(|secret| identity("mutualChapUser", secret)).transpose()?,
+        }),
+        Protocol::Nvme => {
+            let host = secret("dhchapSecret")?.ok_or_else(|| lacks("dhchapSecret"))?;
+            Chap::dhchap(host, secret("dhchapControllerSecret")?)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secret_that_would_not_authenticate_is_refused_without_quoting_it() {
+        let parsed = |pairs: &[(&str, &str)], protocol| {
+            parse(&pairs.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect(), protocol)
+        };
+        let good = [("chapUser", "k"), ("chapSecret", "0123456789ab")];
+        assert_eq!(parsed(&[], Protocol::Iscsi).unwrap(), None);
+        assert_eq!(parsed(&good, Protocol::Iscsi).unwrap().unwrap().initiator.user, "k");
+        assert!(parsed(&good, Protocol::Nvme).unwrap_err().message().contains("dhchapSecret"));
+        for bad in [("chapsecret", "0123456789ab"), ("chapSecret", "0123456789ab\n"), ("chapSecret", "0123")] {
+            assert!(!parsed(&[good[0], bad], Protocol::Iscsi).unwrap_err().message().contains("0123"));
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! The node service.
+//!
+//! Staging logs in to a volume and mounts its file system at the staging path. A raw block volume's device node is
+//! bound to a file in that directory instead. Publishing binds either one into a pod's directory.
+
+mod contents;
+mod filesystem;
+mod mount_point;
+mod publish;
+mod stage;
+mod unstage;
+mod usage;
+
+use std::sync::Arc;
+
+use cli_host::disk::Disk;
+use cli_host::mounts::MountInfo;
+use tonic::Status;
+
+use crate::api::Api;
+use crate::calls::{internal, service};
+use crate::locks::Locks;
+use crate::names::{MAX_NODE_ID_BYTES, Worker};
+use crate::transport::{self, Host, Transport};
+use crate::{Answer, pb};
+
+pub struct Node {
+    api: Arc<Api>,
+    host: Host,
+    locks: Locks,
+}
+
+service!(pb::node_server::Node, Node {
+    node_get_capabilities(NodeGetCapabilitiesRequest) -> NodeGetCapabilitiesResponse = capabilities;
+    node_get_info(NodeGetInfoRequest) -> NodeGetInfoResponse = info;
+    node_stage_volume(NodeStageVolumeRequest) -> NodeStageVolumeResponse = stage;
+    node_unstage_volume(NodeUnstageVolumeRequest) -> NodeUnstageVolumeResponse = unstage;
+    node_publish_volume(NodePublishVolumeRequest) -> NodePublishVolumeResponse = publish;
+    node_unpublish_volume(NodeUnpublishVolumeRequest) -> NodeUnpublishVolumeResponse = unpublish;
+    node_get_volume_stats(NodeGetVolumeStatsRequest) -> NodeGetVolumeStatsResponse = stats;
+    node_expand_volume(NodeExpandVolumeRequest) -> NodeExpandVolumeResponse = expand;
+});
+
+impl Node {
+    pub fn new(api: Arc<Api>, host: Host) -> Self {
+        Self { api, host, locks: Locks::default() }
+    }
+
+    async fn capabilities(&self, _: pb::NodeGetCapabilitiesRequest) -> Answer<pb::NodeGetCapabilitiesResponse> {
+        use pb::node_service_capability::Rpc;
+        use pb::node_service_capability::rpc::Type;
+        let all = [
+            Type::StageUnstageVolume,
+            Type::GetVolumeStats,
+            Type::VolumeCondition,
+            Type::ExpandVolume,
+            Type::SingleNodeMultiWriter,
+        ];
+        let capabilities = all.map(|it| pb::NodeServiceCapability { rpc: Some(Rpc { r#type: it.into() }) });
+        Ok(pb::NodeGetCapabilitiesResponse { capabilities: capabilities.into() })
+    }
+
+    async fn info(&self, _: pb::NodeGetInfoRequest) -> Answer<pb::NodeGetInfoResponse> {
+        let iqn = transport::initiator_name(&self.host).await.map_err(internal)?;
+        let node_id = Worker { node: self.host.node.clone(), iqn }.to_string();
+        if node_id.len() > MAX_NODE_ID_BYTES {
+            return Err(Status::failed_precondition(format!(
+                "the worker's id {node_id} has more than {MAX_NODE_ID_BYTES} bytes; shorten its initiator name"
+            )));
+        }
+        Ok(pb::NodeGetInfoResponse { node_id })
+    }
+
+    /// The connection and the device behind a mount, if the mount is of this volume.
+    fn source_of(&self, volume: &str, mount: &MountInfo) -> Option<(Box<dyn Transport>, Disk)> {
+        transport::connected(&self.host, volume).into_iter().find_map(|transport| {
+            let disk = transport.disks().into_iter().find(|disk| disk.provides(mount))?;
+            Some((transport, disk))
+        })
+    }
+}

@@ -1,0 +1,137 @@
+//! A staging or target path, and what is mounted there.
+
+use std::fmt;
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use cli_host::Failure;
+use cli_host::disk::Disk;
+use cli_host::mounts::{MountInfo, Mounts};
+use tonic::Status;
+
+use super::filesystem::run;
+use crate::Answer;
+use crate::calls::{internal, required};
+
+/// The file in a staging directory to which a raw block volume's device node is bound.
+const DEVICE_FILE: &str = "device";
+
+/// A path as the mount table has it.
+#[derive(Debug, PartialEq, Eq)]
+pub struct MountPoint(PathBuf);
+
+impl MountPoint {
+    pub fn parse(field: &str, text: &str) -> Answer<Self> {
+        let path = Path::new(required(field, text)?);
+        let Some((parent, name)) = path.parent().zip(path.file_name()).filter(|_| path.is_absolute()) else {
+            return Err(Status::invalid_argument(format!("the {field} {text:?} is not an absolute path")));
+        };
+        // The path itself may be missing, or on a file system that has failed.
+        let real = path.canonicalize().or_else(|_| parent.canonicalize().map(|parent| parent.join(name)));
+        Ok(Self(real.unwrap_or_else(|_| path.to_owned())))
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+
+    /// Where a raw block volume is staged, if this is its staging path.
+    pub fn device_file(&self) -> Self {
+        Self(self.0.join(DEVICE_FILE))
+    }
+
+    /// The visible mount at this path.
+    pub fn mount(&self) -> Answer<Option<MountInfo>> {
+        Ok(Mounts::read().map_err(internal)?.stacked_at(&self.0).pop().cloned())
+    }
+
+    /// Why the file system that is mounted here can no longer be used.
+    pub fn fault(&self, mount: &MountInfo) -> Option<String> {
+        if is_device_node(mount) {
+            return None;
+        }
+        // ext4 stays mounted after an error. XFS fails every access instead.
+        let has = |option: &str| mount.super_options.contains_key(option);
+        if has("emergency_ro") || has("shutdown") || (has("ro") && !is_read_only(mount)) {
+            return Some("its file system has become read-only".into());
+        }
+        fs::metadata(&self.0).err().map(|error| format!("its file system has failed: {error}"))
+    }
+
+    pub async fn mount_disk(&self, disk: &Disk, kind: &str, options: &[&str]) -> Answer {
+        self.create(false)?;
+        self.run_mount(&["-t", kind, "-o", &options.join(",")], &disk.node()).await
+    }
+
+    /// Binds a directory, or a device node if `is_file`.
+    pub async fn bind(&self, source: &Path, is_file: bool, options: &[&str]) -> Answer {
+        self.create(is_file)?;
+        self.run_mount(&["-o", &[&["bind"], options].concat().join(",")], source).await
+    }
+
+    async fn run_mount(&self, args: &[&str], source: &Path) -> Answer {
+        let (source, target) = (source.to_string_lossy(), self.0.to_string_lossy());
+        run("mount", &[&["--no-mtab"], args, &[&*source, &*target]].concat()).await.map_err(internal)
+    }
+
+    /// Removes every mount at this path.
+    pub async fn unmount(&self) -> Answer {
+        let count = Mounts::read().map_err(internal)?.stacked_at(&self.0).len();
+        for _ in 0..count {
+            // Removing one mount can remove its propagated copy too.
+            if self.mount()?.is_some() {
+                run("umount", &["--no-mtab", "--no-canonicalize", &self.0.to_string_lossy()])
+                    .await
+                    .map_err(internal)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn create(&self, is_file: bool) -> Answer {
+        let created = if is_file {
+            let parent = self.0.parent().map_or(Ok(()), fs::create_dir_all);
+            parent.and_then(|()| fs::File::options().append(true).create(true).open(&self.0).map(drop))
+        } else {
+            fs::create_dir_all(&self.0)
+        };
+        created.map_err(|error| internal(Failure::path(&self.0, "cannot create", error)))
+    }
+
+    /// Removes the empty directory or file that was a mount point. It never removes data.
+    pub fn remove(&self) -> Answer {
+        let removed = fs::symlink_metadata(&self.0).and_then(|file| match file.len() {
+            _ if file.is_dir() => fs::remove_dir(&self.0),
+            0 => fs::remove_file(&self.0),
+            _ => Err(std::io::Error::other("the file is not empty")),
+        });
+        match removed {
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                Err(internal(Failure::path(&self.0, "cannot remove", error)))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+impl fmt::Display for MountPoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.0.display())
+    }
+}
+
+pub fn is_read_only(mount: &MountInfo) -> bool {
+    mount.mount_options.contains_key("ro")
+}
+
+/// Whether a volume's mount is a raw block device rather than a file system.
+pub fn is_device_node(mount: &MountInfo) -> bool {
+    mount.fs_type.ends_with("tmpfs")
+}
+
+/// A path other than `own` at which one of the disks is mounted.
+pub fn other_use(disks: &[Disk], own: &[&MountPoint]) -> Answer<Option<PathBuf>> {
+    let mounts = Mounts::read().map_err(internal)?;
+    Ok(disks.iter().flat_map(|disk| mounts.points_of(disk)).find(|path| own.iter().all(|own| own.0 != *path)))
+}

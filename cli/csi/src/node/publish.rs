@@ -1,0 +1,84 @@
+//! Binds a staged volume into a pod's directory.
+
+use tonic::Status;
+
+use super::Node;
+use super::mount_point::{MountPoint, is_read_only, other_use};
+use crate::calls::required;
+use crate::capability::{Access, Capability};
+use crate::pb::volume_capability::access_mode::Mode;
+use crate::target::Attachment;
+use crate::{Answer, pb};
+
+/// Making a bind mount read-only would clear these flags of the staging mount.
+const INHERITED_FLAGS: [&str; 3] = ["nosuid", "nodev", "noexec"];
+
+impl Node {
+    pub(super) async fn publish(&self, request: pb::NodePublishVolumeRequest) -> Answer<pb::NodePublishVolumeResponse> {
+        let volume = required("volume_id", &request.volume_id)?;
+        let target = MountPoint::parse("target_path", &request.target_path)?;
+        let capability = Capability::required(request.volume_capability.as_ref())?;
+        if request.staging_target_path.is_empty() {
+            return Err(Status::failed_precondition("the request has no staging_target_path; stage the volume first"));
+        }
+        let directory = MountPoint::parse("staging_target_path", &request.staging_target_path)?;
+        let is_block = capability.access == Access::Block;
+        let source = if is_block { directory.device_file() } else { directory };
+        let _lock = self.locks.take(&[volume]).await?;
+
+        // Binding a bare staging directory would let the pod write to the worker's root disk.
+        let unstaged =
+            || Status::failed_precondition(format!("volume {volume} is not staged at {source}; stage it first"));
+        let staged = source.mount()?.ok_or_else(unstaged)?;
+        let (transport, disk) = self.source_of(volume, &staged).ok_or_else(unstaged)?;
+        if !request.publish_context.is_empty()
+            && !transport.serves(Attachment::parse(volume, &request.publish_context)?.target.id)
+        {
+            return Err(unstaged());
+        }
+        if let Some(fault) = source.fault(&staged) {
+            let next = "stop all its pods on this worker, so that it is staged again";
+            return Err(Status::failed_precondition(format!("volume {volume} is staged, but {fault}; {next}")));
+        }
+
+        let read_only = request.readonly || capability.is_read_only() || is_read_only(&staged);
+        if let Some(mount) = target.mount()? {
+            if !disk.provides(&mount) {
+                tracing::warn!(volume, path = %target, "removing a mount that is not of the volume's disk");
+                target.unmount().await?;
+            } else if is_read_only(&mount) == read_only {
+                return Ok(pb::NodePublishVolumeResponse {});
+            } else {
+                let mode = if read_only { "writable" } else { "read-only" };
+                return Err(Status::already_exists(format!("volume {volume} is published at {target}, but {mode}")));
+            }
+        }
+        if capability.mode == Mode::SingleNodeSingleWriter
+            && let Some(user) = other_use(&[disk], &[&source])?
+        {
+            let message = format!("volume {volume} is for one pod, and is published at {}", user.display());
+            return Err(Status::failed_precondition(message));
+        }
+        let mut options = Vec::new();
+        if read_only {
+            options.push("ro");
+            options.extend(INHERITED_FLAGS.into_iter().filter(|flag| staged.mount_options.contains_key(*flag)));
+        }
+        target.bind(source.path(), is_block, &options).await?;
+        tracing::info!(volume, path = %target, read_only, "volume published");
+        Ok(pb::NodePublishVolumeResponse {})
+    }
+
+    pub(super) async fn unpublish(
+        &self,
+        request: pb::NodeUnpublishVolumeRequest,
+    ) -> Answer<pb::NodeUnpublishVolumeResponse> {
+        let volume = required("volume_id", &request.volume_id)?;
+        let target = MountPoint::parse("target_path", &request.target_path)?;
+        let _lock = self.locks.take(&[volume]).await?;
+        target.unmount().await?;
+        target.remove()?;
+        tracing::info!(volume, path = %target, "volume unpublished");
+        Ok(pb::NodeUnpublishVolumeResponse {})
+    }
+}

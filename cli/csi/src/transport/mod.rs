@@ -1,0 +1,138 @@
+//! The worker's connection to one target, over iSCSI or NVMe/TCP.
+
+mod iscsi;
+mod nvme;
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use cli_host::disk::{Disk, KernelSession};
+use cli_host::root::Root;
+use cli_host::{Failure, Outcome};
+use proto::cluster::{Chap, Protocol};
+use uuid::Uuid;
+
+use self::iscsi::Iscsi;
+pub use self::iscsi::{forget_records, initiator_name};
+use self::nvme::Nvme;
+use crate::target::{Target, is_of_volume};
+
+/// Limit for the kernel to present a disk after a login, and again for dm-multipath to make its map.
+const DEVICE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Limit for a new size to show after a rescan.
+const RESIZE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The worker on which the node service runs.
+#[derive(Clone, Debug)]
+pub struct Host {
+    /// Its name in Kubernetes.
+    pub node: String,
+    /// The driver runs in a container, and must run the host's programs in the host's namespaces.
+    pub is_contained: bool,
+}
+
+impl Host {
+    fn root(&self) -> Root {
+        if self.is_contained { Root::INIT } else { Root::Own }
+    }
+}
+
+/// The number of a target's sessions or controllers.
+#[derive(Clone, Copy, Debug)]
+pub struct Paths {
+    pub all: usize,
+    /// Those that have a connection.
+    pub live: usize,
+}
+
+#[tonic::async_trait(?Send)]
+pub trait Transport {
+    /// Logs in at every portal that answers, and returns the device to use. Its I/O waits through outages.
+    async fn connect(&self, target: &Target, chap: Option<&Chap>) -> Outcome<Disk>;
+
+    /// The devices that lead to the target. A multipath map precedes its paths.
+    fn disks(&self) -> Vec<Disk>;
+
+    /// Whether there is a device, and every path reports this volume's id.
+    fn serves(&self, id: Uuid) -> bool;
+
+    fn paths(&self) -> Paths;
+
+    /// Makes the kernel read the size again. Returns once the device and all its paths have at least `min_bytes`.
+    async fn grow(&self, min_bytes: u64) -> Outcome;
+
+    /// Fails the I/O that waits for a path, and all later I/O.
+    async fn fail_io(&self) -> Outcome;
+
+    /// Ends every session. It refuses while the device is in use.
+    async fn disconnect(&self) -> Outcome;
+}
+
+/// The transport for a target, which need not be connected.
+pub fn for_target(host: &Host, target: &Target) -> Box<dyn Transport> {
+    match target.protocol {
+        Protocol::Iscsi => Box::new(Iscsi::new(host, &target.name)),
+        Protocol::Nvme => Box::new(Nvme::new(host, &target.name)),
+    }
+}
+
+/// The connected targets that bear a volume's name. There are several if other md99 clusters have such a volume too.
+pub fn connected(host: &Host, volume: &str) -> Vec<Box<dyn Transport>> {
+    let named = |mut names: Vec<String>| {
+        names.retain(|name| is_of_volume(name, volume));
+        names.sort();
+        names.dedup();
+        names.into_iter()
+    };
+    let iscsi = named(KernelSession::targets()).map(|name| Box::new(Iscsi::new(host, &name)) as Box<dyn Transport>);
+    let nvme = named(cli_host::nvme::subsystems()).map(|name| Box::new(Nvme::new(host, &name)) as Box<dyn Transport>);
+    iscsi.chain(nvme).collect()
+}
+
+/// The transport for a multipath map that has outlived its sessions. No target's name leads to such a map.
+pub fn for_empty_map(host: &Host, disk: Disk) -> Option<Box<dyn Transport>> {
+    disk.is_empty_map().then(|| Box::new(Iscsi::of_empty_map(host, disk)) as Box<dyn Transport>)
+}
+
+/// The portals whose names resolve, each with its tag.
+async fn resolve(target: &Target) -> Outcome<Vec<(SocketAddr, u16)>> {
+    let mut portals = Vec::new();
+    for (address, tag) in &target.portals {
+        let found = tokio::net::lookup_host(address).await.ok().and_then(|mut found| found.next());
+        portals.push(match found {
+            Some(found) => Ok((found, *tag)),
+            None => Err(Failure::new(format!("the portal {address} does not resolve"))),
+        });
+    }
+    any_path(target, portals)
+}
+
+/// The results of the paths that work. One is enough, so that a volume can be staged while a gateway is down.
+fn any_path<T>(target: &Target, outcomes: Vec<Outcome<T>>) -> Outcome<Vec<T>> {
+    let mut working = Vec::new();
+    let mut failures = Vec::new();
+    for outcome in outcomes {
+        match outcome {
+            Ok(path) => working.push(path),
+            Err(failure) => failures.push(failure.to_string()),
+        }
+    }
+    let causes = failures.join("; ");
+    if working.is_empty() {
+        return Err(Failure::new(format!("cannot log in to {}: {causes}", target.name)));
+    }
+    if !failures.is_empty() {
+        tracing::warn!(target_name = target.name, "continuing with one path: {causes}");
+    }
+    Ok(working)
+}
+
+fn wrong_disk(target: &Target) -> Failure {
+    Failure::new(format!("the disk of {} does not have the volume's id, {}", target.name, target.id))
+        .next("check that no other md99 cluster uses the same portal or target name")
+}
+
+fn no_disk(target: &Target) -> Failure {
+    Failure::new(format!("logged in to {}, but the kernel found no disk", target.name))
+        .next("see `dmesg` and `cluster status`")
+}

@@ -1,0 +1,62 @@
+//! `cluster csi` and its probe.
+
+use std::path::PathBuf;
+
+use clap::{ArgGroup, Args};
+use cli_csi::{Address, ApiConfig, Config, Host};
+
+use crate::daemon::StopSignals;
+use crate::failure::Outcome;
+
+#[derive(Debug, Args)]
+pub(crate) struct Endpoint {
+    /// The driver's socket, such as unix:///csi/csi.sock
+    #[arg(long, env = "CSI_ENDPOINT", value_name = "URL", value_parser = cli_csi::socket_path)]
+    endpoint: PathBuf,
+}
+
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("services").args(["controller", "node"]).required(true).multiple(true)))]
+pub(crate) struct CsiArgs {
+    #[command(flatten)]
+    socket: Endpoint,
+    /// Address of the REST API, such as https://server1:8099; several are tried in turn
+    #[arg(long, env = "MD99_API", value_name = "URL", value_delimiter = ',', required = true)]
+    api: Vec<Address>,
+    /// File with a provisioner token; it is read again for each request
+    #[arg(long, env = "MD99_API_TOKEN_FILE", value_name = "FILE")]
+    token_file: PathBuf,
+    /// File with the certificates that verify the API [default: the system's]
+    #[arg(long, env = "MD99_API_CA_FILE", value_name = "FILE")]
+    ca_file: Option<PathBuf>,
+    /// Serve the controller service, which creates, attaches and snapshots volumes
+    #[arg(long)]
+    controller: bool,
+    /// Serve the node service, which mounts volumes, on the worker with this name
+    #[arg(long, env = "MD99_CSI_NODE", value_name = "NAME", value_parser = cli_csi::node_name)]
+    node: Option<String>,
+    /// Run the host's iscsiadm and multipath in the host's namespaces; for a container in the host's PID namespace
+    #[arg(long, requires = "node")]
+    enter_host: bool,
+    /// The name under which Kubernetes knows the driver
+    #[arg(long, default_value = "csi.md99.io", value_name = "NAME", value_parser = cli_csi::driver_name)]
+    driver_name: String,
+}
+
+/// `cluster csi`.
+pub(crate) async fn run(args: CsiArgs) -> Outcome {
+    let signals = StopSignals::catch()?;
+    let config = Config {
+        socket: args.socket.endpoint,
+        driver_name: args.driver_name,
+        api: ApiConfig { addresses: args.api, token_file: args.token_file, ca_file: args.ca_file },
+        controller: args.controller,
+        node: args.node.map(|node| Host { node, is_contained: args.enter_host }),
+    };
+    Ok(cli_csi::serve(config, signals.stop()).await?)
+}
+
+/// `cluster csi-probe`.
+pub(crate) async fn probe(args: Endpoint) -> Outcome {
+    Ok(cli_csi::probe(&args.endpoint).await?)
+}
