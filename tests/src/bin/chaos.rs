@@ -1,11 +1,12 @@
-//! Runs a chaos test: `chaos [--minutes M] [--seed S]`. Under the name `cluster` it also acts as the daemons, so that
-//! they are never an old build.
+//! Runs a chaos test: `chaos [--minutes M] [--seed S]`. Without `--protocol`, an even seed selects NVMe/TCP and an odd
+//! seed iSCSI. Under the name `cluster` it also acts as the daemons, so that they are never an old build.
 
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::time::Duration;
 
+use proto::cluster::Protocol;
 use tests::chaos::plan::Kind;
 use tests::chaos::{Options, run};
 
@@ -26,6 +27,7 @@ fn parse() -> Result<(Options, bool), String> {
         protocol: Default::default(),
     };
     let mut inside = false;
+    let mut protocol = None;
     let mut words = std::env::args().skip(1);
     while let Some(word) = words.next() {
         let mut value = || words.next().ok_or_else(|| format!("{word} needs a value\n{USAGE}"));
@@ -44,11 +46,13 @@ fn parse() -> Result<(Options, bool), String> {
             }
             "--drills" => options.drills = true,
             "--basic" => options.basic = true,
-            "--protocol" => options.protocol = value()?.parse()?,
+            "--protocol" => protocol = Some(value()?.parse()?),
             INSIDE => inside = true,
             _ => return Err(format!("unknown word {word}\n{USAGE}")),
         }
     }
+    options.protocol =
+        protocol.unwrap_or(if options.seed.is_multiple_of(2) { Protocol::Nvme } else { Protocol::Iscsi });
     Ok((options, inside))
 }
 

@@ -533,7 +533,7 @@ pub fn command_seeds() -> Vec<Vec<u8>> {
         item(5, &pb::FinishRecoveryRequest { request: id(27), volume: volume(), epoch: 2 }.encode_to_vec()),
         item(9, &pb::ExportVolumeRequest { request: id(28), volume: volume(), gateway: "b".into() }.encode_to_vec()),
         item(2, &close.encode_to_vec()),
-        item(6, &pb::StatusRequest { stale: false }.encode_to_vec()),
+        item(6, &pb::StatusRequest::default().encode_to_vec()),
         item(8, &pb::DeleteVolumeRequest { request: id(29), volume: volume() }.encode_to_vec()),
         item(18, &[]),
     ];

@@ -10,6 +10,7 @@
 //! - [`memory`]: memory accounting;
 //! - [`frames`], [`replica`]: the replica protocol, requests to a replica, and metadata files;
 //! - [`iscsi`], [`portal`], [`unit`]: initiator connections and SCSI commands;
+//! - [`nvme`]: NVMe/TCP connections and commands;
 //! - [`nbd`]: connections to `serve-nbd`;
 //! - [`control`]: gRPC messages, raft messages, log entries and snapshots;
 //! - [`config`]: configuration files.
@@ -22,6 +23,7 @@ pub mod iscsi;
 pub mod memory;
 pub mod mutate;
 pub mod nbd;
+pub mod nvme;
 pub mod portal;
 pub mod replica;
 pub mod source;
@@ -103,6 +105,24 @@ pub const TARGETS: &[Target] = &[
         seeds: unit::seeds,
         words: &[],
         records: unit::records,
+    },
+    Target {
+        name: "nvme",
+        about: "the PDUs of an NVMe controller's queues, in pieces",
+        run: nvme::queues::run,
+        memory: nvme::queues::MEMORY,
+        seeds: nvme::queues::seeds,
+        words: &[],
+        records: nvme::queues::records,
+    },
+    Target {
+        name: "connect",
+        about: "an NVMe/TCP connection to a portal: Connect, authentication, discovery",
+        run: nvme::portal::run,
+        memory: nvme::portal::MEMORY,
+        seeds: nvme::portal::seeds,
+        words: nvme::portal::WORDS,
+        records: nvme::portal::records,
     },
     Target {
         name: "nbd",

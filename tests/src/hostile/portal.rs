@@ -2,6 +2,7 @@
 //! drivers' loops and discovery. It is slower, and not deterministic, because the kernel splits the stream.
 
 use std::cell::RefCell;
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -23,6 +24,8 @@ use oracle::rng::Rng;
 pub const MEMORY: usize = iscsi::MEMORY + (4 << 20);
 /// The initiator disconnects after reading this many bytes.
 const MOST_ANSWERED: usize = 16 << 20;
+/// Bytes of the answer that are examined.
+const MOST_KEPT: usize = 16 << 10;
 /// Timeout for a connection to close after its initiator has gone. It is long because the machine may be busy.
 const STUCK: Duration = Duration::from_secs(100);
 
@@ -48,12 +51,54 @@ impl BlockDevice for Device {
     }
 }
 
-async fn converse(input: &[u8], seen: &mut Seen) {
+/// An in-memory device that completes each request in a task of its own.
+pub(super) fn device() -> Rc<dyn BlockDevice> {
+    Rc::new(Device { unit: Rc::new(RefCell::new(Unit::new())), state: watch::Sender::new(unit::state()) })
+}
+
+/// Sends the stream of an input in random pieces, reads until the connection closes, and returns the answer's start.
+pub(super) async fn exchange(addr: SocketAddr, input: &[u8]) -> Vec<u8> {
     let mut source = Source::new(input);
     let mut rng = Rng::new(source.u8().into());
-    let stream = source.rest();
-    let device = Device { unit: Rc::new(RefCell::new(Unit::new())), state: watch::Sender::new(unit::state()) };
-    let target = Target::new(iqn("tank"), Rc::new(device));
+    let mut socket = TcpStream::connect(addr).await.expect("loopback connects");
+    // Close with a reset, because thousands of connections in TIME_WAIT would use up the ports.
+    socket.set_zero_linger().expect("a socket option");
+    let mut kept = Vec::new();
+    let mut keep = |bytes: &[u8]| kept.extend_from_slice(&bytes[..bytes.len().min(MOST_KEPT - kept.len())]);
+    let mut answered = 0;
+    let mut buffer = vec![0; 64 << 10];
+    let mut rest = source.rest();
+    while !rest.is_empty() {
+        let (piece, after) = rest.split_at(rng.between(1, rest.len() as u64) as usize);
+        rest = after;
+        if socket.write_all(piece).await.is_err() {
+            break;
+        }
+        while let Ok(n @ 1..) = socket.try_read(&mut buffer) {
+            keep(&buffer[..n]);
+            answered += n;
+        }
+        tokio::task::yield_now().await;
+    }
+    let _ = socket.shutdown().await;
+    while answered < MOST_ANSWERED
+        && let Ok(n @ 1..) = socket.read(&mut buffer).await
+    {
+        keep(&buffer[..n]);
+        answered += n;
+    }
+    kept
+}
+
+/// Runs a conversation with its local tasks.
+pub(super) fn run_to_end(conversation: impl Future<Output = ()>) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let ended = LocalSet::new().block_on(&runtime, async { tokio::time::timeout(STUCK, conversation).await });
+    assert!(ended.is_ok(), "the connection does not end");
+}
+
+async fn converse(input: &[u8], seen: &mut Seen) {
+    let target = Target::new(iqn("tank"), device());
     let registry = Registry::new(PORTAL_GROUP_TAG);
     let (sender, mut logins) = mpsc::unbounded_channel::<LoggedIn>();
     registry.add(&iqn("tank"), sender);
@@ -68,35 +113,9 @@ async fn converse(input: &[u8], seen: &mut Seen) {
             }
         })
     };
-    let mut socket = TcpStream::connect(addr).await.expect("loopback connects");
-    // Close with a reset, because thousands of connections in TIME_WAIT would use up the ports.
-    socket.set_zero_linger().expect("a socket option");
-    let mut answer = 0;
-    let mut rest = stream;
-    while !rest.is_empty() {
-        let (piece, after) = rest.split_at(rng.between(1, rest.len() as u64) as usize);
-        rest = after;
-        let mut buffer = [0; 4096];
-        if socket.write_all(piece).await.is_err() {
-            break;
-        }
-        while let Ok(n @ 1..) = socket.try_read(&mut buffer) {
-            answer += n;
-        }
-        tokio::task::yield_now().await;
-    }
-    let _ = socket.shutdown().await;
-    let mut buffer = vec![0; 64 << 10];
-    while answer < MOST_ANSWERED
-        && let Ok(n @ 1..) = socket.read(&mut buffer).await
-    {
-        if answer < 48 {
-            seen.note(&buffer[..n.min(2)]);
-        }
-        answer += n;
-    }
-    seen.note(answer.min(4096));
-    drop(socket);
+    let answer = exchange(addr, input).await;
+    seen.note(answer.get(..2));
+    seen.note(answer.len().min(4096));
     // Wait until the session has ended, which includes its device requests.
     while !target.sessions().is_empty() {
         tokio::task::yield_now().await;
@@ -107,9 +126,7 @@ async fn converse(input: &[u8], seen: &mut Seen) {
 
 /// Input format: a seed for splitting, then the stream.
 pub fn run(input: &[u8], seen: &mut Seen) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    let ended = LocalSet::new().block_on(&runtime, async { tokio::time::timeout(STUCK, converse(input, seen)).await });
-    assert!(ended.is_ok(), "the connection does not end");
+    run_to_end(converse(input, seen));
 }
 
 /// Streams that start with a login and have correct sequence numbers.

@@ -84,6 +84,14 @@ fn scsi() {
     run("scsi", 8_000);
 }
 #[test]
+fn nvme() {
+    run("nvme", 8_000);
+}
+#[test]
+fn connect() {
+    run("connect", 500);
+}
+#[test]
 fn nbd() {
     run("nbd", 3_000);
 }

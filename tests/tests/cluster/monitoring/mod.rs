@@ -1,6 +1,6 @@
 //! Metrics, alerts, the Grafana dashboard and `cluster events`.
 
-mod events;
+pub mod events;
 mod prometheus;
 
 use std::os::unix::fs::FileExt;
@@ -17,16 +17,16 @@ fn get(url: &str, query: &[(&str, &str)]) -> Result<String, ureq::Error> {
 }
 
 /// One daemon's metrics.
-struct Scrape(String);
+pub struct Scrape(String);
 
 impl Scrape {
-    fn of(cluster: &TestCluster, part: &str) -> Self {
+    pub fn of(cluster: &TestCluster, part: &str) -> Self {
         let url = format!("http://{}/metrics", cluster.part(part)["metrics"].as_str().unwrap());
         wait_for(&url, || get(&url, &[]).ok().map(Self).filter(|it| it.sum("data_path_unresponsive", &[]) == 0.0))
     }
 
     /// The sum of the series of `name` that have all these labels.
-    fn sum(&self, name: &str, labels: &[&str]) -> f64 {
+    pub fn sum(&self, name: &str, labels: &[&str]) -> f64 {
         let prefix = format!("md99_{name}{{");
         let series = self.0.lines().filter(|line| line.starts_with(&prefix) && labels.iter().all(|l| line.contains(l)));
         let values: Vec<f64> = series.map(|line| line.rsplit(' ').next().unwrap().parse().unwrap()).collect();

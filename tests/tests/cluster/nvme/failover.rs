@@ -1,0 +1,116 @@
+//! An encrypted volume with two gateways, through faults and moves.
+
+use cli::load::{INITIATOR, Initiator, Load, LoadSpec};
+use proto::cluster::Protocol;
+use serde_json::json;
+
+use super::commands::{ACQUIRE, REGISTER, WRITE_EXCLUSIVE, registrations, reserve};
+use super::*;
+use crate::encryption::shell;
+
+pub const VOLUME: &str = "safe";
+/// The load uses the bytes below this offset.
+const AREA: u64 = 8 << 20;
+/// The first block that the test writes itself.
+const LBA: u64 = AREA / 512;
+const MARKER: &str = "plaintext-marker";
+
+/// The cluster's files that contain `text`.
+pub fn files_with(cluster: &TestCluster, text: &str) -> String {
+    let mut grep = std::process::Command::new("grep");
+    grep.args(["-rlF", "-e", text]).arg(cluster.dir());
+    let found = output(grep);
+    assert!(found.status.code().is_some_and(|code| code < 2), "{}", stderr(&found));
+    stdout(&found)
+}
+
+pub fn drill_loses_a_gateway(cluster: &TestCluster) {
+    cluster.wait_health("HEALTHY");
+    let dir = cluster.dir().display();
+    let results =
+        run_json(cluster, &format!("drill lose-gateway --protocol nvme --yes --seconds 1 --size 8MiB --dir {dir}"));
+    assert_eq!((&results["scenarios"][0]["data_correct"], &results["passed"]), (&json!(true), &json!(true)));
+}
+
+pub fn create_encrypted_pair(cluster: &TestCluster) {
+    let create = "cluster create-volume safe --size 16MiB --stripes 1 --protocol nvme --key-file key";
+    shell(cluster, &format!("head -c 32 /dev/urandom >key; {create} --gateway gateway-1 --gateway gateway-2"));
+}
+
+/// The owner is gateway-1 before and after.
+pub async fn load_survives_moves_a_lost_node_and_a_killed_owner(
+    cluster: &TestCluster,
+    portals: [SocketAddr; 2],
+    host: &Options,
+) {
+    let (owner, partner) = (attach(portals[0], host).await, wait_connect(portals[1], host).await);
+    assert_eq!((partner.namespace().ana, partner.namespace().nguid), (Ana::Inaccessible, owner.namespace().nguid));
+    assert_ne!(owner.identity().controller_id, partner.identity().controller_id);
+    assert_eq!(code(partner.write(LBA, block(0xee), false).await), status::INACCESSIBLE);
+    let marker = Bytes::from(MARKER.repeat(256));
+    owner.write(LBA, marker.clone(), true).await.unwrap();
+    assert_eq!(files_with(cluster, MARKER), "");
+
+    let name = Initiator::name_in(Protocol::Nvme, INITIATOR);
+    let spec = LoadSpec {
+        chap: cli::volume::access::admit(&library(cluster), VOLUME, &name).await.unwrap(),
+        other_portals: vec![portals[1]],
+        area: Some(AREA),
+        depth: 4,
+        pause: Duration::from_millis(20),
+        ..LoadSpec::new(portals[0], nqn(VOLUME), 1)
+    };
+    let mut load = Load::start(spec).await.unwrap();
+    answered(&load, 20).await;
+
+    let view = view(cluster).await;
+    let replica = &view.volume_named(VOLUME).unwrap().mirrors[0].replicas[0];
+    let (node, to) =
+        (cli::status::name(&view, replica.node), if replica.pool == "pool-1" { "pool-2" } else { "pool-1" });
+    run(cluster, &format!("move-replica {VOLUME} --from {node}/{} --to {node}/{to}", replica.pool));
+    cluster.kill("node-3");
+    answered(&load, 20).await;
+    run(cluster, &format!("resize-volume {VOLUME} --size 20MiB"));
+    for controller in [&owner, &partner] {
+        in_time("the notice", controller.wait_for(|namespace| namespace.blocks == 20 * 2048)).await.unwrap();
+    }
+
+    // The partner's controller stays connected, and learns of the take-over from a notice.
+    cluster.kill(GATEWAYS[0]);
+    wait_optimized(&partner).await;
+    assert_eq!(partner.read(LBA, 8).await.unwrap(), marker);
+    answered(&load, 20).await;
+
+    cluster.start("node-3");
+    cluster.start(GATEWAYS[0]);
+    shell(cluster, "cluster unlock-volume safe --key-file key --gateway gateway-1");
+    let returned = wait_connect(portals[0], host).await;
+    assert_eq!(returned.namespace().ana, Ana::Inaccessible, "nothing fails back");
+    run(cluster, &format!("export-volume {VOLUME} --gateway {}", GATEWAYS[0]));
+    wait_optimized(&returned).await;
+    assert!(partner.flush().await.unwrap_err().is_path_error(), "the former owner serves no I/O");
+    answered(&load, 20).await;
+
+    load.stop().await.unwrap();
+    load.read_back(Some(AREA)).await.unwrap();
+    load.log_out().await;
+    cluster.wait_in_sync(VOLUME);
+    cluster.verify(VOLUME);
+}
+
+/// The host repeats a write on the other path at once, as Linux does, while the first copy waits in the owner's socket.
+pub async fn frozen_owner_lands_no_late_write(cluster: &TestCluster, portals: [SocketAddr; 2], host: &Options) {
+    let (owner, partner) = (attach(portals[0], host).await, wait_connect(portals[1], host).await);
+    assert_eq!(reserve(&owner, REGISTER, 0, &[0, 0xa]).await, 0);
+    assert_eq!(reserve(&owner, ACQUIRE, WRITE_EXCLUSIVE, &[0xa, 0]).await, 0);
+    cluster.wait_health("HEALTHY");
+
+    cluster.signal(GATEWAYS[0], "STOP");
+    let stalled = tokio::spawn(async move { owner.write(LBA, block(0xee), false).await });
+    wait_optimized(&partner).await;
+    assert_eq!(registrations(&partner).await, [(0xa, true)]);
+    partner.write(LBA, block(2), false).await.expect("the host holds its reservation on both paths");
+    cluster.signal(GATEWAYS[0], "CONT");
+    assert!(in_time("the former owner", stalled).await.unwrap().unwrap_err().is_path_error());
+    assert_eq!(partner.read(LBA, 8).await.unwrap(), block(2));
+}
