@@ -81,7 +81,10 @@ fn bad_input_is_refused(client: &Client) {
 
 async fn sessions_block_deletion_until_access_is_revoked(cluster: &TestCluster, client: &Client) {
     let entry = format!("/volumes/c/access/{INITIATOR}");
-    client.expect(200, "PUT", &entry, json!({"networks": ["127.0.0.1"]}));
+    client.expect(200, "PUT", &entry, json!({"networks": ["127.0.0.1"], "exclusive": true}));
+    let rival = format!("{entry}2");
+    assert_eq!(client.expect(409, "PUT", &rival, json!({"exclusive": true}))["code"], "in-use");
+    assert_eq!(client.get("/volumes/c")["initiators"], json!([INITIATOR]));
     let connection = client.get("/volumes/c/connection");
     let portal = connection["portals"][0]["address"].as_str().unwrap().parse().unwrap();
     let options = Options { initiator: INITIATOR.into(), ..Options::new(connection["iqn"].as_str().unwrap()) };
