@@ -26,6 +26,8 @@ authentication:
 storageClasses:
   md99:
     default: false
+    # With false, the class does not use the credentials above.
+    authenticate: true
     fsType: ext4
     reclaimPolicy: Delete
     volumeBindingMode: Immediate
@@ -47,9 +49,6 @@ groupSnapshots:
   className: md99
   default: true
   deletionPolicy: Delete
-
-# Publishes the free space of classes that have `volumeBindingMode: WaitForFirstConsumer`, for the scheduler.
-capacityTracking: false
 
 # Each release in one Kubernetes cluster needs its own driver name. Volumes record it, so never change it.
 driverName: csi.md99.io

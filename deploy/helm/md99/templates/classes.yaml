@@ -18,7 +18,11 @@ mountOptions: {{ toJson . }}
 {{- end }}
 parameters:
   csi.storage.k8s.io/fstype: {{ $class.fsType | default "ext4" }}
-  {{- if include "md99.authenticates" $ }}
+  {{- if and (include "md99.authenticates" $) (dig "authenticate" true $class) }}
+  {{- $key := eq (toString (get ($class.parameters | default dict) "protocol")) "nvme" | ternary "dhchapSecret" "chapSecret" }}
+  {{- if not (or $.Values.authentication.existingSecret (get $.Values.authentication $key)) }}
+  {{- fail (printf "the class %s needs authentication.%s; set it, or storageClasses.%s.authenticate=false" $name $key $name) }}
+  {{- end }}
   {{- range list "controller-publish" "node-stage" }}
   csi.storage.k8s.io/{{ . }}-secret-name: {{ include "md99.authenticationSecret" $ | quote }}
   csi.storage.k8s.io/{{ . }}-secret-namespace: {{ quote $.Release.Namespace }}

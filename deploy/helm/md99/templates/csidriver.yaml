@@ -8,5 +8,6 @@ spec:
   attachRequired: true
   podInfoOnMount: false
   fsGroupPolicy: File
-  storageCapacity: {{ .Values.capacityTracking }}
+  # Every worker sees the same free space, so the scheduler has no use for it.
+  storageCapacity: false
   volumeLifecycleModes: [Persistent]

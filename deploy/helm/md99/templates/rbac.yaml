@@ -85,18 +85,6 @@ rules:
     resources: [secrets]
     resourceNames: {{ list (printf "%s-authentication" .Release.Name) (include "md99.authenticationSecret" .) | uniq | toJson }}
     verbs: [get]
-  {{- if .Values.capacityTracking }}
-  - apiGroups: [storage.k8s.io]
-    resources: [csistoragecapacities]
-    verbs: [get, list, watch, create, update, delete]
-  # The provisioner looks up its Deployment, which owns the capacity objects.
-  - apiGroups: [""]
-    resources: [pods]
-    verbs: [get]
-  - apiGroups: [apps]
-    resources: [replicasets]
-    verbs: [get]
-  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
