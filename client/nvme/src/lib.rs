@@ -6,7 +6,8 @@
 //! - `connect` and [`auth`] decide whether a connection becomes a queue.
 //! - [`controller`] runs the commands of all of a host's queues through the export layer.
 //!
-//! `server` drives them with sockets, within the [`limits`]. [`initiator`] is the host's side, and shares no code with them.
+//! `server` drives them with sockets, within the [`limits`]. [`initiator`] is the host's side. It shares only the
+//! Diffie-Hellman arithmetic with the target.
 //!
 //! This crate is internal.
 

@@ -10,6 +10,8 @@ pub const MAX_QUEUE_ENTRIES: u16 = 256;
 pub const MAX_TRANSFER: usize = 1 << 20;
 /// Most bytes of data in the capsule of an I/O command. A longer capsule closes the connection.
 pub const MAX_IN_CAPSULE: usize = 256 << 10;
+/// Most bytes of each command of a fused operation (ACWU). A longer command fails.
+pub const MAX_FUSED: usize = 4 << 10;
 /// Most bytes that a host sends with one command on an admin queue, or on any queue before authentication.
 pub const MAX_ADMIN_DATA: usize = 8 << 10;
 /// Most bytes that such a command returns (the MDTS of a discovery controller).
@@ -29,5 +31,7 @@ pub const MAX_NOTIFICATIONS: usize = 64;
 pub const CONNECT_TIME: Duration = Duration::from_secs(15);
 /// How long a closing controller waits for the commands that have started.
 pub const CLOSE_TIME_MS: u64 = 5_000;
+/// A discovery controller rebuilds its log at most this often, because that checks every volume's access list.
+pub const DISCOVERY_INTERVAL: Duration = Duration::from_secs(2);
 /// The keep-alive timeout of a discovery controller whose host sets none, and the longest that a host can set.
 pub const DISCOVERY_KEEP_ALIVE_MS: u32 = 120_000;

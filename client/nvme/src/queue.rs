@@ -10,7 +10,8 @@ use proto::buffer;
 
 use crate::command::{Command, Completion, Fuse, Status, Submission, put};
 use crate::limits::{
-    MAX_ADMIN_DATA, MAX_ADMIN_TRANSFER, MAX_EARLY_COMMANDS, MAX_IN_CAPSULE, MAX_SOLICITED_TRANSFERS, MAX_TRANSFER,
+    MAX_ADMIN_DATA, MAX_ADMIN_TRANSFER, MAX_EARLY_COMMANDS, MAX_FUSED, MAX_IN_CAPSULE, MAX_SOLICITED_TRANSFERS,
+    MAX_TRANSFER,
 };
 pub use crate::pdu::Fatal;
 use crate::pdu::{Format, Header, Receiver};
@@ -44,7 +45,7 @@ impl Capsule {
         let limit = if command.sends_data() { limits.from_host } else { limits.to_host };
         let error = if !is_intact {
             Some(Status::TRANSIENT_TRANSPORT_ERROR)
-        } else if len > limit || command.fuse() == Fuse::Reserved {
+        } else if len > limit || command.fuse() == Fuse::Reserved || command.fuse() != Fuse::None && len > MAX_FUSED {
             Some(Status::INVALID_FIELD)
         } else if data.is_empty() && (len == 0 || kind == TRANSPORT) {
             None
@@ -55,7 +56,8 @@ impl Capsule {
         } else {
             (len != data.len()).then_some(Status::INVALID_SGL_LENGTH)
         };
-        Self { command, data, error }
+        // A failed command may wait for the other one of a fused operation, and holds no memory meanwhile.
+        Self { command, data: if error.is_none() { data } else { Vec::new() }, error }
     }
 
     fn lacks_data(&self) -> bool {

@@ -20,6 +20,8 @@ struct State {
     revision: u64,
     /// By target name.
     lists: BTreeMap<String, VolumeAccess>,
+    /// The lists that came with sessions and are newer than `revision`, each with its own revision.
+    newer: BTreeMap<String, (u64, VolumeAccess)>,
     secrets: BTreeMap<String, ChapSecrets>,
     /// The targets that lack a secret.
     awaiting: Vec<String>,
@@ -60,11 +62,29 @@ impl Access {
             state.lists.insert(view.target_name(volume), volume.access.clone());
         }
         state.revision = view.revision;
-        self.enforce(&mut state);
+        self.update(&mut state);
+        true
+    }
+
+    /// Applies the list that came with a volume's session, until the view has caught up with `revision`. A partner that was
+    /// cut off may take over before it has seen a revocation, and must not serve the revoked host.
+    pub(super) fn adopt(&self, target: &str, revision: u64, list: &VolumeAccess) {
+        let mut state = self.state();
+        if (1..revision).contains(&state.revision) {
+            state.newer.insert(target.to_owned(), (revision, list.clone()));
+            if state.lists.get(target) != Some(list) {
+                self.update(&mut state);
+            }
+        }
+    }
+
+    fn update(&self, state: &mut State) {
+        state.newer.retain(|_, (revision, _)| *revision > state.revision);
+        state.lists.extend(state.newer.iter().map(|(target, (_, list))| (target.clone(), list.clone())));
+        self.enforce(state);
         if !state.awaiting.is_empty() {
             self.fetch.notify_one();
         }
-        true
     }
 
     fn enforce(&self, State { lists, secrets, awaiting, .. }: &mut State) {
@@ -145,5 +165,37 @@ impl initiators_server::Initiators for Access {
     ) -> Result<Response<pb::InitiatorSessions>, Status> {
         let request = request.into_inner();
         Ok(self.reply(|| self.table.disconnect(&request.target, &request.initiator)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use client_export::Termination;
+    use client_export::table::Candidate;
+    use proto::cluster::AccessEntry;
+
+    use super::*;
+
+    #[test]
+    fn list_that_came_with_a_session_revokes_a_host_before_the_view_does() {
+        let (table, peer) = (SessionTable::default(), std::net::SocketAddr::from(([10, 0, 0, 1], 1)));
+        let access = Access::new("partner".into(), table.clone(), None);
+        let view = |revision| ClusterView { revision, ..ClusterView::default() };
+        let list = |initiator: &str| VolumeAccess {
+            restricted: true,
+            entries: vec![AccessEntry { initiator: initiator.into(), ..AccessEntry::default() }],
+        };
+        access.follow(&view(1), true);
+        access.adopt("tank", 2, &list("a"));
+        let grant = table.admit("tank", "a", peer.ip()).unwrap();
+        let login =
+            Candidate { target: Some("tank"), initiator: "a", alias: "", peer, grant: &grant, is_mutual: false };
+        let (_handle, mut ended) = table.enter(&login).unwrap();
+        access.adopt("tank", 5, &list("b"));
+        assert_eq!(ended.try_recv(), Ok(Termination::Revoked));
+        for (revision, is_adopted) in [(4, true), (5, false)] {
+            access.follow(&view(revision), true);
+            assert_eq!(table.admit("tank", "b", peer.ip()).is_ok(), is_adopted, "{revision}");
+        }
     }
 }

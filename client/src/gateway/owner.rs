@@ -118,6 +118,7 @@ async fn serve(
 ) -> SessionEnd {
     let (id, epoch) = (opened.volume.id, opened.epoch);
     let target = views.borrow().target_name(&opened.volume);
+    shared.access.adopt(&target, opened.revision, &opened.volume.access);
     let (driver, setup) = match SessionDriver::new(&shared.control, shared.config.name.clone(), opened, views.clone())
         .await
     {

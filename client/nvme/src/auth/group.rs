@@ -34,23 +34,23 @@ const FFDHE_4096: &str = "\
     ffffffffffffffff";
 
 /// A group whose generator is 2. Its values are big-endian, and as long as its prime.
-pub(super) struct Group {
+pub(crate) struct Group {
     prime: Vec<u8>,
 }
 
 impl Group {
     /// The group with this DH-HMAC-CHAP identifier. The NULL group is `None`.
-    pub(super) fn with_id(id: u8) -> Option<Self> {
+    pub(crate) fn with_id(id: u8) -> Option<Self> {
         let digits = [FFDHE_2048, FFDHE_3072, FFDHE_4096].get(usize::from(id).checked_sub(1)?).copied()?;
         Some(Self { prime: hex::decode(digits).expect("the primes are hexadecimal") })
     }
 
-    pub(super) fn public_value(&self, exponent: &[u8]) -> Vec<u8> {
+    pub(crate) fn public_value(&self, exponent: &[u8]) -> Vec<u8> {
         self.power(&[2], exponent).to_vec()
     }
 
     /// Returns `None` unless 1 < `peer` < p - 1 (RFC 7919 §5.1).
-    pub(super) fn shared_secret(&self, peer: &[u8], exponent: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
+    pub(crate) fn shared_secret(&self, peer: &[u8], exponent: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
         let (mut one, mut minus_one) = (vec![0; self.prime.len()], self.prime.clone());
         *one.last_mut()? = 1;
         *minus_one.last_mut()? -= 1;

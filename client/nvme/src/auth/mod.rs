@@ -9,7 +9,7 @@
 //! Failure    type  ID  transaction  1, explanation
 //! ```
 
-mod group;
+pub(crate) mod group;
 
 use aws_lc_rs::{constant_time, digest, hmac};
 use proto::cluster::{Chap, ChapSecret};

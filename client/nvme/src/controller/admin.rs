@@ -1,6 +1,8 @@
 //! The admin queue of an I/O controller or a discovery controller: properties, features, keep-alive and events.
 
 use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::sync::Arc;
 
 use super::logs::{self, Logs, Record};
 use super::{Identity, Namespace, identify};
@@ -153,9 +155,9 @@ impl Admin {
         }
     }
 
-    /// Replaces a discovery controller's records.
-    pub(crate) fn list(&mut self, records: Vec<Record>) {
-        if self.logs.set_records(records) {
+    /// Replaces a discovery controller's records. `local` is the address that its host has connected to.
+    pub(crate) fn list(&mut self, records: Vec<Arc<Record>>, local: SocketAddr) {
+        if self.logs.set_records(records, local) {
             self.raise(Event::Discovery);
         }
     }

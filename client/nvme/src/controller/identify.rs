@@ -3,7 +3,9 @@
 use super::admin::Event;
 use super::{Identity, Namespace};
 use crate::command::{Command, Status, put};
-use crate::limits::{MAX_ADMIN_TRANSFER, MAX_EVENT_REQUESTS, MAX_IN_CAPSULE, MAX_QUEUE_ENTRIES, MAX_TRANSFER};
+use crate::limits::{
+    MAX_ADMIN_TRANSFER, MAX_EVENT_REQUESTS, MAX_FUSED, MAX_IN_CAPSULE, MAX_QUEUE_ENTRIES, MAX_TRANSFER,
+};
 
 /// NVMe 1.4.
 pub(super) const VERSION: u32 = 0x0001_0400;
@@ -88,7 +90,7 @@ fn controller(page: &mut [u8], identity: &Identity, namespace: Option<&Namespace
     page[520] = 0b10_1101; // ONCS: Compare, Dataset Management, Write Zeroes, reservations
     page[522] = 1; // FUSES: Compare and Write
     page[525] = 0b110 | u8::from(namespace.write_cache); // VWC: a flush may name all namespaces
-    put(page, 532, blocks_less_one(namespace, PAGE_BYTES as u64)); // ACWU
+    put(page, 532, blocks_less_one(namespace, MAX_FUSED as u64)); // ACWU
 }
 
 fn describe(page: &mut [u8], namespace: &Namespace, is_host_read_only: bool) {

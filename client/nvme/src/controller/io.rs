@@ -46,7 +46,8 @@ pub(super) const OPCODES: [(u8, bool); 10] = [
 enum Kind {
     /// It returns the result.
     Plain,
-    Flush(FlushStamp),
+    /// With [`Io::delivered_losses`] at its start.
+    Flush(FlushStamp, u64),
     Compare(Bytes),
     /// A Compare, fused with the Write that has this id.
     Fused(u16),
@@ -76,6 +77,8 @@ pub(super) struct Io {
     /// The host has read the command effects, and has sent no I/O command yet.
     is_probing: bool,
     is_used: bool,
+    /// The number of losses that a failed flush on this controller has reported.
+    delivered_losses: u64,
 }
 
 impl Io {
@@ -100,6 +103,7 @@ impl Io {
             busy_bytes: 0,
             is_probing: false,
             is_used: false,
+            delivered_losses: 0,
         }
     }
 
@@ -134,6 +138,14 @@ impl Io {
 
     pub(super) fn begin_probe(&mut self) {
         self.is_probing = !self.is_used;
+    }
+
+    pub(super) fn loss_delivered(&mut self, losses: u64) {
+        self.delivered_losses = losses;
+    }
+
+    fn flush(&self) -> Kind {
+        Kind::Flush(self.history.stamp(self.state), self.delivered_losses)
     }
 
     pub(super) fn acknowledge_loss(&self, losses: u64) {
@@ -188,7 +200,7 @@ impl Io {
                 let (offset, _) = self.transfer(command, &data)?;
                 (Kind::Plain, BlockRequest::Write { offset, data, fua: is_fua(command) })
             }
-            FLUSH => (Kind::Flush(self.history.stamp(self.state)), BlockRequest::Flush),
+            FLUSH => (self.flush(), BlockRequest::Flush),
             WRITE_ZEROES => {
                 let Range { start, end } = self.blocks_of(command)?;
                 (Kind::Plain, BlockRequest::WriteZeroes { offset: start, len: end - start, fua: is_fua(command) })
@@ -266,12 +278,13 @@ impl Io {
         let mut completion = Completion::new(id, status);
         match (kind, result) {
             (Kind::Plain, Ok(BlockOutcome::Done(data))) => completion.data = data,
-            (Kind::Flush(stamp), Ok(outcome)) => {
+            (Kind::Flush(stamp, delivered_losses), Ok(outcome)) => {
                 let verdict = self.history.verdict(stamp, self.state, &outcome);
                 match if self.session.is_read_only() { verdict.for_reader() } else { verdict } {
                     FlushVerdict::Stands => {}
+                    FlushVerdict::Fails if delivered_losses >= self.state.power_on => {}
                     FlushVerdict::Repeat => {
-                        let kind = Kind::Flush(self.history.stamp(self.state));
+                        let kind = self.flush();
                         return self.start(Task { queue, id, bytes, kind }, Request::Block(BlockRequest::Flush), out);
                     }
                     FlushVerdict::Fails => {

@@ -1,7 +1,8 @@
 //! A controller's log pages, and the state that they report.
 
 use std::collections::VecDeque;
-use std::net::Ipv6Addr;
+use std::net::{Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 
 use client_export::Notice;
 use client_export::state::Counters;
@@ -29,22 +30,24 @@ pub(crate) struct Record {
     pub subsystem: String,
     /// The gateway's tag for this volume.
     pub tag: u16,
-    pub host: String,
-    pub port: u16,
+    /// What is `None` is the same as in the host's connection to the discovery controller.
+    pub host: Option<String>,
+    pub port: Option<u16>,
 }
 
 impl Record {
-    fn encode(&self) -> Vec<u8> {
+    fn encode(&self, local: SocketAddr) -> Vec<u8> {
+        let host = self.host.clone().unwrap_or_else(|| local.ip().to_string());
         let mut entry = vec![0; RECORD_BYTES];
-        let family = if self.host.parse::<Ipv6Addr>().is_ok() { 2 } else { 1 };
+        let family = if host.parse::<Ipv6Addr>().is_ok() { 2 } else { 1 };
         // TCP, an NVM subsystem, and optional flow control. nvme-cli tries TLS if the entry says anything about it.
         put(&mut entry, 0, [3, family, 2, 1 << 2]);
         put(&mut entry, 4, self.tag.to_le_bytes());
         put(&mut entry, 6, u16::MAX.to_le_bytes());
         put(&mut entry, 8, MAX_QUEUE_ENTRIES.to_le_bytes());
-        put(&mut entry, 32, self.port.to_string());
+        put(&mut entry, 32, self.port.unwrap_or(local.port()).to_string());
         put(&mut entry, 256, &self.subsystem);
-        put(&mut entry, 512, &self.host.as_bytes()[..self.host.len().min(255)]);
+        put(&mut entry, 512, &host.as_bytes()[..host.len().min(255)]);
         entry
     }
 }
@@ -63,7 +66,10 @@ pub(super) struct Logs {
     is_optimised: bool,
     /// Changes of the ANA state, or of the discovery log.
     changes: u64,
-    records: Vec<Record>,
+    /// All discovery controllers share the records.
+    records: Vec<Arc<Record>>,
+    /// The address that the host has connected to.
+    local: Option<SocketAddr>,
     /// Each with its number and type, oldest first.
     notifications: VecDeque<(u64, u8)>,
     notification_count: u64,
@@ -78,7 +84,8 @@ impl Logs {
     }
 
     /// Returns true if this changes the discovery log.
-    pub(super) fn set_records(&mut self, records: Vec<Record>) -> bool {
+    pub(super) fn set_records(&mut self, records: Vec<Arc<Record>>, local: SocketAddr) -> bool {
+        self.local = Some(local);
         let is_changed = self.records != records;
         self.records = records;
         self.changes += u64::from(is_changed);
@@ -145,7 +152,8 @@ impl Logs {
         let mut header = vec![0; RECORD_BYTES];
         put(&mut header, 0, self.changes.to_le_bytes());
         put(&mut header, 8, (self.records.len() as u64).to_le_bytes());
-        let records = self.records.iter().skip(first.saturating_sub(1)).map(Record::encode);
+        let records =
+            self.records.iter().skip(first.saturating_sub(1)).filter_map(|record| Some(record.encode(self.local?)));
         Some(header).filter(|_| first == 0).into_iter().chain(records).take(count).flatten().collect()
     }
 

@@ -68,8 +68,8 @@ pub enum Output {
     Abort {
         tag: u64,
     },
-    /// The previous completion on this queue reports a cache loss. Call [`Controller::acknowledge_loss`] once the host
-    /// has it.
+    /// The previous completion on this queue reports a cache loss. Call [`Controller::loss_delivered`] once the host's
+    /// TCP has it, and [`Controller::acknowledge_loss`] once the host has certainly used it.
     LossReported {
         queue: u16,
         losses: u64,
@@ -110,12 +110,28 @@ pub struct Controller {
     /// Set while the controller is attached to a volume session.
     io: Option<Io>,
     phase: Phase,
+    /// See [`Self::expect_session`].
+    expects_session: bool,
+    /// The host has read the command effects while the controller expected its session.
+    has_probed_early: bool,
 }
 
 impl Controller {
     /// A controller that is disabled and Inaccessible.
     pub fn new(identity: Identity, namespace: Namespace, now: u64) -> Self {
-        Self { admin: Admin::new(identity, Some(namespace), now), io: None, phase: Phase::Running }
+        Self {
+            admin: Admin::new(identity, Some(namespace), now),
+            io: None,
+            phase: Phase::Running,
+            expects_session: false,
+            has_probed_early: false,
+        }
+    }
+
+    /// Call if this gateway is the owner, and may only be late in opening the volume. A probe may then begin before the
+    /// controller is attached. At the partner it may not, because the host has been using the other path meanwhile.
+    pub fn expect_session(&mut self) {
+        self.expects_session = true;
     }
 
     /// Why the controller has ended, if it has.
@@ -164,9 +180,11 @@ impl Controller {
     }
 
     fn administer(&mut self, submission: &Submission, out: &mut Vec<Output>) {
+        let is_probe = logs::is_effects_request(&submission.command);
+        self.has_probed_early |= is_probe && self.expects_session;
         if let Some(io) = &mut self.io {
             self.admin.logs.counters = io.counters();
-            if logs::is_effects_request(&submission.command) {
+            if is_probe {
                 io.begin_probe();
             }
         }
@@ -189,7 +207,10 @@ impl Controller {
         assert!(self.io.is_none(), "a controller serves one volume session");
         let identity = self.admin.identity();
         session.set_read_only(identity.read_only);
-        self.io = Some(Io::new(identity, session, &history, state, bytes));
+        let io = self.io.insert(Io::new(identity, session, &history, state, bytes));
+        if self.has_probed_early {
+            io.begin_probe();
+        }
         self.admin.set_optimised(self.phase == Phase::Running);
         self.update(state, bytes, out);
     }
@@ -236,7 +257,14 @@ impl Controller {
         self.announce(out);
     }
 
-    /// See [`Output::LossReported`].
+    /// Lets this controller's flushes succeed again. The host's other controllers still report the loss.
+    pub fn loss_delivered(&mut self, losses: u64) {
+        if let Some(io) = &mut self.io {
+            io.loss_delivered(losses);
+        }
+    }
+
+    /// Lets the flushes of all the host's controllers succeed again.
     pub fn acknowledge_loss(&mut self, losses: u64) {
         if let Some(io) = &self.io {
             io.acknowledge_loss(losses);
@@ -272,3 +300,6 @@ impl Controller {
 fn fail(queue: u16, submission: &Submission, status: Status, out: &mut Vec<Output>) {
     out.extend(submission.ids().map(|id| Output::Complete { queue, completion: Completion::new(id, status) }));
 }
+
+#[cfg(test)]
+mod tests;

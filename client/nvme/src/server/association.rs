@@ -32,12 +32,18 @@ const ROUNDS_PER_TURN: usize = 16;
 const TICK: Duration = Duration::from_secs(1);
 /// Interval between checks whether the host has received a failed flush.
 const DELIVERY_POLL: Duration = Duration::from_millis(5);
+/// A host that speaks on its admin queue this long after a failed flush has reached it was not resetting the controller.
+const LOSS_CONFIRMATION_MS: u64 = 500;
+/// A controller is in use if its host was heard this recently. Linux sends a keep-alive every 2.5 s.
+const IN_USE_MS: u64 = 3_000;
 
 type Outcomes = Vec<(u64, Result<BlockOutcome, Refusal>)>;
 
 /// What the rest of the thread tells a controller.
-#[derive(Default)]
 pub(super) struct Inbox {
+    pub host: Host,
+    /// When the host was last heard; `None` once the controller has ended.
+    heard_ms: Cell<Option<u64>>,
     outcomes: RefCell<Outcomes>,
     termination: Cell<Option<Termination>>,
     /// The namespace, the volume session or its notices may have changed.
@@ -46,6 +52,21 @@ pub(super) struct Inbox {
 }
 
 impl Inbox {
+    pub(super) fn new(host: Host) -> Self {
+        Self {
+            host,
+            heard_ms: Cell::new(None),
+            outcomes: RefCell::default(),
+            termination: Cell::new(None),
+            needs_refresh: Cell::new(true),
+            waker: Cell::new(None),
+        }
+    }
+
+    pub(super) fn is_in_use(&self) -> bool {
+        self.heard_ms.get().is_some_and(|at| now_ms() < at + IN_USE_MS)
+    }
+
     pub(super) fn refresh(&self) {
         self.needs_refresh.set(true);
         self.wake();
@@ -103,12 +124,14 @@ struct OpenQueue {
     is_dry: bool,
 }
 
-/// A failed flush that reports a cache loss (R9). It counts once the host's TCP has acknowledged it, and the host has then
-/// sent something on this controller. No I/O command starts before that, so that a host sees one failure for each loss.
-struct LossReport {
-    losses: u64,
-    /// The queue, and the position in its output, that the host has yet to acknowledge.
-    undelivered: Option<(usize, u64)>,
+/// A failed flush that reports a cache loss (R9). NVMe has no acknowledgement for a completion.
+#[derive(Clone, Copy)]
+enum LossReport {
+    /// The host's TCP has yet to acknowledge this position in the queue's output. No I/O command starts meanwhile, so that
+    /// the next flush neither overtakes the failure nor fails too.
+    Sent { losses: u64, queue: usize, position: u64 },
+    /// A host that is resetting the controller drops the completion, so its next controller still reports the loss.
+    Delivered { losses: u64, at_ms: u64 },
 }
 
 pub(super) struct Association<'a> {
@@ -116,7 +139,6 @@ pub(super) struct Association<'a> {
     controller: Controller,
     connect: Connect,
     peer: SocketAddr,
-    host: Host,
     inbox: Rc<Inbox>,
     table: SessionTable,
     namespace: watch::Receiver<Namespace>,
@@ -141,26 +163,26 @@ impl<'a> Association<'a> {
     pub(super) fn new(
         subsystem: &'a Subsystem,
         arrival: Arrival,
-        host: Host,
         inbox: Rc<Inbox>,
         table: SessionTable,
         namespace: watch::Receiver<Namespace>,
     ) -> io::Result<Self> {
-        let Arrival { admin, id, queues: joining, read_only, handle, terminated } = arrival;
+        let Arrival { admin, id, queues: joining, read_only, is_at_owner, handle, terminated } = arrival;
         let (connect, peer) = (admin.connect.clone(), admin.peer);
         let Connect { host_id, keep_alive_ms, .. } = connect;
         let identity =
             Identity { subsystem: connect.subsystem.clone(), id: id.number, host_id, keep_alive_ms, read_only };
-        let controller = Controller::new(identity, *namespace.borrow(), now_ms());
+        let mut controller = Controller::new(identity, *namespace.borrow(), now_ms());
+        if is_at_owner {
+            controller.expect_session();
+        }
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        inbox.refresh();
         Ok(Self {
             subsystem,
             controller,
             connect,
             peer,
-            host,
             inbox,
             table,
             namespace,
@@ -195,7 +217,7 @@ impl<'a> Association<'a> {
                 self.controller.end(End::Withdrawn, &mut self.outputs);
             }
             self.take_inbox(now);
-            self.check_delivery();
+            self.check_delivery(now);
             let has_read = self.read(cx);
             // Check before every write: a superseded gateway must not respond (R1).
             self.follow_device();
@@ -203,7 +225,9 @@ impl<'a> Association<'a> {
             let has_written = matches!(self.controller.ending(), None | Some(End::Closed)) && self.write(cx);
             if let Some(end) = self.controller.ending().filter(|end| *end != End::Closed || self.unsent() == 0) {
                 self.queues.clear();
+                self.loss = None;
                 self.joining.close();
+                self.inbox.heard_ms.set(None);
                 self.apply();
                 if self.controller.is_drained() {
                     return Poll::Ready(end);
@@ -294,9 +318,9 @@ impl<'a> Association<'a> {
             && self.controller.ending().is_none()
             && let Some((export, orders)) = self.subsystem.offered()
         {
-            let (session, path) = export.connect(self.host.clone(), self.inbox.clone());
+            let (session, path) = export.connect(self.inbox.host.clone(), self.inbox.clone());
             let (history, bytes, mut state) =
-                (export.history_of(&self.host), export.device().info().bytes, export.watch());
+                (export.history_of(&self.inbox.host), export.device().info().bytes, export.watch());
             self.controller.attach(session, history, *state.borrow_and_update(), bytes, &mut self.outputs);
             self.attachment = Some(Attachment { export, path, state, orders });
         }
@@ -358,9 +382,16 @@ impl<'a> Association<'a> {
                 return Ok(false);
             };
             has_read = true;
-            self.controller.heard(now_ms(), &mut self.outputs);
-            if let Some(report) = self.loss.take_if(|report| report.undelivered.is_none()) {
-                self.controller.acknowledge_loss(report.losses);
+            let now = now_ms();
+            self.controller.heard(now, &mut self.outputs);
+            self.inbox.heard_ms.set(Some(now));
+            if let Some(LossReport::Delivered { losses, at_ms }) = self.loss
+                && id == 0
+                && now >= at_ms + LOSS_CONFIRMATION_MS
+                && self.controller.ending().is_none()
+            {
+                self.controller.acknowledge_loss(losses);
+                self.loss = None;
             }
         }
     }
@@ -389,7 +420,7 @@ impl<'a> Association<'a> {
     /// Closes one connection. The commands of an I/O queue run on, and the host's next controller waits for them.
     fn drop_queue(&mut self, id: usize, broken: &Broken, cx: &mut Context<'_>) {
         let Some(mut queue) = self.queues[id].take() else { return };
-        self.loss.take_if(|report| report.undelivered.is_some_and(|(queue, _)| queue == id));
+        self.loss.take_if(|report| matches!(*report, LossReport::Sent { queue, .. } if queue == id));
         let mut end = End::Lost;
         if let Broken::Fatal(fatal) = *broken {
             let Connect { subsystem, host, .. } = &self.connect;
@@ -414,8 +445,8 @@ impl<'a> Association<'a> {
                 }
                 (Output::LossReported { queue, losses }, _) => {
                     if let Some(Some(open)) = self.queues.get_mut(usize::from(queue)) {
-                        let undelivered = Some((usize::from(queue), open.connection.queue.outbox().queued()));
-                        self.loss = Some(LossReport { losses, undelivered });
+                        let position = open.connection.queue.outbox().queued();
+                        self.loss = Some(LossReport::Sent { losses, queue: queue.into(), position });
                     }
                 }
                 (Output::Submit { tag, request }, Some(attachment)) => attachment.path.submit(tag, request),
@@ -426,16 +457,19 @@ impl<'a> Association<'a> {
     }
 
     fn awaits_delivery(&self) -> bool {
-        self.loss.as_ref().is_some_and(|report| report.undelivered.is_some())
+        matches!(self.loss, Some(LossReport::Sent { .. }))
     }
 
-    fn check_delivery(&mut self) {
-        let Some(LossReport { undelivered, .. }) = &mut self.loss else { return };
-        undelivered.take_if(|(id, position)| {
-            let Some(Some(OpenQueue { connection, .. })) = self.queues.get_mut(*id) else { return true };
+    fn check_delivery(&mut self, now: u64) {
+        if let Some(LossReport::Sent { losses, queue, position }) = self.loss
+            && let Some(Some(OpenQueue { connection, .. })) = self.queues.get_mut(queue)
+        {
             let unacknowledged = proto::socket::unacknowledged(&connection.stream).unwrap_or(0);
-            connection.queue.outbox().written().saturating_sub(unacknowledged) >= *position
-        });
+            if connection.queue.outbox().written().saturating_sub(unacknowledged) >= position {
+                self.controller.loss_delivered(losses);
+                self.loss = Some(LossReport::Delivered { losses, at_ms: now });
+            }
+        }
     }
 
     /// Writes as much as the sockets accept. Returns whether anything was written.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use client_block::clock::now_ms;
 use client_export::transport::canonical;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::connection::{Broken, Connection};
 use super::registry::Registry;
@@ -12,6 +13,7 @@ use crate::command::Status;
 use crate::connect::Connect;
 use crate::controller::Identity;
 use crate::controller::admin::Admin;
+use crate::limits::DISCOVERY_INTERVAL;
 
 /// Hosts do not group discovery controllers into subsystems, so all can have the same id.
 const CONTROLLER_ID: u16 = 1;
@@ -33,13 +35,21 @@ pub(super) async fn serve(
     };
     let mut admin = Admin::new(identity, None, now_ms());
     let mut changed = registry.changed.subscribe();
-    changed.mark_changed();
+    admin.list(registry.records(&connect.host_name, peer.ip()), local);
+    let mut listed_at = Instant::now();
     connection.queue.complete(connect.accept(CONTROLLER_ID, false));
     loop {
         let left = Duration::from_millis(admin.expires_at().unwrap_or_default().saturating_sub(now_ms()));
+        let is_outdated = async {
+            sleep_until(listed_at + DISCOVERY_INTERVAL).await;
+            changed.changed().await.is_ok()
+        };
         tokio::select! {
             biased;
-            Ok(()) = changed.changed() => admin.list(registry.records(&connect.host_name, peer.ip(), local)),
+            true = is_outdated => {
+                admin.list(registry.records(&connect.host_name, peer.ip()), local);
+                listed_at = Instant::now();
+            }
             submission = connection.next() => {
                 let submission = submission?;
                 admin.heard(now_ms());
@@ -49,7 +59,7 @@ pub(super) async fn serve(
                     connection.queue.complete(completion);
                 }
             }
-            () = tokio::time::sleep(left) => return Ok(()),
+            () = sleep(left) => return Ok(()),
         }
         while let Some(event) = admin.next_event() {
             connection.queue.complete(event);

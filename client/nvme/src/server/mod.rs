@@ -15,3 +15,6 @@ mod subsystem;
 pub use portal::Portal;
 pub use registry::{Address, Description, Listing, Registry};
 pub use subsystem::{Service, Subsystem};
+
+#[cfg(test)]
+mod tests;

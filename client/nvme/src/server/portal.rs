@@ -127,7 +127,8 @@ async fn handshake(
     let (target, initiator) = (Some(connect.subsystem.as_str()), connect.host_name.as_str());
     let candidate = Candidate { target, initiator, alias: "", peer, grant: &grant, is_mutual };
     let (handle, terminated) = registry.table.enter(&candidate).map_err(Refusal::Denied)?;
-    registry.hand_over(Arrival { admin: connected, id, queues, read_only: grant.read_only, handle, terminated })?;
+    let (read_only, is_at_owner) = (grant.read_only, registry.is_owner(&connect.subsystem));
+    registry.hand_over(Arrival { admin: connected, id, queues, read_only, is_at_owner, handle, terminated })?;
     Ok(None)
 }
 

@@ -1,7 +1,7 @@
 //! The state that portals share with the volumes' threads: the subsystems, their controllers' ids, and the session table.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use client_export::Termination;
@@ -31,6 +31,7 @@ pub struct Description {
     pub namespace: Namespace,
     /// This gateway's portal tag for the volume: 1 or 2.
     pub tag: u16,
+    pub is_owner: bool,
     pub portals: Vec<Address>,
 }
 
@@ -41,6 +42,8 @@ pub(super) struct Arrival {
     /// Its I/O queues. Each queue id arrives at most once.
     pub queues: mpsc::UnboundedReceiver<Connected>,
     pub read_only: bool,
+    /// This gateway was the owner when the host connected.
+    pub is_at_owner: bool,
     pub handle: Handle,
     pub terminated: oneshot::Receiver<Termination>,
 }
@@ -55,7 +58,8 @@ pub struct Listing {
 
 struct Entry {
     tag: u16,
-    portals: Vec<Address>,
+    is_owner: bool,
+    records: Vec<Arc<Record>>,
     arrivals: mpsc::UnboundedSender<Box<Arrival>>,
     namespace: watch::Sender<Namespace>,
 }
@@ -136,16 +140,24 @@ impl Registry {
 
     /// Adds or updates a subsystem, and returns its listing if it is new. Another volume or tag under the same NQN is a
     /// new subsystem.
-    pub fn set(&self, nqn: &str, Description { namespace, tag, portals }: Description) -> Option<Listing> {
+    pub fn set(&self, nqn: &str, Description { namespace, tag, is_owner, portals }: Description) -> Option<Listing> {
+        let record = |Address { tag, host, port }| Arc::new(Record { subsystem: nqn.to_owned(), tag, host, port });
+        let records: Vec<_> = portals.into_iter().map(record).collect();
         let mut state = self.state();
         let is_same = |entry: &&mut Entry| entry.tag == tag && entry.namespace.borrow().id == namespace.id;
         if let Some(entry) = state.subsystems.get_mut(nqn).filter(is_same) {
             entry.namespace.send_if_modified(|known| std::mem::replace(known, namespace) != namespace);
-            entry.portals = portals;
+            entry.is_owner = is_owner;
+            // Discovery controllers still hold the old records.
+            if entry.records != records {
+                entry.records = records;
+            }
             return None;
         }
         let ((sender, arrivals), (described, namespace)) = (mpsc::unbounded_channel(), watch::channel(namespace));
-        state.subsystems.insert(nqn.to_owned(), Entry { tag, portals, arrivals: sender, namespace: described });
+        state
+            .subsystems
+            .insert(nqn.to_owned(), Entry { tag, is_owner, records, arrivals: sender, namespace: described });
         Some(Listing { table: self.table.clone(), arrivals, namespace })
     }
 
@@ -184,6 +196,11 @@ impl Registry {
         Ok((ControllerId { registry: self.clone(), number }, queues))
     }
 
+    /// Whether this gateway is the owner of a subsystem's volume.
+    pub(super) fn is_owner(&self, nqn: &str) -> bool {
+        self.state().subsystem(nqn).is_ok_and(|entry| entry.is_owner)
+    }
+
     /// Passes a new controller to its subsystem. If that has gone, the connection closes and the host retries.
     pub(super) fn hand_over(&self, arrival: Arrival) -> Result<(), Refusal> {
         // A refused arrival must be dropped outside the lock, because it releases its id.
@@ -199,18 +216,11 @@ impl Registry {
         slot.queues.send(queue).map_err(|_| Refusal::NoController)
     }
 
-    /// The discovery log for a host at `peer` that has connected to the address `local`.
-    pub(super) fn records(&self, host: &str, peer: IpAddr, local: SocketAddr) -> Vec<Record> {
-        let state = self.state();
-        let listed = state.subsystems.iter().filter(|(nqn, _)| self.table.lists(nqn, host, peer));
-        let records = listed.flat_map(|(nqn, entry)| {
-            entry.portals.iter().map(move |portal| Record {
-                subsystem: nqn.clone(),
-                tag: portal.tag,
-                host: portal.host.clone().unwrap_or_else(|| local.ip().to_string()),
-                port: portal.port.unwrap_or(local.port()),
-            })
-        });
-        records.collect()
+    /// The discovery log for a host at the address `peer`.
+    pub(super) fn records(&self, host: &str, peer: IpAddr) -> Vec<Arc<Record>> {
+        let mut records: Vec<_> = self.state().subsystems.values().flat_map(|entry| &entry.records).cloned().collect();
+        records.retain(|record| self.table.lists(&record.subsystem, host, peer));
+        records.shrink_to_fit();
+        records
     }
 }

@@ -45,7 +45,7 @@ impl Subsystem {
             read_only: false,
         };
         let (subsystem, portals) = (Self::new(), vec![Address { tag: 1, host: None, port: None }]);
-        if let Some(listing) = registry.set(nqn, Description { namespace, tag: 1, portals }) {
+        if let Some(listing) = registry.set(nqn, Description { namespace, tag: 1, is_owner: true, portals }) {
             spawn_local(subsystem.clone().listen(listing));
         }
         subsystem.serve(Export::new(device, options, None), watch::channel(true).1)
@@ -78,24 +78,26 @@ impl Subsystem {
     ) {
         let (connect, peer) = (arrival.admin.connect.clone(), arrival.admin.peer);
         let (target, initiator) = (connect.subsystem.as_str(), connect.host_name.as_str());
-        if self.logins.is_full() {
+        let host = Host::Nvme(NexusId::nvme(initiator, connect.host_id));
+        if self.logins.is_full() && self.logins.transports().iter().all(|other| other.host != host) {
             return tracing::warn!(target, initiator, %peer, "NVMe connect failed: the volume has too many controllers");
         }
-        let (host, inbox) = (Host::Nvme(NexusId::nvme(initiator, connect.host_id)), Rc::new(Inbox::default()));
+        let inbox = Rc::new(Inbox::new(host.clone()));
         let tsih = arrival.handle.get();
         let status = SessionStatus { initiator: initiator.to_owned(), alias: String::new(), peer, tsih };
-        let on_replace = |older: &SessionStatus, _: &Inbox| {
-            if older.peer.ip() != peer.ip() {
+        let on_replace = |older: &SessionStatus, inbox: &Inbox| {
+            if inbox.is_in_use() {
                 tracing::warn!(
                     target, initiator, old = %older.peer, new = %peer,
-                    "a controller replaces one from another address; if these are two hosts, give each its own NQN and host id"
+                    "a new NVMe controller replaces one that is in use; connect each host once to each gateway, and give \
+                     each host its own NQN and host id"
                 );
             }
         };
-        let entered = self.logins.enter(host.clone(), status, inbox.clone(), on_replace, &mut arrival.terminated);
+        let entered = self.logins.enter(host, status, inbox.clone(), on_replace, &mut arrival.terminated);
         let Some(_admitted) = entered.await else { return };
         let controller = arrival.id.number;
-        let association = match Association::new(&self, arrival, host, inbox, table, namespace) {
+        let association = match Association::new(&self, arrival, inbox, table, namespace) {
             Ok(association) => association,
             Err(error) => return tracing::warn!(target, initiator, %peer, %error, "cannot serve the connection"),
         };

@@ -110,7 +110,8 @@ impl Nvme {
             write_cache: volume.write_cache,
             read_only: volume.options.scsi.read_only,
         };
-        Some(Description { namespace, tag, portals: portals.collect() })
+        let is_owner = volume.export.as_ref() == Some(&self.gateway);
+        Some(Description { namespace, tag, is_owner, portals: portals.collect() })
     }
 }
 

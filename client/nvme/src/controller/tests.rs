@@ -1,0 +1,121 @@
+use bytes::Bytes;
+use client_export::Host;
+use client_export::arbiter::Arbiter;
+use proto::cluster::{NexusId, ScsiOptions};
+
+use super::*;
+use crate::command::{Command, put};
+
+const BYTES: u64 = 1 << 20;
+/// The volume has opened after all replicas lost their caches.
+const AFTER_LOSS: DeviceState = DeviceState { power_on: 1, own_lost: 0, capacity: 0, gone: false };
+const FLUSH: u8 = 0x00;
+const READ: u8 = 0x02;
+
+/// An enabled controller, whose requests succeed at once.
+struct Bench(Controller);
+
+impl Bench {
+    fn new(is_at_owner: bool) -> Self {
+        let id = uuid::Uuid::from_u128(1);
+        let namespace =
+            Namespace { id, bytes: BYTES, block_bytes: 512, stripe_bytes: 4096, write_cache: true, read_only: false };
+        let mut bench = Self(Controller::new(Identity::default(), namespace, 0));
+        if is_at_owner {
+            bench.0.expect_session();
+        }
+        assert_eq!(bench.run(0, 0x7f, &[(11, 0x14), (12, 1)]), Status::SUCCESS);
+        bench
+    }
+
+    fn attach(&mut self, history: &Rc<LossHistory>) {
+        let session = Arbiter::new(ScsiOptions::default()).connect(Host::Nvme(NexusId::nvme("nqn.a", [0; 16])));
+        self.0.attach(session, history.clone(), AFTER_LOSS, BYTES, &mut Vec::new());
+    }
+
+    fn run(&mut self, queue: u16, opcode: u8, dwords: &[(usize, u32)]) -> Status {
+        let (mut command, mut out) = ([0; 64], Vec::new());
+        command[0] = opcode;
+        dwords.iter().for_each(|(number, value)| put(&mut command, 4 * number, value.to_le_bytes()));
+        self.0.submit(queue, Submission::new(Command(command), Bytes::new()), &mut out);
+        if let Output::Submit { tag, .. } = out[0] {
+            out.clear();
+            self.0.ended(tag, Ok(BlockOutcome::Done(Vec::new())), &mut out);
+        }
+        let Output::Complete { completion, .. } = &out[0] else { panic!("no completion: {out:?}") };
+        completion.status
+    }
+
+    fn read_effects(&mut self) {
+        assert_eq!(self.run(0, 0x02, &[(8, 4096), (10, 1023 << 16 | 5)]), Status::SUCCESS);
+    }
+
+    fn read(&mut self, block: u32) -> Status {
+        self.run(1, READ, &[(1, 1), (8, 512), (10, block)])
+    }
+
+    fn flush(&mut self) -> Status {
+        self.run(1, FLUSH, &[(1, 1)])
+    }
+}
+
+#[test]
+fn only_a_host_that_has_just_found_the_volume_is_exempt_from_a_loss() {
+    // Whether the gateway is the owner, whether the effects are read before or after attaching, and the first block.
+    for (is_at_owner, before, after, block, expected) in [
+        (true, false, true, 0, Status::SUCCESS),
+        (true, true, false, 0, Status::SUCCESS),
+        (true, false, true, 1, Status::WRITE_FAULT),
+        (true, false, false, 0, Status::WRITE_FAULT),
+        (false, true, false, 0, Status::WRITE_FAULT),
+    ] {
+        let mut bench = Bench::new(is_at_owner);
+        if before {
+            bench.read_effects();
+        }
+        bench.attach(&Rc::default());
+        if after {
+            bench.read_effects();
+        }
+        assert_eq!(bench.read(block), Status::SUCCESS);
+        assert_eq!(bench.flush(), expected, "{:?}", (is_at_owner, before, after, block));
+    }
+}
+
+#[test]
+fn new_controller_fails_a_flush_again_until_the_loss_is_acknowledged() {
+    let history = Rc::default();
+    let connect = || {
+        let mut bench = Bench::new(true);
+        bench.attach(&history);
+        bench
+    };
+    let mut first = connect();
+    assert_eq!([first.flush(), first.flush()], [Status::WRITE_FAULT; 2]);
+    first.0.loss_delivered(1);
+    assert_eq!(first.flush(), Status::SUCCESS);
+    let mut second = connect();
+    assert_eq!(second.flush(), Status::WRITE_FAULT);
+    second.0.acknowledge_loss(1);
+    assert_eq!(connect().flush(), Status::SUCCESS);
+}
+
+#[test]
+fn controller_serves_exactly_one_volume_session() {
+    let mut bench = Bench::new(false);
+    assert_eq!(bench.read(0), Status::INACCESSIBLE);
+    bench.attach(&Rc::default());
+    assert_eq!([bench.read(2047), bench.read(2048)], [Status::SUCCESS, Status::LBA_OUT_OF_RANGE]);
+    bench.0.detach(&mut Vec::new());
+    assert_eq!(bench.0.ending(), Some(End::Withdrawn));
+}
+
+#[test]
+fn bytes_that_are_read_after_the_keep_alive_has_expired_end_the_controller() {
+    let mut bench = Bench::new(true);
+    assert_eq!(bench.run(0, 0x09, &[(10, 0x0f), (11, 5_000)]), Status::SUCCESS);
+    bench.0.heard(9_999, &mut Vec::new());
+    assert_eq!(bench.0.ending(), None);
+    bench.0.heard(19_999, &mut Vec::new());
+    assert_eq!(bench.0.ending(), Some(End::Silent));
+}

@@ -1,0 +1,165 @@
+use std::cell::RefCell;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use client_block::block::{BlockDevice, BlockOutcome, BlockRequest, CompletionSink, DeviceInfo, DeviceState};
+use client_export::table::SessionTable;
+use tokio::sync::watch;
+use tokio::task::{LocalSet, spawn_local};
+
+use super::{Portal, Registry, Service, Subsystem};
+use crate::command::Status;
+use crate::initiator::{Controller, Error, Options};
+
+const NQN: &str = "nqn.2026-11.io.md99:tank";
+
+/// A device whose requests wait for the test.
+struct Device {
+    held: RefCell<Vec<(Rc<dyn CompletionSink>, u64)>>,
+    state: watch::Sender<DeviceState>,
+}
+
+impl Device {
+    fn complete_all(&self) {
+        self.held.take().into_iter().for_each(|(sink, tag)| sink.complete(tag, BlockOutcome::Done(Vec::new())));
+    }
+}
+
+impl BlockDevice for Device {
+    fn info(&self) -> DeviceInfo {
+        DeviceInfo { id: uuid::Uuid::from_u128(1), name: "tank".into(), bytes: 1 << 20, chunk: 4096, write_cache: true }
+    }
+
+    fn submit(&self, sink: &Rc<dyn CompletionSink>, tag: u64, _: BlockRequest) {
+        self.held.borrow_mut().push((sink.clone(), tag));
+    }
+
+    fn abort(&self, _: &Rc<dyn CompletionSink>, _: u64) {}
+
+    fn watch(&self) -> watch::Receiver<DeviceState> {
+        self.state.subscribe()
+    }
+}
+
+struct Target {
+    device: Rc<Device>,
+    table: SessionTable,
+    registry: Registry,
+    service: Rc<Service>,
+    addr: SocketAddr,
+}
+
+async fn with_target(power_on: u64, test: impl AsyncFnOnce(Target)) {
+    let run = async {
+        let state = watch::Sender::new(DeviceState { power_on, own_lost: 0, capacity: 0, gone: false });
+        let (device, table) = (Rc::new(Device { held: RefCell::default(), state }), SessionTable::default());
+        let registry = Registry::new(table.clone());
+        let service = Subsystem::serve_device(&registry, NQN, device.clone());
+        let portal = Portal::bind(([127, 0, 0, 1], 0).into(), registry.clone()).unwrap();
+        let addr = portal.local_addr().unwrap();
+        spawn_local(portal.run(std::future::pending()));
+        test(Target { device, table, registry, service, addr }).await;
+    };
+    tokio::time::timeout(Duration::from_secs(100), LocalSet::new().run_until(run)).await.expect("the test is stuck");
+}
+
+async fn until(holds: impl Fn() -> bool) {
+    while !holds() {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+}
+
+impl Target {
+    /// Starts a write, and waits until the device holds it.
+    async fn hold_write(&self, controller: &Controller) -> tokio::task::JoinHandle<Result<(), Error>> {
+        let controller = controller.clone();
+        let write = spawn_local(async move { controller.write(0, Bytes::from(vec![1; 512]), false).await });
+        until(|| !self.device.held.borrow().is_empty()).await;
+        write
+    }
+}
+
+#[tokio::test]
+async fn reconnect_waits_for_the_writes_of_the_earlier_controller() {
+    with_target(0, async |target| {
+        let (addr, options) = (target.addr, Options::new(NQN));
+        let write = target.hold_write(&Controller::connect(addr, &options).await.unwrap()).await;
+        let second = spawn_local(async move { Controller::connect(addr, &options).await });
+        assert!(write.await.unwrap().is_err());
+        // Another host connects meanwhile, which takes longer than the second controller would need.
+        let _other = Controller::connect(addr, &Options::new(NQN)).await.unwrap();
+        assert!(!second.is_finished());
+        target.device.complete_all();
+        second.await.unwrap().unwrap();
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn disconnected_controller_is_listed_until_its_write_has_finished() {
+    with_target(0, async |target| {
+        let options = Options::new(NQN);
+        let write = target.hold_write(&Controller::connect(target.addr, &options).await.unwrap()).await;
+        target.table.disconnect(NQN, &options.host_nqn);
+        assert!(write.await.unwrap().is_err());
+        assert!(target.table.sessions()[0].ending);
+        target.device.complete_all();
+        until(|| target.table.sessions().is_empty()).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn closing_volume_answers_a_write_and_a_superseded_one_does_not() {
+    for is_superseded in [false, true] {
+        with_target(0, async |target| {
+            let controller = Controller::connect(target.addr, &Options::new(NQN)).await.unwrap();
+            let (write, service) = (target.hold_write(&controller).await, target.service.clone());
+            let closed = spawn_local(async move { service.close(Duration::from_secs(100)).await });
+            // The close begins during this round trip.
+            controller.admin(crate::initiator::Command::keep_alive()).await.unwrap();
+            target.device.complete_all();
+            target.device.state.send_modify(|state| state.gone = is_superseded);
+            assert_eq!(write.await.unwrap().is_ok(), !is_superseded);
+            closed.await.unwrap();
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn cache_loss_fails_one_flush_on_any_of_the_queues() {
+    with_target(1, async |target| {
+        let controller =
+            Controller::connect(target.addr, &Options { io_queues: 2, ..Options::new(NQN) }).await.unwrap();
+        for expected in [false, true, true] {
+            let complete = async {
+                until(|| !target.device.held.borrow().is_empty()).await;
+                target.device.complete_all();
+            };
+            assert_eq!(tokio::join!(controller.flush(), complete).0.is_ok(), expected);
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn host_is_told_to_retry_a_subsystem_that_may_return() {
+    with_target(0, async |target| {
+        let controller = Controller::connect(target.addr, &Options::new(NQN)).await.unwrap();
+        target.registry.retain(|_| false);
+        controller.closed().await;
+        for (expected, status) in [
+            (None, Status::INVALID_CONNECT.temporary()),
+            (Some([NQN.to_owned()].into()), Status::INVALID_CONNECT.temporary()),
+            (Some([].into()), Status::INVALID_CONNECT),
+        ] {
+            target.registry.expect(expected);
+            let refused = Controller::connect(target.addr, &Options::new(NQN)).await.unwrap_err();
+            assert_eq!(refused, Error::Refused(crate::initiator::Status(status.0)));
+        }
+    })
+    .await;
+}
