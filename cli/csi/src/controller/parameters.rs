@@ -163,7 +163,7 @@ impl<'a> Reader<'a> {
             None => Err(Status::invalid_argument("backupTo and the keep parameters need snapshotEvery")),
             Some(_) if (1..=Schedule::MAX_KEPT).contains(&kept) => Ok(Some(schedule)),
             Some(_) => Err(Status::invalid_argument(format!(
-                "snapshotEvery needs keepLast, keepHourly, keepDaily or keepWeekly, which keep 1 to {} snapshots together",
+                "snapshotEvery needs keepLast, keepHourly, keepDaily or keepWeekly, which keep 1 to {} in all",
                 Schedule::MAX_KEPT
             ))),
         }

@@ -35,8 +35,8 @@ impl Controller {
         Ok(pb::DeleteVolumeResponse {})
     }
 
-    /// Deletes a volume, or hides it while it has snapshots. md99 stores those in the volume, and CSI requires that they
-    /// outlive it. The caller holds the volume's lock.
+    /// Deletes a volume, or hides it while it has snapshots. md99 stores those in the volume, and CSI requires that
+    /// they outlive it. The caller holds the volume's lock.
     pub(super) async fn retire(&self, volume: &Volume) -> Answer {
         let name = &volume.name;
         if !volume.initiators.is_empty() {

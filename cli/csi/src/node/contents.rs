@@ -4,11 +4,11 @@
 //! that it was never used, and a direct read agrees.
 
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::time::Duration;
 
 use cli_host::disk::Disk;
 use cli_host::{Failure, Outcome};
 use rustix::fs::OFlags;
-use std::time::Duration;
 
 use crate::capability::FileSystem;
 use crate::labels;

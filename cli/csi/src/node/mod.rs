@@ -5,6 +5,7 @@
 
 mod contents;
 mod filesystem;
+mod late_paths;
 mod mount_point;
 mod publish;
 mod stage;
@@ -17,6 +18,7 @@ use cli_host::disk::Disk;
 use cli_host::mounts::MountInfo;
 use tonic::Status;
 
+use self::late_paths::LatePaths;
 use crate::api::Api;
 use crate::calls::{internal, service};
 use crate::locks::Locks;
@@ -27,7 +29,8 @@ use crate::{Answer, pb};
 pub struct Node {
     api: Arc<Api>,
     host: Host,
-    locks: Locks,
+    locks: Arc<Locks>,
+    late_paths: LatePaths,
 }
 
 service!(pb::node_server::Node, Node {
@@ -43,7 +46,7 @@ service!(pb::node_server::Node, Node {
 
 impl Node {
     pub fn new(api: Arc<Api>, host: Host) -> Self {
-        Self { api, host, locks: Locks::default() }
+        Self { api, host, locks: Arc::default(), late_paths: LatePaths::default() }
     }
 
     async fn capabilities(&self, _: pb::NodeGetCapabilitiesRequest) -> Answer<pb::NodeGetCapabilitiesResponse> {

@@ -16,6 +16,9 @@ use crate::calls::{internal, required};
 
 /// The file in a staging directory to which a raw block volume's device node is bound.
 const DEVICE_FILE: &str = "device";
+const SCRATCH_SUFFIX: &str = ".read-only";
+/// Making a bind mount read-only would clear these flags of its source.
+const INHERITED_FLAGS: [&str; 3] = ["nosuid", "nodev", "noexec"];
 
 /// A path as the mount table has it.
 #[derive(Debug, PartialEq, Eq)]
@@ -65,9 +68,36 @@ impl MountPoint {
     }
 
     /// Binds a directory, or a device node if `is_file`.
-    pub async fn bind(&self, source: &Path, is_file: bool, options: &[&str]) -> Answer {
+    pub async fn bind(&self, source: &Path, is_file: bool) -> Answer {
         self.create(is_file)?;
-        self.run_mount(&["-o", &[&["bind"], options].concat().join(",")], source).await
+        self.run_mount(&["--bind"], source).await
+    }
+
+    /// Like [`Self::bind`], where `staged` is the mount at `source`.
+    ///
+    /// `mount` makes a bind mount read-only in a second step, which does not propagate from the container to the host.
+    /// A mount that is read-only already keeps that flag in every copy, so the bind passes through a scratch point.
+    pub async fn bind_read_only(&self, source: &Path, is_file: bool, staged: &MountInfo) -> Answer {
+        let inherited = INHERITED_FLAGS.into_iter().filter(|flag| staged.mount_options.contains_key(*flag));
+        let options: Vec<_> = ["bind", "ro"].into_iter().chain(inherited).collect();
+        let scratch = self.scratch();
+        scratch.create(is_file)?;
+        scratch.run_mount(&["-o", &options.join(",")], source).await?;
+        self.bind(&scratch.0, is_file).await?;
+        self.clear_scratch().await
+    }
+
+    /// Removes what an interrupted [`Self::bind_read_only`] has left.
+    pub async fn clear_scratch(&self) -> Answer {
+        let scratch = self.scratch();
+        scratch.unmount().await?;
+        scratch.remove()
+    }
+
+    fn scratch(&self) -> Self {
+        let mut path = self.0.clone().into_os_string();
+        path.push(SCRATCH_SUFFIX);
+        Self(path.into())
     }
 
     async fn run_mount(&self, args: &[&str], source: &Path) -> Answer {

@@ -10,9 +10,6 @@ use crate::pb::volume_capability::access_mode::Mode;
 use crate::target::Attachment;
 use crate::{Answer, pb};
 
-/// Making a bind mount read-only would clear these flags of the staging mount.
-const INHERITED_FLAGS: [&str; 3] = ["nosuid", "nodev", "noexec"];
-
 impl Node {
     pub(super) async fn publish(&self, request: pb::NodePublishVolumeRequest) -> Answer<pb::NodePublishVolumeResponse> {
         let volume = required("volume_id", &request.volume_id)?;
@@ -41,6 +38,7 @@ impl Node {
             return Err(Status::failed_precondition(format!("volume {volume} is staged, but {fault}; {next}")));
         }
 
+        target.clear_scratch().await?;
         let read_only = request.readonly || capability.is_read_only() || is_read_only(&staged);
         if let Some(mount) = target.mount()? {
             if !disk.provides(&mount) {
@@ -59,12 +57,11 @@ impl Node {
             let message = format!("volume {volume} is for one pod, and is published at {}", user.display());
             return Err(Status::failed_precondition(message));
         }
-        let mut options = Vec::new();
         if read_only {
-            options.push("ro");
-            options.extend(INHERITED_FLAGS.into_iter().filter(|flag| staged.mount_options.contains_key(*flag)));
+            target.bind_read_only(source.path(), is_block, &staged).await?;
+        } else {
+            target.bind(source.path(), is_block).await?;
         }
-        target.bind(source.path(), is_block, &options).await?;
         tracing::info!(volume, path = %target, read_only, "volume published");
         Ok(pb::NodePublishVolumeResponse {})
     }
@@ -76,6 +73,7 @@ impl Node {
         let volume = required("volume_id", &request.volume_id)?;
         let target = MountPoint::parse("target_path", &request.target_path)?;
         let _lock = self.locks.take(&[volume]).await?;
+        target.clear_scratch().await?;
         target.unmount().await?;
         target.remove()?;
         tracing::info!(volume, path = %target, "volume unpublished");

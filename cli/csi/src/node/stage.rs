@@ -8,6 +8,7 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use super::contents::{self, Contents};
+use super::late_paths::Incomplete;
 use super::mount_point::{MountPoint, is_read_only, other_use};
 use super::{Node, filesystem};
 use crate::calls::{internal, is_uncertain, required};
@@ -68,6 +69,7 @@ impl Node {
         let staged: Answer<_> = staged.await;
         // Kubernetes does not unstage a volume whose staging has failed.
         if staged.is_err() && other_use(&transport.disks(), &[])?.is_none() {
+            self.late_paths.stop(volume);
             let released = async {
                 self.release(&*transport, &[]).await?;
                 transport::forget_records(&self.host, volume).await.map_err(internal)
@@ -126,7 +128,7 @@ impl Node {
         Ok(false)
     }
 
-    /// The volume's device. Sessions that nothing uses are replaced, because their portals, rights or size may be stale.
+    /// The volume's device. Unused sessions are replaced, because their portals, rights or size may be stale.
     async fn open(&self, staging: &Staging<'_>, transport: &dyn Transport) -> Answer<Disk> {
         for disk in transport.disks() {
             let Some(user) = other_use(std::slice::from_ref(&disk), &[])? else { continue };
@@ -135,16 +137,20 @@ impl Node {
             }
             let (target, user) = (&staging.attachment.target.name, user.display());
             return Err(Status::failed_precondition(format!(
-                "the target {target} leads to another volume on this worker, which is mounted at {user}; give each md99 \
-                 cluster its own IQN prefix"
+                "the target {target} leads to another volume on this worker, which is mounted at {user}; give each \
+                 md99 cluster its own IQN prefix"
             )));
         }
+        self.late_paths.stop(staging.volume);
         self.release(transport, &[]).await?;
         let target = self.current_target(staging).await?;
-        transport
-            .connect(&target, staging.chap.as_ref())
-            .await
-            .map_err(|failure| Status::unavailable(failure.to_string()))
+        let connected = transport.connect(&target, staging.chap.as_ref()).await;
+        let disk = connected.map_err(|failure| Status::unavailable(failure.to_string()))?;
+        if transport.paths().all < target.portals.len() {
+            let (volume, host, chap) = (staging.volume.to_owned(), self.host.clone(), staging.chap.clone());
+            self.late_paths.start(self.locks.clone(), Incomplete { volume, host, target, chap });
+        }
+        Ok(disk)
     }
 
     /// Kubernetes keeps a publish context across reboots, and the volume may have moved to other gateways since.
@@ -184,7 +190,7 @@ impl Node {
         if !staging.attachment.read_only && self.contents_label(staging).await?.is_some() {
             self.api.remove_label(staging.volume, labels::CONTENTS).await?;
         }
-        staging.directory.device_file().bind(&disk.node(), true, &[]).await
+        staging.directory.device_file().bind(&disk.node(), true).await
     }
 
     async fn stage_file_system(
@@ -214,8 +220,8 @@ impl Node {
             Contents::FileSystem(kind) => return refuse(format!("holds {kind}; use a class with that fsType")),
             Contents::Unknown => {
                 return refuse(format!(
-                    "holds neither ext4 nor xfs, and may have data, so it is not formatted; if it is empty, give it the \
-                     label {}={} and attach it again",
+                    "holds neither ext4 nor xfs, and may have data, so it is not formatted; if it is empty, give it \
+                     the label {}={} and attach it again",
                     labels::CONTENTS,
                     labels::BLANK
                 ));
@@ -246,8 +252,8 @@ impl Node {
     }
 }
 
-/// Grows the file system of a clone that is larger than its source, for which Kubernetes requests no expansion. A failure
-/// does not keep the pod from its data.
+/// Grows the file system of a clone that is larger than its source, for which Kubernetes requests no expansion. A
+/// failure does not keep the pod from its data.
 async fn fill_disk(staging: &Staging<'_>, kind: FileSystem, disk: &Disk) {
     if !staging.read_only
         && let Err(failure) = filesystem::grow(kind, disk, staging.directory.path()).await
@@ -258,6 +264,6 @@ async fn fill_disk(staging: &Staging<'_>, kind: FileSystem, disk: &Disk) {
 
 fn replaced(volume: &str) -> Status {
     Status::failed_precondition(format!(
-        "volume {volume} has another id or protocol than when it was attached; stop its pods, so that it is attached again"
+        "volume {volume} has changed its id or protocol since it was attached; stop its pods to attach it again"
     ))
 }
