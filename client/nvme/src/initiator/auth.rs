@@ -7,18 +7,15 @@
 //! Success1   type  ID  transaction  hash length  response valid                          response
 //! ```
 
-#[path = "../auth/group.rs"]
-mod group;
-
 use aws_lc_rs::{digest, hmac};
 use bytes::Bytes;
 use proto::cluster::ChapSecret;
 use zeroize::Zeroizing;
 
-use self::group::Group;
 use super::command::{Command, FABRICS};
 use super::connection::Connection;
 use super::{Error, Options, le16, le32};
+use crate::auth::group::Group;
 
 /// Each message starts with its type and its ID.
 const NEGOTIATE: [u8; 2] = [0, 0x00];
