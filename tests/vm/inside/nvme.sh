@@ -39,7 +39,9 @@ start_nvmet() {
     ln -s $subsystem $port/subsystems
 }
 
+# require_keys_at_nvmet DH_GROUP
 require_keys_at_nvmet() {
+    echo "$1" >$NVMET/hosts/$HOST_NQN/dhchap_dhgroup
     cat host.key >$NVMET/hosts/$HOST_NQN/dhchap_key
     cat controller.key >$NVMET/hosts/$HOST_NQN/dhchap_ctrl_key
 }
@@ -102,7 +104,7 @@ connect_all() {
     await has_paths 2
     await test -b "$device"
     nvme list
-    nvme list-subsys "$device"
+    nvme list-subsys
     nvme smart-log "$device"
     equal 'size' "$(blockdev --getsize64 "$device")" $((256 << 20))
     equal 'protocols of the sessions' "$(sessions tank .protocol)" '["nvme","nvme"]'

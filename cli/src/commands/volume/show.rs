@@ -210,9 +210,8 @@ pub(super) fn print_target(status: &ClusterStatus, volume: &VolumeInfo) {
             PortalRole::Floating => " (floating)".into(),
         };
         render::line(format!("portal  {address}{role}"));
-        if is_iscsi {
-            render::line(format!("URL     {}", target_url(address, &target)));
-        }
+        let url = if is_iscsi { target_url(address, &target) } else { format!("nvme://{address}/{target}/1") };
+        render::line(format!("URL     {url}"));
     }
     crate::keys::warn_if_locked(status, volume);
     if let Some(remote) = volume.export.as_ref().filter(|gateway| status.view.is_remote(gateway)) {

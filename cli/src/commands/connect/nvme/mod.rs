@@ -69,7 +69,8 @@ impl<'a> Subsystem<'a> {
         }
         keys::unlock_for_login(cluster, status, volume, &args.key).await?;
         let login = self.login(&fabrics, cluster, volume, args).await?;
-        let probe = Options { host_nqn: login.host.nqn.clone(), chap: login.chap.clone(), ..Options::new(nqn) };
+        let (host_nqn, chap) = (login.host.nqn.clone(), login.chap.clone());
+        let probe = Options { host_nqn, chap, io_queues: 0, ..Options::new(nqn) };
         let Portals { all, reachable } = portals::check(volume, &chosen, &probe).await?;
         let all: Vec<_> = all.into_iter().map(|(portal, _)| portal).collect();
         self.record.write(&Record { portals: all.clone(), chap: login.chap.clone() })?;
