@@ -1,6 +1,7 @@
 //! open-iscsi, with dm-multipath for two gateways or wherever multipathd claims the disk.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use cli_host::disk::{Disk, KernelSession};
 use cli_host::iscsiadm::{Iscsiadm, Startup};
@@ -15,6 +16,9 @@ use uuid::Uuid;
 use super::{DEVICE_TIMEOUT, Host, Paths, RESIZE_TIMEOUT, Transport, any_path, no_disk, resolve, wrong_disk};
 use crate::calls::wait_for;
 use crate::target::{Target, is_of_volume};
+
+/// Limit for dm-multipath to make a map. It waits for udev, which is slow on a busy worker, and a failure logs out.
+const MAP_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// iscsiadm must have the version of iscsid, and reaches it through a socket in its network namespace.
 fn iscsid_root(host: &Host) -> Root {
@@ -108,7 +112,7 @@ impl Iscsi {
             }
         }
         let joined = || self.map().filter(|map| map.is_ready() && disks.iter().all(|disk| disk.map().is_some()));
-        wait_for(DEVICE_TIMEOUT, joined).await.ok_or_else(|| {
+        wait_for(MAP_TIMEOUT, joined).await.ok_or_else(|| {
             Failure::new("dm-multipath did not take the volume's paths")
                 .next("see `multipath -v3` and the blacklist in /etc/multipath.conf")
         })

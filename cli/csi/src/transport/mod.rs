@@ -17,8 +17,8 @@ pub use self::iscsi::{forget_records, initiator_name};
 use self::nvme::Nvme;
 use crate::target::{Target, is_of_volume};
 
-/// Limit for the kernel to present a disk after a login, and again for dm-multipath to make its map.
-const DEVICE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Limit for the kernel to present a disk after a login.
+const DEVICE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Limit for a new size to show after a rescan.
 const RESIZE_TIMEOUT: Duration = Duration::from_secs(10);
 
