@@ -1,5 +1,5 @@
 //! Drives one controller between its sockets and the volume, on the volume's thread. All its queues share one task. On each
-//! wake-up the task processes all pending input, and sends each queue's responses with one system call.
+//! wake-up the task processes the queues that have input, and sends each queue's responses with one system call.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -19,6 +19,7 @@ use tokio::time::{Interval, MissedTickBehavior};
 
 use super::connection::{Broken, Connected, Connection};
 use super::registry::{Arrival, ControllerId};
+use super::signal::Signal;
 use super::subsystem::{Order, Subsystem};
 use crate::auth::{Exchange, Nonces};
 use crate::command::{Status, Submission};
@@ -48,18 +49,21 @@ pub(super) struct Inbox {
     termination: Cell<Option<Termination>>,
     /// The namespace, the volume session or its notices may have changed.
     needs_refresh: Cell<bool>,
-    waker: Cell<Option<Waker>>,
+    /// The controller's task. While it runs, it looks at the inbox without being woken.
+    task: Waker,
+    is_asleep: Cell<bool>,
 }
 
 impl Inbox {
-    pub(super) fn new(host: Host) -> Self {
+    pub(super) fn new(host: Host, task: Waker) -> Self {
         Self {
             host,
             heard_ms: Cell::new(None),
             outcomes: RefCell::default(),
             termination: Cell::new(None),
             needs_refresh: Cell::new(true),
-            waker: Cell::new(None),
+            task,
+            is_asleep: Cell::new(false),
         }
     }
 
@@ -73,8 +77,8 @@ impl Inbox {
     }
 
     fn wake(&self) {
-        if let Some(waker) = self.waker.take() {
-            waker.wake();
+        if self.is_asleep.take() {
+            self.task.wake_by_ref();
         }
     }
 
@@ -120,8 +124,14 @@ struct OpenQueue {
     connection: Connection,
     /// Set while the host authenticates again.
     exchange: Option<Box<Exchange>>,
-    /// The socket had nothing more to read in this turn.
-    is_dry: bool,
+    /// Raised while the socket or the queue's buffer may hold a command.
+    input: Signal,
+}
+
+impl OpenQueue {
+    fn new(connected: Connected, task: &Waker) -> io::Result<Box<Self>> {
+        Ok(Box::new(Self { connection: connected.open()?, exchange: None, input: Signal::new(task) }))
+    }
 }
 
 /// A failed flush that reports a cache loss (R9). NVMe has no acknowledgement for a completion.
@@ -144,9 +154,11 @@ pub(super) struct Association<'a> {
     namespace: watch::Receiver<Namespace>,
     attachment: Option<Attachment>,
     /// By queue id.
-    queues: Vec<Option<OpenQueue>>,
+    queues: Vec<Option<Box<OpenQueue>>>,
     /// The queue that is read first in the next round, so that all share the controller's memory.
     first: usize,
+    /// Raised for `joining`, `terminated` and `tick`.
+    control: Signal,
     joining: mpsc::UnboundedReceiver<Connected>,
     terminated: Option<oneshot::Receiver<Termination>>,
     loss: Option<LossReport>,
@@ -154,7 +166,6 @@ pub(super) struct Association<'a> {
     close_by: Option<u64>,
     tick: Interval,
     outputs: Vec<Output>,
-    outcomes: Outcomes,
     /// The session table lists the controller until the volume has finished its commands.
     _held: (ControllerId, Handle),
 }
@@ -183,11 +194,12 @@ impl<'a> Association<'a> {
             controller,
             connect,
             peer,
-            inbox,
             table,
             namespace,
             attachment: None,
-            queues: vec![Some(OpenQueue { connection: admin.open()?, exchange: None, is_dry: false })],
+            queues: vec![Some(OpenQueue::new(admin, &inbox.task)?)],
+            control: Signal::new(&inbox.task),
+            inbox,
             first: 0,
             joining,
             terminated: Some(terminated),
@@ -195,7 +207,6 @@ impl<'a> Association<'a> {
             close_by: None,
             tick,
             outputs: Vec::new(),
-            outcomes: Vec::new(),
             _held: (id, handle),
         })
     }
@@ -206,22 +217,21 @@ impl<'a> Association<'a> {
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<End> {
-        // While the task runs, it looks at its inbox without being woken.
-        self.inbox.waker.take();
-        self.poll_channels(cx);
-        self.queues.iter_mut().flatten().for_each(|queue| queue.is_dry = false);
+        self.inbox.is_asleep.set(false);
+        if self.control.is_raised() {
+            self.poll_control();
+        }
         for _ in 0..ROUNDS_PER_TURN {
-            let now = now_ms();
-            self.controller.check_keep_alive(now, &mut self.outputs);
-            if self.close_by.is_some_and(|at| now >= at) {
-                self.controller.end(End::Withdrawn, &mut self.outputs);
+            // The device's state comes first, because the requests may have completed after it changed.
+            self.follow_device();
+            if !self.inbox.is_empty() {
+                self.take_inbox();
             }
-            self.take_inbox(now);
-            self.check_delivery(now);
+            self.check_delivery();
             let has_read = self.read(cx);
+            self.apply();
             // Check before every write: a superseded gateway must not respond (R1).
             self.follow_device();
-            self.apply();
             let has_written = matches!(self.controller.ending(), None | Some(End::Closed)) && self.write(cx);
             if let Some(end) = self.controller.ending().filter(|end| *end != End::Closed || self.unsent() == 0) {
                 self.queues.clear();
@@ -234,28 +244,27 @@ impl<'a> Association<'a> {
                 }
             }
             // Writing frees memory, which may admit commands that are waiting.
-            let may_read = (has_read || has_written) && self.queues.iter().flatten().any(|queue| !queue.is_dry);
-            if !may_read && self.inbox.is_empty() {
-                return self.sleep(cx);
+            let may_read = (has_read || has_written) && self.queues.iter().flatten().any(|it| it.input.is_raised());
+            if !may_read && self.inbox.is_empty() && self.outputs.is_empty() {
+                if self.awaits_delivery() {
+                    self.tick.reset_after(DELIVERY_POLL);
+                }
+                self.inbox.is_asleep.set(true);
+                return Poll::Pending;
             }
         }
         cx.waker().wake_by_ref();
         Poll::Pending
     }
 
-    fn sleep(&mut self, cx: &mut Context<'_>) -> Poll<End> {
-        if self.awaits_delivery() {
-            self.tick.reset_after(DELIVERY_POLL);
+    /// Checks the deadlines, and takes the session table's order to end and new I/O queues.
+    fn poll_control(&mut self) {
+        let (cx, now) = (&mut self.control.lower(), now_ms());
+        while self.tick.poll_tick(cx).is_ready() {}
+        self.controller.check_keep_alive(now, &mut self.outputs);
+        if self.close_by.is_some_and(|at| now >= at) {
+            self.controller.end(End::Withdrawn, &mut self.outputs);
         }
-        if self.tick.poll_tick(cx).is_ready() {
-            cx.waker().wake_by_ref();
-        }
-        self.inbox.waker.set(Some(cx.waker().clone()));
-        Poll::Pending
-    }
-
-    /// Takes the session table's order to end, and new I/O queues.
-    fn poll_channels(&mut self, cx: &mut Context<'_>) {
         if let Some(Poll::Ready(why)) = self.terminated.as_mut().map(|terminated| Pin::new(terminated).poll(cx)) {
             self.terminated = None;
             self.inbox.terminate(why.unwrap_or(Termination::Disconnected));
@@ -263,19 +272,15 @@ impl<'a> Association<'a> {
         while let Poll::Ready(Some(connected)) = self.joining.poll_recv(cx) {
             let id = usize::from(connected.connect.queue);
             self.queues.resize_with(self.queues.len().max(id + 1), || None);
-            self.queues[id] =
-                connected.open().ok().map(|connection| OpenQueue { connection, exchange: None, is_dry: false });
+            self.queues[id] = OpenQueue::new(connected, &self.inbox.task).ok();
         }
     }
 
-    fn take_inbox(&mut self, now: u64) {
-        // The device's state comes first, because the requests may have completed after it changed.
-        self.follow_device();
+    fn take_inbox(&mut self) {
         if self.inbox.needs_refresh.take() {
-            self.refresh(now);
+            self.refresh();
         }
-        std::mem::swap(&mut self.outcomes, &mut *self.inbox.outcomes.borrow_mut());
-        for (tag, result) in self.outcomes.drain(..) {
+        for (tag, result) in self.inbox.outcomes.borrow_mut().drain(..) {
             self.controller.ended(tag, result, &mut self.outputs);
         }
         self.apply();
@@ -297,7 +302,7 @@ impl<'a> Association<'a> {
         self.controller.detach(&mut self.outputs);
     }
 
-    fn refresh(&mut self, now: u64) {
+    fn refresh(&mut self) {
         if let Some(why) = self.inbox.termination.take() {
             self.controller.end(End::Terminated(why), &mut self.outputs);
         }
@@ -312,7 +317,7 @@ impl<'a> Association<'a> {
         }
         if must_close {
             self.controller.close();
-            self.close_by.get_or_insert(now + CLOSE_TIME_MS);
+            self.close_by.get_or_insert(now_ms() + CLOSE_TIME_MS);
         }
         if self.attachment.is_none()
             && self.controller.ending().is_none()
@@ -332,16 +337,17 @@ impl<'a> Association<'a> {
         self.queues.iter().flatten().map(|queue| queue.connection.queue.unsent()).sum()
     }
 
-    /// Reads each queue at most once, and starts its commands. Returns whether anything was read.
+    /// Reads each queue that has input at most once, and starts its commands. Returns whether anything was read.
     fn read(&mut self, cx: &mut Context<'_>) -> bool {
         let (count, mut has_read) = (self.queues.len(), false);
-        self.first = (self.first + 1) % count.max(1);
-        for id in (self.first..count).chain(0..self.first) {
-            let Some(mut queue) = self.queues[id].take_if(|queue| !queue.is_dry) else { continue };
+        let first = self.first.min(count);
+        for id in (first..count).chain(0..first) {
+            let Some(mut queue) = self.queues[id].take_if(|queue| queue.input.is_raised()) else { continue };
             let read = self.read_queue(id as u16, &mut queue, cx);
             self.queues[id] = Some(queue);
             match read {
-                Ok(is_read) => has_read |= is_read,
+                Ok(false) => {}
+                Ok(true) => (self.first, has_read) = (id + 1, true),
                 Err(broken) => self.drop_queue(id, &broken, cx),
             }
         }
@@ -360,6 +366,8 @@ impl<'a> Association<'a> {
                     && !self.awaits_delivery()
             };
             if !has_room || self.controller.ending().is_some() {
+                // The keep-alive timer is checked again before the commands that wait can start.
+                self.control.raise();
                 return Ok(has_read);
             }
             if let Some(submission) = queue.connection.queue.receive()? {
@@ -377,10 +385,10 @@ impl<'a> Association<'a> {
             if has_read {
                 return Ok(true);
             }
-            let Poll::Ready(()) = queue.connection.poll_read(cx)? else {
-                queue.is_dry = true;
+            if queue.connection.poll_read(&mut queue.input.lower())?.is_pending() {
                 return Ok(false);
-            };
+            }
+            queue.input.raise();
             has_read = true;
             let now = now_ms();
             self.controller.heard(now, &mut self.outputs);
@@ -436,6 +444,9 @@ impl<'a> Association<'a> {
 
     /// Carries out the controller's outputs. The export only queues its results in the inbox.
     fn apply(&mut self) {
+        if self.outputs.is_empty() {
+            return;
+        }
         for output in self.outputs.drain(..) {
             match (output, &self.attachment) {
                 (Output::Complete { queue, completion }, _) => {
@@ -460,14 +471,15 @@ impl<'a> Association<'a> {
         matches!(self.loss, Some(LossReport::Sent { .. }))
     }
 
-    fn check_delivery(&mut self, now: u64) {
+    fn check_delivery(&mut self) {
         if let Some(LossReport::Sent { losses, queue, position }) = self.loss
-            && let Some(Some(OpenQueue { connection, .. })) = self.queues.get_mut(queue)
+            && let Some(Some(open)) = self.queues.get_mut(queue)
         {
+            let connection = &mut open.connection;
             let unacknowledged = proto::socket::unacknowledged(&connection.stream).unwrap_or(0);
             if connection.queue.outbox().written().saturating_sub(unacknowledged) >= position {
                 self.controller.loss_delivered(losses);
-                self.loss = Some(LossReport::Delivered { losses, at_ms: now });
+                self.loss = Some(LossReport::Delivered { losses, at_ms: now_ms() });
             }
         }
     }
@@ -476,7 +488,11 @@ impl<'a> Association<'a> {
     fn write(&mut self, cx: &mut Context<'_>) -> bool {
         let mut has_written = false;
         for id in 0..self.queues.len() {
-            match self.queues[id].as_mut().map(|queue| queue.connection.write(cx)) {
+            match self.queues[id]
+                .as_mut()
+                .filter(|it| it.connection.queue.unsent() > 0)
+                .map(|it| it.connection.write(cx))
+            {
                 Some(Ok(is_written)) => has_written |= is_written,
                 Some(Err(error)) => {
                     self.drop_queue(id, &error.into(), cx);

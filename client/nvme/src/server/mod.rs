@@ -10,6 +10,7 @@ mod connection;
 mod discovery;
 mod portal;
 mod registry;
+mod signal;
 mod subsystem;
 
 pub use portal::Portal;

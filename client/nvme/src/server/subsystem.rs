@@ -5,6 +5,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
+use std::task::Poll;
 use std::time::Duration;
 
 use client_block::block::{BlockDevice, DeviceState};
@@ -82,7 +83,8 @@ impl Subsystem {
         if self.logins.is_full() && self.logins.transports().iter().all(|other| other.host != host) {
             return tracing::warn!(target, initiator, %peer, "NVMe connect failed: the volume has too many controllers");
         }
-        let inbox = Rc::new(Inbox::new(host.clone()));
+        let task = std::future::poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
+        let inbox = Rc::new(Inbox::new(host.clone(), task));
         let tsih = arrival.handle.get();
         let status = SessionStatus { initiator: initiator.to_owned(), alias: String::new(), peer, tsih };
         let on_replace = |older: &SessionStatus, inbox: &Inbox| {
