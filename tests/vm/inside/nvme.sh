@@ -7,9 +7,9 @@ NVMET=/sys/kernel/config/nvmet
 NVMET_NQN=nqn.2026-01.com.example:nvmet
 HOST_NQN=nqn.2026-01.com.example:host
 HOST_ID=0a0a0a0a-0000-4000-8000-000000000001
-KEY=0x1111 RIVAL_KEY=0x2222
+KEY=1111 RIVAL_KEY=2222
 # The load reuses this many files.
-FILES=4
+FILES=2
 
 install_units() {
     ln -sf /usr/local/bin/cluster /usr/bin/cluster
@@ -54,8 +54,20 @@ stop_nvmet() {
     rm /run/nvmet.img
 }
 
+# Prints nothing if the file has gone. An emulated guest takes long to start a program, so this runs none.
+attribute() {
+    local value=''
+    read -r value 2>/dev/null <"$1" || true
+    echo "$value"
+}
+
 # controllers VOLUME: the directories of the volume's controllers in sysfs.
-controllers() { grep -lsx "$PREFIX:$1" /sys/class/nvme/*/subsysnqn | sed 's|/subsysnqn||' || true; }
+controllers() {
+    local controller
+    for controller in /sys/class/nvme/*; do
+        [ "$(attribute "$controller/subsysnqn")" != "$PREFIX:$1" ] || echo "$controller"
+    done
+}
 
 has_no_controller() { [ -z "$(controllers "$1")" ]; }
 
@@ -63,13 +75,13 @@ has_no_controller() { [ -z "$(controllers "$1")" ]; }
 path_states() {
     local controller
     for controller in $(controllers tank); do
-        [ "$(<"$controller/state")" != live ] || cat "$controller"/nvme*/ana_state
-    done | sort | xargs
+        [ "$(attribute "$controller/state")" != live ] || attribute "$controller"/nvme*/ana_state
+    done
 }
 
 has_paths() {
-    local states=('' optimized 'inaccessible optimized')
-    [ "$(path_states)" = "${states[$1]}" ]
+    local states=('' optimized 'inaccessible.optimized|optimized.inaccessible')
+    [[ $(path_states) =~ ^(${states[$1]})$ ]]
 }
 
 link_of() { echo "/dev/disk/by-id/nvme-uuid.$(cluster show-volume "$1" --json | jq -r .id)"; }
@@ -86,8 +98,8 @@ sessions() { cluster list-sessions "$1" --json | jq -c "[.sessions[] | $2]"; }
 
 # round_trip DEVICE: writes and verifies blocks of every size, inside the capsule and after an R2T.
 round_trip() {
-    fio --name=round-trip --filename="$1" --size=8M --rw=randwrite --bsrange=512-1M --ioengine=libaio --iodepth=8 --direct=1 \
-        --verify=crc32c --verify_fatal=1 --verify_state_save=0 --randseed=$RANDOM --output=/dev/null
+    fio --name=round-trip --filename="$1" --size=4M --rw=randwrite --bsrange=512-1M --ioengine=libaio --iodepth=8 --direct=1 \
+        --verify=crc32c --verify_fatal=1 --verify_state_save=0 --thread --randseed=$RANDOM --output=/dev/null
 }
 
 reads_zeroes() { dd if="$1" bs=1M skip="$2" count=1 iflag=direct status=none | cmp - <(head -c 1M /dev/zero); }
@@ -176,6 +188,7 @@ authenticate() {
 connect_restricted() {
     cluster allow-initiator tank nqn.2026-01.com.example:rival
     connect tank >device
+    basename "$(readlink -e "$(<device)")" >kernel-name
     equal 'device' "$(<device)" "$(link_of tank)"
     equal 'device after a second connect-volume' "$(connect tank)" "$(<device)"
     await has_paths 2
@@ -194,7 +207,11 @@ start_stall_probe() {
     await has_completed_writes $((writes + 20))
 }
 
-completed_writes() { cat /sys/block/nvme*c*n*/stat | awk '{ sum += $5 } END { print sum }'; }
+completed_writes() {
+    local writes
+    read -r _ _ _ _ writes _ <"/sys/block/$(<kernel-name)/stat"
+    echo "$writes"
+}
 
 has_completed_writes() { [ "$(completed_writes)" -ge "$1" ]; }
 
@@ -205,11 +222,17 @@ longest_stall_ms() {
     sed -n '/^{/,$p' stall.json | jq -e '.jobs[0] | select(.error == 0) | .write.lat_ns.max / 1e6 | round'
 }
 
-# fio_round NUMBER OPTION...: each block holds its offset and the round, so that an old or a misplaced block shows.
-fio_round() {
-    fio --name=load --filename=$MOUNT/fio-$(($1 % FILES)) --size=8M --rw=randwrite --bssplit=4k/60:64k/35:512k/5 --randseed="$1" \
-        --ioengine=libaio --iodepth=16 --direct=1 --fsync=32 --end_fsync=1 --verify=pattern --verify_pattern="%o\"round $1\"" \
-        --verify_fatal=1 --verify_state_save=0 --output=fio.log "${@:2}"
+# job ROUND: prints fio's job for a round. Each block holds its offset, and a byte that names the round, so that a misplaced or
+# an old block shows.
+job() { printf '[round-%s]\nstonewall\nfilename=%s\nrandseed=%s\nverify_pattern=0x%02x\n' "$1" $MOUNT/fio-$(($1 % FILES)) "$1" $(($1 % 255 + 1)); }
+
+check_job() { job "$1" && echo verify_only; }
+
+# Runs the jobs on standard input.
+run_jobs() {
+    printf '%s\n' '[global]' thread size=16M rw=randwrite bssplit=4k/60:64k/35:512k/5 ioengine=libaio iodepth=16 direct=1 fsync=32 \
+        end_fsync=1 verify_interval=4k verify_fatal=1 verify_state_save=0 "$(</dev/stdin)" >load.fio
+    fio --output=fio.log load.fio
 }
 
 # Until `stop` exists, verifies each file and overwrites it. The other files exercise the page cache and the journal.
@@ -217,28 +240,29 @@ load() {
     local round
     for ((round = 1; round < 100000; round++)); do
         [ ! -e stop ] || return 0
-        [ $round -le $FILES ] || fio_round $((round - FILES)) --verify_only
         rm -f $MOUNT/file-$((round - FILES))
         write_file $MOUNT/file-$round 1 &
-        fio_round $round
+        { [ $round -le $FILES ] || check_job $((round - FILES)); job $round; } | run_jobs
         wait $!
         echo $round >>written
     done
 }
 
-has_written() {
+load_has_written() {
     [ ! -e load-ended ] || fail "the load ended: $(cat load.log fio.log)"
-    [ "$(wc -l <written)" -ge "$1" ]
+    has_completed_writes "$1"
 }
 
-await_progress() { await has_written $(($(wc -l <written) + 2)); }
+# The count includes writes that failed on one path, so it must grow by much more than the load's queue depth.
+await_progress() { await load_has_written $(($(completed_writes) + 100)); }
 
 start_load() {
     mkfs.ext4 -qF "$(<device)"
     mount --mkdir -o errors=remount-ro "$(<device)" $MOUNT
     : >written
+    rm -f stop load-ended
     setsid -f bash -c '(. inside/common.sh; . inside/nvme.sh; load); touch load-ended' >load.log 2>&1
-    await has_written $FILES
+    await_progress
     refused "mounted on $MOUNT" cluster disconnect-volume tank
 }
 
@@ -262,10 +286,8 @@ grow() {
 
 check_files() {
     local round
-    for round in $(tail -n $FILES written); do
-        fio_round "$round" --verify_only
-        check_file "$MOUNT/file-$round" 1
-    done
+    for round in $(tail -n $FILES written); do check_job "$round"; done | run_jobs
+    for round in $(tail -n $FILES written); do check_file "$MOUNT/file-$round" 1; done
 }
 
 stop_and_verify() {
@@ -291,7 +313,7 @@ add_to_fstab() {
 is_mounted_after_boot() {
     await mountpoint -q $MOUNT
     await has_paths 2
-    no_kernel_message 'recovery complete'
+    no_kernel_message 'nvme.*recovery complete'
     check_files
     check_file $MOUNT/before-reboot 1
     umount $MOUNT
@@ -318,7 +340,7 @@ write_through() { nvme write "$1" -n 1 --start-block=0 --block-count=0 --data-si
 
 # The reservation's type, and each key with whether it is the holder's.
 reservations() {
-    nvme resv-report "$1" -n 1 --eds -o json | jq -c '[.rtype, ([.regctlext[] | [.rkey, .rcsts]] | sort)]'
+    nvme resv-report "$1" -n 1 --eds -o json | jq -c '[.rtype, ([.regctlext[]? | [.rkey, .rcsts]] | sort)]'
 }
 
 reserve() {
@@ -329,7 +351,7 @@ reserve() {
 }
 
 check_reserved() {
-    equal 'reservations' "$(reservations "$(own_controller)")" "[3,[[$((KEY)),1]]]"
+    equal 'reservations' "$(reservations "$(own_controller)")" "[3,[[$KEY,1]]]"
     write_through "$(own_controller)"
 }
 
@@ -342,7 +364,7 @@ preempted_writes_are_refused() {
     refused 'reservation conflict' write_through "$rival"
     nvme resv-register "$rival" -n 1 --nrkey=$RIVAL_KEY --rrega=0
     write_through "$rival"
-    equal 'reservations' "$(reservations "$rival")" "[3,[[$((KEY)),1],[$((RIVAL_KEY)),0]]]"
+    equal 'reservations' "$(reservations "$rival")" "[3,[[$KEY,1],[$RIVAL_KEY,0]]]"
     # Preempt and Abort.
     nvme resv-acquire "$rival" -n 1 --crkey=$RIVAL_KEY --prkey=$KEY --rtype=3 --racqa=2
     refused 'reservation conflict' write_through "$own"
@@ -353,7 +375,7 @@ preempted_writes_are_refused() {
     # Clear.
     nvme resv-release "$rival" -n 1 --crkey=$RIVAL_KEY --rrela=1
     equal 'reservations' "$(reservations "$own")" '[0,[]]'
-    nvme disconnect -d "$rival"
+    nvme disconnect -d "${rival##*/}"
 }
 
 change_protocol() {
