@@ -214,7 +214,9 @@ pub struct ClusterView {
 impl ClusterView {
     /// The volume of this id.
     pub fn volume(&self, id: VolumeId) -> Option<&VolumeInfo> {
-        self.volumes.iter().find(|volume| volume.id == id)
+        // Members list volumes by id, and a gateway looks up each of its volumes in every view. Any order still works.
+        let sorted = self.volumes.binary_search_by_key(&id, |volume| volume.id).ok().map(|at| &self.volumes[at]);
+        sorted.or_else(|| self.volumes.iter().find(|volume| volume.id == id))
     }
     /// The volume of this name that has not been deleted.
     pub fn volume_named(&self, name: &str) -> Option<&VolumeInfo> {

@@ -262,7 +262,11 @@ pub struct ClusterStatus {
 impl ClusterStatus {
     /// The last report about this volume's *current* session, if its owner was heard by this leader.
     pub fn session(&self, volume: &VolumeInfo) -> Option<&SessionStatus> {
-        self.sessions.iter().find(|session| session.volume == volume.id && session.epoch == volume.session.epoch)
+        let key = |session: &SessionStatus| (session.volume, session.epoch);
+        let wanted = (volume.id, volume.session.epoch);
+        // Members list sessions by volume. Any order still works.
+        let sorted = self.sessions.binary_search_by_key(&wanted, key).ok().map(|at| &self.sessions[at]);
+        sorted.or_else(|| self.sessions.iter().find(|session| key(session) == wanted))
     }
 
     /// Whether the leader is so new that it may count a running member as down, because that member has not answered yet.
