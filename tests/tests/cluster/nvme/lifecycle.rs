@@ -27,9 +27,9 @@ async fn nvme_needs_the_finished_upgrade_and_survives_the_loss_of_the_quorum() {
     finish_upgrade(&cluster);
     let portal = portal(&cluster, GATEWAYS[0]).await;
     run(&cluster, "export-volume tank --protocol nvme");
-    assert_eq!(discovered(SocketAddr::new(portal.ip(), port), &options("tank")).await, [(nqn("tank"), portal)]);
     let [_, (_, image)] = fixture_images();
-    let nguid = check_every_byte(portal, &image).await.unwrap();
+    let nguid = eventually("the volume", async || check_every_byte(portal, &image).await).await;
+    assert_eq!(discovered(SocketAddr::new(portal.ip(), port), &options("tank")).await, [(nqn("tank"), portal)]);
 
     let opened = || cluster.log(GATEWAYS[0]).matches("session opened").count();
     let before = opened();

@@ -59,7 +59,7 @@ pub async fn protocol_changes_only_without_hosts(cluster: &TestCluster, portal: 
     session.logout().await.unwrap();
 
     run(cluster, "export-volume both --protocol nvme");
-    let controller = Controller::connect(portal, &options("both")).await.unwrap();
+    let controller = attach(portal, &options("both")).await;
     assert_eq!(controller.read(0, 8).await.unwrap(), block(1));
     assert!(iscsi::Session::connect(cluster.portal(GATEWAYS[0]), &iscsi_options).await.is_err());
     assert_eq!(commands::reserve(&controller, commands::REGISTER, 0, &[0, 0xa]).await, 0);
