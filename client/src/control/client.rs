@@ -44,7 +44,7 @@ use uuid::Uuid;
 use super::route::{Route, Routes};
 use crate::clock::now_ms;
 
-/// The first delay between attempts, doubled each time up to [`MAX_BACK_OFF`].
+/// A delay between attempts is half the sum of the earlier delays, within these limits. A new leader is thus found soon.
 const MIN_BACK_OFF: Duration = Duration::from_millis(20);
 const MAX_BACK_OFF: Duration = Duration::from_millis(500);
 /// Timeouts for establishing a connection, and for its pings.
@@ -311,7 +311,7 @@ impl ControlClient {
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
         let started = Instant::now();
-        let mut back_off = MIN_BACK_OFF;
+        let mut slept = Duration::ZERO;
         let mut doubt = false;
         let mut redirects = 0;
         let mut failed = String::new();
@@ -362,6 +362,7 @@ impl ControlClient {
                 }
             };
             redirects = 0;
+            let back_off = (slept / 2).clamp(MIN_BACK_OFF, MAX_BACK_OFF);
             if started.elapsed() + back_off >= deadline {
                 return Err(ControlError::NoAnswer {
                     tried: self.known().addrs.join(", "),
@@ -371,7 +372,7 @@ impl ControlClient {
                 });
             }
             tokio::time::sleep(back_off).await;
-            back_off = (back_off * 2).min(MAX_BACK_OFF);
+            slept += back_off;
         }
     }
 

@@ -37,6 +37,9 @@ pub const REQUEST_MS: u64 = 4_000;
 const READ_RETRY_MS: u64 = 300;
 /// Most pending requests on one member. Further requests are refused as unavailable.
 pub const MAX_WAITING: usize = 4096;
+/// The time for which one follower campaigns alone after the leader's stream has ended.
+#[doc(hidden)]
+pub const TURN_MS: u64 = 25;
 /// A member that is silent for this long counts as down.
 const DOWN_AFTER_MS: u64 = 1_500;
 /// A session report is truncated to this many mirrors, the most that a volume can have.
@@ -159,6 +162,15 @@ pub enum Input {
     SnapshotSent(u64, bool),
     /// This peer reported its software. The report precedes its messages.
     Software(u64, Software),
+    /// The stream of messages from this peer has ended.
+    #[doc(hidden)]
+    Disconnected(u64),
+    /// [`TURN_MS`] have passed while [`ControlCore::has_turns`] held.
+    #[doc(hidden)]
+    Turn,
+    /// The member is about to stop, and passes on its leadership.
+    #[doc(hidden)]
+    HandOver,
 }
 
 /// An action for the driver. Actions must be performed in order.
@@ -319,6 +331,11 @@ impl ControlCore {
     pub fn snapshot_lost(&mut self, id: u64) {
         self.raft.snapshot_sent(id, false);
     }
+    /// Whether the followers campaign in turns, so that [`Input::Turn`] is due.
+    #[doc(hidden)]
+    pub fn has_turns(&self) -> bool {
+        self.raft.has_turns()
+    }
     /// The final state to persist at a clean shutdown.
     pub fn last_words(&mut self) -> Option<Persist> {
         self.raft.last_words()
@@ -348,6 +365,9 @@ impl ControlCore {
             Input::Unreachable(id) => self.raft.unreachable(id),
             Input::SnapshotSent(id, arrived) => self.raft.snapshot_sent(id, arrived),
             Input::Software(id, software) => self.versions.member_reported(&self.machine, NodeId(id), software),
+            Input::Disconnected(id) => self.raft.disconnected(id),
+            Input::Turn => self.raft.next_turn(),
+            Input::HandOver => self.raft.hand_over(|id| self.heard.get(&id).is_some_and(|heard| heard.up)),
         }
         self.drain_raft(now, out)?;
         self.answer_groups(now, out);

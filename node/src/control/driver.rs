@@ -12,9 +12,9 @@ use proto::tls::Tls;
 use raft::prelude::Message;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::MissedTickBehavior;
+use tokio::time::{Instant, MissedTickBehavior};
 
-use super::core::{ControlCore, CoreError, Input, Now, Output, Reply, Request, Ticket};
+use super::core::{ControlCore, CoreError, Input, Now, Output, Reply, Request, TURN_MS, Ticket};
 use crate::metadata::Command;
 use crate::raft::core::Persist;
 use crate::raft::log_store::{LogError, LogStore};
@@ -28,6 +28,9 @@ const MAX_GROUP: usize = 256;
 pub const TICK: Duration = Duration::from_millis(100);
 /// Ticks are delivered in batches of one heartbeat interval, so that an idle member wakes only for heartbeats.
 const TICKS_AT_ONCE: u32 = 2;
+const TURN: Duration = Duration::from_millis(TURN_MS);
+/// The longest that a leader delays its stop for a successor.
+const HAND_OVER: Duration = Duration::from_millis(300);
 
 /// Why a member stopped on its own.
 #[derive(Debug, thiserror::Error)]
@@ -48,6 +51,7 @@ enum Event {
     Messages(Vec<Message>),
     Request(Request, oneshot::Sender<Result<Reply, Refusal>>),
     Software(u64, Software),
+    Disconnected(u64),
     Delivery(Delivery),
     Persisted(u64),
     LogFailed(LogError),
@@ -128,6 +132,11 @@ impl ControlHandle {
         let _ = self.events.send(Event::Software(from, software)).await;
     }
 
+    /// Returns a guard that reports the end of the stream from this peer when it is dropped.
+    pub(crate) fn stream_from(&self, peer: u64) -> PeerStream {
+        PeerStream { peer, events: self.events.clone() }
+    }
+
     /// The metadata that this member has applied, and its raft term.
     ///
     /// # Errors
@@ -150,9 +159,22 @@ impl ControlHandle {
         self.shown.clone()
     }
 
-    /// Stops the driver, which first writes its commit index.
+    /// Stops the driver, which first passes on its leadership and writes its commit index.
     pub async fn stop(&self) {
         let _ = self.events.send(Event::Stop).await;
+    }
+}
+
+/// See [`ControlHandle::stream_from`].
+pub(crate) struct PeerStream {
+    peer: u64,
+    events: mpsc::Sender<Event>,
+}
+
+impl Drop for PeerStream {
+    fn drop(&mut self) {
+        // If the queue is full, the election timeout finds the loss.
+        let _ = self.events.try_send(Event::Disconnected(self.peer));
     }
 }
 
@@ -263,6 +285,14 @@ fn write(
     }
 }
 
+/// Waits for the deadline, or for ever.
+async fn until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => tokio::time::sleep_until(deadline).await,
+        None => std::future::pending().await,
+    }
+}
+
 struct Driver {
     core: ControlCore,
     /// The member listens on a wildcard address, so it announces the address in the metadata.
@@ -285,9 +315,20 @@ impl Driver {
         // A process that was frozen must not mistake the missed ticks for its peers' silence.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         self.update_peers();
+        let (mut turn_at, mut stop_at) = (None, None);
         loop {
+            if stop_at.is_some() && !self.core.raft().is_handing_over() {
+                break;
+            }
+            turn_at = self.core.has_turns().then(|| turn_at.unwrap_or_else(|| Instant::now() + TURN));
             let event = tokio::select! {
                 event = self.receiver.recv() => event,
+                () = until(stop_at) => break,
+                () = until(turn_at) => {
+                    turn_at = None;
+                    self.step(Input::Turn)?;
+                    continue;
+                }
                 _ = ticks.tick() => {
                     self.tick()?;
                     continue;
@@ -297,6 +338,7 @@ impl Driver {
                 None => return Ok(()),
                 Some(Event::Messages(messages)) => Input::Messages(messages),
                 Some(Event::Software(id, software)) => Input::Software(id, software),
+                Some(Event::Disconnected(id)) => Input::Disconnected(id),
                 Some(Event::Request(request, answer)) => {
                     self.last_ticket += 1;
                     self.answers.insert(self.last_ticket, answer);
@@ -316,16 +358,18 @@ impl Driver {
                     let _ = answer.send((events.list(query), events.through()));
                     continue;
                 }
-                Some(Event::Stop) => {
-                    if let (Some(words), Some(persists)) = (self.core.last_words(), &self.persists) {
-                        let _ = persists.send(words);
-                    }
-                    self.persists = None;
-                    return Ok(());
+                Some(Event::Stop) if self.core.raft().leads() => {
+                    stop_at.get_or_insert_with(|| Instant::now() + HAND_OVER);
+                    Input::HandOver
                 }
+                Some(Event::Stop) => break,
             };
             self.step(input)?;
         }
+        if let (Some(words), Some(persists)) = (self.core.last_words(), self.persists.take()) {
+            let _ = persists.send(words);
+        }
+        Ok(())
     }
 
     fn tick(&mut self) -> Result<(), DriverError> {

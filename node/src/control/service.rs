@@ -196,7 +196,7 @@ impl Raft for Services {
     async fn messages(&self, rpc: Rpc<Streaming<pb::RaftBatch>>) -> Answer<pb::RaftStreamEnd> {
         let (cluster, handle) = self.of_cluster()?;
         let (sender, mut batches) = (caller(&rpc), rpc.into_inner());
-        let mut is_first = true;
+        let mut peer_stream = None;
         let stream = self.raft_streams.open();
         while let Some(batch) = batches.message().await? {
             if !sender.may_act_as_member(NodeId(batch.from)) {
@@ -209,7 +209,8 @@ impl Raft for Services {
                 Ok(messages) => {
                     stream.delivered(NodeId(batch.from), &batch.control_addr);
                     // A stream comes from one process, so one report is enough.
-                    if std::mem::take(&mut is_first) {
+                    if peer_stream.is_none() {
+                        peer_stream = Some(handle.stream_from(batch.from));
                         handle.peer_software(batch.from, convert::sender_software(batch.software)).await;
                     }
                     if !handle.messages(batch.from, batch.control_addr, messages).await {

@@ -16,12 +16,14 @@
 //! restart loads the snapshot and applies the log again as it is committed.
 
 mod members;
+mod succession;
 
 use proto::mutant::{self, Mutant};
 use raft::prelude::*;
 use raft::{StateRole, Storage};
 
 pub use self::members::NOT_A_MEMBER;
+use self::succession::Succession;
 use super::memory_log::MemoryLog;
 use super::roster::Roster;
 
@@ -173,6 +175,7 @@ pub struct RaftCore {
     /// Set if this voter has lost acknowledged entries, through a new disk or a restored backup: the term of the leader
     /// that revealed this, and the last index that it had acknowledged.
     lost: (u64, u64),
+    succession: Option<Succession>,
 }
 
 impl RaftCore {
@@ -215,6 +218,7 @@ impl RaftCore {
             ticks_writing: 0,
             unwritten_commit: false,
             lost: (0, 0),
+            succession: None,
         })
     }
 

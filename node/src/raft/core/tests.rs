@@ -35,7 +35,7 @@ fn voter(preferred: &[u64]) -> (RaftCore, MemoryStore) {
 }
 
 /// Carries out everything at once; returns what was sent.
-fn run_outputs(core: &mut RaftCore, store: &mut MemoryStore) -> Vec<Message> {
+pub(super) fn run_outputs(core: &mut RaftCore, store: &mut MemoryStore) -> Vec<Message> {
     let mut sent = Vec::new();
     loop {
         let mut out = Vec::new();

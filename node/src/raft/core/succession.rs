@@ -1,0 +1,69 @@
+//! Replaces a leader whose process has ended or is about to, without waiting for an election timeout.
+//!
+//! A follower whose stream from the leader ends forgets that leader, and so grants pre-votes at once. The followers then
+//! campaign in turns, because two campaigns at once would split the votes. If the leader is alive, those who still hear it
+//! ignore the pre-vote, and its next heartbeat ends the turns. No lease depends on when an election starts.
+
+use std::cmp::Reverse;
+
+use super::RaftCore;
+
+/// After so many turns, the election is left to the timeouts.
+const MAX_TURNS: usize = 12;
+
+/// The turns that follow the loss of the leader of `term`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Succession {
+    term: u64,
+    lost_leader: u64,
+    turn: usize,
+}
+
+impl RaftCore {
+    /// The stream of messages from `peer` has ended.
+    pub(crate) fn disconnected(&mut self, peer: u64) {
+        if self.leads() || self.leader() != Some(peer) {
+            return;
+        }
+        let term = self.term();
+        self.node.raft.become_follower(term, 0);
+        self.succession = Some(Succession { term, lost_leader: peer, turn: 0 });
+        self.next_turn();
+    }
+
+    /// Whether [`Self::next_turn`] is wanted. A higher term means that a candidate has won its pre-vote.
+    pub(crate) fn has_turns(&self) -> bool {
+        self.succession.is_some_and(|it| it.turn < MAX_TURNS && it.term == self.term() && self.leader().is_none())
+    }
+
+    /// Campaigns if it is this voter's turn. Preferred voters come first.
+    pub(crate) fn next_turn(&mut self) {
+        self.succession = self.succession.filter(|_| self.has_turns());
+        let Some(Succession { lost_leader, turn, .. }) = &mut self.succession else { return };
+        let mut voters: Vec<u64> = self.roster.voters.iter().copied().filter(|id| id != lost_leader).collect();
+        voters.sort_by_key(|id| (!self.roster.preferred.contains(id), *id));
+        let is_own_turn = voters.get(*turn % voters.len().max(1)) == Some(&self.config.id);
+        *turn += 1;
+        if is_own_turn && self.node.raft.promotable() && self.installing.is_none() && !self.must_not_campaign() {
+            // A campaign that cannot start is left to the timeouts.
+            let _ = self.node.campaign();
+        }
+    }
+
+    /// Passes the leadership to the voter with the longest log, unless this member does not lead or hears no voter.
+    pub(crate) fn hand_over(&mut self, heard_lately: impl Fn(u64) -> bool) {
+        let voters = self.roster.voters.iter().copied().filter(|id| *id != self.config.id && heard_lately(*id));
+        let best = voters.max_by_key(|id| (self.matched(*id), self.roster.preferred.contains(id), Reverse(*id)));
+        if let Some(to) = best.filter(|_| self.leads()) {
+            self.node.transfer_leader(to);
+        }
+    }
+
+    /// Whether a transfer of the leadership, or the election that it causes, is under way.
+    pub(crate) fn is_handing_over(&self) -> bool {
+        self.node.raft.lead_transferee.is_some() || self.leader().is_none()
+    }
+}
+
+#[cfg(test)]
+mod tests;
