@@ -11,6 +11,7 @@ mod healing;
 mod iqn;
 mod labels;
 mod library;
+mod links;
 mod membership;
 mod nvme;
 mod options;
@@ -47,6 +48,8 @@ pub use self::iqn::*;
 #[doc(hidden)]
 pub use self::labels::*;
 pub use self::library::*;
+#[doc(hidden)]
+pub use self::links::*;
 pub use self::membership::*;
 #[doc(hidden)]
 pub use self::nvme::*;

@@ -73,6 +73,9 @@ impl FeatureLevel {
     /// More than 1,024 volumes and 4,096 access entries.
     #[doc(hidden)]
     pub const MANY_VOLUMES: Self = Self(4);
+    /// A volume's choice of replicas for reads, and its node timeout.
+    #[doc(hidden)]
+    pub const LINK_OPTIONS: Self = Self(4);
     /// The highest level that this build supports.
     pub const SUPPORTED: Self = Self(4);
 
@@ -174,6 +177,9 @@ impl VolumeInfo {
         // An older gateway would neither close a borrowed volume nor keep an incomplete one from its hosts.
         if self.is_withheld() {
             return FeatureLevel::LIBRARY_SESSIONS;
+        }
+        if !is_default(&self.options.links) {
+            return FeatureLevel::LINK_OPTIONS;
         }
         // An older gateway would ignore the options, and would write plaintext to an encrypted volume.
         if !is_default(&VolumeOptions { labels: Labels::new(), ..self.options.clone() }) {

@@ -144,6 +144,7 @@ impl Differences {
         wanted.qos = wanted.qos.changed(&change.qos);
         wanted.write_path.path = change.write_path.path.unwrap_or(wanted.write_path.path);
         wanted.protocol = change.protocol.unwrap_or(wanted.protocol);
+        wanted.links = wanted.links.changed(change.links);
         // A clone does not inherit the other options.
         wanted.scsi.read_only = change.scsi.read_only.unwrap_or_default();
         wanted.failover.floating_ip = change.failover.floating_ip;
@@ -174,6 +175,8 @@ impl Differences {
         self.require(found.qos == wanted.qos, "it has other I/O limits");
         self.compare("the protocol", found.protocol, wanted.protocol);
         self.compare("the write path", found.write_path.path, wanted.write_path.path);
+        self.compare("read-from", found.links.read_from, wanted.links.read_from);
+        self.compare("the node timeout in ms", found.links.node_timeout(), wanted.links.node_timeout());
         self.compare("the block size", found.scsi.block_bytes(), wanted.scsi.block_bytes());
         self.compare("read-only", switch(found.scsi.read_only), switch(wanted.scsi.read_only));
         let address = |options: &VolumeOptions| options.failover.floating_ip.map_or("none".into(), |ip| ip.to_string());

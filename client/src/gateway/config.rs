@@ -46,6 +46,9 @@ pub struct GatewayConfig {
     /// Accept no connection from other hosts, and admit only this host's credentials at the portal. Needs `tls`.
     #[serde(default, skip_serializing_if = "proto::cluster::is_default")]
     pub remote: bool,
+    /// This host's zone. Reads prefer the replicas on nodes of the same zone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
     /// Threads that serve volumes; by default one per CPU, up to four.
     #[serde(default)]
     pub threads: Option<usize>,
@@ -85,6 +88,9 @@ impl GatewayConfig {
         if self.name.is_empty() || self.members.is_empty() {
             let field = if self.name.is_empty() { "name" } else { "members" };
             return Err(GatewayError::Config { field, why: "is empty".into() });
+        }
+        if let Some(Err(bad)) = self.zone.as_ref().map(|zone| proto::convert::check_name("zone", zone)) {
+            return Err(GatewayError::Config { field: "zone", why: bad.to_string() });
         }
         self.addr("listen", &self.listen)
     }

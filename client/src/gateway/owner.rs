@@ -119,8 +119,13 @@ async fn serve(
     let (id, epoch) = (opened.volume.id, opened.epoch);
     let target = views.borrow().target_name(&opened.volume);
     shared.access.adopt(&target, opened.revision, &opened.volume.access);
-    let (driver, setup) = match SessionDriver::new(&shared.control, shared.config.name.clone(), opened, views.clone())
-        .await
+    let (mut driver, setup) = match SessionDriver::new(
+        &shared.control,
+        shared.config.name.clone(),
+        opened,
+        views.clone(),
+    )
+    .await
     {
         Ok(started) => started,
         Err(error) => {
@@ -128,6 +133,7 @@ async fn serve(
             return SessionEnd::Closed { clean: false };
         }
     };
+    driver.zone.clone_from(&shared.config.zone);
     let VolumeSetup { mut config, events, commands: command_receiver } = setup;
     let (lease, commands) = (driver.lease.clone(), driver.lease.commands.clone());
     let key = SessionKey::new(&shared.keys, &opened.volume);

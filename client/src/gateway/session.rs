@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use proto::cluster::{ClusterView, OpenedSession, QosOptions, Redefinition, Refusal, WritePath};
+use proto::cluster::{ClusterView, LinkOptions, OpenedSession, QosOptions, Redefinition, Refusal, WritePath};
 use proto::id::{Epoch, MirrorId, ReplicaId, SetVersion, VolumeId};
 use proto::limits::BLOCK_SIZE;
 use tokio::sync::mpsc;
@@ -22,7 +22,7 @@ use crate::clock::now_ms;
 use crate::control::{ControlClient, ControlError};
 use crate::crypt::Encryption;
 use crate::mirror::{Desired, MirrorStatus, SetDecision};
-use crate::volume::{Stripe, VolumeCommand, VolumeConfig};
+use crate::volume::{Stripe, Surroundings, VolumeCommand, VolumeConfig};
 
 /// Delay between attempts to get a definite result for a proposed in-sync set.
 const PROPOSE_RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -65,18 +65,23 @@ struct MetadataFollower {
     resync_limit: Option<u64>,
     qos: QosOptions,
     write_path: Option<WritePath>,
+    links: LinkOptions,
+    surroundings: Surroundings,
     desired: Vec<Desired>,
     scrubber: Scrubber,
 }
 
 impl MetadataFollower {
-    fn new(lease: &Lease) -> Self {
+    /// `zone` is the owner's.
+    fn new(lease: &Lease, zone: Option<String>) -> Self {
         Self {
             lease: lease.clone(),
             recovery: decide::Recovery::of(lease.epoch),
             resync_limit: None,
             qos: QosOptions::default(),
             write_path: None,
+            links: LinkOptions::default(),
+            surroundings: Surroundings { zone, ..Surroundings::default() },
             desired: Vec::new(),
             scrubber: Scrubber::default(),
         }
@@ -101,6 +106,13 @@ impl MetadataFollower {
             && self.write_path.replace(path) != Some(path)
         {
             let _ = commands.send(VolumeCommand::WritePath(path));
+        }
+        let links = volume.map_or(self.links, |volume| volume.options.links);
+        if links != self.links || view.healing.zones != self.surroundings.zones {
+            (self.links, self.surroundings.read_from) = (links, links.read_from);
+            self.surroundings.zones.clone_from(&view.healing.zones);
+            let _ = commands.send(VolumeCommand::Surroundings(self.surroundings.clone()));
+            let _ = commands.send(VolumeCommand::NodeTimeout(links.node_timeout().into()));
         }
         if let Some(volume) = volume.filter(|volume| volume.resize.grown) {
             let blocks = volume.mirrors.iter().map(|mirror| mirror.size / BLOCK_SIZE).collect();

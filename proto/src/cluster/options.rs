@@ -30,6 +30,10 @@ pub struct VolumeOptions {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "is_default")]
     pub restricted: bool,
+    /// Needs feature level 4.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub links: LinkOptions,
 }
 
 /// Changes of a volume's options, which are applied together or not at all. The default changes nothing.
@@ -57,6 +61,10 @@ pub struct OptionsChange {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "is_default")]
     pub restrict: bool,
+    /// Needs feature level 4.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub links: LinkChange,
 }
 
 impl VolumeOptions {
@@ -66,6 +74,7 @@ impl VolumeOptions {
         let levels = [
             (self.protocol != Protocol::Iscsi, FeatureLevel::NVME),
             (self.restricted, FeatureLevel::EXCLUSIVE_ACCESS),
+            (!is_default(&self.links), FeatureLevel::LINK_OPTIONS),
             (!self.labels.is_empty(), FeatureLevel::LABELS),
             (!is_default(self), FeatureLevel::VOLUME_OPTIONS),
         ];
@@ -80,6 +89,7 @@ impl OptionsChange {
         let levels = [
             (self.protocol.is_some(), FeatureLevel::NVME),
             (self.restrict, FeatureLevel::EXCLUSIVE_ACCESS),
+            (!is_default(&self.links), FeatureLevel::LINK_OPTIONS),
             (!is_default(&self.labels), FeatureLevel::LABELS),
             (true, FeatureLevel::VOLUME_OPTIONS),
         ];
@@ -87,6 +97,6 @@ impl OptionsChange {
     }
 }
 
-fn highest_used(levels: [(bool, FeatureLevel); 4]) -> FeatureLevel {
+fn highest_used(levels: [(bool, FeatureLevel); 5]) -> FeatureLevel {
     levels.into_iter().filter(|(is_used, _)| *is_used).map(|(_, level)| level).max().unwrap_or_default()
 }

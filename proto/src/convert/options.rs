@@ -14,6 +14,7 @@ impl TryFrom<pb::VolumeOptions> for VolumeOptions {
             labels: read_document("labels", &pb.labels)?,
             protocol: read_protocol(pb.protocol)?,
             restricted: pb.restricted,
+            links: read_document("links", &pb.links)?,
         })
     }
 }
@@ -28,6 +29,7 @@ impl From<VolumeOptions> for pb::VolumeOptions {
             labels: write_document(&value.labels),
             protocol: write_protocol(value.protocol),
             restricted: value.restricted,
+            links: write_document(&value.links),
         }
     }
 }
@@ -44,6 +46,7 @@ impl TryFrom<pb::OptionsChange> for OptionsChange {
             labels: read_document("labels", &pb.labels)?,
             protocol: pb.protocol.map(read_protocol).transpose()?,
             restrict: pb.restrict,
+            links: read_document("links", &pb.links)?,
         })
     }
 }
@@ -58,6 +61,7 @@ impl From<OptionsChange> for pb::OptionsChange {
             labels: write_document(&value.labels),
             protocol: value.protocol.map(write_protocol),
             restrict: value.restrict,
+            links: write_document(&value.links),
         }
     }
 }

@@ -51,5 +51,6 @@ mod snapshots;
 mod snapshots_faults;
 mod support;
 mod tls;
+mod tuning;
 mod upgrade;
 mod virtual_machines;

@@ -9,8 +9,16 @@ use proto::socket::TcpStats;
 
 use crate::mirror::Congestion;
 
-/// Silence after which a node counts as failed. With the failover that follows, initiators wait about 1.5 s.
-pub const SILENT_MS: u64 = 1_450;
+/// The default silence after which a node counts as failed. With the failover that follows, initiators wait about 1.5 s.
+pub const SILENT_MS: u64 = proto::cluster::DEFAULT_NODE_TIMEOUT_MS as u64;
+/// A volume may set a shorter timeout. Its links are *alert* for this long after a request, and only then use it.
+const ALERT_MS: u64 = 2_000;
+/// An alert link's interval between pings, and the gap between two checks that counts as a pause of this process.
+const ALERT_PING_MS: u64 = 100;
+const ALERT_PAUSE_MS: u64 = 250;
+/// An alert link allows this multiple of the longest round trip of a ping, which it remembers for this long.
+const PEAK_FACTOR: u64 = 8;
+const PEAK_LASTS_MS: u64 = 60_000;
 /// Interval between pings.
 const PING_MS: u64 = 500;
 /// Interval between the pings of a resting link. All of them are due at once, so that they share a wake-up.
@@ -87,6 +95,11 @@ pub struct Liveness {
     carried_until: u64,
     /// When the reply that is arriving began, or was last reported.
     partial_since: Option<u64>,
+    /// The volume's node timeout.
+    timeout_ms: u64,
+    alert_until: Option<u64>,
+    /// The longest recent round trip of a ping, and when it ended.
+    peak: (u64, u64),
 }
 
 impl Liveness {
@@ -105,6 +118,9 @@ impl Liveness {
             advanced_bytes: 0,
             carried_until: now,
             partial_since: None,
+            timeout_ms: SILENT_MS,
+            alert_until: None,
+            peak: (0, now),
         }
     }
 
@@ -132,9 +148,30 @@ impl Liveness {
         match tag {
             KEEPALIVE_TAG => {}
             COPYING_TAG => return Some(Congestion::SlowCopies),
-            queued_at => self.carried_until = self.carried_until.max(queued_at.min(self.pinged)),
+            queued_at => {
+                self.carried_until = self.carried_until.max(queued_at.min(self.pinged));
+                let round_trip = self.heard.saturating_sub(queued_at);
+                if round_trip >= self.peak.0 || self.heard >= self.peak.1 + PEAK_LASTS_MS {
+                    self.peak = (round_trip, self.heard);
+                }
+            }
         }
         None
+    }
+
+    /// Records that requests wait for the node, under the volume's node timeout. Returns whether [`next`](Self::next)
+    /// may have become earlier.
+    #[doc(hidden)]
+    pub fn on_waiting(&mut self, now: u64, timeout_ms: u64) -> bool {
+        let was_alert = self.alert_until.is_some();
+        self.timeout_ms = timeout_ms;
+        self.alert_until = (timeout_ms < SILENT_MS).then_some(now + ALERT_MS);
+        let has_woken = self.alert_until.is_some() && !was_alert;
+        if has_woken {
+            // The earlier silence may have been the pause between two pings.
+            (self.heard, self.checked) = (now, now);
+        }
+        has_woken
     }
 
     /// Whether [`on_sample`](Self::on_sample) is due. Ask only after receiving data: the delays and losses that a dead
@@ -176,9 +213,10 @@ impl Liveness {
         }
     }
 
-    /// The silence after which the node counts as failed: [`SILENT_MS`], unless the network has lately been congested.
+    /// The silence after which the node counts as failed. It grows if the network has lately been congested.
     pub fn limit_ms(&self) -> u64 {
-        SILENT_MS + self.grace.0.max(self.nearby_grace_ms)
+        let measured_ms = if self.alert_until.is_some() { PEAK_FACTOR * self.peak.0 } else { SILENT_MS };
+        measured_ms.min(SILENT_MS).max(self.timeout_ms) + self.grace.0.max(self.nearby_grace_ms)
     }
 
     /// Whether the link pings rarely, because nothing waits for the node.
@@ -203,13 +241,19 @@ impl Liveness {
         if self.sleeps() {
             return (self.pinged + 1).next_multiple_of(RESTING_PING_MS);
         }
-        (self.heard + self.limit_ms()).min(self.pinged + PING_MS)
+        let ping_ms = if self.alert_until.is_some() { ALERT_PING_MS } else { PING_MS };
+        (self.heard + self.limit_ms()).min(self.pinged + ping_ms)
     }
 
     /// Checks the timers at `now`.
     pub fn look(&mut self, now: u64) -> Due {
-        if self.sleeps() || now.saturating_sub(self.checked) > LOCAL_PAUSE_MS {
+        self.alert_until.take_if(|until| now >= *until);
+        let gap_ms = now.saturating_sub(self.checked);
+        if self.sleeps() || gap_ms > LOCAL_PAUSE_MS {
             self.heard = now;
+        } else if self.alert_until.is_some() && gap_ms > ALERT_PAUSE_MS {
+            // The host is short of CPU, and a node may share it.
+            self.peak = (self.peak.0.max(gap_ms), now);
         }
         self.checked = now;
         if now.saturating_sub(self.heard) >= self.limit_ms() {

@@ -17,7 +17,7 @@ use proto::tls::{Denied, Expect, Tls};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::core::{Due, Liveness};
+use super::core::{Due, Liveness, SILENT_MS};
 use super::gauge::Gauge;
 use super::lanes::Lanes;
 use super::shared;
@@ -121,6 +121,11 @@ pub trait LinkEvents {
     fn congested(&self, _node: NodeId, _congestion: Congestion) {}
     /// What the link is like. Called before [`up`](Self::up), and after each change.
     fn reach(&self, _node: NodeId, _reach: Reach) {}
+    /// The shortest silence after which a node counts as failed.
+    #[doc(hidden)]
+    fn node_timeout_ms(&self) -> u64 {
+        SILENT_MS
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -248,9 +253,12 @@ async fn serve(
     let mut replies = Vec::new();
     loop {
         let now = now_ms();
-        if live.is_resting() && !is_idle() {
+        if !is_idle() {
+            let has_rested = live.is_resting();
             live.set_resting(now, false);
-            look.as_mut().reset(next_look(&live, now));
+            if live.on_waiting(now, events.node_timeout_ms()) || has_rested {
+                look.as_mut().reset(next_look(&live, now));
+            }
         }
         if queue.lanes.borrow_mut().review(now) {
             queue.busy.notify_one();

@@ -26,7 +26,8 @@ use super::status;
 use super::step::Step;
 use super::take_over::{Decision, ForcedRecovery, Plan, Session};
 use super::types::{
-    Congestion, Desired, Event, FaultReason, Input, MirrorConfig, MirrorStatus, Output, SetDecision, StopReason,
+    Congestion, Desired, Event, FaultReason, Input, MirrorConfig, MirrorStatus, Output, Proximity, SetDecision,
+    StopReason,
 };
 
 /// One mirror of an open volume. See the [module documentation](super).
@@ -115,6 +116,11 @@ impl Mirror {
             Input::Tick => self.on_tick(step),
         }
         self.advance(step);
+    }
+
+    /// Sets how near a replica is, which affects only later reads.
+    pub(crate) fn set_proximity(&mut self, slot: usize, proximity: Proximity) {
+        self.foreground.set_proximity(slot, proximity);
     }
 
     /// Whether nothing is in progress, so that ticks may be as rare as [`REST_TICK_MS`](super::REST_TICK_MS). An absent

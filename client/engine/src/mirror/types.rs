@@ -196,6 +196,15 @@ pub enum Input {
     Tick,
 }
 
+/// How near a replica is to the session's owner, nearest first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Proximity {
+    Host,
+    Zone,
+    #[default]
+    Far,
+}
+
 /// What the link to a node is like, for the choice between direct and relayed writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Reach {

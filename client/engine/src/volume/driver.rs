@@ -25,6 +25,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
 use super::counters::{Counted, Counters};
+use super::nearby::Surroundings;
 use super::session::{Ended, SessionInput, SessionOutput, VolumeSession};
 use super::stripe::Stripe;
 use crate::block::{BlockDevice, BlockRequest, CompletionSink, DeviceInfo, DeviceState};
@@ -88,6 +89,11 @@ pub enum VolumeCommand {
     /// Limits the bytes per second that a resync compares.
     LimitResync(Option<u64>),
     WritePath(WritePath),
+    #[doc(hidden)]
+    Surroundings(Surroundings),
+    /// The shortest silence after which a node counts as failed, in milliseconds.
+    #[doc(hidden)]
+    NodeTimeout(u64),
     /// The volume's committed size, and that of each mirror. A size that is not larger is ignored.
     Grow {
         bytes: u64,
@@ -192,6 +198,7 @@ pub struct Volume {
     idle: Cell<bool>,
     /// When the volume's task is to release throttled requests; `u64::MAX` if there are none.
     release_at: Cell<u64>,
+    node_timeout_ms: Cell<u64>,
 }
 
 impl Volume {
@@ -234,6 +241,7 @@ impl Volume {
             wake: Notify::new(),
             idle: Cell::new(false),
             release_at: Cell::new(u64::MAX),
+            node_timeout_ms: Cell::new(link::SILENT_MS),
         })
     }
 
@@ -361,6 +369,8 @@ impl Volume {
             VolumeCommand::Limit(limits) => self.step(SessionInput::Limit(limits), true),
             VolumeCommand::LimitResync(limit) => self.step(SessionInput::LimitResync(limit), true),
             VolumeCommand::WritePath(path) => self.step(SessionInput::WritePath(path), true),
+            VolumeCommand::Surroundings(surroundings) => self.step(SessionInput::Surroundings(surroundings), true),
+            VolumeCommand::NodeTimeout(timeout_ms) => self.node_timeout_ms.set(timeout_ms),
             VolumeCommand::Desire(desired) => self.step(SessionInput::Desire(desired), true),
             VolumeCommand::Grow { bytes, blocks } if bytes > self.bytes.get() => {
                 tracing::info!(volume = %self.config.device.name, bytes, "volume has grown");
@@ -528,6 +538,10 @@ impl Volume {
 }
 
 impl LinkEvents for Volume {
+    fn node_timeout_ms(&self) -> u64 {
+        self.node_timeout_ms.get()
+    }
+
     fn up(&self, node: NodeId) {
         self.step(SessionInput::LinkUp { node }, true);
     }

@@ -2,6 +2,7 @@
 //!
 //! - `stripe`: maps volume offsets to mirrors;
 //! - `routes`: maps replica slots to nodes and channels;
+//! - `nearby`: which nodes are preferred for reads;
 //! - `session`: the state machine that splits requests over the mirrors, merges their results, and completes a request
 //!   only under a live lease (R3);
 //! - `snapshot`, `flatten`: take a snapshot with all mirrors at once, and copy a clone's origin;
@@ -15,6 +16,7 @@ mod counters;
 mod distance;
 mod driver;
 mod flatten;
+mod nearby;
 mod progress;
 mod routes;
 mod session;
@@ -23,5 +25,7 @@ mod stripe;
 mod throttle;
 
 pub use driver::{Volume, VolumeCommand, VolumeConfig, VolumeEvent};
+#[doc(hidden)]
+pub use nearby::Surroundings;
 pub use session::{Ended, SessionInput, SessionOutput, VolumeSession};
 pub use stripe::{Piece, Stripe};

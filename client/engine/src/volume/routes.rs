@@ -11,18 +11,19 @@ use crate::mirror::{MirrorConfig, Reach};
 /// mirror uses the index plus this.
 const SECOND_CHANNEL: u32 = MAX_MIRRORS as u32;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Routes {
     /// By mirror and slot.
     slots: Vec<[Option<(NodeId, u32)>; MAX_REPLICAS]>,
     linked: BTreeSet<NodeId>,
     reach: BTreeMap<NodeId, Reach>,
+    /// The nodes on the owner's host.
+    local: BTreeSet<NodeId>,
 }
 
 impl Routes {
     pub fn new(mirrors: &[MirrorConfig]) -> Self {
-        let mut routes =
-            Self { slots: vec![[None; MAX_REPLICAS]; mirrors.len()], linked: BTreeSet::new(), reach: BTreeMap::new() };
+        let mut routes = Self { slots: vec![[None; MAX_REPLICAS]; mirrors.len()], ..Self::default() };
         for (mirror, config) in mirrors.iter().enumerate() {
             config.replicas.iter().enumerate().for_each(|(slot, def)| routes.add(mirror, slot, def.node));
         }
@@ -39,6 +40,7 @@ impl Routes {
     pub fn remove(&mut self, mirror: usize, slot: usize) -> Option<NodeId> {
         let (node, _) = self.slots[mirror][slot].take().filter(|(node, _)| !self.uses(*node))?;
         self.reach.remove(&node);
+        self.local.remove(&node);
         self.linked.remove(&node);
         Some(node)
     }
@@ -56,8 +58,7 @@ impl Routes {
 
     /// The mirrors and slots on a node.
     pub fn on(&self, node: NodeId) -> impl Iterator<Item = (usize, usize)> {
-        let all = (0..self.slots.len()).flat_map(|mirror| (0..MAX_REPLICAS).map(move |slot| (mirror, slot)));
-        all.filter(move |(mirror, slot)| self.slots[*mirror][*slot].is_some_and(|(at, _)| at == node))
+        self.all().filter(move |(.., at)| *at == node).map(|(mirror, slot, _)| (mirror, slot))
     }
 
     pub fn uses(&self, node: NodeId) -> bool {
@@ -74,10 +75,26 @@ impl Routes {
 
     pub fn set_reach(&mut self, node: NodeId, reach: Reach) {
         self.reach.insert(node, reach);
+        match reach {
+            Reach::Local => _ = self.local.insert(node),
+            Reach::Lan | Reach::DirectOnly => _ = self.local.remove(&node),
+            // Even a local link is slow on an overloaded host.
+            Reach::Slow => {}
+        }
     }
 
     pub fn reach(&self, node: NodeId) -> Reach {
         self.reach.get(&node).copied().unwrap_or_default()
+    }
+
+    pub fn local(&self) -> Vec<NodeId> {
+        self.local.iter().copied().collect()
+    }
+
+    /// Each slot in a definition: its mirror, its index and its node.
+    pub fn all(&self) -> impl Iterator<Item = (usize, usize, NodeId)> {
+        let all = (0..self.slots.len()).flat_map(|mirror| (0..MAX_REPLICAS).map(move |slot| (mirror, slot)));
+        all.filter_map(|(mirror, slot)| Some((mirror, slot, self.slots[mirror][slot]?.0)))
     }
 
     pub fn is_linked(&self, node: NodeId) -> bool {

@@ -18,6 +18,7 @@ use proto::stats::ThrottleSample;
 
 use self::layers::OriginUse;
 use super::distance::{Action, Distance};
+use super::nearby::Surroundings;
 use super::progress::Progress;
 use super::routes::Routes;
 use super::snapshot::Snapshots;
@@ -83,6 +84,8 @@ pub enum SessionInput {
         reach: Reach,
     },
     WritePath(WritePath),
+    #[doc(hidden)]
+    Surroundings(Surroundings),
     /// The node's data plane has moved to another `host:port`.
     Moved {
         node: NodeId,
@@ -250,6 +253,7 @@ pub struct VolumeSession {
     stripe: Stripe,
     mirrors: Vec<Mirror>,
     routes: Routes,
+    surroundings: Surroundings,
     throttle: Throttle,
     snapshots: Snapshots,
     origin: OriginUse,
@@ -281,6 +285,7 @@ impl VolumeSession {
             progress: vec![Progress::default(); mirrors.len()],
             now,
             routes: Routes::new(&mirrors),
+            surroundings: Surroundings::default(),
             mirrors: mirrors.into_iter().map(|config| Mirror::new(now, config)).collect(),
             throttle: Throttle::default(),
             distance: None,
@@ -350,7 +355,12 @@ impl VolumeSession {
             }
             SessionInput::Reach { node, reach } => {
                 self.routes.set_reach(node, reach);
+                self.rank_replicas();
                 self.for_node(now, node, out, |slot| Input::Reach { slot, reach });
+            }
+            SessionInput::Surroundings(surroundings) => {
+                self.surroundings = surroundings;
+                self.rank_replicas();
             }
             SessionInput::WritePath(path) => {
                 for position in 0..self.mirrors.len() {
@@ -500,6 +510,7 @@ impl VolumeSession {
                         out.push(SessionOutput::Connect { node: def.node, addr: def.data_addr });
                     }
                     self.routes.add(mirror, slot, def.node);
+                    self.rank_replicas();
                     linked = self.routes.is_linked(def.node).then_some((slot, self.routes.reach(def.node)));
                 }
                 Output::SlotChanged { slot, replica: None } => {
@@ -530,6 +541,14 @@ impl VolumeSession {
         if let Some((slot, reach)) = linked {
             self.mirror(now, mirror, Input::Reach { slot, reach }, out);
             self.mirror(now, mirror, Input::LinkUp { slot }, out);
+        }
+    }
+
+    /// Tells the mirrors how near their replicas are.
+    fn rank_replicas(&mut self) {
+        let local = self.routes.local();
+        for (mirror, slot, node) in self.routes.all() {
+            self.mirrors[mirror].set_proximity(slot, self.surroundings.proximity(node, &local));
         }
     }
 

@@ -49,6 +49,8 @@ pub(crate) struct SessionDriver<'a> {
     first_catalogue: u64,
     /// The caller has it renewed.
     pub lease: Lease,
+    /// The owner's zone, if the caller knows it.
+    pub zone: Option<String>,
 }
 
 impl<'a> SessionDriver<'a> {
@@ -69,13 +71,13 @@ impl<'a> SessionDriver<'a> {
         let lease = Lease::new(opened.volume.id, opened.epoch, command_sender);
         let config = volume_config(name, &views.borrow(), opened, &lease.until, &lease.status);
         let setup = VolumeSetup { config: VolumeConfig { catalogue, ..config }, events: event_sender, commands };
-        Ok((Self { control, opened, views, events, first_catalogue, lease }, setup))
+        Ok((Self { control, opened, views, events, first_catalogue, lease, zone: None }, setup))
     }
 
     /// Runs the session to its end, and tells the volume to stop. The caller releases the session.
     pub(crate) async fn run(mut self, user: &mut impl SessionUser) -> SessionEnd {
         let mut supervisor = SessionSupervisor::new(now_ms());
-        let mut follower = MetadataFollower::new(&self.lease);
+        let mut follower = MetadataFollower::new(&self.lease, self.zone.take());
         let mut snapshots = SnapshotFollower::new(&self.lease, self.first_catalogue);
         let mut outputs = Vec::new();
         loop {

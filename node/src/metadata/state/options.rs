@@ -17,6 +17,10 @@ pub(super) fn check(volume: &VolumeInfo) -> Result<(), Refusal> {
     [qos::check, write_path::check, scsi::check, failover::check, encryption::check, protocol::check]
         .iter()
         .try_for_each(|check| check(volume))?;
+    if !NODE_TIMEOUTS_MS.contains(&volume.options.links.node_timeout()) {
+        let (least, most) = NODE_TIMEOUTS_MS.into_inner();
+        return Err(Refusal::invalid("node timeout", format!("must be {least} to {most} ms")));
+    }
     check_labels(volume.labels())
 }
 
@@ -34,6 +38,7 @@ impl Metadata {
         scsi::change(self, &mut volume, asked.scsi)?;
         failover::change(self, &mut volume, asked.failover)?;
         encryption::change(self, &mut volume, asked.encryption)?;
+        volume.options.links = volume.options.links.changed(asked.links);
         volume.access.restricted |= asked.restrict;
         asked.labels.apply(&mut volume.options.labels);
         check(&volume)?;

@@ -2,6 +2,7 @@
 
 mod encryption;
 mod failover;
+mod links;
 pub(super) mod protocol;
 mod qos;
 mod scsi;
@@ -24,6 +25,8 @@ pub struct Create {
     #[command(flatten)]
     pub write_path: write_path::Create,
     #[command(flatten)]
+    links: links::Create,
+    #[command(flatten)]
     pub scsi: scsi::Create,
     #[command(flatten)]
     pub failover: failover::Create,
@@ -39,6 +42,7 @@ impl Create {
         Ok(VolumeOptions {
             qos: self.qos.options()?,
             write_path: self.write_path.options(),
+            links: self.links.options(),
             scsi: self.scsi.options(),
             failover: self.failover.options(),
             labels: self.labels.labels()?,
@@ -57,6 +61,8 @@ pub struct Set {
     #[command(flatten)]
     write_path: write_path::Set,
     #[command(flatten)]
+    links: links::Set,
+    #[command(flatten)]
     scsi: scsi::Set,
     #[command(flatten)]
     failover: failover::Set,
@@ -68,6 +74,7 @@ impl Set {
         Ok(OptionsChange {
             qos: self.qos.change(volume)?,
             write_path: self.write_path.change(),
+            links: self.links.change(),
             scsi: self.scsi.change(),
             failover: self.failover.change(),
             ..Default::default()
@@ -77,10 +84,18 @@ impl Set {
 
 /// A volume's options in words, one line each.
 pub fn describe(volume: &VolumeInfo) -> Vec<String> {
-    [qos::describe, write_path::describe, scsi::describe, failover::describe, encryption::describe, label_lines]
-        .iter()
-        .flat_map(|describe| describe(volume))
-        .collect()
+    [
+        qos::describe,
+        write_path::describe,
+        links::describe,
+        scsi::describe,
+        failover::describe,
+        encryption::describe,
+        label_lines,
+    ]
+    .iter()
+    .flat_map(|describe| describe(volume))
+    .collect()
 }
 
 fn label_lines(volume: &VolumeInfo) -> Vec<String> {
@@ -92,6 +107,7 @@ pub fn describe_changed(volume: &VolumeInfo, change: &OptionsChange) -> Vec<Stri
     let groups = [
         (is_default(&change.qos), qos::describe(volume)),
         (is_default(&change.write_path), write_path::describe(volume)),
+        (is_default(&change.links), links::describe(volume)),
         (is_default(&change.scsi), scsi::describe(volume)),
         (is_default(&change.failover), failover::describe(volume)),
         (is_default(&change.labels), label_lines(volume)),

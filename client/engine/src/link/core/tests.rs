@@ -94,3 +94,37 @@ fn a_resting_link_pings_rarely_and_a_request_gets_the_usual_timeout() {
     live.set_resting(1_900, false);
     assert_eq!(silence_tolerated(&mut live, 1_900), SILENT_MS);
 }
+
+/// The silence until a link gives up, if requests wait from `start` on.
+fn wait_tolerated(live: &mut Liveness, start: u64, timeout_ms: u64) -> u64 {
+    let gives_up = |now: &u64| {
+        live.on_waiting(*now, timeout_ms);
+        *now >= live.next() && live.look(*now) == Due::GiveUp
+    };
+    (start..start + 10_000).find(gives_up).unwrap() - start
+}
+
+#[test]
+fn node_timeout_follows_the_round_trip_down_to_the_setting() {
+    for (timeout_ms, round_trip_ms, expected) in
+        [(600, 1, 600), (600, 100, 800), (600, 400, SILENT_MS), (SILENT_MS, 1, SILENT_MS), (3_000, 400, 3_000)]
+    {
+        let mut live = Liveness::new(0);
+        assert_eq!(live.look(500), Due::Ping);
+        live.on_received(500 + round_trip_ms, true);
+        live.on_ping_reply(500);
+        assert_eq!(wait_tolerated(&mut live, 500 + round_trip_ms, timeout_ms), expected);
+    }
+}
+
+#[test]
+fn short_timeout_does_not_apply_to_an_idle_link_or_after_a_local_pause() {
+    let mut live = Liveness::new(0);
+    live.on_waiting(0, 600);
+    live.heard(ALERT_MS);
+    assert_eq!(silence_tolerated(&mut live, ALERT_MS), SILENT_MS);
+
+    let mut live = Liveness::new(0);
+    live.on_waiting(0, 600);
+    assert_eq!(wait_tolerated(&mut live, 700, 600), SILENT_MS - 700);
+}

@@ -3,11 +3,14 @@
 //! Reads are spread over the members by chunk, so that each member caches its own share. A member is passed over if its
 //! latency and queue depth predict a much slower reply than another's: it may be busy, have the only rotating disk, or
 //! be in another data centre. It is still probed now and then, to see whether it has recovered.
+//!
+//! If some members are nearer than others, the reads are spread over the nearest ones until those are busy.
 
 use proto::id::BlockIndex;
 use proto::limits::MAX_REPLICAS;
 
 use crate::mirror::mask::Mask;
+use crate::mirror::types::Proximity;
 
 /// After a late read, a replica is avoided for this long unless all others are slow too.
 const SLOW_MS: u64 = 2_000;
@@ -79,6 +82,9 @@ pub struct ReadBalancer {
     slow_until: [u64; MAX_REPLICAS],
     prompt_until: [u64; MAX_REPLICAS],
     slow_network_until: u64,
+    proximity: [Proximity; MAX_REPLICAS],
+    /// The block after the last read, and whether that read continued the one before it.
+    stream: (u64, bool),
 }
 
 impl ReadBalancer {
@@ -89,17 +95,49 @@ impl ReadBalancer {
             slow_until: Default::default(),
             prompt_until: Default::default(),
             slow_network_until: 0,
+            proximity: Default::default(),
+            stream: (u64::MAX, false),
         }
     }
 
     /// The replica to read `block` from, given each slot's `reads` in flight. `None` only if there is no candidate.
     pub fn pick(&self, now: u64, block: BlockIndex, candidates: Mask, reads: [u32; MAX_REPLICAS]) -> Option<usize> {
+        let any = self.spread(now, block, candidates, reads);
+        let far = any?;
+        let nearer = [Proximity::Host, Proximity::Zone].into_iter().filter(|it| *it < self.proximity[far]);
+        let within = |limit| candidates.iter().filter(|slot| self.proximity[*slot] <= limit).collect();
+        let mut near = nearer.filter_map(|limit| self.spread(now, block, within(limit), reads));
+        near.find(|near| !self.is_busy(now, *near, far, reads)).or(any)
+    }
+
+    /// Whether a read is better sent to `far` than to `near`.
+    fn is_busy(&self, now: u64, near: usize, far: usize, reads: [u32; MAX_REPLICAS]) -> bool {
+        let [cost, far_cost] =
+            [near, far].map(|slot| Source { latency: self.latency[slot], reads: reads[slot] }.cost());
+        let (_, is_sequential) = self.stream;
+        // A stream's reads also load the disks of the other mirrors, so it gets whatever is faster.
+        let allowed = if is_sequential { far_cost } else { far_cost * LAG_FACTOR + LAG_MARGIN };
+        let is_probe_due = (is_sequential || reads[near] > 0) && now >= self.latency[far].last_sent_at + SLOW_MS;
+        self.is_slow(now, near) || cost > allowed || is_probe_due
+    }
+
+    /// Picks by chunk, unless that replica lags.
+    fn spread(&self, now: u64, block: BlockIndex, candidates: Mask, reads: [u32; MAX_REPLICAS]) -> Option<usize> {
         let by_chunk = candidates.iter().nth((block.0 / self.chunk_blocks) as usize % candidates.len().max(1))?;
         let source = |slot: usize| Source { latency: self.latency[slot], reads: reads[slot] };
         let is_slow = |slot: usize| self.is_slow(now, slot);
         let best = candidates.iter().min_by_key(|slot| (is_slow(*slot), source(*slot).cost(), reads[*slot]))?;
         let passed_over = is_slow(by_chunk) && !is_slow(best) || source(by_chunk).lags(now, source(best));
         Some(if passed_over { best } else { by_chunk })
+    }
+
+    pub fn set_proximity(&mut self, slot: usize, proximity: Proximity) {
+        self.proximity[slot] = proximity;
+    }
+
+    /// Records a new read, before its replica is picked.
+    pub fn on_read(&mut self, block: BlockIndex, count: u32) {
+        self.stream = (block.0 + u64::from(count), block.0 == self.stream.0);
     }
 
     pub fn on_sent(&mut self, now: u64, slot: usize) {

@@ -22,7 +22,7 @@ use crate::mirror::range_lock::{LockOwner, Locks};
 use crate::mirror::replicas::Purpose;
 use crate::mirror::resync::OpenWrites;
 use crate::mirror::step::{Step, TICK_MS};
-use crate::mirror::types::{Comparison, MirrorConfig, MirrorOp, OpOutcome};
+use crate::mirror::types::{Comparison, MirrorConfig, MirrorOp, OpOutcome, Proximity};
 
 /// A read in flight for this long is hedged.
 const LATE_MS: u64 = 40;
@@ -177,6 +177,7 @@ impl Foreground {
     fn start(&mut self, step: &mut Step, cx: &mut Context, id: u64) {
         let op = self.ops.get_mut(&id).expect("the request is open");
         if matches!(op.command.kind, Kind::Read | Kind::Merge { .. }) {
+            self.balancer.on_read(op.command.block, op.command.count);
             let mut read = Read::new(id, &op.command);
             let progress = read.send(step, cx, &mut self.balancer);
             op.stage = Stage::Reading(read);
@@ -307,6 +308,10 @@ impl Foreground {
         if took_ms < LATE_MS {
             self.balancer.on_prompt_reply(now, slot);
         }
+    }
+
+    pub fn set_proximity(&mut self, slot: usize, proximity: Proximity) {
+        self.balancer.set_proximity(slot, proximity);
     }
 
     pub fn on_slow_reply(&mut self, now: u64) {

@@ -19,7 +19,7 @@ impl Metadata {
         let (size, from) = (asked.size.unwrap_or(size), &self.volumes[&origin.volume]);
         let replicas = asked.replicas.unwrap_or(from.replicas);
         let fewest_stripes = size.div_ceil(MAX_FILE_MIRROR_SIZE).min(MAX_MIRRORS as u64) as u32;
-        let VolumeOptions { qos, write_path, scsi, encryption, protocol, failover: _, labels: _, restricted: _ } =
+        let VolumeOptions { qos, write_path, scsi, encryption, protocol, links, failover: _, labels: _, restricted: _ } =
             from.options.clone();
         let scsi = ScsiOptions { logical_block_bytes: scsi.logical_block_bytes, ..ScsiOptions::default() };
         Ok(VolumeSpec {
@@ -31,7 +31,7 @@ impl Metadata {
             min_in_sync: asked.min_in_sync.unwrap_or(from.min_in_sync.min(replicas)),
             write_cache: asked.write_cache.unwrap_or(from.write_cache),
             export: asked.export,
-            options: VolumeOptions { qos, write_path, scsi, encryption, protocol, ..VolumeOptions::default() },
+            options: VolumeOptions { qos, write_path, scsi, encryption, protocol, links, ..VolumeOptions::default() },
         })
     }
 

@@ -11,6 +11,8 @@ struct Disks {
     /// For each read: when it ends, its slot, and the millisecond in which it was sent.
     in_flight: BinaryHeap<Reverse<(u64, usize, u64)>>,
     rng: fastrand::Rng,
+    /// The next chunk of a sequential load.
+    stream: Option<u64>,
 }
 
 /// A workload: its queue depth, each disk's service time, and the cache hit rate.
@@ -24,7 +26,7 @@ struct Load {
 impl Disks {
     fn new() -> Self {
         let (balancer, rng) = (ReadBalancer::new(1), fastrand::Rng::with_seed(1));
-        Self { now_us: 0, balancer, free_at_us: [0; 3], in_flight: BinaryHeap::new(), rng }
+        Self { now_us: 0, balancer, free_at_us: [0; 3], in_flight: BinaryHeap::new(), rng, stream: None }
     }
 
     /// Reads random chunks for ten seconds, balanced or by chunk alone. Returns the reads that each replica served.
@@ -32,11 +34,15 @@ impl Disks {
         let (until, mut served) = (self.now_us + 10_000_000, [0; 3]);
         while self.now_us < until {
             while self.in_flight.len() < load.depth {
-                let (chunk, now) = (self.rng.u64(..3), self.now_us / 1_000);
+                let (chunk, now) = (self.stream.unwrap_or_else(|| self.rng.u64(..3)), self.now_us / 1_000);
+                if let Some(next) = &mut self.stream {
+                    *next += 1;
+                    self.balancer.on_read(BlockIndex(chunk), 1);
+                }
                 let mut reads = [0; MAX_REPLICAS];
                 self.in_flight.iter().for_each(|Reverse((_, slot, _))| reads[*slot] += 1);
                 let picked = self.balancer.pick(now, BlockIndex(chunk), (0..3).collect(), reads).unwrap();
-                let slot = if balanced { picked } else { chunk as usize };
+                let slot = if balanced { picked } else { chunk as usize % 3 };
                 let mut ends = self.now_us + 80;
                 if self.rng.u64(..100) >= load.cached_percent {
                     ends = self.free_at_us[slot].max(self.now_us) + load.disks_us[slot] * self.rng.u64(50..150) / 100;
@@ -93,4 +99,39 @@ fn recovered_replica_gets_its_share_again_however_slow_it_was() {
     disks.run(load, true);
     let served = disks.run(load, true);
     assert!(served[1] * 10 >= served[0] * 9, "{served:?}");
+}
+
+fn reads_nearby(proximity: [Proximity; 3], load: Load, stream: Option<u64>) -> [u64; 3] {
+    let mut disks = Disks { stream, ..Disks::new() };
+    (0..3).for_each(|slot| disks.balancer.set_proximity(slot, proximity[slot]));
+    disks.run(load, true)
+}
+
+#[test]
+fn light_load_stays_on_the_host_or_in_the_zone() {
+    use Proximity::{Far, Host, Zone};
+    for disk_us in [100, 500, 6_000] {
+        let load = Load { depth: 1, disks_us: [disk_us; 3], cached_percent: 0 };
+        for (proximity, nearest) in [([Far, Host, Zone], 1), ([Far, Far, Zone], 2)] {
+            let served = reads_nearby(proximity, load, None);
+            assert!(served[nearest] * 100 >= served.iter().sum::<u64>() * 90, "{served:?} at {disk_us} us");
+        }
+    }
+}
+
+#[test]
+fn heavy_load_and_streams_use_every_disk() {
+    for (depth, disk_us, stream) in [(32, 100, None), (32, 6_000, None), (8, 1_000, Some(0)), (3, 6_000, Some(0))] {
+        let load = Load { depth, disks_us: [disk_us; 3], cached_percent: 0 };
+        let served = reads_nearby([Proximity::Host, Proximity::Far, Proximity::Far], load, stream);
+        let spread: u64 = Disks { stream, ..Disks::new() }.run(load, true).iter().sum();
+        assert!(served.iter().sum::<u64>() * 100 >= spread * 90, "{served:?} of {spread} with {load:?}");
+    }
+}
+
+#[test]
+fn slow_replica_on_the_host_is_avoided() {
+    let load = Load { depth: 1, disks_us: [8_000, 100, 100], cached_percent: 0 };
+    let served = reads_nearby([Proximity::Host, Proximity::Far, Proximity::Far], load, None);
+    assert!(served.iter().sum::<u64>() * 100 >= total_reads(load, true) * 90, "{served:?}");
 }
