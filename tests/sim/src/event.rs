@@ -66,6 +66,11 @@ pub enum Event {
         member: usize,
         to: u64,
     },
+    /// The stream from the member `lost` has ended, or else a turn to campaign has.
+    Succession {
+        member: usize,
+        lost: Option<u64>,
+    },
     SnapshotSent {
         member: usize,
         to: u64,

@@ -58,6 +58,7 @@ mod scsi;
 mod setup;
 mod snapshots;
 mod timeline;
+mod tuning;
 mod volume;
 mod voter;
 mod work;

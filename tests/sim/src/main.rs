@@ -10,7 +10,7 @@ use std::time::Instant;
 use sim::{Counters, Coverage, Feature, Outcome, Setup, run_seed};
 
 const USAGE: &str = "usage: sim [--seeds N] [--from SEED] [--ops K] [--threads T] [--pairs] [--snapshots] [--restores] \
-                     [--nvme | --iscsi] [--coverage] [--replay SEED [--trace]] [--mutants | --mutant NAME [--replay SEED [--healthy]]]";
+                     [--nvme] [--fixed] [--coverage] [--replay SEED [--trace]] [--mutants | --mutant NAME [--replay SEED [--healthy]]]";
 #[cfg(not(feature = "mutants"))]
 const NO_MUTANTS: &str = "no faults are planted in this program; build and run one that has them:\n  \
                           cargo run --release -p sim --features mutants -- --mutants";
@@ -30,8 +30,8 @@ struct Args {
     restores: bool,
     /// Every seed has NVMe hosts.
     nvme: bool,
-    /// No seed has NVMe hosts, as in the tests' fixed seeds.
-    iscsi: bool,
+    /// No seed draws NVMe hosts or the tuning, as in the tests' fixed seeds.
+    fixed: bool,
     /// List every pair of features and faults with its number of runs.
     coverage: bool,
     mutants: bool,
@@ -56,7 +56,7 @@ fn parse() -> Result<Args, String> {
         snapshots: false,
         restores: false,
         nvme: false,
-        iscsi: false,
+        fixed: false,
         coverage: false,
         mutants: false,
         mutant,
@@ -83,16 +83,13 @@ fn parse() -> Result<Args, String> {
             "--snapshots" => args.snapshots = true,
             "--restores" => (args.snapshots, args.restores) = (true, true),
             "--nvme" => args.nvme = true,
-            "--iscsi" => args.iscsi = true,
+            "--fixed" => args.fixed = true,
             "--coverage" => args.coverage = true,
             "--trace" => args.trace = true,
             "--mutants" => args.mutants = true,
             "--healthy" => args.healthy = true,
             _ => return Err(format!("unknown flag {word}\n{USAGE}")),
         }
-    }
-    if args.nvme && args.iscsi {
-        return Err("a seed has one protocol; give either --nvme or --iscsi".to_owned());
     }
     args.seeds = seeds.unwrap_or(if args.mutants { 1000 } else { 100 });
     args.ops = ops.unwrap_or(if args.mutants { 1000 } else { 5000 });
@@ -193,7 +190,7 @@ fn run_all(args: &Args, seeds: Range<u64>, mut tell: impl FnMut(u64, Ran)) {
                     ];
                     let required: Vec<Feature> = required.into_iter().filter(|it| it.0).map(|it| it.1).collect();
                     let setup = Setup { trace: args.trace, ..Setup::with_features(seed, args.ops, &required) };
-                    let setup = if args.iscsi { setup } else { setup.with_drawn_protocol() };
+                    let setup = if args.fixed { setup } else { setup.with_drawn_protocol().with_drawn_tuning() };
                     let setup = if args.restores { setup.with_restores() } else { setup };
                     if seeds.end - seeds.start == 1 {
                         println!("{setup:?}");
@@ -219,8 +216,8 @@ fn run_all(args: &Args, seeds: Range<u64>, mut tell: impl FnMut(u64, Ran)) {
 fn report_coverage(args: &Args, coverage: &Coverage, seeds: u64) -> bool {
     const RAREST: usize = 5;
     let (pairs, missing) = (coverage.pairs(), coverage.missing().len());
-    // With `--pairs` or `--nvme` no gateway is remote, and with `--iscsi` no host uses NVMe.
-    let is_complete = missing == 0 || seeds < Coverage::LONG_RUN || args.pairs || args.nvme || args.iscsi;
+    // With `--pairs` or `--nvme` no gateway is remote, and with `--fixed` no host uses NVMe.
+    let is_complete = missing == 0 || seeds < Coverage::LONG_RUN || args.pairs || args.nvme || args.fixed;
     let listed = if args.coverage {
         pairs.len()
     } else if is_complete {

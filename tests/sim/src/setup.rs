@@ -5,6 +5,7 @@ use super::pair::PairFault;
 use super::relay::RelaySetup;
 use super::rng::Rng;
 use super::snapshots::SnapshotSetup;
+use super::tuning::Tuning;
 use super::world::{MS, SECOND};
 
 /// The parameters of a run.
@@ -45,6 +46,7 @@ pub struct Setup {
     pub pair_faults: Vec<PairFault>,
     /// The multipath hosts of `pair` use NVMe/TCP. They then run with a single gateway too.
     pub nvme: bool,
+    pub tuning: Tuning,
     /// The operator grows the volume; see `resize`.
     pub resizes: bool,
     /// Clustered hosts share some sectors; see `scsi`.
@@ -105,6 +107,7 @@ impl Setup {
             pair: false,
             pair_faults: Vec::new(),
             nvme: false,
+            tuning: Tuning::default(),
             resizes: false,
             reservations: false,
             relay: None,
@@ -146,6 +149,7 @@ impl Setup {
             pair: false,
             pair_faults: Vec::new(),
             nvme: false,
+            tuning: Tuning::default(),
             resizes: false,
             reservations: false,
             relay: None,

@@ -176,6 +176,7 @@ impl World {
 
     /// Kills the process, which loses everything that is not durable. The current log transaction is all or nothing.
     pub fn kill_member(&mut self, member: usize) {
+        self.end_streams(member);
         let durable = self.rng.chance(500);
         let m = &mut self.members[member];
         if m.core.is_none() {
@@ -345,6 +346,9 @@ impl World {
             if lost {
                 if self.rng.chance(300) {
                     self.after(5 * MS, Event::Unreachable { member: from, to: message.to });
+                    if self.setup.tuning.quick_elections {
+                        self.end_stream(from, to);
+                    }
                 }
                 continue;
             }

@@ -309,6 +309,7 @@ impl World {
             Event::MemberTick { member, .. }
             | Event::LogWritten { member, .. }
             | Event::Unreachable { member, .. }
+            | Event::Succession { member, .. }
             | Event::SnapshotSent { member, .. }
             | Event::RaftArrives { to: member, .. } => self.member_party(*member),
             Event::GatewayTick { gateway, .. }
@@ -349,6 +350,7 @@ impl World {
             Event::LogWritten { member, life } => self.log_written(member, life),
             Event::RaftArrives { message, to, life } => self.raft_arrives(message, to, life),
             Event::Unreachable { member, to } => self.member_step(member, MemberInput::Unreachable(to)),
+            Event::Succession { member, lost } => self.succession(member, lost),
             Event::SnapshotSent { member, to, arrived } => {
                 self.member_step(member, MemberInput::SnapshotSent(to, arrived));
             }

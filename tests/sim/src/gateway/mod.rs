@@ -478,6 +478,7 @@ impl World {
                 let reply = Reply::decode(&header, &head[HEADER_LEN..], payload).expect("our own frame");
                 if first {
                     self.announce_reach(gateway, volume, at);
+                    self.announce_proximity(gateway, volume, at);
                     self.session_step(gateway, volume, SessionInput::LinkUp { node });
                 } else if kind != Kind::Ping {
                     self.log(|| format!("  gateway {gateway} <- node {at} {attach} #{tag} {}", show_reply(&reply)));
@@ -527,13 +528,17 @@ impl World {
     }
 
     fn session_output(&mut self, gateway: usize, volume: VolumeId, output: SessionOutput) {
+        let now = self.clock(Party::Gateway(gateway));
         let session = self.gateways[gateway].session_mut(volume).expect("it is stepping");
         match output {
             SessionOutput::Send { node, channel, attach, tag, request } => {
                 let node = node.0 as usize - 1;
                 // A link lost in this same step accepts nothing. The session learns of the loss next.
-                if let Some(Link::Up { conn, .. }) = session.links.get(&node) {
+                if let Some(Link::Up { conn, live, .. }) = session.links.get_mut(&node) {
                     let conn = *conn;
+                    if let Some(timeout_ms) = self.setup.tuning.node_timeout_ms {
+                        live.on_waiting(now, timeout_ms);
+                    }
                     // Nodes with layout 3 stand for those that offer no capabilities.
                     let is_old = self.setup.layout_4_nodes >> node & 1 == 0 && self.setup.snapshots.is_none();
                     let request = request.for_peer(if is_old { Capabilities::default() } else { Capabilities::OURS });

@@ -1,0 +1,85 @@
+//! Nearby reads, a short node timeout, and elections that start when the leader's streams end.
+
+use client::mirror::Reach;
+use client::volume::{SessionInput, Surroundings};
+use node::control::core::{Input, TURN_MS};
+use proto::cluster::{NODE_TIMEOUTS_MS, ReadFrom};
+use proto::id::{NodeId, VolumeId};
+
+use super::event::Event;
+use super::rng::Rng;
+use super::setup::Setup;
+use super::world::{MS, World};
+
+/// The default has none of these, as in the tests' fixed seeds.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Tuning {
+    /// Nodes are in two zones, and each gateway shares a host with one node.
+    pub nearby_reads: bool,
+    pub node_timeout_ms: Option<u64>,
+    /// Members notice the end of a stream, sometimes wrongly, and a leader may hand over before it stops.
+    pub quick_elections: bool,
+}
+
+impl Setup {
+    /// Draws each part of the [`Tuning`].
+    #[must_use]
+    pub fn with_drawn_tuning(self) -> Self {
+        let mut rng = Rng::new(self.seed ^ 0x7a9u64 << 32);
+        let tuning = Tuning {
+            nearby_reads: rng.chance(500),
+            node_timeout_ms: rng.chance(400).then_some(u64::from(*NODE_TIMEOUTS_MS.start())),
+            quick_elections: rng.chance(800),
+        };
+        Self { tuning, ..self }
+    }
+}
+
+impl World {
+    /// Tells a session how near the node of its new link is.
+    pub(super) fn announce_proximity(&mut self, gateway: usize, volume: VolumeId, node: usize) {
+        if !self.setup.tuning.nearby_reads {
+            return;
+        }
+        let zones = (1..=self.setup.nodes as u64).map(|id| (NodeId(id), format!("zone-{}", id % 2))).collect();
+        let surroundings = Surroundings { read_from: ReadFrom::Nearby, zone: None, zones };
+        self.session_step(gateway, volume, SessionInput::Surroundings(surroundings));
+        let can_relay = self.setup.relay.is_none_or(|relay| relay.old_node != Some(node));
+        if node == gateway % self.setup.nodes && can_relay {
+            self.session_step(
+                gateway,
+                volume,
+                SessionInput::Reach { node: NodeId(node as u64 + 1), reach: Reach::Local },
+            );
+        }
+    }
+
+    /// Ends the streams of a member that is about to be killed.
+    pub(super) fn end_streams(&mut self, member: usize) {
+        if !self.setup.tuning.quick_elections || self.members[member].is_down() {
+            return;
+        }
+        if self.rng.chance(300) && !self.processes.is_frozen(self.member_party(member)) {
+            self.member_step(member, Input::HandOver);
+        }
+        for other in (0..self.members.len()).filter(|other| *other != member) {
+            if !self.net.is_cut(self.member_party(member), self.member_party(other)) {
+                self.end_stream(member, other);
+            }
+        }
+    }
+
+    pub(super) fn end_stream(&mut self, from: usize, to: usize) {
+        let delay = self.rng.tail(200, 50 * MS);
+        self.after(delay, Event::Succession { member: to, lost: Some(from as u64 + 1) });
+    }
+
+    pub(super) fn succession(&mut self, member: usize, lost: Option<u64>) {
+        let has_turns = |world: &Self| world.members[member].core.as_ref().is_some_and(|core| core.has_turns());
+        let is_timed = lost.is_some() && has_turns(self);
+        self.member_step(member, lost.map_or(Input::Turn, Input::Disconnected));
+        if has_turns(self) && !is_timed {
+            self.after(TURN_MS * MS, Event::Succession { member, lost: None });
+        }
+    }
+}
