@@ -18,6 +18,8 @@
 mod members;
 mod succession;
 
+use std::collections::BTreeSet;
+
 use proto::mutant::{self, Mutant};
 use raft::prelude::*;
 use raft::{StateRole, Storage};
@@ -38,6 +40,8 @@ const SNAPSHOT_BYTES: usize = 8 << 20;
 
 /// After this many ticks without a leader, voters stop favouring the preferred candidates.
 const PREFERRED_TICKS: u64 = 30;
+/// The most entries that the target of a transfer may lack. They are sent first, while proposals wait.
+const BEHIND: u64 = 16;
 
 /// A voter's configuration.
 #[derive(Clone, Debug)]
@@ -176,6 +180,8 @@ pub struct RaftCore {
     /// that revealed this, and the last index that it had acknowledged.
     lost: (u64, u64),
     succession: Option<Succession>,
+    /// The peers whose streams have ended since their last messages.
+    disconnected: BTreeSet<u64>,
 }
 
 impl RaftCore {
@@ -219,6 +225,7 @@ impl RaftCore {
             unwritten_commit: false,
             lost: (0, 0),
             succession: None,
+            disconnected: BTreeSet::new(),
         })
     }
 
@@ -262,6 +269,7 @@ impl RaftCore {
         if self.installing.is_some() || self.must_not_campaign() {
             return;
         }
+        self.succession = self.succession.filter(|_| self.has_turns());
         self.node.tick();
         self.forget_silent_leader();
         self.ticks_leaderless = if self.leader().is_none() { self.ticks_leaderless + 1 } else { 0 };
@@ -274,8 +282,6 @@ impl RaftCore {
     fn prefer(&mut self, heard_lately: impl Fn(u64) -> bool) {
         const AFTER: u64 = 10;
         const AGAIN: u64 = 10;
-        // Maximum lag of the target in entries. Those are sent first, while proposals wait.
-        const BEHIND: u64 = 16;
         // Half a lease, which leaves the other half for the next leader.
         const HANGS: u64 = 35;
         self.ticks_leading = if self.leads() { self.ticks_leading + 1 } else { 0 };
@@ -290,7 +296,8 @@ impl RaftCore {
             return;
         }
         let last = self.node.raft.raft_log.last_index();
-        let caught_up = |id: &&u64| **id != own && heard_lately(**id) && self.matched(**id) + BEHIND >= last;
+        let is_present = |id| id != own && heard_lately(id) && !self.disconnected.contains(&id);
+        let caught_up = |id: &&u64| is_present(**id) && self.matched(**id) + BEHIND >= last;
         let takes_any = hangs || !roster.voters.contains(&own);
         let mut all = roster.preferred.iter().chain(roster.voters.iter().filter(|_| takes_any));
         if let Some(to) = all.find(caught_up).copied() {
@@ -337,6 +344,7 @@ impl RaftCore {
             return Err(BadMessage { from: message.from, kind, why });
         }
         let (from, kind, known) = (message.from, message.get_msg_type(), self.lost);
+        self.disconnected.remove(&from);
         if !self.may_answer(&mut message) {
             return Ok(());
         }
@@ -345,7 +353,9 @@ impl RaftCore {
         // priority and this voter for its log, neither could be elected.
         let is_better = message.log_term > self.node.raft.raft_log.last_term();
         // Priority must not matter for long either, because the preferred voter may be unable to reach a majority.
-        if is_candidates && (is_better || self.ticks_leaderless > PREFERRED_TICKS) {
+        // Nor does it matter if the leader has chosen the candidate.
+        let is_chosen = message.context[..] == *raft::CAMPAIGN_TRANSFER;
+        if is_candidates && (is_better || is_chosen || self.ticks_leaderless > PREFERRED_TICKS) {
             message.priority = i64::MAX;
         }
         // A follower would forward the proposal under its original sender's id. Treat it as lost; the sender retries.

@@ -54,12 +54,12 @@ impl World {
         }
     }
 
-    /// Ends the streams of a member that is about to be killed.
+    /// Ends the streams of a member that is about to be killed. After a power cut, that is one of the wrong reports.
     pub(super) fn end_streams(&mut self, member: usize) {
         if !self.setup.tuning.quick_elections || self.members[member].is_down() {
             return;
         }
-        if self.rng.chance(300) && !self.processes.is_frozen(self.member_party(member)) {
+        if self.rng.chance(300) {
             self.member_step(member, Input::HandOver);
         }
         for other in (0..self.members.len()).filter(|other| *other != member) {

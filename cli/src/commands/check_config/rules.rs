@@ -129,6 +129,9 @@ fn gateway(document: &mut Document, config: &GatewayConfig) {
     if let Err(bad) = check_name("name", &config.name) {
         document.report("name", Error, bad.why);
     }
+    if let Some(Err(bad)) = config.zone.as_ref().map(|zone| check_name("zone", zone)) {
+        document.report("zone", Error, bad.why);
+    }
     members(document, &config.members);
     if let Err(GatewayError::Config { field, why }) = config.check_unlock() {
         document.report(field, Error, why);

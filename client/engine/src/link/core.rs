@@ -159,6 +159,11 @@ impl Liveness {
         None
     }
 
+    /// Sets the volume's node timeout.
+    pub(super) fn set_timeout(&mut self, timeout_ms: u64) {
+        self.timeout_ms = timeout_ms;
+    }
+
     /// Records that requests wait for the node, under the volume's node timeout. Returns whether [`next`](Self::next)
     /// may have become earlier.
     #[doc(hidden)]

@@ -274,6 +274,7 @@ async fn serve(
             () = &mut look => {
                 let now = now_ms();
                 live.set_resting(now, is_idle() && counted.may_rest());
+                live.set_timeout(events.node_timeout_ms());
                 live.on_nearby(now, shared::network(now), || outgoing.stats(now).held_back);
                 match live.look(now) {
                     Due::GiveUp => return Err(LinkError::Silent(live.limit_ms())),

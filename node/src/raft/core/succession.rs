@@ -6,7 +6,7 @@
 
 use std::cmp::Reverse;
 
-use super::RaftCore;
+use super::{BEHIND, RaftCore};
 
 /// After so many turns, the election is left to the timeouts.
 const MAX_TURNS: usize = 12;
@@ -22,6 +22,9 @@ pub(super) struct Succession {
 impl RaftCore {
     /// The stream of messages from `peer` has ended.
     pub(crate) fn disconnected(&mut self, peer: u64) {
+        if self.roster.members.contains(&peer) {
+            self.disconnected.insert(peer);
+        }
         if self.leads() || self.leader() != Some(peer) {
             return;
         }
@@ -50,10 +53,14 @@ impl RaftCore {
         }
     }
 
-    /// Passes the leadership to the voter with the longest log, unless this member does not lead or hears no voter.
+    /// Passes the leadership to a preferred voter, or else to the one with the longest log. Nothing happens unless this
+    /// member leads and hears a voter.
     pub(crate) fn hand_over(&mut self, heard_lately: impl Fn(u64) -> bool) {
-        let voters = self.roster.voters.iter().copied().filter(|id| *id != self.config.id && heard_lately(*id));
-        let best = voters.max_by_key(|id| (self.matched(*id), self.roster.preferred.contains(id), Reverse(*id)));
+        let is_present = |id: &u64| *id != self.config.id && heard_lately(*id) && !self.disconnected.contains(id);
+        let last = self.node.raft.raft_log.last_index();
+        let is_preferred = |id: &u64| self.roster.preferred.contains(id) && self.matched(*id) + BEHIND >= last;
+        let voters = self.roster.voters.iter().copied().filter(is_present);
+        let best = voters.max_by_key(|id| (is_preferred(id), self.matched(*id), Reverse(*id)));
         if let Some(to) = best.filter(|_| self.leads()) {
             self.node.transfer_leader(to);
         }
