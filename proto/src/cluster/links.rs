@@ -9,7 +9,7 @@ use super::is_default;
 
 /// The silence after which a node counts as failed, unless the volume sets another time.
 pub const DEFAULT_NODE_TIMEOUT_MS: u32 = 1_450;
-/// The times that a volume may set. The longest leaves a replica's attach alive until the gateway gives up.
+/// The times that a volume may set. The longest is still shorter than a lease.
 pub const NODE_TIMEOUTS_MS: RangeInclusive<u32> = 600..=4_000;
 
 /// Which in-sync replicas serve reads.
