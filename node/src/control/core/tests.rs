@@ -648,7 +648,7 @@ fn ages_in_the_status_depend_on_neither_the_leaders_nor_the_gateways_wall_clock(
     renew(&mut rig, None);
     for unix_ms in [1 << 40, 1 << 20] {
         rig.now.unix_ms = unix_ms;
-        let status = rig.core.status(rig.now, false);
+        let status = rig.core.status(rig.now, rig.core.machine().view(false));
         let session = &status.sessions[0];
         let missing_since = session.report.mirrors[0].replicas[0].since_unix_ms;
         let times = [status.gateways[0].heard_unix_ms.unwrap(), session.heard_unix_ms, missing_since];
