@@ -54,6 +54,8 @@ enum Kind {
     /// The byte ranges that are left, last first, and [`HostSession::aborts`] at the command's arrival.
     Deallocate(Vec<Range<u64>>, u64),
     Report(Box<Command>),
+    /// A command of this kind has met a reservation conflict, which waits for [`Ask::Confirm`].
+    Conflicting(Box<Kind>),
 }
 
 struct Task {
@@ -274,6 +276,16 @@ impl Io {
 
     pub(super) fn ended(&mut self, tag: u64, result: Result<BlockOutcome, Refusal>, out: &mut Vec<Output>) {
         let Task { queue, id, bytes, kind } = self.take(tag);
+        let (kind, result) = match (kind, result) {
+            (Kind::Conflicting(kind), Ok(BlockOutcome::Aborted)) => (*kind, Err(Refusal::Preempted)),
+            (Kind::Conflicting(kind), result) => (*kind, result.and(Err(Refusal::Conflict))),
+            // A refusal bypasses the device's lease check (R3), and a newer owner may have changed the reservations.
+            (kind, Err(Refusal::Conflict)) => {
+                let kind = Kind::Conflicting(Box::new(kind));
+                return self.start(Task { queue, id, bytes, kind }, Request::Ask(Ask::Confirm), out);
+            }
+            other => other,
+        };
         let status = status_of(&result);
         let mut completion = Completion::new(id, status);
         match (kind, result) {

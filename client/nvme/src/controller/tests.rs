@@ -1,6 +1,6 @@
 use bytes::Bytes;
 use client_export::Host;
-use client_export::arbiter::Arbiter;
+use client_export::arbiter::{Arbiter, Ask};
 use proto::cluster::{NexusId, ScsiOptions};
 
 use super::*;
@@ -108,6 +108,20 @@ fn controller_serves_exactly_one_volume_session() {
     assert_eq!([bench.read(2047), bench.read(2048)], [Status::SUCCESS, Status::LBA_OUT_OF_RANGE]);
     bench.0.detach(&mut Vec::new());
     assert_eq!(bench.0.ending(), Some(End::Withdrawn));
+}
+
+#[test]
+fn conflict_is_reported_only_once_the_reservations_are_known_to_be_current() {
+    let (mut bench, mut command, mut out) = (Bench::new(true), [0; 64], Vec::new());
+    bench.attach(&Rc::default());
+    (command[0], command[4]) = (FLUSH, 1);
+    bench.0.submit(1, Submission::new(Command(command), Bytes::new()), &mut out);
+    let Some(Output::Submit { tag, .. }) = out.pop() else { panic!("no request") };
+    bench.0.ended(tag, Err(Refusal::Conflict), &mut out);
+    let [Output::Submit { tag, request: Request::Ask(Ask::Confirm) }] = out[..] else { panic!("{out:?}") };
+    bench.0.ended(tag, Ok(BlockOutcome::Done(Vec::new())), &mut out);
+    let [_, Output::Complete { completion, .. }] = &out[..] else { panic!("{out:?}") };
+    assert_eq!(completion.status, Status::RESERVATION_CONFLICT);
 }
 
 #[test]
