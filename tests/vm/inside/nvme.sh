@@ -261,14 +261,17 @@ start_load() {
     mount --mkdir -o errors=remount-ro "$(<device)" $MOUNT
     : >written
     rm -f stop load-ended
-    setsid -f bash -c '(. inside/common.sh; . inside/nvme.sh; load); touch load-ended' >load.log 2>&1
+    setsid -f bash -c 'echo $$ >load.pid; (. inside/common.sh; . inside/nvme.sh; load); touch load-ended' >load.log 2>&1
     await_progress
     refused "mounted on $MOUNT" cluster disconnect-volume tank
 }
 
 # connect_again ADDRESS ADDRESS: the paths lead to these gateways afterwards, and to no other.
 connect_again() {
+    # Beside the load, an emulated CPU takes longer to authenticate than connect-volume waits.
+    kill -STOP -- "-$(<load.pid)"
     equal 'device' "$(connect tank)" "$(<device)"
+    kill -CONT -- "-$(<load.pid)"
     await has_paths 2
     equal 'portals' "$(sed 's/^traddr=//; s/,.*//' /sys/class/nvme/*/address | sort)" "$(printf '%s\n' "$@" | sort)"
 }
