@@ -52,10 +52,10 @@ impl Voters {
 fn killed_leader_is_replaced_in_the_first_turn() {
     for (count, preferred, successor) in [(3, &[][..], 2), (5, &[1, 4], 4)] {
         let mut voters = Voters::new(count, preferred);
-        voters.0.remove(&1);
+        let term = voters.0.remove(&1).unwrap().0.term();
         voters.for_all(|core| core.disconnected(1));
         assert_eq!(voters.leader(), Some(successor));
-        assert!(voters.0.values().all(|(core, _)| core.term() == 2 && !core.has_turns()));
+        assert!(voters.0.values().all(|(core, _)| core.term() == term + 1 && !core.has_turns()));
     }
 }
 
@@ -76,12 +76,13 @@ fn voter_with_a_short_log_loses_its_turn() {
 #[test]
 fn one_broken_stream_does_not_depose_a_leader() {
     let mut voters = Voters::new(3, &[]);
+    let term = voters.core(1).term();
     voters.core(2).disconnected(1);
     (1..MAX_TURNS).for_each(|_| voters.for_all(RaftCore::next_turn));
     assert!(!voters.core(2).has_turns());
     (0..2).for_each(|_| voters.core(1).tick(|_| true));
     voters.deliver();
-    assert!(voters.0.values().all(|(core, _)| core.term() == 1 && core.leader() == Some(1)));
+    assert!(voters.0.values().all(|(core, _)| core.term() == term && core.leader() == Some(1)));
 }
 
 #[test]
