@@ -361,8 +361,9 @@ check_reserved() {
 preempted_writes_are_refused() {
     local own rival nqn=nqn.2026-01.com.example:rival
     own=$(own_controller)
-    nvme connect -t tcp -s 4420 -n $PREFIX:tank -q $nqn -I "${HOST_ID%1}2" \
-        -a "$(sed 's/^traddr=//; s/,.*//' "/sys/class/nvme/${own##*/}/address")"
+    # nvme-cli 2.3 refuses a second host at a portal as "already connected".
+    echo "transport=tcp,$(cut -d, -f1,2 "/sys/class/nvme/${own##*/}/address"),nqn=$PREFIX:tank,hostnqn=$nqn,hostid=${HOST_ID%1}2" \
+        >/dev/nvme-fabrics
     rival=$(await controller_of $nqn)
     refused 'reservation conflict' write_through "$rival"
     nvme resv-register "$rival" -n 1 --nrkey=$RIVAL_KEY --rrega=0
