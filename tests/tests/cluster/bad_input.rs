@@ -747,8 +747,10 @@ fn two_gateways_with_one_name_do_not_fight_over_a_volume_forever() {
     cluster.ok(&["create-volume", VOLUME, "--size", "8MiB", "--replicas", "1", "--stripes", "1"]);
     let text = std::fs::read_to_string(cluster.home("gateway-1").join("gateway.toml")).expect("its configuration");
     let control = cluster.part("gateway-1")["control"].as_str().expect("an address").to_owned();
-    let port = free_ports(2);
+    let port = free_ports(3);
+    let nvme_port = text.lines().find(|line| line.starts_with("nvme_port")).expect("its NVMe/TCP port");
     let text = text
+        .replace(nvme_port, &format!("nvme_port = {}", port + 2))
         .replace(&format!("\"{control}\""), &format!("\"127.0.0.1:{port}\""))
         .replace(&format!("\"{}\"", cluster.portal("gateway-1")), &format!("\"127.0.0.1:{}\"", port + 1));
     let path = cluster.dir().join("twin.toml");
