@@ -373,6 +373,8 @@ async fn register(cluster: &TestCluster, known: GatewayInfo) {
     let status = cluster.json(&["status", "--json"]);
     let member = status["members"][0]["control_addr"].as_str().expect("an address").to_owned();
     let control = ControlClient::new(ControlConfig::new([member]));
+    // A gateway would register again if it lost its NVMe/TCP portal.
+    let known = GatewayInfo { nvme_portal: Some(known.portal.clone()), ..known };
     control.register_gateway(known).await.expect("it is made known");
 }
 
