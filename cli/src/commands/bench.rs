@@ -145,6 +145,7 @@ struct Target {
 }
 
 /// How requests reach a target.
+#[allow(clippy::large_enum_variant, reason = "a run has few targets")]
 enum Transport {
     Portal(Portal),
     Direct(Direct),

@@ -39,8 +39,8 @@ fn terms(read_only: bool, exclusive: bool, protocol: Protocol, chap: Option<Chap
     match protocol {
         Protocol::Iscsi => {
             let identity = |it: &ChapIdentity| json!({"user": it.user, "secret": it.secret.expose()});
-            terms["chap"] = identity(&initiator);
             terms["mutual_chap"] = target.as_ref().map(identity).into();
+            terms["chap"] = identity(&initiator);
         }
         Protocol::Nvme => {
             let controller = target.as_ref().map(|it| it.secret.expose());
