@@ -90,7 +90,9 @@ impl Disk {
     pub async fn check(&self) {
         let mut found = Vec::new();
         for piece in self.image.chunks(MIB / 4) {
-            found.extend(self.session.read(found.len() as u64 / 512, piece.len() as u32 / 512).await.unwrap());
+            // Copying byte by byte would keep a hundred sessions from answering their pings.
+            let read = self.session.read(found.len() as u64 / 512, piece.len() as u32 / 512).await.unwrap();
+            found.extend_from_slice(&read[..]);
         }
         assert_same(&self.name, &found, &self.image);
     }
