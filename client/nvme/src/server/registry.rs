@@ -168,7 +168,7 @@ impl Registry {
         self.changed.send_replace(());
     }
 
-    /// Sets the NQNs that may be added later; `None` stands for any. Hosts are told to retry only those.
+    /// Sets the NQNs that may be added later; `None` stands for any. Only those get a retryable status.
     pub fn expect(&self, names: Option<BTreeSet<String>>) {
         self.state().expected = names;
     }

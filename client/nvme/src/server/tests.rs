@@ -146,7 +146,7 @@ async fn cache_loss_fails_one_flush_on_any_of_the_queues() {
 }
 
 #[tokio::test]
-async fn host_is_told_to_retry_a_subsystem_that_may_return() {
+async fn subsystem_that_may_return_is_refused_with_a_retryable_status() {
     with_target(0, async |target| {
         let controller = Controller::connect(target.addr, &Options::new(NQN)).await.unwrap();
         target.registry.retain(|_| false);

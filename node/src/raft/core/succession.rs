@@ -1,7 +1,7 @@
 //! Replaces a leader whose process has ended or is about to, without waiting for an election timeout.
 //!
 //! A follower whose stream from the leader ends forgets that leader, and so grants pre-votes at once. The followers then
-//! campaign in turns, because two campaigns at once would split the votes. If the leader is alive, those who still hear it
+//! campaign in turns, because two campaigns at once would split the votes. If the leader is alive, its other followers
 //! ignore the pre-vote, and its next heartbeat ends the turns. No lease depends on when an election starts.
 
 use std::cmp::Reverse;
