@@ -59,8 +59,8 @@ impl Run<'_> {
         for number in 1..=options.rounds.min(3) {
             say(&format!("awkward shapes, round {number}"));
             for shape in shape::named().into_iter().skip(shape::usual().len()) {
-                let round = self.watched(&md99.portal, &pids, &shape, options.region).await?;
-                rounds.push((shape.name, MD99.into(), round.figures, round.counts.errors));
+                let figures = self.round(&md99.portal, &pids, &shape, options.region).await?;
+                rounds.push((shape.name, MD99.into(), figures));
             }
         }
         self.results.measured.extend(medians(&rounds));
@@ -79,7 +79,7 @@ impl Run<'_> {
                 let target = pause.map_or("no slow node".into(), |pause| format!("a node is {pause:?} late"));
                 for shape in [shape("randread1"), shape("randread32")] {
                     let round = self.load(&md99.portal, &shape, options.region, Length::Time(options.time / 2)).await?;
-                    rounds.push((shape.name, target.clone(), round.figures, round.counts.errors));
+                    rounds.push((shape.name, target.clone(), round.figures));
                 }
             }
         }

@@ -1,8 +1,10 @@
 //! md99 with its replicas on a disk, beside the bound, tgtd and Ceph on the same disk.
 //!
-//! The bound of a shape is the lower of two limits: the disk by fio, and the same build with its replicas on tmpfs. The three
-//! replicas share the disk, so a write gets a third of it.
+//! Small requests are judged against tgtd, which keeps a single copy. The bound of large requests is the lower of two
+//! limits: the disk by fio, and the same build with its replicas on tmpfs. The three replicas share the disk, so a write
+//! gets a third of it.
 
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::Context;
@@ -17,12 +19,11 @@ use super::run::{CEPH, Length, MD99, Run, TGTD, ceph, say, shape};
 
 const DISK: &str = "disk";
 const TMPFS: &str = "md99 on tmpfs";
-const TLS: &str = "md99 with TLS";
 const COPIES: u64 = 3;
 /// A sustained load lasts for this many rounds.
 const SUSTAINED_ROUNDS: u32 = 5;
 
-/// A shape, and the ratios to the bound that it must and should reach.
+/// A shape, and the ratios to tgtd or to the bound that it must and should reach.
 struct Case {
     figure: &'static str,
     shape: &'static str,
@@ -31,17 +32,21 @@ struct Case {
 }
 
 const CASES: [Case; 8] = [
-    Case { figure: "4k read QD1, uncached", shape: "randread1", durable: false, limits: (0.4, 0.6) },
-    Case { figure: "4k read QD32, uncached", shape: "randread32", durable: false, limits: (0.5, 0.75) },
+    Case { figure: "4k read QD1, uncached", shape: "randread1", durable: false, limits: (0.6, 0.8) },
+    Case { figure: "4k read QD32, uncached", shape: "randread32", durable: false, limits: (1.0, 1.2) },
     Case { figure: "1M sequential read, uncached", shape: "seqread", durable: false, limits: (0.5, 0.75) },
-    Case { figure: "4k write QD32", shape: "randwrite32", durable: false, limits: (0.45, 0.7) },
+    Case { figure: "4k write QD32", shape: "randwrite32", durable: false, limits: (0.4, 0.55) },
     Case { figure: "1M sequential write", shape: "seqwrite", durable: false, limits: (0.6, 0.85) },
-    Case { figure: "durable 4k write QD1", shape: "randwrite1", durable: true, limits: (0.45, 0.8) },
-    Case { figure: "durable 4k write QD32", shape: "randwrite32", durable: true, limits: (0.3, 0.6) },
+    Case { figure: "durable 4k write QD1", shape: "randwrite1", durable: true, limits: (0.5, 0.6) },
+    Case { figure: "durable 4k write QD32", shape: "randwrite32", durable: true, limits: (0.6, 0.8) },
     Case { figure: "durable 1M write", shape: "seqwrite", durable: true, limits: (0.6, 0.75) },
 ];
 
 impl Case {
+    fn is_large(&self) -> bool {
+        shape(self.shape).sequential
+    }
+
     fn name(&self) -> String {
         format!("{} {}", self.shape, if self.durable { "durable" } else { "on disk" })
     }
@@ -76,21 +81,16 @@ impl Run<'_> {
     pub(super) async fn on_disk(&mut self, md99: &Md99) -> anyhow::Result<()> {
         let options = self.options;
         let (disk, region) = (&options.disk, options.region);
-        let in_memory = Md99::start(&options.program, &options.memory, region, true)?;
-        let tls = Md99::start_with_tls(&options.program, disk, region)?;
-        let (others, others_in_memory) =
-            (self.others(disk, region, true)?, self.others(&options.memory, region, true)?);
+        let in_memory = Md99::start(&options.program, &options.memory, region)?;
+        let others = self.others(disk, region)?;
         let tgtd = Tgtd::with_direct_io(disk, region).inspect_err(|error| say(&format!("no tgtd: {error:#}"))).ok();
         let ceph = ceph(disk, Store::Disk, region);
 
-        let mut targets = vec![Target::on_disk(MD99, md99, region)?, Target::on_disk(TLS, &tls, region)?];
+        let mut targets = vec![Target::on_disk(MD99, md99, region)?];
         for (name, other) in &others {
             targets.push(Target::on_disk(name, other, region)?);
         }
         targets.push(Target::single(TMPFS, &in_memory.portal, in_memory.pids()?));
-        for (name, other) in &others_in_memory {
-            targets.push(Target::single(&format!("{name} on tmpfs"), &other.portal, other.pids()?));
-        }
         targets.extend(
             tgtd.iter().map(|it| Target { needs_fua: true, ..Target::single(TGTD, &it.portal, vec![it.pid()]) }),
         );
@@ -103,7 +103,11 @@ impl Run<'_> {
                 self.fill(portal, region).await?;
             }
         }
-        let memory = self.compare_with_the_bound(&targets).await?.max(self.longest_write(md99).await?);
+        // Deleting fio's file can stall the disk, so the file outlives the sustained load.
+        let fio_dir = tempfile::Builder::new().prefix("md99-fio-").tempdir_in(disk)?;
+        let memory = self.compare_targets(&targets, fio_dir.path()).await?.max(self.longest_write(md99).await?);
+        fio_dir.close()?;
+        rustix::fs::syncfs(std::fs::File::open(disk)?)?;
         self.first_writes(md99).await?;
         self.line(
             "resident memory under load, all daemons",
@@ -120,19 +124,20 @@ impl Run<'_> {
     }
 
     /// Returns md99's highest memory use.
-    async fn compare_with_the_bound(&mut self, targets: &[Target<'_>]) -> anyhow::Result<Memory> {
+    async fn compare_targets(&mut self, targets: &[Target<'_>], fio_dir: &Path) -> anyhow::Result<Memory> {
         let (options, mut rounds, mut memory) = (self.options, Vec::new(), Memory::default());
-        let dir = tempfile::Builder::new().prefix("md99-fio-").tempdir_in(&options.disk)?;
-        let fio = |shape: &Shape, extra: &[String]| fio(dir.path(), options.region * COPIES, shape, extra);
+        let fio = |shape: &Shape, extra: &[String]| fio(fio_dir, options.region * COPIES, shape, extra);
         fio(&Shape::fill(1 << 20), &[])?;
         for number in 1..=options.rounds {
             for case in &CASES {
                 say(&format!("round {number} of {}: {}", options.rounds, case.figure));
                 let shape = shape(case.shape);
-                let mut extra = vec!["--time_based".into(), format!("--runtime={}ms", options.time.as_millis())];
-                extra.extend(case.durable.then(|| format!("--fdatasync={}", shape.queue_depth)));
-                rounds.push((case.name(), DISK.to_owned(), fio(&shape, &extra)?, 0));
-                for target in targets {
+                if case.is_large() {
+                    let mut extra = vec!["--time_based".into(), format!("--runtime={}ms", options.time.as_millis())];
+                    extra.extend(case.durable.then(|| format!("--fdatasync={}", shape.queue_depth)));
+                    rounds.push((case.name(), DISK.to_owned(), fio(&shape, &extra)?));
+                }
+                for target in targets.iter().filter(|target| case.is_large() || target.name != TMPFS) {
                     let portal = match &target.cached {
                         Some(cached) if !case.durable => cached,
                         None if shape.writes() && !case.durable => continue,
@@ -142,7 +147,7 @@ impl Run<'_> {
                         cluster.drop_page_cache()?;
                     }
                     let shape = Shape { fua: case.durable && target.needs_fua, ..shape.clone() };
-                    let round = self.watched(portal, &target.pids, &shape, options.region).await?;
+                    let figures = self.round(portal, &target.pids, &shape, options.region).await?;
                     if target.name == MD99 {
                         memory = memory.max(Memory::of(&target.pids)?);
                     }
@@ -150,7 +155,7 @@ impl Run<'_> {
                     if shape.writes() && !case.durable {
                         rustix::fs::syncfs(std::fs::File::open(&options.disk)?)?;
                     }
-                    rounds.push((case.name(), target.name.clone(), round.figures, round.counts.errors));
+                    rounds.push((case.name(), target.name.clone(), figures));
                 }
             }
         }
@@ -160,14 +165,18 @@ impl Run<'_> {
     }
 
     fn report(&mut self, case: &Case) {
-        let is_large = shape(case.shape).sequential;
+        let is_large = case.is_large();
         let rate =
             |target: &str| self.results.find(&case.name(), target).map(|f| if is_large { f.mb_per_s } else { f.iops });
         let [own, disk, tmpfs] = [MD99, DISK, TMPFS].map(|target| rate(target).unwrap_or(0.0));
-        let beside = [TGTD, CEPH].into_iter().filter_map(|other| Some(format!("{:.1} × {other}", own / rate(other)?)));
-        let notes: Vec<_> = beside.chain(rate(TLS).map(|tls| format!("TLS keeps {:.2}", tls / own))).collect();
-        let by = if disk < tmpfs { By::Disk } else { By::Tmpfs };
-        self.line(case.figure, by, own, if is_large { "MB/s" } else { "IOPS" }, Some(disk.min(tmpfs)), case.limits);
+        let (by, bound, unit, peers) = if is_large {
+            (if disk < tmpfs { By::Disk } else { By::Tmpfs }, Some(disk.min(tmpfs)), "MB/s", &[TGTD, CEPH][..])
+        } else {
+            (By::Tgtd, rate(TGTD), "IOPS", &[CEPH][..])
+        };
+        let notes: Vec<_> =
+            peers.iter().filter_map(|peer| Some(format!("{:.1} × {peer}", own / rate(peer)?))).collect();
+        self.line(case.figure, by, own, unit, bound, case.limits);
         self.note(notes.join("; "));
     }
 
@@ -177,18 +186,19 @@ impl Run<'_> {
         let (mut longest, mut memory, mut each) = (0.0_f64, Memory::default(), Vec::new());
         for name in ["randwrite32", "seqwrite"] {
             say(&format!("sustained load: {name}"));
-            let figures = self.watched_for(&md99.portal, &pids, &shape(name), self.options.region, time).await?.figures;
+            let figures =
+                self.generate(&md99.portal, &pids, &shape(name), self.options.region, Length::Time(time)).await?;
             (longest, memory) = (longest.max(figures.max_us / 1e3), memory.max(Memory::of(&pids)?));
             each.push(format!("{name} {:.0} ms", figures.max_us / 1e3));
         }
-        self.line("longest write under sustained load", By::AtMost, longest, "ms", None, (1000.0, 250.0));
+        self.line("longest write under sustained load", By::AtMost, longest, "ms", None, (1000.0, 100.0));
         self.note(format!("{} s each: {}", time.as_secs(), each.join(", ")));
         Ok(memory)
     }
 
     /// Compares writes to a new volume with the same writes to one that is filled.
     async fn first_writes(&mut self, md99: &Md99) -> anyhow::Result<()> {
-        let region = self.options.region;
+        let region = self.options.region / 2;
         // An eighth of the blocks, so that few random writes hit the same one.
         for (figure, name, bytes) in
             [("first 4k writes QD32", "randwrite32", region / 8), ("first 1M sequential writes", "seqwrite", region)]
@@ -198,7 +208,7 @@ impl Run<'_> {
                 say(figure);
                 let fresh = md99.volume("fresh", region, &[])?;
                 for (portal, rates) in [(&fresh, &mut first), (&md99.portal, &mut again)] {
-                    rates.push(self.load(portal, &shape(name), region, Length::Bytes(bytes)).await?.figures.mb_per_s);
+                    rates.push(self.generate(portal, &[], &shape(name), region, Length::Bytes(bytes)).await?.mb_per_s);
                 }
                 md99.delete_volume("fresh")?;
             }
@@ -233,7 +243,7 @@ fn mib(kib: u64) -> f64 {
 }
 
 /// Runs a shape with direct I/O on a file of `size` bytes in `dir`. Returns the share of one of the copies for writes.
-fn fio(dir: &std::path::Path, size: u64, shape: &Shape, extra: &[String]) -> anyhow::Result<Figures> {
+fn fio(dir: &Path, size: u64, shape: &Shape, extra: &[String]) -> anyhow::Result<Figures> {
     let (order, kind) = (if shape.sequential { "" } else { "rand" }, if shape.writes() { "write" } else { "read" });
     let mut command = Command::new("fio");
     command

@@ -3,9 +3,11 @@
 //! The initiator and the whole cluster share the machine's CPUs, and the targets alternate round by round. Only ratios
 //! are meaningful, because latency at depth 1 varies by a factor of two with the scheduler's placement.
 //!
-//! - `disk`: replicas on a disk beside that disk's own limit, which is the default comparison;
+//! - `disk`: replicas on a disk beside tgtd, Ceph and that disk's own limit, which is the default comparison;
+//! - `stalls`: killed and frozen nodes;
+//! - `generator`: the load, from `cluster bench`;
 //! - [`fanout`]: the bound for writes on tmpfs, which is one sender and a TCP sink for each replica;
-//! - [`peers`]: md99 clusters, and the bound for reads, which is tgtd with one copy in memory;
+//! - [`peers`]: md99 clusters with TLS, and the bound for reads, which is tgtd with one copy in memory;
 //! - [`ceph`]: a small Ceph cluster, if Ceph is installed;
 //! - [`run`]: the measurements and their order;
 //! - [`results`]: target figures and output.
@@ -14,10 +16,12 @@ mod awkward;
 pub mod ceph;
 mod disk;
 pub mod fanout;
+mod generator;
 pub mod peers;
 pub mod results;
 pub mod run;
 mod scale;
+mod stalls;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -25,7 +29,7 @@ use std::time::Duration;
 /// Options of a benchmark run.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The `cluster` program that is measured.
+    /// The `cluster` program that is measured, and that generates the load.
     pub program: PathBuf,
     /// The `fanout` program.
     pub fanout: PathBuf,
@@ -37,11 +41,11 @@ pub struct Options {
     pub quick: bool,
     /// Number of rounds.
     pub rounds: usize,
-    /// Length of a round.
+    /// Length of a round, in whole seconds.
     pub time: Duration,
-    /// Number of node kills.
+    /// Number of node kills for each figure.
     pub kills: usize,
-    /// Number of node freezes.
+    /// Number of node freezes for each figure.
     pub hangs: usize,
     /// Size of the load's working set in bytes.
     pub region: u64,

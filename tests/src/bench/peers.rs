@@ -3,6 +3,7 @@
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
@@ -20,7 +21,7 @@ const VOLUME: &str = "bench";
 /// The name under which the load logs in.
 const INITIATOR: &str = "iqn.2026-11.io.md99:bench";
 /// Timeout for every command.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 /// tgtd's data segment and burst length. Its default is only 8 KiB.
 const SEGMENT: u32 = 256 << 10;
 /// Suffix of tgtd's control socket.
@@ -51,6 +52,11 @@ impl Drop for KillOnDrop {
 
 /// Runs a command and returns its standard output.
 pub(super) fn output(command: &mut Command) -> anyhow::Result<String> {
+    output_within(command, COMMAND_TIMEOUT)
+}
+
+/// Like [`output`], with another timeout.
+pub(super) fn output_within(command: &mut Command, timeout: Duration) -> anyhow::Result<String> {
     let described = format!("{command:?}");
     let mut child = KillOnDrop(
         command
@@ -60,30 +66,44 @@ pub(super) fn output(command: &mut Command) -> anyhow::Result<String> {
             .spawn()
             .context(described.clone())?,
     );
-    let until = Instant::now() + COMMAND_TIMEOUT;
     let (mut out, mut err) = (child.0.stdout.take().expect("a pipe"), child.0.stderr.take().expect("a pipe"));
     // Daemons started by the command log to files, so the pipes close when the command exits.
-    let out = std::thread::spawn(move || std::io::read_to_string(&mut out));
+    // Waiting for that needs no polling, which would disturb a measurement.
+    let (open, closed) = mpsc::channel::<()>();
+    let out = std::thread::spawn(move || {
+        let _open = open;
+        std::io::read_to_string(&mut out)
+    });
     let err = std::thread::spawn(move || std::io::read_to_string(&mut err));
-    let status = loop {
-        if let Some(status) = child.0.try_wait()? {
-            break status;
-        }
-        ensure!(Instant::now() < until, "{described}: did not end in {} s", COMMAND_TIMEOUT.as_secs());
-        std::thread::sleep(Duration::from_millis(2));
-    };
+    let has_ended = closed.recv_timeout(timeout) != Err(RecvTimeoutError::Timeout);
+    ensure!(has_ended, "{described}: did not end in {} s", timeout.as_secs());
+    let status = child.0.wait()?;
     let read = |thread: std::thread::JoinHandle<_>| thread.join().expect("reading does not panic");
     let (out, err) = (read(out)?, read(err)?);
-    ensure!(status.success(), "{described}: {status}: {}", err.trim());
+    ensure!(status.success(), "{described}: {status}: {}", if err.is_empty() { out.trim() } else { err.trim() });
     Ok(out)
 }
 
-/// A development cluster. Dropping it stops and removes it.
+/// The settings in which the benchmark's clusters differ.
+#[derive(Clone, Copy)]
+pub(super) struct Setup {
+    pub busy_poll: bool,
+    pub witnesses: usize,
+    /// Options of `create-volume` for the first volume.
+    pub volume: &'static [&'static str],
+}
+
+impl Default for Setup {
+    fn default() -> Self {
+        Self { busy_poll: true, witnesses: 2, volume: &[] }
+    }
+}
+
+/// A development cluster with TLS between its daemons. Dropping it stops and removes it.
 pub struct Md99 {
     program: PathBuf,
     dir: tempfile::TempDir,
     busy_poll: bool,
-    tls: bool,
     /// The portal of its first volume.
     pub portal: Portal,
 }
@@ -93,40 +113,11 @@ impl Md99 {
     ///
     /// # Errors
     /// The cluster does not start.
-    pub fn start(program: &Path, under: &Path, size: u64, write_cache: bool) -> anyhow::Result<Self> {
-        Self::start_polling(program, under, size, write_cache, true)
+    pub fn start(program: &Path, under: &Path, size: u64) -> anyhow::Result<Self> {
+        Self::start_with(program, under, size, Setup::default())
     }
 
-    /// Like [`Self::start`], with a choice of busy polling.
-    ///
-    /// # Errors
-    /// The cluster does not start.
-    pub fn start_polling(
-        program: &Path,
-        under: &Path,
-        size: u64,
-        write_cache: bool,
-        busy_poll: bool,
-    ) -> anyhow::Result<Self> {
-        Self::start_as(program, under, size, write_cache, busy_poll, false)
-    }
-
-    /// Like [`Self::start`], with TLS between the daemons.
-    ///
-    /// # Errors
-    /// The cluster does not start.
-    pub fn start_with_tls(program: &Path, under: &Path, size: u64) -> anyhow::Result<Self> {
-        Self::start_as(program, under, size, true, true, true)
-    }
-
-    fn start_as(
-        program: &Path,
-        under: &Path,
-        size: u64,
-        write_cache: bool,
-        busy_poll: bool,
-        tls: bool,
-    ) -> anyhow::Result<Self> {
+    pub(super) fn start_with(program: &Path, under: &Path, size: u64, setup: Setup) -> anyhow::Result<Self> {
         let dir = tempfile::Builder::new().prefix("md99-bench-").tempdir_in(under)?;
         let portal = Portal {
             url: String::new(),
@@ -136,14 +127,12 @@ impl Md99 {
             entry: None,
             nvme: None,
         };
-        let mut own = Self { program: program.to_owned(), dir, busy_poll, tls, portal };
+        let mut own = Self { program: program.to_owned(), dir, busy_poll: setup.busy_poll, portal };
         // Replica files are sparse, so unused capacity costs nothing.
         let pool = format!("{}MiB", (size >> 20).max(64) + SPARE_MIB);
-        let mut up = vec!["up", "--base-port", "0", "--portal", "127.0.0.1:0", "--pool-size", &pool];
-        up.extend(tls.then_some("--tls"));
-        own.dev(&up)?;
-        let cache = if write_cache { "on" } else { "off" };
-        own.portal = own.volume(VOLUME, size, &["--write-cache", cache])?;
+        let witnesses = format!("--witnesses={}", setup.witnesses);
+        own.dev(&["up", "--tls", "--base-port", "0", "--portal", "127.0.0.1:0", "--pool-size", &pool, &witnesses])?;
+        own.portal = own.volume(VOLUME, size, setup.volume)?;
         Ok(own)
     }
 
@@ -154,9 +143,7 @@ impl Md99 {
     pub fn volume(&self, name: &str, size: u64, options: &[&str]) -> anyhow::Result<Portal> {
         let size = format!("{}MiB", size >> 20);
         self.command(&[&["create-volume", name, "--size", &size], options].concat())?;
-        if self.tls {
-            self.command(&["allow-initiator", name, INITIATOR])?;
-        }
+        self.command(&["allow-initiator", name, INITIATOR])?;
         let text = self.command(&["show-volume", name])?;
         let url = text.lines().find_map(|line| line.strip_prefix("URL")).context("the volume has no URL")?;
         Portal::parse(url.trim()).map_err(|failure| anyhow::anyhow!("{failure}"))
@@ -237,6 +224,22 @@ impl Md99 {
     /// The process does not start.
     pub fn start_part(&self, name: &str) -> anyhow::Result<()> {
         self.dev(&["start", name]).map(drop)
+    }
+
+    /// Waits until a member whose name starts with `prefix` leads raft, and returns its name.
+    pub(super) async fn leader(&self, prefix: &str) -> anyhow::Result<String> {
+        let until = Instant::now() + COMMAND_TIMEOUT;
+        let cluster = Cluster::find(Some(&self.config())).map_err(|failure| anyhow::anyhow!("{failure}"))?;
+        while Instant::now() < until {
+            if let Ok(status) = cluster.status(false).await
+                && let Some(name) = status.leader.map(|id| status::name(&status.view, id))
+                && name.starts_with(prefix)
+            {
+                return Ok(name);
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        bail!("no {prefix} leads raft after {} s", COMMAND_TIMEOUT.as_secs())
     }
 
     /// Waits until both raft and the owner's report show every replica in sync.

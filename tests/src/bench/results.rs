@@ -131,8 +131,6 @@ pub struct Measured {
     pub figures: Figures,
     /// The lowest and the highest throughput of a round.
     pub range: (f64, f64),
-    /// Requests that failed.
-    pub errors: u64,
 }
 
 /// All results of a run.
@@ -147,8 +145,8 @@ pub struct Results {
 }
 
 const HEADER: [&str; 8] = ["FIGURE", "MD99", "BOUND", "RATIO", "FLOOR", "GOAL", "MET", "NOTE"];
-const SHAPES: [&str; 11] =
-    ["SHAPE", "TARGET", "IOPS", "MB/S", "P50 US", "P99", "P99.9", "MAX", "US CPU/IO", "IOPS FROM..TO", "ERRORS"];
+const SHAPES: [&str; 10] =
+    ["SHAPE", "TARGET", "IOPS", "MB/S", "P50 US", "P99", "P99.9", "MAX", "US CPU/IO", "IOPS FROM..TO"];
 
 impl Results {
     /// The median of this shape on this target.
@@ -157,7 +155,7 @@ impl Results {
         found.map(|measured| &measured.figures)
     }
 
-    fn shape_rows(&self) -> Vec<[String; 11]> {
+    fn shape_rows(&self) -> Vec<[String; 10]> {
         let row = |measured: &Measured| {
             let f = &measured.figures;
             [
@@ -171,7 +169,6 @@ impl Results {
                 format!("{:.0}", f.max_us),
                 f.target_us_per_io.map_or("-".into(), |us| format!("{us:.1}")),
                 format!("{:.0}..{:.0}", measured.range.0, measured.range.1),
-                measured.errors.to_string(),
             ]
         };
         self.measured.iter().map(row).collect()
@@ -293,28 +290,26 @@ pub fn record(path: &Path, section: &str) -> std::io::Result<()> {
 }
 
 /// The median of every figure, for each shape and target, in the order of their first appearance.
-pub fn medians(rounds: &[(String, String, Figures, u64)]) -> Vec<Measured> {
+pub fn medians(rounds: &[(String, String, Figures)]) -> Vec<Measured> {
     let mut order: Vec<(&str, &str)> = Vec::new();
-    let mut all: BTreeMap<(&str, &str), Vec<(&Figures, u64)>> = BTreeMap::new();
-    for (shape, target, figures, errors) in rounds {
+    let mut all: BTreeMap<(&str, &str), Vec<&Figures>> = BTreeMap::new();
+    for (shape, target, figures) in rounds {
         let key = (shape.as_str(), target.as_str());
         if !all.contains_key(&key) {
             // Keep the targets of one shape together.
             let after = order.iter().rposition(|(other, _)| *other == key.0).map_or(order.len(), |at| at + 1);
             order.insert(after, key);
         }
-        all.entry(key).or_default().push((figures, *errors));
+        all.entry(key).or_default().push(figures);
     }
     let each = order.into_iter().map(|key| {
-        let rounds = &all[&key];
-        let figures: Vec<&Figures> = rounds.iter().map(|(figures, _)| *figures).collect();
+        let figures = &all[&key];
         let iops = figures.iter().map(|figures| figures.iops);
         Measured {
             shape: key.0.into(),
             target: key.1.into(),
             range: (iops.clone().fold(f64::INFINITY, f64::min), iops.fold(0.0, f64::max)),
-            figures: Figures::median(&figures),
-            errors: rounds.iter().map(|(_, errors)| errors).sum(),
+            figures: Figures::median(figures),
         }
     });
     each.collect()

@@ -32,15 +32,8 @@ const FANOUT: &str = "fan-out";
 pub(super) const CEPH: &str = "Ceph";
 /// Sampling interval of the time series, short enough to resolve a resync.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// How long a load runs before a fault is injected.
-const BEFORE: Duration = Duration::from_millis(700);
-/// Length of the load during which a node is killed.
-const KILL_LOAD: Duration = Duration::from_millis(2500);
-/// How long a node stays frozen, and the length of that load.
-const HANG: Duration = Duration::from_secs(5);
-const HANG_LOAD: Duration = Duration::from_secs(8);
 /// Timeout for replicas to return to sync.
-const SYNC_TIMEOUT: Duration = Duration::from_secs(300);
+pub(super) const SYNC_TIMEOUT: Duration = Duration::from_secs(300);
 /// Minimum resync rate in MiB/s. A slower resync yields too much for its cost to be meaningful.
 const RESYNC_RATE: f64 = 20.0;
 /// The cluster counts as idle after this long without I/O.
@@ -145,42 +138,19 @@ pub async fn run(options: &Options) -> anyhow::Result<Results> {
 impl Run<'_> {
     async fn filled_cluster(&mut self, under: &Path) -> anyhow::Result<Md99> {
         say(&format!("starting three nodes, two witnesses and a gateway in {}", under.display()));
-        let md99 = Md99::start(&self.options.program, under, self.options.region * 2, true)?;
+        let md99 = Md99::start(&self.options.program, under, self.options.region * 2)?;
         self.fill(&md99.portal, self.options.region).await?;
         Ok(md99)
     }
 
+    /// Like [`Self::sessions`], with one session.
     pub async fn load(&mut self, portal: &Portal, shape: &Shape, region: u64, length: Length) -> anyhow::Result<Round> {
         self.seed += 1;
         self.sessions(std::slice::from_ref(portal), shape, region, length, 1, self.seed).await
     }
 
-    /// Runs one round and records the CPU time and memory of `pids`.
-    pub async fn watched(
-        &mut self,
-        portal: &Portal,
-        pids: &[u32],
-        shape: &Shape,
-        region: u64,
-    ) -> anyhow::Result<Round> {
-        self.watched_for(portal, pids, shape, region, self.options.time).await
-    }
-
-    pub async fn watched_for(
-        &mut self,
-        portal: &Portal,
-        pids: &[u32],
-        shape: &Shape,
-        region: u64,
-        time: Duration,
-    ) -> anyhow::Result<Round> {
-        let before = Reading::take(pids);
-        let mut round = self.load(portal, shape, region, Length::Time(time)).await?;
-        round.processes(&before, &Reading::take(pids));
-        Ok(round)
-    }
-
-    /// Runs a load over `sessions` sessions, assigned to the portals round-robin.
+    /// Runs a load over `sessions` sessions, assigned to the portals round-robin. It runs in this process, for
+    /// what `cluster bench` lacks: several volumes, strides and fractions of a second. No recorded figure uses it.
     pub async fn sessions(
         &self,
         portals: &[Portal],
@@ -201,11 +171,6 @@ impl Run<'_> {
             anyhow::bail!("{} at {}: {failed} requests failed, the first: {error}", shape.name, portals[0].url);
         }
         Ok(round)
-    }
-
-    /// Writes the whole region once, so that no read hits unallocated space.
-    pub async fn fill(&mut self, portal: &Portal, region: u64) -> anyhow::Result<()> {
-        self.load(portal, &Shape::fill(1 << 20), region, Length::Bytes(region)).await.map(drop)
     }
 
     pub fn line(
@@ -264,10 +229,10 @@ impl Run<'_> {
     }
 
     /// Starts a cluster of each of the other programs.
-    pub fn others(&self, under: &Path, size: u64, write_cache: bool) -> anyhow::Result<Vec<(String, Md99)>> {
+    pub fn others(&self, under: &Path, size: u64) -> anyhow::Result<Vec<(String, Md99)>> {
         let start = |(name, program): &(String, PathBuf)| {
             say(&format!("starting {name}: {}", program.display()));
-            Ok((name.clone(), Md99::start(program, under, size, write_cache)?))
+            Ok((name.clone(), Md99::start(program, under, size)?))
         };
         self.options.also.iter().map(start).collect()
     }
@@ -277,7 +242,7 @@ impl Run<'_> {
         let tgtd = Tgtd::with_file(&options.memory, options.region);
         let tgtd = tgtd.inspect_err(|error| say(&format!("no tgtd to compare reads with: {error:#}"))).ok();
         let ceph = ceph(&options.memory, Store::Memory, options.region);
-        let others = self.others(&options.memory, options.region * 2, true)?;
+        let others = self.others(&options.memory, options.region * 2)?;
         let mut targets = targets(md99, &others)?;
         targets.extend(tgtd.as_ref().map(|tgtd| (TGTD.into(), tgtd.portal.clone(), vec![tgtd.pid()])));
         targets.extend(ceph.as_ref().map(|ceph| (CEPH.into(), ceph.tgtd.portal.clone(), ceph.pids())));
@@ -290,14 +255,14 @@ impl Run<'_> {
             for shape in shape::usual() {
                 say(&format!("round {number} of {}: {}", options.rounds, shape.name));
                 for (name, portal, pids) in &targets {
-                    let round = self.watched(portal, pids, &shape, options.region).await?;
+                    let figures = self.round(portal, pids, &shape, options.region).await?;
                     if name == MD99 {
-                        memory = memory.max(round.figures.target_resident_bytes.unwrap_or(0.0));
+                        memory = memory.max(figures.target_resident_bytes.unwrap_or(0.0));
                     }
-                    rounds.push((shape.name.clone(), name.clone(), round.figures, round.counts.errors));
+                    rounds.push((shape.name.clone(), name.clone(), figures));
                 }
                 if let Some((_, bytes, depth)) = FANOUTS.iter().find(|(name, _, _)| *name == shape.name) {
-                    rounds.push((shape.name.clone(), FANOUT.into(), self.fanout(*bytes, *depth)?, 0));
+                    rounds.push((shape.name.clone(), FANOUT.into(), self.fanout(*bytes, *depth)?));
                 }
             }
         }
@@ -351,7 +316,7 @@ impl Run<'_> {
             .zip(&before)
             .map(|(after, before)| after.since(before).as_secs_f64() * 100.0 / seconds)
             .collect();
-        self.line("CPU when idle, whole cluster", By::AtMost, percent.iter().sum(), "% of a core", None, (2.0, 0.5));
+        self.line("CPU when idle, whole cluster", By::AtMost, percent.iter().sum(), "% of a core", None, (2.0, 1.0));
         let each = processes
             .iter()
             .zip(percent.iter().zip(&after))
@@ -361,59 +326,11 @@ impl Run<'_> {
         Ok(())
     }
 
-    async fn stalls(&mut self, md99: &Md99) -> anyhow::Result<()> {
-        let options = self.options;
-        let writes = shape("randwrite1");
-        let mut longest = Vec::new();
-        for number in 0..options.kills {
-            let name = format!("node-{}", number % 3 + 1);
-            say(&format!("kill {} of {}: {name}", number + 1, options.kills));
-            let pid = md99.pid(&name)?;
-            let killer = thread::spawn(move || {
-                thread::sleep(BEFORE);
-                signal(pid, Signal::KILL);
-            });
-            let round = self.load(&md99.portal, &writes, options.region, Length::Time(KILL_LOAD)).await;
-            killer.join().expect("it only sleeps and signals");
-            longest.push(round?.figures.max_us / 1e3);
-            md99.start_part(&name)?;
-            md99.in_sync(SYNC_TIMEOUT).await?;
-        }
-        self.stall("longest stall, node killed (median)", longest, (100.0, 50.0));
-        let mut longest = Vec::new();
-        for number in 0..options.hangs {
-            let name = format!("node-{}", number % 3 + 1);
-            say(&format!("hang {} of {}: {name}", number + 1, options.hangs));
-            let pid = md99.pid(&name)?;
-            let stopper = thread::spawn(move || {
-                thread::sleep(BEFORE);
-                signal(pid, Signal::STOP);
-                thread::sleep(HANG);
-                signal(pid, Signal::CONT);
-            });
-            let round = self.load(&md99.portal, &writes, options.region, Length::Time(HANG_LOAD)).await;
-            stopper.join().expect("it only sleeps and signals");
-            longest.push(round?.figures.max_us / 1e3);
-            md99.in_sync(SYNC_TIMEOUT).await?;
-        }
-        self.stall("longest stall, node hung (median)", longest, (2500.0, 1500.0));
-        Ok(())
-    }
-
-    fn stall(&mut self, what: &'static str, longest: Vec<f64>, bounds: (f64, f64)) {
-        if longest.is_empty() {
-            return;
-        }
-        let (of, worst) = (longest.len(), longest.iter().copied().fold(0.0, f64::max));
-        self.line(what, By::AtMost, median(longest), "ms", None, bounds);
-        self.note(format!("worst of {of}: {worst:.0} ms"));
-    }
-
     /// Kills a node and writes while it is down.
     async fn miss(&mut self, md99: &Md99, name: &str) -> anyhow::Result<()> {
         signal(md99.pid(name)?, Signal::KILL);
         let (region, missed) = (self.options.region, self.options.missed);
-        self.load(&md99.portal, &shape("randwrite32"), region, Length::Bytes(missed)).await.map(drop)
+        self.generate(&md99.portal, &[], &shape("randwrite32"), region, Length::Bytes(missed)).await.map(drop)
     }
 
     /// Expected number of distinct bytes that the missed random writes change.

@@ -8,7 +8,7 @@ use cli::bench::shape::Shape;
 use cli::bench::target::Portal;
 use proto::limits::{BLOCK_SIZE, REGION_BLOCKS};
 
-use super::peers::Md99;
+use super::peers::{Md99, Setup};
 use super::results::{By, medians};
 use super::run::{Length, Run, say, shape};
 
@@ -64,7 +64,12 @@ impl Run<'_> {
 
     /// Starts a cluster with the largest number of volumes, and fills their working sets.
     async fn many_volumes(&mut self, busy_poll: bool) -> anyhow::Result<(Md99, Vec<Portal>)> {
-        let md99 = Md99::start_polling(&self.options.program, &self.options.memory, 1 << 30, true, busy_poll)?;
+        let md99 = Md99::start_with(
+            &self.options.program,
+            &self.options.memory,
+            1 << 30,
+            Setup { busy_poll, ..Setup::default() },
+        )?;
         let named = (1..MOST).map(|n| md99.volume(&format!("more-{n}"), 1 << 30, &[]));
         let volumes: Vec<Portal> = [Ok(md99.portal.clone())].into_iter().chain(named).collect::<Result<_, _>>()?;
         for at_once in AT_ONCE {
@@ -115,7 +120,7 @@ impl Run<'_> {
     /// that it fits in memory and allocates nothing.
     pub(super) async fn dirty_log(&mut self) -> anyhow::Result<()> {
         let options = self.options;
-        let md99 = Md99::start(&options.program, &options.memory, WIDE, true)?;
+        let md99 = Md99::start(&options.program, &options.memory, WIDE)?;
         let random = Shape { stride: REGION_BLOCKS * BLOCK_SIZE, ..shape("randwrite32") };
         let sweep = Shape { sequential: true, ..random.clone() };
         let once = Length::Bytes(sweep.slots(WIDE) * sweep.block_size);
@@ -167,8 +172,8 @@ impl Run<'_> {
             for name in ["randread32", "randwrite32"] {
                 say(&format!("round {number}: {name} on other volumes"));
                 for (target, portal, region) in &targets {
-                    let round = self.watched(portal, &pids, &shape(name), *region).await?;
-                    rounds.push((name.to_owned(), (*target).to_owned(), round.figures, round.counts.errors));
+                    let figures = self.round(portal, &pids, &shape(name), *region).await?;
+                    rounds.push((name.to_owned(), (*target).to_owned(), figures));
                 }
             }
         }

@@ -34,8 +34,8 @@ fn parse() -> Result<Args, String> {
         quick,
         rounds: if quick { 1 } else { 3 },
         time: Duration::from_millis(if quick { 1000 } else { 2000 }),
-        kills: if quick { 3 } else { 6 },
-        hangs: 1,
+        kills: if quick { 1 } else { 3 },
+        hangs: if quick { 1 } else { 2 },
         region: if quick { 512 << 20 } else { 1 << 30 },
         missed: if quick { 64 << 20 } else { 256 << 20 },
         rest: Duration::from_secs(10),
@@ -64,7 +64,7 @@ fn parse() -> Result<Args, String> {
                 to = None;
             }
             "--rounds" => options.rounds = number()?.clamp(1.0, 100.0) as usize,
-            "--seconds" => options.time = Duration::from_secs_f64(number()?.clamp(0.2, 600.0)),
+            "--seconds" => options.time = Duration::from_secs(number()?.clamp(1.0, 600.0).round() as u64),
             "--kills" => options.kills = number()?.clamp(0.0, 1000.0) as usize,
             "--disk" => options.disk = value.into(),
             "--program" => options.program = value.into(),
@@ -92,7 +92,8 @@ fn main() -> ExitCode {
         return ExitCode::from(2);
     }
     let parameters = format!(
-        "Three replicas, five mirrors, one session; {} rounds of {} s on {} MiB; the disk holds {}, and tmpfs {}.",
+        "Three replicas, five mirrors, TLS between all daemons, one iSCSI session; Ceph runs behind tgtd; \
+         {} rounds of {} s on {} MiB; the disk holds {}, and tmpfs {}.",
         options.rounds,
         options.time.as_secs_f64(),
         options.region >> 20,
