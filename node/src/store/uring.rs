@@ -254,6 +254,7 @@ impl UringEngine {
 
     pub(super) fn reap(&mut self, into: &mut Vec<Finished>) {
         self.threads.reap(into);
+        let queued = self.ring.submission().len();
         loop {
             let ended: Vec<(u32, i32)> =
                 self.ring.completion().map(|e: cqueue::Entry| (e.user_data() as u32, e.result())).collect();
@@ -265,7 +266,11 @@ impl UringEngine {
             }
         }
         self.fill();
-        self.kick();
+        // Remainders and operations that waited for a slot start now. New operations wait for the end of their batch, so
+        // that they share one system call with the commit that the engine holds back.
+        if self.ring.submission().len() > queued {
+            self.kick();
+        }
     }
 
     fn ended(&mut self, slot: u32, result: i32, into: &mut Vec<Finished>) {
@@ -296,6 +301,7 @@ impl Drop for UringEngine {
                 self.slots.drain(..).for_each(std::mem::forget);
                 return;
             }
+            self.kick();
             self.reap(&mut ended);
             std::thread::sleep(Duration::from_millis(2));
         }
