@@ -156,7 +156,7 @@ impl Mirror {
 
     /// The number of requests in flight to replicas, not counting attaches. For tests and assertions.
     pub fn sent_requests(&self) -> usize {
-        self.replicas.in_flight().iter().filter(|sent| sent.purpose != Purpose::Attach).count()
+        self.replicas.in_flight().count(|sent| sent.purpose != Purpose::Attach)
     }
 
     /// The mirror's state, for operators.

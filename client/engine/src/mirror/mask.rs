@@ -29,8 +29,13 @@ impl Mask {
     pub fn within(self, other: Self) -> bool {
         self.0 & !other.0 == 0
     }
-    pub fn iter(self) -> impl Iterator<Item = usize> {
-        (0..8).filter(move |slot| self.contains(*slot))
+    /// The slots, in ascending order.
+    pub fn iter(mut self) -> impl Iterator<Item = usize> {
+        std::iter::from_fn(move || {
+            let slot = (!self.is_empty()).then_some(self.0.trailing_zeros() as usize)?;
+            self.remove(slot);
+            Some(slot)
+        })
     }
 }
 

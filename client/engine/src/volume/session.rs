@@ -3,7 +3,7 @@
 
 mod layers;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -15,6 +15,7 @@ use proto::id::{AttachId, BlockIndex, NodeId, RegionIndex, ReplicaId, SetVersion
 use proto::limits::{BLOCK_SIZE, MAX_DISCARD_BLOCKS, MAX_QUERY_BLOCKS, MAX_REQUEST_BLOCKS};
 use proto::mutant::{self, Mutant};
 use proto::stats::ThrottleSample;
+use rustc_hash::FxHashMap;
 
 use self::layers::OriginUse;
 use super::distance::{Action, Distance};
@@ -259,8 +260,8 @@ pub struct VolumeSession {
     origin: OriginUse,
     /// Set on a remote gateway.
     distance: Option<Distance>,
-    requests: BTreeMap<u64, Pending>,
-    parts: BTreeMap<u64, Part>,
+    requests: FxHashMap<u64, Pending>,
+    parts: FxHashMap<u64, Part>,
     next_op: u64,
     /// Completions held back until the lease is live.
     held: VecDeque<(u64, Ended)>,
@@ -289,8 +290,8 @@ impl VolumeSession {
             mirrors: mirrors.into_iter().map(|config| Mirror::new(now, config)).collect(),
             throttle: Throttle::default(),
             distance: None,
-            requests: BTreeMap::new(),
-            parts: BTreeMap::new(),
+            requests: FxHashMap::default(),
+            parts: FxHashMap::default(),
             next_op: 1,
             held: VecDeque::new(),
             stopped: false,
@@ -436,7 +437,7 @@ impl VolumeSession {
     /// The status of each mirror, in stripe order.
     pub fn status(&self) -> Vec<MirrorStatus> {
         let status = |(index, (mirror, progress)): (usize, (&Mirror, &Progress))| {
-            let oldest = self.parts.values().filter(|part| part.mirror == index).find_map(|part| part.since);
+            let oldest = self.parts.values().filter(|part| part.mirror == index).filter_map(|part| part.since).min();
             let mut status = mirror.status();
             progress.add_to(&mut status, self.now, oldest);
             status

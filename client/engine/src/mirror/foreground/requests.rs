@@ -341,7 +341,7 @@ impl Foreground {
 
     /// The reads in flight beyond one for each open request.
     fn extra_reads(&self, cx: &Context) -> usize {
-        let abandoned = cx.replicas.in_flight().iter().filter(|sent| sent.purpose == Purpose::AbandonedRead).count();
+        let abandoned = cx.replicas.in_flight().count(|sent| sent.purpose == Purpose::AbandonedRead);
         abandoned + self.ops.values().filter_map(Op::read).filter(|read| read.is_hedged()).count()
     }
 

@@ -1,11 +1,10 @@
 //! Requests that were sent to replicas and have not been answered.
 
-use std::collections::BTreeMap;
-
 use proto::frame::{Kind, Request};
 use proto::id::{FlushNo, RegionIndex, SetVersion};
 use proto::limits::MAX_REPLICAS;
 use proto::mutant::{self, Mutant};
+use rustc_hash::FxHashMap;
 
 use crate::mirror::limits::{FLUSH_TIMEOUT_MS, REQUEST_TIMEOUT_MS};
 use crate::mirror::types::Congestion;
@@ -100,13 +99,16 @@ impl Sent {
 #[derive(Debug, Default)]
 pub struct InFlight {
     last_tag: u64,
-    sent: BTreeMap<u64, Sent>,
+    sent: FxHashMap<u64, Sent>,
+    /// The number of reads among them, by slot.
+    reads: [u32; MAX_REPLICAS],
 }
 
 impl InFlight {
     /// Records a request and returns its tag.
     pub fn insert(&mut self, now: u64, slot: usize, purpose: Purpose, request: &Request) -> u64 {
         self.last_tag += 1;
+        self.reads[slot] += u32::from(request.kind() == Kind::Read);
         self.sent.insert(
             self.last_tag,
             Sent { slot, at: now, purpose, kind: request.kind(), arrived_at: now, waited_ms: 0, suspended: false },
@@ -119,7 +121,9 @@ impl InFlight {
     }
 
     pub fn remove(&mut self, tag: u64) {
-        self.sent.remove(&tag);
+        if let Some(sent) = self.sent.remove(&tag) {
+            self.reads[sent.slot] -= u32::from(sent.kind == Kind::Read);
+        }
     }
 
     /// Stops the timeout of a write until [`resume`](Self::resume).
@@ -139,13 +143,17 @@ impl InFlight {
         self.sent.values_mut().filter(|sent| sent.slot == slot).for_each(|sent| sent.waited_ms = now - sent.at);
     }
 
-    /// Removes every request to `slot` and returns them with their tags.
+    /// Removes every request to `slot` and returns them with their tags, oldest first.
     pub fn remove_slot(&mut self, slot: usize) -> Vec<(u64, Sent)> {
-        self.sent.extract_if(.., |_, sent| sent.slot == slot).collect()
+        self.reads[slot] = 0;
+        let mut removed: Vec<_> = self.sent.extract_if(|_, sent| sent.slot == slot).collect();
+        removed.sort_unstable_by_key(|(tag, _)| *tag);
+        removed
     }
 
     pub fn clear(&mut self) {
         self.sent.clear();
+        self.reads = [0; MAX_REPLICAS];
     }
 
     /// Marks the remaining reads of volume request `id` as unneeded. Their replicas must still answer in time.
@@ -164,13 +172,19 @@ impl InFlight {
         self.sent.len()
     }
 
+    pub fn count(&self, test: impl Fn(&Sent) -> bool) -> usize {
+        self.sent.values().filter(|sent| test(sent)).count()
+    }
+
     pub fn is_empty(&self) -> bool {
         self.sent.is_empty()
     }
 
-    /// The requests, oldest first.
+    /// The requests, oldest first. This sorts them, so it is for ticks and not for each request.
     pub fn iter(&self) -> impl Iterator<Item = &Sent> {
-        self.sent.values()
+        let mut by_tag: Vec<_> = self.sent.iter().collect();
+        by_tag.sort_unstable_by_key(|(tag, _)| **tag);
+        by_tag.into_iter().map(|(_, sent)| sent)
     }
 
     /// The slot that has left a request unanswered the longest, unless another one is about as late.
@@ -182,12 +196,36 @@ impl InFlight {
     }
 
     pub fn reads_per_slot(&self) -> [u32; MAX_REPLICAS] {
-        let mut reads = [0; MAX_REPLICAS];
-        self.iter().for_each(|sent| reads[sent.slot] += u32::from(sent.kind == Kind::Read));
-        reads
+        self.reads
     }
 
     pub fn has_hung_request(&self, now: u64, slot: usize) -> bool {
-        self.iter().any(|sent| sent.slot == slot && sent.age_ms(now) >= HUNG_MS)
+        self.sent.values().any(|sent| sent.slot == slot && sent.age_ms(now) >= HUNG_MS)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::id::BlockIndex;
+
+    use super::*;
+
+    #[test]
+    fn order_and_read_counts_survive_removals() {
+        let mut in_flight = InFlight::default();
+        let read = Request::Read { block: BlockIndex(0), count: 1 };
+        for id in 1..=60 {
+            let request = if id <= 40 { &read } else { &Request::Detach };
+            in_flight.insert(id, id as usize % 2, Purpose::Op(id), request);
+        }
+        for tag in [1, 1, 60] {
+            in_flight.remove(tag);
+        }
+        assert!(in_flight.iter().map(|sent| sent.at).eq(2..60));
+        assert_eq!(in_flight.reads_per_slot()[..2], [20, 19]);
+        assert!(in_flight.remove_slot(0).iter().map(|(tag, _)| *tag).eq((2..60).step_by(2)));
+        assert_eq!(in_flight.reads_per_slot()[..2], [0, 19]);
+        in_flight.clear();
+        assert_eq!(in_flight.reads_per_slot(), [0; MAX_REPLICAS]);
     }
 }
