@@ -69,11 +69,21 @@ impl Roster {
         }
     }
 
+    /// Adopts a newer roster. Returns true if more than the revision has changed.
+    pub fn advance(&mut self, newer: Self) -> bool {
+        self.revision = newer.revision;
+        std::mem::replace(self, newer) != *self
+    }
+
+    /// Whether the identity is a member's that the roster lacks. Only then does its admission depend on the revision.
+    pub fn is_unlisted(&self, identity: &Identity) -> bool {
+        identity.principal.member_id().is_some() && !self.members.contains(&identity.principal)
+    }
+
     /// A member that joined after this revision is not listed yet. It is admitted, because it may be the leader that
     /// brings this process up to date.
     fn has_removed(&self, identity: &Identity) -> bool {
-        let is_unlisted = identity.principal.member_id().is_some() && !self.members.contains(&identity.principal);
-        is_unlisted && self.revision >= identity.since
+        self.is_unlisted(identity) && self.revision >= identity.since
             || self.revoked.iter().any(|r| r.principal == identity.principal && identity.since <= r.revision)
     }
 
@@ -124,6 +134,15 @@ pub fn check_clock(host: &str, host_unix_ms: u64, node: &str, node_unix_ms: u64)
 mod tests {
     use super::*;
     use crate::id::NodeId;
+
+    #[test]
+    fn a_new_revision_alone_is_adopted_without_counting_as_a_change() {
+        let mut roster = Roster::default();
+        assert!(!roster.advance(Roster { revision: 5, ..Roster::default() }));
+        assert_eq!(roster.revision, 5);
+        let revoked = vec![Revocation { principal: Principal::Gateway("g".into()), revision: 6 }];
+        assert!(roster.advance(Roster { revision: 6, revoked, ..Roster::default() }));
+    }
 
     #[test]
     fn admission_follows_membership_revocations_and_expiry() {

@@ -55,6 +55,8 @@ pub(super) struct Credentials {
     /// The generations of the oldest and the newest trusted CA.
     pub trusted: (u32, u32),
     pub has_endorsement: bool,
+    /// The certificates that it was built from.
+    chain: Vec<CertificateDer<'static>>,
     pub client: Arc<ClientConfig>,
     pub server: Arc<ServerConfig>,
 }
@@ -144,6 +146,12 @@ impl CredentialDir {
         self.load_once().or_else(|_| self.load_once())
     }
 
+    /// Whether the directory has exactly the certificates of `known`. This verifies no signature.
+    pub(super) fn holds(&self, known: &Credentials) -> Result<bool> {
+        let stored = self.certificate(CERTIFICATE)?.into_iter().chain(self.certificates(CA)?);
+        Ok(stored.chain(self.certificate(ENDORSEMENT)?).collect::<Vec<_>>() == known.chain)
+    }
+
     fn load_once(&self) -> Result<Option<Credentials>> {
         let Some(certificate) = self.certificate(CERTIFICATE)? else { return Ok(None) };
         self.assemble(self.certificates(CA)?, certificate).map(Some)
@@ -169,8 +177,8 @@ impl CredentialDir {
         let chain: Vec<_> = [certificate].into_iter().chain(cas).chain(endorsement).collect();
         let key = rustls::pki_types::PrivateKeyDer::from(key);
         let client = verifier::client_config(hashes.clone(), Some((chain.clone(), key.clone_key()))).map_err(unfit)?;
-        let server = verifier::server_config(hashes, (chain, key)).map_err(unfit)?;
-        Ok(Credentials { identity, ca, trusted, has_endorsement, client, server })
+        let server = verifier::server_config(hashes, (chain.clone(), key)).map_err(unfit)?;
+        Ok(Credentials { identity, ca, trusted, has_endorsement, chain, client, server })
     }
 
     pub(super) fn mode(&self) -> Result<Option<TlsMode>> {

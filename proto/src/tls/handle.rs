@@ -18,6 +18,8 @@ use crate::cluster::{CaRotation, ClusterView, Principal, TlsMode};
 
 /// How often the certificate of an idle connection is checked for expiry.
 const EXPIRY_CHECK: Duration = Duration::from_secs(3600);
+/// Interval between checks of a member that the roster does not list yet. A newer revision may show that it was removed.
+const UNLISTED_CHECK: Duration = Duration::from_millis(200);
 
 type Result<T, E = CredentialError> = std::result::Result<T, E>;
 
@@ -140,6 +142,12 @@ impl Tls {
         self.state().credentials.as_ref().map(|credentials| credentials.identity.clone())
     }
 
+    /// Whether `dir` still has the certificates that are in use. Blocks.
+    pub(super) fn is_stored_in(&self, dir: &CredentialDir) -> bool {
+        let credentials = self.state().credentials.clone();
+        credentials.is_some_and(|known| dir.holds(&known).unwrap_or(false))
+    }
+
     pub fn principal(&self) -> Option<Principal> {
         self.identity().map(|identity| identity.principal)
     }
@@ -167,11 +175,8 @@ impl Tls {
     pub fn observe(&self, view: &ClusterView) {
         self.0.state.send_if_modified(|state| {
             let is_ours = state.credentials.as_ref().is_none_or(|own| own.identity.cluster == view.id);
-            let is_news = is_ours && view.revision > state.roster.revision;
-            if is_news {
-                state.roster = Roster::of(view);
-            }
-            is_news
+            // A notification wakes every connection of the process.
+            is_ours && view.revision > state.roster.revision && state.roster.advance(Roster::of(view))
         });
     }
 
@@ -203,7 +208,9 @@ impl Tls {
             if let Err(denied) = self.admit(peer) {
                 return denied;
             }
-            let _ = tokio::time::timeout(EXPIRY_CHECK, changes.changed()).await;
+            let is_unlisted = matches!(peer, Peer::Known(identity) if self.state().roster.is_unlisted(identity));
+            let _ =
+                tokio::time::timeout(if is_unlisted { UNLISTED_CHECK } else { EXPIRY_CHECK }, changes.changed()).await;
         }
     }
 

@@ -61,7 +61,7 @@ impl Tls {
     pub async fn reread(&self) {
         if self.dir().is_some() && self.identity().is_some() {
             // The credentials in memory stay in use, and the host check reports an unusable directory.
-            let _ = self.in_dir(|tls, _| tls.reload()).await;
+            let _ = self.in_dir(|tls, dir| if tls.is_stored_in(dir) { Ok(()) } else { tls.reload() }).await;
         }
     }
 
