@@ -276,6 +276,11 @@ impl RaftCore {
         self.prefer(heard_lately);
     }
 
+    /// Whether this member follows a leader that it has heard since the last tick.
+    pub(crate) fn has_just_heard_leader(&self) -> bool {
+        !self.leads() && self.leader().is_some() && self.node.raft.election_elapsed == 0
+    }
+
     /// Periodically transfers leadership to a preferred voter that has caught up, so that losing a storage node costs
     /// no election. A leader whose disk hangs transfers to any voter, because it cannot confirm a lease before it has
     /// applied what the others have committed. So does a leader that is about to lose its vote.
@@ -364,6 +369,9 @@ impl RaftCore {
         let too_early = (self.installing.is_some() || self.must_not_campaign()) && kind == MessageType::MsgTimeoutNow;
         if too_early || for_leader && !self.leads() {
             return Ok(());
+        }
+        if kind == MessageType::MsgRequestPreVote {
+            self.yield_turns(&message);
         }
         // A message that raft-rs refuses, such as a proposal without a leader, counts as lost.
         let _ = self.node.step(message);

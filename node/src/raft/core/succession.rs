@@ -6,6 +6,8 @@
 
 use std::cmp::Reverse;
 
+use raft::prelude::Message;
+
 use super::{BEHIND, RaftCore};
 
 /// After so many turns, the election is left to the timeouts.
@@ -50,6 +52,18 @@ impl RaftCore {
         if is_own_turn && self.node.raft.promotable() && self.installing.is_none() && !self.must_not_campaign() {
             // A campaign that cannot start is left to the timeouts.
             let _ = self.node.campaign();
+        }
+    }
+
+    /// Withdraws in favour of a voter whose turn comes earlier and whose log is as good. Pre-votes that take longer than a turn
+    /// would otherwise cross, and both would succeed.
+    pub(super) fn yield_turns(&mut self, pre_vote: &Message) {
+        let rank = |id: u64| (!self.roster.preferred.contains(&id), id);
+        let term = self.term();
+        let may_win = pre_vote.term > term && self.node.raft.raft_log.is_up_to_date(pre_vote.index, pre_vote.log_term);
+        if self.has_turns() && may_win && rank(pre_vote.from) < rank(self.config.id) {
+            self.succession = None;
+            self.node.raft.become_follower(term, 0);
         }
     }
 

@@ -60,6 +60,17 @@ fn killed_leader_is_replaced_in_the_first_turn() {
 }
 
 #[test]
+fn pre_votes_that_cross_do_not_split_the_votes() {
+    let mut voters = Voters::new(3, &[]);
+    voters.0.remove(&1);
+    voters.for_all(|core| {
+        core.disconnected(1);
+        core.next_turn();
+    });
+    assert_eq!(voters.leader(), Some(2));
+}
+
+#[test]
 fn voter_with_a_short_log_loses_its_turn() {
     let mut voters = Voters::new(3, &[]);
     let lagging = voters.0.remove(&2).unwrap();
