@@ -1,6 +1,7 @@
 //! Conversion between gRPC messages and the validated types of [`crate::cluster`]. Every value from the network is
 //! checked here before it is used.
 
+mod abridged;
 mod access;
 mod encryption;
 mod events;
@@ -20,6 +21,8 @@ mod write_path;
 
 use uuid::Uuid;
 
+#[doc(hidden)]
+pub use self::abridged::{abridge_view, complete_view};
 pub use self::options::{optional, unless_default};
 #[doc(hidden)]
 pub use self::snapshots::{from_document, to_document};
@@ -579,6 +582,26 @@ mod tests {
     #[test]
     fn a_volume_survives_the_wire() {
         assert_eq!(VolumeInfo::try_from(pb::Volume::from(volume())), Ok(volume()));
+    }
+
+    #[test]
+    fn an_abridged_view_is_completed_from_the_previous_one() {
+        let view = |volumes: [(u128, &str); 3]| {
+            let named = |(id, name): (u128, &str)| VolumeInfo {
+                id: VolumeId(Uuid::from_u128(id)),
+                name: name.into(),
+                ..volume()
+            };
+            ClusterView { volumes: volumes.map(named).into(), ..ClusterView::default() }
+        };
+        let old = view([(1, "deleted"), (2, "same"), (4, "old")]);
+        let new = view([(2, "same"), (3, "created"), (4, "renamed")]);
+        let message = abridge_view(&new, &old);
+        assert!(message.volumes.iter().map(|volume| &volume.name).eq(["", "created", "renamed"]));
+        assert!(complete_view(message.clone(), &ClusterView::default()).is_err());
+        assert_eq!(complete_view(message, &old), Ok(new.clone()));
+        assert_eq!(abridge_view(&new, &ClusterView::default()), pb::ClusterView::from(new.clone()));
+        assert_eq!(complete_view(new.clone().into(), &old), Ok(new), "an older member sends whole views");
     }
 
     #[test]

@@ -5,9 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use proto::cluster::ClusterView;
+use proto::convert::complete_view;
 use proto::pb;
 use proto::pb::control_client::ControlClient as ControlStub;
 use tokio::sync::watch;
+use tonic::metadata::MetadataValue;
 
 use super::client::MAX_MESSAGE;
 use super::{ControlClient, ControlError};
@@ -96,12 +98,13 @@ async fn follow_one(
 ) -> Result<(), String> {
     let channel = client.channel(addr)?;
     let mut control = ControlStub::new(channel).max_decoding_message_size(MAX_MESSAGE);
-    let stream = tokio::time::timeout(
-        client.try_timeout() + crate::link::congestion_delay(),
-        control.watch(pb::WatchRequest {}),
-    )
-    .await;
+    let mut request = tonic::Request::new(pb::WatchRequest {});
+    request.metadata_mut().insert(pb::ABRIDGE_HEADER, MetadataValue::from_static("1"));
+    let stream =
+        tokio::time::timeout(client.try_timeout() + crate::link::congestion_delay(), control.watch(request)).await;
     let mut stream = stream.map_err(|_| "no answer")?.map_err(|status| status.to_string())?.into_inner();
+    // This stream's last view, which may be older than the newest one.
+    let mut previous = Arc::<ClusterView>::default();
     loop {
         let known_revision = client.revision();
         // The first view may take longer because it is complete. A caller is waiting, so leave time for other members.
@@ -113,7 +116,8 @@ async fn follow_one(
             continue;
         };
         let Some(view) = message.map_err(|status| status.to_string())? else { return Ok(()) };
-        let view = ClusterView::try_from(view).map_err(|bad| bad.to_string())?;
+        let view = Arc::new(complete_view(view, &previous).map_err(|bad| bad.to_string())?);
+        previous = view.clone();
         if !client.saw_view(&view) {
             return Err(format!("the address now belongs to a member of another cluster, {}", view.id));
         }
@@ -123,7 +127,7 @@ async fn follow_one(
                 view.revision > old.revision || (view.revision == old.revision && view.stale != old.stale)
             });
             if newer {
-                *newest = Some(Arc::new(view));
+                *newest = Some(view);
             }
             newer
         });

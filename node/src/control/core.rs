@@ -24,7 +24,7 @@ use self::snapshots::SnapshotLeader;
 use super::lease::{BootMs, Borrowers, LeaseTable};
 use super::upgrade::{Versions, init_request};
 use crate::metadata::command::{LeaseVerdict, PlannedMirror, PlannedReplica};
-use crate::metadata::placement::{Rooms, place_in_zones, rooms};
+use crate::metadata::placement::{Rooms, place_in_zones};
 use crate::metadata::state::LibraryCommand;
 use crate::metadata::state::api_tokens::ApiTokenCommand;
 use crate::metadata::{Answer, Command, Metadata, Proposal};
@@ -589,7 +589,7 @@ impl ControlCore {
     }
 
     fn plan(&self, now: Now, request: RequestId, spec: VolumeSpec) -> Result<Command, Refusal> {
-        let (volume, mirrors) = self.place(request, &spec, rooms)?;
+        let (volume, mirrors) = self.place(request, &spec, &self.machine.rooms())?;
         Ok(Command::CreateVolume { volume, mirrors, spec, unix_ms: now.unix_ms })
     }
 
@@ -599,7 +599,7 @@ impl ControlCore {
         &self,
         request: RequestId,
         spec: &VolumeSpec,
-        rooms: impl Fn(&ClusterView) -> Rooms,
+        all: &Rooms,
     ) -> Result<(VolumeId, Vec<PlannedMirror>), Refusal> {
         let id = |kind: &str, a: usize, b: usize| Uuid::new_v5(&request.id, format!("{kind} {a} {b}").as_bytes());
         // iSCSI target names are case-insensitive, so initiators of one volume would write to the other. The state
@@ -609,11 +609,10 @@ impl ControlCore {
             return Err(Refusal::AlreadyExists { kind: ObjectKind::Volume, name: other.name.clone() });
         }
         // Use nodes that are down only if the others are too few or too full.
-        let view = self.machine.view(false);
-        let all = rooms(&view);
+        let view = self.machine.view_with(false, Vec::new());
         let mut up = all.clone();
         up.retain(|node, _| *node == self.id || self.is_up(*node));
-        let plans = place_in_zones(spec, &up, &view.healing).or_else(|_| place_in_zones(spec, &all, &view.healing))?;
+        let plans = place_in_zones(spec, &up, &view.healing).or_else(|_| place_in_zones(spec, all, &view.healing))?;
         let mirrors = plans.into_iter().enumerate().map(|(m, plan)| PlannedMirror {
             id: MirrorId(id("mirror", m, 0)),
             size: plan.size,
@@ -948,6 +947,11 @@ impl ControlCore {
             is_reported || matches!(result.outcome, RenewalOutcome::Refused { .. })
         });
         Renewals { results, has_reports, revision: self.machine.revision() }
+    }
+
+    /// The local status without volumes and sessions.
+    pub(super) fn liveness(&self, now: Now) -> ClusterStatus {
+        self.status(now, self.machine.view_with(true, Vec::new()))
     }
 
     fn status(&self, now: Now, view: ClusterView) -> ClusterStatus {

@@ -5,16 +5,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use proto::cluster::{ClusterEvent, ClusterView, EventQuery, Refusal, RequestId};
+use proto::cluster::{ClusterEvent, ClusterStatus, ClusterView, EventQuery, Refusal, RequestId};
 use proto::id::NodeId;
 use proto::level::Software;
 use proto::tls::Tls;
 use raft::prelude::Message;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 
 use super::core::{ControlCore, CoreError, Input, Now, Output, Reply, Request, TURN_MS, Ticket};
+use super::publication::Publication;
+use super::ticker::Ticker;
 use crate::metadata::Command;
 use crate::raft::core::Persist;
 use crate::raft::log_store::{LogError, LogStore};
@@ -57,6 +59,7 @@ enum Event {
     LogFailed(LogError),
     State(oneshot::Sender<(crate::metadata::Metadata, u64)>),
     List(EventQuery, oneshot::Sender<(Vec<ClusterEvent>, u64)>),
+    Liveness(oneshot::Sender<ClusterStatus>),
     Stop,
 }
 
@@ -154,6 +157,13 @@ impl ControlHandle {
         answer.await.map_err(|_| Refusal::unavailable("the member is shutting down"))
     }
 
+    /// This member's own status, without volumes and sessions.
+    pub(crate) async fn liveness(&self) -> Result<ClusterStatus, Refusal> {
+        let (sender, answer) = oneshot::channel();
+        let _ = self.events.send(Event::Liveness(sender)).await;
+        answer.await.map_err(|_| Refusal::unavailable("the member is shutting down"))
+    }
+
     /// Follows what this member has applied.
     pub fn shown(&self) -> watch::Receiver<Shown> {
         self.shown.clone()
@@ -238,6 +248,8 @@ pub fn start_as(
         transport: transport.clone(),
         persists: Some(persists),
         show,
+        publication: Publication::default(),
+        held: Vec::new(),
         answers: BTreeMap::new(),
         last_ticket: 0,
         outputs: Vec::new(),
@@ -304,6 +316,9 @@ struct Driver {
     /// ones.
     persists: Option<std::sync::mpsc::Sender<Persist>>,
     show: watch::Sender<Shown>,
+    publication: Publication,
+    /// The answers that wait for the next view, because a requester expects to find its command there.
+    held: Vec<(Ticket, Result<Reply, Refusal>)>,
     answers: BTreeMap<Ticket, oneshot::Sender<Result<Reply, Refusal>>>,
     last_ticket: Ticket,
     outputs: Vec<Output>,
@@ -311,9 +326,7 @@ struct Driver {
 
 impl Driver {
     async fn run(mut self) -> Result<(), DriverError> {
-        let mut ticks = tokio::time::interval(TICK * TICKS_AT_ONCE);
-        // A process that was frozen must not mistake the missed ticks for its peers' silence.
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticker = Ticker::new(Instant::now(), TICK * TICKS_AT_ONCE);
         self.update_peers();
         let (mut turn_at, mut stop_at) = (None, None);
         loop {
@@ -321,6 +334,8 @@ impl Driver {
                 break;
             }
             turn_at = self.core.has_turns().then(|| turn_at.unwrap_or_else(|| Instant::now() + TURN));
+            let pause_ms = self.publication.due_at().map(|at| at.saturating_sub(now().boot_ms));
+            let may_wait = self.answers.is_empty() && self.core.raft().has_just_heard_leader();
             let event = tokio::select! {
                 event = self.receiver.recv() => event,
                 () = until(stop_at) => break,
@@ -329,11 +344,20 @@ impl Driver {
                     self.step(Input::Turn)?;
                     continue;
                 }
-                _ = ticks.tick() => {
-                    self.tick()?;
+                () = until(pause_ms.map(|ms| Instant::now() + Duration::from_millis(ms))) => {
+                    self.publish();
+                    continue;
+                }
+                () = tokio::time::sleep_until(ticker.wake_at(may_wait)) => {
+                    if ticker.take(Instant::now(), may_wait) {
+                        self.tick()?;
+                    }
                     continue;
                 }
             };
+            if may_wait && ticker.take(Instant::now(), may_wait) {
+                self.tick()?;
+            }
             let input = match event {
                 None => return Ok(()),
                 Some(Event::Messages(messages)) => Input::Messages(messages),
@@ -358,6 +382,10 @@ impl Driver {
                     let _ = answer.send((events.list(query), events.through()));
                     continue;
                 }
+                Some(Event::Liveness(answer)) => {
+                    let _ = answer.send(self.core.liveness(now()));
+                    continue;
+                }
                 Some(Event::Stop) if self.core.raft().leads() => {
                     stop_at.get_or_insert_with(|| Instant::now() + HAND_OVER);
                     Input::HandOver
@@ -365,6 +393,9 @@ impl Driver {
                 Some(Event::Stop) => break,
             };
             self.step(input)?;
+        }
+        if !self.held.is_empty() {
+            self.publish();
         }
         if let (Some(words), Some(persists)) = (self.core.last_words(), self.persists.take()) {
             let _ = persists.send(words);
@@ -406,8 +437,9 @@ impl Driver {
     fn step(&mut self, input: Input) -> Result<(), DriverError> {
         let mut outputs = std::mem::take(&mut self.outputs);
         let stepped = self.core.step(now(), input, &mut outputs);
-        let changed = outputs.iter().any(|output| matches!(output, Output::Changed));
-        if changed {
+        if outputs.iter().any(|output| matches!(output, Output::Changed)) {
+            let is_urgent = self.is_change_urgent();
+            self.publication.on_change(is_urgent);
             // The messages below may be for a new member.
             self.update_peers();
         }
@@ -420,24 +452,49 @@ impl Driver {
                         let _ = persists.send(*persist);
                     }
                 }
-                Output::Answer(ticket, answer) => {
-                    // The requester may be gone.
-                    if let Some(sender) = self.answers.remove(&ticket) {
-                        let _ = sender.send(answer);
-                    }
+                // A status is complete in itself, and I/O may be waiting for the other two.
+                Output::Answer(ticket, answer @ Ok(Reply::Status(_) | Reply::Renewed(_) | Reply::Set(..))) => {
+                    self.answer(ticket, answer);
                 }
+                Output::Answer(ticket, answer) if self.publication.due_at().is_some() => {
+                    self.held.push((ticket, answer))
+                }
+                Output::Answer(ticket, answer) => self.answer(ticket, answer),
                 Output::Changed => {}
                 Output::BadMessage(bad) => tracing::warn!(member = %self.core.id(), "{bad}"),
             }
         }
         self.outputs = outputs;
-        if changed {
-            self.show.send_replace(show(&self.core));
+        if self.publication.due_at().is_some_and(|at| at <= now().boot_ms) {
+            self.publish();
         }
         if self.core.machine().is_removed(self.core.id()) {
             return Err(DriverError::Removed);
         }
         Ok(stepped?)
+    }
+
+    /// Whether the leader, the members or the confirmation differ from the published ones.
+    fn is_change_urgent(&self) -> bool {
+        let shown = self.show.borrow();
+        shown.leader != self.core.leader()
+            || shown.confirmed != self.core.is_confirmed()
+            || shown.view.members.iter().ne(self.core.machine().members().values())
+    }
+
+    fn publish(&mut self) {
+        self.show.send_replace(show(&self.core));
+        self.publication.on_published(now().boot_ms, self.core.machine().volumes().len());
+        for (ticket, answer) in std::mem::take(&mut self.held) {
+            self.answer(ticket, answer);
+        }
+    }
+
+    fn answer(&mut self, ticket: Ticket, answer: Result<Reply, Refusal>) {
+        // The requester may be gone.
+        if let Some(sender) = self.answers.remove(&ticket) {
+            let _ = sender.send(answer);
+        }
     }
 
     fn send(&mut self, messages: Vec<Message>) {

@@ -310,15 +310,20 @@ impl Control for Services {
 
     type WatchStream = Pin<Box<dyn Stream<Item = Result<pb::ClusterView, Status>> + Send>>;
 
-    async fn watch(&self, _: Rpc<pb::WatchRequest>) -> Answer<Self::WatchStream> {
+    async fn watch(&self, rpc: Rpc<pb::WatchRequest>) -> Answer<Self::WatchStream> {
+        let may_abridge = rpc.metadata().contains_key(pb::ABRIDGE_HEADER);
         let mut shown = self.handle()?.shown();
         let (sender, receiver) = mpsc::channel(WATCH_QUEUE);
         tokio::spawn(async move {
+            let mut previous = Arc::<ClusterView>::default();
             loop {
                 let view = shown.borrow_and_update().view.clone();
                 // Before the first command there is nothing to show.
-                if view.revision > 0 && sender.send(Ok((*view).clone().into())).await.is_err() {
+                if view.revision > 0 && sender.send(Ok(convert::abridge_view(&view, &previous))).await.is_err() {
                     return;
+                }
+                if may_abridge {
+                    previous = view.clone();
                 }
                 let pause_ms = (view.volumes.len() / WATCH_VOLUMES_PER_MS) as u64;
                 if pause_ms > 0 {
@@ -382,7 +387,7 @@ impl Admin for Services {
         };
         let mut status = self.with_hosts(*status);
         if let Some(token) = proto::tls::token_policy::token_in(rpc.extensions()) {
-            api_tokens::confirmed(&token, &status)?;
+            api_tokens::confirmed(&token, &status.view)?;
             super::visibility::restrict_status(&mut status, &token);
         }
         Ok(Response::new(status.into()))

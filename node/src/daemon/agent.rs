@@ -8,7 +8,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use proto::cluster::{ClusterView, Pool, PoolDetail, VolumeState};
+use proto::cluster::{ClusterView, Pool, PoolDetail, ReplicaInfo, VolumeInfo, VolumeState};
 use proto::id::{ClusterId, MirrorId, NodeId, ReplicaId, VolumeId};
 use proto::level::FeatureLevel;
 use proto::mutant::{self, Mutant};
@@ -120,6 +120,15 @@ pub trait ReplicaHost: Send + Sync + 'static {
 
 /// The replicas placed on `node`.
 pub fn assignments(view: &ClusterView, node: NodeId) -> Vec<ReplicaAssignment> {
+    assignments_where(view, node, |_, _, _| true)
+}
+
+/// The replicas placed on `node` that `is_wanted` selects. The others cost no allocation.
+pub(crate) fn assignments_where(
+    view: &ClusterView,
+    node: NodeId,
+    is_wanted: impl Fn(&VolumeInfo, &ReplicaInfo, ReplicaWish) -> bool,
+) -> Vec<ReplicaAssignment> {
     let layout = match view.feature_level {
         level if level >= FeatureLevel::LAYOUT_5 => LayoutVersion::V5,
         level if level >= FeatureLevel::LAYOUT_4 => LayoutVersion::V4,
@@ -133,6 +142,9 @@ pub fn assignments(view: &ClusterView, node: NodeId) -> Vec<ReplicaAssignment> {
                     true => ReplicaWish::Delete { created: replica.ready },
                     false => ReplicaWish::Keep { created: replica.ready },
                 };
+                if !is_wanted(volume, replica, wish) {
+                    continue;
+                }
                 found.push(ReplicaAssignment {
                     cluster: view.id,
                     volume: volume.id,
@@ -220,6 +232,9 @@ impl NodeAgent {
                     }
                     Some(ended) = self.work.join_next() => {
                         self.ended(ended);
+                        while let Some(ended) = self.work.try_join_next() {
+                            self.ended(ended);
+                        }
                         break false;
                     }
                 }
@@ -266,7 +281,7 @@ impl NodeAgent {
             let (config, handle, host) = (self.config.clone(), self.handle.clone(), host.clone());
             self.measuring.spawn(report_pools(config, handle, host, view.clone()));
         }
-        for assignment in assignments(&view, self.config.id) {
+        for assignment in assignments_where(&view, node, |_, _, wish| wish != ReplicaWish::Keep { created: true }) {
             self.replica(&view, assignment, &host, measure);
         }
     }
@@ -294,11 +309,14 @@ impl NodeAgent {
     /// Starts creating or deleting a replica, if necessary.
     fn replica(&mut self, view: &ClusterView, assignment: ReplicaAssignment, host: &Arc<dyn ReplicaHost>, again: bool) {
         let (node, replica) = (self.config.id, assignment.replica);
-        let is_done = assignment.wish == ReplicaWish::Keep { created: true };
-        if is_done || self.failures.contains_key(&replica) && !again || !self.busy.insert(replica) {
+        if self.failures.contains_key(&replica) && !again || !self.busy.insert(replica) {
             return;
         }
-        let known = view.volumes.iter().flat_map(|volume| &volume.mirrors).flat_map(|mirror| mirror.placed());
+        let known = view
+            .volume(assignment.volume)
+            .into_iter()
+            .flat_map(|volume| &volume.mirrors)
+            .flat_map(|mirror| mirror.placed());
         let told = known.filter(|known| known.id == replica).find_map(|known| known.failure.clone());
         let (config, handle, host) = (self.config.clone(), self.handle.clone(), host.clone());
         self.work.spawn(async move {

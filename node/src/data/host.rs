@@ -23,7 +23,7 @@ use super::plane::{DataConfig, DataPlane, PoolPlace, PoolSpec, ReplicaProblem, R
 use super::pool::{LvmPool, diagnosis};
 use crate::control::driver::Shown;
 use crate::control::resize::as_stored;
-use crate::daemon::agent::{HostFuture, PoolUsage, assignments};
+use crate::daemon::agent::{HostFuture, PoolUsage, assignments, assignments_where};
 use crate::daemon::agent::{ReplicaAssignment, ReplicaHost, ReplicaWish};
 use crate::daemon::config::{PoolConfig, PoolIo};
 use crate::daemon::{HostContext, StartHost};
@@ -144,8 +144,9 @@ impl Replicas {
     async fn open(&self, placed: &ReplicaAssignment) -> bool {
         let is_placed = || {
             let now = self.shown.borrow();
-            let same = |other: &ReplicaAssignment| (other.replica, &other.wish) == (placed.replica, &placed.wish);
-            now.confirmed && assignments(&now.view, self.node).iter().any(same)
+            let same =
+                assignments_where(&now.view, self.node, |_, it, wish| (it.id, wish) == (placed.replica, placed.wish));
+            now.confirmed && !same.is_empty()
         };
         let opened = self.plane.open_replica(spec(placed), is_placed).await;
         if opened.is_ok()
@@ -298,7 +299,7 @@ async fn start_openers(replicas: Arc<Replicas>, mut follower: PoolFollower) {
         for changed in follower.follow(&replicas, &view).await {
             openers.retain(|pool, _| *pool != changed && crate::lvm::disk_number(&changed, pool).is_none());
         }
-        for assignment in assignments(&view, replicas.node) {
+        for assignment in assignments_where(&view, replicas.node, |_, it, _| !openers.contains_key(&it.pool)) {
             openers.entry(assignment.pool).or_insert_with_key(|pool| {
                 let mut tasks = JoinSet::new();
                 tasks.spawn(guard::guard(replicas.clone(), pool.clone()));
@@ -330,9 +331,16 @@ async fn open_placed(replicas: Arc<Replicas>, pool: String) {
         }
         let view = shown.borrow_and_update().view.clone();
         let mut failed = false;
-        let mut known_names = std::mem::take(&mut names);
-        for placed in assignments(&view, node).into_iter().filter(|placed| placed.pool == pool) {
-            let mut name = known_names.remove(&placed.replica).unwrap_or_else(|| placed.volume_name.clone());
+        let unsettled = assignments_where(&view, node, |volume, replica, _| {
+            let current = (replica.id, volume.options.encryption.generation);
+            replica.pool == pool && !(open.contains(&current) && names.get(&replica.id) == Some(&volume.name))
+        });
+        if open.is_empty() {
+            // The list is complete now, so it shows which replicas are gone.
+            names = unsettled.iter().filter_map(|placed| names.remove_entry(&placed.replica)).collect();
+        }
+        for placed in unsettled {
+            let mut name = names.remove(&placed.replica).unwrap_or_else(|| placed.volume_name.clone());
             // Only a recovery without the metadata needs the new name, so a failure is just retried.
             if name != placed.volume_name && plane.store_keys(&spec(&placed)).await.is_ok() {
                 name.clone_from(&placed.volume_name);

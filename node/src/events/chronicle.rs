@@ -81,6 +81,11 @@ impl Chronicle {
         self.push(now, 0, Change::Event(ClusterEvent::new(Info, EventKind::Election, message).of_node(&name)));
     }
 
+    /// Whether [`Self::on_status`] needs the sessions' reports, to explain a replica's departure.
+    pub fn needs_reports(&self) -> bool {
+        self.pending.iter().any(|it| matches!(it.change, Change::Replicas(SetChange { has_left: true, .. })))
+    }
+
     /// Takes the leader's status. Returns the events to record now, and the revision up to which the list is then complete.
     pub fn on_status(&mut self, now: Now, status: &ClusterStatus) -> (Vec<ClusterEvent>, u64) {
         let age_ms = |unix_ms: u64| status.now_unix_ms.saturating_sub(unix_ms);

@@ -52,9 +52,14 @@ async fn observe(handle: &ControlHandle, services: &Services, sender: &mpsc::Sen
         }
         if leads && Instant::now() >= step_at {
             step_at = Instant::now() + INTERVAL;
-            if let Reply::Status(status) = handle.ask(Request::StaleStatus).await?
-                && status.leader_since_unix_ms.is_some()
+            let status = if chronicle.needs_reports()
+                && let Reply::Status(status) = handle.ask(Request::StaleStatus).await?
             {
+                *status
+            } else {
+                handle.liveness().await?
+            };
+            if status.leader_since_unix_ms.is_some() {
                 if led_term.replace(status.term) != Some(status.term) {
                     let (recorded, through) = handle.events(EventQuery { after: 0, limit: u64::MAX }).await?;
                     chronicle.on_elected(now(), &status, &recorded, through);

@@ -13,6 +13,8 @@ use crate::metadata::Command;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest time between two steps.
 const PAUSE: Duration = Duration::from_millis(100);
+/// A step reads every volume, so the pause after it is at least this long for each, up to [`INTERVAL`].
+const PAUSE_PER_VOLUME: Duration = Duration::from_micros(300);
 
 /// Runs until the member's control plane has stopped.
 pub async fn run(handle: ControlHandle, own: proto::id::NodeId) {
@@ -31,8 +33,10 @@ pub async fn run(handle: ControlHandle, own: proto::id::NodeId) {
                     tracing::info!(%refusal, "the scheduled command was refused");
                 }
             }
-            tokio::time::sleep(PAUSE).await;
-            let _ = tokio::time::timeout(INTERVAL - PAUSE, shown.changed()).await;
+            let pause = (PAUSE_PER_VOLUME * status.view.volumes.len() as u32).clamp(PAUSE, INTERVAL);
+            let earliest = tokio::time::Instant::now() + pause;
+            let _ = tokio::time::timeout(INTERVAL, shown.changed()).await;
+            tokio::time::sleep_until(earliest).await;
         }
         tokio::time::sleep(PAUSE).await;
     }

@@ -55,6 +55,11 @@ impl Room {
 
 /// The pools' capacities less the cost of the replicas placed there. A closed or drained pool has no room.
 pub fn rooms(view: &ClusterView) -> Rooms {
+    rooms_beside(view, view.volumes.iter())
+}
+
+/// Like [`rooms`], with `volumes` in place of the view's own.
+pub(super) fn rooms_beside<'a>(view: &ClusterView, volumes: impl Iterator<Item = &'a VolumeInfo>) -> Rooms {
     let mut rooms = Rooms::new();
     for pool in &view.pools {
         let (closed, extent_bytes) =
@@ -67,7 +72,7 @@ pub fn rooms(view: &ClusterView) -> Rooms {
         let is_own = |pool: &&Pool| pool.node == replica.node && pool.name == replica.pool;
         volume.snapshots.is_sparse() && view.pools.iter().find(is_own).is_some_and(|pool| !is_charged(volume, pool))
     };
-    for (volume, mirror) in view.volumes.iter().flat_map(|it| it.mirrors.iter().map(move |mirror| (it, mirror))) {
+    for (volume, mirror) in volumes.flat_map(|it| it.mirrors.iter().map(move |mirror| (it, mirror))) {
         for replica in mirror.placed().filter(|replica| !is_free(volume, replica)) {
             if let Some(room) = rooms.get_mut(&replica.node).and_then(|pools| pools.get_mut(&replica.pool)) {
                 room.bytes = room.bytes.saturating_sub(room.cost(mirror.size));

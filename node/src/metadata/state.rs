@@ -130,12 +130,13 @@ impl Metadata {
         let ids: std::collections::BTreeSet<VolumeId> = with_origins.flatten().collect();
         let mut view = self.view_with(false, ids.iter().filter_map(|id| self.volumes.get(id)).cloned().collect());
         for token in &mut view.security.api_tokens {
-            token.volumes.retain(|volume| ids.contains(volume));
+            token.volumes = &token.volumes & &ids;
         }
         view
     }
 
-    fn view_with(&self, stale: bool, volumes: Vec<VolumeInfo>) -> ClusterView {
+    /// A view that lists only these volumes.
+    pub(crate) fn view_with(&self, stale: bool, volumes: Vec<VolumeInfo>) -> ClusterView {
         let (id, name) = self.cluster.clone().unwrap_or_default();
         ClusterView {
             id,

@@ -10,7 +10,7 @@ impl ControlCore {
         let mut placed = None;
         if let BackupRequest::Submit { task: JobTask::Restore { spec, .. }, .. } = &request {
             check_spec(spec)?;
-            placed = Some(self.place(id, spec, rooms)?);
+            placed = Some(self.place(id, spec, &self.machine.rooms())?);
         }
         Ok(Command::Backups(BackupCommand::Change { request, placed, now: self.stamp(now) }))
     }

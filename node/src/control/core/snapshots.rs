@@ -110,7 +110,7 @@ impl ControlCore {
             .iter()
             .chain(&options.failover.partner)
             .try_for_each(|gateway| self.check_gateway(&spec.name, gateway))?;
-        let (volume, mirrors) = self.place(id, &spec, |view| rooms_for_clone(view, &spec))?;
+        let (volume, mirrors) = self.place(id, &spec, &rooms_for_clone(&self.machine.view(false), &spec))?;
         let origin = origin.clone();
         Ok(Command::Snapshots(SnapshotCommand::Clone { origin, volume, spec, mirrors, unix_ms: now.unix_ms, options }))
     }
@@ -125,7 +125,7 @@ impl ControlCore {
         check_spec(spec)?;
         let mut gateways = spec.export.iter().chain(&spec.options.failover.partner);
         gateways.try_for_each(|gateway| self.check_gateway(&spec.name, gateway))?;
-        let (volume, mirrors) = self.place(id, spec, rooms)?;
+        let (volume, mirrors) = self.place(id, spec, &self.machine.rooms())?;
         let (backup, spec) = (backup.clone(), spec.clone());
         Ok(Command::Snapshots(SnapshotCommand::Restore { backup, volume, spec, mirrors, unix_ms: now.unix_ms }))
     }

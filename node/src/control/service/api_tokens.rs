@@ -41,13 +41,18 @@ impl Services {
     ) -> Result<(), Status> {
         let Some(token) = provisioner else { return Ok(()) };
         let status = self.read_status(false).await?;
-        let token = confirmed(&token, &status)?;
+        let token = confirmed(&token, &status.view)?;
         let is_owned = status.view.volumes.iter().any(|volume| token.sees(volume.id) && is_wanted(volume));
         is_owned.then_some(()).ok_or_else(|| refusal_to_status(Refusal::not_found(ObjectKind::Volume, name)))
     }
 
     pub(super) async fn read_status(&self, stale: bool) -> Result<Box<ClusterStatus>, Status> {
         self.ask_status(if stale { Request::StaleStatus } else { Request::Status }).await
+    }
+
+    /// A status without volumes. Once the leader returns it, it has applied every committed entry.
+    pub(super) async fn confirm_leadership(&self) -> Result<Box<ClusterStatus>, Status> {
+        self.ask_status(Request::VolumeStatus(String::new())).await
     }
 
     pub(super) async fn ask_status(&self, request: Request) -> Result<Box<ClusterStatus>, Status> {
@@ -58,9 +63,9 @@ impl Services {
     }
 }
 
-/// The token as `status` has it. A member that has just become the leader may have authenticated a revoked token.
-pub(super) fn confirmed<'a>(token: &ApiToken, status: &'a ClusterStatus) -> Result<&'a ApiToken, Status> {
-    let found = status.view.security.api_tokens.iter().find(|known| known.hash == token.hash && !known.revoked);
+/// The token as `view` has it. A member that has just become the leader may have authenticated a revoked token.
+pub(super) fn confirmed<'a>(token: &ApiToken, view: &'a ClusterView) -> Result<&'a ApiToken, Status> {
+    let found = view.security.api_tokens.iter().find(|known| known.hash == token.hash && !known.revoked);
     found.ok_or_else(|| refusal_to_status(Refusal::token_denied(format!("API token {} was revoked", token.name))))
 }
 
@@ -76,8 +81,15 @@ impl ApiTokens for Services {
     async fn who_am_i(&self, rpc: Rpc<pb::WhoAmIRequest>) -> Answer<pb::WhoAmIReply> {
         let missing = || refusal_to_status(Refusal::token_denied("the request has no API token"));
         let token = token_in(rpc.extensions()).ok_or_else(missing)?;
-        let status = self.read_status(rpc.get_ref().stale).await?;
-        let described = confirmed(&token, &status)?.status(&status.view, status.now_unix_ms);
+        if !rpc.get_ref().stale {
+            confirmed(&token, &self.confirm_leadership().await?.view)?;
+        }
+        let mut view = self.handle()?.shown().borrow().view.clone();
+        // The published view may lack a token that has just been applied.
+        if confirmed(&token, &view).is_err() {
+            view = Arc::new(self.read_status(true).await?.view);
+        }
+        let described = confirmed(&token, &view)?.status(&view, unix_ms());
         Ok(Response::new(pb::WhoAmIReply { token: convert::to_document(&described) }))
     }
 }

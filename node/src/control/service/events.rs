@@ -43,8 +43,7 @@ impl Events for Services {
         let provisioner = api_tokens::provisioner(&rpc);
         let pb::ListEventsRequest { after, limit, stale } = rpc.into_inner();
         if !stale {
-            // The leader has applied every committed event once it answers this.
-            self.ask(Request::Status).await?;
+            self.confirm_leadership().await?;
         }
         let handle = self.handle()?;
         let view = handle.shown().borrow().view.clone();

@@ -18,7 +18,7 @@ use crate::data::plane::Need;
 use crate::data::pool::diagnosis;
 use crate::store::Tampering;
 
-/// Interval between checks of the directory. Any change to it has every file inspected.
+/// Interval between checks of a directory that changes, or that inotify cannot watch. Any change has every file inspected.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Files are inspected at least this often, because overwriting one does not change its directory.
 const INSPECT_INTERVAL: Duration = Duration::from_secs(5);
@@ -41,18 +41,24 @@ pub(super) async fn guard(replicas: Arc<Replicas>, pool: String) {
     let mut retry_at = BTreeMap::<ReplicaId, Instant>::new();
     let (mut last, mut inspect_at) = (None, Instant::now() + INSPECT_INTERVAL);
     let writers = Writers::new();
+    let mut is_quiet = false;
     loop {
-        if tokio::time::timeout(INTERVAL, writers.closed()).await.is_ok() {
+        let check_at = if is_quiet { inspect_at } else { Instant::now() + INTERVAL };
+        if tokio::time::timeout_at(check_at, writers.changed()).await.is_ok() {
             tokio::time::sleep_until(inspect_at - (INSPECT_INTERVAL - MIN_PAUSE)).await;
             inspect_at = Instant::now();
         }
         let (dir, writers) = (dir.clone(), writers.clone());
         let stamp = move || {
-            writers.watch(&dir);
-            dir.metadata().ok().map(|stat| (stat.dev(), stat.ino(), stat.ctime(), stat.ctime_nsec()))
+            (
+                writers.watch(&dir),
+                dir.metadata().ok().map(|stat| (stat.dev(), stat.ino(), stat.ctime(), stat.ctime_nsec())),
+            )
         };
-        let Ok(stamp) = tokio::task::spawn_blocking(stamp).await else { return };
-        if std::mem::replace(&mut last, stamp) == stamp && Instant::now() < inspect_at {
+        let Ok((is_watched, stamp)) = tokio::task::spawn_blocking(stamp).await else { return };
+        let is_unchanged = std::mem::replace(&mut last, stamp) == stamp;
+        is_quiet = is_watched && is_unchanged;
+        if is_unchanged && Instant::now() < inspect_at {
             continue;
         }
         inspect_at = Instant::now() + INSPECT_INTERVAL;

@@ -8,7 +8,7 @@ use proto::limits::MAX_REPLICAS;
 
 use super::{Answer, Change, MAX_ALL_MIRRORS, MAX_REASON, MIN_RESYNC_LIMIT, Metadata, max_volumes};
 use crate::metadata::command::PlannedMirror;
-use crate::metadata::placement::{Space, check_spec, is_charged, is_thick, mirror_size};
+use crate::metadata::placement::{Rooms, Space, check_spec, is_charged, is_thick, mirror_size, rooms_beside};
 
 impl Metadata {
     /// Unallocated bytes per pool: the capacity minus the sizes of all replicas placed there, including replicas that
@@ -29,8 +29,14 @@ impl Metadata {
         space
     }
 
+    /// The pools' room for new replicas.
+    pub(crate) fn rooms(&self) -> Rooms {
+        rooms_beside(&self.view_with(false, Vec::new()), self.volumes.values())
+    }
+
     pub(super) fn is_charged(&self, volume: &VolumeInfo, node: NodeId, pool: &str) -> bool {
-        self.pools.get(&(node, pool.to_owned())).is_none_or(|pool| is_charged(volume, pool))
+        !volume.snapshots.is_sparse()
+            || self.pools.get(&(node, pool.to_owned())).is_none_or(|pool| is_charged(volume, pool))
     }
 
     pub(super) fn create_volume(

@@ -1,4 +1,4 @@
-//! Learns at once when another program has written to a file in a pool's directory.
+//! Learns at once when another program has written, removed or renamed a file in a pool's directory.
 //!
 //! An older copy of a busy replica shows only until the replica next writes its superblock, so polling could miss it.
 
@@ -23,15 +23,14 @@ impl Writers {
         Self(events.and_then(register).map(Arc::new))
     }
 
-    /// Watches the directory that is at `dir` now, if there is one. Blocks.
-    pub(super) fn watch(&self, dir: &Path) {
-        if let Some(events) = &self.0 {
-            _ = inotify::add_watch(events.get_ref(), dir, WatchFlags::CLOSE_WRITE);
-        }
+    /// Watches the directory that is at `dir` now, if there is one. Returns whether it is watched. Blocks.
+    pub(super) fn watch(&self, dir: &Path) -> bool {
+        let changes = WatchFlags::CLOSE_WRITE | WatchFlags::DELETE | WatchFlags::MOVE | WatchFlags::MOVE_SELF;
+        self.0.as_ref().is_some_and(|events| inotify::add_watch(events.get_ref(), dir, changes).is_ok())
     }
 
-    /// Completes when a file that was open for writing has been closed. The node keeps its own files open.
-    pub(super) async fn closed(&self) {
+    /// Completes when a file has been removed, renamed, or closed after writing. The node keeps its own files open.
+    pub(super) async fn changed(&self) {
         if let Some(events) = &self.0
             && let Ok(mut ready) = events.readable().await
         {
