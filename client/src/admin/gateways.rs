@@ -144,8 +144,13 @@ impl Admin {
     /// Fetches a status in which [`is_up`] holds for exactly the gateways that were running when this call began. A new
     /// leader has not heard from them yet, and a gateway that has just died counts as up for a few seconds more.
     pub fn status_with_gateways(&self) -> Operation<'_, ClusterStatus> {
+        self.volume_status_with_gateways("")
+    }
+
+    /// Like [`Self::status_with_gateways`], as a [`Self::volume_status`].
+    pub(super) fn volume_status_with_gateways<'a>(&'a self, name: &'a str) -> Operation<'a, ClusterStatus> {
         Box::pin(async move {
-            let mut poller = self.poller();
+            let mut poller = self.volume_poller(name);
             let mut status = poller.status().await?;
             let answering = self.answering_gateways(&status).await;
             loop {

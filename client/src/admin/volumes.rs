@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::choice::{CallerHost, Chooser};
 use super::error::require_level;
 use super::state::{self, is_member_up};
-use super::{Admin, Change, Error, ErrorKind, GatewayRequest, Operation, Result, Step};
+use super::{Admin, Change, Error, ErrorKind, GatewayRequest, Operation, PartnerRequest, Result, Step};
 
 /// Timeout for nodes to create the next replica.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -40,7 +40,13 @@ impl Admin {
     pub fn plan_volume(&self, request: CreateVolume) -> Operation<'_, VolumeSpec> {
         Box::pin(async move {
             let attempt = format!("creating volume {}", request.spec.name);
-            let status = self.status_with_gateways().await.map_err(|error| error.while_doing(&attempt))?;
+            let status = self.volume_status_with_gateways(&request.spec.name).await;
+            let mut status = status.map_err(|error| error.while_doing(&attempt))?;
+            // Only a choice between gateways depends on the other volumes.
+            let is_open = |it: &GatewayRequest| it.owner.is_none() || it.partner == PartnerRequest::Any;
+            if status.view.gateways.len() > 1 && request.gateways.as_ref().is_some_and(is_open) {
+                status.view.volumes = self.status().await.map_err(|error| error.while_doing(&attempt))?.view.volumes;
+            }
             let host = self.caller_host(&status.view).await;
             plan(&status, &host, request).map_err(|error| error.while_doing(&attempt))
         })

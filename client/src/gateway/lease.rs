@@ -23,6 +23,8 @@ const RENEW_TIMEOUT: Duration = Duration::from_millis(1_500);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Delay after a renewal while the leader's report on a session is missing, or about to be outdated.
 const REPORT_DELAY: Duration = Duration::from_millis(50);
+/// A renewal covers every session, so the next one waits a millisecond per this many sessions, up to [`RETRY_DELAY`].
+const SESSIONS_PER_MS: usize = 16;
 /// A new session counts as about to serve for this long.
 const OPENING_MS: u64 = 1_000;
 
@@ -99,12 +101,14 @@ pub(crate) async fn renew(control: &ControlClient, gateway: &str, leases: impl F
     loop {
         // The lease counts from before the request is sent.
         let sent_ms = now_ms();
+        let leases = leases();
+        let min_pause = Duration::from_millis((leases.len() / SESSIONS_PER_MS) as u64).min(RETRY_DELAY);
         let (renewals, opening): (Vec<_>, Vec<_>) =
-            leases().iter().map(|lease| lease.renewal(&mut reporter, sent_ms)).unzip();
+            leases.iter().map(|lease| lease.renewal(&mut reporter, sent_ms)).unzip();
         let pause = match control.renew_leases(gateway, renewals, RENEW_TIMEOUT).await {
             Ok(answer) => {
                 last_error.clear();
-                let leases: BTreeMap<_, _> = leases().into_iter().map(|lease| (lease.volume, lease)).collect();
+                let leases: BTreeMap<_, _> = leases.iter().map(|lease| (lease.volume, lease)).collect();
                 for result in answer.results {
                     if let Some(lease) = leases.get(&result.volume) {
                         lease.apply(result, sent_ms);
@@ -122,10 +126,13 @@ pub(crate) async fn renew(control: &ControlClient, gateway: &str, leases: impl F
                 RETRY_DELAY
             }
         };
+        drop(leases);
+        let earliest = tokio::time::Instant::now() + min_pause;
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
             () = renew_now.notified() => {}
         }
+        tokio::time::sleep_until(earliest).await;
     }
 }
 

@@ -136,11 +136,12 @@ pub(super) async fn follow_leases(
 ) {
     let mut listeners = listeners.subscribe();
     loop {
-        let left_ms = |listener: &LinkListener| listener.lease_until.load(Ordering::Acquire).saturating_sub(now_ms());
+        let now = now_ms();
+        let left_ms = |listener: &LinkListener| listener.lease_until.load(Ordering::Acquire).saturating_sub(now);
         let left: Vec<_> =
             listeners.borrow_and_update().iter().map(|(volume, listener)| (*volume, left_ms(listener))).collect();
         let valid: BTreeSet<_> = left.iter().filter(|(_, ms)| *ms > 0).map(|(volume, _)| *volume).collect();
-        leased.send_if_modified(|known| std::mem::replace(known, valid.clone()) != valid);
+        leased.send_if_modified(|known| std::mem::replace(known, valid) != *known);
         // A timer stands still while the host is suspended, and a lease does not.
         let pause_ms = left.iter().map(|(_, ms)| (*ms).clamp(GRANT_POLL_MS, 500)).min().unwrap_or(u32::MAX.into());
         let _ = tokio::time::timeout(Duration::from_millis(pause_ms), listeners.changed()).await;

@@ -5,12 +5,13 @@
 pub(crate) mod driver;
 mod snapshots;
 
+use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use proto::cluster::{ClusterView, LinkOptions, OpenedSession, QosOptions, Redefinition, Refusal, WritePath};
-use proto::id::{Epoch, MirrorId, ReplicaId, SetVersion, VolumeId};
+use proto::id::{Epoch, MirrorId, NodeId, ReplicaId, SetVersion, VolumeId};
 use proto::limits::BLOCK_SIZE;
 use tokio::sync::mpsc;
 
@@ -61,6 +62,8 @@ pub(crate) async fn release(control: &ControlClient, volume: VolumeId, epoch: Ep
 /// Passes metadata changes to an open volume: addresses, the size, settings, planned changes, scrubs and forced recoveries.
 struct MetadataFollower {
     lease: Lease,
+    /// The first address of each member, until the member has moved.
+    addresses: BTreeMap<NodeId, Option<String>>,
     recovery: decide::Recovery,
     resync_limit: Option<u64>,
     qos: QosOptions,
@@ -76,6 +79,7 @@ impl MetadataFollower {
     fn new(lease: &Lease, zone: Option<String>) -> Self {
         Self {
             lease: lease.clone(),
+            addresses: BTreeMap::new(),
             recovery: decide::Recovery::of(lease.epoch),
             resync_limit: None,
             qos: QosOptions::default(),
@@ -90,6 +94,12 @@ impl MetadataFollower {
     fn apply(&mut self, control: &ControlClient, view: &ClusterView) {
         let commands = &self.lease.commands;
         for member in &view.members {
+            match self.addresses.get_mut(&member.id) {
+                Some(Some(first)) if *first == member.data_addr => continue,
+                // A link may yet start with the old address, so the new one is repeated from now on.
+                Some(first) => *first = None,
+                None => _ = self.addresses.insert(member.id, Some(member.data_addr.clone())),
+            }
             let _ = commands.send(VolumeCommand::NodeAt { node: member.id, addr: member.data_addr.clone() });
         }
         let volume = view.volume(self.lease.volume);
