@@ -156,7 +156,7 @@ async fn get_capacity(State(api): State<Arc<Api>>, Caller { token, .. }: Caller)
 /// Their format may change between releases.
 #[utoipa::path(get, path = "/live", tag = "cluster", responses((status = 200, description = "The figures", body = Object)))]
 async fn get_live(State(api): State<Arc<Api>>, _: ClusterCaller) -> impl IntoResponse {
-    ([(header::CONTENT_TYPE, "application/json")], api.feed.snapshot())
+    ([(header::CONTENT_TYPE, "application/json")], api.feed.snapshot().await)
 }
 
 /// Show the load of the last five minutes

@@ -13,6 +13,9 @@ use crate::live::{Snapshot, Watch};
 /// A snapshot is served again for this long.
 const REUSE: Duration = Duration::from_millis(200);
 const POINT_INTERVAL: Duration = Duration::from_secs(1);
+/// A large cluster is polled only once per this many points, unless the figures have had a reader within [`READER_LASTS`].
+const UNREAD_POINTS: u64 = 10;
+const READER_LASTS: Duration = Duration::from_secs(60);
 /// Five minutes. Older points are dropped.
 const MAX_POINTS: usize = 301;
 /// The key of the cluster's history, which is no volume's name.
@@ -23,6 +26,7 @@ type Point = (u64, f32, f32, f32, f32, f32, f32);
 
 pub(crate) struct Feed {
     watch: Arc<Watch>,
+    read_at: Mutex<Option<Instant>>,
     latest: Mutex<Option<(Instant, Bytes)>>,
     history: Mutex<BTreeMap<String, VecDeque<Point>>>,
 }
@@ -39,19 +43,42 @@ fn json(value: &impl serde::Serialize) -> Bytes {
 impl Feed {
     /// Starts recording the history.
     pub fn start(watch: Arc<Watch>) -> Arc<Self> {
-        let feed = Arc::new(Self { watch, latest: Mutex::default(), history: Mutex::default() });
+        let feed =
+            Arc::new(Self { watch, read_at: Mutex::default(), latest: Mutex::default(), history: Mutex::default() });
         let (recorder, mut ticks) = (feed.clone(), tokio::time::interval(POINT_INTERVAL));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         tokio::spawn(async move {
+            let mut due_points = 0;
             loop {
                 ticks.tick().await;
-                recorder.record(&recorder.watch.snapshot());
+                due_points += 1;
+                if recorder.pause_if_unread() {
+                    if due_points < UNREAD_POINTS {
+                        continue;
+                    }
+                    recorder.watch.refresh().await;
+                }
+                recorder.record(&recorder.watch.snapshot(), std::mem::take(&mut due_points));
             }
         });
         feed
     }
 
-    pub fn snapshot(&self) -> Bytes {
+    /// Returns whether the polls are paused.
+    fn pause_if_unread(&self) -> bool {
+        let read_at = lock(&self.read_at);
+        if read_at.is_none_or(|at| at.elapsed() >= READER_LASTS) {
+            self.watch.set_paused(self.watch.has_many_volumes());
+        }
+        self.watch.is_paused()
+    }
+
+    pub async fn snapshot(&self) -> Bytes {
+        *lock(&self.read_at) = Some(Instant::now());
+        if self.watch.is_paused() {
+            self.watch.refresh().await;
+            self.watch.set_paused(false);
+        }
         let mut latest = lock(&self.latest);
         latest.take_if(|(taken, _)| taken.elapsed() >= REUSE);
         let (_, body) = latest.get_or_insert_with(|| {
@@ -66,7 +93,8 @@ impl Feed {
         json(lock(&self.history).get(volume).unwrap_or(&VecDeque::new()))
     }
 
-    fn record(&self, snapshot: &Snapshot) {
+    /// Adds `count` points to each history.
+    fn record(&self, snapshot: &Snapshot, count: u64) {
         let mut history = lock(&self.history);
         let mut before = std::mem::take(&mut *history);
         let volumes = snapshot.volumes.iter().map(|volume| (&*volume.name, volume.io));
@@ -74,13 +102,26 @@ impl Feed {
             // If a deleted volume has the same name, it comes second and is skipped.
             history.entry(name.to_owned()).or_insert_with(|| {
                 let mut points = before.remove(name).unwrap_or_default();
-                // After the clock is set back, the earlier points would lie beyond the plot's end.
-                points.retain(|point| point.0 <= snapshot.unix_ms);
-                points.drain(..points.len().saturating_sub(MAX_POINTS - 1));
-                points.push_back(point(snapshot.unix_ms, io));
+                append(&mut points, point(snapshot.unix_ms, io), count);
                 points
             });
         }
+    }
+}
+
+/// Appends `count` points that end with `last`. Its figures are the means over all of them.
+fn append(points: &mut VecDeque<Point>, last: Point, count: u64) {
+    for age in (0..count).rev() {
+        let mut point = last;
+        point.0 = last.0.saturating_sub(age * POINT_INTERVAL.as_millis() as u64);
+        // After the clock is set back, the earlier points would lie beyond the plot's end.
+        while points.back().is_some_and(|known| known.0 > point.0) {
+            points.pop_back();
+        }
+        if points.len() == MAX_POINTS {
+            points.pop_front();
+        }
+        points.push_back(point);
     }
 }
 
@@ -95,4 +136,19 @@ fn point(unix_ms: u64, io: Option<Io>) -> Point {
         figure(|io| io.read_latency_us),
         figure(|io| io.write_latency_us),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn history_has_a_point_for_each_second_and_none_in_the_future() {
+        let mut points = VecDeque::new();
+        append(&mut points, point(9_000, None), 3);
+        append(&mut points, point(8_500, None), 1);
+        assert!(points.iter().map(|point| point.0).eq([7_000, 8_000, 8_500]));
+        append(&mut points, point(900_000, None), 400);
+        assert_eq!((points.len(), points[0].0), (MAX_POINTS, 600_000));
+    }
 }

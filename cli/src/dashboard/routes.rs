@@ -62,14 +62,14 @@ impl Server {
     }
 
     /// Answers with the cluster's data if the request is admitted.
-    fn data(&self, headers: &HeaderMap, json: impl FnOnce(&Feed) -> Bytes) -> Response {
+    async fn data(&self, headers: &HeaderMap, json: impl Future<Output = Bytes>) -> Response {
         if !self.admits(headers) {
             let advice = "log in, or send the token as `Authorization: Bearer TOKEN`\n";
             return (StatusCode::UNAUTHORIZED, [(header::WWW_AUTHENTICATE, "Bearer")], advice).into_response();
         }
         // The page offers to log out if it sees this header.
         let login = self.login().map(|_| [("md99-login", "1")]);
-        ([(header::CONTENT_TYPE, "application/json")], login, json(&self.feed)).into_response()
+        ([(header::CONTENT_TYPE, "application/json")], login, json.await).into_response()
     }
 }
 
@@ -111,7 +111,7 @@ async fn page(State(server): Shared, headers: HeaderMap) -> Html<&'static str> {
 }
 
 async fn snapshot(State(server): Shared, headers: HeaderMap) -> Response {
-    server.data(&headers, Feed::snapshot)
+    server.data(&headers, server.feed.snapshot()).await
 }
 
 #[derive(Deserialize)]
@@ -121,7 +121,7 @@ struct HistoryQuery {
 }
 
 async fn history(State(server): Shared, headers: HeaderMap, Query(query): Query<HistoryQuery>) -> Response {
-    server.data(&headers, |feed| feed.history(&query.volume))
+    server.data(&headers, async { server.feed.history(&query.volume) }).await
 }
 
 #[derive(Deserialize)]

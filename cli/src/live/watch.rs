@@ -30,6 +30,7 @@ pub(crate) struct Watch {
     cluster: Cluster,
     sampler: Sampler,
     observed: Mutex<Observed>,
+    is_paused: tokio::sync::watch::Sender<bool>,
 }
 
 impl Watch {
@@ -41,7 +42,7 @@ impl Watch {
         let cluster = Cluster::with_patience(config, QUORUM_TIMEOUT)?;
         let observed = Observed { name: cluster.config.name.clone(), min_window, ..Observed::default() };
         let sampler = Sampler::new(cluster.control.tls().clone());
-        Ok(Arc::new(Self { cluster, sampler, observed: Mutex::new(observed) }))
+        Ok(Arc::new(Self { cluster, sampler, observed: Mutex::new(observed), is_paused: Default::default() }))
     }
 
     /// Fetches the first status, and fails if no member answers.
@@ -52,10 +53,7 @@ impl Watch {
     }
 
     pub fn follow_status(self: &Arc<Self>) {
-        self.repeat(POLL_INTERVAL, |watch| async move {
-            let answer = watch.fetch_status().await.map_err(|failure| failure.to_string());
-            watch.observed().record_status(Instant::now(), answer);
-        });
+        self.repeat(POLL_INTERVAL, |watch| async move { watch.poll_status().await });
     }
 
     pub fn follow_samples(self: &Arc<Self>) {
@@ -64,12 +62,26 @@ impl Watch {
     }
 
     pub fn follow_events(self: &Arc<Self>) {
-        self.repeat(EVENT_INTERVAL, |watch| async move {
-            // The findings explain a failure, and the known events stay.
-            if let Ok(page) = watch.cluster.control.events(EventQuery { after: 0, limit: MAX_EVENTS }).await {
-                watch.observed().events = page.events;
-            }
-        });
+        self.repeat(EVENT_INTERVAL, |watch| async move { watch.poll_events().await });
+    }
+
+    /// Stops or resumes the periodic polls.
+    pub fn set_paused(&self, is_paused: bool) {
+        self.is_paused.send_replace(is_paused);
+    }
+
+    pub fn is_paused(&self) -> bool {
+        *self.is_paused.borrow()
+    }
+
+    /// Polls everything once. It does not wait for a quorum that is slower than the samples may be.
+    pub async fn refresh(&self) {
+        let from_leader = async { tokio::join!(self.poll_status(), self.poll_events()) };
+        let _ = tokio::join!(tokio::time::timeout(SAMPLE_TIMEOUT, from_leader), self.sample());
+    }
+
+    pub fn has_many_volumes(&self) -> bool {
+        self.observed().status.as_ref().is_some_and(|(status, _)| status.view.volumes.len() > MANY_VOLUMES)
     }
 
     /// Samples every daemon once.
@@ -104,8 +116,8 @@ impl Watch {
         let watch = self.clone();
         tokio::spawn(async move {
             loop {
-                let volumes = watch.observed().status.as_ref().map_or(0, |(status, _)| status.view.volumes.len());
-                let pause = tokio::time::sleep(if volumes > MANY_VOLUMES { 2 * interval } else { interval });
+                drop(watch.is_paused.subscribe().wait_for(|is_paused| !is_paused).await);
+                let pause = tokio::time::sleep(if watch.has_many_volumes() { 2 * interval } else { interval });
                 poll(watch.clone()).await;
                 pause.await;
             }
@@ -121,6 +133,18 @@ impl Watch {
             members: view.members.clone(),
             gateways: view.gateways.clone(),
             ..Default::default()
+        }
+    }
+
+    async fn poll_status(&self) {
+        let answer = self.fetch_status().await.map_err(|failure| failure.to_string());
+        self.observed().record_status(Instant::now(), answer);
+    }
+
+    async fn poll_events(&self) {
+        // The findings explain a failure, and the known events stay.
+        if let Ok(page) = self.cluster.control.events(EventQuery { after: 0, limit: MAX_EVENTS }).await {
+            self.observed().events = page.events;
         }
     }
 
