@@ -12,6 +12,9 @@ use crate::mirror::types::Reach;
 const BULK_BYTES: usize = 32 << 10;
 /// Below this size, a LAN is limited by packets rather than by bytes, and a relay only adds packets.
 const SMALL_BYTES: usize = 8 << 10;
+/// If every replica is on the gateway's host, `auto` relays a write of this size. That saves no network traffic, but the
+/// gateway encrypts and sends one copy, and the nodes share the others.
+const LOCAL_BYTES: usize = 128 << 10;
 /// After a failure, a replica does not relay to that target for this long. The pause doubles while the failures go on.
 const PAUSE_MS: u64 = 2_000;
 const MAX_PAUSE_MS: u64 = 64_000;
@@ -76,6 +79,7 @@ impl Router {
         let is_bulk = write.bytes >= SMALL_BYTES && write.bytes * (write.depth + 1) >= BULK_BYTES;
         let group = match self.path {
             WritePath::Relay => write.targets - with(Reach::DirectOnly),
+            WritePath::Auto if write.bytes >= LOCAL_BYTES && with(Reach::Local) == write.targets => write.targets,
             WritePath::Auto if is_bulk => with(Reach::Lan) | with(Reach::Slow),
             WritePath::Auto => with(Reach::Slow),
             WritePath::Direct => return None,
@@ -130,7 +134,8 @@ mod tests {
     #[test]
     fn the_copies_that_the_gateway_sends_depend_on_the_size_and_the_network() {
         for (path, reach, kib, depth, copies) in [
-            (Auto, [Local; 3], 1024, 8, 3),
+            (Auto, [Local; 3], 64, 8, 3),
+            (Auto, [Local; 3], 256, 0, 1),
             (Auto, [Lan; 3], 4, 32, 3),
             (Auto, [Lan; 3], 16, 0, 3),
             (Auto, [Lan; 3], 16, 1, 1),
