@@ -32,6 +32,7 @@ mod tests;
 mod token;
 #[doc(hidden)]
 pub mod token_policy;
+mod vaes;
 mod verifier;
 
 use std::time::{SystemTime, UNIX_EPOCH};

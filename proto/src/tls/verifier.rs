@@ -24,7 +24,7 @@ use super::{Hash, Identity, sha256};
 
 /// AES-128-GCM comes first, because it is the fastest suite on processors with AES instructions.
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
-    let cipher_suites = vec![cipher_suite::TLS13_AES_128_GCM_SHA256, cipher_suite::TLS13_AES_256_GCM_SHA384];
+    let cipher_suites = vec![super::vaes::aes_128_gcm(), cipher_suite::TLS13_AES_256_GCM_SHA384];
     Arc::new(CryptoProvider { cipher_suites, ..default_provider() })
 });
 
