@@ -1,6 +1,6 @@
 //! `cluster bench --direct`: load through the client library, which measures replication without iSCSI.
 //!
-//! The load runs on the volume's own thread, as a gateway's iSCSI connections do, so no request crosses threads. If a
+//! The load runs on the volume's own thread, as a gateway's iSCSI connections do, so no small request crosses threads. If a
 //! gateway opens the volume meanwhile, it fences this process (R1) and the measurement ends.
 
 use std::sync::Arc;

@@ -278,6 +278,7 @@ impl Dev {
             insecure: false,
             advertise: None,
             zone: None,
+            threads: None,
             tls: self.plan.tls.then(|| self.tls_dir(part)),
             pools,
             cluster: None,

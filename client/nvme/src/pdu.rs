@@ -6,7 +6,7 @@
 
 use bytes::buf::Limit;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use client_export::transport::Outbox;
+use client_export::transport::{Outbox, Segment};
 
 use crate::command::{Command, field, put};
 use crate::limits::MAX_TRANSFER;
@@ -38,8 +38,6 @@ const READ_CHUNK: usize = 64 << 10;
 /// that lands there must be copied.
 const LARGE: usize = 32 << 10;
 const PEEK: usize = 2 << 10;
-/// If at least this many bytes of data are missing, they are read straight into their destination.
-const DIRECT_READ: usize = 4 << 10;
 
 /// An error that closes the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -126,10 +124,10 @@ impl Format {
         let total = offset + len + self.data_digest_bytes();
         self.header(outbox, [CONTROLLER_DATA, flags], offset, total, transfer_body(id, 0, len));
         outbox.copy(&[0; 128][..offset - header_end]);
-        let digest = self.data_digest.then(|| data.iter().fold(0, |crc, piece| crc32c::crc32c_append(crc, piece)));
-        data.into_iter().for_each(|piece| outbox.push(piece));
-        if let Some(digest) = digest {
-            outbox.copy(&digest.to_le_bytes());
+        if self.data_digest {
+            outbox.push_with_digest(data);
+        } else {
+            data.into_iter().for_each(|piece| outbox.push(piece));
         }
     }
 
@@ -168,25 +166,26 @@ pub(crate) enum Header {
 #[derive(Default)]
 pub(crate) struct Receiver {
     buffer: BytesMut,
-    /// The destination of the data that is arriving, which fills it from `start` to `end`.
-    data: Vec<u8>,
-    start: usize,
-    end: usize,
+    segment: Segment,
     after_large: bool,
 }
 
 impl Receiver {
     /// The buffer for the driver's next read. It always has room.
     pub(crate) fn space(&mut self) -> Limit<&mut (dyn BufMut + Send)> {
-        let missing = self.end - self.data.len();
-        if missing >= DIRECT_READ && self.buffer.is_empty() {
-            return (&mut self.data as &mut (dyn BufMut + Send)).limit(missing);
+        if let Some(space) = self.segment.space().filter(|_| self.buffer.is_empty()) {
+            return space;
         }
         if self.buffer.capacity() - self.buffer.len() < READ_CHUNK / 4 {
             self.buffer.reserve(READ_CHUNK);
         }
         let room = if self.after_large { PEEK } else { self.buffer.capacity() - self.buffer.len() };
         (&mut self.buffer as &mut (dyn BufMut + Send)).limit(room)
+    }
+
+    /// The data segment, unless the read buffer holds earlier bytes.
+    pub(crate) fn segment(&mut self) -> Option<&mut Segment> {
+        self.buffer.is_empty().then_some(&mut self.segment)
     }
 
     /// The ICReq, once it is complete.
@@ -257,23 +256,18 @@ impl Receiver {
     }
 
     /// Appends the next `len` bytes to `destination`, which has room for them.
-    pub(crate) fn expect(&mut self, destination: Vec<u8>, len: usize) {
-        (self.start, self.end) = (destination.len(), destination.len() + len);
-        self.data = destination;
+    pub(crate) fn expect(&mut self, format: Format, destination: Vec<u8>, len: usize) {
+        self.segment = Segment::new(destination, len, format.data_digest);
     }
 
     /// Returns the destination once its data is complete, and whether the data digest matches.
     pub(crate) fn data(&mut self, format: Format) -> Option<(Vec<u8>, bool)> {
-        let here = self.buffer.len().min(self.end - self.data.len());
-        self.data.extend_from_slice(&self.buffer[..here]);
-        self.buffer.advance(here);
-        if self.data.len() < self.end || self.buffer.len() < format.data_digest_bytes() {
+        if !self.segment.fill(&mut self.buffer) || self.buffer.len() < format.data_digest_bytes() {
             return None;
         }
-        let is_intact = !format.data_digest || self.buffer.get_u32_le() == crc32c::crc32c(&self.data[self.start..]);
-        self.after_large = self.end - self.start >= LARGE;
-        self.end = 0;
-        Some((std::mem::take(&mut self.data), is_intact))
+        let (data, start, digest) = self.segment.finish();
+        self.after_large = data.len() - start >= LARGE;
+        Some((data, digest.is_none_or(|digest| self.buffer.get_u32_le() == digest)))
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use bytes::buf::Limit;
 use bytes::{BufMut, Bytes};
-use client_export::transport::Outbox;
+use client_export::transport::{Outbox, Segment};
 use proto::buffer;
 
 use crate::command::{Command, Completion, Fuse, Status, Submission, put};
@@ -164,6 +164,11 @@ impl Queue {
         self.receiver.space()
     }
 
+    /// The data that is arriving, if the next read continues it.
+    pub(crate) fn segment(&mut self) -> Option<&mut Segment> {
+        self.receiver.segment()
+    }
+
     /// The bytes for the host.
     pub fn outbox(&mut self) -> &mut Outbox {
         &mut self.outbox
@@ -201,7 +206,7 @@ impl Queue {
                 }
             } else {
                 let Some(header) = self.receiver.header(format)? else { return Ok(None) };
-                self.begin(header)?
+                self.begin(format, header)?
             };
             if let Some(submission) = operation.and_then(|operation| self.dispatch(operation)) {
                 return Ok(Some(submission));
@@ -210,7 +215,7 @@ impl Queue {
     }
 
     /// Checks a header, and prepares for its data. Returns the operation of a capsule that has none.
-    fn begin(&mut self, header: Header) -> Result<Option<Operation>, Fatal> {
+    fn begin(&mut self, format: Format, header: Header) -> Result<Option<Operation>, Fatal> {
         match header {
             Header::Capsule { command, len } => {
                 if len > self.limits.in_capsule {
@@ -224,7 +229,7 @@ impl Queue {
                 if len == 0 {
                     return Ok(self.pair(Capsule::new(command, Vec::new(), true, self.limits)));
                 }
-                self.receiver.expect(buffer::take(len), len);
+                self.receiver.expect(format, buffer::take(len), len);
                 self.arriving = Some(Arriving::Capsule(command));
             }
             Header::Data { id, tag, offset, len } => {
@@ -236,7 +241,7 @@ impl Queue {
                 if offset != capsule.data.len() || len > capsule.command.transfer_bytes() - offset {
                     return Err(Fatal::OutOfRange);
                 }
-                self.receiver.expect(std::mem::take(&mut capsule.data), len);
+                self.receiver.expect(format, std::mem::take(&mut capsule.data), len);
                 self.arriving = Some(Arriving::Data(at));
             }
         }

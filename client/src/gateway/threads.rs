@@ -1,5 +1,5 @@
-//! The threads that run volumes. A volume's links, state machine and hosts' connections share one thread, so a request
-//! crosses no threads between the host's socket and the replicas' sockets.
+//! The threads that run volumes. A volume's links, state machine and hosts' connections share one thread, so a small
+//! request crosses no threads between the host's socket and the replicas' sockets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -25,8 +25,7 @@ pub(super) struct Threads {
 
 impl Threads {
     pub(super) fn start(threads: Option<usize>) -> io::Result<Self> {
-        let available = thread::available_parallelism().map_or(1, usize::from);
-        let count = threads.unwrap_or(available.min(4)).max(1);
+        let count = proto::runtime::workers::configure(threads);
         let senders = (0..count)
             .map(|i| {
                 let (sender, jobs) = mpsc::unbounded_channel();

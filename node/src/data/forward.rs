@@ -97,7 +97,7 @@ async fn serve(connected: Connected, queue: &Queue) -> Result<(), PeerError> {
         tokio::select! {
             biased;
             () = queue.wake.notified() => {}
-            _ = check.tick() => {
+            _ = check.tick(), if outgoing.at_worker_since().is_none() => {
                 if std::mem::replace(&mut sent, outgoing.sent()) == outgoing.sent() {
                     return if outgoing.is_stalled() { Err(PeerError::Stalled) } else { Ok(()) };
                 }

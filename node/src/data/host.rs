@@ -51,7 +51,8 @@ async fn start(context: HostContext) -> Result<Arc<dyn ReplicaHost>, String> {
     let (follower, pools) = PoolFollower::new(config.pools.clone(), &shown.borrow().view, config.id);
     let incarnation = Incarnation(uuid::Uuid::new_v4().as_u64_pair().0);
     let node = config.id;
-    let data = DataConfig { listener: data_listener, cluster, node, incarnation, pools, threads: None, engine };
+    let data =
+        DataConfig { listener: data_listener, cluster, node, incarnation, pools, threads: config.threads, engine };
     let members = shown.clone();
     let trust = Trust::new(tls, move |addr| {
         members

@@ -28,8 +28,6 @@ use crate::replica::layout::{Layout, PAGE};
 use crate::replica::{Create, DiskIo, OpenError, ReplicaIds};
 use crate::store::{self, EngineKind, FileProblem, Found, LayoutVersion, ReplicaFiles, StoreSpec, VolumeDescriptor};
 
-/// Threads that serve volumes, unless the configuration says otherwise.
-const MAX_THREADS: usize = 4;
 /// The block-map caches of all replicas get the host's memory divided by this, within the byte limits that follow. One
 /// MiB of map describes 768 MiB of data, and random writes over a larger range must read a map page first.
 const MAP_MEMORY_DIVISOR: u64 = 64;
@@ -49,7 +47,7 @@ pub struct DataConfig {
     /// A random number that is new in every process (R1).
     pub incarnation: Incarnation,
     pub pools: Vec<PoolSpec>,
-    /// Data threads; `None`: as many as cores, at most [`MAX_THREADS`].
+    /// Data threads; `None`: as many as cores, at most four.
     pub threads: Option<usize>,
     pub engine: EngineKind,
 }
@@ -191,8 +189,7 @@ impl DataPlane {
         }
         config.listener.set_nonblocking(true).map_err(StartError::Listener)?;
         let addr = config.listener.local_addr().map_err(StartError::Listener)?;
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let n = config.threads.unwrap_or(cores.min(MAX_THREADS)).max(1);
+        let n = proto::runtime::workers::configure(config.threads);
         let (stop, stopped) = watch::channel(false);
         let (cluster, incarnation, engine) = (config.cluster, config.incarnation, config.engine);
         let shard_config =

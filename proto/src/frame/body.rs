@@ -1,28 +1,9 @@
-//! Frame bodies, which are little-endian fields followed by a CRC-32, and block checksums.
-
-use std::sync::LazyLock;
+//! Frame bodies, which are little-endian fields followed by a CRC-32.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use uuid::Uuid;
 
 use super::{Encoded, FrameError, HEADER_LEN, Header};
-use crate::limits::BLOCK_SIZE;
-
-/// The CRC-32 of one block (R10).
-pub fn block_sum(block: &[u8]) -> u32 {
-    crc32fast::hash(block)
-}
-
-/// The CRC-32 of each block of `data`, whose length is a multiple of the block size.
-pub fn block_sums(data: &[u8]) -> Vec<u32> {
-    data.chunks_exact(BLOCK_SIZE as usize).map(block_sum).collect()
-}
-
-/// The CRC-32 of a block of zeroes, which is the checksum of an unallocated block.
-pub fn zero_block_sum() -> u32 {
-    static SUM: LazyLock<u32> = LazyLock::new(|| block_sum(&[0; BLOCK_SIZE as usize]));
-    *SUM
-}
 
 /// Assembles a frame, and fills in the header's lengths and the body's checksum.
 pub(super) fn assemble(

@@ -22,6 +22,7 @@
 
 mod body;
 mod capabilities;
+mod checksums;
 mod header;
 mod outgoing;
 mod reader;
@@ -30,8 +31,10 @@ mod request;
 #[cfg(test)]
 mod tests;
 
-pub use body::{block_sum, block_sums, zero_block_sum};
 pub use capabilities::Capabilities;
+pub use checksums::{block_sum, block_sums, zero_block_sum};
+#[doc(hidden)]
+pub use checksums::{checksum_ahead, first_mismatch};
 pub use header::{FLAG_FUA, HEADER_LEN, Header, REPLY_BIT};
 pub use outgoing::Outgoing;
 pub use reader::FrameReader;

@@ -6,6 +6,7 @@ use std::io::IoSlice;
 use bytes::{Buf, Bytes};
 
 use super::Encoded;
+use crate::runtime::workers::LARGE_BYTES;
 
 /// Maximum slices per vectored write. A frame with block data takes two.
 const MAX_SLICES: usize = 64;
@@ -35,6 +36,22 @@ impl Outgoing {
     /// Whether the queue is empty.
     pub fn is_empty(&self) -> bool {
         self.chunks.is_empty()
+    }
+
+    /// Whether the next write would include a payload that is large enough for a worker.
+    pub(crate) fn is_bulk(&self) -> bool {
+        self.bytes >= LARGE_BYTES && self.chunks.iter().take(MAX_SLICES).any(|chunk| chunk.len() >= LARGE_BYTES)
+    }
+
+    /// Moves the first headers and payloads of `other` to this queue, until it holds at least `bytes`.
+    pub(crate) fn fill_from(&mut self, other: &mut Self, bytes: usize) {
+        while self.bytes < bytes
+            && let Some(chunk) = other.chunks.pop_front()
+        {
+            other.bytes -= chunk.len();
+            self.bytes += chunk.len();
+            self.chunks.push_back(chunk);
+        }
     }
 
     /// Drops all frames, after the connection is lost.

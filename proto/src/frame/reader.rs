@@ -1,10 +1,12 @@
 //! Splits a byte stream into frames. The socket's owner reads into [`FrameReader::space`].
 
+use std::collections::VecDeque;
+
 use bytes::buf::Limit;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use super::{FrameError, HEADER_LEN, Header, Reply, Request};
-use crate::runtime::buffer;
+use super::{FrameError, HEADER_LEN, Header, Reply, Request, checksum_ahead};
+use crate::runtime::{buffer, workers};
 
 /// Read size for the shared buffer after a small frame, so that one system call fetches many frames.
 const READ_ROOM: usize = 128 << 10;
@@ -13,6 +15,8 @@ const LARGE: usize = 16 << 10;
 /// Read size for the shared buffer at the start and after a large payload. Another large payload is then likely, and
 /// any part of it that arrives with its header has to be copied.
 const PEEK: usize = 4 << 10;
+/// After a payload that is large enough for a worker, more of them are expected for this many frames.
+const BULK_FRAMES: u8 = 16;
 
 /// Reassembles frames from a byte stream.
 #[derive(Debug, Default)]
@@ -21,6 +25,10 @@ pub struct FrameReader {
     large: Option<Large>,
     /// The last frame was a small one.
     after_small: bool,
+    /// Frames left until large payloads are no longer expected.
+    bulk_frames: u8,
+    /// The frames from [`Self::split_ahead`].
+    ahead: VecDeque<RawFrame>,
 }
 
 /// A frame whose payload is being read into a buffer of its own.
@@ -87,8 +95,25 @@ impl FrameReader {
         Ok(Some((header, Reply::decode(&header, &body, payload)?)))
     }
 
-    /// The next frame. Small payloads are slices of the shared buffer.
+    /// Whether the stream has lately carried payloads that are large enough for a worker.
+    pub(crate) fn is_bulk(&self) -> bool {
+        self.bulk_frames > 0
+    }
+
+    /// Queues the complete frames, and checksums their payloads while those are in this CPU's cache.
+    pub(crate) fn split_ahead(&mut self) -> Result<(), FrameError> {
+        while let Some(frame) = self.split()? {
+            self.ahead.push_back(RawFrame { payload: checksum_ahead(frame.payload), ..frame });
+        }
+        Ok(())
+    }
+
     fn next(&mut self) -> Result<Option<RawFrame>, FrameError> {
+        self.ahead.pop_front().map_or_else(|| self.split(), |frame| Ok(Some(frame)))
+    }
+
+    /// Removes the next frame from the buffers. Small payloads are slices of the shared buffer.
+    fn split(&mut self) -> Result<Option<RawFrame>, FrameError> {
         if let Some(large) = &mut self.large {
             if large.payload.len() < large.header.payload_len as usize {
                 return Ok(None);
@@ -100,6 +125,8 @@ impl FrameReader {
         let Some(header) = self.peek()? else { return Ok(None) };
         let (body, payload) = (header.body_len as usize, header.payload_len as usize);
         let whole = HEADER_LEN + body + payload;
+        self.bulk_frames =
+            if payload >= workers::LARGE_BYTES { BULK_FRAMES } else { self.bulk_frames.saturating_sub(1) };
         if self.common.len() >= whole {
             self.after_small = payload < LARGE;
             let mut frame = self.common.split_to(whole).freeze();

@@ -1,10 +1,11 @@
-//! A per-thread pool of large buffers for block data.
+//! The process's pool of large buffers for block data.
 //!
 //! The allocator returns buffers of this size to the kernel as soon as they are freed. Faulting in and clearing the
-//! pages of the next one costs more than copying its data. A buffer passed to [`freeze`] returns to the pool of the
-//! thread that drops its last handle.
+//! pages of the next one costs more than copying its data. A buffer passed to [`freeze`] returns to the pool when its
+//! last handle is dropped. All threads share the pool, because workers fill buffers that data threads drop.
 
-use std::cell::RefCell;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
@@ -14,24 +15,58 @@ const SMALLEST: usize = 16 << 10;
 const LARGEST: usize = 1 << 20;
 /// Number of size classes, which are powers of two.
 const CLASSES: usize = (LARGEST / SMALLEST).ilog2() as usize + 1;
-/// Maximum bytes in a thread's pool (R11). It matches what a volume's mirrors release with one flush.
-const KEPT: usize = 16 << 20;
+/// Maximum bytes in the pool (R11). It matches what a volume's mirrors release with one flush.
+const KEPT: usize = 64 << 20;
+/// The shortest time for which a buffer is unused before it is freed.
+const IDLE: Duration = Duration::from_millis(500);
 
-thread_local! {
-    static POOL: RefCell<Pool> = const { RefCell::new(Pool::new()) };
+fn with_pool<T>(f: impl FnOnce(&mut Pool) -> T) -> T {
+    static POOL: Mutex<Pool> = Mutex::new(Pool::new());
+    f(&mut POOL.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
 struct Pool {
     free: [Vec<Vec<u8>>; CLASSES],
-    /// The lowest number of free buffers in each class since the last [`release_idle`].
+    /// The lowest number of free buffers in each class since `released_at`.
     idle: [usize; CLASSES],
     /// Total bytes in the pool.
     kept: usize,
+    released_at: Option<Instant>,
 }
 
 impl Pool {
     const fn new() -> Self {
-        Self { free: [const { Vec::new() }; CLASSES], idle: [0; CLASSES], kept: 0 }
+        Self { free: [const { Vec::new() }; CLASSES], idle: [0; CLASSES], kept: 0, released_at: None }
+    }
+
+    fn take(&mut self, class: usize) -> Option<Vec<u8>> {
+        let buffer = self.free[class].pop()?;
+        self.idle[class] = self.idle[class].min(self.free[class].len());
+        self.kept -= buffer.capacity();
+        Some(buffer)
+    }
+
+    /// Takes the buffer, unless the pool is full.
+    fn keep(&mut self, buffer: &mut Vec<u8>) {
+        let class = class_for(buffer.capacity()).expect("only such buffers are pooled");
+        if self.kept + buffer.capacity() <= KEPT {
+            self.kept += buffer.capacity();
+            self.free[class].push(std::mem::take(buffer));
+        }
+    }
+
+    /// Returns the idle buffers, so that they are freed outside the lock.
+    fn remove_idle(&mut self, now: Instant) -> Vec<Vec<u8>> {
+        let mut removed = Vec::new();
+        if self.released_at.is_none_or(|at| now >= at + IDLE) {
+            self.released_at = Some(now);
+            for (free, idle) in self.free.iter_mut().zip(&mut self.idle) {
+                removed.extend(free.drain(..*idle));
+                *idle = free.len();
+            }
+            self.kept -= removed.iter().map(Vec::capacity).sum::<usize>();
+        }
+        removed
     }
 }
 
@@ -71,33 +106,17 @@ pub fn enlarge(buffer: &mut Vec<u8>, len: usize) {
 /// A buffer with capacity for `len` bytes, and the length that its last user left.
 fn take_any(len: usize) -> Vec<u8> {
     let Some(class) = class_for(len) else { return Vec::with_capacity(len) };
-    // At thread exit, the pool may be destroyed before its buffers.
-    let kept = POOL.try_with(|pool| {
-        let mut pool = pool.borrow_mut();
-        let buffer = pool.free[class].pop()?;
-        pool.idle[class] = pool.idle[class].min(pool.free[class].len());
-        pool.kept -= buffer.capacity();
-        Some(buffer)
-    });
-    kept.ok().flatten().unwrap_or_else(|| Vec::with_capacity(SMALLEST << class))
+    with_pool(|pool| pool.take(class)).unwrap_or_else(|| Vec::with_capacity(SMALLEST << class))
 }
 
-/// Converts the buffer to shared bytes. Its memory returns to a pool when the last handle is dropped.
+/// Converts the buffer to shared bytes. Its memory returns to the pool when the last handle is dropped.
 pub fn freeze(buffer: Vec<u8>) -> Bytes {
     if is_pooled(buffer.capacity()) { Bytes::from_owner(Pooled(buffer)) } else { Bytes::from(buffer) }
 }
 
-/// Frees the buffers that this thread has not needed since the last call. Call it about once a second.
+/// Frees the buffers that have not been needed lately. Call it about once a second.
 pub fn release_idle() {
-    // The pool is gone if the thread is exiting.
-    let _ = POOL.try_with(|pool| {
-        let Pool { free, idle, kept } = &mut *pool.borrow_mut();
-        for (class, (free, idle)) in free.iter_mut().zip(idle).enumerate() {
-            free.truncate(free.len() - *idle);
-            *kept -= *idle * (SMALLEST << class);
-            *idle = free.len();
-        }
-    });
+    drop(with_pool(|pool| pool.remove_idle(Instant::now())));
 }
 
 struct Pooled(Vec<u8>);
@@ -110,17 +129,7 @@ impl AsRef<[u8]> for Pooled {
 
 impl Drop for Pooled {
     fn drop(&mut self) {
-        let buffer = std::mem::take(&mut self.0);
-        let (capacity, class) = (buffer.capacity(), class_for(buffer.capacity()));
-        let class = class.expect("only such buffers are pooled");
-        // At thread exit, the buffer is simply freed.
-        let _ = POOL.try_with(|pool| {
-            let mut pool = pool.borrow_mut();
-            if pool.kept + capacity <= KEPT {
-                pool.kept += capacity;
-                pool.free[class].push(buffer);
-            }
-        });
+        with_pool(|pool| pool.keep(&mut self.0));
     }
 }
 
@@ -128,38 +137,24 @@ impl Drop for Pooled {
 mod tests {
     use super::*;
 
-    /// Tests may share a thread.
-    fn empty_pool() {
-        POOL.with(|pool| *pool.borrow_mut() = Pool::new());
-    }
-
-    fn kept() -> usize {
-        POOL.with(|pool| pool.borrow().kept)
+    fn pool_of(buffers: usize, bytes: usize) -> Pool {
+        let mut pool = Pool::new();
+        (0..buffers).for_each(|_| pool.keep(&mut Vec::with_capacity(bytes)));
+        pool
     }
 
     #[test]
-    fn a_frozen_buffer_is_reused() {
-        empty_pool();
-        let mut buffer = take(100_000);
+    fn a_buffer_is_reused_for_its_size_class() {
+        let (mut pool, mut buffer) = (Pool::new(), take(100_000));
         assert_eq!((buffer.len(), buffer.capacity()), (0, 128 << 10));
-        buffer.resize(100_000, 7);
         let at = buffer.as_ptr();
-        let bytes = freeze(buffer);
-        let slice = bytes.slice(10..20);
-        drop(bytes);
-        assert_eq!(kept(), 0, "a slice still uses it");
-        assert_eq!(&slice[..], &[7; 10]);
-        drop(slice);
-        assert_eq!(kept(), 128 << 10);
-        let again = take(80_000);
-        assert_eq!((again.as_ptr(), again.len(), kept()), (at, 0, 0));
-        drop(freeze(again));
-        assert_eq!(take_filled(70_000).len(), 70_000);
+        pool.keep(&mut buffer);
+        assert_eq!((pool.take(class_for(60_000).unwrap()), pool.kept), (None, 128 << 10));
+        assert_eq!((pool.take(class_for(80_000).unwrap()).unwrap().as_ptr(), pool.kept), (at, 0));
     }
 
     #[test]
     fn a_filled_buffer_has_the_requested_length() {
-        empty_pool();
         for left in [0, 5, 65_536] {
             let mut buffer = take(65_536);
             buffer.resize(left, 1);
@@ -174,51 +169,36 @@ mod tests {
 
     #[test]
     fn an_enlarged_buffer_keeps_its_contents() {
-        empty_pool();
         let mut buffer = take(20_000);
         buffer.extend_from_slice(&[3; 10_000]);
         enlarge(&mut buffer, 15_000);
-        assert_eq!((buffer.capacity(), kept()), (32 << 10, 0));
+        assert_eq!(buffer.capacity(), 32 << 10);
         enlarge(&mut buffer, 1 << 20);
-        assert_eq!((buffer.capacity(), kept()), (1 << 20, 32 << 10));
+        assert_eq!(buffer.capacity(), 1 << 20);
         assert_eq!(buffer, [3; 10_000]);
     }
 
     #[test]
     fn sizes_outside_the_classes_are_not_pooled() {
-        empty_pool();
         for len in [0, 1, 4096, SMALLEST - 1, LARGEST + 1] {
-            let mut buffer = take(len);
-            assert!(buffer.capacity() >= len);
-            buffer.resize(len, 1);
-            drop(freeze(buffer));
+            let capacity = take(len).capacity();
+            assert!(capacity >= len && !is_pooled(capacity), "{len}");
         }
-        assert_eq!(kept(), 0);
-        // A buffer from elsewhere is pooled if its size fits a class.
-        drop(freeze(vec![0; SMALLEST]));
-        assert_eq!(kept(), SMALLEST);
     }
 
     #[test]
     fn a_pool_keeps_no_more_than_its_limit() {
-        empty_pool();
-        let buffers: Vec<Bytes> = (0..40).map(|_| freeze(take_filled(LARGEST))).collect();
-        drop(buffers);
-        assert_eq!(kept(), KEPT);
+        assert_eq!(pool_of(KEPT / LARGEST + 3, LARGEST).kept, KEPT);
     }
 
     #[test]
     fn idle_buffers_are_released() {
-        empty_pool();
-        let buffers: Vec<Bytes> = (0..3).map(|_| freeze(take_filled(65_536))).collect();
-        drop(buffers);
-        release_idle();
-        assert_eq!(kept(), 3 << 16, "they came since the last call");
-        let used = take(65_536);
-        drop(freeze(used));
-        release_idle();
-        assert_eq!(kept(), 1 << 16, "one was needed");
-        release_idle();
-        assert_eq!(kept(), 0);
+        let (mut pool, now) = (pool_of(3, SMALLEST), Instant::now());
+        assert_eq!(pool.remove_idle(now).len(), 0, "they came since the last call");
+        assert_eq!(pool.remove_idle(now + IDLE / 2).len(), 0, "another volume calls too");
+        let mut used = pool.take(0).unwrap();
+        pool.keep(&mut used);
+        assert_eq!(pool.remove_idle(now + IDLE).len(), 2, "one was needed");
+        assert_eq!((pool.remove_idle(now + 2 * IDLE).len(), pool.kept), (1, 0));
     }
 }

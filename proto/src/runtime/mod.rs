@@ -9,3 +9,5 @@ pub mod dial;
 pub mod redirect;
 pub mod socket;
 pub mod wire;
+#[doc(hidden)]
+pub mod workers;

@@ -5,7 +5,8 @@ use std::os::fd::{AsFd, AsRawFd};
 use std::sync::Once;
 use std::time::Duration;
 
-use rustix::net::sockopt;
+use rustix::event::{PollFd, PollFlags, Timespec};
+use rustix::net::{RecvFlags, sockopt};
 
 /// The congestion control algorithm. Some systems default to BBR, whose pacing timers cost a fifth of a transfer's CPU
 /// time on a fast network.
@@ -51,6 +52,33 @@ pub fn unacknowledged(socket: impl AsFd) -> io::Result<u64> {
         0 => Ok(u64::try_from(bytes).unwrap_or_default()),
         _ => Err(io::Error::last_os_error()),
     }
+}
+
+/// The bytes that a read would return at once.
+#[doc(hidden)]
+pub fn unread(socket: impl AsFd) -> usize {
+    rustix::io::ioctl_fionread(socket).map_or(0, |bytes| bytes as usize)
+}
+
+/// Fails with `WouldBlock` if the socket's buffer is full. The kernel then signals when it has room.
+#[doc(hidden)]
+pub fn check_room(socket: impl AsFd) -> io::Result<()> {
+    match rustix::event::poll(&mut [PollFd::new(&socket, PollFlags::OUT)], Some(&Timespec::default())) {
+        Ok(0) => Err(io::ErrorKind::WouldBlock.into()),
+        _ => Ok(()),
+    }
+}
+
+/// Appends at most `limit` bytes from the socket to `buffer`, without waiting, and returns their number.
+#[doc(hidden)]
+#[expect(unsafe_code, reason = "the safe calls either clear the buffer first or cannot limit the length")]
+pub fn append(socket: impl AsFd, buffer: &mut Vec<u8>, limit: usize) -> io::Result<usize> {
+    buffer.reserve(limit);
+    let ((read, _), _) = rustix::net::recv(socket, &mut buffer.spare_capacity_mut()[..limit], RecvFlags::DONTWAIT)?;
+    let bytes = read.len();
+    // SAFETY: `recv` has initialised this many bytes at the start of the spare capacity.
+    unsafe { buffer.set_len(buffer.len() + bytes) };
+    Ok(bytes)
 }
 
 /// What TCP knows about a connection and its network path.

@@ -71,6 +71,14 @@ pub enum Event {
         member: usize,
         lost: Option<u64>,
     },
+    /// A worker thread finishes a request of the session with this number.
+    Worked {
+        gateway: usize,
+        volume: VolumeId,
+        session: u64,
+        id: u64,
+        work: client::volume::Work,
+    },
     SnapshotSent {
         member: usize,
         to: u64,

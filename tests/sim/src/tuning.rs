@@ -1,7 +1,7 @@
-//! Nearby reads, a short node timeout, and elections that start when the leader's streams end.
+//! Nearby reads, a short node timeout, worker threads, and elections that start when the leader's streams end.
 
 use client::mirror::Reach;
-use client::volume::{SessionInput, Surroundings};
+use client::volume::{SessionInput, Surroundings, Work};
 use node::control::core::{Input, TURN_MS};
 use proto::cluster::{NODE_TIMEOUTS_MS, ReadFrom};
 use proto::id::{NodeId, VolumeId};
@@ -19,6 +19,8 @@ pub struct Tuning {
     pub node_timeout_ms: Option<u64>,
     /// Members notice the end of a stream, sometimes wrongly, and a leader may hand over before it stops.
     pub quick_elections: bool,
+    /// Requests of this size go to workers, which finish in any order.
+    pub worker_bytes: Option<usize>,
 }
 
 impl Setup {
@@ -30,6 +32,7 @@ impl Setup {
             nearby_reads: rng.chance(500),
             node_timeout_ms: rng.chance(400).then_some(u64::from(*NODE_TIMEOUTS_MS.start())),
             quick_elections: rng.chance(800),
+            worker_bytes: rng.chance(700).then(|| rng.pick(&[512, 8 << 10, 32 << 10])),
         };
         Self { tuning, ..self }
     }
@@ -51,6 +54,13 @@ impl World {
                 volume,
                 SessionInput::Reach { node: NodeId(node as u64 + 1), reach: Reach::Local },
             );
+        }
+    }
+
+    /// Gives a worker's result to the session that asked for it.
+    pub(super) fn worked(&mut self, gateway: usize, volume: VolumeId, session: u64, id: u64, work: Work) {
+        if self.gateways[gateway].session(volume).is_some_and(|open| open.number == session) {
+            self.session_step(gateway, volume, SessionInput::Worked { id, pieces: work.run() });
         }
     }
 

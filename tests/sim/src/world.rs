@@ -316,6 +316,7 @@ impl World {
             | Event::Follow { gateway, .. }
             | Event::ViewArrives { gateway, .. }
             | Event::BackupAnswers { gateway, .. }
+            | Event::Worked { gateway, .. }
             | Event::Dialled { gateway, .. } => Party::Gateway(*gateway),
             Event::RpcArrives { rpc, .. } => self.member_party(self.rpcs.receiver(*rpc)?),
             Event::AnswerArrives { rpc, .. } | Event::RetryRpc { rpc, .. } | Event::Redirect { rpc, .. } => {
@@ -350,6 +351,7 @@ impl World {
             Event::LogWritten { member, life } => self.log_written(member, life),
             Event::RaftArrives { message, to, life } => self.raft_arrives(message, to, life),
             Event::Unreachable { member, to } => self.member_step(member, MemberInput::Unreachable(to)),
+            Event::Worked { gateway, volume, session, id, work } => self.worked(gateway, volume, session, id, work),
             Event::Succession { member, lost } => self.succession(member, lost),
             Event::SnapshotSent { member, to, arrived } => {
                 self.member_step(member, MemberInput::SnapshotSent(to, arrived));

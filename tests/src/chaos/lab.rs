@@ -208,7 +208,7 @@ impl Lab {
                 members: self.cluster_config().members,
                 listen: member.control().to_string(),
                 portal: member.portal().to_string(),
-                threads: Some(1),
+                threads: Some(2),
                 tls: Some(self.tls_dir(&member.name)),
                 unlock: if is_encrypted { vec![unlock] } else { Vec::new() },
                 ..Default::default()
@@ -239,6 +239,7 @@ impl Lab {
                 insecure: false,
                 advertise: None,
                 zone: None,
+                threads: None,
                 metrics_listen: None,
                 tls: Some(self.tls_dir(&member.name)),
                 pools,

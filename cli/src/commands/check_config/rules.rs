@@ -41,7 +41,8 @@ const CLUSTER_SUBSTITUTES: &str = r#"
 "#;
 
 /// The keys that tell the kinds apart.
-const MEMBER_KEYS: &[&str] = &["id", "role", "dir", "control_listen", "data_listen", "pools", "cluster", "insecure"];
+const MEMBER_KEYS: &[&str] =
+    &["id", "role", "dir", "control_listen", "data_listen", "pools", "cluster", "threads", "insecure"];
 const GATEWAY_KEYS: &[&str] = &["members", "listen", "portal", "advertise", "threads", "insecure"];
 
 /// Whether the file has any key of a configuration file.

@@ -31,13 +31,13 @@ impl Encryption {
 pub struct Cipher {
     encrypt: Xts,
     decrypt: Xts,
-    /// Held so that the key's owner can tell when its last copy has been wiped.
-    _key: Arc<VolumeKey>,
+    /// Holding it lets the key's owner tell when its last copy has been wiped.
+    key: Arc<VolumeKey>,
 }
 
 impl Cipher {
     pub fn new(key: Arc<VolumeKey>) -> Self {
-        Self { encrypt: Xts::encrypting(&key), decrypt: Xts::decrypting(&key), _key: key }
+        Self { encrypt: Xts::encrypting(&key), decrypt: Xts::decrypting(&key), key }
     }
 
     pub fn encrypt(&mut self, offset: u64, plain: &[u8]) -> Bytes {
@@ -58,6 +58,14 @@ impl Cipher {
             }
         }
         buffer::freeze(plain)
+    }
+
+    /// Decrypts the consecutive pieces of a read.
+    pub(crate) fn decrypt_pieces(&mut self, mut offset: u64, pieces: &mut [Bytes]) {
+        for piece in pieces {
+            *piece = self.decrypt(offset, piece);
+            offset += piece.len() as u64;
+        }
     }
 }
 
@@ -109,15 +117,22 @@ impl Layer {
         }
     }
 
+    pub(crate) fn key(&self) -> Option<Arc<VolumeKey>> {
+        if let Self::Keyed { cipher, .. } = self { Some(cipher.key.clone()) } else { None }
+    }
+
+    /// Leaves the decryption of a read to the caller, and returns its key and offset.
+    pub(crate) fn take_read(&mut self, id: u64) -> Option<(Arc<VolumeKey>, u64)> {
+        let Self::Keyed { cipher, reads } = self else { return None };
+        reads.remove(&id).map(|offset| (cipher.key.clone(), offset))
+    }
+
     /// Decrypts the outcome if it is that of a read.
     pub(crate) fn on_ended(&mut self, id: u64, outcome: &mut BlockOutcome) {
         if let Self::Keyed { cipher, reads } = self
-            && let (Some(mut offset), BlockOutcome::Done(pieces)) = (reads.remove(&id), outcome)
+            && let (Some(offset), BlockOutcome::Done(pieces)) = (reads.remove(&id), outcome)
         {
-            for piece in pieces {
-                *piece = cipher.decrypt(offset, piece);
-                offset += piece.len() as u64;
-            }
+            cipher.decrypt_pieces(offset, pieces);
         }
     }
 }

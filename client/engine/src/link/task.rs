@@ -32,6 +32,8 @@ const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_m
 const LANES_POLL: Duration = Duration::from_millis(20);
 /// The delay after a failed attempt to connect more lanes.
 const LANES_RETRY: Duration = Duration::from_secs(30);
+/// A worker that has not sent its frames after this time also delays the pings behind them.
+const LATE_JOB_MS: u64 = 100;
 /// Reads per wake-up before yielding to other tasks.
 const READS_PER_TURN: usize = 8;
 
@@ -273,6 +275,10 @@ async fn serve(
             },
             () = &mut look => {
                 let now = now_ms();
+                // This process is slow, and not the node.
+                if incoming.is_reading() || outgoing.at_worker_since().is_some_and(|since| now >= since + LATE_JOB_MS) {
+                    report(live.on_received(now, false));
+                }
                 live.set_resting(now, is_idle() && counted.may_rest());
                 live.set_timeout(events.node_timeout_ms());
                 live.on_nearby(now, shared::network(now), || outgoing.stats(now).held_back);

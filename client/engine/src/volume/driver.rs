@@ -13,11 +13,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use proto::busy_poll;
 use proto::catalogue::{Catalogue, Report};
 use proto::cluster::{QosOptions, Redefinition, WritePath};
 use proto::frame::{Header, Reply};
 use proto::id::{ClusterId, Epoch, NodeId, RegionIndex, ReplicaId, SetVersion, VolumeId};
+use proto::runtime::workers::{self, Job};
 use proto::stats::VolumeSample;
 use proto::tls::Tls;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -191,6 +195,8 @@ pub struct Volume {
     /// The links to the nodes of a clone's origin, and their events until [`Self::run`] takes them.
     origin_links: RefCell<origin::Links>,
     origin_inputs: Cell<Option<mpsc::UnboundedReceiver<LinkInput>>>,
+    /// Each returns a request's id and its data.
+    jobs: RefCell<FuturesUnordered<Job<(u64, Vec<Bytes>)>>>,
     state: watch::Sender<DeviceState>,
     events: mpsc::UnboundedSender<VolumeEvent>,
     wake: Notify,
@@ -213,7 +219,8 @@ impl Volume {
         let links = replicas.map(|r| (r.node, Rc::new(LinkQueue::to(r.data_addr.clone())))).collect();
         let (origin_links, origin_inputs) = origin::Links::new(config.cluster, config.gateway.clone(), tls.clone());
         let mut session = VolumeSession::new(now_ms(), config.stripe, config.mirrors.clone())
-            .with_encryption(config.encryption.clone());
+            .with_encryption(config.encryption.clone())
+            .with_workers(workers::exist().then_some(workers::LARGE_BYTES));
         if let Some(catalogue) = &config.catalogue {
             session = session.with_catalogue(catalogue.clone());
         }
@@ -236,6 +243,7 @@ impl Volume {
             links: RefCell::new(links),
             origin_links: RefCell::new(origin_links),
             origin_inputs: Cell::new(Some(origin_inputs)),
+            jobs: RefCell::default(),
             state,
             events,
             wake: Notify::new(),
@@ -275,6 +283,9 @@ impl Volume {
                 Some(input) = origin_inputs.recv() => {
                     busy_poll::answered();
                     self.step(SessionInput::Origin(input), true);
+                }
+                Some((id, pieces)) = std::future::poll_fn(|cx| self.jobs.borrow_mut().poll_next_unpin(cx)) => {
+                    self.step(SessionInput::Worked { id, pieces }, true);
                 }
                 () = &mut tick => {
                     self.step(SessionInput::Tick, true);
@@ -466,6 +477,10 @@ impl Volume {
                 SessionOutput::Disconnect { node } => _ = self.links.borrow_mut().remove(&node),
                 SessionOutput::Report(report) => _ = self.events.send(VolumeEvent::Report(report)),
                 SessionOutput::Fetch(fetch) => _ = self.events.send(VolumeEvent::Fetch(fetch)),
+                SessionOutput::Work { id, work } => {
+                    self.jobs.borrow().push(workers::spawn(move || (id, work.run())));
+                    self.wake.notify_one();
+                }
                 SessionOutput::Origin(output) => self.origin_links.borrow_mut().apply(output),
                 SessionOutput::PowerOn { own, .. } => self.state.send_modify(|s| {
                     s.power_on += 1;

@@ -7,6 +7,7 @@
 //!   only under a live lease (R3);
 //! - `snapshot`, `flatten`: take a snapshot with all mirrors at once, and copy a clone's origin;
 //! - `throttle`: holds requests to the limits on IOPS and bandwidth;
+//! - `offload`: the requests that worker threads encrypt, decrypt or checksum;
 //! - `distance`: read-ahead and other savings for a remote gateway;
 //! - `progress`: whether a mirror's requests complete, for `status`;
 //! - `counters`: the statistics of its requests;
@@ -17,6 +18,7 @@ mod distance;
 mod driver;
 mod flatten;
 mod nearby;
+mod offload;
 mod progress;
 mod routes;
 mod session;
@@ -27,5 +29,7 @@ mod throttle;
 pub use driver::{Volume, VolumeCommand, VolumeConfig, VolumeEvent};
 #[doc(hidden)]
 pub use nearby::Surroundings;
+#[doc(hidden)]
+pub use offload::Work;
 pub use session::{Ended, SessionInput, SessionOutput, VolumeSession};
 pub use stripe::{Piece, Stripe};

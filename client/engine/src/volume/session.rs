@@ -2,6 +2,7 @@
 //! lease (R3).
 
 mod layers;
+mod payloads;
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -20,6 +21,7 @@ use rustc_hash::FxHashMap;
 use self::layers::OriginUse;
 use super::distance::{Action, Distance};
 use super::nearby::Surroundings;
+use super::offload::{Offload, Work};
 use super::progress::Progress;
 use super::routes::Routes;
 use super::snapshot::Snapshots;
@@ -136,6 +138,12 @@ pub enum SessionInput {
     /// The answer to a [`SessionOutput::Fetch`].
     #[doc(hidden)]
     Fetched(origin::Output),
+    /// The result of a [`SessionOutput::Work`].
+    #[doc(hidden)]
+    Worked {
+        id: u64,
+        pieces: Vec<Bytes>,
+    },
     Close,
     Tick,
 }
@@ -199,6 +207,12 @@ pub enum SessionOutput {
     Origin(origin::LinkOutput),
     #[doc(hidden)]
     Fetch(origin::Fetch),
+    /// Run this on another thread.
+    #[doc(hidden)]
+    Work {
+        id: u64,
+        work: Work,
+    },
 }
 
 /// How a request ended.
@@ -251,6 +265,7 @@ type PartOp = (usize, MirrorOp, (usize, usize));
 /// A volume's mirrors under one session, without I/O. Drive it with [`step`](Self::step).
 pub struct VolumeSession {
     encryption: Layer,
+    offload: Offload,
     stripe: Stripe,
     mirrors: Vec<Mirror>,
     routes: Routes,
@@ -279,6 +294,7 @@ impl VolumeSession {
         assert_eq!(mirrors.len() as u64, stripe.width, "the stripe needs one mirror per column");
         Self {
             encryption: Layer::Plain,
+            offload: Offload::default(),
             stripe,
             closed: vec![None; mirrors.len()],
             snapshots: Snapshots::new(mirrors.len()),
@@ -309,7 +325,7 @@ impl VolumeSession {
     /// [remote](proto::cluster::VolumeSession::is_remote), because cached reads rely on that (R3).
     #[must_use]
     pub fn at_a_distance(self, volume_bytes: u64) -> Self {
-        Self { distance: Some(Distance::new(volume_bytes, self.stripe.chunk)), ..self }
+        Self { distance: Some(Distance::new(volume_bytes, self.stripe.chunk)), offload: Offload::default(), ..self }
     }
 
     /// Handles an input at `now`. The lease is live while `now < lease_until`. The clock must have been read
@@ -334,6 +350,10 @@ impl VolumeSession {
             SessionInput::Abort { id } if self.throttle.abort(now, id) => {
                 self.held.push_back((id, Ended::Block(BlockOutcome::Aborted)));
                 self.release(now, out);
+            }
+            SessionInput::Abort { id } if self.offload.abort(id) => {
+                self.held.push_back((id, Ended::Block(BlockOutcome::Aborted)));
+                self.start_offloaded(now, 0..0, out);
             }
             SessionInput::Abort { id } => match &mut self.distance {
                 Some(distance) => distance.abort(id),
@@ -406,7 +426,9 @@ impl VolumeSession {
             SessionInput::Sources(sources) => self.on_sources(sources),
             SessionInput::Origin(input) => self.origin.tell(origin::Input::Link(input)),
             SessionInput::Fetched(answer) => self.on_reader(now, answer, out),
+            SessionInput::Worked { id, pieces } => self.on_worked(now, id, pieces, out),
             SessionInput::Close => {
+                self.close_offload(now, out);
                 self.throttle.set(now, &QosOptions::default());
                 self.release(now, out);
                 self.distance.iter_mut().for_each(Distance::close);
@@ -428,6 +450,7 @@ impl VolumeSession {
         }
         self.run_layers(now, out);
         self.run_distance(now, &mut complete, out);
+        out.extend(self.offload.take_unstarted().map(|(id, work)| SessionOutput::Work { id, work }));
         let may_reply = !self.stopped && !self.snapshots.holds_replies();
         if (now < lease_until || mutant::is(Mutant::ReplyAfterLease)) && may_reply {
             out.extend(self.held.drain(..).map(|(id, ended)| SessionOutput::Ended { id, ended }));
@@ -460,6 +483,7 @@ impl VolumeSession {
     pub fn at_rest(&self) -> bool {
         self.requests.is_empty()
             && self.throttle.is_empty()
+            && self.offload.is_empty()
             && self.held.is_empty()
             && self.snapshots.is_idle()
             && self.origin.is_idle()
@@ -603,11 +627,7 @@ impl VolumeSession {
 
     // ---- splitting ------------------------------------------------------------------------------------------
 
-    fn submit(&mut self, now: u64, id: u64, request: BlockRequest, out: &mut Vec<SessionOutput>) {
-        let request = match self.encryption.on_submit(id, request) {
-            Ok(request) => request,
-            Err(outcome) => return self.held.push_back((id, Ended::Block(outcome))),
-        };
+    fn split(&mut self, now: u64, id: u64, request: BlockRequest, out: &mut Vec<SessionOutput>) {
         let mut ops: Vec<PartOp> = Vec::new();
         match request {
             BlockRequest::Read { offset, len } => {
@@ -758,14 +778,6 @@ impl VolumeSession {
             let request = self.requests.remove(&part.request).expect("found above");
             self.end(part.request, request);
         }
-    }
-
-    fn end(&mut self, id: u64, request: Pending) {
-        let mut ended = request.end(self.stripe);
-        if let Ended::Block(outcome) = &mut ended {
-            self.encryption.on_ended(id, outcome);
-        }
-        self.held.push_back((id, ended));
     }
 }
 

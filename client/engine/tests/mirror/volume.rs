@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use client_block::block::{BlockOutcome, BlockRequest};
+use client_engine::crypt::{Encryption, VolumeKey};
 use client_engine::volume::{Ended, SessionInput, SessionOutput, Stripe, VolumeSession};
 use proto::frame::{Code, Kind, Reply, Request};
 use proto::id::{AttachId, BlockIndex, NodeId};
@@ -32,6 +33,7 @@ fn give_refusing(session: &mut VolumeSession, rig: &mut Rig, input: SessionInput
                     };
                     inputs.push_back(SessionInput::Reply { node, channel, tag, attach, reply });
                 }
+                SessionOutput::Work { id, work } => inputs.push_back(SessionInput::Worked { id, pieces: work.run() }),
                 SessionOutput::Ended { ended, .. } => all.push(ended),
                 _ => {}
             }
@@ -137,4 +139,65 @@ fn the_status_shows_how_long_requests_wait_and_that_they_failed() {
     assert!(session.status()[0].failure.is_some_and(|failure| failure.contains("out of space")));
     session.step(20_000, u64::MAX, SessionInput::Tick, &mut Vec::new());
     assert_eq!(session.status()[0].failure, None);
+}
+
+/// An encrypted volume whose requests of 64 KiB go to workers.
+fn with_workers() -> (Rig, VolumeSession) {
+    let (rig, session) = served();
+    (rig, session.with_encryption(Encryption::Key(VolumeKey::generate().into())).with_workers(Some(64 << 10)))
+}
+
+/// Submits a large write of the byte `id`, and returns its worker's result.
+fn offloaded_write(session: &mut VolumeSession, id: u64) -> SessionInput {
+    let request = BlockRequest::Write { offset: 0, data: vec![id as u8; 64 << 10].into(), fua: false };
+    let mut out = Vec::new();
+    session.step(1_000, u64::MAX, SessionInput::Submit { id, request }, &mut out);
+    let Ok([SessionOutput::Work { id, work }]) = <[_; 1]>::try_from(out) else { panic!("the write has started") };
+    SessionInput::Worked { id, pieces: work.run() }
+}
+
+fn read(offset: u64, len: u32) -> SessionInput {
+    SessionInput::Submit { id: 9, request: BlockRequest::Read { offset, len } }
+}
+
+fn data(byte: u8, len: usize) -> Ended {
+    Ended::Block(BlockOutcome::Done(vec![vec![byte; len].into()]))
+}
+
+const WRITTEN: Ended = Ended::Block(BlockOutcome::Done(Vec::new()));
+
+#[test]
+fn writes_start_in_order_whichever_worker_finishes_first() {
+    let (mut rig, mut session) = with_workers();
+    let [first, second] = [1, 2].map(|id| offloaded_write(&mut session, id));
+    assert_eq!(give(&mut session, &mut rig, second), []);
+    assert_eq!(give(&mut session, &mut rig, first), [WRITTEN; 2]);
+    assert_eq!(give(&mut session, &mut rig, read(0, 64 << 10)), [data(2, 64 << 10)]);
+}
+
+#[test]
+fn a_request_passes_a_workers_write_unless_they_overlap() {
+    let (mut rig, mut session) = with_workers();
+    let late = offloaded_write(&mut session, 1);
+    assert_eq!(give(&mut session, &mut rig, read(64 << 10, 512)), [data(0, 512)]);
+    assert_eq!(give(&mut session, &mut rig, read(4096, 512)), [WRITTEN, data(1, 512)]);
+    assert_eq!(give(&mut session, &mut rig, late), []);
+}
+
+#[test]
+fn r4_a_write_that_is_aborted_at_its_worker_never_starts() {
+    let (mut rig, mut session) = with_workers();
+    let [first, second] = [1, 2].map(|id| offloaded_write(&mut session, id));
+    give(&mut session, &mut rig, second);
+    let ended = give(&mut session, &mut rig, SessionInput::Abort { id: 1 });
+    assert_eq!(ended, [Ended::Block(BlockOutcome::Aborted), WRITTEN]);
+    assert_eq!(give(&mut session, &mut rig, first), []);
+    assert_eq!(give(&mut session, &mut rig, read(0, 512)), [data(2, 512)]);
+}
+
+#[test]
+fn closing_completes_the_writes_that_workers_have() {
+    let (mut rig, mut session) = with_workers();
+    offloaded_write(&mut session, 1);
+    assert_eq!(give(&mut session, &mut rig, SessionInput::Close), [WRITTEN]);
 }

@@ -1,12 +1,16 @@
-//! A connection's output: an ordered byte queue that does not copy large payloads.
+//! A connection's output: an ordered byte queue that does not copy large payloads. A worker thread writes those,
+//! and computes their digests.
 
 use std::collections::VecDeque;
-use std::io::{self, IoSlice};
+use std::io::{self, IoSlice, Write};
+use std::os::fd::AsFd;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes, BytesMut};
-use tokio::io::AsyncWrite;
+use proto::runtime::workers::{self, Job, MAX_JOB_BYTES};
+use tokio::io::{AsyncWrite, Interest};
 use tokio::net::TcpStream;
 
 /// A payload of at most this size is copied, which is cheaper than a slice of its own.
@@ -15,15 +19,54 @@ const SMALL: usize = 512;
 const TAIL_BYTES: usize = 4096;
 /// Slices per vectored write.
 const SLICES: usize = 128;
+const DIGEST_BYTES: usize = 4;
+
+#[derive(Clone)]
+enum Chunk {
+    Bytes(Bytes),
+    /// The digest of some pieces, which the first thread to write it computes, and how many of its bytes are written.
+    Digest(Arc<(Vec<Bytes>, OnceLock<[u8; DIGEST_BYTES]>)>, usize),
+}
+
+impl Chunk {
+    fn len(&self) -> usize {
+        match self {
+            Self::Bytes(bytes) => bytes.len(),
+            Self::Digest(_, written) => DIGEST_BYTES - written,
+        }
+    }
+
+    fn slice(&self) -> IoSlice<'_> {
+        IoSlice::new(match self {
+            Self::Bytes(bytes) => bytes,
+            Self::Digest(digest, written) => &digest.1.get_or_init(|| digest_of(&digest.0))[*written..],
+        })
+    }
+
+    fn advance(&mut self, n: usize) {
+        match self {
+            Self::Bytes(bytes) => bytes.advance(n),
+            Self::Digest(_, written) => *written += n,
+        }
+    }
+}
+
+fn digest_of(pieces: &[Bytes]) -> [u8; DIGEST_BYTES] {
+    pieces.iter().fold(0, |crc, piece| crc32c::crc32c_append(crc, piece)).to_le_bytes()
+}
 
 /// The bytes that wait for a socket.
 #[derive(Default)]
 pub struct Outbox {
-    queue: VecDeque<Bytes>,
+    queue: VecDeque<Chunk>,
     /// Headers and small payloads queued since the last large payload.
     tail: BytesMut,
     queued: u64,
     written: u64,
+    /// Writes the start of the queue, and returns how many bytes the socket took.
+    job: Option<Job<io::Result<usize>>>,
+    /// The bytes of the last write, if a worker made it.
+    accepted: usize,
 }
 
 impl Outbox {
@@ -45,12 +88,23 @@ impl Outbox {
         }
         self.seal();
         self.queued += payload.len() as u64;
-        self.queue.push_back(payload);
+        self.queue.push_back(Chunk::Bytes(payload));
+    }
+
+    /// Queues the pieces of a payload, and then their CRC32C.
+    pub fn push_with_digest(&mut self, pieces: Vec<Bytes>) {
+        pieces.iter().for_each(|piece| self.push(piece.clone()));
+        if !pieces.iter().any(|piece| workers::take(piece.len())) {
+            return self.copy(&digest_of(&pieces));
+        }
+        self.seal();
+        self.queued += DIGEST_BYTES as u64;
+        self.queue.push_back(Chunk::Digest(Arc::new((pieces, OnceLock::new())), 0));
     }
 
     fn seal(&mut self) {
         if !self.tail.is_empty() {
-            self.queue.push_back(self.tail.split().freeze());
+            self.queue.push_back(Chunk::Bytes(self.tail.split().freeze()));
         }
     }
 
@@ -74,11 +128,16 @@ impl Outbox {
         self.written
     }
 
+    /// The pending bytes that keep a worker busy. It grows only as far as the socket takes that many at once.
+    pub fn batch_bytes(&self) -> u64 {
+        (2 * self.accepted).min(MAX_JOB_BYTES) as u64
+    }
+
     /// Fills `slices` with what to write next; returns how many were filled.
     pub fn slices<'a>(&'a mut self, slices: &mut [IoSlice<'a>]) -> usize {
         self.seal();
-        for (slot, bytes) in slices.iter_mut().zip(&self.queue) {
-            *slot = IoSlice::new(bytes);
+        for (slot, chunk) in slices.iter_mut().zip(&self.queue) {
+            *slot = chunk.slice();
         }
         slices.len().min(self.queue.len())
     }
@@ -109,14 +168,50 @@ impl Outbox {
     pub fn write_to(&mut self, stream: &mut TcpStream, cx: &mut Context<'_>) -> io::Result<bool> {
         let before = self.written;
         while !self.is_empty() {
-            let mut slices = [IoSlice::new(&[]); SLICES];
-            let n = self.slices(&mut slices);
-            match Pin::new(&mut *stream).poll_write_vectored(cx, &slices[..n])? {
-                Poll::Ready(0) => return Err(io::ErrorKind::WriteZero.into()),
-                Poll::Ready(written) => self.advance(written),
-                Poll::Pending => break,
-            }
+            let Poll::Ready(written) = self.poll_write(stream, cx)? else { break };
+            self.advance(written);
         }
         Ok(self.written > before)
+    }
+
+    fn poll_write(&mut self, stream: &mut TcpStream, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        if self.job.is_none() && self.queue.iter().take(SLICES).any(|chunk| workers::take(chunk.len())) {
+            // Tokio does not see a worker's writes, so it must learn here that the socket is full.
+            while stream.try_io(Interest::WRITABLE, || proto::socket::check_room(&*stream)).is_err() {
+                ready!(stream.poll_write_ready(cx))?;
+            }
+            // A process that is out of file descriptors writes on this thread.
+            self.job = stream.as_fd().try_clone_to_owned().ok().map(|socket| self.spawn(socket.into()));
+        }
+        if let Some(job) = &mut self.job {
+            let written = ready!(Pin::new(job).poll(cx));
+            self.job = None;
+            self.accepted = written?;
+            if self.accepted > 0 {
+                return Poll::Ready(Ok(self.accepted));
+            }
+        }
+        self.accepted = 0;
+        let mut slices = [IoSlice::new(&[]); SLICES];
+        let n = self.slices(&mut slices);
+        let written = ready!(Pin::new(stream).poll_write_vectored(cx, &slices[..n]))?;
+        Poll::Ready(if written == 0 { Err(io::ErrorKind::WriteZero.into()) } else { Ok(written) })
+    }
+
+    fn spawn(&mut self, mut socket: std::net::TcpStream) -> Job<io::Result<usize>> {
+        self.seal();
+        let (mut chunks, mut bytes) = (Vec::new(), 0);
+        for chunk in self.queue.iter().take(SLICES) {
+            // A digest or a response goes with its data.
+            if bytes >= MAX_JOB_BYTES && chunk.len() > SMALL {
+                break;
+            }
+            bytes += chunk.len();
+            chunks.push(chunk.clone());
+        }
+        workers::spawn(move || match socket.write_vectored(&chunks.iter().map(Chunk::slice).collect::<Vec<_>>()) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(0),
+            written => written,
+        })
     }
 }

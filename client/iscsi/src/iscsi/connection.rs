@@ -5,7 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::io;
 use std::pin::pin;
 use std::rc::Rc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::{Duration, Instant};
 
 use client_export::Termination;
@@ -303,15 +303,7 @@ impl Connection<'_> {
 
     /// Reads once and processes every complete PDU.
     fn read(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), End>> {
-        let mut space = self.receiver.space();
-        let read = pin!(self.stream.read_buf(&mut space)).poll(cx);
-        match read {
-            Poll::Pending => return Poll::Pending,
-            Poll::Ready(Ok(0)) => return Poll::Ready(Err(End::Lost)),
-            Poll::Ready(Err(e)) if e.kind() == io::ErrorKind::Interrupted => return Poll::Ready(Ok(())),
-            Poll::Ready(Err(_)) => return Poll::Ready(Err(End::Lost)),
-            Poll::Ready(Ok(_)) => {}
-        }
+        ready!(self.read_socket(cx)).map_err(|_| End::Lost)?;
         let now = Instant::now();
         if self.session.expires_at().is_some_and(|at| now >= at) {
             return Poll::Ready(Err(End::Silent));
@@ -325,6 +317,16 @@ impl Connection<'_> {
                 Err(error) => return Poll::Ready(Err(End::Wire(error))),
             }
         }
+    }
+
+    fn read_socket(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if let Some(segment) = self.receiver.segment()
+            && ready!(segment.poll_worker(&self.stream, cx))?
+        {
+            return Poll::Ready(Ok(()));
+        }
+        let len = ready!(pin!(self.stream.read_buf(&mut self.receiver.space())).poll(cx))?;
+        Poll::Ready(if len == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) })
     }
 
     /// Writes as much as the socket accepts. Returns whether anything was written.

@@ -30,6 +30,11 @@ pub(super) struct Connection {
 impl Connection {
     /// Reads once.
     pub(super) fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if let Some(segment) = self.queue.segment()
+            && ready!(segment.poll_worker(&self.stream, cx))?
+        {
+            return Poll::Ready(Ok(()));
+        }
         let mut space = self.queue.space();
         let len = ready!(pin!(self.stream.read_buf(&mut space)).poll(cx))?;
         Poll::Ready(if len == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) })

@@ -9,7 +9,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use proto::frame::{Code, Kind, block_sum};
+use proto::frame::{Code, Kind, first_mismatch};
 use proto::id::BlockIndex;
 use proto::limits::{BLOCK_SIZE, MAX_DISCARD_BLOCKS, MAX_REQUEST_BLOCKS};
 
@@ -78,9 +78,7 @@ impl Change {
     /// Refuses data that does not match its checksums (R10).
     pub(super) fn verify(&self) -> Result<(), Next> {
         let What::Data(sums, data) = &self.what else { return Ok(()) };
-        let mut blocks = (self.blocks.start..).zip(data.chunks_exact(BLOCK_SIZE as usize).zip(sums));
-        let wrong = blocks.find(|(_, (bytes, sum))| block_sum(bytes) != **sum);
-        wrong.map_or(Ok(()), |(block, _)| Err(Next::Fail(Code::BadData, block)))
+        first_mismatch(data, sums).map_or(Ok(()), |at| Err(Next::Fail(Code::BadData, self.blocks.start + at as u64)))
     }
 
     /// Leaves an empty change behind.

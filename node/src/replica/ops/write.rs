@@ -1,7 +1,7 @@
 //! Writes from a gateway, from a peer, and from the write log.
 
 use bytes::Bytes;
-use proto::frame::{Code, block_sum};
+use proto::frame::{Code, first_mismatch};
 use proto::id::BlockIndex;
 use proto::limits::{BLOCK_SIZE, MAX_REQUEST_BLOCKS, REGION_BLOCKS};
 use proto::mutant::{self, Mutant};
@@ -49,8 +49,7 @@ impl WriteOp {
         {
             return Next::Fail(Code::Invalid, 0);
         }
-        let blocks = self.data.chunks_exact(BLOCK_SIZE as usize);
-        if let Some(i) = blocks.zip(&self.sums).position(|(bytes, sum)| block_sum(bytes) != *sum) {
+        if let Some(i) = first_mismatch(&self.data, &self.sums) {
             return Next::Fail(Code::BadData, block.0 + i as u64);
         }
         self.sequential = cx.dirty.follow_stream(block, block.0 + count);

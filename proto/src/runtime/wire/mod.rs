@@ -1,14 +1,16 @@
 //! Moves frames over a data connection, in plaintext or in TLS records.
 //!
-//! Both halves count the socket's own bytes, so pacing and liveness work the same with and without TLS.
+//! Both halves count the socket's own bytes, so pacing and liveness work the same with and without TLS. Each half
+//! lends its state to a worker thread for large payloads, one job at a time, so frames keep their order.
 
 mod handshake;
 mod receiver;
 mod sender;
+#[cfg(test)]
+mod tests;
 
-use std::cell::RefCell;
 use std::io;
-use std::rc::Rc;
+use std::sync::{Arc, Mutex, MutexGuard};
 
 pub use handshake::{Connected, HandshakeError, Rejection, handshake};
 pub use receiver::{ReceiveError, Receiver};
@@ -21,7 +23,19 @@ use crate::socket::{self, TcpStats};
 use crate::tls::Stream;
 
 /// The TLS session that the two halves of a connection share.
-type Session = Rc<RefCell<rustls::Connection>>;
+#[derive(Clone, Debug)]
+struct Session(Arc<Mutex<rustls::Connection>>);
+
+impl Session {
+    fn lock(&self) -> MutexGuard<'_, rustls::Connection> {
+        self.0.lock().expect("no job has panicked")
+    }
+
+    /// Whether the other half's worker is using the session. A data thread does not wait for it, but uses a worker too.
+    fn is_busy(&self) -> bool {
+        self.0.try_lock().is_err()
+    }
+}
 
 /// A connection after its handshake. It may still move to another thread.
 #[derive(Debug)]
@@ -66,7 +80,7 @@ impl Wire {
     /// A system error.
     pub fn split(self, now: u64) -> io::Result<(Receiver, Sender)> {
         let (incoming, outgoing) = TcpStream::from_std(self.socket)?.into_split();
-        let tls = self.tls.map(|session| Rc::new(RefCell::new(*session)));
+        let tls = self.tls.map(|session| Session(Arc::new(Mutex::new(*session))));
         Ok((Receiver::new(incoming, tls.clone(), self.reader), Sender::new(now, outgoing, tls)))
     }
 }

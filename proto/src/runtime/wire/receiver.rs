@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::io::{self, BufRead};
 use std::pin::{Pin, pin};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 
 use bytes::BufMut;
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
@@ -11,6 +11,8 @@ use tokio::net::tcp::OwnedReadHalf;
 
 use super::Session;
 use crate::frame::{FrameError, FrameReader};
+use crate::runtime::workers::{self, Job, MAX_JOB_BYTES, MIN_JOB_BYTES};
+use crate::socket;
 
 /// The size of a read under TLS. Left to itself, rustls makes a system call for every 4 KiB.
 const CIPHERTEXT_BYTES: usize = 128 << 10;
@@ -22,6 +24,8 @@ thread_local! {
 
 /// [`FrameReader::request`] or [`FrameReader::reply`].
 type Parse<T> = fn(&mut FrameReader) -> Result<Option<T>, FrameError>;
+/// Removes the complete frames from a reader, so that it has room again.
+type Drain<'a> = &'a mut dyn FnMut(&mut FrameReader) -> Result<(), FrameError>;
 
 /// Why nothing more can be received.
 #[derive(Debug, thiserror::Error)]
@@ -36,25 +40,39 @@ pub enum ReceiveError {
     Closed,
 }
 
-/// Reads frames.
+/// Reads frames. A worker thread reads, decrypts and checksums large payloads.
 #[derive(Debug)]
 pub struct Receiver {
-    socket: OwnedReadHalf,
-    tls: Option<Session>,
-    reader: FrameReader,
+    /// `None` while `job` has it.
+    input: Option<Box<Input>>,
+    job: Option<Job<(Box<Input>, Result<(), ReceiveError>)>>,
     /// Frames that arrived with the handshake may still be buffered.
     fresh: bool,
     received: u64,
 }
 
+#[derive(Debug)]
+struct Input {
+    socket: OwnedReadHalf,
+    tls: Option<Session>,
+    reader: FrameReader,
+    received: u64,
+}
+
 impl Receiver {
     pub(super) fn new(socket: OwnedReadHalf, tls: Option<Session>, reader: FrameReader) -> Self {
-        Self { socket, tls, reader, fresh: true, received: 0 }
+        Self { input: Some(Box::new(Input { socket, tls, reader, received: 0 })), job: None, fresh: true, received: 0 }
     }
 
     /// The bytes that were read from the socket since the handshake.
     pub fn received(&self) -> u64 {
         self.received
+    }
+
+    /// Whether input has arrived, and waits for a worker. The peer is then not silent.
+    #[doc(hidden)]
+    pub fn is_reading(&self) -> bool {
+        self.job.is_some()
     }
 
     /// Waits for input, and appends the frames that it completes, which may be none. Cancellation safe.
@@ -74,69 +92,101 @@ impl Receiver {
         .await
     }
 
-    /// Tokio treats a short read as a drained socket, which saves the system call that would return `EAGAIN`.
     fn poll_receive<T>(
         &mut self,
         cx: &mut Context<'_>,
         parse: Parse<T>,
         frames: &mut Vec<T>,
     ) -> Poll<Result<(), ReceiveError>> {
-        let Self { socket, tls, reader, fresh, received } = self;
-        let mut parse_all = |reader: &mut FrameReader| {
+        self.poll_input(cx, &mut |reader| {
             while let Some(frame) = parse(reader)? {
                 frames.push(frame);
             }
-            Ok::<_, FrameError>(())
-        };
-        if std::mem::take(fresh) {
-            parse_all(reader)?;
-            return Poll::Ready(
-                tls.as_ref().map_or(Ok(()), |tls| decrypt(&mut tls.borrow_mut(), &[], reader, parse_all)),
-            );
-        }
-        let bytes = match tls {
-            None => {
-                let bytes = ready!(pin!(socket.read_buf(&mut reader.space())).poll(cx))?;
-                parse_all(reader)?;
-                bytes
+            Ok(())
+        })
+    }
+
+    fn poll_input(&mut self, cx: &mut Context<'_>, drain: Drain) -> Poll<Result<(), ReceiveError>> {
+        if let Some(input) = &mut self.input {
+            if std::mem::take(&mut self.fresh) {
+                drain(&mut input.reader)?;
+                return Poll::Ready(input.decrypt(&[], drain));
             }
-            Some(tls) => ready!(CIPHERTEXT.with_borrow_mut(|buffer| {
-                let mut buffer = ReadBuf::new(buffer);
-                ready!(Pin::new(socket).poll_read(cx, &mut buffer))?;
-                let decrypted = decrypt(&mut tls.borrow_mut(), buffer.filled(), reader, parse_all);
-                Poll::Ready(decrypted.map(|()| buffer.filled().len()))
-            }))?,
-        };
-        *received += bytes as u64;
-        Poll::Ready(if bytes == 0 { Err(ReceiveError::Closed) } else { Ok(()) })
+            ready!(input.socket.as_ref().poll_read_ready(cx))?;
+            if !input.needs_worker() {
+                let result = input.poll_read(cx, drain);
+                self.received = input.received;
+                return result;
+            }
+        }
+        if let Some(mut input) = self.input.take() {
+            self.job = Some(workers::spawn(move || {
+                let result = input.read_ahead();
+                (input, result)
+            }));
+        }
+        let (input, result) = ready!(Pin::new(self.job.as_mut().expect("a job has the input")).poll(cx));
+        (self.job, self.received) = (None, input.received);
+        drain(&mut self.input.insert(input).reader)?;
+        Poll::Ready(result)
     }
 }
 
-/// Passes all of `ciphertext` through the session and into `reader`.
-fn decrypt(
-    session: &mut rustls::Connection,
-    mut ciphertext: &[u8],
-    reader: &mut FrameReader,
-    mut parse_all: impl FnMut(&mut FrameReader) -> Result<(), FrameError>,
-) -> Result<(), ReceiveError> {
-    loop {
-        let state = session.process_new_packets()?;
-        let mut left = state.plaintext_bytes_to_read();
-        while left > 0 {
-            let (mut plaintext, mut space) = (session.reader(), reader.space());
-            let chunk = plaintext.fill_buf()?;
-            let bytes = chunk.len().min(space.remaining_mut());
-            space.put_slice(&chunk[..bytes]);
-            plaintext.consume(bytes);
-            left -= bytes;
-            parse_all(reader)?;
+impl Input {
+    /// Whether the socket holds much of a large payload, or holds records while a worker has the TLS session.
+    fn needs_worker(&self) -> bool {
+        if self.tls.as_ref().is_some_and(Session::is_busy) {
+            return socket::unread(self.socket.as_ref()) > 0;
         }
-        if state.peer_has_closed() {
-            return Err(ReceiveError::Closed);
+        self.reader.is_bulk() && workers::exist() && socket::unread(self.socket.as_ref()) >= MIN_JOB_BYTES
+    }
+
+    /// Reads until the socket is empty or the job is long enough.
+    fn read_ahead(&mut self) -> Result<(), ReceiveError> {
+        let (end, cx) = (self.received + MAX_JOB_BYTES as u64, &mut Context::from_waker(Waker::noop()));
+        while self.received < end && self.poll_read(cx, &mut FrameReader::split_ahead)?.is_ready() {}
+        Ok(())
+    }
+
+    /// Tokio treats a short read as a drained socket, which saves the system call that would return `EAGAIN`.
+    fn poll_read(&mut self, cx: &mut Context<'_>, drain: Drain) -> Poll<Result<(), ReceiveError>> {
+        let bytes = if self.tls.is_some() {
+            ready!(CIPHERTEXT.with_borrow_mut(|buffer| {
+                let mut buffer = ReadBuf::new(buffer);
+                ready!(Pin::new(&mut self.socket).poll_read(cx, &mut buffer))?;
+                Poll::Ready(self.decrypt(buffer.filled(), drain).map(|()| buffer.filled().len()))
+            }))?
+        } else {
+            let bytes = ready!(pin!(self.socket.read_buf(&mut self.reader.space())).poll(cx))?;
+            drain(&mut self.reader)?;
+            bytes
+        };
+        self.received += bytes as u64;
+        Poll::Ready(if bytes == 0 { Err(ReceiveError::Closed) } else { Ok(()) })
+    }
+
+    /// Passes all of `ciphertext` through the TLS session, if there is one, and into the reader.
+    fn decrypt(&mut self, mut ciphertext: &[u8], drain: Drain) -> Result<(), ReceiveError> {
+        let Some(mut session) = self.tls.as_ref().map(Session::lock) else { return Ok(()) };
+        loop {
+            let state = session.process_new_packets()?;
+            let mut left = state.plaintext_bytes_to_read();
+            while left > 0 {
+                let (mut plaintext, mut space) = (session.reader(), self.reader.space());
+                let chunk = plaintext.fill_buf()?;
+                let bytes = chunk.len().min(space.remaining_mut());
+                space.put_slice(&chunk[..bytes]);
+                plaintext.consume(bytes);
+                left -= bytes;
+                drain(&mut self.reader)?;
+            }
+            if state.peer_has_closed() {
+                return Err(ReceiveError::Closed);
+            }
+            if ciphertext.is_empty() {
+                return Ok(());
+            }
+            session.read_tls(&mut ciphertext)?;
         }
-        if ciphertext.is_empty() {
-            return Ok(());
-        }
-        session.read_tls(&mut ciphertext)?;
     }
 }

@@ -2,15 +2,20 @@
 
 use std::cell::{Cell, RefCell};
 use std::io::{self, IoSlice, Write};
+use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll, ready};
 use std::time::{Duration, UNIX_EPOCH};
 
+use tokio::io::Interest;
 use tokio::net::tcp::OwnedWriteHalf;
 use tokio::time::Instant;
 
 use super::Session;
 use crate::flow::Pacer;
 use crate::frame::Outgoing;
+use crate::runtime::workers::{self, Job, MAX_JOB_BYTES, MIN_JOB_BYTES};
 use crate::socket::{self, TcpStats};
 
 /// The most bytes that are encrypted ahead of a write, so that they are still in the CPU's cache for it.
@@ -28,22 +33,81 @@ enum Stall {
     Full,
     /// The pacer's window is full. It is checked again at this time, or after other tasks have run.
     Paced(Option<Instant>),
+    /// A worker has had them since this time.
+    Worker(u64),
 }
 
-/// Writes frames, as fast as a [`Pacer`] allows. Times are in milliseconds.
+/// Writes frames, as fast as a [`Pacer`] allows. A worker thread encrypts and writes large payloads. Times are in
+/// milliseconds.
 #[derive(Debug)]
 pub struct Sender {
-    socket: OwnedWriteHalf,
-    tls: Option<Session>,
+    output: Arc<Output>,
+    batch: RefCell<Batch>,
+    /// Has the batch while it runs.
+    job: RefCell<Option<Job<Batch>>>,
     pacer: RefCell<Pacer>,
     stall: Cell<Stall>,
+}
+
+#[derive(Debug)]
+struct Output {
+    socket: OwnedWriteHalf,
+    tls: Option<Session>,
+}
+
+/// The bytes that have left the caller's queue. They precede those that are still in it.
+#[derive(Debug, Default)]
+struct Batch {
+    frames: Outgoing,
+    /// The TLS session holds records that the socket has not taken.
+    has_records: bool,
+    /// Bytes that were written, and that the pacer has yet to count.
+    written: usize,
+    /// Why the last write has failed, which includes a full socket.
+    error: Option<io::Error>,
+}
+
+impl Batch {
+    fn is_empty(&self) -> bool {
+        self.frames.is_empty() && !self.has_records
+    }
+
+    /// Writes until the batch is empty, a write fails, or `room` bytes are written.
+    fn write_to(&mut self, output: &Output, room: usize) {
+        while !self.is_empty() && self.error.is_none() && self.written < room {
+            match self.write_once(output, room - self.written) {
+                Ok(0) => self.error = Some(io::ErrorKind::WriteZero.into()),
+                Ok(bytes) => self.written += bytes,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => self.error = Some(error),
+            }
+        }
+    }
+
+    fn write_once(&mut self, output: &Output, room: usize) -> io::Result<usize> {
+        let mut socket = Limited { socket: &output.socket, room };
+        let Some(mut tls) = output.tls.as_ref().map(Session::lock) else {
+            return self.frames.write_with(|slices| socket.write_vectored(slices));
+        };
+        // One call for many frames packs them into full records.
+        tls.set_buffer_limit(Some(room.min(ENCRYPTED_BYTES)));
+        self.frames.write_with(|slices| tls.writer().write_vectored(slices))?;
+        let written = tls.write_tls(&mut socket);
+        self.has_records = tls.wants_write();
+        written
+    }
 }
 
 impl Sender {
     pub(super) fn new(now: u64, socket: OwnedWriteHalf, tls: Option<Session>) -> Self {
         let unix_ms = UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64);
-        let pacer = Pacer::new(now, unix_ms, &stats_of(&socket)).into();
-        Self { socket, tls, pacer, stall: Cell::new(Stall::None) }
+        Self {
+            pacer: Pacer::new(now, unix_ms, &stats_of(&socket)).into(),
+            output: Arc::new(Output { socket, tls }),
+            batch: RefCell::default(),
+            job: RefCell::default(),
+            stall: Cell::new(Stall::None),
+        }
     }
 
     /// Sends as much of `frames` as possible. Call it again when [`ready`](Self::ready) completes.
@@ -51,38 +115,47 @@ impl Sender {
     /// # Errors
     /// The connection has failed.
     pub fn send(&self, now: u64, frames: &mut Outgoing) -> io::Result<()> {
-        let mut pacer = self.pacer.borrow_mut();
-        let mut tls = self.tls.as_ref().map(|tls| tls.borrow_mut());
+        let (mut pacer, mut batch, mut job) = (self.pacer.borrow_mut(), self.batch.borrow_mut(), self.job.borrow_mut());
+        if let Some(running) = &mut *job {
+            let Some(ended) = running.try_take() else { return Ok(()) };
+            (*batch, *job) = (ended, None);
+        }
+        let Output { socket, tls } = &*self.output;
         let stall = loop {
-            if frames.is_empty() && !tls.as_ref().is_some_and(|tls| tls.wants_write()) {
+            if batch.written > 0 {
+                pacer.on_sent(now, std::mem::take(&mut batch.written) as u64);
+            }
+            if let Some(error) = batch.error.take().filter(|error| error.kind() != io::ErrorKind::WouldBlock) {
+                return Err(error);
+            }
+            if frames.is_empty() && batch.is_empty() {
                 break Stall::None;
             }
             let mut room = pacer.allowance(now, self.sharers());
             if pacer.needs_stats(now) {
-                pacer.observe(now, &stats_of(&self.socket), self.sharers());
+                pacer.observe(now, &stats_of(socket), self.sharers());
                 room = pacer.allowance(now, self.sharers());
             }
             if room == 0 {
                 let pause = Duration::from_millis(pacer.retry_ms(now));
                 break Stall::Paced((!pause.is_zero()).then(|| Instant::now() + pause));
             }
-            let mut socket = Limited { socket: &self.socket, room: usize::try_from(room).unwrap_or(usize::MAX) };
-            let written = match &mut tls {
-                None => frames.write_with(|slices| socket.write_vectored(slices)),
-                Some(tls) => {
-                    // One call for many frames packs them into full records.
-                    tls.set_buffer_limit(Some(socket.room.min(ENCRYPTED_BYTES)));
-                    frames.write_with(|slices| tls.writer().write_vectored(slices))?;
-                    tls.write_tls(&mut socket)
-                }
-            };
-            match written {
-                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                Ok(bytes) => pacer.on_sent(now, bytes as u64),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break Stall::Full,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(error),
+            // Tokio remembers that a write has found the socket full.
+            if socket.as_ref().try_io(Interest::WRITABLE, || Ok(())).is_err() {
+                break Stall::Full;
             }
+            let room = usize::try_from(room).unwrap_or(usize::MAX);
+            batch.frames.fill_from(frames, room.min(MAX_JOB_BYTES));
+            let is_bulk = batch.frames.is_bulk() && room >= MIN_JOB_BYTES && workers::exist();
+            if is_bulk || tls.as_ref().is_some_and(Session::is_busy) {
+                let (mut batch, output) = (std::mem::take(&mut *batch), self.output.clone());
+                *job = Some(workers::spawn(move || {
+                    batch.write_to(&output, room);
+                    batch
+                }));
+                break Stall::Worker(now);
+            }
+            batch.write_to(&self.output, room);
         };
         self.set_stall(stall);
         Ok(())
@@ -93,13 +166,20 @@ impl Sender {
         !matches!(self.stall.get(), Stall::None)
     }
 
+    /// Since when the unsent bytes have waited for a worker, and not for the peer.
+    #[doc(hidden)]
+    pub fn at_worker_since(&self) -> Option<u64> {
+        if let Stall::Worker(since) = self.stall.get() { Some(since) } else { None }
+    }
+
     /// Waits until another [`send`](Self::send) may make progress. Never completes unless the sender is stalled.
     /// Cancellation safe.
     pub async fn ready(&self) {
         match self.stall.get() {
             Stall::None => std::future::pending().await,
             // The next write reports the error.
-            Stall::Full => _ = self.socket.writable().await,
+            Stall::Full => _ = self.output.socket.writable().await,
+            Stall::Worker(_) => std::future::poll_fn(|cx| self.poll_job(cx)).await,
             Stall::Paced(Some(at)) => tokio::time::sleep_until(at).await,
             Stall::Paced(None) => {
                 // The peer may be waiting for this CPU.
@@ -109,9 +189,19 @@ impl Sender {
         }
     }
 
+    fn poll_job(&self, cx: &mut Context<'_>) -> Poll<()> {
+        let mut job = self.job.borrow_mut();
+        if let Some(running) = &mut *job {
+            self.batch.replace(ready!(Pin::new(running).poll(cx)));
+            *job = None;
+        }
+        Poll::Ready(())
+    }
+
     /// Reads TCP's statistics, which also updates [`acknowledged`](Self::acknowledged).
     pub fn stats(&self, now: u64) -> TcpStats {
-        let stats = stats_of(&self.socket);
+        // A running job's bytes count only as unacknowledged, so the pacer underestimates what has arrived.
+        let stats = stats_of(&self.output.socket);
         self.pacer.borrow_mut().observe(now, &stats, self.sharers());
         stats
     }

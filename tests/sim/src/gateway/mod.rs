@@ -563,6 +563,10 @@ impl World {
                 let epoch = session.epoch.0;
                 self.fetch_from_backup(gateway, volume, epoch, fetch);
             }
+            SessionOutput::Work { id, work } => {
+                let (session, delay) = (session.number, self.rng.tail(100, 20 * MS));
+                self.after(delay, Event::Worked { gateway, volume, session, id, work });
+            }
             SessionOutput::Ended { id, ended } => self.reply(gateway, volume, id, ended),
             SessionOutput::ProposeSet { mirror, version, members, awaited } => {
                 let epoch = session.epoch;
@@ -770,7 +774,9 @@ impl World {
         let (width, core) =
             (mirrors.len(), VolumeSession::new(now, stripe, mirrors).with_encryption(self.encryption(volume)));
         let followed = Followed::new(catalogue.as_ref());
-        let core = catalogue.into_iter().fold(core, VolumeSession::with_catalogue);
+        let core = catalogue
+            .into_iter()
+            .fold(core.with_workers(self.setup.tuning.worker_bytes), VolumeSession::with_catalogue);
         let session = Session {
             followed,
             number: self.counters.sessions,

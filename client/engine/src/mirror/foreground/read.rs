@@ -8,7 +8,7 @@
 //! wait for the second reply, because a read changes nothing and that reply's data is not used (R4).
 
 use bytes::{Bytes, BytesMut};
-use proto::frame::{Code, Reply, Request, WhatNext, block_sum};
+use proto::frame::{Code, Reply, Request, WhatNext, first_mismatch};
 use proto::id::BlockIndex;
 use proto::limits::BLOCK_SIZE;
 use proto::mutant::{self, Mutant};
@@ -140,8 +140,7 @@ impl Read {
                 if block == first && sums.len() as u32 == count =>
             {
                 // Corruption in the network or in a node's memory is treated like corruption on disk (R10).
-                let wrong = data.chunks_exact(BLOCK_SIZE as usize).zip(&sums).position(|(b, sum)| block_sum(b) != *sum);
-                match wrong.filter(|_| !mutant::is(Mutant::SumsUnchecked)) {
+                match first_mismatch(&data, &sums).filter(|_| !mutant::is(Mutant::SumsUnchecked)) {
                     None => {
                         let before = (first.0 - self.block.0) as usize;
                         if absent != BlockMask::default() {

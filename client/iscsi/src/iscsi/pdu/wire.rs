@@ -5,7 +5,7 @@ use std::io::IoSlice;
 
 use bytes::buf::Limit;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use client_export::transport::Outbox;
+use client_export::transport::{Outbox, Segment};
 
 use super::{BHS_LEN, Bhs};
 
@@ -17,13 +17,10 @@ const READ_CHUNK: usize = 64 * 1024;
 const LARGE: usize = 32 * 1024;
 const PEEK: usize = 2 * 1024;
 
-/// If at least this many bytes of a data segment are missing, they are read straight into its destination.
-const DIRECT_READ: usize = 4 * 1024;
-
 /// Maximum bytes reserved in advance for a data segment that has no destination buffer.
 const CONTROL_RESERVE: usize = 8 * 1024;
 
-const _: () = assert!(PEEK > BHS_LEN + 1020 + 4 + 7 && PEEK <= READ_CHUNK / 4 && DIRECT_READ <= READ_CHUNK);
+const _: () = assert!(PEEK > BHS_LEN + 1020 + 4 + 7 && PEEK <= READ_CHUNK / 4);
 
 /// Which digests a connection carries (RFC 7143 §13.1).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -74,15 +71,12 @@ pub enum WireError {
     HeaderDigest,
 }
 
-enum State {
-    Header,
-    Data { bhs: Bhs, ahs: Bytes, data: Vec<u8>, start: usize, missing: usize },
-}
-
 /// The receiving half of a connection.
 pub struct Receiver {
     buffer: BytesMut,
-    state: State,
+    /// The headers of the PDU whose data segment is arriving.
+    arriving: Option<(Bhs, Bytes)>,
+    segment: Segment,
     digests: Digests,
     limit: usize,
     /// The last data segment was a large one.
@@ -92,24 +86,24 @@ pub struct Receiver {
 impl Receiver {
     /// A receiver that starts with the bytes in `leftover` and accepts data segments of up to `limit` bytes.
     pub fn new(leftover: BytesMut, digests: Digests, limit: usize) -> Self {
-        Receiver { buffer: leftover, state: State::Header, digests, limit, after_large: false }
+        Receiver { buffer: leftover, arriving: None, segment: Segment::default(), digests, limit, after_large: false }
     }
 
     /// The buffer for the driver's next read. It always has room.
     pub fn space(&mut self) -> Limit<&mut (dyn BufMut + Send)> {
-        if let State::Data { data, missing, .. } = &mut self.state
-            && *missing >= DIRECT_READ
-            && self.buffer.is_empty()
-        {
-            let room = *missing;
-            data.reserve(room);
-            return (data as &mut (dyn BufMut + Send)).limit(room);
+        if let Some(space) = self.segment.space().filter(|_| self.buffer.is_empty()) {
+            return space;
         }
         if self.buffer.capacity() - self.buffer.len() < READ_CHUNK / 4 {
             self.buffer.reserve(READ_CHUNK);
         }
         let room = if self.after_large { PEEK } else { self.buffer.capacity() - self.buffer.len() };
         (&mut self.buffer as &mut (dyn BufMut + Send)).limit(room)
+    }
+
+    /// The data segment, unless the read buffer holds earlier bytes.
+    pub(crate) fn segment(&mut self) -> Option<&mut Segment> {
+        self.buffer.is_empty().then_some(&mut self.segment)
     }
 
     /// Returns the next PDU if it is complete. `place` is called once for each PDU with a data segment, and returns the
@@ -119,8 +113,8 @@ impl Receiver {
     /// Framing is lost. Do not call this again.
     pub fn next(&mut self, mut place: impl FnMut(&Bhs) -> Vec<u8>) -> Result<Option<Pdu>, WireError> {
         loop {
-            match &mut self.state {
-                State::Header => {
+            match &self.arriving {
+                None => {
                     if self.buffer.len() < BHS_LEN {
                         return Ok(None);
                     }
@@ -155,34 +149,24 @@ impl Receiver {
                     if data.capacity() == data.len() {
                         data.reserve(len.min(CONTROL_RESERVE));
                     }
-                    let start = data.len();
-                    self.state = State::Data { bhs, ahs, data, start, missing: len };
+                    self.segment = Segment::new(data, len, self.digests.data);
+                    self.arriving = Some((bhs, ahs));
                 }
-                State::Data { bhs, data, start, missing, .. } => {
+                Some((bhs, _)) => {
                     let len = bhs.data_len();
-                    // The driver may have read straight into `data`.
-                    *missing = *start + len - data.len();
-                    let here = self.buffer.len().min(*missing);
-                    data.extend_from_slice(&self.buffer[..here]);
-                    self.buffer.advance(here);
-                    *missing -= here;
                     let padding = len.wrapping_neg() & 3;
                     let digest = if self.digests.data { 4 } else { 0 };
-                    if *missing > 0 || self.buffer.len() < padding + digest {
+                    if !self.segment.fill(&mut self.buffer) || self.buffer.len() < padding + digest {
                         return Ok(None);
                     }
-                    let mut digest_ok = true;
-                    if self.digests.data {
-                        let sum = crc32c::crc32c(&data[*start..]);
+                    let (data, start, sum) = self.segment.finish();
+                    let digest_ok = sum.is_none_or(|sum| {
                         let sum = crc32c::crc32c_append(sum, &self.buffer[..padding]);
-                        digest_ok = self.buffer[padding..padding + 4] == sum.to_le_bytes();
-                    }
+                        self.buffer[padding..padding + digest] == sum.to_le_bytes()
+                    });
                     self.buffer.advance(padding + digest);
                     self.after_large = len >= LARGE;
-                    let State::Data { bhs, ahs, data, start, .. } = std::mem::replace(&mut self.state, State::Header)
-                    else {
-                        unreachable!("matched above")
-                    };
+                    let (bhs, ahs) = self.arriving.take().expect("matched above");
                     return Ok(Some(Pdu { bhs, ahs, data, start, digest_ok }));
                 }
             }
@@ -232,17 +216,12 @@ impl Sender {
         if len == 0 {
             return;
         }
-        let mut sum = 0;
-        for piece in first.into_iter().chain(rest) {
-            if self.digests.data {
-                sum = crc32c::crc32c_append(sum, &piece);
-            }
-            self.outbox.push(piece);
-        }
-        let padding = &[0; 3][..len.wrapping_neg() & 3];
-        self.outbox.copy(padding);
+        let padding = Bytes::from_static(&[0; 3][..len.wrapping_neg() & 3]);
+        let pieces = first.into_iter().chain(rest).chain([padding]);
         if self.digests.data {
-            self.outbox.copy(&crc32c::crc32c_append(sum, padding).to_le_bytes());
+            self.outbox.push_with_digest(pieces.collect());
+        } else {
+            pieces.for_each(|piece| self.outbox.push(piece));
         }
     }
 

@@ -8,9 +8,15 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use crate::iscsi::pdu::response::Body;
+use crate::iscsi::pdu::wire::Sender;
 
 /// Unsent bytes on the wire at which further responses wait in the backlog.
 pub(super) const WIRE_BYTES: u64 = 128 << 10;
+
+/// Whether a response may go to the wire. A fast link takes more than [`WIRE_BYTES`].
+pub(super) fn has_room(wire: &Sender) -> bool {
+    wire.pending() < WIRE_BYTES.max(wire.outbox.batch_bytes())
+}
 
 /// A PDU without its sequence numbers.
 pub(super) struct Unsent {

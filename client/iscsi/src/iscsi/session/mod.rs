@@ -32,7 +32,7 @@ use client_export::Termination;
 use client_export::losses::FlushVerdict;
 use proto::buffer;
 
-use self::backlog::{Backlog, Unsent, WIRE_BYTES};
+use self::backlog::{Backlog, Unsent};
 use self::forwarding::Half;
 use self::liveness::{Due, Liveness};
 pub use self::liveness::{PING_AFTER, PING_OVERDUE, PING_TIMEOUT, SAMPLE_INTERVAL};
@@ -229,7 +229,7 @@ impl IscsiSession {
     }
 
     fn send(&mut self, body: Body, data: impl IntoIterator<Item = Bytes>, with_status: bool, out: &mut Outputs) {
-        if self.backlog.is_empty() && out.wire.pending() < WIRE_BYTES {
+        if self.backlog.is_empty() && backlog::has_room(&out.wire) {
             self.send_now(body, data, with_status, out);
         } else {
             self.backlog.push(Unsent { body, data: data.into_iter().collect(), with_status });
@@ -261,7 +261,11 @@ impl IscsiSession {
     /// Write data goes straight into its command's buffer where possible.
     pub fn place(&mut self, bhs: &Bhs) -> Vec<u8> {
         match Request::decode(bhs) {
-            Ok(Request::Command(command)) => transfer::command_buffer(&command, bhs.data_len(), &self.parameters),
+            Ok(Request::Command(command)) => {
+                let is_next = command.cmd_sn == self.window.exp_cmd_sn();
+                let has_room = is_next && self.tasks.len() < transfer::MAX_WHOLE_BUFFERS;
+                transfer::command_buffer(&command, bhs.data_len(), has_room, &self.parameters)
+            }
             Ok(Request::DataOut(data_out)) => {
                 let task = self.tasks.find(data_out.itt).and_then(|tag| self.tasks.get_mut(tag));
                 task.and_then(|task| transfer::lend_buffer(task, &data_out, bhs.data_len())).unwrap_or_default()
@@ -559,7 +563,7 @@ impl IscsiSession {
     /// Call after bytes were written to the socket. Queues further responses, and releases the memory of those
     /// that were sent.
     pub fn written(&mut self, _now: Instant, out: &mut Outputs) {
-        while out.wire.pending() < WIRE_BYTES
+        while backlog::has_room(&out.wire)
             && let Some(Unsent { body, data, with_status }) = self.backlog.pop()
         {
             self.send_now(body, data, with_status, out);

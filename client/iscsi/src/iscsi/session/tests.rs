@@ -648,7 +648,7 @@ fn answer_to_a_ping_overtakes_unsent_read_data() {
     b.receive(Request::NopOut(nop), &[]);
     let sent = b.sent();
     let answer = sent.iter().position(|pdu| matches!(pdu.body, Body::NopIn { .. })).unwrap();
-    assert!(answer as u64 * 4096 <= WIRE_BYTES, "{answer} PDUs came first");
+    assert!(answer as u64 * 4096 <= backlog::WIRE_BYTES, "{answer} PDUs came first");
     assert_eq!((sent.len(), sent[256].stat_sn), (257, sent[answer].stat_sn + 1), "StatSN follows the order sent");
 }
 

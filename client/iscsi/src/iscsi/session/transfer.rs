@@ -2,8 +2,9 @@
 //! unsolicited and solicited data. The progress of each transfer is kept in its [`Task`].
 
 use proto::buffer;
+use proto::runtime::workers::LARGE_BYTES;
 
-use crate::iscsi::login::Parameters;
+use crate::iscsi::login::{OUR_MAX_BURST, Parameters};
 use crate::iscsi::pdu::NO_TAG;
 use crate::iscsi::pdu::request::{Command, DataOut};
 use crate::iscsi::task::Task;
@@ -33,8 +34,14 @@ impl TransferTags {
     }
 }
 
+/// With fewer tasks than this, a large write gets its whole buffer at once, so that its immediate data is not copied later.
+pub(super) const MAX_WHOLE_BUFFERS: usize = 16;
+
 /// The buffer for a command's `len` bytes of immediate data, with room for any unsolicited data that follows.
-pub(super) fn command_buffer(command: &Command, len: usize, parameters: &Parameters) -> Vec<u8> {
+pub(super) fn command_buffer(command: &Command, len: usize, has_room: bool, parameters: &Parameters) -> Vec<u8> {
+    if has_room && len >= LARGE_BYTES && command.expected_len <= OUR_MAX_BURST {
+        return buffer::take(len.max(command.expected_len as usize));
+    }
     let first_burst = command.expected_len.min(parameters.first_burst) as usize;
     buffer::take(if command.last { len } else { len.max(first_burst) })
 }
