@@ -292,7 +292,8 @@ impl Volume {
                     self.publish_status();
                     let idle = self.inner.borrow().session.at_rest();
                     self.idle.set(idle);
-                    let pause = Duration::from_millis(if idle { REST_TICK_MS } else { TICK_MS });
+                    // Idle volumes tick at the same moments, so that they share a wake-up.
+                    let pause = Duration::from_millis(if idle { REST_TICK_MS - now_ms() % REST_TICK_MS } else { TICK_MS });
                     tick.as_mut().reset(Instant::now() + pause);
                 }
                 () = self.wake.notified() => {
@@ -352,7 +353,7 @@ impl Volume {
         let mut inner = self.inner.borrow_mut();
         let is_due = now >= inner.status_at;
         if is_due {
-            inner.status_at = now + STATUS_INTERVAL_MS;
+            inner.status_at = (now + 1).next_multiple_of(STATUS_INTERVAL_MS);
             proto::buffer::release_idle();
         }
         let mut status = self.config.status.lock().unwrap_or_else(PoisonError::into_inner);
