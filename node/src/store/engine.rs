@@ -6,6 +6,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use proto::runtime::workers;
+
 use super::allowance::{self, Allowance};
 use super::blocking::{BlockingEngine, Sink};
 use super::uring::{UringEngine, UringWaiter};
@@ -169,7 +171,7 @@ impl Engine {
         let area = files.area_for(io);
         let files = area.as_ref().unwrap_or(files);
         match io {
-            _ if files.is_direct() || files.is_for_area(io) => None,
+            _ if files.is_direct() || files.is_for_area(io) || is_large(io) => None,
             DiskIo::Punch { .. } => None,
             _ if files.in_memory() => {
                 let (what, file, offset) = describe(io);
@@ -313,6 +315,15 @@ impl Engine {
             }
         }
         self.complete_merged(into, before);
+    }
+}
+
+/// Whether copying an operation's data to or from the page cache is work for another thread.
+pub(super) fn is_large(io: &DiskIo) -> bool {
+    match io {
+        DiskIo::Read { len, .. } => workers::take(*len as usize),
+        DiskIo::Write { bytes, .. } => workers::take(bytes.len()),
+        _ => false,
     }
 }
 

@@ -23,7 +23,7 @@ use tokio::io::unix::AsyncFd;
 
 use super::aligned::{AlignedBuf, is_aligned};
 use super::blocking::{BlockingEngine, Sink};
-use super::engine::Finished;
+use super::engine::{Finished, is_large};
 use super::file::SyncStep;
 use super::{FilePair, describe, outcome};
 use crate::replica::{DiskData, DiskIo, FileKind};
@@ -222,7 +222,11 @@ impl UringEngine {
     /// Queues the remainder of a slot's operation. The queue has an entry for each slot, so it cannot be full.
     fn push(&mut self, slot: u32) {
         let running = self.slots[slot as usize].as_mut().expect("the slot is taken");
-        let entry = running.entry().user_data(slot.into());
+        let mut entry = running.entry().user_data(slot.into());
+        if !running.files.is_direct() && is_large(&running.io) {
+            // The kernel would otherwise copy the data on this thread.
+            entry = entry.flags(squeue::Flags::ASYNC);
+        }
         // SAFETY: the entry points into a buffer that the slot owns (`aligned` or a read's `bytes`, which are neither
         // moved nor accessed, or a write's `Bytes`), and the slot keeps the file open. The slot is emptied only after
         // its completion has been reaped, and `drop` waits for all completions or leaks the slots.
