@@ -75,8 +75,10 @@ impl Watch {
     }
 
     /// Polls everything once. It does not wait for a quorum that is slower than the samples may be.
-    pub async fn refresh(&self) {
-        let from_leader = async { tokio::join!(self.poll_status(), self.poll_events()) };
+    pub async fn refresh(self: &Arc<Self>) {
+        // The task outlives the wait, so that it records the loss of the quorum.
+        let watch = self.clone();
+        let from_leader = tokio::spawn(async move { tokio::join!(watch.poll_status(), watch.poll_events()) });
         let _ = tokio::join!(tokio::time::timeout(SAMPLE_TIMEOUT, from_leader), self.sample());
     }
 

@@ -474,10 +474,13 @@ impl Driver {
         Ok(stepped?)
     }
 
-    /// Whether the leader, the members or the confirmation differ from the published ones.
+    /// Whether the leader, the members, the revocations or the confirmation differ from the published ones.
     fn is_change_urgent(&self) -> bool {
-        let shown = self.show.borrow();
-        shown.leader != self.core.leader()
+        let (shown, current) = (self.show.borrow(), self.core.machine().view_with(false, Vec::new()));
+        let valid_tokens = |view: &ClusterView| view.security.api_tokens.iter().filter(|token| !token.revoked).count();
+        shown.view.security.revoked != current.security.revoked
+            || valid_tokens(&shown.view) != valid_tokens(&current)
+            || shown.leader != self.core.leader()
             || shown.confirmed != self.core.is_confirmed()
             || shown.view.members.iter().ne(self.core.machine().members().values())
     }

@@ -51,7 +51,8 @@ impl Events for Services {
         let query = EventQuery { after, limit: if provisioner.is_some() { u64::MAX } else { limit } };
         let (mut events, _) = handle.events(query).await.map_err(refusal_to_status)?;
         if let Some(token) = provisioner {
-            events = provisioner_events(events, limit, &view, &token);
+            // The published view may lack the volumes of the newest events.
+            events = provisioner_events(events, limit, &self.read_status(true).await?.view, &token);
         }
         Ok(Response::new(EventPage { events, stale }.into()))
     }
