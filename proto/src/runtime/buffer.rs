@@ -150,7 +150,8 @@ mod tests {
         let at = buffer.as_ptr();
         pool.keep(&mut buffer);
         assert_eq!((pool.take(class_for(60_000).unwrap()), pool.kept), (None, 128 << 10));
-        assert_eq!((pool.take(class_for(80_000).unwrap()).unwrap().as_ptr(), pool.kept), (at, 0));
+        let again = pool.take(class_for(80_000).unwrap()).unwrap();
+        assert_eq!((again.as_ptr(), pool.kept), (at, 0));
     }
 
     #[test]

@@ -77,7 +77,7 @@ pub enum Event {
         volume: VolumeId,
         session: u64,
         id: u64,
-        work: client::volume::Work,
+        pieces: Vec<bytes::Bytes>,
     },
     SnapshotSent {
         member: usize,

@@ -1,7 +1,7 @@
 //! Nearby reads, a short node timeout, worker threads, and elections that start when the leader's streams end.
 
 use client::mirror::Reach;
-use client::volume::{SessionInput, Surroundings, Work};
+use client::volume::{SessionInput, Surroundings};
 use node::control::core::{Input, TURN_MS};
 use proto::cluster::{NODE_TIMEOUTS_MS, ReadFrom};
 use proto::id::{NodeId, VolumeId};
@@ -54,13 +54,6 @@ impl World {
                 volume,
                 SessionInput::Reach { node: NodeId(node as u64 + 1), reach: Reach::Local },
             );
-        }
-    }
-
-    /// Gives a worker's result to the session that asked for it.
-    pub(super) fn worked(&mut self, gateway: usize, volume: VolumeId, session: u64, id: u64, work: Work) {
-        if self.gateways[gateway].session(volume).is_some_and(|open| open.number == session) {
-            self.session_step(gateway, volume, SessionInput::Worked { id, pieces: work.run() });
         }
     }
 

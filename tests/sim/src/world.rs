@@ -351,7 +351,7 @@ impl World {
             Event::LogWritten { member, life } => self.log_written(member, life),
             Event::RaftArrives { message, to, life } => self.raft_arrives(message, to, life),
             Event::Unreachable { member, to } => self.member_step(member, MemberInput::Unreachable(to)),
-            Event::Worked { gateway, volume, session, id, work } => self.worked(gateway, volume, session, id, work),
+            Event::Worked { gateway, volume, session, id, pieces } => self.worked(gateway, volume, session, id, pieces),
             Event::Succession { member, lost } => self.succession(member, lost),
             Event::SnapshotSent { member, to, arrived } => {
                 self.member_step(member, MemberInput::SnapshotSent(to, arrived));

@@ -13,7 +13,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use proto::busy_poll;
@@ -195,8 +194,7 @@ pub struct Volume {
     /// The links to the nodes of a clone's origin, and their events until [`Self::run`] takes them.
     origin_links: RefCell<origin::Links>,
     origin_inputs: Cell<Option<mpsc::UnboundedReceiver<LinkInput>>>,
-    /// Each returns a request's id and its data.
-    jobs: RefCell<FuturesUnordered<Job<(u64, Vec<Bytes>)>>>,
+    jobs: RefCell<FuturesUnordered<Job<SessionInput>>>,
     state: watch::Sender<DeviceState>,
     events: mpsc::UnboundedSender<VolumeEvent>,
     wake: Notify,
@@ -284,8 +282,8 @@ impl Volume {
                     busy_poll::answered();
                     self.step(SessionInput::Origin(input), true);
                 }
-                Some((id, pieces)) = std::future::poll_fn(|cx| self.jobs.borrow_mut().poll_next_unpin(cx)) => {
-                    self.step(SessionInput::Worked { id, pieces }, true);
+                Some(worked) = std::future::poll_fn(|cx| self.jobs.borrow_mut().poll_next_unpin(cx)) => {
+                    self.step(worked, true);
                 }
                 () = &mut tick => {
                     self.step(SessionInput::Tick, true);
@@ -479,7 +477,7 @@ impl Volume {
                 SessionOutput::Report(report) => _ = self.events.send(VolumeEvent::Report(report)),
                 SessionOutput::Fetch(fetch) => _ = self.events.send(VolumeEvent::Fetch(fetch)),
                 SessionOutput::Work { id, work } => {
-                    self.jobs.borrow().push(workers::spawn(move || (id, work.run())));
+                    self.jobs.borrow().push(workers::spawn(move || SessionInput::Worked { id, pieces: work.run() }));
                     self.wake.notify_one();
                 }
                 SessionOutput::Origin(output) => self.origin_links.borrow_mut().apply(output),

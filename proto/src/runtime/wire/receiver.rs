@@ -24,6 +24,7 @@ thread_local! {
 
 /// [`FrameReader::request`] or [`FrameReader::reply`].
 type Parse<T> = fn(&mut FrameReader) -> Result<Option<T>, FrameError>;
+type ReadJob = Job<(Box<Input>, Result<(), ReceiveError>)>;
 /// Removes the complete frames from a reader, so that it has room again.
 type Drain<'a> = &'a mut dyn FnMut(&mut FrameReader) -> Result<(), FrameError>;
 
@@ -45,7 +46,7 @@ pub enum ReceiveError {
 pub struct Receiver {
     /// `None` while `job` has it.
     input: Option<Box<Input>>,
-    job: Option<Job<(Box<Input>, Result<(), ReceiveError>)>>,
+    job: Option<ReadJob>,
     /// Frames that arrived with the handshake may still be buffered.
     fresh: bool,
     received: u64,

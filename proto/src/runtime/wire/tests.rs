@@ -17,7 +17,7 @@ async fn connection(is_secure: bool) -> (End, End) {
     let (dir, mut tls) = (tempfile::tempdir().unwrap(), Tls::default());
     if is_secure {
         let ca = Authority::create(dir.path().join("ca"), ClusterId(uuid::Uuid::new_v4())).unwrap();
-        ca.provision(&dir.path().join("node"), &Principal::Node(NodeId(1))).unwrap();
+        ca.provision(dir.path().join("node"), &Principal::Node(NodeId(1))).unwrap();
         tls = Tls::open(dir.path().join("node")).unwrap();
     }
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -527,6 +527,20 @@ impl World {
         self.gateways[gateway].outputs = out;
     }
 
+    /// Gives a worker's result to the session that asked for it.
+    pub(crate) fn worked(
+        &mut self,
+        gateway: usize,
+        volume: VolumeId,
+        session: u64,
+        id: u64,
+        pieces: Vec<bytes::Bytes>,
+    ) {
+        if self.gateways[gateway].session(volume).is_some_and(|open| open.number == session) {
+            self.session_step(gateway, volume, SessionInput::Worked { id, pieces });
+        }
+    }
+
     fn session_output(&mut self, gateway: usize, volume: VolumeId, output: SessionOutput) {
         let now = self.clock(Party::Gateway(gateway));
         let session = self.gateways[gateway].session_mut(volume).expect("it is stepping");
@@ -565,7 +579,7 @@ impl World {
             }
             SessionOutput::Work { id, work } => {
                 let (session, delay) = (session.number, self.rng.tail(100, 20 * MS));
-                self.after(delay, Event::Worked { gateway, volume, session, id, work });
+                self.after(delay, Event::Worked { gateway, volume, session, id, pieces: work.run() });
             }
             SessionOutput::Ended { id, ended } => self.reply(gateway, volume, id, ended),
             SessionOutput::ProposeSet { mirror, version, members, awaited } => {
