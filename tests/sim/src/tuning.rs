@@ -3,10 +3,11 @@
 use client::mirror::Reach;
 use client::volume::{SessionInput, Surroundings};
 use node::control::core::{Input, TURN_MS};
-use proto::cluster::{NODE_TIMEOUTS_MS, ReadFrom};
+use proto::cluster::{NODE_TIMEOUTS_MS, ReadFrom, WritePath};
 use proto::id::{NodeId, VolumeId};
 
 use super::event::Event;
+use super::relay::RelaySetup;
 use super::rng::Rng;
 use super::setup::Setup;
 use super::world::{MS, World};
@@ -34,7 +35,16 @@ impl Setup {
             quick_elections: rng.chance(800),
             worker_bytes: rng.chance(700).then(|| rng.pick(&[512, 8 << 10, 32 << 10])),
         };
-        Self { tuning, ..self }
+        let relay = match self.relay {
+            // Every node is on the gateway's host.
+            Some(relay) if rng.chance(200) => Some(RelaySetup { path: WritePath::Auto, reach: Reach::Local, ..relay }),
+            // A local node can relay, and does so between two of its own replicas.
+            None if tuning.nearby_reads => {
+                Some(RelaySetup { path: WritePath::Auto, reach: Reach::DirectOnly, ..RelaySetup::SOUND })
+            }
+            relay => relay,
+        };
+        Self { tuning, relay, ..self }
     }
 }
 
