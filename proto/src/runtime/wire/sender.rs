@@ -166,7 +166,7 @@ impl Sender {
         !matches!(self.stall.get(), Stall::None)
     }
 
-    /// Since when the unsent bytes have waited for a worker, and not for the peer.
+    /// The time at which a worker got the unsent bytes, if it still has them.
     #[doc(hidden)]
     pub fn at_worker_since(&self) -> Option<u64> {
         if let Stall::Worker(since) = self.stall.get() { Some(since) } else { None }
