@@ -270,7 +270,7 @@ impl UringEngine {
             }
         }
         self.fill();
-        // Remainders and operations that waited for a slot start now. New operations wait for the end of their batch, so
+        // Resubmitted and previously queued operations start now. New operations wait for the end of their batch, so
         // that they share one system call with the commit that the engine holds back.
         if self.ring.submission().len() > queued {
             self.kick();
