@@ -1,0 +1,117 @@
+//! Block checksums (R10), which a worker may compute before a state machine asks for them.
+//!
+//! Checksums that were computed ahead are found by the address of their bytes, so they also serve every slice that a stripe
+//! or a relay makes of a payload. They are forgotten before the bytes can change or be freed. The functions here therefore
+//! depend only on the contents of their arguments.
+
+use std::collections::BTreeMap;
+use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use proto_base::limits::BLOCK_SIZE;
+
+const BLOCK: usize = BLOCK_SIZE as usize;
+/// Smaller payloads are never looked up, so that small requests take no lock.
+const MIN_LOOKUP_BYTES: usize = 32 << 10;
+
+/// The CRC-32 of one block (R10).
+pub fn block_sum(block: &[u8]) -> u32 {
+    crc32fast::hash(block)
+}
+
+/// The CRC-32 of each block of `data`, whose length is a multiple of the block size.
+pub fn block_sums(data: &[u8]) -> Vec<u32> {
+    look_up(data).unwrap_or_else(|| data.chunks_exact(BLOCK).map(block_sum).collect())
+}
+
+/// The index of the first block of `data` that does not match its checksum.
+pub fn first_mismatch(data: &[u8], sums: &[u32]) -> Option<usize> {
+    match look_up(data) {
+        Some(computed) => computed.iter().zip(sums).position(|(computed, sum)| computed != sum),
+        None => data.chunks_exact(BLOCK).zip(sums).position(|(block, sum)| block_sum(block) != *sum),
+    }
+}
+
+/// The CRC-32 of a block of zeroes, which is the checksum of an unallocated block.
+pub fn zero_block_sum() -> u32 {
+    static SUM: LazyLock<u32> = LazyLock::new(|| block_sum(&[0; BLOCK]));
+    *SUM
+}
+
+/// Computes the checksums of `data` on this thread, and returns the same bytes. The checksums are kept while the result or
+/// a slice of it lives.
+pub fn checksum_ahead(data: Bytes) -> Bytes {
+    if data.len() < MIN_LOOKUP_BYTES {
+        return data;
+    }
+    let sums = block_sums(&data);
+    computed().insert(data.as_ptr().addr(), sums);
+    Bytes::from_owner(Checksummed(data))
+}
+
+/// The checksums of each [`Checksummed`], by its address.
+fn computed() -> MutexGuard<'static, BTreeMap<usize, Vec<u32>>> {
+    static COMPUTED: Mutex<BTreeMap<usize, Vec<u32>>> = Mutex::new(BTreeMap::new());
+    COMPUTED.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn look_up(data: &[u8]) -> Option<Vec<u32>> {
+    if data.len() < MIN_LOOKUP_BYTES {
+        return None;
+    }
+    let (address, computed) = (data.as_ptr().addr(), computed());
+    let (start, sums) = computed.range(..=address).next_back()?;
+    let first = Some(address - start).filter(|offset| offset.is_multiple_of(BLOCK))? / BLOCK;
+    sums.get(first..first + data.len() / BLOCK).map(<[u32]>::to_vec)
+}
+
+/// Keeps bytes immutable while their checksums are listed. If two have the same address, dropping either ends the listing.
+struct Checksummed(Bytes);
+
+impl AsRef<[u8]> for Checksummed {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl Drop for Checksummed {
+    fn drop(&mut self) {
+        computed().remove(&self.0.as_ptr().addr());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn payload() -> Bytes {
+        (0..64 * BLOCK).map(|at| (at % 251) as u8).collect()
+    }
+
+    #[test]
+    fn checksums_computed_ahead_serve_only_whole_blocks_inside_their_payload() {
+        let whole = payload();
+        let _held = checksum_ahead(whole.slice(BLOCK..33 * BLOCK));
+        for (start, is_known) in
+            [(0, false), (BLOCK, true), (BLOCK + 512, false), (17 * BLOCK, true), (18 * BLOCK, false)]
+        {
+            let slice = &whole[start..start + 16 * BLOCK];
+            let mut sums: Vec<u32> = slice.chunks(BLOCK).map(block_sum).collect();
+            assert_eq!((look_up(slice).is_some(), &block_sums(slice)), (is_known, &sums), "at {start}");
+            assert_eq!(first_mismatch(slice, &sums), None);
+            sums[5] ^= 1;
+            assert_eq!(first_mismatch(slice, &sums), Some(5));
+        }
+    }
+
+    #[test]
+    fn checksums_are_forgotten_before_their_bytes_can_change() {
+        let whole = payload();
+        let slice = checksum_ahead(whole.clone()).slice(..BLOCK);
+        let sums = look_up(&whole).expect("a slice keeps them");
+        drop(slice);
+        let mut reused = whole.try_into_mut().expect("no other handle is left");
+        reused[BLOCK] ^= 1;
+        assert_eq!(first_mismatch(&reused, &sums), Some(1));
+    }
+}

@@ -1,0 +1,225 @@
+//! Splits a byte stream into frames. The socket's owner reads into [`FrameReader::space`].
+
+use std::collections::VecDeque;
+
+use bytes::buf::Limit;
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+
+use super::{FrameError, HEADER_LEN, Header, Reply, Request, checksum_ahead};
+use crate::runtime::{buffer, workers};
+
+/// Read size for the shared buffer after a small frame, so that one system call fetches many frames.
+const READ_ROOM: usize = 128 << 10;
+/// Payloads of at least this size are read directly into a buffer of their own.
+const LARGE: usize = 16 << 10;
+/// Read size for the shared buffer at the start and after a large payload. Another large payload is then likely, and
+/// any part of it that arrives with its header has to be copied.
+const PEEK: usize = 4 << 10;
+/// After a payload that is large enough for a worker, more of them are expected for this many frames.
+const BULK_FRAMES: u8 = 16;
+
+/// Reassembles frames from a byte stream.
+#[derive(Debug, Default)]
+pub struct FrameReader {
+    common: BytesMut,
+    large: Option<Large>,
+    /// The last frame was a small one.
+    after_small: bool,
+    /// Frames left until large payloads are no longer expected.
+    bulk_frames: u8,
+    /// The frames from [`Self::split_ahead`].
+    ahead: VecDeque<RawFrame>,
+}
+
+/// A frame whose payload is being read into a buffer of its own.
+#[derive(Debug)]
+struct Large {
+    header: Header,
+    body: Bytes,
+    payload: Vec<u8>,
+}
+
+/// An undecoded frame whose header checksum and lengths have been verified.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct RawFrame {
+    header: Header,
+    body: Bytes,
+    payload: Bytes,
+}
+
+impl FrameReader {
+    /// The buffer for the next socket read, which is never full. Call [`request`](Self::request) or
+    /// [`reply`](Self::reply) afterwards.
+    pub fn space(&mut self) -> Limit<&mut (dyn BufMut + Send)> {
+        if let Some(large) = &mut self.large {
+            let room = large.header.payload_len as usize - large.payload.len();
+            return (&mut large.payload as &mut (dyn BufMut + Send)).limit(room);
+        }
+        let room = if self.after_small { READ_ROOM } else { PEEK };
+        if self.common.capacity() - self.common.len() < room / 8 {
+            self.common.reserve(room);
+        }
+        let room = room.min(self.common.capacity() - self.common.len());
+        (&mut self.common as &mut (dyn BufMut + Send)).limit(room)
+    }
+
+    /// The next header, if it is complete and its payload is not being read yet.
+    ///
+    /// # Errors
+    /// The bytes are not a valid frame.
+    pub fn peek(&self) -> Result<Option<Header>, FrameError> {
+        self.common.first_chunk::<HEADER_LEN>().map(Header::decode).transpose()
+    }
+
+    /// The next request, once it is complete.
+    ///
+    /// # Errors
+    /// The bytes are not a valid request. Do not use the reader again.
+    pub fn request(&mut self) -> Result<Option<(Header, Request)>, FrameError> {
+        let Some(RawFrame { header, body, payload }) = self.next()? else { return Ok(None) };
+        if header.is_reply {
+            return Err(FrameError::Malformed("expected a request, got a reply"));
+        }
+        Ok(Some((header, Request::decode(&header, &body, payload)?)))
+    }
+
+    /// The next reply, once it is complete.
+    ///
+    /// # Errors
+    /// The bytes are not a valid reply. Do not use the reader again.
+    pub fn reply(&mut self) -> Result<Option<(Header, Reply)>, FrameError> {
+        let Some(RawFrame { header, body, payload }) = self.next()? else { return Ok(None) };
+        if !header.is_reply {
+            return Err(FrameError::Malformed("expected a reply, got a request"));
+        }
+        Ok(Some((header, Reply::decode(&header, &body, payload)?)))
+    }
+
+    /// Whether the stream has lately carried payloads that are large enough for a worker.
+    pub(crate) fn is_bulk(&self) -> bool {
+        self.bulk_frames > 0
+    }
+
+    /// Queues the complete frames, and checksums their payloads while those are in this CPU's cache.
+    pub(crate) fn split_ahead(&mut self) -> Result<(), FrameError> {
+        while let Some(frame) = self.split()? {
+            self.ahead.push_back(RawFrame { payload: checksum_ahead(frame.payload), ..frame });
+        }
+        Ok(())
+    }
+
+    fn next(&mut self) -> Result<Option<RawFrame>, FrameError> {
+        self.ahead.pop_front().map_or_else(|| self.split(), |frame| Ok(Some(frame)))
+    }
+
+    /// Removes the next frame from the buffers. Small payloads are slices of the shared buffer.
+    fn split(&mut self) -> Result<Option<RawFrame>, FrameError> {
+        if let Some(large) = &mut self.large {
+            if large.payload.len() < large.header.payload_len as usize {
+                return Ok(None);
+            }
+            let Large { header, body, payload } = self.large.take().expect("seen above");
+            self.after_small = false;
+            return Ok(Some(RawFrame { header, body, payload: buffer::freeze(payload) }));
+        }
+        let Some(header) = self.peek()? else { return Ok(None) };
+        let (body, payload) = (header.body_len as usize, header.payload_len as usize);
+        let whole = HEADER_LEN + body + payload;
+        self.bulk_frames =
+            if payload >= workers::LARGE_BYTES { BULK_FRAMES } else { self.bulk_frames.saturating_sub(1) };
+        if self.common.len() >= whole {
+            self.after_small = payload < LARGE;
+            let mut frame = self.common.split_to(whole).freeze();
+            let payload = frame.split_off(HEADER_LEN + body);
+            return Ok(Some(RawFrame { header, body: frame.split_off(HEADER_LEN), payload }));
+        }
+        if payload < LARGE || self.common.len() < HEADER_LEN + body {
+            self.common.reserve(whole.min(HEADER_LEN + body + LARGE) - self.common.len());
+            return Ok(None);
+        }
+        let mut buffer = buffer::take(payload);
+        self.common.advance(HEADER_LEN);
+        let body = self.common.split_to(body).freeze();
+        buffer.extend_from_slice(&self.common);
+        self.common.clear();
+        self.large = Some(Large { header, body, payload: buffer });
+        Ok(None)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proto_base::id::{AttachId, BlockIndex};
+    use proto_base::limits::BLOCK_SIZE;
+
+    use super::*;
+    use crate::frame::{Encoded, Request, block_sums};
+
+    fn write(tag: u64, blocks: usize) -> Encoded {
+        let data = Bytes::from(vec![tag as u8; blocks * BLOCK_SIZE as usize]);
+        let request = match blocks {
+            0 => Request::Read { block: BlockIndex(tag), count: 1 },
+            _ => Request::Write { block: BlockIndex(tag), fua: false, sums: block_sums(&data), data },
+        };
+        request.encode(1, AttachId::default(), tag)
+    }
+
+    /// Feeds the stream to a reader in pieces of the given sizes, and checks every frame.
+    fn read_all(stream: &[u8], sizes: &[usize], frames: &[Encoded]) {
+        let mut reader = FrameReader::default();
+        let (mut rest, mut seen) = (stream, 0);
+        for size in sizes.iter().cycle() {
+            let mut space = reader.space();
+            assert!(space.has_remaining_mut(), "a reader without room");
+            let n = (*size).min(rest.len()).min(space.remaining_mut());
+            space.put_slice(&rest[..n]);
+            rest = &rest[n..];
+            while let Some(frame) = reader.next().expect("frames") {
+                let sent = &frames[seen];
+                assert_eq!(frame.header.encode()[..], sent.head[..HEADER_LEN]);
+                assert_eq!(frame.body[..], sent.head[HEADER_LEN..]);
+                assert_eq!(frame.payload, sent.payload);
+                seen += 1;
+            }
+            if rest.is_empty() {
+                break;
+            }
+        }
+        assert_eq!(seen, frames.len());
+    }
+
+    proptest! {
+        #[test]
+        fn frames_survive_any_split_of_the_stream(
+            blocks in proptest::collection::vec(prop_oneof![0usize..4, 3usize..70, Just(256)], 1..12),
+            sizes in proptest::collection::vec(prop_oneof![1usize..100, 1usize..300_000], 1..8),
+        ) {
+            let frames: Vec<Encoded> = blocks.iter().enumerate().map(|(i, blocks)| write(i as u64, *blocks)).collect();
+            let stream: Vec<u8> = frames.iter().flat_map(|f| [&f.head[..], &f.payload[..]].concat()).collect();
+            // Single bytes would be too slow for large frames.
+            let least = stream.len() / 20_000 + 1;
+            let sizes: Vec<usize> = sizes.into_iter().map(|size| size.max(least)).collect();
+            read_all(&stream, &sizes, &frames);
+        }
+    }
+
+    #[test]
+    fn a_large_payload_is_copied_only_as_far_as_it_arrived_with_its_header() {
+        let frame = write(1, 64);
+        let mut reader = FrameReader::default();
+        reader.space().put_slice(&frame.head);
+        assert_eq!(reader.next(), Ok(None));
+        let at = reader.space().chunk_mut().as_mut_ptr();
+        reader.space().put_slice(&frame.payload);
+        let read = reader.next().unwrap().expect("it is whole");
+        assert_eq!(read.payload.as_ptr(), at.cast_const());
+    }
+
+    #[test]
+    fn an_invalid_frame_is_reported_at_once() {
+        let mut reader = FrameReader::default();
+        reader.space().put_slice(&[7; HEADER_LEN]);
+        assert!(reader.next().is_err());
+    }
+}

@@ -1,0 +1,708 @@
+//! Requests of the replica protocol.
+
+use std::sync::Arc;
+
+use bytes::{BufMut, Bytes};
+use proto_base::catalogue::Catalogue;
+use proto_base::id::{
+    AttachId, AttachNo, BlockIndex, CleanNo, ClusterId, Epoch, FlushNo, Generation, MirrorId, RegionIndex, ReplicaId,
+    SetVersion, VolumeId,
+};
+use proto_base::limits::{
+    BLOCK_SIZE, MAX_DISCARD_BLOCKS, MAX_QUERY_BLOCKS, MAX_REPLICAS, MAX_REQUEST_BLOCKS, REGION_BLOCKS,
+};
+
+use super::body::{BodyReader, assemble, put_text};
+use super::{Capabilities, Encoded, FLAG_FUA, FrameError, Header};
+
+const MAX_NAME: usize = 256;
+/// Maximum regions in one `ListRegions`.
+const MAX_REGIONS: u32 = 1 << 20;
+/// Maximum entries in one `Clean` or `Settle`.
+const MAX_CLEAN_ENTRIES: u32 = 4096;
+
+/// The kind of a request, which its reply repeats.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[repr(u8)]
+pub enum Kind {
+    Hello = 0x01,
+    Attach = 0x02,
+    Read = 0x03,
+    Write = 0x04,
+    WriteZeroes = 0x05,
+    Discard = 0x06,
+    Flush = 0x07,
+    ListRegions = 0x08,
+    Clean = 0x09,
+    Settle = 0x0a,
+    MarkAllDirty = 0x0b,
+    StoreSet = 0x0c,
+    Hashes = 0x0d,
+    CopyTo = 0x0e,
+    CopyWrite = 0x0f,
+    Ping = 0x10,
+    Detach = 0x11,
+    Restamp = 0x12,
+    Distrust = 0x13,
+    Allocation = 0x14,
+    Grow = 0x15,
+    WriteHeader = 0x16,
+    Payload = 0x17,
+    PayloadCheck = 0x18,
+    Lane = 0x19,
+    StoreCatalogue = 0x1a,
+    ListLayers = 0x1b,
+    Erase = 0x1c,
+    Fill = 0x1d,
+    ReadSnapshot = 0x1e,
+    ListChanges = 0x1f,
+    Measure = 0x20,
+}
+
+impl Kind {
+    /// Whether a request of this kind gets a reply of its own. The others belong to a [`Request::WriteHeader`].
+    pub fn is_answered(self) -> bool {
+        !matches!(self, Self::Payload | Self::PayloadCheck)
+    }
+
+    /// Whether it is the kind of a [`Request::Reader`].
+    pub fn is_readers(self) -> bool {
+        matches!(self, Self::ReadSnapshot | Self::ListChanges | Self::Measure)
+    }
+}
+
+impl TryFrom<u8> for Kind {
+    type Error = FrameError;
+    fn try_from(byte: u8) -> Result<Self, FrameError> {
+        const ALL: [Kind; 32] = [
+            Kind::Hello,
+            Kind::Attach,
+            Kind::Read,
+            Kind::Write,
+            Kind::WriteZeroes,
+            Kind::Discard,
+            Kind::Flush,
+            Kind::ListRegions,
+            Kind::Clean,
+            Kind::Settle,
+            Kind::MarkAllDirty,
+            Kind::StoreSet,
+            Kind::Hashes,
+            Kind::CopyTo,
+            Kind::CopyWrite,
+            Kind::Ping,
+            Kind::Detach,
+            Kind::Restamp,
+            Kind::Distrust,
+            Kind::Allocation,
+            Kind::Grow,
+            Kind::WriteHeader,
+            Kind::Payload,
+            Kind::PayloadCheck,
+            Kind::Lane,
+            Kind::StoreCatalogue,
+            Kind::ListLayers,
+            Kind::Erase,
+            Kind::Fill,
+            Kind::ReadSnapshot,
+            Kind::ListChanges,
+            Kind::Measure,
+        ];
+        ALL.into_iter().find(|k| *k as u8 == byte).ok_or(FrameError::Kind(byte))
+    }
+}
+
+/// The role of the peer that opened a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PeerRole {
+    /// A gateway, which attaches.
+    Gateway,
+    /// A node, which delivers copies under the attach of the gateway that ordered them.
+    Node,
+}
+
+/// A mirror's committed in-sync set and the number of its last dirty-bitmap clear, as a replica stores them (R2, R6).
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct SetView {
+    /// The committed version.
+    pub version: SetVersion,
+    /// The in-sync replicas, sorted.
+    pub members: Vec<ReplicaId>,
+    /// The number of the last clear that is durable on every replica.
+    pub clean: CleanNo,
+}
+
+/// A region whose dirty bit may be cleared, unless it has changed since this attach's flush number `flush` began.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CleanEntry {
+    pub region: RegionIndex,
+    pub flush: FlushNo,
+}
+
+/// The destination of a copy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CopyTarget {
+    /// `host:port` of the destination node's data plane.
+    pub addr: String,
+    /// The destination replica.
+    pub replica: ReplicaId,
+    /// The attach under which the destination takes the copy.
+    pub attach: AttachId,
+}
+
+/// A replica that a payload is forwarded to, and the write header that it has for the payload.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RelayTarget {
+    /// `host:port` of the replica's node.
+    pub addr: String,
+    pub replica: ReplicaId,
+    pub attach: AttachId,
+    pub tag: u64,
+}
+
+/// What a snapshot reader asks of a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReaderQuery {
+    /// Answered like a [`Request::Read`].
+    Read { layer: Generation, block: BlockIndex, count: u32 },
+    /// Answered like a [`Request::Allocation`]. The blocks that may differ between the two snapshots count as allocated.
+    /// Without `since`, the blocks that hold data do.
+    Changes { layer: Generation, since: Option<Generation>, block: BlockIndex, count: u32 },
+    /// Answered with [`Reply::Usage`](super::Reply::Usage) for some blocks from `block`.
+    Measure { block: BlockIndex },
+}
+
+/// A request. Block data comes with one checksum per block, and ranges are whole blocks within the replica.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Request {
+    /// The handshake, which is the first frame of a connection. One node thread serves all connections of a volume.
+    Hello { role: PeerRole, cluster: ClusterId, volume: VolumeId, name: String },
+    /// Claims the replica for the attach in the header (R1). `set` is the in-sync set as raft has it.
+    Attach { replica: ReplicaId, mirror: MirrorId, lease_ms: u32, set: SetView },
+    /// Reads `count` blocks.
+    Read { block: BlockIndex, count: u32 },
+    /// Writes the payload.
+    Write { block: BlockIndex, fua: bool, sums: Vec<u32>, data: Bytes },
+    /// Makes blocks read as zeroes; they become unallocated.
+    WriteZeroes { block: BlockIndex, count: u32, fua: bool },
+    /// Like `WriteZeroes`, without a promise of when the space is freed.
+    Discard { block: BlockIndex, count: u32 },
+    /// Makes every previously answered write durable. Flush numbers rise within an attach.
+    Flush { flush: FlushNo },
+    /// Asks for the state of `count` regions from `first`.
+    ListRegions { first: RegionIndex, count: u32 },
+    /// Durably clears the dirty bit of each region that has not changed since its flush began (R6).
+    Clean { clean: CleanNo, entries: Vec<CleanEntry> },
+    /// Clears the in-memory suspect mark of equalised and flushed regions, under the same condition as `Clean`.
+    Settle { entries: Vec<CleanEntry> },
+    /// Durably marks every region dirty, because the replica is new or stale.
+    MarkAllDirty,
+    /// Durably stores the committed in-sync set. `accounted` sets [`AttachInfo::accounted`](super::AttachInfo) in
+    /// memory.
+    StoreSet { set: SetView, accounted: bool },
+    /// Hashes each block as it is on disk, with this key (R7). The range must lie in one region.
+    Hashes { block: BlockIndex, count: u32, key: [u8; 32] },
+    /// Copies the blocks named by the bits of `blocks` (bit i: block + i) to another node's replica.
+    CopyTo { block: BlockIndex, blocks: [u64; 4], target: CopyTarget },
+    /// A copied run of blocks, from node to node. `unallocated`: no payload, the blocks become unallocated.
+    CopyWrite { replica: ReplicaId, block: BlockIndex, count: u32, sums: Vec<u32>, data: Bytes },
+    /// A keepalive, which also renews every attach on the connection.
+    Ping,
+    /// Ends the attach: the session is over.
+    Detach,
+    /// Recomputes the checksums of the named blocks from their data, when no replica has a matching copy (R7).
+    Restamp { block: BlockIndex, blocks: [u64; 4] },
+    /// Marks the named blocks bad, because no replica has a good copy (R10). Reads fail with `Checksum` until they are
+    /// rewritten, and they are never a repair source.
+    Distrust { block: BlockIndex, blocks: [u64; 4] },
+    /// Asks which of `count` blocks are allocated. It needs [`Capabilities::ALLOCATION`]; see [`Request::for_peer`].
+    Allocation { block: BlockIndex, count: u32 },
+    /// Durably grows the replica to `blocks`, and records the volume's size in its descriptor. Later requests wait for it.
+    /// Only a resize causes it, so every node that receives it has feature level 3.
+    Grow { blocks: u64, volume_bytes: u64 },
+    /// A `Write` whose data follows in a `Payload`, from the gateway or from another node. It is answered like a `Write`.
+    /// This and the next two requests need [`Capabilities::RELAY`].
+    WriteHeader { block: BlockIndex, fua: bool, sums: Vec<u32> },
+    /// The data for the `WriteHeader` with the same attach and tag. The node also sends it on to `forward`.
+    Payload { replica: ReplicaId, data: Bytes, forward: Vec<RelayTarget> },
+    /// Gets [`Reply::payload_missing`](super::Reply::payload_missing) if the `WriteHeader` with this tag still waits.
+    PayloadCheck,
+    /// Makes the connection this lane of the gateway's link `link`. Lane 0 comes first. It needs [`Capabilities::LANES`].
+    Lane { link: u64, lane: u32 },
+    /// A request about blocks in a generation above 0, which travels in the header's `code`; see [`Request::in_layer`]. This
+    /// and the following requests need [`Capabilities::LAYERS`].
+    InLayer { generation: Generation, request: Box<Request> },
+    /// Durably stores the catalogue unless the replica has a newer one, and sets the watermark (S1, S7).
+    StoreCatalogue { catalogue: Arc<Catalogue>, watermark: Option<u64> },
+    /// Asks for the layers that have blocks in a region, except intact layers that `watermark` covers (S7).
+    ListLayers { region: RegionIndex, watermark: u64 },
+    /// Makes the named blocks of a layer zero, or else absent (S6).
+    Erase { block: BlockIndex, blocks: [u64; 4], zero: bool },
+    /// Durably writes the blocks that are absent in the root layer, and ignores the others (S11).
+    Fill { block: BlockIndex, sums: Vec<u32>, data: Bytes },
+    /// A snapshot reader's request, which needs no attach (S8). `NotAttached` means that this replica does not hold all of
+    /// the snapshot, and `Invalid` that the snapshot has been deleted.
+    Reader { replica: ReplicaId, query: ReaderQuery },
+}
+
+impl Request {
+    /// The kind of this request.
+    pub fn kind(&self) -> Kind {
+        match self {
+            Self::Hello { .. } => Kind::Hello,
+            Self::Attach { .. } => Kind::Attach,
+            Self::Read { .. } => Kind::Read,
+            Self::Write { .. } => Kind::Write,
+            Self::WriteZeroes { .. } => Kind::WriteZeroes,
+            Self::Discard { .. } => Kind::Discard,
+            Self::Flush { .. } => Kind::Flush,
+            Self::ListRegions { .. } => Kind::ListRegions,
+            Self::Clean { .. } => Kind::Clean,
+            Self::Settle { .. } => Kind::Settle,
+            Self::MarkAllDirty => Kind::MarkAllDirty,
+            Self::StoreSet { .. } => Kind::StoreSet,
+            Self::Hashes { .. } => Kind::Hashes,
+            Self::CopyTo { .. } => Kind::CopyTo,
+            Self::CopyWrite { .. } => Kind::CopyWrite,
+            Self::Ping => Kind::Ping,
+            Self::Detach => Kind::Detach,
+            Self::Restamp { .. } => Kind::Restamp,
+            Self::Distrust { .. } => Kind::Distrust,
+            Self::Allocation { .. } => Kind::Allocation,
+            Self::Grow { .. } => Kind::Grow,
+            Self::WriteHeader { .. } => Kind::WriteHeader,
+            Self::Payload { .. } => Kind::Payload,
+            Self::PayloadCheck => Kind::PayloadCheck,
+            Self::Lane { .. } => Kind::Lane,
+            Self::InLayer { request, .. } => request.kind(),
+            Self::StoreCatalogue { .. } => Kind::StoreCatalogue,
+            Self::ListLayers { .. } => Kind::ListLayers,
+            Self::Erase { .. } => Kind::Erase,
+            Self::Fill { .. } => Kind::Fill,
+            Self::Reader { query: ReaderQuery::Read { .. }, .. } => Kind::ReadSnapshot,
+            Self::Reader { query: ReaderQuery::Changes { .. }, .. } => Kind::ListChanges,
+            Self::Reader { query: ReaderQuery::Measure { .. }, .. } => Kind::Measure,
+        }
+    }
+
+    /// This request in a generation. A request without one is in generation 0.
+    #[must_use]
+    pub fn in_layer(self, generation: Generation) -> Self {
+        if generation.0 == 0 { self } else { Self::InLayer { generation, request: Box::new(self) } }
+    }
+
+    /// Undoes [`Self::in_layer`].
+    pub fn into_parts(self) -> (Generation, Self) {
+        match self {
+            Self::InLayer { generation, request } => (generation, *request),
+            request => (Generation(0), request),
+        }
+    }
+
+    /// Like [`Self::into_parts`], by reference.
+    pub fn parts(&self) -> (Generation, &Self) {
+        match self {
+            Self::InLayer { generation, request } => (*generation, request),
+            request => (Generation(0), request),
+        }
+    }
+
+    /// The form of this request that a peer understands. An older node knows allocation only by region.
+    pub fn for_peer(self, peer: Capabilities) -> Self {
+        match self {
+            Self::Allocation { block, count } if !peer.has(Capabilities::ALLOCATION) => {
+                let (first, end) = (block.0 / REGION_BLOCKS, (block.0 + u64::from(count)).div_ceil(REGION_BLOCKS));
+                Self::ListRegions { first: RegionIndex(first as u32), count: (end - first) as u32 }
+            }
+            request => request,
+        }
+    }
+
+    /// Encodes the request. The payload is shared, not copied.
+    pub fn encode(&self, channel: u32, attach: AttachId, tag: u64) -> Encoded {
+        let (generation, request) = self.parts();
+        let mut header = Header {
+            kind: self.kind(),
+            is_reply: false,
+            flags: 0,
+            channel,
+            code: generation.0,
+            tag,
+            attach,
+            block: 0,
+            count: 0,
+            body_len: 0,
+            payload_len: 0,
+        };
+        let none = Bytes::new();
+        match request {
+            Self::InLayer { request, .. } => request.encode(channel, attach, tag),
+            Self::StoreCatalogue { catalogue, watermark } => {
+                (header.block, header.count) = (watermark.unwrap_or(0), watermark.is_some().into());
+                let json = catalogue.encode();
+                assemble(header, none, json.len(), |b| b.put_slice(&json))
+            }
+            Self::ListLayers { region, watermark } => {
+                (header.block, header.count) = (*watermark, region.0);
+                assemble(header, none, 0, |_| ())
+            }
+            Self::Erase { block, blocks, zero } => {
+                (header.block, header.count) = (block.0, (*zero).into());
+                assemble(header, none, 32, |b| blocks.iter().for_each(|w| b.put_u64_le(*w)))
+            }
+            Self::Fill { block, sums, data } => {
+                (header.block, header.count) = (block.0, sums.len() as u32);
+                assemble(header, data.clone(), sums.len() * 4, |b| put_sums(b, sums))
+            }
+            Self::Reader { replica, query } => {
+                let (layer, since, block, count) = match *query {
+                    ReaderQuery::Read { layer, block, count } => (layer, None, block, count),
+                    ReaderQuery::Changes { layer, since, block, count } => (layer, since, block, count),
+                    ReaderQuery::Measure { block } => (Generation(0), None, block, 0),
+                };
+                (header.code, header.block, header.count) = (layer.0, block.0, count);
+                assemble(header, none, 20, |b| {
+                    b.put_slice(&replica.to_bytes());
+                    since.iter().for_each(|since| b.put_u32_le(since.0));
+                })
+            }
+            Self::Hello { role, cluster, volume, name } => {
+                Capabilities::OURS.offer(&mut header);
+                assemble(header, none, 64, |b| {
+                    b.put_u8(matches!(role, PeerRole::Node).into());
+                    b.put_slice(&cluster.to_bytes());
+                    b.put_slice(&volume.to_bytes());
+                    put_text(b, name);
+                })
+            }
+            Self::Attach { replica, mirror, lease_ms, set } => {
+                header.count = *lease_ms;
+                assemble(header, none, 160, |b| {
+                    b.put_slice(&replica.to_bytes());
+                    b.put_slice(&mirror.to_bytes());
+                    put_set(b, set);
+                })
+            }
+            Self::Read { block, count } | Self::Allocation { block, count } => {
+                (header.block, header.count) = (block.0, *count);
+                assemble(header, none, 0, |_| ())
+            }
+            Self::Write { block, fua, sums, data } => {
+                (header.block, header.count) = (block.0, sums.len() as u32);
+                header.flags = if *fua { FLAG_FUA } else { 0 };
+                assemble(header, data.clone(), sums.len() * 4, |b| put_sums(b, sums))
+            }
+            Self::WriteZeroes { block, count, fua } => {
+                (header.block, header.count) = (block.0, *count);
+                header.flags = if *fua { FLAG_FUA } else { 0 };
+                assemble(header, none, 0, |_| ())
+            }
+            Self::Discard { block, count } => {
+                (header.block, header.count) = (block.0, *count);
+                assemble(header, none, 0, |_| ())
+            }
+            Self::Flush { flush } => {
+                header.block = flush.0;
+                assemble(header, none, 0, |_| ())
+            }
+            Self::ListRegions { first, count } => {
+                (header.block, header.count) = (first.0.into(), *count);
+                assemble(header, none, 0, |_| ())
+            }
+            Self::Clean { clean, entries } => {
+                (header.block, header.count) = (clean.0, entries.len() as u32);
+                assemble(header, none, entries.len() * 12, |b| put_entries(b, entries))
+            }
+            Self::Settle { entries } => {
+                header.count = entries.len() as u32;
+                assemble(header, none, entries.len() * 12, |b| put_entries(b, entries))
+            }
+            Self::StoreSet { set, accounted } => assemble(header, none, 128, |b| {
+                b.put_u8((*accounted).into());
+                put_set(b, set);
+            }),
+            Self::Hashes { block, count, key } => {
+                (header.block, header.count) = (block.0, *count);
+                assemble(header, none, 32, |b| b.put_slice(key))
+            }
+            Self::CopyTo { block, blocks, target } => {
+                header.block = block.0;
+                assemble(header, none, 128, |b| {
+                    blocks.iter().for_each(|w| b.put_u64_le(*w));
+                    b.put_slice(&target.replica.to_bytes());
+                    b.put_u64_le(target.attach.epoch.0);
+                    b.put_u64_le(target.attach.attach.0);
+                    put_text(b, &target.addr);
+                })
+            }
+            Self::CopyWrite { replica, block, count, sums, data } => {
+                (header.block, header.count) = (block.0, *count);
+                assemble(header, data.clone(), 16 + sums.len() * 4, |b| {
+                    b.put_slice(&replica.to_bytes());
+                    put_sums(b, sums);
+                })
+            }
+            Self::Restamp { block, blocks } | Self::Distrust { block, blocks } => {
+                header.block = block.0;
+                assemble(header, none, 32, |b| blocks.iter().for_each(|w| b.put_u64_le(*w)))
+            }
+            Self::Grow { blocks, volume_bytes } => {
+                header.block = *blocks;
+                assemble(header, none, 8, |b| b.put_u64_le(*volume_bytes))
+            }
+            Self::WriteHeader { block, fua, sums } => {
+                (header.block, header.count) = (block.0, sums.len() as u32);
+                header.flags = if *fua { FLAG_FUA } else { 0 };
+                assemble(header, none, sums.len() * 4, |b| put_sums(b, sums))
+            }
+            Self::Payload { replica, data, forward } => {
+                header.count = forward.len() as u32;
+                assemble(header, data.clone(), 16 + forward.len() * 80, |b| {
+                    b.put_slice(&replica.to_bytes());
+                    forward.iter().for_each(|target| put_relay_target(b, target));
+                })
+            }
+            Self::Lane { link, lane } => {
+                (header.block, header.count) = (*link, *lane);
+                assemble(header, none, 0, |_| ())
+            }
+            Self::MarkAllDirty | Self::Ping | Self::Detach | Self::PayloadCheck => assemble(header, none, 0, |_| ()),
+        }
+    }
+
+    /// Decodes the body and payload that follow `header`. Ranges are checked against the limits, not the replica's
+    /// size.
+    ///
+    /// # Errors
+    /// The frame is invalid, and the connection must be closed.
+    pub fn decode(header: &Header, body: &[u8], payload: Bytes) -> Result<Self, FrameError> {
+        let block = BlockIndex(header.block);
+        let count = header.count;
+        let fua = header.flags & FLAG_FUA != 0;
+        if !matches!(header.kind, Kind::Write | Kind::CopyWrite | Kind::Payload | Kind::Fill) && !payload.is_empty() {
+            return Err(FrameError::Malformed("unexpected payload"));
+        }
+        let mut b = BodyReader::new(body, kind_name(header.kind))?;
+        let request = match header.kind {
+            Kind::Hello => Self::Hello {
+                role: if b.bool()? { PeerRole::Node } else { PeerRole::Gateway },
+                cluster: ClusterId(b.uuid()?),
+                volume: VolumeId(b.uuid()?),
+                name: b.text(MAX_NAME)?,
+            },
+            Kind::Attach => Self::Attach {
+                replica: ReplicaId(b.uuid()?),
+                mirror: MirrorId(b.uuid()?),
+                lease_ms: count,
+                set: read_set(&mut b)?,
+            },
+            Kind::Read => Self::Read { block, count: range(block, count, MAX_REQUEST_BLOCKS)? },
+            Kind::Write | Kind::Fill => {
+                range(block, count, MAX_REQUEST_BLOCKS)?;
+                let sums = b.sums(count)?;
+                exact("payload", payload.len(), sums.len() * BLOCK_SIZE as usize)?;
+                if header.kind == Kind::Fill {
+                    Self::Fill { block, sums, data: payload }
+                } else {
+                    Self::Write { block, fua, sums, data: payload }
+                }
+            }
+            Kind::WriteZeroes => Self::WriteZeroes { block, count: range(block, count, MAX_DISCARD_BLOCKS)?, fua },
+            Kind::Discard => Self::Discard { block, count: range(block, count, MAX_DISCARD_BLOCKS)? },
+            Kind::Flush => Self::Flush { flush: FlushNo(header.block) },
+            Kind::ListRegions => {
+                let first = u32::try_from(header.block).map_err(|_| FrameError::Malformed("region index"))?;
+                range(block, count, MAX_REGIONS)?;
+                Self::ListRegions { first: RegionIndex(first), count }
+            }
+            Kind::Clean => Self::Clean { clean: CleanNo(header.block), entries: read_entries(&mut b, count)? },
+            Kind::Settle => Self::Settle { entries: read_entries(&mut b, count)? },
+            Kind::MarkAllDirty => Self::MarkAllDirty,
+            Kind::StoreSet => Self::StoreSet { accounted: b.bool()?, set: read_set(&mut b)? },
+            Kind::Hashes => {
+                range(block, count, REGION_BLOCKS as u32)?;
+                Self::Hashes { block, count, key: b.bytes(32)?.try_into().expect("32 bytes") }
+            }
+            Kind::CopyTo => Self::CopyTo {
+                block,
+                blocks: read_mask(&mut b)?,
+                target: CopyTarget {
+                    replica: ReplicaId(b.uuid()?),
+                    attach: AttachId { epoch: Epoch(b.u64()?), attach: AttachNo(b.u64()?) },
+                    addr: b.text(MAX_NAME)?,
+                },
+            },
+            Kind::CopyWrite => {
+                range(block, count, MAX_REQUEST_BLOCKS)?;
+                let replica = ReplicaId(b.uuid()?);
+                let sums = if b.remaining() == 0 { Vec::new() } else { b.sums(count)? };
+                exact("payload", payload.len(), sums.len() * BLOCK_SIZE as usize)?;
+                Self::CopyWrite { replica, block, count, sums, data: payload }
+            }
+            Kind::Allocation => Self::Allocation { block, count: range(block, count, MAX_QUERY_BLOCKS)? },
+            Kind::Grow => Self::Grow { blocks: header.block, volume_bytes: b.u64()? },
+            Kind::WriteHeader => {
+                Self::WriteHeader { block, fua, sums: b.sums(range(block, count, MAX_REQUEST_BLOCKS)?)? }
+            }
+            Kind::Payload => Self::Payload {
+                replica: ReplicaId(b.uuid()?),
+                data: payload,
+                forward: read_relay_targets(&mut b, count)?,
+            },
+            Kind::PayloadCheck => Self::PayloadCheck,
+            Kind::Lane => Self::Lane { link: header.block, lane: count },
+            Kind::Ping => Self::Ping,
+            Kind::Detach => Self::Detach,
+            Kind::Restamp => Self::Restamp { block, blocks: read_mask(&mut b)? },
+            Kind::Distrust => Self::Distrust { block, blocks: read_mask(&mut b)? },
+            Kind::StoreCatalogue => {
+                let catalogue = Catalogue::decode(b.bytes(b.remaining())?);
+                let catalogue = catalogue.map_err(|_| FrameError::Malformed("catalogue"))?.into();
+                Self::StoreCatalogue { catalogue, watermark: (count > 0).then_some(header.block) }
+            }
+            Kind::ListLayers => Self::ListLayers { region: RegionIndex(count), watermark: header.block },
+            Kind::Erase => Self::Erase { block, blocks: read_mask(&mut b)?, zero: count > 0 },
+            Kind::ReadSnapshot | Kind::ListChanges | Kind::Measure => {
+                let replica = ReplicaId(b.uuid()?);
+                Self::Reader { replica, query: read_query(header, &mut b)? }
+            }
+        };
+        b.end()?;
+        Ok(if has_generation(header.kind) { request.in_layer(Generation(header.code)) } else { request })
+    }
+}
+
+/// Whether a request of this kind may be wrapped in [`Request::InLayer`].
+fn has_generation(kind: Kind) -> bool {
+    use Kind::*;
+    let is_foreground = matches!(kind, Read | Write | WriteHeader | WriteZeroes | Discard | Allocation);
+    is_foreground || matches!(kind, Hashes | CopyTo | CopyWrite | Restamp | Distrust | Erase)
+}
+
+fn read_query(header: &Header, b: &mut BodyReader<'_>) -> Result<ReaderQuery, FrameError> {
+    let (layer, block) = (Generation(header.code), BlockIndex(header.block));
+    Ok(match header.kind {
+        Kind::ReadSnapshot => {
+            ReaderQuery::Read { layer, block, count: range(block, header.count, MAX_REQUEST_BLOCKS)? }
+        }
+        Kind::ListChanges => {
+            let since = if b.remaining() == 0 { None } else { Some(Generation(b.u32()?)) };
+            ReaderQuery::Changes { layer, since, block, count: range(block, header.count, MAX_QUERY_BLOCKS)? }
+        }
+        _ => ReaderQuery::Measure { block },
+    })
+}
+
+fn kind_name(kind: Kind) -> &'static str {
+    match kind {
+        Kind::Hello => "hello",
+        Kind::Attach => "attach",
+        Kind::Read => "read",
+        Kind::Write => "write",
+        Kind::WriteZeroes => "write zeroes",
+        Kind::Discard => "discard",
+        Kind::Flush => "flush",
+        Kind::ListRegions => "list regions",
+        Kind::Clean => "clean",
+        Kind::Settle => "settle",
+        Kind::MarkAllDirty => "mark all dirty",
+        Kind::StoreSet => "store set",
+        Kind::Hashes => "hashes",
+        Kind::CopyTo => "copy to",
+        Kind::CopyWrite => "copy write",
+        Kind::Ping => "ping",
+        Kind::Detach => "detach",
+        Kind::Restamp => "restamp",
+        Kind::Distrust => "distrust",
+        Kind::Allocation => "allocation",
+        Kind::Grow => "grow",
+        Kind::WriteHeader => "write header",
+        Kind::Payload => "payload",
+        Kind::PayloadCheck => "payload check",
+        Kind::Lane => "lane",
+        Kind::StoreCatalogue => "store catalogue",
+        Kind::ListLayers => "list layers",
+        Kind::Erase => "erase",
+        Kind::Fill => "fill",
+        Kind::ReadSnapshot => "read snapshot",
+        Kind::ListChanges => "list changes",
+        Kind::Measure => "measure",
+    }
+}
+
+fn range(block: BlockIndex, count: u32, limit: u32) -> Result<u32, FrameError> {
+    if count == 0 {
+        return Err(FrameError::Malformed("empty range"));
+    }
+    if count > limit {
+        return Err(FrameError::TooLong { what: "range", found: count.into(), limit: limit.into() });
+    }
+    block.0.checked_add(count.into()).ok_or(FrameError::Malformed("block range overflows"))?;
+    Ok(count)
+}
+
+fn exact(what: &'static str, found: usize, expected: usize) -> Result<(), FrameError> {
+    if found == expected {
+        Ok(())
+    } else {
+        Err(FrameError::Length { what, found: found as u64, expected: expected as u64 })
+    }
+}
+
+pub(super) fn put_sums(b: &mut bytes::BytesMut, sums: &[u32]) {
+    sums.iter().for_each(|s| b.put_u32_le(*s));
+}
+
+pub(super) fn put_set(b: &mut bytes::BytesMut, set: &SetView) {
+    b.put_u64_le(set.version.0);
+    b.put_u64_le(set.clean.0);
+    b.put_u8(u8::try_from(set.members.len()).expect("members are few"));
+    set.members.iter().for_each(|m| b.put_slice(&m.to_bytes()));
+}
+
+pub(super) fn read_set(b: &mut BodyReader<'_>) -> Result<SetView, FrameError> {
+    let version = SetVersion(b.u64()?);
+    let clean = CleanNo(b.u64()?);
+    let n = usize::from(b.u8()?);
+    if n > MAX_REPLICAS {
+        return Err(FrameError::TooLong { what: "members", found: n as u64, limit: MAX_REPLICAS as u64 });
+    }
+    let members = (0..n).map(|_| b.uuid().map(ReplicaId)).collect::<Result<_, _>>()?;
+    Ok(SetView { version, members, clean })
+}
+
+fn put_relay_target(b: &mut bytes::BytesMut, target: &RelayTarget) {
+    b.put_slice(&target.replica.to_bytes());
+    [target.attach.epoch.0, target.attach.attach.0, target.tag].into_iter().for_each(|n| b.put_u64_le(n));
+    put_text(b, &target.addr);
+}
+
+fn read_relay_targets(b: &mut BodyReader<'_>, count: u32) -> Result<Vec<RelayTarget>, FrameError> {
+    let limit = MAX_REPLICAS as u64 - 1;
+    if u64::from(count) > limit {
+        return Err(FrameError::TooLong { what: "relay targets", found: count.into(), limit });
+    }
+    let target = |_| {
+        let (replica, attach) = (ReplicaId(b.uuid()?), AttachId { epoch: Epoch(b.u64()?), attach: AttachNo(b.u64()?) });
+        Ok(RelayTarget { replica, attach, tag: b.u64()?, addr: b.text(MAX_NAME)? })
+    };
+    (0..count).map(target).collect()
+}
+
+pub(super) fn read_mask(b: &mut BodyReader<'_>) -> Result<[u64; 4], FrameError> {
+    Ok([b.u64()?, b.u64()?, b.u64()?, b.u64()?])
+}
+
+fn put_entries(b: &mut bytes::BytesMut, entries: &[CleanEntry]) {
+    for e in entries {
+        b.put_u32_le(e.region.0);
+        b.put_u64_le(e.flush.0);
+    }
+}
+
+fn read_entries(b: &mut BodyReader<'_>, count: u32) -> Result<Vec<CleanEntry>, FrameError> {
+    if count > MAX_CLEAN_ENTRIES {
+        return Err(FrameError::TooLong { what: "entries", found: count.into(), limit: MAX_CLEAN_ENTRIES.into() });
+    }
+    (0..count).map(|_| Ok(CleanEntry { region: RegionIndex(b.u32()?), flush: FlushNo(b.u64()?) })).collect()
+}

@@ -1,0 +1,12 @@
+//! Operating-system support that the node and the client share on the data path. Unlike the rest of this crate, it
+//! makes system calls, reads clocks and keeps per-thread state.
+
+pub mod allocator;
+pub mod buffer;
+pub mod busy_poll;
+pub mod dial;
+pub mod redirect;
+pub mod socket;
+pub mod wire;
+#[doc(hidden)]
+pub mod workers;

@@ -1,0 +1,193 @@
+//! The receiving half of a data connection.
+
+use std::cell::RefCell;
+use std::io::{self, BufRead};
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, Waker, ready};
+
+use bytes::BufMut;
+use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
+use tokio::net::tcp::OwnedReadHalf;
+
+use super::Session;
+use crate::frame::{FrameError, FrameReader};
+use crate::runtime::socket;
+use crate::runtime::workers::{self, Job, MAX_JOB_BYTES, MIN_JOB_BYTES};
+
+/// The size of a read under TLS. Left to itself, rustls makes a system call for every 4 KiB.
+const CIPHERTEXT_BYTES: usize = 128 << 10;
+
+thread_local! {
+    /// Every read is decrypted at once, so a thread's connections share one buffer.
+    static CIPHERTEXT: RefCell<Vec<u8>> = RefCell::new(vec![0; CIPHERTEXT_BYTES]);
+}
+
+/// [`FrameReader::request`] or [`FrameReader::reply`].
+type Parse<T> = fn(&mut FrameReader) -> Result<Option<T>, FrameError>;
+type ReadJob = Job<(Box<Input>, Result<(), ReceiveError>)>;
+/// Removes the complete frames from a reader, so that it has room again.
+type Drain<'a> = &'a mut dyn FnMut(&mut FrameReader) -> Result<(), FrameError>;
+
+/// Why nothing more can be received.
+#[derive(Debug, thiserror::Error)]
+pub enum ReceiveError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("invalid frame: {0}")]
+    Frame(#[from] FrameError),
+    #[error("TLS: {0}")]
+    Tls(#[from] rustls::Error),
+    #[error("the peer closed the connection")]
+    Closed,
+}
+
+/// Reads frames. A worker thread reads, decrypts and checksums large payloads.
+#[derive(Debug)]
+pub struct Receiver {
+    /// `None` while `job` has it.
+    input: Option<Box<Input>>,
+    job: Option<ReadJob>,
+    /// Frames that arrived with the handshake may still be buffered.
+    fresh: bool,
+    received: u64,
+}
+
+#[derive(Debug)]
+struct Input {
+    socket: OwnedReadHalf,
+    tls: Option<Session>,
+    reader: FrameReader,
+    received: u64,
+}
+
+impl Receiver {
+    pub(super) fn new(socket: OwnedReadHalf, tls: Option<Session>, reader: FrameReader) -> Self {
+        Self { input: Some(Box::new(Input { socket, tls, reader, received: 0 })), job: None, fresh: true, received: 0 }
+    }
+
+    /// The bytes that were read from the socket since the handshake.
+    pub fn received(&self) -> u64 {
+        self.received
+    }
+
+    /// Whether input has arrived, and waits for a worker. The peer is then not silent.
+    #[doc(hidden)]
+    pub fn is_reading(&self) -> bool {
+        self.job.is_some()
+    }
+
+    /// Waits for input, and appends the frames that it completes, which may be none. Cancellation safe.
+    ///
+    /// # Errors
+    /// The connection has ended. The frames that preceded the error are appended, and are valid.
+    pub async fn receive<T>(&mut self, parse: Parse<T>, frames: &mut Vec<T>) -> Result<(), ReceiveError> {
+        std::future::poll_fn(|cx| self.poll_receive(cx, parse, frames)).await
+    }
+
+    /// Like [`receive`](Self::receive), but returns `None` rather than wait.
+    pub async fn try_receive<T>(&mut self, parse: Parse<T>, frames: &mut Vec<T>) -> Option<Result<(), ReceiveError>> {
+        std::future::poll_fn(|cx| match self.poll_receive(cx, parse, frames) {
+            Poll::Ready(result) => Poll::Ready(Some(result)),
+            Poll::Pending => Poll::Ready(None),
+        })
+        .await
+    }
+
+    fn poll_receive<T>(
+        &mut self,
+        cx: &mut Context<'_>,
+        parse: Parse<T>,
+        frames: &mut Vec<T>,
+    ) -> Poll<Result<(), ReceiveError>> {
+        self.poll_input(cx, &mut |reader| {
+            while let Some(frame) = parse(reader)? {
+                frames.push(frame);
+            }
+            Ok(())
+        })
+    }
+
+    fn poll_input(&mut self, cx: &mut Context<'_>, drain: Drain) -> Poll<Result<(), ReceiveError>> {
+        if let Some(input) = &mut self.input {
+            if std::mem::take(&mut self.fresh) {
+                drain(&mut input.reader)?;
+                return Poll::Ready(input.decrypt(&[], drain));
+            }
+            ready!(input.socket.as_ref().poll_read_ready(cx))?;
+            if !input.needs_worker() {
+                let result = input.poll_read(cx, drain);
+                self.received = input.received;
+                return result;
+            }
+        }
+        if let Some(mut input) = self.input.take() {
+            self.job = Some(workers::spawn(move || {
+                let result = input.read_ahead();
+                (input, result)
+            }));
+        }
+        let (input, result) = ready!(Pin::new(self.job.as_mut().expect("a job has the input")).poll(cx));
+        (self.job, self.received) = (None, input.received);
+        drain(&mut self.input.insert(input).reader)?;
+        Poll::Ready(result)
+    }
+}
+
+impl Input {
+    /// Whether the socket holds much of a large payload, or holds records while a worker has the TLS session.
+    fn needs_worker(&self) -> bool {
+        if self.tls.as_ref().is_some_and(Session::is_busy) {
+            return socket::unread(self.socket.as_ref()) > 0;
+        }
+        self.reader.is_bulk() && workers::exist() && socket::unread(self.socket.as_ref()) >= MIN_JOB_BYTES
+    }
+
+    /// Reads until the socket is empty or the job is long enough.
+    fn read_ahead(&mut self) -> Result<(), ReceiveError> {
+        let (end, cx) = (self.received + MAX_JOB_BYTES as u64, &mut Context::from_waker(Waker::noop()));
+        while self.received < end && self.poll_read(cx, &mut FrameReader::split_ahead)?.is_ready() {}
+        Ok(())
+    }
+
+    /// Tokio treats a short read as a drained socket, which saves the system call that would return `EAGAIN`.
+    fn poll_read(&mut self, cx: &mut Context<'_>, drain: Drain) -> Poll<Result<(), ReceiveError>> {
+        let bytes = if self.tls.is_some() {
+            ready!(CIPHERTEXT.with_borrow_mut(|buffer| {
+                let mut buffer = ReadBuf::new(buffer);
+                ready!(Pin::new(&mut self.socket).poll_read(cx, &mut buffer))?;
+                Poll::Ready(self.decrypt(buffer.filled(), drain).map(|()| buffer.filled().len()))
+            }))?
+        } else {
+            let bytes = ready!(pin!(self.socket.read_buf(&mut self.reader.space())).poll(cx))?;
+            drain(&mut self.reader)?;
+            bytes
+        };
+        self.received += bytes as u64;
+        Poll::Ready(if bytes == 0 { Err(ReceiveError::Closed) } else { Ok(()) })
+    }
+
+    /// Passes all of `ciphertext` through the TLS session, if there is one, and into the reader.
+    fn decrypt(&mut self, mut ciphertext: &[u8], drain: Drain) -> Result<(), ReceiveError> {
+        let Some(mut session) = self.tls.as_ref().map(Session::lock) else { return Ok(()) };
+        loop {
+            let state = session.process_new_packets()?;
+            let mut left = state.plaintext_bytes_to_read();
+            while left > 0 {
+                let (mut plaintext, mut space) = (session.reader(), self.reader.space());
+                let chunk = plaintext.fill_buf()?;
+                let bytes = chunk.len().min(space.remaining_mut());
+                space.put_slice(&chunk[..bytes]);
+                plaintext.consume(bytes);
+                left -= bytes;
+                drain(&mut self.reader)?;
+            }
+            if state.peer_has_closed() {
+                return Err(ReceiveError::Closed);
+            }
+            if ciphertext.is_empty() {
+                return Ok(());
+            }
+            session.read_tls(&mut ciphertext)?;
+        }
+    }
+}

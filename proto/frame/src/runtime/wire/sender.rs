@@ -1,0 +1,270 @@
+//! The sending half of a data connection.
+
+use std::cell::{Cell, RefCell};
+use std::io::{self, IoSlice, Write};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, UNIX_EPOCH};
+
+use tokio::io::Interest;
+use tokio::net::tcp::OwnedWriteHalf;
+use tokio::time::Instant;
+
+use super::Session;
+use crate::flow::Pacer;
+use crate::frame::Outgoing;
+use crate::runtime::socket::{self, TcpStats};
+use crate::runtime::workers::{self, Job, MAX_JOB_BYTES, MIN_JOB_BYTES};
+
+/// The most bytes that are encrypted ahead of a write, so that they are still in the CPU's cache for it.
+const ENCRYPTED_BYTES: usize = 256 << 10;
+
+/// The connections of this process that are in [`Stall::Paced`].
+static PACED: AtomicU64 = AtomicU64::new(0);
+
+/// What the unsent bytes wait for.
+#[derive(Clone, Copy, Debug)]
+enum Stall {
+    /// Everything has been written to the socket.
+    None,
+    /// The socket's buffer is full.
+    Full,
+    /// The pacer's window is full. It is checked again at this time, or after other tasks have run.
+    Paced(Option<Instant>),
+    /// A worker has had them since this time.
+    Worker(u64),
+}
+
+/// Writes frames, as fast as a [`Pacer`] allows. A worker thread encrypts and writes large payloads. Times are in
+/// milliseconds.
+#[derive(Debug)]
+pub struct Sender {
+    output: Arc<Output>,
+    batch: RefCell<Batch>,
+    /// Has the batch while it runs.
+    job: RefCell<Option<Job<Batch>>>,
+    pacer: RefCell<Pacer>,
+    stall: Cell<Stall>,
+}
+
+#[derive(Debug)]
+struct Output {
+    socket: OwnedWriteHalf,
+    tls: Option<Session>,
+}
+
+/// The bytes that have left the caller's queue. They precede those that are still in it.
+#[derive(Debug, Default)]
+struct Batch {
+    frames: Outgoing,
+    /// The TLS session holds records that the socket has not taken.
+    has_records: bool,
+    /// Bytes that were written, and that the pacer has yet to count.
+    written: usize,
+    /// Why the last write has failed, which includes a full socket.
+    error: Option<io::Error>,
+}
+
+impl Batch {
+    fn is_empty(&self) -> bool {
+        self.frames.is_empty() && !self.has_records
+    }
+
+    /// Writes until the batch is empty, a write fails, or `room` bytes are written.
+    fn write_to(&mut self, output: &Output, room: usize) {
+        while !self.is_empty() && self.error.is_none() && self.written < room {
+            match self.write_once(output, room - self.written) {
+                Ok(0) => self.error = Some(io::ErrorKind::WriteZero.into()),
+                Ok(bytes) => self.written += bytes,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => self.error = Some(error),
+            }
+        }
+    }
+
+    fn write_once(&mut self, output: &Output, room: usize) -> io::Result<usize> {
+        let mut socket = Limited { socket: &output.socket, room };
+        let Some(mut tls) = output.tls.as_ref().map(Session::lock) else {
+            return self.frames.write_with(|slices| socket.write_vectored(slices));
+        };
+        // One call for many frames packs them into full records.
+        tls.set_buffer_limit(Some(room.min(ENCRYPTED_BYTES)));
+        self.frames.write_with(|slices| tls.writer().write_vectored(slices))?;
+        let written = tls.write_tls(&mut socket);
+        self.has_records = tls.wants_write();
+        written
+    }
+}
+
+impl Sender {
+    pub(super) fn new(now: u64, socket: OwnedWriteHalf, tls: Option<Session>) -> Self {
+        let unix_ms = UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64);
+        Self {
+            pacer: Pacer::new(now, unix_ms, &stats_of(&socket)).into(),
+            output: Arc::new(Output { socket, tls }),
+            batch: RefCell::default(),
+            job: RefCell::default(),
+            stall: Cell::new(Stall::None),
+        }
+    }
+
+    /// Sends as much of `frames` as possible. Call it again when [`ready`](Self::ready) completes.
+    ///
+    /// # Errors
+    /// The connection has failed.
+    pub fn send(&self, now: u64, frames: &mut Outgoing) -> io::Result<()> {
+        let (mut pacer, mut batch, mut job) = (self.pacer.borrow_mut(), self.batch.borrow_mut(), self.job.borrow_mut());
+        if let Some(running) = &mut *job {
+            let Some(ended) = running.try_take() else { return Ok(()) };
+            (*batch, *job) = (ended, None);
+        }
+        let Output { socket, tls } = &*self.output;
+        let stall = loop {
+            if batch.written > 0 {
+                pacer.on_sent(now, std::mem::take(&mut batch.written) as u64);
+            }
+            if let Some(error) = batch.error.take().filter(|error| error.kind() != io::ErrorKind::WouldBlock) {
+                return Err(error);
+            }
+            if frames.is_empty() && batch.is_empty() {
+                break Stall::None;
+            }
+            let mut room = pacer.allowance(now, self.sharers());
+            if pacer.needs_stats(now) {
+                pacer.observe(now, &stats_of(socket), self.sharers());
+                room = pacer.allowance(now, self.sharers());
+            }
+            if room == 0 {
+                let pause = Duration::from_millis(pacer.retry_ms(now));
+                break Stall::Paced((!pause.is_zero()).then(|| Instant::now() + pause));
+            }
+            // Tokio remembers that a write has found the socket full.
+            if socket.as_ref().try_io(Interest::WRITABLE, || Ok(())).is_err() {
+                break Stall::Full;
+            }
+            let room = usize::try_from(room).unwrap_or(usize::MAX);
+            batch.frames.fill_from(frames, room.min(MAX_JOB_BYTES));
+            let is_bulk = batch.frames.is_bulk() && room >= MIN_JOB_BYTES && workers::exist();
+            if is_bulk || tls.as_ref().is_some_and(Session::is_busy) {
+                let (mut batch, output) = (std::mem::take(&mut *batch), self.output.clone());
+                *job = Some(workers::spawn(move || {
+                    batch.write_to(&output, room);
+                    batch
+                }));
+                break Stall::Worker(now);
+            }
+            batch.write_to(&self.output, room);
+        };
+        self.set_stall(stall);
+        Ok(())
+    }
+
+    /// Whether the last [`send`](Self::send) left bytes unsent.
+    pub fn is_stalled(&self) -> bool {
+        !matches!(self.stall.get(), Stall::None)
+    }
+
+    /// The time at which a worker got the unsent bytes, if it still has them.
+    #[doc(hidden)]
+    pub fn at_worker_since(&self) -> Option<u64> {
+        if let Stall::Worker(since) = self.stall.get() { Some(since) } else { None }
+    }
+
+    /// Waits until another [`send`](Self::send) may make progress. Never completes unless the sender is stalled.
+    /// Cancellation safe.
+    pub async fn ready(&self) {
+        match self.stall.get() {
+            Stall::None => std::future::pending().await,
+            // The next write reports the error.
+            Stall::Full => _ = self.output.socket.writable().await,
+            Stall::Worker(_) => std::future::poll_fn(|cx| self.poll_job(cx)).await,
+            Stall::Paced(Some(at)) => tokio::time::sleep_until(at).await,
+            Stall::Paced(None) => {
+                // The peer may be waiting for this CPU.
+                std::thread::yield_now();
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+
+    fn poll_job(&self, cx: &mut Context<'_>) -> Poll<()> {
+        let mut job = self.job.borrow_mut();
+        if let Some(running) = &mut *job {
+            self.batch.replace(ready!(Pin::new(running).poll(cx)));
+            *job = None;
+        }
+        Poll::Ready(())
+    }
+
+    /// Reads TCP's statistics, which also updates [`acknowledged`](Self::acknowledged).
+    pub fn stats(&self, now: u64) -> TcpStats {
+        // A running job's bytes count only as unacknowledged, so the pacer underestimates what has arrived.
+        let stats = stats_of(&self.output.socket);
+        self.pacer.borrow_mut().observe(now, &stats, self.sharers());
+        stats
+    }
+
+    /// The bytes that were written to the socket since the handshake.
+    pub fn sent(&self) -> u64 {
+        self.pacer.borrow().sent()
+    }
+
+    /// How many of them the peer's TCP is known to have acknowledged.
+    pub fn acknowledged(&self) -> u64 {
+        self.pacer.borrow().acknowledged()
+    }
+
+    fn sharers(&self) -> u64 {
+        PACED.load(Ordering::Relaxed) + u64::from(!matches!(self.stall.get(), Stall::Paced(_)))
+    }
+
+    fn set_stall(&self, stall: Stall) {
+        match (self.stall.replace(stall), stall) {
+            (Stall::Paced(_), Stall::Paced(_)) => {}
+            (_, Stall::Paced(_)) => _ = PACED.fetch_add(1, Ordering::Relaxed),
+            (Stall::Paced(_), _) => _ = PACED.fetch_sub(1, Ordering::Relaxed),
+            _ => {}
+        }
+    }
+}
+
+impl Drop for Sender {
+    fn drop(&mut self) {
+        self.set_stall(Stall::None);
+    }
+}
+
+/// Where the kernel reports nothing, everything counts as acknowledged, so the pacer does not limit the connection.
+fn stats_of(socket: &OwnedWriteHalf) -> TcpStats {
+    socket::stats(socket.as_ref()).unwrap_or_default()
+}
+
+/// A socket that accepts at most `room` bytes in a write.
+struct Limited<'a> {
+    socket: &'a OwnedWriteHalf,
+    room: usize,
+}
+
+impl Write for Limited<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.write_vectored(&[IoSlice::new(bytes)])
+    }
+
+    fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        if slices.iter().map(|slice| slice.len()).sum::<usize>() <= self.room {
+            return self.socket.try_write_vectored(slices);
+        }
+        let clipped = slices.iter().scan(self.room, |room, slice| {
+            let bytes = slice.len().min(*room);
+            *room -= bytes;
+            Some(IoSlice::new(&slice[..bytes]))
+        });
+        self.socket.try_write_vectored(&clipped.collect::<Vec<_>>())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,94 @@
+//! Frames over real connections, in plaintext and with the identities of a CA.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use proto_base::id::{AttachId, BlockIndex, ClusterId, NodeId};
+use proto_cluster::cluster::Principal;
+use proto_frame::frame::{FrameReader, Outgoing, Request, block_sums};
+use proto_frame::runtime::wire::{ReceiveError, Receiver, Sender, Wire};
+use proto_frame::runtime::workers;
+use tokio::net::{TcpListener, TcpStream};
+
+use crate::tls::{Authority, Expect, Tls};
+
+type End = (Receiver, Sender);
+
+async fn connection(is_secure: bool) -> (End, End) {
+    workers::configure(Some(4));
+    let (dir, mut tls) = (tempfile::tempdir().unwrap(), Tls::default());
+    if is_secure {
+        let ca = Authority::create(dir.path().join("ca"), ClusterId(uuid::Uuid::new_v4())).unwrap();
+        ca.provision(dir.path().join("node"), &Principal::Node(NodeId(1))).unwrap();
+        tls = Tls::open(dir.path().join("node")).unwrap();
+    }
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let near = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    let (far, _) = listener.accept().await.unwrap();
+    let (near, far) = tokio::join!(tls.connect(near, &Expect::AnyNode), tls.accept(far));
+    let end = |stream| Wire::new(stream, FrameReader::default()).unwrap().split(0).unwrap();
+    (end(near.unwrap().0), end(far.unwrap().0))
+}
+
+fn writes(blocks: &[usize]) -> Vec<Request> {
+    let write = |(index, blocks): (u64, &usize)| {
+        let data: Bytes = (0..blocks * 4096).map(|at| (at % 251) as u8 ^ index as u8).collect();
+        Request::Write { block: BlockIndex(index), fua: false, sums: block_sums(&data), data }
+    };
+    (0..).zip(blocks).map(write).collect()
+}
+
+fn queue(requests: &[Request]) -> Outgoing {
+    let mut frames = Outgoing::default();
+    requests.iter().for_each(|request| frames.push(request.encode(1, AttachId::default(), 0)));
+    frames
+}
+
+/// Sends all `frames`, and receives `expected` requests or an error. Also returns whether a worker was seen reading.
+async fn exchange(end: &mut End, mut frames: Outgoing, expected: usize) -> (Vec<Request>, Option<ReceiveError>, bool) {
+    let ((receiver, sender), began) = (end, Instant::now());
+    let (mut received, mut error, mut has_used_worker) = (Vec::new(), None, false);
+    loop {
+        sender.send(began.elapsed().as_millis() as u64, &mut frames).unwrap();
+        has_used_worker |= receiver.is_reading();
+        if error.is_some() || received.len() == expected && !sender.is_stalled() {
+            return (received.into_iter().map(|(_, request)| request).collect(), error, has_used_worker);
+        }
+        assert!(began.elapsed() < Duration::from_secs(120), "the connection hangs");
+        tokio::select! {
+            result = receiver.receive(FrameReader::request, &mut received) => error = result.err(),
+            () = sender.ready() => {}
+            // This cancels both futures while their jobs run.
+            () = tokio::task::yield_now() => {}
+        }
+    }
+}
+
+#[tokio::test]
+async fn large_and_small_frames_keep_their_order_in_both_directions() {
+    let sent = writes(&[256, 1, 64, 64, 2, 31, 32, 1].repeat(8));
+    for is_secure in [false, true] {
+        let (mut near, mut far) = connection(is_secure).await;
+        let (back, forth) =
+            tokio::join!(exchange(&mut near, queue(&sent), sent.len()), exchange(&mut far, queue(&sent), sent.len()));
+        assert!(back.0 == sent && forth.0 == sent, "{:?} {:?}", back.1, forth.1);
+        assert_eq!((near.1.sent(), far.1.sent()), (far.0.received(), near.0.received()));
+    }
+}
+
+#[tokio::test]
+async fn small_frames_use_no_worker() {
+    let ((mut near, mut far), sent) = (connection(true).await, writes(&[1, 16].repeat(100)));
+    let (_, (received, _, has_used_worker)) =
+        tokio::join!(exchange(&mut near, queue(&sent), 0), exchange(&mut far, queue(&[]), sent.len()));
+    assert!(received == sent && !has_used_worker);
+}
+
+#[tokio::test]
+async fn large_frames_before_an_invalid_one_are_delivered() {
+    let ((mut near, mut far), sent) = (connection(true).await, writes(&[64; 6]));
+    let mut frames = queue(&sent);
+    frames.push(proto_frame::frame::Encoded { head: vec![7; 64].into(), payload: Bytes::new() });
+    let (_, (received, error, _)) = tokio::join!(exchange(&mut near, frames, 0), exchange(&mut far, queue(&[]), 7));
+    assert!(received == sent && matches!(error, Some(ReceiveError::Frame(_))), "{error:?}");
+}
