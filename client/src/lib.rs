@@ -5,20 +5,20 @@
 //! The other modules are the layers beneath it and the gateway. [`iscsi`] never talks to a replica, and [`mirror`]
 //! never sees an initiator. [`block`] is the interface between them.
 
-#[doc(hidden)]
-pub mod admin;
-pub mod api;
-pub mod control;
+mod backups;
 pub mod gateway;
-pub mod stats;
 
 pub use api::{Client, Error, LocalVolume, SnapshotHandle, VolumeHandle};
 #[doc(hidden)]
+pub use client_admin::admin;
+#[doc(hidden)]
 pub use client_backup as backup;
 pub use client_block::{allocation, block, clock};
+pub use client_control::{control, stats};
 #[doc(hidden)]
 pub use client_engine::origin;
 pub use client_engine::{crypt, link, mirror, volume};
 pub use client_iscsi::{forward, initiator, iscsi, scsi};
 #[doc(hidden)]
 pub use client_nvme as nvme;
+pub use client_session::api;

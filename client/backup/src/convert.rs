@@ -1,10 +1,11 @@
 //! Converts between the types of a repository and those of the cluster.
 
-use client_backup::{self as backup, Backup, BackupId, Error, Listing, NotPromotable, SnapshotRecord, VolumeRecord};
 use proto::cluster::*;
 use proto::id::{ClusterId, VolumeId};
 
-pub(crate) fn failure(error: &Error) -> JobFailure {
+use crate::{Backup, BackupId, Error, Listing, NotPromotable, SnapshotRecord, VolumeRecord};
+
+pub fn failure(error: &Error) -> JobFailure {
     let kind = match error {
         _ if error.is_transient() => FailureKind::Unavailable,
         _ if error.is_damage() => FailureKind::Damaged,
@@ -23,7 +24,7 @@ pub(crate) fn failure(error: &Error) -> JobFailure {
 }
 
 /// The volume at position `index` of a backup.
-pub(super) fn listed(backup: &Backup, index: usize) -> ListedBackup {
+pub fn listed(backup: &Backup, index: usize) -> ListedBackup {
     let record = &backup.volumes[index];
     ListedBackup {
         backup: BackupRef { cluster: backup.cluster, id: backup.id.0, index, name: backup.name(index) },
@@ -41,7 +42,7 @@ pub(super) fn listed(backup: &Backup, index: usize) -> ListedBackup {
 }
 
 /// A backup whose marker is damaged.
-pub(super) fn unreadable((cluster, id): (ClusterId, BackupId)) -> BackupRef {
+pub fn unreadable((cluster, id): (ClusterId, BackupId)) -> BackupRef {
     BackupRef { cluster, id: id.0, index: 0, name: short_id(id.0) }
 }
 
@@ -52,7 +53,7 @@ pub fn backup_list(listing: &Listing) -> BackupList {
 }
 
 /// What a backup records about a volume. Like a clone, it has nothing about hosts.
-pub(super) fn record(volume: &VolumeInfo, lineage: Lineage, snapshot: &HeldSnapshot) -> VolumeRecord {
+pub fn record(volume: &VolumeInfo, lineage: Lineage, snapshot: &HeldSnapshot) -> VolumeRecord {
     let VolumeOptions { qos, write_path, scsi, encryption, protocol, links, .. } = volume.options.clone();
     let scsi = ScsiOptions { logical_block_bytes: scsi.logical_block_bytes, ..ScsiOptions::default() };
     let spec = VolumeSpec {
@@ -71,19 +72,19 @@ pub(super) fn record(volume: &VolumeInfo, lineage: Lineage, snapshot: &HeldSnaps
 }
 
 /// The lineage of each member of a group.
-pub(crate) fn lineages(backups: &Backups, standby: &Standby) -> Vec<VolumeId> {
+pub fn lineages(backups: &Backups, standby: &Standby) -> Vec<VolumeId> {
     standby.members.iter().map(|member| backups.lineage(member.volume).first).collect()
 }
 
-pub(crate) fn group(standby: &Standby, lineages: &[VolumeId]) -> Vec<backup::Standby> {
-    let applied = |it: &AppliedBackup| backup::Applied {
+pub fn group(standby: &Standby, lineages: &[VolumeId]) -> Vec<crate::Standby> {
+    let applied = |it: &AppliedBackup| crate::Applied {
         backup: BackupId(it.backup.id),
         promotion: it.promotion,
         primary: it.primary.0,
         layer: it.primary.1,
         is_final: it.is_final,
     };
-    let member = |(member, lineage): (&StandbyVolume, &VolumeId)| backup::Standby {
+    let member = |(member, lineage): (&StandbyVolume, &VolumeId)| crate::Standby {
         volume: member.volume,
         lineage: *lineage,
         applied: member.applied.as_ref().map(applied),

@@ -9,7 +9,8 @@ use futures::future::BoxFuture;
 
 use crate::{BackupId, Error, VolumeRecord};
 
-/// The result of a trait method. Implementations return `Box::pin(async move { .. })`.
+/// The result of a trait method or a transfer. Implementations return `Box::pin(async move { .. })`. A transfer is boxed so that
+/// it is compiled in this crate, fully optimised, and not in its caller.
 pub type Reply<'a, T> = BoxFuture<'a, Result<T, Error>>;
 
 /// Bytes that do not change, usually a snapshot. An encrypted volume supplies its ciphertext.

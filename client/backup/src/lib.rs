@@ -24,6 +24,8 @@ macro_rules! planted {
 mod backup;
 mod blobs;
 mod cache;
+#[doc(hidden)]
+pub mod convert;
 mod error;
 mod format;
 mod holds;

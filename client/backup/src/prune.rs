@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::{FutureExt, StreamExt, stream};
 use proto::id::ClusterId;
 
+use crate::Reply;
 use crate::blobs::Blobs;
 use crate::format::names::{BACKUPS, COMPACTED, DAMAGED, HOLDS, Holder, Name, PACKS};
 use crate::format::pack::{self, MAX_PACK_BYTES, PackId, Usage};
@@ -51,59 +52,61 @@ impl Repository {
     ///
     /// # Errors
     /// [`Error::PruningBlocked`], and those of the store and the coordinator.
-    pub async fn prune(
-        &self,
+    pub fn prune<'a>(
+        &'a self,
         cluster: ClusterId,
-        coordinator: &dyn Coordinator,
-        progress: &Progress,
-    ) -> Result<Pruned, Error> {
-        let survey = self.survey(cluster, coordinator).await?;
-        let blobs = Blobs::new(self, cluster);
-        let usage = self.mark(&blobs, &survey.needed).await?;
-        // Holds and markers go before the packs, so that whatever has a hold or a marker also has its data.
-        self.delete_all(survey.ended_holds).await?;
-        self.delete_all(survey.obsolete).await?;
+        coordinator: &'a dyn Coordinator,
+        progress: &'a Progress,
+    ) -> Reply<'a, Pruned> {
+        Box::pin(async move {
+            let survey = self.survey(cluster, coordinator).await?;
+            let blobs = Blobs::new(self, cluster);
+            let usage = self.mark(&blobs, &survey.needed).await?;
+            // Holds and markers go before the packs, so that whatever has a hold or a marker also has its data.
+            self.delete_all(survey.ended_holds).await?;
+            self.delete_all(survey.obsolete).await?;
 
-        let mut pruned = Pruned { held_backups: survey.held, ..Pruned::default() };
-        let mut garbage = Vec::new();
-        let mut sparse = Vec::new();
-        for (pack, mut copies) in survey.packs {
-            if let Some(usage) = usage.get(&pack) {
-                // Every copy has all the blobs that are still needed. All runs agree to keep the smallest.
-                copies.sort_by(|a, b| (a.size, &a.path).cmp(&(b.size, &b.path)));
-                if copies.len() > 1 && self.compacted(&blobs, pack, &copies[0], usage).await?.is_none() {
-                    continue;
+            let mut pruned = Pruned { held_backups: survey.held, ..Pruned::default() };
+            let mut garbage = Vec::new();
+            let mut sparse = Vec::new();
+            for (pack, mut copies) in survey.packs {
+                if let Some(usage) = usage.get(&pack) {
+                    // Every copy has all the blobs that are still needed. All runs agree to keep the smallest.
+                    copies.sort_by(|a, b| (a.size, &a.path).cmp(&(b.size, &b.path)));
+                    if copies.len() > 1 && self.compacted(&blobs, pack, &copies[0], usage).await?.is_none() {
+                        continue;
+                    }
+                    let smallest = copies.remove(0);
+                    if usage.bytes * 2 < smallest.size {
+                        sparse.push((pack, smallest, usage));
+                    }
+                } else {
+                    pruned.deleted_packs += 1;
                 }
-                let smallest = copies.remove(0);
-                if usage.bytes * 2 < smallest.size {
-                    sparse.push((pack, smallest, usage));
-                }
-            } else {
-                pruned.deleted_packs += 1;
+                garbage.append(&mut copies);
             }
-            garbage.append(&mut copies);
-        }
-        pruned.freed_bytes = garbage.iter().map(|object| object.size).sum();
-        progress.start(0, pruned.freed_bytes + sparse.iter().map(|(_, object, _)| object.size).sum::<u64>());
-        self.delete_all(garbage.into_iter().map(|object| object.path).collect()).await?;
-        let repaired = survey.damaged.into_iter().filter(|pack| !usage.contains_key(pack));
-        self.delete_all(repaired.map(|pack| Name::Damaged(pack).path(cluster)).collect()).await?;
-        progress.reach(pruned.freed_bytes);
+            pruned.freed_bytes = garbage.iter().map(|object| object.size).sum();
+            progress.start(0, pruned.freed_bytes + sparse.iter().map(|(_, object, _)| object.size).sum::<u64>());
+            self.delete_all(garbage.into_iter().map(|object| object.path).collect()).await?;
+            let repaired = survey.damaged.into_iter().filter(|pack| !usage.contains_key(pack));
+            self.delete_all(repaired.map(|pack| Name::Damaged(pack).path(cluster)).collect()).await?;
+            progress.reach(pruned.freed_bytes);
 
-        for (pack, object, usage) in sparse {
-            if let Some(copy) = self.compacted(&blobs, pack, &object, usage).await? {
-                let size = copy.len() as u64;
-                if size < object.size {
-                    self.store.put(&Name::Compacted(pack, self.unique_number()).path(cluster), copy.into()).await?;
-                    self.store.delete(&object.path).await?;
-                    pruned.compacted_packs += 1;
-                    pruned.freed_bytes += object.size - size;
-                    progress.transfer(object.size + size);
+            for (pack, object, usage) in sparse {
+                if let Some(copy) = self.compacted(&blobs, pack, &object, usage).await? {
+                    let size = copy.len() as u64;
+                    if size < object.size {
+                        self.store.put(&Name::Compacted(pack, self.unique_number()).path(cluster), copy.into()).await?;
+                        self.store.delete(&object.path).await?;
+                        pruned.compacted_packs += 1;
+                        pruned.freed_bytes += object.size - size;
+                        progress.transfer(object.size + size);
+                    }
                 }
+                progress.reach(progress.done_bytes() + object.size);
             }
-            progress.reach(progress.done_bytes() + object.size);
-        }
-        Ok(pruned)
+            Ok(pruned)
+        })
     }
 
     /// The order of these steps is what makes pruning safe (B3).

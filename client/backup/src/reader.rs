@@ -7,6 +7,7 @@ use futures::{FutureExt, StreamExt, stream};
 use proto::id::ClusterId;
 use uuid::Uuid;
 
+use crate::Reply;
 use crate::blobs::Blobs;
 use crate::cache::Cache;
 use crate::format::page::Pointer;
@@ -84,24 +85,26 @@ impl Reader {
     ///
     /// # Errors
     /// [`Error::Damaged`], [`Error::Missing`], and those of the store.
-    pub async fn read(&self, offset: u64, len: usize) -> Result<Bytes, Error> {
-        let size = self.segment_bytes();
-        let end = offset.saturating_add(len as u64).min(self.size());
-        let mut data = BytesMut::zeroed(len);
-        if offset >= end {
-            return Ok(data.freeze());
-        }
-        let segments = stream::iter(offset / size..end.div_ceil(size));
-        let mut segments = segments
-            .map(|segment| async move { (segment * size, self.segment(segment).await) }.boxed())
-            .buffered(PARALLEL_REQUESTS);
-        while let Some((start, segment)) = segments.next().await {
-            let Some(segment) = segment? else { continue };
-            let (from, to) = (offset.max(start), end.min(start + size));
-            data[(from - offset) as usize..(to - offset) as usize]
-                .copy_from_slice(&segment[(from - start) as usize..(to - start) as usize]);
-        }
-        Ok(data.freeze())
+    pub fn read(&self, offset: u64, len: usize) -> Reply<'_, Bytes> {
+        Box::pin(async move {
+            let size = self.segment_bytes();
+            let end = offset.saturating_add(len as u64).min(self.size());
+            let mut data = BytesMut::zeroed(len);
+            if offset >= end {
+                return Ok(data.freeze());
+            }
+            let segments = stream::iter(offset / size..end.div_ceil(size));
+            let mut segments = segments
+                .map(|segment| async move { (segment * size, self.segment(segment).await) }.boxed())
+                .buffered(PARALLEL_REQUESTS);
+            while let Some((start, segment)) = segments.next().await {
+                let Some(segment) = segment? else { continue };
+                let (from, to) = (offset.max(start), end.min(start + size));
+                data[(from - offset) as usize..(to - offset) as usize]
+                    .copy_from_slice(&segment[(from - start) as usize..(to - start) as usize]);
+            }
+            Ok(data.freeze())
+        })
     }
 
     async fn segment(&self, segment: u64) -> Result<Option<Bytes>, Error> {
@@ -114,15 +117,19 @@ impl Reader {
     ///
     /// # Errors
     /// As for [`Self::read`].
-    pub async fn next_data(&self, offset: u64) -> Result<Option<u64>, Error> {
-        let tree = self.tree();
-        let mut from = offset / self.segment_bytes();
-        while let Some(leaves) = tree.next_difference(tree.empty(), from).await? {
-            if let Some(segment) = leaves.new.present().map(|(index, _)| leaves.first + index).find(|it| *it >= from) {
-                return Ok(Some(offset.max(segment * self.segment_bytes())).filter(|found| *found < self.size()));
+    pub fn next_data(&self, offset: u64) -> Reply<'_, Option<u64>> {
+        Box::pin(async move {
+            let tree = self.tree();
+            let mut from = offset / self.segment_bytes();
+            while let Some(leaves) = tree.next_difference(tree.empty(), from).await? {
+                if let Some(segment) =
+                    leaves.new.present().map(|(index, _)| leaves.first + index).find(|it| *it >= from)
+                {
+                    return Ok(Some(offset.max(segment * self.segment_bytes())).filter(|found| *found < self.size()));
+                }
+                from = leaves.first + tree.fanout();
             }
-            from = leaves.first + tree.fanout();
-        }
-        Ok(None)
+            Ok(None)
+        })
     }
 }

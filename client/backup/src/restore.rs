@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use futures::{FutureExt, StreamExt, future, stream};
 
+use crate::Reply;
 use crate::format::keys::BlobId;
 use crate::format::page::Pointer;
 use crate::tree::Leaves;
@@ -61,36 +62,39 @@ impl Reader {
     ///
     /// # Errors
     /// [`Error::Damaged`], [`Error::Missing`], and those of the store and the destination. The destination is then incomplete.
-    pub async fn restore(
-        &self,
-        base: Base<'_>,
+    pub fn restore<'a>(
+        &'a self,
+        base: Base<'a>,
         from: u64,
-        destination: &dyn Destination,
-        progress: &Progress,
-    ) -> Result<(), Error> {
-        let (size, fanout) = (self.size(), self.tree().fanout());
-        let end = size.div_ceil(self.segment_bytes());
-        let mut next = from / self.segment_bytes();
-        let mut unrecorded = 0;
-        progress.start(from.min(size), size);
-        while next < end {
-            let (leaf_end, changes) = self.next_changes(base, next..end).await?;
-            next = leaf_end;
-            let writes = stream::iter(runs(changes));
-            let mut writes = writes.map(|run| self.write(run, destination, progress).boxed()).buffered(PARALLEL_RUNS);
-            while let Some(written) = writes.next().await {
-                let written = written?;
-                let offset = self.bytes(written.clone()).end;
-                progress.reach(offset);
-                unrecorded += written.end - written.start;
-                if unrecorded >= fanout.div_ceil(CHECKPOINTS_PER_LEAF) && offset < size {
-                    unrecorded = 0;
-                    destination.checkpoint(offset).await?;
+        destination: &'a dyn Destination,
+        progress: &'a Progress,
+    ) -> Reply<'a, ()> {
+        Box::pin(async move {
+            let (size, fanout) = (self.size(), self.tree().fanout());
+            let end = size.div_ceil(self.segment_bytes());
+            let mut next = from / self.segment_bytes();
+            let mut unrecorded = 0;
+            progress.start(from.min(size), size);
+            while next < end {
+                let (leaf_end, changes) = self.next_changes(base, next..end).await?;
+                next = leaf_end;
+                let writes = stream::iter(runs(changes));
+                let mut writes =
+                    writes.map(|run| self.write(run, destination, progress).boxed()).buffered(PARALLEL_RUNS);
+                while let Some(written) = writes.next().await {
+                    let written = written?;
+                    let offset = self.bytes(written.clone()).end;
+                    progress.reach(offset);
+                    unrecorded += written.end - written.start;
+                    if unrecorded >= fanout.div_ceil(CHECKPOINTS_PER_LEAF) && offset < size {
+                        unrecorded = 0;
+                        destination.checkpoint(offset).await?;
+                    }
                 }
+                progress.reach(self.bytes(0..next).end);
             }
-            progress.reach(self.bytes(0..next).end);
-        }
-        destination.checkpoint(size).await
+            destination.checkpoint(size).await
+        })
     }
 
     /// The bytes of these segments that lie within the volume.

@@ -39,23 +39,25 @@ impl Reader {
     ///
     /// # Errors
     /// Those of the store.
-    pub async fn verify(&self, progress: &Progress) -> Result<Verification, Error> {
-        progress.start(0, self.size());
-        let mut verifier =
-            Verifier { reader: self, progress, result: Verification::default(), damage: BTreeMap::new() };
-        verifier.page(self.tree().root, ROOT_LEVEL, 0).await?;
-        let Verifier { mut result, damage, .. } = verifier;
-        if !damage.is_empty() && !self.is_protected() {
-            // The objects of a backup that was deleted meanwhile are missing, but not damaged.
-            self.blobs.repository.published(self.backup().cluster, self.backup().id).await?;
-        }
-        result.recorded = true;
-        for error in damage.values() {
-            result.recorded &= self.blobs.record_damage(error).await;
-        }
-        result.damaged_objects = damage.into_keys().take(MAX_REPORTED_OBJECTS).collect();
-        progress.reach(self.size());
-        Ok(result)
+    pub fn verify<'a>(&'a self, progress: &'a Progress) -> Reply<'a, Verification> {
+        Box::pin(async move {
+            progress.start(0, self.size());
+            let mut verifier =
+                Verifier { reader: self, progress, result: Verification::default(), damage: BTreeMap::new() };
+            verifier.page(self.tree().root, ROOT_LEVEL, 0).await?;
+            let Verifier { mut result, damage, .. } = verifier;
+            if !damage.is_empty() && !self.is_protected() {
+                // The objects of a backup that was deleted meanwhile are missing, but not damaged.
+                self.blobs.repository.published(self.backup().cluster, self.backup().id).await?;
+            }
+            result.recorded = true;
+            for error in damage.values() {
+                result.recorded &= self.blobs.record_damage(error).await;
+            }
+            result.damaged_objects = damage.into_keys().take(MAX_REPORTED_OBJECTS).collect();
+            progress.reach(self.size());
+            Ok(result)
+        })
     }
 }
 

@@ -1,8 +1,18 @@
 //! The control-plane steps of a volume session, shared by the gateway and the client library: open the session,
-//! configure the volume, follow the metadata, commit in-sync sets, release the session. [`decide`] interprets the
-//! individual responses, `driver` runs an open session, and `snapshots` exchanges its catalogues and reports.
+//! configure the volume, follow the metadata, commit in-sync sets, release the session.
+//!
+//! - [`decide`]: pure decisions on the cluster's responses;
+//! - [`driver`]: runs an open session;
+//! - [`lease`]: renews the leases of all sessions in one request (R3);
+//! - `report`: what those requests tell the leader about each volume;
+//! - `scrub`: runs a volume's scheduled scrub;
+//! - `snapshots`: exchanges a session's catalogues and reports.
 
-pub(crate) mod driver;
+pub mod decide;
+pub mod driver;
+pub mod lease;
+mod report;
+mod scrub;
 mod snapshots;
 
 use std::collections::BTreeMap;
@@ -10,20 +20,19 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use client_block::block::DeviceInfo;
+use client_block::clock::now_ms;
+use client_control::control::{ControlClient, ControlError};
+use client_engine::crypt::Encryption;
+use client_engine::mirror::{Desired, MirrorStatus, SetDecision};
+use client_engine::volume::{Stripe, Surroundings, VolumeCommand, VolumeConfig};
 use proto::cluster::{ClusterView, LinkOptions, OpenedSession, QosOptions, Redefinition, Refusal, WritePath};
 use proto::id::{Epoch, MirrorId, NodeId, ReplicaId, SetVersion, VolumeId};
 use proto::limits::BLOCK_SIZE;
 use tokio::sync::mpsc;
 
-use super::decide;
-use super::lease::Lease;
-use super::scrub::Scrubber;
-use crate::block::DeviceInfo;
-use crate::clock::now_ms;
-use crate::control::{ControlClient, ControlError};
-use crate::crypt::Encryption;
-use crate::mirror::{Desired, MirrorStatus, SetDecision};
-use crate::volume::{Stripe, Surroundings, VolumeCommand, VolumeConfig};
+use self::lease::Lease;
+use self::scrub::Scrubber;
 
 /// Delay between attempts to get a definite result for a proposed in-sync set.
 const PROPOSE_RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -31,18 +40,14 @@ const PROPOSE_RETRY_DELAY: Duration = Duration::from_millis(50);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Opens a session under a new epoch in the name of `gateway`, unless another owner's lease may be live (R1).
-pub(crate) async fn open(
-    control: &ControlClient,
-    volume: VolumeId,
-    gateway: &str,
-) -> Result<OpenedSession, ControlError> {
+pub async fn open(control: &ControlClient, volume: VolumeId, gateway: &str) -> Result<OpenedSession, ControlError> {
     let request = control.new_request().await?;
     control.open_session(request, volume, gateway, false).await
 }
 
 /// Records in the metadata that the session has ended. Retries until the cluster responds, because nothing else
 /// closes the session and an open session prevents deleting the volume.
-pub(crate) async fn release(control: &ControlClient, volume: VolumeId, epoch: Epoch, clean: bool) {
+pub async fn release(control: &ControlClient, volume: VolumeId, epoch: Epoch, clean: bool) {
     loop {
         let closed = async {
             let request = control.new_request().await?;
@@ -285,4 +290,10 @@ async fn decide_set(
         }
         tokio::time::sleep(PROPOSE_RETRY_DELAY).await;
     }
+}
+
+/// The wall clock, in milliseconds since 1970.
+pub fn unix_ms() -> u64 {
+    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+    since.map_or(0, |d| d.as_millis() as u64)
 }

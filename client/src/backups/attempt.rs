@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use client_backup::{BackupId, Coordinator, Error, Progress, Reply, Repository};
+use client_backup::{BackupId, Coordinator, Error, Progress, Reply, Repository, convert};
 use proto::cluster::*;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
-use super::{Repositories, convert, follow, work};
+use super::{Repositories, follow, work};
 use crate::api::Client;
 use crate::control::{ControlClient, ControlError, ViewReceiver};
 

@@ -8,12 +8,11 @@
 
 use std::time::Duration;
 
-use client_backup::{Base, Error, Listing, Reader, Reply, Repository};
+use client_backup::{Base, Error, Listing, Reader, Reply, Repository, convert};
 use proto::cluster::*;
 use tokio::time::{sleep, timeout};
 
 use super::attempt::{Attempt, Outcome};
-use super::convert;
 use super::volumes::{self, Contents, Filler, classify};
 use super::work::open_reader;
 

@@ -14,8 +14,8 @@ use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
 
+use super::BackupHost;
 use crate::allocation::Allocation;
-use crate::gateway::Shared;
 use crate::origin::{Fetch, Output, ReadError};
 use crate::volume::VolumeCommand;
 
@@ -28,14 +28,14 @@ const MAP_UNIT_BYTES: u64 = 256 << 10;
 const MAP_UNITS: u64 = 256;
 
 /// Dropping it cancels the requests.
-pub(in crate::gateway) struct LiveOrigin {
+pub(crate) struct LiveOrigin {
     source: Arc<BackupSource>,
     tasks: JoinSet<()>,
     requests: BTreeMap<u64, AbortHandle>,
 }
 
 struct BackupSource {
-    shared: Arc<Shared>,
+    host: Arc<BackupHost>,
     backup: BackupOrigin,
     volume: VolumeId,
     commands: mpsc::UnboundedSender<VolumeCommand>,
@@ -54,8 +54,8 @@ struct State {
 }
 
 impl LiveOrigin {
-    pub(in crate::gateway) fn new(
-        shared: Arc<Shared>,
+    pub(crate) fn new(
+        host: Arc<BackupHost>,
         (volume, epoch): (VolumeId, Epoch),
         restore: &LiveRestore,
         commands: mpsc::UnboundedSender<VolumeCommand>,
@@ -64,18 +64,18 @@ impl LiveOrigin {
         let foreground = tokio::sync::Mutex::new(None);
         let background = tokio::sync::Mutex::new(None);
         let backup = restore.backup.clone();
-        let source = Arc::new(BackupSource { shared, backup, volume, commands, foreground, background, state });
+        let source = Arc::new(BackupSource { host, backup, volume, commands, foreground, background, state });
         let mut tasks = JoinSet::new();
         tasks.spawn(source.clone().report(epoch));
         Self { source, tasks, requests: BTreeMap::new() }
     }
 
-    pub(in crate::gateway) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.requests.values().all(AbortHandle::is_finished)
     }
 
     /// The session bounds the number of requests (R11).
-    pub(in crate::gateway) fn fetch(&mut self, fetch: Fetch) {
+    pub(crate) fn fetch(&mut self, fetch: Fetch) {
         while self.tasks.try_join_next().is_some() {}
         self.requests.retain(|_, request| !request.is_finished());
         match fetch {
@@ -122,7 +122,7 @@ impl BackupSource {
             return Ok(reader.clone());
         }
         let BackupOrigin { repository, cluster, id, position, bytes_per_second, .. } = &self.backup;
-        let repository = self.shared.repositories.open(repository).await?;
+        let repository = self.host.repositories.open(repository).await?;
         let repository = repository.with_limit(bytes_per_second.filter(|_| is_background));
         let reader = repository.reader(*cluster, BackupId(*id), *position as usize, Some(self.volume.0)).await?;
         if !reader.is_protected() {
@@ -173,7 +173,7 @@ impl BackupSource {
                 }
             };
             if reported.as_ref() != Some(&report)
-                && self.shared.control.report_snapshot(self.volume, epoch, report.clone()).await.is_ok()
+                && self.host.control.report_snapshot(self.volume, epoch, report.clone()).await.is_ok()
             {
                 reported = Some(report);
             }

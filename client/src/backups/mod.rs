@@ -10,10 +10,8 @@
 //! | `work`, `follow` | the jobs |
 //! | `volumes` | snapshots and volumes as a transfer's source and destination |
 //! | `live` | reads the backup of a live restore (B8) |
-//! | `convert` | between the types of the repository and those of the cluster |
 
 mod attempt;
-pub(crate) mod convert;
 mod decide;
 mod follow;
 mod live;
@@ -23,8 +21,34 @@ mod service;
 mod volumes;
 mod work;
 
+use std::path::PathBuf;
+use std::sync::OnceLock;
+
+use tokio::sync::watch;
+
 pub(super) use self::live::LiveOrigin;
+use self::repositories::Repositories;
 pub use self::repositories::RepositorySettings;
-pub(super) use self::repositories::{Repositories, add_repository};
+pub(super) use self::repositories::add_repository;
 pub(super) use self::runner::start;
 pub(super) use self::service::Service;
+use crate::control::{ControlClient, ViewReceiver};
+
+/// What the parts need of the gateway that they run in.
+pub(crate) struct BackupHost {
+    gateway: String,
+    control: ControlClient,
+    repositories: Repositories,
+    /// Changes when a command has used a repository, so that waiting jobs look at it now.
+    repository_asked: watch::Sender<()>,
+    /// Set by [`start`], once the gateway has reached the cluster.
+    views: OnceLock<ViewReceiver>,
+}
+
+impl BackupHost {
+    /// `state_dir` holds the repositories' keys and credentials.
+    pub(crate) fn new(gateway: String, state_dir: Option<PathBuf>, control: ControlClient) -> Self {
+        let repositories = Repositories::new(gateway.clone(), state_dir);
+        Self { gateway, control, repositories, repository_asked: watch::Sender::default(), views: OnceLock::new() }
+    }
+}

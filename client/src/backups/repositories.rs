@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 use zeroize::{Zeroize, Zeroizing};
 
+use super::BackupHost;
 use crate::crypt::forbid_core_dumps;
-use crate::gateway::{GatewayConfig, Shared};
 
 /// How long a store may take to answer when a repository is added. The local socket's timeout is longer.
 const ADD_TIMEOUT: Duration = Duration::from_secs(30);
@@ -49,7 +49,7 @@ impl Drop for RepositorySettings {
 }
 
 /// Opens repositories by name. Their connections run on the runtime that made them, so each runtime has its own instance.
-pub(in crate::gateway) struct Repositories {
+pub(super) struct Repositories {
     gateway: String,
     dir: Option<PathBuf>,
     /// A handle caches the markers, so it is kept for as long as its settings stay.
@@ -57,8 +57,13 @@ pub(in crate::gateway) struct Repositories {
 }
 
 impl Repositories {
-    pub(in crate::gateway) fn new(config: &GatewayConfig) -> Self {
-        Self { gateway: config.name.clone(), dir: config.state.clone(), open: Mutex::default() }
+    pub(super) fn new(gateway: String, dir: Option<PathBuf>) -> Self {
+        Self { gateway, dir, open: Mutex::default() }
+    }
+
+    /// An instance for another runtime.
+    pub(super) fn unopened(&self) -> Self {
+        Self::new(self.gateway.clone(), self.dir.clone())
     }
 
     fn handles(&self) -> MutexGuard<'_, BTreeMap<String, (RepositorySettings, Repository)>> {
@@ -115,14 +120,14 @@ impl Repositories {
 }
 
 /// Creates or opens a repository, and then stores its settings. Returns the id of its key.
-pub(in crate::gateway) async fn add_repository(
-    shared: &Shared,
+pub(crate) async fn add_repository(
+    host: &BackupHost,
     name: &str,
     settings: &RepositorySettings,
 ) -> Result<Option<String>, String> {
     forbid_core_dumps();
-    let path = shared.repositories.path(name).ok_or("the repository's name is invalid")?;
-    let view = shared.views.get().ok_or("the gateway has not reached the cluster yet")?.borrow();
+    let path = host.repositories.path(name).ok_or("the repository's name is invalid")?;
+    let view = host.views.get().ok_or("the gateway has not reached the cluster yet")?.borrow();
     view.backups.check_repository(name, &settings.location).map_err(|refusal| refusal.to_string())?;
     let (location, key) = settings.parse().map_err(|error| error.to_string())?;
     let known = view.backups.repositories.get(name);
@@ -144,7 +149,7 @@ pub(in crate::gateway) async fn add_repository(
         proto::file::replace(&path, &text, 0o600).map_err(|error| format!("cannot write {}: {error}", path.display()))
     };
     spawn_blocking(write).await.map_err(|error| error.to_string())??;
-    shared.repository_asked.send_replace(());
+    host.repository_asked.send_replace(());
     Ok(key_id)
 }
 

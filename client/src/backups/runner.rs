@@ -14,12 +14,11 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
-use super::Repositories;
+use super::BackupHost;
 use super::attempt::{Attempt, Context};
 use super::decide::{self, Hold};
 use crate::admin::state::{is_new, is_up};
 use crate::control::{ControlClient, ControlConfig, ViewReceiver};
-use crate::gateway::Shared;
 
 /// The interval between checks for jobs whose gateway has gone down.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(2);
@@ -35,15 +34,16 @@ const RELEASE_ATTEMPTS: u32 = 60;
 const RELEASE_RETRY: Duration = Duration::from_secs(60);
 
 /// Starts the tasks. Dropping the result ends them and the jobs, which any gateway may then resume.
-pub(in crate::gateway) fn start(shared: &Arc<Shared>, views: &ViewReceiver) -> JoinSet<()> {
+pub(crate) fn start(host: &Arc<BackupHost>, views: &ViewReceiver) -> JoinSet<()> {
+    let _ = host.views.set(views.clone());
     let mut tasks = JoinSet::new();
-    tasks.spawn(Runner { shared: shared.clone(), views: views.clone(), threads: None, running: BTreeMap::new() }.run());
-    tasks.spawn(clean_up(shared.clone(), views.clone()));
+    tasks.spawn(Runner { host: host.clone(), views: views.clone(), threads: None, running: BTreeMap::new() }.run());
+    tasks.spawn(clean_up(host.clone(), views.clone()));
     tasks
 }
 
 struct Runner {
-    shared: Arc<Shared>,
+    host: Arc<BackupHost>,
     views: ViewReceiver,
     /// Started with the first job.
     threads: Option<(Runtime, Arc<Context>)>,
@@ -79,34 +79,34 @@ impl Runner {
     }
 
     fn startable<'a>(&self, view: &'a ClusterView, is_down: impl Fn(&str) -> bool) -> Vec<&'a BackupJob> {
-        let (running, repositories) = (self.running.keys().copied().collect(), &self.shared.repositories);
-        decide::startable(view, &self.shared.config.name, &running, |name| repositories.has(name), is_down)
+        let (running, repositories) = (self.running.keys().copied().collect(), &self.host.repositories);
+        decide::startable(view, &self.host.gateway, &running, |name| repositories.has(name), is_down)
     }
 
     /// The gateways that have jobs and are down. Asks the leader only if this gateway could take over a job.
     async fn down_gateways(&self, view: &ClusterView) -> Vec<String> {
         let mut others: Vec<String> =
             self.startable(view, |_| true).iter().filter_map(|job| job.gateway.clone()).collect();
-        others.retain(|gateway| *gateway != self.shared.config.name);
+        others.retain(|gateway| *gateway != self.host.gateway);
         if others.is_empty() {
             return others;
         }
-        let status = self.shared.control.status(false).await;
+        let status = self.host.control.status(false).await;
         others.retain(|gateway| status.as_ref().is_ok_and(|status| !is_new(status) && !is_up(status, gateway)));
         others
     }
 
     async fn start(&mut self, mut job: BackupJob) {
         if self.threads.is_none() {
-            match start_threads(&self.shared, &self.views) {
+            match start_threads(&self.host, &self.views) {
                 Ok(threads) => self.threads = Some(threads),
                 Err(error) => return tracing::error!(%error, "cannot start the threads for backup jobs"),
             }
         }
-        let gateway = self.shared.config.name.clone();
+        let gateway = self.host.gateway.clone();
         let report = JobReport { job: job.id, gateway: gateway.clone(), epoch: job.epoch, step: JobStep::Start };
         // Another gateway may have been quicker. After a lost answer, the next view shows whose job it is.
-        if self.shared.control.report_job(&report).await.is_err() {
+        if self.host.control.report_job(&report).await.is_err() {
             return;
         }
         let Some((runtime, context)) = &self.threads else { return };
@@ -124,7 +124,7 @@ impl Drop for Runner {
     }
 }
 
-fn start_threads(shared: &Shared, views: &ViewReceiver) -> io::Result<(Runtime, Arc<Context>)> {
+fn start_threads(host: &BackupHost, views: &ViewReceiver) -> io::Result<(Runtime, Arc<Context>)> {
     // On Linux, both calls are about the calling thread. A thread that keeps its priority only competes more.
     let nice = getpriority_process(None).unwrap_or(0) + NICENESS;
     let runtime = Builder::new_multi_thread()
@@ -134,12 +134,12 @@ fn start_threads(shared: &Shared, views: &ViewReceiver) -> io::Result<(Runtime, 
         .on_thread_start(move || _ = setpriority_process(None, nice))
         .enable_all()
         .build()?;
-    let config = ControlConfig { tls: shared.control.tls().clone(), ..ControlConfig::new(shared.control.members()) };
+    let config = ControlConfig { tls: host.control.tls().clone(), ..ControlConfig::new(host.control.members()) };
     let context = Context {
         control: ControlClient::new(config),
-        repositories: Repositories::new(&shared.config),
+        repositories: host.repositories.unopened(),
         views: views.clone(),
-        asked: shared.repository_asked.subscribe(),
+        asked: host.repository_asked.subscribe(),
         updates: Semaphore::new(MAX_UPDATES),
     };
     Ok((runtime, Arc::new(context)))
@@ -147,7 +147,7 @@ fn start_threads(shared: &Shared, views: &ViewReceiver) -> io::Result<(Runtime, 
 
 /// Releases the holds that are no longer needed, and forgets removed repositories. Every gateway that has the repository
 /// does this, so it also happens after the holder's gateway has died.
-async fn clean_up(shared: Arc<Shared>, mut views: ViewReceiver) {
+async fn clean_up(host: Arc<BackupHost>, mut views: ViewReceiver) {
     let mut previous = views.borrow_and_update();
     let mut held = decide::holds(&previous);
     let mut releases = JoinSet::new();
@@ -156,23 +156,23 @@ async fn clean_up(shared: Arc<Shared>, mut views: ViewReceiver) {
         let view = views.borrow_and_update();
         let needed = decide::holds(&view);
         for hold in held.difference(&needed) {
-            releases.spawn(release(shared.clone(), hold.clone()));
+            releases.spawn(release(host.clone(), hold.clone()));
         }
         while releases.try_join_next().is_some() {}
         for name in previous.backups.repositories.keys().filter(|name| !view.backups.repositories.contains_key(*name)) {
-            shared.repositories.forget(name);
+            host.repositories.forget(name);
         }
         (previous, held) = (view, needed);
     }
 }
 
-async fn release(shared: Arc<Shared>, hold: Hold) {
+async fn release(host: Arc<BackupHost>, hold: Hold) {
     for _ in 0..RELEASE_ATTEMPTS {
-        if !shared.repositories.has(&hold.repository) {
+        if !host.repositories.has(&hold.repository) {
             return;
         }
         let released = async {
-            let repository = shared.repositories.open(&hold.repository).await?;
+            let repository = host.repositories.open(&hold.repository).await?;
             repository.release(hold.cluster, BackupId(hold.backup), hold.holder).await
         };
         // Read-only credentials have written no hold.

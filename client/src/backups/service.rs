@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use client_backup::{Error, NotPromotable};
+use client_backup::{Error, NotPromotable, convert};
 use proto::cluster::{BackupList, PromotionQuery};
 use proto::convert::{from_document, to_document};
 use proto::pb::repositories_server::{Repositories, RepositoriesServer};
@@ -11,19 +11,18 @@ use proto::pb::{ListBackupsRequest, RecordPromotionRequest, RepositoryReply};
 use serde::Serialize;
 use tonic::{Request, Response, Status};
 
-use super::convert;
-use crate::gateway::Shared;
+use super::BackupHost;
 
 /// How long a question may take. A first listing reads every marker.
 const LIST_TIMEOUT: Duration = Duration::from_secs(120);
 /// A forced promotion goes on without the repository after this time.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(in crate::gateway) struct Service(Arc<Shared>);
+pub(crate) struct Service(Arc<BackupHost>);
 
 impl Service {
-    pub(in crate::gateway) fn server(shared: Arc<Shared>) -> RepositoriesServer<Self> {
-        RepositoriesServer::new(Self(shared))
+    pub(crate) fn server(host: Arc<BackupHost>) -> RepositoriesServer<Self> {
+        RepositoriesServer::new(Self(host))
     }
 
     async fn list(&self, request: ListBackupsRequest) -> Result<BackupList, Error> {

@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use client_backup::{Backup, BackupId, BackupRequest, Base, Error, Reader, Reply, Repository, Source};
+use client_backup::{Backup, BackupId, BackupRequest, Base, Error, Reader, Reply, Repository, Source, convert};
 use proto::cluster::{BackupRef, HeldSnapshot, JobWork, Schedule};
 use proto::id::{ClusterId, VolumeId};
 use proto::size;
 use uuid::Uuid;
 
 use super::attempt::{Attempt, Outcome};
+use super::decide;
 use super::volumes::{self, Filler, SnapshotSource, classify};
-use super::{convert, decide};
 
 pub(super) fn run(attempt: &Attempt) -> Reply<'_, Outcome> {
     Box::pin(async move {

@@ -21,7 +21,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use zeroize::Zeroizing;
 
-use super::{RepositorySettings, Shared, backups};
+use super::{RepositorySettings, Shared};
+use crate::backups;
 use crate::crypt::{KEY_BYTES, VolumeKey, forbid_core_dumps};
 
 /// The socket's name in the state directory.
@@ -184,7 +185,7 @@ async fn serve(shared: Arc<Shared>, mut stream: UnixStream) -> io::Result<()> {
         Request::Unlock { name, volume, key, is_new } => (name, unlock(&shared, name, *volume, key, *is_new).await),
         Request::Lock { name, force, forget } => (name, lock(&shared, name, *force, *forget).await),
         Request::AddRepository { name, settings } => {
-            let added = Box::pin(backups::add_repository(&shared, name, settings)).await;
+            let added = Box::pin(backups::add_repository(&shared.backups, name, settings)).await;
             (name, added.map(|key_id| repository_key = key_id))
         }
     };

@@ -4,41 +4,31 @@
 //! - `run` (here): registers the gateway, follows the metadata and keeps one owner task per volume to serve;
 //! - [`decide`]: pure decisions on the cluster's responses;
 //! - `owner`: the successive sessions of one volume: open, serve, close;
-//! - `partner`: the fronts of volumes with two gateways, and take-overs; `link_listener`, `forwarding`: their links;
+//! - `partner`: the fronts of volumes with two gateways, and take-overs;
 //! - [`session`]: the control-plane steps of a session, shared with the client library;
 //! - `front_end`: the protocols through which hosts reach the volumes;
 //! - `access`: the volumes' access lists and CHAP secrets;
 //! - `floating`: holds the floating addresses of the volumes that it owns;
 //! - `keys`: the keys of encrypted volumes, which arrive through the [`local`] socket;
-//! - `backups`: backup jobs, standbys and live restores, with the keys of their repositories;
-//! - `lease`: renews the leases of all sessions in one request (R3);
-//! - `report`: what those requests tell the leader about each volume;
 //! - `remote`: the calls and the portal of a gateway that accepts no inbound connection;
-//! - `scrub`: runs a volume's scheduled scrub;
-//! - `threads`: the threads that run volumes, their links and their hosts' connections;
 //! - `observer`: samples the live statistics;
 //! - `service`: the gRPC service for the command line.
+//!
+//! Nothing here runs for every request. The volumes' threads and the links between gateways are in `client_session::gateway`.
 
 mod access;
-pub(crate) mod backups;
 mod config;
 pub mod decide;
 mod floating;
-mod forwarding;
 mod front_end;
 mod keys;
-pub(crate) mod lease;
-mod link_listener;
 pub mod local;
 mod observer;
 mod owner;
 mod partner;
 mod remote;
-mod report;
-mod scrub;
 mod service;
 pub mod session;
-mod threads;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -47,6 +37,8 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use client_export::table::SessionTable;
+use client_session::gateway::{forwarding, link_listener, tasks, threads};
+use client_session::session::{lease, unix_ms};
 use futures::future::BoxFuture;
 use proto::cluster::{ClusterView, GatewayInfo, Principal, VolumeInfo};
 use proto::id::VolumeId;
@@ -58,13 +50,17 @@ use proto::runtime::address;
 use proto::tls::{Enrol, Tls};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinHandle;
+use tonic::service::Routes;
 
 use self::decide::Want;
+use crate::backups::{self, BackupHost};
 use crate::control::{ControlClient, ControlConfig, ViewReceiver};
 use crate::iscsi::server::{PendingTargets, Portal, Registry};
 
 #[doc(hidden)]
-pub use backups::{RepositorySettings, convert::backup_list};
+pub use crate::backups::RepositorySettings;
+#[doc(hidden)]
+pub use client_backup::convert::backup_list;
 pub use config::{GatewayConfig, GatewayError};
 pub use keys::UnlockConfig;
 pub use observer::Observer;
@@ -91,9 +87,7 @@ struct Shared {
     registry: Registry,
     access: Arc<access::Access>,
     keys: keys::Keys,
-    repositories: backups::Repositories,
-    /// Changes when a command has used a repository, so that waiting jobs look at it now.
-    repository_asked: watch::Sender<()>,
+    backups: Arc<BackupHost>,
     threads: Arc<threads::Threads>,
     /// Open sessions, by volume.
     sessions: Mutex<BTreeMap<VolumeId, owner::OpenSession>>,
@@ -172,7 +166,7 @@ pub async fn run_observed<F: Future<Output = ()>>(
     gateway.await
 }
 
-/// The box makes this crate compile the data path. Otherwise each caller compiles it, with the caller's optimisation.
+/// The box makes this crate compile the gateway. Otherwise each caller compiles it again.
 fn run_boxed(
     tls: Tls,
     config: GatewayConfig,
@@ -221,14 +215,14 @@ async fn serve(
     if let Some(nvme) = nvme {
         front_ends.0.push(Box::new(nvme));
     }
+    let control = ControlClient::new(ControlConfig { tls: tls.clone(), ..ControlConfig::new(config.members.clone()) });
     let shared = Arc::new(Shared {
-        control: ControlClient::new(ControlConfig { tls: tls.clone(), ..ControlConfig::new(config.members.clone()) }),
         access: access::Access::new(config.name.clone(), table, local_policy),
         front_ends,
         nvme_port: config.nvme_addr().ok().map(|addr| addr.port()),
         keys: keys::Keys::open(&config)?,
-        repositories: backups::Repositories::new(&config),
-        repository_asked: watch::Sender::default(),
+        backups: Arc::new(BackupHost::new(config.name.clone(), config.state.clone(), control.clone())),
+        control,
         registry,
         threads,
         sessions: Mutex::default(),
@@ -252,20 +246,14 @@ async fn serve(
     };
     let portal = tokio::spawn(portal.run(stopped(stopping.clone())));
     let nvme_ports = nvme_ports.map(|ports| tokio::spawn(ports.run(stopped(stopping.clone()))));
-    let service = GatewayServer::new(service::Service::new(shared.clone()));
-    let incoming = tls.incoming(listener);
-    let service = tokio::spawn(
-        tonic::transport::Server::builder()
-            .layer(tls.guard())
-            .add_service(Enrol::server(tls, principal))
-            .add_service(service)
-            // The servers own the CA, so they could pose as a remote gateway's partner and read its plaintext.
-            .add_optional_service((!shared.config.remote).then(|| forwarding::Service::server(shared.clone())))
-            .add_service(backups::Service::server(shared.clone()))
-            .add_service(GatewayStatisticsServer::new(Observer(shared.clone())))
-            .add_service(InitiatorsServer::from_arc(shared.access.clone()))
-            .serve_with_incoming_shutdown(incoming, stopped(stopping.clone())),
-    );
+    let routes = Routes::new(Enrol::server(tls.clone(), principal))
+        .add_service(GatewayServer::new(service::Service::new(shared.clone())))
+        .add_service(backups::Service::server(shared.backups.clone()))
+        .add_service(GatewayStatisticsServer::new(Observer(shared.clone())))
+        .add_service(InitiatorsServer::from_arc(shared.access.clone()));
+    // The servers own the CA, so they could pose as a remote gateway's partner and read its plaintext.
+    let forwarding = (!shared.config.remote).then(|| forwarding_service(shared.clone()));
+    let service = tasks::spawn_server(&tls, listener, routes, forwarding, Box::pin(stopped(stopping.clone())));
     // A floating address would open a remote gateway's portal to the network, at the servers' request.
     let floating = floating::follow(shared.clone(), portal_addr, stopped(stopping.clone()));
     let floating = (!shared.config.remote).then(|| tokio::spawn(floating));
@@ -293,6 +281,16 @@ async fn serve(
     secrets.abort();
     host_reports.abort();
     Ok(())
+}
+
+fn forwarding_service(shared: Arc<Shared>) -> forwarding::Service {
+    forwarding::Service {
+        gateway: shared.config.name.clone(),
+        tls: shared.control.tls().clone(),
+        registry: shared.registry.clone(),
+        listeners: shared.link_listeners.clone(),
+        is_open: Box::new(move |volume| shared.sessions().contains_key(&volume)),
+    }
 }
 
 async fn renew_leases(shared: Arc<Shared>) {
@@ -377,7 +375,7 @@ async fn follow(
     let _ = shared.views.set(views.clone());
     tracing::info!(gateway = %shared.config.name, %portal, %listen, "serving");
     let _unlocking = keys::unlock_configured(shared, &views);
-    let _jobs = backups::start(shared, &views);
+    let _jobs = backups::start(&shared.backups, &views);
     let (mut first, mut keys) = (true, shared.keys.watch());
     loop {
         let is_known = reconcile(shared, &views.borrow_and_update(), &views, owners, &mut first);
@@ -453,9 +451,4 @@ async fn close(shared: &Arc<Shared>, owners: BTreeMap<VolumeId, OwnerTask>) {
         let open: Vec<_> = shared.sessions().keys().map(ToString::to_string).collect();
         tracing::warn!(volumes = open.join(", "), "not closed in time; the next session reconciles them");
     }
-}
-
-fn unix_ms() -> u64 {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    since.map_or(0, |d| d.as_millis() as u64)
 }

@@ -12,9 +12,8 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Response, Status};
 
+use super::Shared;
 use super::owner::OpenSession;
-use super::report::Reporter;
-use super::{Shared, unix_ms};
 use crate::clock::{now_ms, now_us};
 use crate::volume::VolumeCommand;
 
@@ -70,7 +69,7 @@ impl Observer {
             match timeout_at(deadline, counters).await {
                 Ok(Ok(counted)) => {
                     let now = now_ms();
-                    let report = lease.renewal(&mut Reporter::new(now, unix_ms()), now).0.report;
+                    let report = lease.report(now);
                     let initiators = initiators.remove(&target.to_lowercase()).unwrap_or_default();
                     sample.volumes.push(VolumeSample { report: report.unwrap_or_default(), initiators, ..counted });
                 }

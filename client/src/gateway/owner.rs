@@ -5,18 +5,20 @@ use std::sync::Arc;
 
 use client_engine::owner::{HostAction, SequenceInput, SequenceOutput, SessionEnd, SessionSequence};
 use client_export::logins::SessionStatus;
+use client_session::gateway::tasks;
+use client_session::session;
+use client_session::session::driver::{SessionDriver, SessionUser, VolumeSetup, wake_at};
+use client_session::session::lease::Lease;
 use futures::future::{Fuse, FutureExt};
 use proto::cluster::{ClusterView, OpenedSession, VolumeInfo};
 use proto::id::{Epoch, VolumeId};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::backups::LiveOrigin;
+use super::Shared;
 use super::decide::{self, Want};
 use super::front_end::ExportHandle;
 use super::keys::SessionKey;
-use super::lease::Lease;
-use super::session::driver::{SessionDriver, SessionUser, VolumeSetup, wake_at};
-use super::{Shared, session};
+use crate::backups::LiveOrigin;
 use crate::clock::now_ms;
 use crate::control::{ControlError, ViewReceiver};
 use crate::origin::Fetch;
@@ -143,7 +145,7 @@ async fn serve(
     let (tls, closer) = (shared.control.tls().clone(), commands.clone());
     shared.threads.spawn_volume(&opened.volume, move || async move {
         let volume = Volume::with_tls(config, events, tls);
-        let running = tokio::task::spawn_local(volume.clone().run(command_receiver));
+        let running = tasks::spawn_volume(volume.clone(), command_receiver);
         tokio::select! {
             biased;
             () = pending.serve(volume, move || _ = closer.send(VolumeCommand::Close)) => {}
@@ -199,7 +201,7 @@ impl SessionUser for Hosts<'_> {
     fn fetch(&mut self, fetch: Fetch) {
         let Some(restore) = &self.opened.volume.snapshots.restore else { return };
         let session = (self.opened.volume.id, self.opened.epoch);
-        let start = || LiveOrigin::new(self.shared.clone(), session, restore, self.commands.clone());
+        let start = || LiveOrigin::new(self.shared.backups.clone(), session, restore, self.commands.clone());
         self.origin.get_or_insert_with(start).fetch(fetch);
     }
 

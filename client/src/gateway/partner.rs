@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use client_session::gateway::link_listener::Ends;
+use client_session::gateway::{forwarding, tasks};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use proto::cluster::{ClusterView, Protocol, VolumeInfo, VolumeState};
@@ -15,8 +17,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use super::link_listener::Ends;
-use super::{Shared, forwarding};
+use super::Shared;
 use crate::clock::now_ms;
 use crate::control::ViewReceiver;
 use crate::forward::{LinkState, Observation, Standby, TakeOver, is_unheard};
@@ -117,9 +118,7 @@ struct Partner {
 async fn serve(shared: Arc<Shared>, volume: VolumeInfo, iqn: String, views: ViewReceiver, stop: oneshot::Receiver<()>) {
     let ((commands, received), (logins, arriving)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
     let (state, link) = watch::channel(None);
-    let (target, info) = (iqn.clone(), super::decide::device_info(&volume));
-    let initiator_timeout = volume.options.failover.initiator_timeout();
-    shared.threads.spawn(volume.id, move || front::run(target, info, initiator_timeout, arriving, received, state));
+    tasks::spawn_front(&shared.threads, &volume, iqn.clone(), arriving, received, state);
     let partner = Partner {
         shared,
         volume: volume.id,
@@ -184,7 +183,9 @@ impl Partner {
             let remote = async {
                 if let Some(owner) = self.as_partner(&view).and_then(|volume| view.gateway(volume.export.as_ref()?)) {
                     let (volume, owner_name) = (&self.name, &owner.name);
-                    match forwarding::dial(&self.shared, owner, self.volume).await {
+                    match forwarding::dial(self.shared.control.tls(), &self.shared.config.name, owner, self.volume)
+                        .await
+                    {
                         Ok(ends) => {
                             tracing::info!(
                                 volume,

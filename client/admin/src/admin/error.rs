@@ -2,12 +2,11 @@
 
 use std::fmt;
 
+use client_control::control::ControlError;
+use client_engine::crypt::KeyError;
 use proto::cluster::{ClusterView, ObjectKind, Refusal};
 use proto::level::FeatureLevel;
 use proto::size;
-
-use crate::control::ControlError;
-use crate::crypt::KeyError;
 
 /// The result of an operation.
 pub type Result<T = ()> = std::result::Result<T, Error>;

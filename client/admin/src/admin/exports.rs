@@ -2,6 +2,10 @@
 
 use std::time::Duration;
 
+use client_control::control::ControlError;
+use client_iscsi::initiator::{self, Options, Session};
+use client_iscsi::iscsi::login;
+use client_session::session::decide::old_lease_until;
 use proto::cluster::*;
 use proto::level::FeatureLevel;
 use tokio::net::TcpStream;
@@ -12,10 +16,6 @@ use super::error::require_level;
 use super::gateways::GONE_AFTER;
 use super::state::{self, Owner, SILENT_AFTER_MS, is_up};
 use super::{Admin, Change, Error, ErrorKind, Event, GatewayRequest, Operation, PartnerRequest, Result, Step, Warning};
-use crate::control::ControlError;
-use crate::gateway::decide::old_lease_until;
-use crate::initiator::{self, Options, Session};
-use crate::iscsi::login;
 
 /// Timeout for a gateway to open or close a volume, which may include waiting for a lease to expire.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(40);
@@ -301,7 +301,7 @@ async fn accepts_login(
     let is_heard = is_heard(status, volume, waited);
     // Another host's loopback portal would lead to a gateway on this host.
     let Some(portal) = portal.filter(|_| host.reaches(gateway.reach())) else { return is_heard };
-    let initiator = crate::iscsi::server::PROBE_NAME.to_owned();
+    let initiator = client_iscsi::iscsi::server::PROBE_NAME.to_owned();
     let options = Options { initiator, login_timeout: LOGIN_TIMEOUT, ..Options::new(status.view.iqn(&volume.name)) };
     match Session::connect(portal, &options).await {
         Ok(session) => {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use client_control::control::ControlError;
 use proto::cluster::*;
 use proto::id::NodeId;
 use proto::level::FeatureLevel;
@@ -9,7 +10,6 @@ use tokio::time::Instant;
 
 use super::state::{self, Owner, is_member_up};
 use super::{Admin, Error, ErrorKind, Operation, Result, Step};
-use crate::control::ControlError;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// How long to wait at the end for nodes to free the old replicas, and for owners to report the new ones.

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use client_engine::crypt::{Secret, VolumeKey};
 use proto::cluster::{EncryptionChange, EncryptionOptions, KdfCost, MAX_KEY_SLOTS, OptionsChange, VolumeInfo};
 
 use super::{Admin, Error, ErrorKind, Operation, Result};
-use crate::crypt::{Secret, VolumeKey};
 
 /// The number that the volume's next slot gets.
 pub fn free_key_slot(volume: &VolumeInfo) -> Result<u32> {

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use client_control::control::ControlError;
 use proto::cluster::*;
 use proto::id::NodeId;
 use proto::level::FeatureLevel;
 
 use super::error::require_level;
 use super::{Admin, Change, Error, ErrorKind, Operation, Result, state};
-use crate::control::ControlError;
 
 /// How long the members may take to carry out a committed change.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);

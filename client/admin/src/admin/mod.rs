@@ -47,6 +47,7 @@ mod tests;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use client_control::control::ControlClient;
 use futures::future::BoxFuture;
 use proto::cluster::{ClusterStatus, VolumeInfo};
 use proto::id::ClusterId;
@@ -76,7 +77,6 @@ pub use self::upgrade::{Upgraded, complete_software, highest_level};
 pub use self::verify::{Difference, Found, volume_byte};
 pub use self::volumes::CreateVolume;
 pub use self::wait::{Change, POLL_INTERVAL};
-use crate::control::ControlClient;
 
 /// A running operation. Dropping it ends the wait, but does not undo what the cluster has accepted.
 ///

@@ -1,3 +1,4 @@
+use client_control::control::ControlError;
 use proto::cluster::*;
 use proto::id::*;
 use proto::level::FeatureLevel;
@@ -5,7 +6,6 @@ use uuid::Uuid;
 
 use super::gateways::Unanswered;
 use super::*;
-use crate::control::ControlError;
 
 const NOW_MS: u64 = 100_000;
 

@@ -27,6 +27,7 @@ use self::adopt::Adopter;
 use self::batch::{Copier, Known};
 use self::changes::Changes;
 use self::packer::Packer;
+use crate::Reply;
 use crate::blobs::Blobs;
 use crate::format::names::{Holder, Name};
 use crate::format::pack::{MAX_BLOB_BYTES, PackId};
@@ -88,18 +89,20 @@ impl Repository {
     /// # Errors
     /// [`Error::Promoted`], and those of the store, the sources and the coordinator. Damage to the parent fails this job, and
     /// is recorded so that the next job does not depend on it.
-    pub async fn backup(
-        &self,
+    pub fn backup<'a>(
+        &'a self,
         request: BackupRequest,
-        coordinator: &dyn Coordinator,
-        progress: &Progress,
-    ) -> Result<Backup, Error> {
-        let blobs = Blobs::new(self, request.cluster);
-        let result = async { Job::start(&request, &blobs, coordinator, progress).await?.run().await }.boxed().await;
-        if let Err(error) = &result {
-            blobs.record_damage(error).await;
-        }
-        result
+        coordinator: &'a dyn Coordinator,
+        progress: &'a Progress,
+    ) -> Reply<'a, Backup> {
+        Box::pin(async move {
+            let blobs = Blobs::new(self, request.cluster);
+            let result = async { Job::start(&request, &blobs, coordinator, progress).await?.run().await }.boxed().await;
+            if let Err(error) = &result {
+                blobs.record_damage(error).await;
+            }
+            result
+        })
     }
 }
 

@@ -26,6 +26,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use client_block::clock::now_ms;
+use futures::future::BoxFuture;
 use proto::cluster::*;
 use proto::convert::{BadMessage, status_to_refusal};
 use proto::id::*;
@@ -42,7 +44,6 @@ use tonic::transport::Channel;
 use uuid::Uuid;
 
 use super::route::{Route, Routes};
-use crate::clock::now_ms;
 
 /// A delay between attempts is half the sum of the earlier delays, within these limits. A new leader is thus found soon.
 const MIN_BACK_OFF: Duration = Duration::from_millis(20);
@@ -131,6 +132,9 @@ impl ControlError {
         )
     }
 }
+
+/// A request in progress. It is boxed so that its gRPC code is compiled once, in this crate, and not again in every caller.
+pub(super) type Reply<'a, T> = BoxFuture<'a, Result<T, ControlError>>;
 
 /// A channel to a member that adds the routing headers.
 pub type Via = InterceptedService<Channel, RoutingHeaders>;
@@ -240,7 +244,8 @@ impl ControlClient {
         self.inner.config.deadline
     }
 
-    pub(crate) fn members(&self) -> Vec<String> {
+    #[doc(hidden)]
+    pub fn members(&self) -> Vec<String> {
         self.known().addrs.clone()
     }
 
@@ -280,7 +285,8 @@ impl ControlClient {
     }
 
     /// The highest revision seen in any answer.
-    pub(crate) fn revision(&self) -> u64 {
+    #[doc(hidden)]
+    pub fn revision(&self) -> u64 {
         self.inner.revision.load(Ordering::Relaxed)
     }
 
@@ -396,7 +402,7 @@ impl ControlClient {
             }
             Err(why) => return Ok(Tried::Redirected(None, why)),
         };
-        let timeout = timeout.min(self.inner.config.try_timeout) + crate::link::congestion_delay();
+        let timeout = timeout.min(self.inner.config.try_timeout) + client_engine::link::congestion_delay();
         match tokio::time::timeout(timeout, ask(channel)).await {
             Err(_) => Ok(Tried::Doubt("no answer in time".into(), false)),
             Ok(Ok(answer)) => Ok(Tried::Answered(answer.into_inner())),
@@ -425,23 +431,25 @@ impl ControlClient {
     ///
     /// # Errors
     /// When no member answers.
-    pub async fn new_request(&self) -> Result<RequestId, ControlError> {
-        if self.revision() == 0 {
-            self.renew_once().await;
-            let answer = self
-                .ask(self.inner.config.deadline, |channel| async move {
-                    AdminClient::new(channel).identify(pb::IdentifyRequest {}).await
-                })
-                .await?;
-            self.saw(answer.revision);
-            // Any member answers Identify. If it names another member as the leader, use that one from now on.
-            let mut known = self.known();
-            let by = known.routes.leader(now_ms()).filter(|by| !by.relayed && by.member != answer.leader_addr);
-            if let Some(by) = by.filter(|_| !answer.leader_addr.is_empty()) {
-                known.routes.named(&by, Some(answer.leader_addr));
+    pub fn new_request(&self) -> Reply<'_, RequestId> {
+        Box::pin(async move {
+            if self.revision() == 0 {
+                self.renew_once().await;
+                let answer = self
+                    .ask(self.inner.config.deadline, |channel| async move {
+                        AdminClient::new(channel).identify(pb::IdentifyRequest {}).await
+                    })
+                    .await?;
+                self.saw(answer.revision);
+                // Any member answers Identify. If it names another member as the leader, use that one from now on.
+                let mut known = self.known();
+                let by = known.routes.leader(now_ms()).filter(|by| !by.relayed && by.member != answer.leader_addr);
+                if let Some(by) = by.filter(|_| !answer.leader_addr.is_empty()) {
+                    known.routes.named(&by, Some(answer.leader_addr));
+                }
             }
-        }
-        Ok(RequestId { id: Uuid::new_v4(), since: self.revision() })
+            Ok(RequestId { id: Uuid::new_v4(), since: self.revision() })
+        })
     }
 
     fn checked<T, P>(&self, from: P) -> Result<T, ControlError>
@@ -467,15 +475,17 @@ impl ControlClient {
     ///
     /// # Errors
     /// See [`ControlError`].
-    pub async fn register_gateway(&self, gateway: GatewayInfo) -> Result<u64, ControlError> {
-        let request = self.new_request().await?;
-        let message = pb::RegisterGatewayRequest { request: Some(request.into()), gateway: Some(gateway.into()) };
-        let deadline = self.inner.config.deadline;
-        let done = self.ask(deadline, |c| {
-            let message = message.clone();
-            async move { ControlStub::new(c).register_gateway(message).await }
-        });
-        Ok(self.done(done.await?))
+    pub fn register_gateway(&self, gateway: GatewayInfo) -> Reply<'_, u64> {
+        Box::pin(async move {
+            let request = self.new_request().await?;
+            let message = pb::RegisterGatewayRequest { request: Some(request.into()), gateway: Some(gateway.into()) };
+            let deadline = self.inner.config.deadline;
+            let done = self.ask(deadline, |c| {
+                let message = message.clone();
+                async move { ControlStub::new(c).register_gateway(message).await }
+            });
+            Ok(self.done(done.await?))
+        })
     }
 
     /// Opens the volume for this gateway under a new epoch (R1).
@@ -483,28 +493,30 @@ impl ControlClient {
     /// # Errors
     /// [`Refusal::InUse`] while another gateway's lease may live and `take_over` is not set;
     /// [`Refusal::WrongState`] unless the volume is ready; otherwise see [`ControlError`].
-    pub async fn open_session(
-        &self,
+    pub fn open_session<'a>(
+        &'a self,
         request: RequestId,
         volume: VolumeId,
-        gateway: &str,
+        gateway: &'a str,
         take_over: bool,
-    ) -> Result<OpenedSession, ControlError> {
-        let message = pb::OpenSessionRequest {
-            request: Some(request.into()),
-            volume: volume.into(),
-            gateway: gateway.into(),
-            take_over,
-            software: Some(Software::current().into()),
-        };
-        let answer = self
-            .ask(self.inner.config.deadline, |c| {
-                let message = message.clone();
-                async move { ControlStub::new(c).open_session(message).await }
-            })
-            .await?;
-        self.saw(answer.revision);
-        self.checked(answer)
+    ) -> Reply<'a, OpenedSession> {
+        Box::pin(async move {
+            let message = pb::OpenSessionRequest {
+                request: Some(request.into()),
+                volume: volume.into(),
+                gateway: gateway.into(),
+                take_over,
+                software: Some(Software::current().into()),
+            };
+            let answer = self
+                .ask(self.inner.config.deadline, |c| {
+                    let message = message.clone();
+                    async move { ControlStub::new(c).open_session(message).await }
+                })
+                .await?;
+            self.saw(answer.revision);
+            self.checked(answer)
+        })
     }
 
     /// Closes the session. The caller promises to send nothing more to a replica or initiator under it. `clean` also
@@ -512,20 +524,16 @@ impl ControlClient {
     ///
     /// # Errors
     /// [`Refusal::Superseded`] when `epoch` is not the open session's; otherwise see [`ControlError`].
-    pub async fn close_session(
-        &self,
-        request: RequestId,
-        volume: VolumeId,
-        epoch: Epoch,
-        clean: bool,
-    ) -> Result<u64, ControlError> {
-        let message =
-            pb::CloseSessionRequest { request: Some(request.into()), volume: volume.into(), epoch: epoch.0, clean };
-        let done = self.ask(self.inner.config.deadline, |c| {
-            let message = message.clone();
-            async move { ControlStub::new(c).close_session(message).await }
-        });
-        Ok(self.done(done.await?))
+    pub fn close_session(&self, request: RequestId, volume: VolumeId, epoch: Epoch, clean: bool) -> Reply<'_, u64> {
+        Box::pin(async move {
+            let message =
+                pb::CloseSessionRequest { request: Some(request.into()), volume: volume.into(), epoch: epoch.0, clean };
+            let done = self.ask(self.inner.config.deadline, |c| {
+                let message = message.clone();
+                async move { ControlStub::new(c).close_session(message).await }
+            });
+            Ok(self.done(done.await?))
+        })
     }
 
     /// Renews the leases of all this gateway's sessions (R3). It is also the gateway's heartbeat, even with no session.
@@ -534,25 +542,27 @@ impl ControlClient {
     ///
     /// # Errors
     /// See [`ControlError`]; refused sessions are results, not errors.
-    pub async fn renew_leases(
-        &self,
-        gateway: &str,
+    pub fn renew_leases<'a>(
+        &'a self,
+        gateway: &'a str,
         sessions: Vec<SessionRenewal>,
         deadline: Duration,
-    ) -> Result<Renewals, ControlError> {
-        let message = pb::RenewLeaseRequest {
-            gateway: gateway.into(),
-            sessions: sessions.into_iter().map(Into::into).collect(),
-            software: Some(Software::current().into()),
-        };
-        let answer = self
-            .ask(deadline, |c| {
-                let message = message.clone();
-                async move { ControlStub::new(c).renew_lease(message).await }
-            })
-            .await?;
-        self.saw(answer.revision);
-        self.checked(answer)
+    ) -> Reply<'a, Renewals> {
+        Box::pin(async move {
+            let message = pb::RenewLeaseRequest {
+                gateway: gateway.into(),
+                sessions: sessions.into_iter().map(Into::into).collect(),
+                software: Some(Software::current().into()),
+            };
+            let answer = self
+                .ask(deadline, |c| {
+                    let message = message.clone();
+                    async move { ControlStub::new(c).renew_lease(message).await }
+                })
+                .await?;
+            self.saw(answer.revision);
+            self.checked(answer)
+        })
     }
 
     /// Changes a mirror's in-sync set from version `expected` to `members` (sorted here) (R2). While the error is
@@ -560,7 +570,7 @@ impl ControlClient {
     ///
     /// # Errors
     /// [`Refusal::Superseded`] and [`Refusal::SetChanged`] with the current state; otherwise see [`ControlError`].
-    pub async fn change_set(
+    pub fn change_set(
         &self,
         request: RequestId,
         volume: VolumeId,
@@ -569,47 +579,47 @@ impl ControlClient {
         expected: SetVersion,
         mut members: Vec<ReplicaId>,
         mut awaited: Vec<ReplicaId>,
-    ) -> Result<InSyncSet, ControlError> {
-        members.sort_unstable();
-        awaited.sort_unstable();
-        let message = pb::ChangeSetRequest {
-            request: Some(request.into()),
-            volume: volume.into(),
-            mirror: mirror.into(),
-            epoch: epoch.0,
-            expected: expected.0,
-            members: members.into_iter().map(Into::into).collect(),
-            awaited: awaited.into_iter().map(Into::into).collect(),
-        };
-        let answer = self
-            .ask(self.inner.config.deadline, |c| {
-                let message = message.clone();
-                async move { ControlStub::new(c).change_set(message).await }
-            })
-            .await?;
-        self.saw(answer.revision);
-        let current =
-            answer.current.ok_or_else(|| self.bad(BadMessage { field: "current set", why: "is missing".into() }))?;
-        self.checked(current)
+    ) -> Reply<'_, InSyncSet> {
+        Box::pin(async move {
+            members.sort_unstable();
+            awaited.sort_unstable();
+            let message = pb::ChangeSetRequest {
+                request: Some(request.into()),
+                volume: volume.into(),
+                mirror: mirror.into(),
+                epoch: epoch.0,
+                expected: expected.0,
+                members: members.into_iter().map(Into::into).collect(),
+                awaited: awaited.into_iter().map(Into::into).collect(),
+            };
+            let answer = self
+                .ask(self.inner.config.deadline, |c| {
+                    let message = message.clone();
+                    async move { ControlStub::new(c).change_set(message).await }
+                })
+                .await?;
+            self.saw(answer.revision);
+            let current = answer
+                .current
+                .ok_or_else(|| self.bad(BadMessage { field: "current set", why: "is missing".into() }))?;
+            self.checked(current)
+        })
     }
 
     /// Records that this session has performed the requested forced recovery (R8).
     ///
     /// # Errors
     /// [`Refusal::Superseded`]; otherwise see [`ControlError`].
-    pub async fn finish_recovery(
-        &self,
-        request: RequestId,
-        volume: VolumeId,
-        epoch: Epoch,
-    ) -> Result<u64, ControlError> {
-        let message =
-            pb::FinishRecoveryRequest { request: Some(request.into()), volume: volume.into(), epoch: epoch.0 };
-        let done = self.ask(self.inner.config.deadline, |c| {
-            let message = message.clone();
-            async move { ControlStub::new(c).finish_recovery(message).await }
-        });
-        Ok(self.done(done.await?))
+    pub fn finish_recovery(&self, request: RequestId, volume: VolumeId, epoch: Epoch) -> Reply<'_, u64> {
+        Box::pin(async move {
+            let message =
+                pb::FinishRecoveryRequest { request: Some(request.into()), volume: volume.into(), epoch: epoch.0 };
+            let done = self.ask(self.inner.config.deadline, |c| {
+                let message = message.clone();
+                async move { ControlStub::new(c).finish_recovery(message).await }
+            });
+            Ok(self.done(done.await?))
+        })
     }
 
     // ---- administration ----
@@ -619,49 +629,52 @@ impl ControlClient {
     ///
     /// # Errors
     /// See [`ControlError`].
-    pub async fn status(&self, allow_stale: bool) -> Result<ClusterStatus, ControlError> {
-        self.status_of("", allow_stale).await
+    pub fn status(&self, allow_stale: bool) -> Reply<'_, ClusterStatus> {
+        Box::pin(async move { self.status_of("", allow_stale).await })
     }
 
     /// Like [`Self::status`]. Unless `only_volume` is empty, the answer may omit the volumes that have another name or id.
-    pub(crate) async fn status_of(&self, only_volume: &str, allow_stale: bool) -> Result<ClusterStatus, ControlError> {
-        self.renew_once().await;
-        let fresh = self
-            .ask(self.inner.config.deadline, |c| async move {
-                let mut admin = AdminClient::new(c).max_decoding_message_size(MAX_MESSAGE);
-                admin.status(pb::StatusRequest { stale: false, only_volume: only_volume.to_owned() }).await
-            })
-            .await;
-        let error = match fresh {
-            Ok(status) => {
-                let status = self.status_checked(status)?;
-                self.follow_rotation().await;
-                return Ok(status);
-            }
-            Err(error @ ControlError::NoAnswer { .. }) if allow_stale => error,
-            Err(error) => {
-                // Another process may have moved the identity to a new CA while this one was idle.
-                self.tls().reread().await;
-                return Err(error);
-            }
-        };
-        let addrs = self.known().addrs.clone();
-        let mut newest: Option<ClusterStatus> = None;
-        for addr in addrs {
-            let mut ask = |c| async move {
-                let mut admin = AdminClient::new(c).max_decoding_message_size(MAX_MESSAGE);
-                admin.status(pb::StatusRequest { stale: true, ..Default::default() }).await
+    #[doc(hidden)]
+    pub fn status_of<'a>(&'a self, only_volume: &'a str, allow_stale: bool) -> Reply<'a, ClusterStatus> {
+        Box::pin(async move {
+            self.renew_once().await;
+            let fresh = self
+                .ask(self.inner.config.deadline, |c| async move {
+                    let mut admin = AdminClient::new(c).max_decoding_message_size(MAX_MESSAGE);
+                    admin.status(pb::StatusRequest { stale: false, only_volume: only_volume.to_owned() }).await
+                })
+                .await;
+            let error = match fresh {
+                Ok(status) => {
+                    let status = self.status_checked(status)?;
+                    self.follow_rotation().await;
+                    return Ok(status);
+                }
+                Err(error @ ControlError::NoAnswer { .. }) if allow_stale => error,
+                Err(error) => {
+                    // Another process may have moved the identity to a new CA while this one was idle.
+                    self.tls().reread().await;
+                    return Err(error);
+                }
             };
-            if let Ok(Tried::Answered(status)) =
-                self.try_once(&Route::to(addr), self.inner.config.try_timeout, &mut ask).await
-            {
-                let status = self.status_checked(status)?;
-                if newest.as_ref().is_none_or(|best| status.applied > best.applied) {
-                    newest = Some(status);
+            let addrs = self.known().addrs.clone();
+            let mut newest: Option<ClusterStatus> = None;
+            for addr in addrs {
+                let mut ask = |c| async move {
+                    let mut admin = AdminClient::new(c).max_decoding_message_size(MAX_MESSAGE);
+                    admin.status(pb::StatusRequest { stale: true, ..Default::default() }).await
+                };
+                if let Ok(Tried::Answered(status)) =
+                    self.try_once(&Route::to(addr), self.inner.config.try_timeout, &mut ask).await
+                {
+                    let status = self.status_checked(status)?;
+                    if newest.as_ref().is_none_or(|best| status.applied > best.applied) {
+                        newest = Some(status);
+                    }
                 }
             }
-        }
-        newest.ok_or(error)
+            newest.ok_or(error)
+        })
     }
 
     fn status_checked(&self, status: pb::ClusterStatus) -> Result<ClusterStatus, ControlError> {
@@ -674,37 +687,41 @@ impl ControlClient {
     ///
     /// # Errors
     /// [`Refusal::NotFound`]; otherwise see [`ControlError`].
-    pub async fn volume_named(&self, name: &str) -> Result<VolumeInfo, ControlError> {
-        let status = self.status(false).await?;
-        let volume = status.view.volume_named(name).cloned();
-        volume.ok_or_else(|| ControlError::Refused(Refusal::not_found(ObjectKind::Volume, name)))
+    pub fn volume_named<'a>(&'a self, name: &'a str) -> Reply<'a, VolumeInfo> {
+        Box::pin(async move {
+            let status = self.status(false).await?;
+            let volume = status.view.volume_named(name).cloned();
+            volume.ok_or_else(|| ControlError::Refused(Refusal::not_found(ObjectKind::Volume, name)))
+        })
     }
 
     /// Creates a volume; its nodes then create the replicas. See [`Self::wait_volume_ready`].
     ///
     /// # Errors
     /// A refusal that names the cause; otherwise see [`ControlError`].
-    pub async fn create_volume(&self, spec: VolumeSpec) -> Result<VolumeInfo, ControlError> {
-        let request = self.new_request().await?;
-        let message = pb::CreateVolumeRequest {
-            request: Some(request.into()),
-            name: spec.name,
-            size: spec.size,
-            replicas: spec.replicas,
-            stripes: spec.stripes,
-            chunk_size: spec.chunk_size,
-            min_in_sync: spec.min_in_sync,
-            write_cache: spec.write_cache,
-            export: spec.export.unwrap_or_default(),
-            options: proto::convert::unless_default(spec.options),
-        };
-        let reply = self
-            .ask(self.inner.config.deadline, |c| {
-                let message = message.clone();
-                async move { AdminClient::new(c).create_volume(message).await }
-            })
-            .await?;
-        self.volume_reply(reply)
+    pub fn create_volume(&self, spec: VolumeSpec) -> Reply<'_, VolumeInfo> {
+        Box::pin(async move {
+            let request = self.new_request().await?;
+            let message = pb::CreateVolumeRequest {
+                request: Some(request.into()),
+                name: spec.name,
+                size: spec.size,
+                replicas: spec.replicas,
+                stripes: spec.stripes,
+                chunk_size: spec.chunk_size,
+                min_in_sync: spec.min_in_sync,
+                write_cache: spec.write_cache,
+                export: spec.export.unwrap_or_default(),
+                options: proto::convert::unless_default(spec.options),
+            };
+            let reply = self
+                .ask(self.inner.config.deadline, |c| {
+                    let message = message.clone();
+                    async move { AdminClient::new(c).create_volume(message).await }
+                })
+                .await?;
+            self.volume_reply(reply)
+        })
     }
 
     fn volume_reply(&self, reply: pb::VolumeReply) -> Result<VolumeInfo, ControlError> {
@@ -718,33 +735,35 @@ impl ControlClient {
     ///
     /// # Errors
     /// [`Refusal::NotFound`] when the volume is gone; [`ControlError::NoAnswer`] after `timeout`.
-    pub async fn wait_volume_ready(&self, volume: VolumeId, timeout: Duration) -> Result<VolumeInfo, ControlError> {
-        let settled = |volume: &VolumeInfo| {
-            let mut replicas = volume.mirrors.iter().flat_map(|mirror| &mirror.replicas);
-            volume.state != VolumeState::Creating || replicas.any(|replica| replica.failure.is_some())
-        };
-        let waited = tokio::time::timeout(timeout, async {
-            // A lagging member may not know the volume yet. Only a quorum read proves that it was deleted.
-            self.status(false).await?;
-            let least = self.revision();
-            let mut views = self.watch().await?;
-            loop {
-                let view = views.borrow_and_update().clone();
-                match view.volume(volume) {
-                    Some(found) if settled(found) => return Ok(found.clone()),
-                    None if view.revision >= least => {
-                        return Err(ControlError::Refused(Refusal::not_found(ObjectKind::Volume, volume)));
+    pub fn wait_volume_ready(&self, volume: VolumeId, timeout: Duration) -> Reply<'_, VolumeInfo> {
+        Box::pin(async move {
+            let settled = |volume: &VolumeInfo| {
+                let mut replicas = volume.mirrors.iter().flat_map(|mirror| &mirror.replicas);
+                volume.state != VolumeState::Creating || replicas.any(|replica| replica.failure.is_some())
+            };
+            let waited = tokio::time::timeout(timeout, async {
+                // A lagging member may not know the volume yet. Only a quorum read proves that it was deleted.
+                self.status(false).await?;
+                let least = self.revision();
+                let mut views = self.watch().await?;
+                loop {
+                    let view = views.borrow_and_update().clone();
+                    match view.volume(volume) {
+                        Some(found) if settled(found) => return Ok(found.clone()),
+                        None if view.revision >= least => {
+                            return Err(ControlError::Refused(Refusal::not_found(ObjectKind::Volume, volume)));
+                        }
+                        _ => views.changed().await,
                     }
-                    _ => views.changed().await,
                 }
-            }
-        });
-        waited.await.unwrap_or_else(|_| {
-            Err(ControlError::NoAnswer {
-                tried: self.known().addrs.join(", "),
-                waited_ms: timeout.as_millis() as u64,
-                last: "the volume is still being created".into(),
-                in_doubt: false,
+            });
+            waited.await.unwrap_or_else(|_| {
+                Err(ControlError::NoAnswer {
+                    tried: self.known().addrs.join(", "),
+                    waited_ms: timeout.as_millis() as u64,
+                    last: "the volume is still being created".into(),
+                    in_doubt: false,
+                })
             })
         })
     }
@@ -753,14 +772,16 @@ impl ControlClient {
     ///
     /// # Errors
     /// [`Refusal::Invalid`] while it exports a volume or has one open; otherwise see [`ControlError`].
-    pub async fn remove_gateway(&self, name: &str) -> Result<u64, ControlError> {
-        let request = self.new_request().await?;
-        let message = pb::RemoveGatewayRequest { request: Some(request.into()), name: name.into() };
-        let done = self.ask(self.inner.config.deadline, |c| {
-            let message = message.clone();
-            async move { AdminClient::new(c).remove_gateway(message).await }
-        });
-        Ok(self.done(done.await?))
+    pub fn remove_gateway<'a>(&'a self, name: &'a str) -> Reply<'a, u64> {
+        Box::pin(async move {
+            let request = self.new_request().await?;
+            let message = pb::RemoveGatewayRequest { request: Some(request.into()), name: name.into() };
+            let done = self.ask(self.inner.config.deadline, |c| {
+                let message = message.clone();
+                async move { AdminClient::new(c).remove_gateway(message).await }
+            });
+            Ok(self.done(done.await?))
+        })
     }
 
     /// Deletes a volume without an open session. Its name is free at once; nodes that are down delete their replicas
@@ -768,81 +789,91 @@ impl ControlClient {
     ///
     /// # Errors
     /// [`Refusal::InUse`] while a session is open; otherwise see [`ControlError`].
-    pub async fn delete_volume(&self, volume: VolumeId) -> Result<u64, ControlError> {
-        let request = self.new_request().await?;
-        let message = pb::DeleteVolumeRequest { request: Some(request.into()), volume: volume.into() };
-        let done = self.ask(self.inner.config.deadline, |c| {
-            let message = message.clone();
-            async move { AdminClient::new(c).delete_volume(message).await }
-        });
-        Ok(self.done(done.await?))
+    pub fn delete_volume(&self, volume: VolumeId) -> Reply<'_, u64> {
+        Box::pin(async move {
+            let request = self.new_request().await?;
+            let message = pb::DeleteVolumeRequest { request: Some(request.into()), volume: volume.into() };
+            let done = self.ask(self.inner.config.deadline, |c| {
+                let message = message.clone();
+                async move { AdminClient::new(c).delete_volume(message).await }
+            });
+            Ok(self.done(done.await?))
+        })
     }
 
     /// Sets the gateway that exports the volume; `None` unexports it.
     ///
     /// # Errors
     /// [`Refusal::NotFound`]; otherwise see [`ControlError`].
-    pub async fn export_volume(&self, volume: VolumeId, gateway: Option<&str>) -> Result<VolumeInfo, ControlError> {
-        let request = self.new_request().await?;
-        let message = pb::ExportVolumeRequest {
-            request: Some(request.into()),
-            volume: volume.into(),
-            gateway: gateway.unwrap_or_default().into(),
-        };
-        let reply = self
-            .ask(self.inner.config.deadline, |c| {
-                let message = message.clone();
-                async move { AdminClient::new(c).export_volume(message).await }
-            })
-            .await?;
-        self.volume_reply(reply)
+    pub fn export_volume<'a>(&'a self, volume: VolumeId, gateway: Option<&'a str>) -> Reply<'a, VolumeInfo> {
+        Box::pin(async move {
+            let request = self.new_request().await?;
+            let message = pb::ExportVolumeRequest {
+                request: Some(request.into()),
+                volume: volume.into(),
+                gateway: gateway.unwrap_or_default().into(),
+            };
+            let reply = self
+                .ask(self.inner.config.deadline, |c| {
+                    let message = message.clone();
+                    async move { AdminClient::new(c).export_volume(message).await }
+                })
+                .await?;
+            self.volume_reply(reply)
+        })
     }
 
     /// Asks the volume's owner, or its next one, to continue without the unreachable replicas (R8).
     ///
     /// # Errors
     /// See [`ControlError`].
-    pub async fn recover_volume(&self, volume: VolumeId) -> Result<VolumeInfo, ControlError> {
-        let request = self.new_request().await?;
-        let message = pb::RecoverVolumeRequest { request: Some(request.into()), volume: volume.into() };
-        let reply = self
-            .ask(self.inner.config.deadline, |c| {
-                let message = message.clone();
-                async move { AdminClient::new(c).recover_volume(message).await }
-            })
-            .await?;
-        self.volume_reply(reply)
+    pub fn recover_volume(&self, volume: VolumeId) -> Reply<'_, VolumeInfo> {
+        Box::pin(async move {
+            let request = self.new_request().await?;
+            let message = pb::RecoverVolumeRequest { request: Some(request.into()), volume: volume.into() };
+            let reply = self
+                .ask(self.inner.config.deadline, |c| {
+                    let message = message.clone();
+                    async move { AdminClient::new(c).recover_volume(message).await }
+                })
+                .await?;
+            self.volume_reply(reply)
+        })
     }
 
     /// Limits the bytes per second that a resync compares; `None` removes the limit. Takes effect at once.
     ///
     /// # Errors
     /// See [`ControlError`].
-    pub async fn set_volume(&self, volume: VolumeId, resync_limit: Option<u64>) -> Result<VolumeInfo, ControlError> {
-        let request = self.new_request().await?;
-        let resync_limit = resync_limit.unwrap_or(0);
-        let message = pb::SetVolumeRequest { request: Some(request.into()), volume: volume.into(), resync_limit };
-        let reply = self
-            .ask(self.inner.config.deadline, |c| {
-                let message = message.clone();
-                async move { AdminClient::new(c).set_volume(message).await }
-            })
-            .await?;
-        self.volume_reply(reply)
+    pub fn set_volume(&self, volume: VolumeId, resync_limit: Option<u64>) -> Reply<'_, VolumeInfo> {
+        Box::pin(async move {
+            let request = self.new_request().await?;
+            let resync_limit = resync_limit.unwrap_or(0);
+            let message = pb::SetVolumeRequest { request: Some(request.into()), volume: volume.into(), resync_limit };
+            let reply = self
+                .ask(self.inner.config.deadline, |c| {
+                    let message = message.clone();
+                    async move { AdminClient::new(c).set_volume(message).await }
+                })
+                .await?;
+            self.volume_reply(reply)
+        })
     }
 
     /// Raises the cluster's feature level, which cannot be undone. Returns the revision.
     ///
     /// # Errors
     /// [`Refusal::Invalid`] while a member is down or too old; otherwise see [`ControlError`].
-    pub async fn finish_upgrade(&self, level: FeatureLevel) -> Result<u64, ControlError> {
-        let request = self.new_request().await?;
-        let message = pb::FinishUpgradeRequest { request: Some(request.into()), level: level.0.into() };
-        let done = self.ask(self.inner.config.deadline, |c| {
-            let message = message.clone();
-            async move { AdminClient::new(c).finish_upgrade(message).await }
-        });
-        Ok(self.done(done.await?))
+    pub fn finish_upgrade(&self, level: FeatureLevel) -> Reply<'_, u64> {
+        Box::pin(async move {
+            let request = self.new_request().await?;
+            let message = pb::FinishUpgradeRequest { request: Some(request.into()), level: level.0.into() };
+            let done = self.ask(self.inner.config.deadline, |c| {
+                let message = message.clone();
+                async move { AdminClient::new(c).finish_upgrade(message).await }
+            });
+            Ok(self.done(done.await?))
+        })
     }
 
     /// Forms the cluster by sending its definition to every member. It is safe to repeat with the same definition, even

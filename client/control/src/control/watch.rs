@@ -11,7 +11,7 @@ use proto::pb::control_client::ControlClient as ControlStub;
 use tokio::sync::watch;
 use tonic::metadata::MetadataValue;
 
-use super::client::MAX_MESSAGE;
+use super::client::{MAX_MESSAGE, Reply};
 use super::{ControlClient, ControlError};
 
 /// Delay before trying the next member.
@@ -47,29 +47,31 @@ impl ControlClient {
     ///
     /// # Errors
     /// [`ControlError::NoAnswer`] when no member sends one within the client's deadline.
-    pub async fn watch(&self) -> Result<ViewReceiver, ControlError> {
-        // Finds a member that answers, or says why none does.
-        self.new_request().await?;
-        let (sender, mut receiver) = watch::channel(None);
-        let client = self.clone();
-        tokio::spawn(async move {
-            // A process that follows the metadata may run for years.
-            tokio::select! {
-                () = follow(client.clone(), sender) => {}
-                () = client.tls().keep_renewed(|| client.members()) => {}
-            }
-        });
-        let deadline = self.deadline();
-        let came = tokio::time::timeout(deadline, receiver.wait_for(Option::is_some)).await.is_ok();
-        if !came {
-            return Err(ControlError::NoAnswer {
-                tried: self.members().join(", "),
-                waited_ms: deadline.as_millis() as u64,
-                last: "no member sent the metadata".into(),
-                in_doubt: false,
+    pub fn watch(&self) -> Reply<'_, ViewReceiver> {
+        Box::pin(async move {
+            // Finds a member that answers, or says why none does.
+            self.new_request().await?;
+            let (sender, mut receiver) = watch::channel(None);
+            let client = self.clone();
+            tokio::spawn(async move {
+                // A process that follows the metadata may run for years.
+                tokio::select! {
+                    () = follow(client.clone(), sender) => {}
+                    () = client.tls().keep_renewed(|| client.members()) => {}
+                }
             });
-        }
-        Ok(ViewReceiver(receiver))
+            let deadline = self.deadline();
+            let came = tokio::time::timeout(deadline, receiver.wait_for(Option::is_some)).await.is_ok();
+            if !came {
+                return Err(ControlError::NoAnswer {
+                    tried: self.members().join(", "),
+                    waited_ms: deadline.as_millis() as u64,
+                    last: "no member sent the metadata".into(),
+                    in_doubt: false,
+                });
+            }
+            Ok(ViewReceiver(receiver))
+        })
     }
 }
 
@@ -101,7 +103,8 @@ async fn follow_one(
     let mut request = tonic::Request::new(pb::WatchRequest {});
     request.metadata_mut().insert(pb::ABRIDGE_HEADER, MetadataValue::from_static("1"));
     let stream =
-        tokio::time::timeout(client.try_timeout() + crate::link::congestion_delay(), control.watch(request)).await;
+        tokio::time::timeout(client.try_timeout() + client_engine::link::congestion_delay(), control.watch(request))
+            .await;
     let mut stream = stream.map_err(|_| "no answer")?.map_err(|status| status.to_string())?.into_inner();
     // This stream's last view, which may be older than the newest one.
     let mut previous = Arc::<ClusterView>::default();

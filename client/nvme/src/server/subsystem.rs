@@ -56,10 +56,7 @@ impl Subsystem {
     pub async fn listen(self: Rc<Self>, mut listing: Listing) {
         loop {
             tokio::select! {
-                Some(arrival) = listing.arrivals.recv() => {
-                    let (table, namespace) = (listing.table.clone(), listing.namespace.clone());
-                    spawn_local(self.clone().run_controller(*arrival, table, namespace));
-                }
+                Some(arrival) = listing.arrivals.recv() => self.clone().spawn_controller(*arrival, &listing),
                 changed = listing.namespace.changed() => {
                     self.refresh();
                     if changed.is_err() {
@@ -110,6 +107,11 @@ impl Subsystem {
             }
             reason => tracing::info!(target, initiator, %peer, controller, %reason, "NVMe controller closed"),
         }
+    }
+
+    /// It is not `async`, so that the controller is compiled in this crate and not in the caller of [`Self::listen`].
+    fn spawn_controller(self: Rc<Self>, arrival: Arrival, listing: &Listing) {
+        spawn_local(self.run_controller(arrival, listing.table.clone(), listing.namespace.clone()));
     }
 
     /// Attaches the controllers to a volume session whenever `is_offered` is true. Dropping the result ends them.

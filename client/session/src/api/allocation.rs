@@ -4,11 +4,11 @@ use std::cell::Cell;
 use std::ops::Range;
 use std::rc::Rc;
 
+use client_block::allocation::Allocation;
+use client_block::block::{BlockOutcome, CompletionSink};
 use tokio::sync::oneshot;
 
 use super::{Error, VolumeHandle};
-use crate::allocation::Allocation;
-use crate::block::{BlockOutcome, CompletionSink};
 
 struct Answer(Cell<Option<oneshot::Sender<BlockOutcome>>>);
 

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use client_block::block::SECTOR;
+use client_control::control::ControlError;
 use proto::cluster::{ObjectKind, Refusal};
 
 use super::MAX_TRANSFER_BYTES;
-use crate::block::SECTOR;
-use crate::control::ControlError;
 
 /// Why a call failed. The variants are grouped by what the caller can do next.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -45,7 +45,7 @@ pub enum Error {
     KeyMismatch { volume: String },
     /// The secret opens none of the volume's key slots.
     #[error("cannot unlock volume {volume}: {cause}")]
-    Key { volume: String, cause: crate::crypt::KeyError },
+    Key { volume: String, cause: client_engine::crypt::KeyError },
     /// Below feature level 4 a session is opened in the name of a running gateway, and none is running.
     #[error(
         "no gateway is up, and below feature level 4 a session needs one; start a gateway, or run `cluster finish-upgrade`"

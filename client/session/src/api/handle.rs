@@ -6,13 +6,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use client_block::block::{BlockRequest, DeviceInfo, SECTOR};
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 use super::Error;
 use super::queue::{Queue, Submission, range_of};
-use crate::block::{BlockRequest, DeviceInfo, SECTOR};
 
 /// The longest read or write. Discards are limited only by the size of the volume.
 pub const MAX_TRANSFER_BYTES: u64 = 32 << 20;

@@ -5,6 +5,7 @@
 //! [`SnapshotHandle`] reads a snapshot, and needs no session.
 //!
 //! ```no_run
+//! # use client_session as client;
 //! # async fn example() -> Result<(), client::Error> {
 //! let client = client::Client::from_config_file("/etc/md99/cluster.toml").await?;
 //! let volume = client.open("tank").await?;
@@ -29,7 +30,7 @@ mod admission;
 mod allocation;
 mod error;
 mod handle;
-mod opening;
+pub(crate) mod opening;
 mod owner;
 mod queue;
 mod snapshot;
@@ -38,6 +39,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use client_block::block::SECTOR;
+use client_control::control::{ControlClient, ControlConfig};
+use client_engine::crypt::{Secret, VolumeKey};
 use proto::cluster::ClusterStatus;
 use proto::id::ClusterId;
 use proto::tls::Tls;
@@ -45,12 +49,8 @@ use serde::Deserialize;
 
 pub use self::error::Error;
 pub use self::handle::{LocalVolume, MAX_TRANSFER_BYTES, VolumeHandle};
-pub(crate) use self::opening::client_name;
-use self::opening::{OpenRequest, Purpose};
+use self::opening::{OpenRequest, Purpose, client_name};
 pub use self::snapshot::{Changes, SnapshotHandle};
-use crate::block::SECTOR;
-use crate::control::{ControlClient, ControlConfig};
-use crate::crypt::{Secret, VolumeKey};
 
 /// How long an opened volume may take to start serving. The previous owner's lease may have to expire first.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(40);
@@ -99,12 +99,14 @@ impl Client {
     }
 
     /// A client of the cluster that `control` talks to, with the same identity.
-    pub(crate) async fn from_control(control: &ControlClient) -> Result<Self, Error> {
+    #[doc(hidden)]
+    pub async fn from_control(control: &ControlClient) -> Result<Self, Error> {
         Self::with_config(ControlConfig { tls: control.tls().clone(), ..ControlConfig::new(control.members()) }).await
     }
 
     /// A client for a backup job, with the identity of the gateway that runs it.
-    pub(crate) fn for_job(control: &ControlClient, cluster: ClusterId, name: String) -> Self {
+    #[doc(hidden)]
+    pub fn for_job(control: &ControlClient, cluster: ClusterId, name: String) -> Self {
         let config = ControlConfig { tls: control.tls().clone(), ..ControlConfig::new(control.members()) };
         Self { config, cluster, job: Some(name) }
     }
@@ -187,7 +189,8 @@ impl Client {
 
     /// Opens a session that only does the work that the volume's catalogue asks for. It needs no key, and may not serve yet.
     /// An exported volume is borrowed, so the caller must first check that its gateways are down.
-    pub(crate) async fn open_caretaker(&self, name: &str) -> Result<VolumeHandle, Error> {
+    #[doc(hidden)]
+    pub async fn open_caretaker(&self, name: &str) -> Result<VolumeHandle, Error> {
         owner::spawn(
             self.clone(),
             OpenRequest { volume: name.into(), key: None, may_borrow: false, purpose: Purpose::Caretaker },
@@ -196,7 +199,8 @@ impl Client {
     }
 
     /// Opens a volume whose bytes are read and written as the replicas store them. It needs no key.
-    pub(crate) async fn open_raw(&self, name: &str) -> Result<VolumeHandle, Error> {
+    #[doc(hidden)]
+    pub async fn open_raw(&self, name: &str) -> Result<VolumeHandle, Error> {
         self.open_as(OpenRequest { volume: name.into(), key: None, may_borrow: false, purpose: Purpose::Raw }).await
     }
 

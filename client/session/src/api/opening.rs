@@ -3,15 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use client_control::control::{ControlClient, ControlError, ViewReceiver};
+use client_engine::crypt::VolumeKey;
 use proto::cluster::{ClusterView, OpenedSession, Refusal, VolumeInfo};
 use proto::id::VolumeId;
 use tokio::time::{Instant, timeout};
 
 use super::admission::{self, Admission, Occupancy};
 use super::{Client, Error};
-use crate::control::{ControlClient, ControlError, ViewReceiver};
-use crate::crypt::VolumeKey;
-use crate::gateway::session;
+use crate::session;
 
 /// Time in which every live owner and gateway reaches the leader: three renewal periods and a margin.
 const ADMISSION_WAIT: Duration = Duration::from_millis(3_500);
@@ -47,7 +47,7 @@ pub(super) struct Opened {
 }
 
 /// A name for one session, `PROGRAM.PID.RANDOM@HOST`, by which an operator can find the process.
-pub(crate) fn client_name() -> String {
+pub fn client_name() -> String {
     let path = std::env::current_exe().unwrap_or_default();
     let program = name_part(&path.file_name().unwrap_or_default().to_string_lossy());
     let host = name_part(&rustix::system::uname().nodename().to_string_lossy());

@@ -4,7 +4,11 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use client_control::control::ControlClient;
+use client_engine::crypt::Encryption;
+use client_engine::mirror::StopReason;
 use client_engine::owner::{CLOSE_TIMEOUT_MS, HostAction, SessionEnd, Want};
+use client_engine::volume::{Volume, VolumeCommand};
 use proto::cluster::ClusterView;
 use tokio::runtime::{Builder, LocalOptions};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -15,13 +19,9 @@ use super::handle::{LocalVolume, Message, Shared, VolumeHandle};
 use super::opening::{self, OpenRequest, Opened, Purpose};
 use super::queue::Queue;
 use super::{Client, Error};
-use crate::control::ControlClient;
-use crate::crypt::Encryption;
-use crate::gateway::lease::{self, Lease};
-use crate::gateway::session;
-use crate::gateway::session::driver::{SessionDriver, SessionUser, VolumeSetup};
-use crate::mirror::StopReason;
-use crate::volume::{Volume, VolumeCommand};
+use crate::session;
+use crate::session::driver::{SessionDriver, SessionUser, VolumeSetup};
+use crate::session::lease::{self, Lease};
 
 type OpenReply = oneshot::Sender<Result<VolumeHandle, Error>>;
 

@@ -4,12 +4,12 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use bytes::Bytes;
+use client_block::block::{BlockDevice, BlockOutcome, BlockRequest, CompletionSink, DeviceState};
 use client_export::losses::{FlushStamp, FlushVerdict, LossHistory};
 use rustc_hash::FxHashMap;
 use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot, watch};
 
 use super::Error;
-use crate::block::{BlockDevice, BlockOutcome, BlockRequest, CompletionSink, DeviceState};
 
 /// A checked request. If it is dropped without a reply, the caller gets the reason why the session ended.
 pub(super) struct Submission {

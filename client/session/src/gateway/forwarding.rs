@@ -1,27 +1,27 @@
 //! Carries a link between two gateways in a gRPC stream. The control listener provides TLS and the peer's identity.
 
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use client_block::clock::now_ms;
+use client_control::control::ViewReceiver;
+use client_iscsi::forward::{MAX_DATA, Reply, Request};
+use client_iscsi::iscsi::server::Registry;
+use futures::future::BoxFuture;
 use proto::cluster::GatewayInfo;
 use proto::id::VolumeId;
 use proto::pb::forwarding_client::ForwardingClient;
 use proto::pb::forwarding_server::{Forwarding, ForwardingServer};
 use proto::pb::{self, link_request};
-use proto::tls::{Denied, Dial, Expect, caller, describe};
-use tokio::sync::mpsc;
+use proto::tls::{Denied, Dial, Expect, Tls, caller, describe};
+use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Code, Response, Status, Streaming};
 
-use super::Shared;
-use super::link_listener::Ends;
-use crate::clock::now_ms;
-use crate::control::ViewReceiver;
-use crate::forward::{MAX_DATA, Reply, Request};
+use super::link_listener::{Ends, LinkListeners};
 
 /// The longest message: a command's data, and room for the rest.
 const MAX_MESSAGE: usize = MAX_DATA as usize + (1 << 20);
@@ -37,7 +37,7 @@ const DISMISSAL_TIMEOUT: Duration = Duration::from_secs(6);
 const SESSION_OPEN: Code = Code::Aborted;
 
 /// Why there is no link to the owner.
-pub(super) struct DialError {
+pub struct DialError {
     pub reason: String,
     /// The owner is alive and still has its session, with the replay buffer.
     pub is_session_open: bool,
@@ -49,11 +49,20 @@ impl From<String> for DialError {
     }
 }
 
-pub(super) struct Service(Arc<Shared>);
+/// The owner's end of the links.
+pub struct Service {
+    /// This gateway's name.
+    pub gateway: String,
+    pub tls: Tls,
+    pub registry: Registry,
+    pub listeners: watch::Sender<LinkListeners>,
+    /// Whether this gateway has a session of the volume.
+    pub is_open: Box<dyn Fn(VolumeId) -> bool + Send + Sync>,
+}
 
 impl Service {
-    pub(super) fn server(shared: Arc<Shared>) -> ForwardingServer<Self> {
-        ForwardingServer::new(Self(shared)).max_decoding_message_size(MAX_MESSAGE)
+    pub(super) fn server(self) -> ForwardingServer<Self> {
+        ForwardingServer::new(self).max_decoding_message_size(MAX_MESSAGE)
     }
 }
 
@@ -77,7 +86,7 @@ impl Forwarding for Service {
         &self,
         rpc: tonic::Request<Streaming<pb::LinkRequest>>,
     ) -> Result<Response<Self::LinkStream>, Status> {
-        let (shared, peer) = (self.0.clone(), caller(&rpc));
+        let (tls, peer) = (self.tls.clone(), caller(&rpc));
         let mut incoming = rpc.into_inner();
         let first = timeout(DIAL_TIMEOUT, incoming.message()).await.ok().transpose()?.flatten();
         let Some(link_request::Kind::Hello(pb::LinkHello { volume, gateway })) = first.and_then(|it| it.kind) else {
@@ -88,10 +97,10 @@ impl Forwarding for Service {
         }
         let volume =
             proto::convert::volume_id("volume", &volume).map_err(|bad| Status::invalid_argument(bad.to_string()))?;
-        let mut listeners = shared.link_listeners.subscribe();
+        let mut listeners = self.listeners.subscribe();
         let opened = async { listeners.wait_for(|all| all.contains_key(&volume)).await.ok()?.get(&volume).cloned() };
         let Ok(Some(listener)) = timeout(OPENING_TIMEOUT, opened).await else {
-            if shared.sessions().contains_key(&volume) {
+            if (self.is_open)(volume) {
                 return Err(Status::new(
                     SESSION_OPEN,
                     "it has the volume open, but does not offer it to initiators now",
@@ -103,10 +112,10 @@ impl Forwarding for Service {
         let Ok(tag) = timeout(OPENING_TIMEOUT, until_serving_is(true, &mut views, volume, &gateway)).await else {
             return Err(Status::failed_precondition("it has another partner"));
         };
-        if gateway == shared.config.name {
+        if gateway == self.gateway {
             return Err(Status::failed_precondition("it has the caller's own name"));
         }
-        let (requests, replies) = listener.link(tag, Some(shared.registry.clone()));
+        let (requests, replies) = listener.link(tag, Some(self.registry.clone()));
         tokio::spawn(async move {
             let pump = async {
                 while let Ok(Some(message)) = incoming.message().await {
@@ -125,22 +134,31 @@ impl Forwarding for Service {
                 () = pump => {}
                 () = replaced => {}
                 () = requests.closed() => {}
-                _ = shared.control.tls().dismissed(&peer) => {}
+                _ = tls.dismissed(&peer) => {}
             }
         });
         Ok(Response::new(Box::pin(UnboundedReceiverStream::new(replies).map(|reply| Ok(reply.into())))))
     }
 }
 
-/// Opens a link to the volume's owner. It lasts until the caller drops the receiver.
-pub(super) async fn dial(shared: &Shared, owner: &GatewayInfo, volume: VolumeId) -> Result<Ends, DialError> {
+/// Opens a link to the volume's owner. It lasts until the caller drops the receiver. `gateway` is the caller's name.
+pub fn dial<'a>(
+    tls: &'a Tls,
+    gateway: &'a str,
+    owner: &'a GatewayInfo,
+    volume: VolumeId,
+) -> BoxFuture<'a, Result<Ends, DialError>> {
+    Box::pin(open_link(tls, gateway, owner, volume))
+}
+
+async fn open_link(tls: &Tls, gateway: &str, owner: &GatewayInfo, volume: VolumeId) -> Result<Ends, DialError> {
     let (requests, outgoing) = mpsc::unbounded_channel::<Request>();
-    let hello = pb::LinkHello { volume: volume.into(), gateway: shared.config.name.clone() };
+    let hello = pb::LinkHello { volume: volume.into(), gateway: gateway.to_owned() };
     let hello = pb::LinkRequest { nexus: 0, kind: Some(link_request::Kind::Hello(hello)) };
     let outgoing = tokio_stream::once(hello).chain(UnboundedReceiverStream::new(outgoing).map(pb::LinkRequest::from));
     let dialled = async {
         let expected = Expect::Gateway(Some(owner.name.clone()));
-        let channel = shared.control.tls().connect_channel(&owner.control_addr, expected, &DIAL).await;
+        let channel = tls.connect_channel(&owner.control_addr, expected, &DIAL).await;
         let client = ForwardingClient::new(channel.map_err(|error| describe(&error))?);
         let linked = client.max_decoding_message_size(MAX_MESSAGE).link(outgoing).await;
         let refused =

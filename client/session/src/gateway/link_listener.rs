@@ -6,17 +6,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use client_block::clock::now_ms;
+use client_control::control::ViewReceiver;
+use client_iscsi::forward::{Reply, Request};
+use client_iscsi::iscsi::Link;
+use client_iscsi::iscsi::server::Registry;
+use client_iscsi::iscsi::target::Target;
 use proto::cluster::{OpenedSession, Reason, ReasonCode, VolumeInfo};
 use proto::id::{Epoch, VolumeId};
 use proto::limits::LEASE_MS;
 use tokio::sync::{mpsc, watch};
-
-use crate::clock::now_ms;
-use crate::control::ViewReceiver;
-use crate::forward::{Reply, Request};
-use crate::iscsi::Link;
-use crate::iscsi::server::Registry;
-use crate::iscsi::target::Target;
 
 /// `status` reports a partner that has had no link for this long.
 const UNLINKED_MS: u64 = 5_000;
@@ -24,28 +23,24 @@ const UNLINKED_MS: u64 = 5_000;
 const GRANT_POLL_MS: u64 = 25;
 
 /// The volumes that this gateway owns and offers to initiators.
-pub(super) type LinkListeners = BTreeMap<VolumeId, LinkListener>;
+pub type LinkListeners = BTreeMap<VolumeId, LinkListener>;
 
 /// The front's end of a link.
-pub(super) type Ends = (mpsc::UnboundedSender<Request>, mpsc::UnboundedReceiver<Reply>);
+pub type Ends = (mpsc::UnboundedSender<Request>, mpsc::UnboundedReceiver<Reply>);
 
 /// Opens links to one session.
 #[derive(Clone)]
-pub(super) struct LinkListener {
+pub struct LinkListener {
     links: mpsc::UnboundedSender<Link>,
     lease_until: Arc<AtomicU64>,
-    pub views: ViewReceiver,
+    pub(super) views: ViewReceiver,
     /// When the partner's link last carried a message, or the volume last had no partner.
-    pub partner_heard_ms: Arc<AtomicU64>,
+    pub(super) partner_heard_ms: Arc<AtomicU64>,
 }
 
 impl LinkListener {
     /// Returns the listener, and its other side for the volume's thread.
-    pub(super) fn new(
-        opened: &OpenedSession,
-        lease_until: &Arc<AtomicU64>,
-        views: &ViewReceiver,
-    ) -> (Self, LinkAcceptor) {
+    pub fn new(opened: &OpenedSession, lease_until: &Arc<AtomicU64>, views: &ViewReceiver) -> (Self, LinkAcceptor) {
         let (links, arriving) = mpsc::unbounded_channel();
         let listener = Self {
             links,
@@ -62,7 +57,7 @@ impl LinkListener {
 
     /// Opens a link for the portal group `tag`, which ends that group's previous link. With `registry`, the access list
     /// applies to the link's nexuses.
-    pub(super) fn link(&self, tag: u16, registry: Option<Registry>) -> Ends {
+    pub fn link(&self, tag: u16, registry: Option<Registry>) -> Ends {
         let ((sender, requests), (replies, receiver)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
         // If the session has just ended, the link is closed from the start.
         let _ = self.links.send(Link { tag, requests, replies, registry });
@@ -70,7 +65,7 @@ impl LinkListener {
     }
 
     /// The problem with the volume's partner.
-    pub(super) fn warning(&self, volume: VolumeId) -> Option<Reason> {
+    pub fn warning(&self, volume: VolumeId) -> Option<Reason> {
         let view = self.views.borrow();
         let Some(partner) = view.volume(volume).and_then(VolumeInfo::partner) else {
             self.partner_heard_ms.store(now_ms(), Ordering::Relaxed);
@@ -86,7 +81,7 @@ impl LinkListener {
 }
 
 /// The side of a [`LinkListener`] on the volume's thread.
-pub(super) struct LinkAcceptor {
+pub struct LinkAcceptor {
     /// The volume as it came with the session, and its revision.
     volume: VolumeInfo,
     revision: u64,
@@ -98,7 +93,7 @@ pub(super) struct LinkAcceptor {
 
 impl LinkAcceptor {
     /// Spawns the task that serves links, and keeps the target's ports and timeout current, until the listener is gone.
-    pub(super) fn start(self, target: Rc<Target>) {
+    pub fn start(self, target: Rc<Target>) {
         let Self { volume, revision, epoch, lease_until, mut views, mut arriving } = self;
         configure(&target, &volume);
         // The first grant follows the open.
@@ -130,10 +125,7 @@ fn configure(target: &Target, volume: &VolumeInfo) {
 }
 
 /// Keeps `leased` equal to the volumes that are offered under a valid lease. Never returns.
-pub(super) async fn follow_leases(
-    listeners: &watch::Sender<LinkListeners>,
-    leased: &watch::Sender<BTreeSet<VolumeId>>,
-) {
+pub async fn follow_leases(listeners: &watch::Sender<LinkListeners>, leased: &watch::Sender<BTreeSet<VolumeId>>) {
     let mut listeners = listeners.subscribe();
     loop {
         let now = now_ms();

@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 type Job = Box<dyn FnOnce() + Send>;
 
 /// The volume threads. They exit when this is dropped.
-pub(super) struct Threads {
+pub struct Threads {
     senders: Vec<mpsc::UnboundedSender<Job>>,
     next: AtomicUsize,
     /// The turns of the NVMe volumes, whose controllers stay on one thread across volume sessions.
@@ -24,7 +24,7 @@ pub(super) struct Threads {
 }
 
 impl Threads {
-    pub(super) fn start(threads: Option<usize>) -> io::Result<Self> {
+    pub fn start(threads: Option<usize>) -> io::Result<Self> {
         let count = proto::runtime::workers::configure(threads);
         let senders = (0..count)
             .map(|i| {
@@ -40,11 +40,7 @@ impl Threads {
 
     /// Runs the task of an open volume on the next thread, in round-robin order. A volume with a partner shares the thread
     /// of its front instead, and an NVMe volume that of its controllers.
-    pub(super) fn spawn_volume<F: Future + 'static>(
-        &self,
-        volume: &VolumeInfo,
-        task: impl FnOnce() -> F + Send + 'static,
-    ) {
+    pub fn spawn_volume<F: Future + 'static>(&self, volume: &VolumeInfo, task: impl FnOnce() -> F + Send + 'static) {
         if volume.protocol() == Protocol::Nvme {
             self.spawn_at_home(volume.id, task);
         } else if volume.partner().is_some() {
@@ -60,17 +56,13 @@ impl Threads {
     }
 
     /// Runs a task on the thread of this volume's earlier tasks. The first task takes the next thread.
-    pub(super) fn spawn_at_home<F: Future + 'static>(
-        &self,
-        volume: VolumeId,
-        task: impl FnOnce() -> F + Send + 'static,
-    ) {
+    pub fn spawn_at_home<F: Future + 'static>(&self, volume: VolumeId, task: impl FnOnce() -> F + Send + 'static) {
         let turn = *self.homes().entry(volume).or_insert_with(|| self.next.fetch_add(1, Ordering::Relaxed));
         self.spawn_on(turn, task);
     }
 
     /// Forgets the home threads of the volumes that no longer exist.
-    pub(super) fn forget_deleted(&self, view: &ClusterView) {
+    pub fn forget_deleted(&self, view: &ClusterView) {
         let mut homes = self.homes();
         if !homes.is_empty() {
             let existing: BTreeSet<_> = view.volumes.iter().map(|volume| volume.id).collect();

@@ -10,10 +10,10 @@ use proto::cluster::{
 use proto::id::{Epoch, MirrorId, ReplicaId, SetVersion, VolumeId};
 use proto::limits::{BLOCK_SIZE, CLOCK_DRIFT_PERMILLE};
 
-use crate::block::DeviceInfo;
-use crate::mirror::{Desired, MirrorConfig, ReplicaDef, SetDecision};
-use crate::origin::{self, Source};
-use crate::volume::VolumeCommand;
+use client_block::block::DeviceInfo;
+use client_engine::mirror::{Desired, MirrorConfig, ReplicaDef, SetDecision};
+use client_engine::origin::{self, Source};
+use client_engine::volume::VolumeCommand;
 
 /// The volumes that this gateway should have open. `pinned` says whether a verify or scrub needs a volume.
 pub fn wants(view: &ClusterView, gateway: &str, pinned: impl Fn(VolumeId) -> bool) -> BTreeMap<VolumeId, Want> {
@@ -45,7 +45,7 @@ pub fn is_ended(volume: &VolumeInfo, epoch: Epoch) -> bool {
 }
 
 /// Limits what is wanted of the session `opened`. The wish may come from a view that is older than the session.
-pub(super) fn limit_to_session(wanted: Want, opened: &OpenedSession, view: &ClusterView) -> Want {
+pub fn limit_to_session(wanted: Want, opened: &OpenedSession, view: &ClusterView) -> Want {
     let current = view.volume(opened.volume.id).filter(|_| view.revision >= opened.revision);
     let current = current.unwrap_or(&opened.volume);
     // A session addresses a replica by its node, so only a new session finds a replica that another node has adopted.

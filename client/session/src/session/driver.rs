@@ -4,22 +4,23 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use client_block::clock::now_ms;
+use client_control::control::{ControlClient, ControlError, ViewReceiver};
+use client_engine::origin::Fetch;
 use client_engine::owner::{
     Conditions, HostAction, SessionEnd, SessionSupervisor, SupervisorInput, SupervisorOutput, Want,
 };
+use client_engine::volume::{VolumeCommand, VolumeConfig, VolumeEvent};
 use proto::cluster::{ClusterView, OpenedSession};
 use tokio::sync::mpsc;
 
+use super::lease::Lease;
 use super::snapshots::{self, SnapshotFollower};
 use super::{MetadataFollower, Proposal, propose, volume_config};
-use crate::clock::now_ms;
-use crate::control::{ControlClient, ControlError, ViewReceiver};
-use crate::gateway::lease::Lease;
-use crate::origin::Fetch;
-use crate::volume::{VolumeCommand, VolumeConfig, VolumeEvent};
 
 /// The source of a session's requests: a gateway's hosts, or the handles of a library client.
-pub(crate) trait SessionUser {
+#[expect(async_fn_in_trait, reason = "a library client's session stays on one thread, so its futures are not `Send`")]
+pub trait SessionUser {
     /// What the user wants of the session now. The volume has already been sent the changes in `view`.
     fn want(&mut self, view: &ClusterView) -> Want;
 
@@ -33,14 +34,14 @@ pub(crate) trait SessionUser {
 }
 
 /// What the caller needs to run the volume, on a thread of its choice.
-pub(crate) struct VolumeSetup {
+pub struct VolumeSetup {
     /// An encrypted volume is locked until the caller sets its key.
     pub config: VolumeConfig,
     pub events: mpsc::UnboundedSender<VolumeEvent>,
     pub commands: mpsc::UnboundedReceiver<VolumeCommand>,
 }
 
-pub(crate) struct SessionDriver<'a> {
+pub struct SessionDriver<'a> {
     control: &'a ControlClient,
     opened: &'a OpenedSession,
     views: ViewReceiver,
@@ -58,7 +59,7 @@ impl<'a> SessionDriver<'a> {
     ///
     /// # Errors
     /// The volume's catalogue could not be read. The caller releases the session.
-    pub(crate) async fn new(
+    pub async fn new(
         control: &'a ControlClient,
         name: String,
         opened: &'a OpenedSession,
@@ -75,7 +76,7 @@ impl<'a> SessionDriver<'a> {
     }
 
     /// Runs the session to its end, and tells the volume to stop. The caller releases the session.
-    pub(crate) async fn run(mut self, user: &mut impl SessionUser) -> SessionEnd {
+    pub async fn run(mut self, user: &mut impl SessionUser) -> SessionEnd {
         let mut supervisor = SessionSupervisor::new(now_ms());
         let mut follower = MetadataFollower::new(&self.lease, self.zone.take());
         let mut snapshots = SnapshotFollower::new(&self.lease, self.first_catalogue);
@@ -163,7 +164,7 @@ fn ending(event: &VolumeEvent) -> Option<SupervisorInput> {
 }
 
 /// Waits until `at_ms` on the clock of [`now_ms`], or for ever.
-pub(crate) async fn wake_at(at_ms: Option<u64>) {
+pub async fn wake_at(at_ms: Option<u64>) {
     match at_ms {
         Some(at_ms) => tokio::time::sleep(Duration::from_millis(at_ms.saturating_sub(now_ms()))).await,
         None => std::future::pending().await,

@@ -5,17 +5,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use proto::cluster::{Reason, RenewalOutcome, RenewalResult, SessionRenewal};
+use client_block::clock::now_ms;
+use client_control::control::ControlClient;
+use client_engine::mirror::MirrorStatus;
+use client_engine::volume::VolumeCommand;
+use proto::cluster::{Reason, RenewalOutcome, RenewalResult, SessionRenewal, SessionReport};
 use proto::id::{Epoch, VolumeId};
 use proto::limits::LEASE_RENEW_MS;
 use tokio::sync::{Notify, mpsc};
 
 use super::report::{Reporter, SessionSample};
 use super::{decide, unix_ms};
-use crate::clock::now_ms;
-use crate::control::ControlClient;
-use crate::mirror::MirrorStatus;
-use crate::volume::VolumeCommand;
 
 /// Deadline of one renewal. A lease outlasts several attempts.
 const RENEW_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -30,7 +30,7 @@ const OPENING_MS: u64 = 1_000;
 
 /// The state that the renewal task shares with an open volume.
 #[derive(Clone)]
-pub(crate) struct Lease {
+pub struct Lease {
     pub volume: VolumeId,
     pub epoch: Epoch,
     /// Expiry time on the clock of [`now_ms`]; 0 until the first grant.
@@ -46,7 +46,7 @@ pub(crate) struct Lease {
 }
 
 impl Lease {
-    pub(crate) fn new(volume: VolumeId, epoch: Epoch, commands: mpsc::UnboundedSender<VolumeCommand>) -> Self {
+    pub(super) fn new(volume: VolumeId, epoch: Epoch, commands: mpsc::UnboundedSender<VolumeCommand>) -> Self {
         Self {
             volume,
             epoch,
@@ -59,8 +59,13 @@ impl Lease {
         }
     }
 
+    /// The session's complete report at `now`, whatever the leader already has.
+    pub fn report(&self, now: u64) -> Option<SessionReport> {
+        self.renewal(&mut Reporter::new(now, unix_ms()), now).0.report
+    }
+
     /// The session's part of a renewal, and whether the session is about to serve.
-    pub(super) fn renewal(&self, reporter: &mut Reporter, now: u64) -> (SessionRenewal, bool) {
+    fn renewal(&self, reporter: &mut Reporter, now: u64) -> (SessionRenewal, bool) {
         let (volume, epoch, mirrors) =
             (self.volume, self.epoch, self.status.lock().unwrap_or_else(PoisonError::into_inner));
         let sample = SessionSample {
@@ -95,7 +100,7 @@ impl Lease {
 /// Renews the leases that `leases` lists, periodically and whenever `renew_now` is notified. Never returns.
 ///
 /// The request is also the gateway's heartbeat, so it is sent even if no session is open.
-pub(crate) async fn renew(control: &ControlClient, gateway: &str, leases: impl Fn() -> Vec<Lease>, renew_now: &Notify) {
+pub async fn renew(control: &ControlClient, gateway: &str, leases: impl Fn() -> Vec<Lease>, renew_now: &Notify) {
     let mut last_error = String::new();
     let mut reporter = Reporter::new(now_ms(), unix_ms());
     loop {

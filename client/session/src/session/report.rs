@@ -2,16 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use client_engine::mirror::{FaultReason, MirrorStatus, ReplicaStatus, Standing};
 use proto::cluster::{
     MAX_WARNINGS, MirrorReport, Reason, ReasonCode, ReplicaCondition, ReplicaReport, SLOW_REQUEST_MS, SessionReport,
 };
 use proto::frame::Code;
 use proto::id::{Epoch, VolumeId};
 
-use crate::mirror::{FaultReason, MirrorStatus, ReplicaStatus, Standing};
-
 /// What is known of a session at a renewal.
-pub(crate) struct SessionSample<'a> {
+pub(super) struct SessionSample<'a> {
     pub mirrors: &'a [MirrorStatus],
     /// When the lease expires; 0 until the first grant.
     pub lease_until: u64,
@@ -21,7 +20,7 @@ pub(crate) struct SessionSample<'a> {
 
 /// Reports on the sessions of one gateway, and leaves out what the leader has already. Idle volumes then add next to
 /// nothing to a renewal.
-pub(crate) struct Reporter {
+pub(super) struct Reporter {
     /// One moment on the monotonic clock and on the wall clock. Later steps of the wall clock do not affect reports.
     origin: (u64, u64),
     /// The reports that the leader has, or is being sent.
@@ -32,12 +31,12 @@ pub(crate) struct Reporter {
 }
 
 impl Reporter {
-    pub(crate) fn new(now: u64, unix_ms: u64) -> Self {
+    pub(super) fn new(now: u64, unix_ms: u64) -> Self {
         Self { origin: (now, unix_ms), sent: BTreeMap::new(), held: BTreeMap::new(), has_omitted: false }
     }
 
     /// The session's report for the next renewal, unless the leader has it.
-    pub(crate) fn report(
+    pub(super) fn report(
         &mut self,
         session: (VolumeId, Epoch),
         now: u64,
@@ -53,7 +52,7 @@ impl Reporter {
 
     /// Ends a renewal. `is_complete`: the leader answered that it has a report on every session. Returns true if the
     /// leader may lack a report that was left out.
-    pub(crate) fn on_renewed(&mut self, is_complete: bool) -> bool {
+    pub(super) fn on_renewed(&mut self, is_complete: bool) -> bool {
         self.held = std::mem::take(&mut self.sent);
         if !is_complete {
             self.held.clear();

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use client_control::control::ControlClient;
+use client_engine::volume::VolumeCommand;
 use proto::cluster::{Scrub, VolumeInfo};
 use proto::id::RegionIndex;
 use proto::limits::REGION_SIZE;
@@ -11,8 +13,6 @@ use tokio::time::{Instant, sleep};
 
 use super::lease::Lease;
 use super::unix_ms;
-use crate::control::ControlClient;
-use crate::volume::VolumeCommand;
 
 /// The scrub compares one region at a time for this long, and then rests.
 const TURN: Duration = Duration::from_millis(50);

@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
+use client_control::control::{ControlClient, ControlError};
+use client_engine::origin::Source;
+use client_engine::volume::VolumeCommand;
 use proto::catalogue::{Catalogue, Report};
 use proto::cluster::{ClusterView, OpenedSession, Refusal};
 use tokio::sync::watch;
 
 use super::PROPOSE_RETRY_DELAY;
-use crate::control::{ControlClient, ControlError};
-use crate::gateway::decide;
-use crate::gateway::lease::Lease;
-use crate::origin::Source;
-use crate::volume::VolumeCommand;
+use super::decide;
+use super::lease::Lease;
 
 /// The catalogue with which a session starts. An older one could name a generation that a snapshot has frozen since (S1).
 pub(super) async fn first_catalogue(

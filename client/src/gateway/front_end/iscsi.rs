@@ -8,6 +8,8 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use client_export::Export;
+use client_session::gateway::link_listener::{LinkListener, LinkListeners};
+use client_session::gateway::tasks;
 use futures::future::LocalBoxFuture;
 use proto::cluster::{ClusterView, OpenedSession, Protocol, Reason, VolumeState};
 use proto::id::VolumeId;
@@ -17,7 +19,6 @@ use super::{FrontEnd, Offer, Server, Start};
 use crate::control::ViewReceiver;
 use crate::gateway::GatewayConfig;
 use crate::gateway::keys::Keys;
-use crate::gateway::link_listener::{LinkListener, LinkListeners};
 use crate::iscsi::route::Route;
 use crate::iscsi::server::{LoggedIn, PendingTargets, Registry};
 use crate::iscsi::target::{SessionStatus, Target};
@@ -65,7 +66,7 @@ impl FrontEnd for Iscsi {
     ) -> Option<(Box<dyn Offer>, Start)> {
         let is_iscsi = opened.volume.protocol() == Protocol::Iscsi;
         let iqn = views.borrow().iqn(&opened.volume.name);
-        let (logins, mut arriving) = mpsc::unbounded_channel();
+        let (logins, arriving) = mpsc::unbounded_channel();
         let (listener, acceptor) = LinkListener::new(opened, lease_until, views);
         let offer = IscsiOffer {
             volume: opened.volume.id,
@@ -81,12 +82,7 @@ impl FrontEnd for Iscsi {
                 target.refuse_sessions();
             }
             acceptor.start(target.clone());
-            let serving = target.clone();
-            tokio::task::spawn_local(async move {
-                while let Some(login) = arriving.recv().await {
-                    tokio::task::spawn_local(serving.clone().serve(login));
-                }
-            });
+            tasks::spawn_target(target.clone(), arriving);
             target
         };
         Some((Box::new(offer), Box::new(start)))

@@ -13,6 +13,7 @@ use client_export::logins::SessionStatus;
 use client_export::table::SessionTable;
 use client_nvme::controller::Namespace;
 use client_nvme::{Address, Description, Portal, Registry, Service, Subsystem};
+use client_session::gateway::threads::Threads;
 use futures::future::LocalBoxFuture;
 use proto::cluster::{ClusterView, OpenedSession, Protocol, Reason, ReasonCode, VolumeInfo, VolumeState};
 use proto::id::VolumeId;
@@ -22,7 +23,6 @@ use tokio::sync::watch;
 use super::{FrontEnd, Offer, Server, Start};
 use crate::control::ViewReceiver;
 use crate::gateway::keys::Keys;
-use crate::gateway::threads::Threads;
 use crate::gateway::{GatewayConfig, GatewayError};
 
 /// Delay between attempts to bind a default port that is taken.

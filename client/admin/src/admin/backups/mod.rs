@@ -15,6 +15,7 @@ mod repositories;
 mod restore;
 mod standby;
 
+use client_backup::convert;
 use proto::cluster::{BackupRequest, ClusterStatus, FailureKind, JobFailure, ObjectKind, Refusal, RepositoryInfo};
 use proto::level::FeatureLevel;
 
@@ -25,7 +26,6 @@ pub use self::restore::{RestoreVolume, Restoring};
 pub use self::standby::{FollowVolumes, Following};
 use super::error::require_level;
 use super::{Admin, Error, ErrorKind, Result, state};
-use crate::gateway::backups::convert;
 
 impl Admin {
     /// The status of a cluster whose feature level allows backups.

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use client_backup::convert;
 use proto::cluster::*;
 use proto::id::VolumeId;
 use uuid::Uuid;
@@ -15,7 +16,6 @@ use super::{BackupVolumes, able_gateways};
 use crate::admin::{
     Admin, Error, ErrorKind, Event, ExportVolume, GatewayRequest, Operation, Result, SnapshotName, Warning, state,
 };
-use crate::gateway::backups::convert;
 
 /// How often a promotion starts again because the standby has moved on, or is busy.
 const MAX_ATTEMPTS: usize = 40;

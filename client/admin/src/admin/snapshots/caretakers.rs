@@ -6,6 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use client_control::control::ControlError;
+use client_session::api::{self, Client, VolumeHandle};
 use futures::future::BoxFuture;
 use proto::cluster::{ClusterStatus, GatewayStatus, PENDING_TIMEOUT_MS, Refusal, VolumeInfo};
 use proto::id::VolumeId;
@@ -13,8 +15,6 @@ use proto::level::FeatureLevel;
 
 use crate::admin::state::{self, Owner};
 use crate::admin::{Admin, ErrorKind, Event, POLL_INTERVAL, Result, Step, Warning};
-use crate::api::{self, Client, VolumeHandle};
-use crate::control::ControlError;
 
 /// A snapshot usually completes within a few round trips, and file systems may be frozen meanwhile.
 const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(20);

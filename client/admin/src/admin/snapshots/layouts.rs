@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use client_control::stats::Sampler;
 use proto::cluster::{ClusterStatus, ClusterView, Goal, Place, ReplicaInfo, VolumeInfo};
 use proto::id::ReplicaId;
 
 use crate::admin::state::{self, is_member_up};
 use crate::admin::{Admin, Error, ErrorKind, Jobs, Operation, Result};
-use crate::stats::Sampler;
 
 /// The newest layout that cannot hold snapshots.
 const OLD_LAYOUT: u64 = 3;

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use client_session::api::Client;
 use proto::cluster::{ClusterView, Labels, VolumeInfo, VolumeState};
 use proto::id::Generation;
 use serde::Serialize;
 
 use super::group;
 use crate::admin::{Admin, Event, Operation, Warning};
-use crate::api::Client;
 
 /// Timeout for measuring the snapshots of one volume.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(20);

@@ -1,5 +1,6 @@
 //! Deletes snapshots, locks them against that, and sets the schedules that take and delete them.
 
+use client_control::control::ControlError;
 use proto::catalogue::Snapshot;
 use proto::cluster::{ClusterStatus, Refusal, Schedule, VolumeInfo};
 use proto::wall_clock::utc;
@@ -8,7 +9,6 @@ use super::caretakers::{Caretakers, check_owner};
 use super::list::clones;
 use super::{SnapshotName, group};
 use crate::admin::{Admin, Error, ErrorKind, Event, Operation, Result, Warning};
-use crate::control::ControlError;
 
 impl Admin {
     /// Deletes a snapshot. Returns its clones, which keep its blocks. The replicas free the space in the background.

@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use client_control::control::ControlError;
+use client_session::client_name;
 use futures::future::BoxFuture;
 use proto::cluster::{ClusterStatus, Refusal, VolumeInfo};
 
@@ -13,8 +15,6 @@ use super::{Located, NewName, SnapshotName};
 use crate::admin::gateways::GONE_AFTER;
 use crate::admin::state::{self, Owner};
 use crate::admin::{Admin, Change, Error, ErrorKind, Operation, Result, Step};
-use crate::api::client_name;
-use crate::control::ControlError;
 
 /// Timeout for the gateway to close the volume, or for its lease to expire.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(40);
@@ -79,7 +79,7 @@ impl Admin {
         let (name, status) = (&volume.name, self.status().await?);
         state::check_no_library_client(&status, state::volume(&status, name)?)?;
         let list = self.list_sessions(Some(name)).await?;
-        let is_probe = |initiator: &str| initiator == crate::iscsi::server::PROBE_NAME;
+        let is_probe = |initiator: &str| initiator == client_iscsi::iscsi::server::PROBE_NAME;
         if let Some(listed) = list.sessions.iter().find(|listed| !is_probe(&listed.session.initiator)) {
             let initiator = proto::text::escape_invisible(&listed.session.initiator);
             let error = ErrorKind::InUse.error(format!("volume {name} is in use: {initiator} is logged in"));

@@ -9,19 +9,21 @@ impl ControlClient {
     ///
     /// # Errors
     /// See [`ControlError`].
-    pub async fn seal_chap(&self, volume: VolumeId, initiator: &str, chap: &Chap) -> Result<StoredChap, ControlError> {
-        let mutual = chap.target.as_ref().map(|target| target.secret.clone());
-        let secrets = ChapSecrets { initiator: chap.initiator.secret.clone(), mutual };
-        let reply = self.ask_node(|channel| {
-            let secrets = Some((&secrets).into());
-            let message = pb::SealSecretsRequest { volume: volume.into(), initiator: initiator.into(), secrets };
-            async move { AccessClient::new(channel).seal_secrets(message).await }
-        });
-        Ok(StoredChap {
-            user: chap.initiator.user.clone(),
-            mutual_user: chap.target.as_ref().map(|target| target.user.clone()),
-            generated: false,
-            sealed: reply.await?.sealed,
+    pub fn seal_chap<'a>(&'a self, volume: VolumeId, initiator: &'a str, chap: &'a Chap) -> Reply<'a, StoredChap> {
+        Box::pin(async move {
+            let mutual = chap.target.as_ref().map(|target| target.secret.clone());
+            let secrets = ChapSecrets { initiator: chap.initiator.secret.clone(), mutual };
+            let reply = self.ask_node(|channel| {
+                let secrets = Some((&secrets).into());
+                let message = pb::SealSecretsRequest { volume: volume.into(), initiator: initiator.into(), secrets };
+                async move { AccessClient::new(channel).seal_secrets(message).await }
+            });
+            Ok(StoredChap {
+                user: chap.initiator.user.clone(),
+                mutual_user: chap.target.as_ref().map(|target| target.user.clone()),
+                generated: false,
+                sealed: reply.await?.sealed,
+            })
         })
     }
 
@@ -31,51 +33,53 @@ impl ControlClient {
     /// # Errors
     /// [`Refusal::Invalid`] if the list is full, or if the cluster or the volume's gateway is too old; otherwise see
     /// [`ControlError`].
-    pub async fn allow_initiator(&self, volume: VolumeId, entry: AccessEntry) -> Result<u64, ControlError> {
-        self.grant(volume, entry, false).await
+    pub fn allow_initiator(&self, volume: VolumeId, entry: AccessEntry) -> Reply<'_, u64> {
+        Box::pin(async move { self.grant(volume, entry, false).await })
     }
 
     /// With `exclusive`, an entry of another name causes [`Refusal::WrongState`].
-    pub(crate) async fn grant(
-        &self,
-        volume: VolumeId,
-        entry: AccessEntry,
-        exclusive: bool,
-    ) -> Result<u64, ControlError> {
-        let request = Some(self.new_request().await?.into());
-        let message =
-            pb::AllowInitiatorRequest { request, volume: volume.into(), entry: Some(entry.into()), exclusive };
-        let done = self.ask(self.deadline(), |channel| {
-            let message = message.clone();
-            async move { AccessClient::new(channel).allow_initiator(message).await }
-        });
-        Ok(self.done(done.await?))
+    #[doc(hidden)]
+    pub fn grant(&self, volume: VolumeId, entry: AccessEntry, exclusive: bool) -> Reply<'_, u64> {
+        Box::pin(async move {
+            let request = Some(self.new_request().await?.into());
+            let message =
+                pb::AllowInitiatorRequest { request, volume: volume.into(), entry: Some(entry.into()), exclusive };
+            let done = self.ask(self.deadline(), |channel| {
+                let message = message.clone();
+                async move { AccessClient::new(channel).allow_initiator(message).await }
+            });
+            Ok(self.done(done.await?))
+        })
     }
 
     /// Removes an entry from a volume's access list. Returns the revision, which the gateway has yet to apply.
     ///
     /// # Errors
     /// [`Refusal::Invalid`] if there is no such entry; otherwise see [`ControlError`].
-    pub async fn revoke_initiator(&self, volume: VolumeId, initiator: &str) -> Result<u64, ControlError> {
-        let request = Some(self.new_request().await?.into());
-        let message = pb::RevokeInitiatorRequest { request, volume: volume.into(), initiator: initiator.into() };
-        let done = self.ask(self.deadline(), |channel| {
-            let message = message.clone();
-            async move { AccessClient::new(channel).revoke_initiator(message).await }
-        });
-        Ok(self.done(done.await?))
+    pub fn revoke_initiator<'a>(&'a self, volume: VolumeId, initiator: &'a str) -> Reply<'a, u64> {
+        Box::pin(async move {
+            let request = Some(self.new_request().await?.into());
+            let message = pb::RevokeInitiatorRequest { request, volume: volume.into(), initiator: initiator.into() };
+            let done = self.ask(self.deadline(), |channel| {
+                let message = message.clone();
+                async move { AccessClient::new(channel).revoke_initiator(message).await }
+            });
+            Ok(self.done(done.await?))
+        })
     }
 
     /// The secrets of the volumes that `gateway` exports at `revision` or later, by [`StoredChap::sealed`].
-    pub(crate) async fn chap_secrets(
-        &self,
-        gateway: &str,
-        revision: u64,
-    ) -> Result<BTreeMap<String, ChapSecrets>, ControlError> {
-        let reply = self.ask_node(|channel| {
-            let message = pb::GetSecretsRequest { gateway: gateway.into(), revision };
-            async move { AccessClient::new(channel).max_decoding_message_size(MAX_MESSAGE).get_secrets(message).await }
-        });
-        reply.await?.secrets.into_iter().map(|(sealed, secrets)| Ok((sealed, self.checked(secrets)?))).collect()
+    #[doc(hidden)]
+    pub fn chap_secrets<'a>(&'a self, gateway: &'a str, revision: u64) -> Reply<'a, BTreeMap<String, ChapSecrets>> {
+        Box::pin(async move {
+            let reply =
+                self.ask_node(|channel| {
+                    let message = pb::GetSecretsRequest { gateway: gateway.into(), revision };
+                    async move {
+                        AccessClient::new(channel).max_decoding_message_size(MAX_MESSAGE).get_secrets(message).await
+                    }
+                });
+            reply.await?.secrets.into_iter().map(|(sealed, secrets)| Ok((sealed, self.checked(secrets)?))).collect()
+        })
     }
 }

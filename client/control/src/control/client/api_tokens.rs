@@ -14,42 +14,56 @@ fn refuse_if_unimplemented(status: tonic::Status) -> tonic::Status {
 
 impl ControlClient {
     /// A client with the same connections, whose requests carry this token or none. [`Self::watch`] never carries one.
-    pub(crate) fn with_token(&self, token: Option<ApiCredential>) -> Self {
+    #[doc(hidden)]
+    pub fn with_token(&self, token: Option<ApiCredential>) -> Self {
         Self { inner: self.inner.clone(), token }
     }
 
-    pub(crate) fn has_token(&self) -> bool {
+    #[doc(hidden)]
+    pub fn has_token(&self) -> bool {
         self.token.is_some()
     }
 
-    pub(crate) async fn change_api_token(&self, change: &ApiTokenRequest) -> Result<u64, ControlError> {
-        let request = Some(self.new_request().await?.into());
-        let message = pb::ChangeApiTokenRequest { request, change: to_document(change) };
-        let done = self.ask(self.deadline(), |channel| {
-            let message = message.clone();
-            async move { ApiTokensClient::new(channel).change_api_token(message).await }
-        });
-        Ok(self.done(done.await?))
+    #[doc(hidden)]
+    pub fn change_api_token<'a>(&'a self, change: &'a ApiTokenRequest) -> Reply<'a, u64> {
+        Box::pin(async move {
+            let request = Some(self.new_request().await?.into());
+            let message = pb::ChangeApiTokenRequest { request, change: to_document(change) };
+            let done = self.ask(self.deadline(), |channel| {
+                let message = message.clone();
+                async move { ApiTokensClient::new(channel).change_api_token(message).await }
+            });
+            Ok(self.done(done.await?))
+        })
     }
 
     /// Describes this client's token. Without a quorum, any member that knows it as valid answers.
-    pub(crate) async fn whoami(&self) -> Result<ApiTokenStatus, ControlError> {
-        self.renew_once().await;
-        let ask = |channel, stale| async move {
-            ApiTokensClient::new(channel).who_am_i(pb::WhoAmIRequest { stale }).await.map_err(refuse_if_unimplemented)
-        };
-        let reply = match self.ask(self.deadline().min(QUORUM_TIMEOUT), |channel| ask(channel, false)).await {
-            Err(error @ ControlError::NoAnswer { .. }) => {
-                let asked = self.members().into_iter().map(|addr| async move {
-                    match self.try_once(&Route::to(addr), self.try_timeout(), &mut |channel| ask(channel, true)).await {
-                        Ok(Tried::Answered(reply)) => Some(reply),
-                        _ => None,
-                    }
-                });
-                futures::future::join_all(asked).await.into_iter().flatten().next().ok_or(error)?
-            }
-            answer => answer?,
-        };
-        from_document("token", &reply.token).map_err(|bad| self.bad(bad))
+    #[doc(hidden)]
+    pub fn whoami(&self) -> Reply<'_, ApiTokenStatus> {
+        Box::pin(async move {
+            self.renew_once().await;
+            let ask = |channel, stale| async move {
+                ApiTokensClient::new(channel)
+                    .who_am_i(pb::WhoAmIRequest { stale })
+                    .await
+                    .map_err(refuse_if_unimplemented)
+            };
+            let reply = match self.ask(self.deadline().min(QUORUM_TIMEOUT), |channel| ask(channel, false)).await {
+                Err(error @ ControlError::NoAnswer { .. }) => {
+                    let asked = self.members().into_iter().map(|addr| async move {
+                        match self
+                            .try_once(&Route::to(addr), self.try_timeout(), &mut |channel| ask(channel, true))
+                            .await
+                        {
+                            Ok(Tried::Answered(reply)) => Some(reply),
+                            _ => None,
+                        }
+                    });
+                    futures::future::join_all(asked).await.into_iter().flatten().next().ok_or(error)?
+                }
+                answer => answer?,
+            };
+            from_document("token", &reply.token).map_err(|bad| self.bad(bad))
+        })
     }
 }

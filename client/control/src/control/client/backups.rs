@@ -7,27 +7,31 @@ use super::*;
 
 #[doc(hidden)]
 impl ControlClient {
-    pub async fn change_backups(&self, change: &BackupRequest) -> Result<u64, ControlError> {
-        let request = Some(self.new_request().await?.into());
-        let message = pb::BackupChangeRequest { request, change: to_document(change) };
-        let reply = self.ask(self.deadline(), |channel| {
-            let message = message.clone();
-            async move { BackupsClient::new(channel).change(message).await }
-        });
-        let revision = reply.await?.revision;
-        self.saw(revision);
-        Ok(revision)
+    pub fn change_backups<'a>(&'a self, change: &'a BackupRequest) -> Reply<'a, u64> {
+        Box::pin(async move {
+            let request = Some(self.new_request().await?.into());
+            let message = pb::BackupChangeRequest { request, change: to_document(change) };
+            let reply = self.ask(self.deadline(), |channel| {
+                let message = message.clone();
+                async move { BackupsClient::new(channel).change(message).await }
+            });
+            let revision = reply.await?.revision;
+            self.saw(revision);
+            Ok(revision)
+        })
     }
 
-    pub async fn report_job(&self, report: &JobReport) -> Result<u64, ControlError> {
-        let request = Some(self.new_request().await?.into());
-        let message = pb::JobReportRequest { request, report: to_document(report) };
-        let reply = self.ask(self.deadline(), |channel| {
-            let message = message.clone();
-            async move { BackupsClient::new(channel).report(message).await }
-        });
-        let revision = reply.await?.revision;
-        self.saw(revision);
-        Ok(revision)
+    pub fn report_job<'a>(&'a self, report: &'a JobReport) -> Reply<'a, u64> {
+        Box::pin(async move {
+            let request = Some(self.new_request().await?.into());
+            let message = pb::JobReportRequest { request, report: to_document(report) };
+            let reply = self.ask(self.deadline(), |channel| {
+                let message = message.clone();
+                async move { BackupsClient::new(channel).report(message).await }
+            });
+            let revision = reply.await?.revision;
+            self.saw(revision);
+            Ok(revision)
+        })
     }
 }

@@ -32,38 +32,42 @@ impl ControlClient {
     ///
     /// # Errors
     /// The cluster's feature level is too low, or no member answers.
-    pub async fn events(&self, query: EventQuery) -> Result<EventPage, ControlError> {
-        self.renew_once().await;
-        let list = |channel, stale| async move {
-            let message = pb::ListEventsRequest { after: query.after, limit: query.limit, stale };
-            let mut events = EventsClient::new(channel).max_decoding_message_size(MAX_MESSAGE);
-            events.list_events(message).await.map_err(refuse_if_unknown)
-        };
-        let error = match self.ask(self.deadline().min(QUORUM_TIMEOUT), |channel| list(channel, false)).await {
-            Err(error @ ControlError::NoAnswer { .. }) => error,
-            answer => return answer.map(Into::into),
-        };
-        let asked = self.members().into_iter().map(|addr| async move {
-            match self.try_once(&Route::to(addr), self.try_timeout(), &mut |channel| list(channel, true)).await {
-                Ok(Tried::Answered(page)) => Some(EventPage::from(page)),
-                _ => None,
-            }
-        });
-        let pages = futures::future::join_all(asked).await.into_iter().flatten();
-        pages.max_by_key(|page| page.events.last().map(|event| event.seq)).ok_or(error)
+    pub fn events(&self, query: EventQuery) -> Reply<'_, EventPage> {
+        Box::pin(async move {
+            self.renew_once().await;
+            let list = |channel, stale| async move {
+                let message = pb::ListEventsRequest { after: query.after, limit: query.limit, stale };
+                let mut events = EventsClient::new(channel).max_decoding_message_size(MAX_MESSAGE);
+                events.list_events(message).await.map_err(refuse_if_unknown)
+            };
+            let error = match self.ask(self.deadline().min(QUORUM_TIMEOUT), |channel| list(channel, false)).await {
+                Err(error @ ControlError::NoAnswer { .. }) => error,
+                answer => return answer.map(Into::into),
+            };
+            let asked = self.members().into_iter().map(|addr| async move {
+                match self.try_once(&Route::to(addr), self.try_timeout(), &mut |channel| list(channel, true)).await {
+                    Ok(Tried::Answered(page)) => Some(EventPage::from(page)),
+                    _ => None,
+                }
+            });
+            let pages = futures::future::join_all(asked).await.into_iter().flatten();
+            pages.max_by_key(|page| page.events.last().map(|event| event.seq)).ok_or(error)
+        })
     }
 
     /// Lists a command that a gateway carried out on a volume, under this client's identity.
     ///
     /// # Errors
     /// The cluster's feature level is too low, or no quorum answers soon.
-    pub async fn note_command(&self, volume: &str, message: &str) -> Result<(), ControlError> {
-        let request = Some(self.new_request().await?.into());
-        let message = pb::NoteCommandRequest { request, volume: volume.into(), message: message.into() };
-        let noted = self.ask(self.deadline().min(QUORUM_TIMEOUT), |channel| {
-            let message = message.clone();
-            async move { EventsClient::new(channel).note_command(message).await.map_err(refuse_if_unknown) }
-        });
-        noted.await.map(drop)
+    pub fn note_command<'a>(&'a self, volume: &'a str, message: &'a str) -> Reply<'a, ()> {
+        Box::pin(async move {
+            let request = Some(self.new_request().await?.into());
+            let message = pb::NoteCommandRequest { request, volume: volume.into(), message: message.into() };
+            let noted = self.ask(self.deadline().min(QUORUM_TIMEOUT), |channel| {
+                let message = message.clone();
+                async move { EventsClient::new(channel).note_command(message).await.map_err(refuse_if_unknown) }
+            });
+            noted.await.map(drop)
+        })
     }
 }

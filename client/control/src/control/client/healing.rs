@@ -23,49 +23,50 @@ impl ControlClient {
     ///
     /// # Errors
     /// [`Refusal::Invalid`] for a value out of range; otherwise see [`ControlError`].
-    pub async fn set_cluster(&self, update: SettingsUpdate) -> Result<u64, ControlError> {
-        let request = Some(self.new_request().await?.into());
-        Ok(call!(self.set_cluster(pb::SetClusterRequest { request, settings: Some(update.into()) })).revision)
+    pub fn set_cluster(&self, update: SettingsUpdate) -> Reply<'_, u64> {
+        Box::pin(async move {
+            let request = Some(self.new_request().await?.into());
+            Ok(call!(self.set_cluster(pb::SetClusterRequest { request, settings: Some(update.into()) })).revision)
+        })
     }
 
     /// Holds or allows rebuilds of a node's replicas. Returns the revision.
     ///
     /// # Errors
     /// See [`ControlError`].
-    pub async fn set_maintenance(&self, node: NodeId, on: bool) -> Result<u64, ControlError> {
-        let request = Some(self.new_request().await?.into());
-        Ok(call!(self.set_maintenance(pb::SetMaintenanceRequest { request, node: node.0, on })).revision)
+    pub fn set_maintenance(&self, node: NodeId, on: bool) -> Reply<'_, u64> {
+        Box::pin(async move {
+            let request = Some(self.new_request().await?.into());
+            Ok(call!(self.set_maintenance(pb::SetMaintenanceRequest { request, node: node.0, on })).revision)
+        })
     }
 
     /// Changes the given settings of a volume. Replicas are added or removed in the background. Returns the revision.
     ///
     /// # Errors
     /// A refusal if the replicas have no room or writes would stop; otherwise see [`ControlError`].
-    pub async fn set_redundancy(
-        &self,
-        volume: VolumeId,
-        replicas: Option<u32>,
-        min_in_sync: Option<u32>,
-    ) -> Result<u64, ControlError> {
-        let request = Some(self.new_request().await?.into());
-        let message = pb::SetRedundancyRequest { request, volume: volume.into(), replicas, min_in_sync };
-        Ok(call!(self.set_redundancy(message)).revision)
+    pub fn set_redundancy(&self, volume: VolumeId, replicas: Option<u32>, min_in_sync: Option<u32>) -> Reply<'_, u64> {
+        Box::pin(async move {
+            let request = Some(self.new_request().await?.into());
+            let message = pb::SetRedundancyRequest { request, volume: volume.into(), replicas, min_in_sync };
+            Ok(call!(self.set_redundancy(message)).revision)
+        })
     }
 
     /// Starts a job for every goal, or for none. Returns the revision.
     ///
     /// # Errors
     /// A refusal that says why a goal cannot be reached; otherwise see [`ControlError`].
-    pub async fn start_jobs(&self, goals: &[Goal]) -> Result<u64, ControlError> {
-        Ok(call!(self.start_jobs(self.jobs_request(goals).await?)).revision)
+    pub fn start_jobs<'a>(&'a self, goals: &'a [Goal]) -> Reply<'a, u64> {
+        Box::pin(async move { Ok(call!(self.start_jobs(self.jobs_request(goals).await?)).revision) })
     }
 
     /// Cancels the jobs about the same places or replicas as `goals`. Returns the revision.
     ///
     /// # Errors
     /// See [`ControlError`].
-    pub async fn cancel_jobs(&self, goals: &[Goal]) -> Result<u64, ControlError> {
-        Ok(call!(self.cancel_jobs(self.jobs_request(goals).await?)).revision)
+    pub fn cancel_jobs<'a>(&'a self, goals: &'a [Goal]) -> Reply<'a, u64> {
+        Box::pin(async move { Ok(call!(self.cancel_jobs(self.jobs_request(goals).await?)).revision) })
     }
 
     async fn jobs_request(&self, goals: &[Goal]) -> Result<pb::JobsRequest, ControlError> {
@@ -77,7 +78,7 @@ impl ControlClient {
     ///
     /// # Errors
     /// As [`Self::change_set`]. [`Refusal::SetChanged`] also means that the plan does not allow the step.
-    pub async fn redefine(
+    pub fn redefine(
         &self,
         request: RequestId,
         volume: VolumeId,
@@ -85,38 +86,44 @@ impl ControlClient {
         epoch: Epoch,
         expected: SetVersion,
         step: Redefinition,
-    ) -> Result<InSyncSet, ControlError> {
-        let (Redefinition::Add(replica) | Redefinition::Remove(replica)) = step;
-        let reply = call!(self.redefine(pb::RedefineRequest {
-            request: Some(request.into()),
-            volume: volume.into(),
-            mirror: mirror.into(),
-            epoch: epoch.0,
-            expected: expected.0,
-            replica: replica.into(),
-            remove: matches!(step, Redefinition::Remove(_)),
-        }));
-        let missing = || self.bad(BadMessage { field: "current set", why: "is missing".into() });
-        self.checked(reply.current.ok_or_else(missing)?)
+    ) -> Reply<'_, InSyncSet> {
+        Box::pin(async move {
+            let (Redefinition::Add(replica) | Redefinition::Remove(replica)) = step;
+            let reply = call!(self.redefine(pb::RedefineRequest {
+                request: Some(request.into()),
+                volume: volume.into(),
+                mirror: mirror.into(),
+                epoch: epoch.0,
+                expected: expected.0,
+                replica: replica.into(),
+                remove: matches!(step, Redefinition::Remove(_)),
+            }));
+            let missing = || self.bad(BadMessage { field: "current set", why: "is missing".into() });
+            self.checked(reply.current.ok_or_else(missing)?)
+        })
     }
 
     /// Opens the session of a volume's caretaker.
     ///
     /// # Errors
     /// [`Refusal::WrongState`] if `gateway` is no longer the caretaker; otherwise see [`ControlError`].
-    pub async fn open_for_maintenance(&self, volume: VolumeId, gateway: &str) -> Result<OpenedSession, ControlError> {
-        let request = Some(self.new_request().await?.into());
-        let message = pb::OpenForMaintenanceRequest { request, volume: volume.into(), gateway: gateway.into() };
-        self.checked(call!(self.open_for_maintenance(message)))
+    pub fn open_for_maintenance<'a>(&'a self, volume: VolumeId, gateway: &'a str) -> Reply<'a, OpenedSession> {
+        Box::pin(async move {
+            let request = Some(self.new_request().await?.into());
+            let message = pb::OpenForMaintenanceRequest { request, volume: volume.into(), gateway: gateway.into() };
+            self.checked(call!(self.open_for_maintenance(message)))
+        })
     }
 
     /// Records a scrub's progress or result. Returns the revision.
     ///
     /// # Errors
     /// [`Refusal::Superseded`] when `epoch` is not the open session's; otherwise see [`ControlError`].
-    pub async fn record_scrub(&self, volume: VolumeId, epoch: Epoch, scrub: Scrub) -> Result<u64, ControlError> {
-        let (request, scrub) = (Some(self.new_request().await?.into()), Some(scrub.into()));
-        let message = pb::RecordScrubRequest { request, volume: volume.into(), epoch: epoch.0, scrub };
-        Ok(call!(self.record_scrub(message)).revision)
+    pub fn record_scrub(&self, volume: VolumeId, epoch: Epoch, scrub: Scrub) -> Reply<'_, u64> {
+        Box::pin(async move {
+            let (request, scrub) = (Some(self.new_request().await?.into()), Some(scrub.into()));
+            let message = pb::RecordScrubRequest { request, volume: volume.into(), epoch: epoch.0, scrub };
+            Ok(call!(self.record_scrub(message)).revision)
+        })
     }
 }

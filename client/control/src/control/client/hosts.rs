@@ -16,7 +16,8 @@ fn refuse_if_unknown(status: tonic::Status) -> tonic::Status {
 
 impl ControlClient {
     /// Reports on the host of this gateway to the leader. Never returns.
-    pub(crate) async fn report_own_host(self, gateway: String) {
+    #[doc(hidden)]
+    pub async fn report_own_host(self, gateway: String) {
         loop {
             tokio::time::sleep(host_check::INTERVAL).await;
             let report = host_check::report(Principal::Gateway(gateway.clone()), None, self.tls()).await;

@@ -7,13 +7,15 @@ impl ControlClient {
     ///
     /// # Errors
     /// [`Refusal::Invalid`] if that would rename a volume's target; otherwise see [`ControlError`].
-    pub async fn set_iqn_prefix(&self, prefix: &IqnPrefix) -> Result<u64, ControlError> {
-        let request = self.new_request().await?;
-        let message = pb::SetIqnPrefixRequest { request: Some(request.into()), prefix: prefix.to_string() };
-        let done = self.ask(self.inner.config.deadline, |c| {
-            let message = message.clone();
-            async move { AdminClient::new(c).set_iqn_prefix(message).await }
-        });
-        Ok(self.done(done.await?))
+    pub fn set_iqn_prefix<'a>(&'a self, prefix: &'a IqnPrefix) -> Reply<'a, u64> {
+        Box::pin(async move {
+            let request = self.new_request().await?;
+            let message = pb::SetIqnPrefixRequest { request: Some(request.into()), prefix: prefix.to_string() };
+            let done = self.ask(self.inner.config.deadline, |c| {
+                let message = message.clone();
+                async move { AdminClient::new(c).set_iqn_prefix(message).await }
+            });
+            Ok(self.done(done.await?))
+        })
     }
 }

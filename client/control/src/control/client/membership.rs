@@ -22,47 +22,55 @@ impl ControlClient {
     ///
     /// # Errors
     /// [`Refusal::AlreadyExists`] for a name that is taken; otherwise see [`ControlError`].
-    pub async fn add_members(&self, applicant: Applicant) -> Result<ClusterView, ControlError> {
-        self.change_membership(|mut client, request| {
-            let message = pb::AddMembersRequest { request, applicant: Some(applicant.clone().into()) };
-            async move { client.add_members(message).await }
+    pub fn add_members(&self, applicant: Applicant) -> Reply<'_, ClusterView> {
+        Box::pin(async move {
+            self.change_membership(|mut client, request| {
+                let message = pb::AddMembersRequest { request, applicant: Some(applicant.clone().into()) };
+                async move { client.add_members(message).await }
+            })
+            .await?;
+            Ok(self.status(false).await?.view)
         })
-        .await?;
-        Ok(self.status(false).await?.view)
     }
 
     /// Starts to remove a member, and returns the revision. The member leaves the view once it has no vote.
     ///
     /// # Errors
     /// [`Refusal::Invalid`] for the last storage node, and without `force`, for a node that holds replicas.
-    pub async fn remove_member(&self, node: NodeId, force: bool) -> Result<u64, ControlError> {
-        self.change_membership(|mut client, request| async move {
-            client.remove_member(pb::RemoveMemberRequest { request, node: node.0, force }).await
+    pub fn remove_member(&self, node: NodeId, force: bool) -> Reply<'_, u64> {
+        Box::pin(async move {
+            self.change_membership(|mut client, request| async move {
+                client.remove_member(pb::RemoveMemberRequest { request, node: node.0, force }).await
+            })
+            .await
         })
-        .await
     }
 
     /// Makes a node open a pool, and returns the revision. The pool appears in the view when the node reports it.
     ///
     /// # Errors
     /// [`Refusal::Invalid`] if the name or location is invalid or in use; otherwise see [`ControlError`].
-    pub async fn add_pool(&self, node: NodeId, name: &str, settings: PoolSettings) -> Result<u64, ControlError> {
-        self.change_membership(|mut client, request| {
-            let settings = Some(settings.clone().into());
-            let message = pb::AddPoolRequest { request, node: node.0, name: name.into(), settings };
-            async move { client.add_pool(message).await }
+    pub fn add_pool<'a>(&'a self, node: NodeId, name: &'a str, settings: PoolSettings) -> Reply<'a, u64> {
+        Box::pin(async move {
+            self.change_membership(|mut client, request| {
+                let settings = Some(settings.clone().into());
+                let message = pb::AddPoolRequest { request, node: node.0, name: name.into(), settings };
+                async move { client.add_pool(message).await }
+            })
+            .await
         })
-        .await
     }
 
     /// Removes a pool, and returns the revision.
     ///
     /// # Errors
     /// [`Refusal::Invalid`] while the pool holds replicas; otherwise see [`ControlError`].
-    pub async fn remove_pool(&self, node: NodeId, name: &str) -> Result<u64, ControlError> {
-        self.change_membership(|mut client, request| async move {
-            client.remove_pool(pb::RemovePoolRequest { request, node: node.0, name: name.into() }).await
+    pub fn remove_pool<'a>(&'a self, node: NodeId, name: &'a str) -> Reply<'a, u64> {
+        Box::pin(async move {
+            self.change_membership(|mut client, request| async move {
+                client.remove_pool(pb::RemovePoolRequest { request, node: node.0, name: name.into() }).await
+            })
+            .await
         })
-        .await
     }
 }

@@ -9,13 +9,15 @@ impl ControlClient {
     ///
     /// # Errors
     /// An option is invalid, the cluster's feature level is too low, or no member answers.
-    pub async fn change_options(&self, volume: VolumeId, change: OptionsChange) -> Result<VolumeInfo, ControlError> {
-        let request = Some(self.new_request().await?.into());
-        let message = pb::ChangeOptionsRequest { request, volume: volume.into(), change: Some(change.into()) };
-        let reply = self.ask(self.deadline(), |channel| {
-            let message = message.clone();
-            async move { AdminClient::new(channel).change_options(message).await }
-        });
-        self.volume_reply(reply.await?)
+    pub fn change_options(&self, volume: VolumeId, change: OptionsChange) -> Reply<'_, VolumeInfo> {
+        Box::pin(async move {
+            let request = Some(self.new_request().await?.into());
+            let message = pb::ChangeOptionsRequest { request, volume: volume.into(), change: Some(change.into()) };
+            let reply = self.ask(self.deadline(), |channel| {
+                let message = message.clone();
+                async move { AdminClient::new(channel).change_options(message).await }
+            });
+            self.volume_reply(reply.await?)
+        })
     }
 }

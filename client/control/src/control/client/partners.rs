@@ -1,11 +1,11 @@
 //! Requests to the `Partners` service.
 
+use client_iscsi::forward::Observation;
 use proto::cluster::{Member, VolumeInfo};
 use proto::id::ReplicaId;
 use proto::pb::partners_client::PartnersClient;
 
 use super::*;
-use crate::forward::Observation;
 
 impl ControlClient {
     /// Makes the partner `gateway` the owner instead of `from`, and lets it replace the session `replaces`. Returns
@@ -13,27 +13,29 @@ impl ControlClient {
     ///
     /// # Errors
     /// [`Refusal::Superseded`] if there is a newer session; otherwise see [`ControlError`].
-    pub async fn take_over(
-        &self,
+    pub fn take_over<'a>(
+        &'a self,
         volume: VolumeId,
-        gateway: &str,
-        from: &str,
+        gateway: &'a str,
+        from: &'a str,
         replaces: Epoch,
         deadline: Duration,
-    ) -> Result<u64, ControlError> {
-        let request = Some(self.new_request().await?.into());
-        let message = pb::TakeOverRequest {
-            request,
-            volume: volume.into(),
-            gateway: gateway.into(),
-            from: from.into(),
-            replaces: replaces.0,
-        };
-        let done = self.ask(deadline, |channel| {
-            let message = message.clone();
-            async move { PartnersClient::new(channel).take_over(message).await }
-        });
-        Ok(self.done(done.await?))
+    ) -> Reply<'a, u64> {
+        Box::pin(async move {
+            let request = Some(self.new_request().await?.into());
+            let message = pb::TakeOverRequest {
+                request,
+                volume: volume.into(),
+                gateway: gateway.into(),
+                from: from.into(),
+                replaces: replaces.0,
+            };
+            let done = self.ask(deadline, |channel| {
+                let message = message.clone();
+                async move { PartnersClient::new(channel).take_over(message).await }
+            });
+            Ok(self.done(done.await?))
+        })
     }
 
     /// Asks the node at `addr` how long `gateway` has been silent on the volume's data connection. `Ok(None)` means
@@ -46,12 +48,8 @@ impl ControlClient {
     }
 
     /// Like [`Self::last_heard`], with the node's intact replicas.
-    pub(crate) async fn observe(
-        &self,
-        node: &Member,
-        volume: &VolumeInfo,
-        gateway: &str,
-    ) -> Result<Observation, String> {
+    #[doc(hidden)]
+    pub async fn observe(&self, node: &Member, volume: &VolumeInfo, gateway: &str) -> Result<Observation, String> {
         let replicas = volume.mirrors.iter().flat_map(|mirror| &mirror.replicas);
         let replicas: Vec<ReplicaId> = replicas.filter(|it| it.node == node.id).map(|it| it.id).collect();
         let (mut silent_ms, mut intact) = (None, Vec::new());

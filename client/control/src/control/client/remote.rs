@@ -5,7 +5,7 @@ use proto::pb::remote_client::RemoteClient;
 use super::*;
 
 /// A remote gateway's stream of incoming calls.
-pub(crate) struct Listening {
+pub struct Listening {
     /// The address of the member that forwards them.
     pub member: String,
     pub channel: Channel,
@@ -17,28 +17,27 @@ impl ControlClient {
     ///
     /// # Errors
     /// [`Refusal::Invalid`] if another gateway exports the volume; otherwise see [`ControlError`].
-    pub async fn set_remote_export(
-        &self,
-        volume: VolumeId,
-        gateway: &str,
-        exported: bool,
-    ) -> Result<u64, ControlError> {
-        let request = Some(self.new_request().await?.into());
-        let message = pb::SetRemoteExportRequest { request, volume: volume.into(), gateway: gateway.into(), exported };
-        let done = self.ask(self.deadline(), |channel| {
-            let message = message.clone();
-            async move { RemoteClient::new(channel).set_remote_export(message).await }
-        });
-        Ok(self.done(done.await?))
+    pub fn set_remote_export<'a>(&'a self, volume: VolumeId, gateway: &'a str, exported: bool) -> Reply<'a, u64> {
+        Box::pin(async move {
+            let request = Some(self.new_request().await?.into());
+            let message =
+                pb::SetRemoteExportRequest { request, volume: volume.into(), gateway: gateway.into(), exported };
+            let done = self.ask(self.deadline(), |channel| {
+                let message = message.clone();
+                async move { RemoteClient::new(channel).set_remote_export(message).await }
+            });
+            Ok(self.done(done.await?))
+        })
     }
 
     /// Listens for calls to `gateway` at `member`, or else at the next member.
-    pub(crate) async fn listen(&self, gateway: &str, member: Option<String>) -> Result<Listening, String> {
+    #[doc(hidden)]
+    pub async fn listen(&self, gateway: &str, member: Option<String>) -> Result<Listening, String> {
         let member = member.unwrap_or_else(|| self.next_member());
         let channel = self.channel(&member)?;
         let mut remote = RemoteClient::new(channel.clone());
         let request = remote.listen(pb::ListenRequest { gateway: gateway.into() });
-        match tokio::time::timeout(self.try_timeout() + crate::link::congestion_delay(), request).await {
+        match tokio::time::timeout(self.try_timeout() + client_engine::link::congestion_delay(), request).await {
             Ok(Ok(calls)) => Ok(Listening { member, channel, calls: calls.into_inner() }),
             Ok(Err(status)) => Err(format!("{member}: {}", proto::tls::describe(&status))),
             Err(_) => Err(format!("{member}: no answer in time")),

@@ -8,13 +8,15 @@ impl ControlClient {
     /// # Errors
     /// The name is invalid or taken, the volume is open, or no member answers.
     #[doc(hidden)]
-    pub async fn rename_volume(&self, volume: VolumeId, name: &str) -> Result<VolumeInfo, ControlError> {
-        let request = Some(self.new_request().await?.into());
-        let message = pb::RenameVolumeRequest { request, volume: volume.into(), name: name.to_owned() };
-        let reply = self.ask(self.deadline(), |channel| {
-            let message = message.clone();
-            async move { AdminClient::new(channel).rename_volume(message).await }
-        });
-        self.volume_reply(reply.await?)
+    pub fn rename_volume<'a>(&'a self, volume: VolumeId, name: &'a str) -> Reply<'a, VolumeInfo> {
+        Box::pin(async move {
+            let request = Some(self.new_request().await?.into());
+            let message = pb::RenameVolumeRequest { request, volume: volume.into(), name: name.to_owned() };
+            let reply = self.ask(self.deadline(), |channel| {
+                let message = message.clone();
+                async move { AdminClient::new(channel).rename_volume(message).await }
+            });
+            self.volume_reply(reply.await?)
+        })
     }
 }

@@ -10,14 +10,16 @@ impl ControlClient {
     ///
     /// # Errors
     /// [`Refusal::Superseded`] when `epoch` is not the open session's; otherwise see [`ControlError`].
-    pub async fn store_record(&self, volume: VolumeId, epoch: Epoch, record: UnitRecord) -> Result<(), ControlError> {
-        let (request, record) = (Some(self.new_request().await?.into()), Some(record.into()));
-        let message = pb::StoreRecordRequest { request, volume: volume.into(), epoch: epoch.0, record };
-        let reply = self.ask(self.deadline(), |channel| {
-            let message = message.clone();
-            async move { ReservationsClient::new(channel).store_record(message).await }
-        });
-        self.saw(reply.await?.revision);
-        Ok(())
+    pub fn store_record(&self, volume: VolumeId, epoch: Epoch, record: UnitRecord) -> Reply<'_, ()> {
+        Box::pin(async move {
+            let (request, record) = (Some(self.new_request().await?.into()), Some(record.into()));
+            let message = pb::StoreRecordRequest { request, volume: volume.into(), epoch: epoch.0, record };
+            let reply = self.ask(self.deadline(), |channel| {
+                let message = message.clone();
+                async move { ReservationsClient::new(channel).store_record(message).await }
+            });
+            self.saw(reply.await?.revision);
+            Ok(())
+        })
     }
 }

@@ -8,15 +8,17 @@ impl ControlClient {
     ///
     /// # Errors
     /// The size is smaller than the volume, a pool lacks room, or no member answers.
-    pub async fn resize_volume(&self, volume: VolumeId, size: u64) -> Result<VolumeInfo, ControlError> {
-        let request = self.new_request().await?;
-        let message = pb::ResizeVolumeRequest { request: Some(request.into()), volume: volume.into(), size };
-        let reply = self
-            .ask(self.inner.config.deadline, |c| {
-                let message = message.clone();
-                async move { AdminClient::new(c).resize_volume(message).await }
-            })
-            .await?;
-        self.volume_reply(reply)
+    pub fn resize_volume(&self, volume: VolumeId, size: u64) -> Reply<'_, VolumeInfo> {
+        Box::pin(async move {
+            let request = self.new_request().await?;
+            let message = pb::ResizeVolumeRequest { request: Some(request.into()), volume: volume.into(), size };
+            let reply = self
+                .ask(self.inner.config.deadline, |c| {
+                    let message = message.clone();
+                    async move { AdminClient::new(c).resize_volume(message).await }
+                })
+                .await?;
+            self.volume_reply(reply)
+        })
     }
 }

@@ -13,14 +13,21 @@ impl ControlClient {
     }
 
     /// Begins a rotation, unless one runs or has begun since the caller saw `generation`.
-    pub(crate) async fn begin_rotation(&self, generation: u32) -> Result<u64, ControlError> {
-        let request = pb::RotationRequest { generation };
-        Ok(self.done(self.ask_node(|c| async move { RotationClient::new(c).begin_rotation(request).await }).await?))
+    #[doc(hidden)]
+    pub fn begin_rotation(&self, generation: u32) -> Reply<'_, u64> {
+        Box::pin(async move {
+            let request = pb::RotationRequest { generation };
+            Ok(self.done(self.ask_node(|c| async move { RotationClient::new(c).begin_rotation(request).await }).await?))
+        })
     }
 
     /// Stops trusting the CAs before `generation`.
-    pub(crate) async fn finish_rotation(&self, generation: u32) -> Result<u64, ControlError> {
-        let request = pb::RotationRequest { generation };
-        Ok(self.done(self.ask_node(|c| async move { RotationClient::new(c).finish_rotation(request).await }).await?))
+    #[doc(hidden)]
+    pub fn finish_rotation(&self, generation: u32) -> Reply<'_, u64> {
+        Box::pin(async move {
+            let request = pb::RotationRequest { generation };
+            Ok(self
+                .done(self.ask_node(|c| async move { RotationClient::new(c).finish_rotation(request).await }).await?))
+        })
     }
 }

@@ -61,53 +61,59 @@ impl ControlClient {
     ///
     /// # Errors
     /// [`Refusal::Invalid`] on a plaintext cluster or for an invalid `spec`; otherwise see [`ControlError`].
-    pub async fn create_token(&self, spec: &TokenSpec) -> Result<Token, ControlError> {
-        let status = self.status(false).await?;
-        let mut nodes: Vec<_> = status.view.members.iter().filter(|member| member.role == Role::Node).collect();
-        nodes.sort_by_key(|node| !status.members.iter().any(|known| known.id == node.id && known.up));
-        let addrs = nodes.into_iter().map(|node| node.control_addr.clone()).collect();
-        // Without a CA, the cluster refuses the request.
-        let token = Token::generate(status.view.id, self.tls().ca_hash().unwrap_or_default(), spec, addrs);
-        let message = pb::CreateTokenRequest {
-            request: Some(self.new_request().await?.into()),
-            hash: token.hash().to_vec(),
-            role: spec.role.into(),
-            admin: spec.admin,
-            vote: spec.vote,
-            uses: spec.uses,
-            ttl_ms: spec.ttl.as_millis().try_into().unwrap_or(u64::MAX),
-        };
-        let done = self.ask(self.deadline(), |c| {
-            let message = message.clone();
-            async move { CredentialsClient::new(c).create_token(message).await }
-        });
-        self.done(done.await?);
-        Ok(token)
+    pub fn create_token<'a>(&'a self, spec: &'a TokenSpec) -> Reply<'a, Token> {
+        Box::pin(async move {
+            let status = self.status(false).await?;
+            let mut nodes: Vec<_> = status.view.members.iter().filter(|member| member.role == Role::Node).collect();
+            nodes.sort_by_key(|node| !status.members.iter().any(|known| known.id == node.id && known.up));
+            let addrs = nodes.into_iter().map(|node| node.control_addr.clone()).collect();
+            // Without a CA, the cluster refuses the request.
+            let token = Token::generate(status.view.id, self.tls().ca_hash().unwrap_or_default(), spec, addrs);
+            let message = pb::CreateTokenRequest {
+                request: Some(self.new_request().await?.into()),
+                hash: token.hash().to_vec(),
+                role: spec.role.into(),
+                admin: spec.admin,
+                vote: spec.vote,
+                uses: spec.uses,
+                ttl_ms: spec.ttl.as_millis().try_into().unwrap_or(u64::MAX),
+            };
+            let done = self.ask(self.deadline(), |c| {
+                let message = message.clone();
+                async move { CredentialsClient::new(c).create_token(message).await }
+            });
+            self.done(done.await?);
+            Ok(token)
+        })
     }
 
     /// Makes a token unusable. Hosts that have joined with it stay. Returns the revision.
     ///
     /// # Errors
     /// [`Refusal::Invalid`] for an unknown id; otherwise see [`ControlError`].
-    pub async fn revoke_token(&self, id: &str) -> Result<u64, ControlError> {
-        let message = pb::RevokeTokenRequest { request: Some(self.new_request().await?.into()), id: id.into() };
-        let done = self.ask(self.deadline(), |c| {
-            let message = message.clone();
-            async move { CredentialsClient::new(c).revoke_token(message).await }
-        });
-        Ok(self.done(done.await?))
+    pub fn revoke_token<'a>(&'a self, id: &'a str) -> Reply<'a, u64> {
+        Box::pin(async move {
+            let message = pb::RevokeTokenRequest { request: Some(self.new_request().await?.into()), id: id.into() };
+            let done = self.ask(self.deadline(), |c| {
+                let message = message.clone();
+                async move { CredentialsClient::new(c).revoke_token(message).await }
+            });
+            Ok(self.done(done.await?))
+        })
     }
 
     /// Revokes an admin identity and closes its connections. Returns the revision.
     ///
     /// # Errors
     /// [`Refusal::Invalid`] for an unknown name or the last identity; otherwise see [`ControlError`].
-    pub async fn revoke_admin(&self, name: &str) -> Result<u64, ControlError> {
-        let message = pb::RevokeAdminRequest { request: Some(self.new_request().await?.into()), name: name.into() };
-        let done = self.ask(self.deadline(), |c| {
-            let message = message.clone();
-            async move { CredentialsClient::new(c).revoke_admin(message).await }
-        });
-        Ok(self.done(done.await?))
+    pub fn revoke_admin<'a>(&'a self, name: &'a str) -> Reply<'a, u64> {
+        Box::pin(async move {
+            let message = pb::RevokeAdminRequest { request: Some(self.new_request().await?.into()), name: name.into() };
+            let done = self.ask(self.deadline(), |c| {
+                let message = message.clone();
+                async move { CredentialsClient::new(c).revoke_admin(message).await }
+            });
+            Ok(self.done(done.await?))
+        })
     }
 }

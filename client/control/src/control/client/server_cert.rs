@@ -10,19 +10,21 @@ impl ControlClient {
     /// # Errors
     /// [`Refusal::Invalid`] for a bad name, or if the node is too old; otherwise see [`ControlError`].
     #[doc(hidden)]
-    pub async fn certify_server(&self, names: &[String], public_key: &[u8]) -> Result<[Vec<u8>; 2], ControlError> {
-        let message = pb::CertifyServerRequest { names: names.to_vec(), public_key: public_key.to_vec() };
-        let too_old = |status: tonic::Status| match status.code() {
-            tonic::Code::Unimplemented => proto::convert::refusal_to_status(Refusal::invalid(
-                "certificate",
-                "the storage nodes need a newer md99",
-            )),
-            _ => status,
-        };
-        let issued = self.ask_node(|channel| {
-            let message = message.clone();
-            async move { CredentialsClient::new(channel).certify_server(message).await.map_err(too_old) }
-        });
-        issued.await.map(|pb::Certificates { ca, identity, .. }| [identity, ca])
+    pub fn certify_server<'a>(&'a self, names: &'a [String], public_key: &'a [u8]) -> Reply<'a, [Vec<u8>; 2]> {
+        Box::pin(async move {
+            let message = pb::CertifyServerRequest { names: names.to_vec(), public_key: public_key.to_vec() };
+            let too_old = |status: tonic::Status| match status.code() {
+                tonic::Code::Unimplemented => proto::convert::refusal_to_status(Refusal::invalid(
+                    "certificate",
+                    "the storage nodes need a newer md99",
+                )),
+                _ => status,
+            };
+            let issued = self.ask_node(|channel| {
+                let message = message.clone();
+                async move { CredentialsClient::new(channel).certify_server(message).await.map_err(too_old) }
+            });
+            issued.await.map(|pb::Certificates { ca, identity, .. }| [identity, ca])
+        })
     }
 }

@@ -9,14 +9,14 @@ use super::*;
 #[doc(hidden)]
 impl ControlClient {
     /// A volume's catalogue, from the leader and confirmed by a quorum.
-    pub async fn catalogue(&self, volume: VolumeId) -> Result<Catalogue, ControlError> {
-        self.get_catalogue(volume, None).await
+    pub fn catalogue(&self, volume: VolumeId) -> Reply<'_, Catalogue> {
+        Box::pin(async move { self.get_catalogue(volume, None).await })
     }
 
     /// The catalogue for the owner of the session `epoch`. It is refused with [`Refusal::Superseded`] once that session has
     /// ended, because its owner must not seal a change that is pending for a later one (S3).
-    pub async fn session_catalogue(&self, volume: VolumeId, epoch: Epoch) -> Result<Catalogue, ControlError> {
-        self.get_catalogue(volume, Some(epoch)).await
+    pub fn session_catalogue(&self, volume: VolumeId, epoch: Epoch) -> Reply<'_, Catalogue> {
+        Box::pin(async move { self.get_catalogue(volume, Some(epoch)).await })
     }
 
     async fn get_catalogue(&self, volume: VolumeId, epoch: Option<Epoch>) -> Result<Catalogue, ControlError> {
@@ -32,73 +32,85 @@ impl ControlClient {
 
     /// Delivers a report of the session `epoch`. Every report may be repeated. `Ready` and `Switched` return when the whole
     /// group has got that far, and are refused once the change is no longer pending.
-    pub async fn report_snapshot(&self, volume: VolumeId, epoch: Epoch, report: Report) -> Result<(), ControlError> {
-        let request = Some(self.new_request().await?.into());
-        let message =
-            pb::SnapshotReportRequest { request, volume: volume.into(), epoch: epoch.0, report: to_document(&report) };
-        let started = Instant::now();
-        while started.elapsed() < Duration::from_millis(PENDING_TIMEOUT_MS) {
-            let reply = self.ask(self.deadline(), |channel| {
-                let message = message.clone();
-                async move { SnapshotsClient::new(channel).report(message).await }
-            });
-            if !reply.await?.waiting {
-                return Ok(());
+    pub fn report_snapshot(&self, volume: VolumeId, epoch: Epoch, report: Report) -> Reply<'_, ()> {
+        Box::pin(async move {
+            let request = Some(self.new_request().await?.into());
+            let message = pb::SnapshotReportRequest {
+                request,
+                volume: volume.into(),
+                epoch: epoch.0,
+                report: to_document(&report),
+            };
+            let started = Instant::now();
+            while started.elapsed() < Duration::from_millis(PENDING_TIMEOUT_MS) {
+                let reply = self.ask(self.deadline(), |channel| {
+                    let message = message.clone();
+                    async move { SnapshotsClient::new(channel).report(message).await }
+                });
+                if !reply.await?.waiting {
+                    return Ok(());
+                }
             }
-        }
-        Err(ControlError::NoAnswer {
-            tried: self.members().join(", "),
-            waited_ms: started.elapsed().as_millis() as u64,
-            last: "the other volumes of the group are not ready".into(),
-            in_doubt: true,
+            Err(ControlError::NoAnswer {
+                tried: self.members().join(", "),
+                waited_ms: started.elapsed().as_millis() as u64,
+                last: "the other volumes of the group are not ready".into(),
+                in_doubt: true,
+            })
         })
     }
 
     /// Begins a snapshot, and returns the revision. The snapshot is complete once the catalogue has it and it is not
     /// pending. If it has gone from the catalogue, [`VolumeSnapshots::failure`] has the cause.
-    pub async fn create_snapshot(&self, spec: SnapshotSpec) -> Result<u64, ControlError> {
-        Ok(self.change_snapshots(SnapshotRequest::Create(spec)).await?.revision)
+    pub fn create_snapshot(&self, spec: SnapshotSpec) -> Reply<'_, u64> {
+        Box::pin(async move { Ok(self.change_snapshots(SnapshotRequest::Create(spec)).await?.revision) })
     }
 
     /// Deletes all of these snapshots, or none. Returns the revision.
-    pub async fn delete_snapshots(&self, snapshots: Vec<SnapshotRef>) -> Result<u64, ControlError> {
-        Ok(self.change_snapshots(SnapshotRequest::Delete(snapshots)).await?.revision)
+    pub fn delete_snapshots(&self, snapshots: Vec<SnapshotRef>) -> Reply<'_, u64> {
+        Box::pin(async move { Ok(self.change_snapshots(SnapshotRequest::Delete(snapshots)).await?.revision) })
     }
 
     /// Sets or extends a snapshot's lock. Returns the revision.
-    pub async fn lock_snapshot(&self, snapshot: SnapshotRef, keep_until_unix_ms: u64) -> Result<u64, ControlError> {
-        Ok(self.change_snapshots(SnapshotRequest::Lock { snapshot, keep_until_unix_ms }).await?.revision)
+    pub fn lock_snapshot(&self, snapshot: SnapshotRef, keep_until_unix_ms: u64) -> Reply<'_, u64> {
+        Box::pin(async move {
+            Ok(self.change_snapshots(SnapshotRequest::Lock { snapshot, keep_until_unix_ms }).await?.revision)
+        })
     }
 
     /// Rolls back a volume that is closed, or open only for maintenance. The snapshot `keep_as` is pending until the next
     /// session has sealed it.
-    pub async fn rollback_volume(&self, target: SnapshotRef, keep_as: String) -> Result<VolumeInfo, ControlError> {
-        self.change_volume(SnapshotRequest::Rollback { target, keep_as }).await
+    pub fn rollback_volume(&self, target: SnapshotRef, keep_as: String) -> Reply<'_, VolumeInfo> {
+        Box::pin(async move { self.change_volume(SnapshotRequest::Rollback { target, keep_as }).await })
     }
 
     /// Creates a clone. Like any new volume, it is ready once the nodes have created its replicas.
-    pub async fn clone_volume(&self, origin: SnapshotRef, spec: CloneSpec) -> Result<VolumeInfo, ControlError> {
-        self.change_volume(SnapshotRequest::Clone { origin, spec }).await
+    pub fn clone_volume(&self, origin: SnapshotRef, spec: CloneSpec) -> Reply<'_, VolumeInfo> {
+        Box::pin(async move { self.change_volume(SnapshotRequest::Clone { origin, spec }).await })
     }
 
     /// Creates a volume whose origin is a backup (B8).
-    pub async fn restore_live(&self, backup: BackupOrigin, spec: VolumeSpec) -> Result<VolumeInfo, ControlError> {
-        self.change_volume(SnapshotRequest::Restore { backup: backup.into(), spec: spec.into() }).await
+    pub fn restore_live(&self, backup: BackupOrigin, spec: VolumeSpec) -> Reply<'_, VolumeInfo> {
+        Box::pin(async move {
+            self.change_volume(SnapshotRequest::Restore { backup: backup.into(), spec: spec.into() }).await
+        })
     }
 
     /// Begins to flatten a clone, unless that has begun. It has ended when [`VolumeSnapshots::origin`] is `None`.
-    pub async fn flatten_volume(&self, volume: VolumeId) -> Result<VolumeInfo, ControlError> {
-        self.change_volume(SnapshotRequest::Flatten { volume }).await
+    pub fn flatten_volume(&self, volume: VolumeId) -> Reply<'_, VolumeInfo> {
+        Box::pin(async move { self.change_volume(SnapshotRequest::Flatten { volume }).await })
     }
 
     /// Deletes a volume and its snapshots. A volume with clones stays as [`VolumeSnapshots::hidden`]. Returns the revision.
-    pub async fn delete_volume_and_snapshots(&self, volume: VolumeId) -> Result<u64, ControlError> {
-        Ok(self.change_snapshots(SnapshotRequest::DeleteVolume { volume }).await?.revision)
+    pub fn delete_volume_and_snapshots(&self, volume: VolumeId) -> Reply<'_, u64> {
+        Box::pin(async move { Ok(self.change_snapshots(SnapshotRequest::DeleteVolume { volume }).await?.revision) })
     }
 
     /// Makes the volumes one group with this schedule, or removes their schedules. Returns the revision.
-    pub async fn set_schedule(&self, volumes: Vec<VolumeId>, schedule: Option<Schedule>) -> Result<u64, ControlError> {
-        Ok(self.change_snapshots(SnapshotRequest::SetSchedule { volumes, schedule }).await?.revision)
+    pub fn set_schedule(&self, volumes: Vec<VolumeId>, schedule: Option<Schedule>) -> Reply<'_, u64> {
+        Box::pin(async move {
+            Ok(self.change_snapshots(SnapshotRequest::SetSchedule { volumes, schedule }).await?.revision)
+        })
     }
 
     async fn change_volume(&self, change: SnapshotRequest) -> Result<VolumeInfo, ControlError> {

@@ -1,11 +1,11 @@
 use std::pin::pin;
 use std::sync::Arc;
 
+use client_block::block::DeviceInfo;
 use futures::FutureExt;
 use tokio::sync::Semaphore;
 
 use super::*;
-use crate::block::DeviceInfo;
 
 /// A device that records requests. The test completes them.
 struct Recorder {

@@ -3,11 +3,11 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
+use client_block::allocation::Allocation;
 use proto::id::Generation;
 use proto::limits::BLOCK_SIZE;
 
 use super::thread::ReaderThread;
-use crate::allocation::Allocation;
 use crate::api::Error;
 
 /// The result of [`SnapshotHandle::changes_since`](super::SnapshotHandle::changes_since).

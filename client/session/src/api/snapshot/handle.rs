@@ -5,6 +5,9 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use client_block::allocation::Allocation;
+use client_block::block::SECTOR;
+use client_engine::crypt::{Cipher, VolumeKey};
 use futures::future::try_join_all;
 use proto::catalogue::Catalogue;
 use proto::id::{Generation, VolumeId};
@@ -12,10 +15,7 @@ use proto::limits::{BLOCK_SIZE, REGION_SIZE};
 
 use super::Changes;
 use super::thread::ReaderThread;
-use crate::allocation::Allocation;
 use crate::api::{Error, MAX_TRANSFER_BYTES};
-use crate::block::SECTOR;
-use crate::crypt::{Cipher, VolumeKey};
 
 /// A snapshot that is open for reading. Any number of tasks may use it and its clones at once, and dropping the last clone
 /// closes it. It does not keep the snapshot from being deleted.
@@ -100,17 +100,15 @@ impl SnapshotHandle {
     }
 
     /// The layer of a readable snapshot, if `volume` is this snapshot's volume.
-    pub(crate) fn layer_of(&self, volume: VolumeId, name: &str) -> Option<Generation> {
+    #[doc(hidden)]
+    pub fn layer_of(&self, volume: VolumeId, name: &str) -> Option<Generation> {
         let (layer, _) = find(&self.catalogue, &self.volume, name).ok()?;
         (volume == self.thread.subject().top.volume).then_some(layer)
     }
 
     /// The ranges in `window` that may differ from the layer `since`, or else from zeroes.
-    pub(crate) async fn differences(
-        &self,
-        since: Option<Generation>,
-        window: Range<u64>,
-    ) -> Result<Vec<Range<u64>>, Error> {
+    #[doc(hidden)]
+    pub async fn differences(&self, since: Option<Generation>, window: Range<u64>) -> Result<Vec<Range<u64>>, Error> {
         let (mut known_end, end) = (window.start, window.end.min(self.size()));
         let mut found = Vec::new();
         while known_end < end {

@@ -12,6 +12,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use client_control::control::ControlClient;
+use client_engine::crypt::VolumeKey;
 use proto::catalogue::{Catalogue, Origin};
 use proto::cluster::ClusterView;
 
@@ -19,8 +21,6 @@ pub use self::changes::Changes;
 pub use self::handle::SnapshotHandle;
 use self::thread::{ReaderThread, Subject};
 use super::{Client, Error, opening};
-use crate::control::ControlClient;
-use crate::crypt::VolumeKey;
 
 /// How long a request waits for a mirror of which no replica serves anything.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);

@@ -6,6 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use client_block::allocation::Allocation;
+use client_block::clock::now_ms;
+use client_control::control::{ControlClient, ViewReceiver};
+use client_engine::mirror::TICK_MS;
+use client_engine::origin::{self, Input, LinkInput, Links, Output, ReadError, Reader};
 use futures::future::{Fuse, FusedFuture, FutureExt};
 use proto::catalogue::{Catalogue, Origin};
 use proto::cluster::{ClusterView, VolumeState};
@@ -14,12 +19,7 @@ use tokio::runtime::{Builder, LocalOptions};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::MissedTickBehavior;
 
-use crate::allocation::Allocation;
 use crate::api::{Client, Error};
-use crate::clock::now_ms;
-use crate::control::{ControlClient, ViewReceiver};
-use crate::mirror::TICK_MS;
-use crate::origin::{self, Input, LinkInput, Links, Output, ReadError, Reader};
 
 /// Interval between the checks for stalled and cancelled requests, and between attempts to read the catalogue.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(500);

@@ -1,0 +1,3 @@
+//! md99's administrative operations. Programs use them through the `client` crate.
+
+pub mod admin;
