@@ -285,7 +285,7 @@ mod tests {
 
     #[test]
     fn logical_volumes_are_found_only_in_the_given_thin_pool() {
-        let report = Report::parse(include_bytes!("../../../node/src/lvm/tests/reports/thin.json")).unwrap();
+        let report = Report::parse(include_bytes!("../../../node/store/src/lvm/tests/reports/thin.json")).unwrap();
         let found = |target: &str| KeptPool::in_lvm(0, &target.parse().unwrap(), &report);
         let [pool] = &found("tv/pool")[..] else { panic!("one node has volumes there") };
         assert_eq!((pool.owner.node, pool.replicas.len(), pool.volumes.len()), (NodeId(1), 1, 1));

@@ -1,4 +1,4 @@
-//! The replica's side: how `node/src/replica` handles a request, its disk, and the effects of a crash.
+//! The replica's side: how `node/store/src/replica` handles a request, its disk, and the effects of a crash.
 
 use crate::config::{Config, Mutant};
 use crate::state::*;

@@ -1,0 +1,84 @@
+//! The control plane's part in growing a volume: the leader's checks, and the sizes that a node's storage needs.
+
+use std::collections::BTreeMap;
+
+use node_store::pool::footprint::container_bytes;
+use proto::cluster::{ClusterStatus, ClusterView, Refusal, VolumeInfo, VolumeResize};
+use proto::id::{NodeId, VolumeId};
+use proto::level::FeatureLevel;
+use proto::limits::BLOCK_SIZE;
+
+use crate::daemon::agent::{ReplicaAssignment, ReplicaWish, assignments};
+use crate::metadata::Command;
+use crate::metadata::placement::{is_charged, rooms};
+use crate::metadata::state::resize::{ResizeCommand, check_size};
+
+/// The command that asks for `size` bytes, if the cluster can provide them.
+///
+/// # Errors
+/// The size is invalid, a pool lacks room, or the cluster or the volume's gateway is too old.
+pub fn request(status: &ClusterStatus, volume: VolumeId, size: u64) -> Result<Command, Refusal> {
+    status.view.feature_level.require(FeatureLevel::HEALING, "resizing a volume")?;
+    if let Some(volume) = status.view.volume(volume).filter(|volume| volume.resize.target != Some(size)) {
+        check_size(volume, size)?;
+        check_room(&status.view, volume, size)?;
+        let grown = VolumeInfo { resize: VolumeResize { grown: true, ..Default::default() }, ..volume.clone() };
+        let serves = |name: &str| [volume.export.as_deref(), volume.session.owner()].contains(&Some(name));
+        for gateway in status.gateways.iter().filter(|gateway| serves(&gateway.name)) {
+            gateway.software.iter().try_for_each(|software| grown.admit_gateway(&gateway.name, software))?;
+        }
+    }
+    let absent = status.members.iter().filter(|member| !member.up).map(|member| member.id).collect();
+    Ok(Command::Resize(ResizeCommand::Request { volume, size, absent }))
+}
+
+/// A failed pool has no room, but does not hold up the resize unless it has an in-sync replica.
+fn check_room(view: &ClusterView, volume: &VolumeInfo, size: u64) -> Result<(), Refusal> {
+    let (rooms, mut needs) = (rooms(view), BTreeMap::new());
+    for (mirror, new) in volume.mirrors_at(size) {
+        for replica in &mirror.replicas {
+            let pool = view.pools.iter().find(|pool| (pool.node, &pool.name) == (replica.node, &replica.pool));
+            let Some((pool, detail)) = pool.map(|pool| (pool, pool.detail.clone().unwrap_or_default())) else {
+                continue;
+            };
+            if (detail.closed || pool.capacity == 0) && !mirror.in_sync.members.contains(&replica.id) {
+                continue;
+            }
+            if !is_charged(volume, pool) {
+                continue;
+            }
+            let cost = |size| container_bytes(size / BLOCK_SIZE).next_multiple_of(detail.extent_bytes);
+            *needs.entry((pool.node, &pool.name)).or_insert(0) += match detail.extent_bytes {
+                0 => new.saturating_sub(mirror.size),
+                // A failed resize may have left the logical volume extended.
+                _ => cost(new).saturating_sub(cost(volume.storage_of(mirror, replica.id).max(mirror.size))),
+            };
+        }
+    }
+    for ((node, pool), wanted) in needs {
+        let available = rooms.get(&node).and_then(|pools| pools.get(pool)).map_or(0, |room| room.bytes);
+        if wanted > available {
+            let node = view.member(node).map_or_else(|| node.to_string(), |member| member.name.clone());
+            return Err(Refusal::NoSpace { place: format!("pool {pool} of {node}"), wanted, available });
+        }
+    }
+    Ok(())
+}
+
+/// The node's replicas whose storage is too small, each with the mirror size that it needs.
+pub fn extensions(view: &ClusterView, node: NodeId) -> Vec<(ReplicaAssignment, u64)> {
+    let resized = view.volumes.iter().filter(|volume| !volume.resize.storage.is_empty());
+    let wanted: BTreeMap<_, _> = resized.flat_map(VolumeInfo::extensions).collect();
+    if wanted.is_empty() {
+        return Vec::new();
+    }
+    let created =
+        assignments(view, node).into_iter().filter(|placed| placed.wish == ReplicaWish::Keep { created: true });
+    created.filter_map(|placed| wanted.get(&placed.replica).map(|bytes| (placed, *bytes))).collect()
+}
+
+/// The assignment at the size that its storage is known to hold, which lags behind a resize.
+pub fn as_stored(view: &ClusterView, assignment: &ReplicaAssignment) -> ReplicaAssignment {
+    let known = view.volume(assignment.volume).and_then(|volume| volume.resize.storage.get(&assignment.replica));
+    ReplicaAssignment { size: known.map_or(assignment.size, |known| assignment.size.min(*known)), ..assignment.clone() }
+}

@@ -1,0 +1,130 @@
+//! Pools that are added to or removed from a running node. The node applies these changes to its configured pools.
+
+use std::path::{Component, Path};
+
+use node_store::pool::disk_number;
+use node_store::pool::target::Target;
+use proto::cluster::*;
+use proto::convert::check_name;
+use proto::id::NodeId;
+
+use crate::metadata::state::{Change, MAX_POOLS, Metadata};
+
+/// Longest name of an added pool. The rest of a name's length is for the number of a disk.
+const MAX_POOL_NAME: usize = 48;
+
+impl Metadata {
+    /// Whether the metadata ignores reports of this pool, which its node may not have closed yet.
+    pub(in crate::metadata::state) fn is_pool_removed(&self, pool: &Pool) -> bool {
+        self.membership.leaving.contains(&pool.node)
+            || self.pool_change(pool.node, pool.configured_name()).is_some_and(|known| known.added.is_none())
+    }
+
+    fn pool_change(&self, node: NodeId, name: &str) -> Option<&PoolChange> {
+        self.membership.pool_changes.iter().find(|known| known.node == node && known.name == name)
+    }
+
+    fn set_pool_change(&mut self, new: PoolChange, change: &mut Change) {
+        self.membership.pool_changes.retain(|known| (known.node, &known.name) != (new.node, &new.name));
+        self.membership.pool_changes.push(new);
+        change.0 = true;
+    }
+
+    pub(super) fn drop_pools(&mut self, node: NodeId) {
+        self.pools.retain(|(of, _), _| *of != node);
+        self.membership.pool_changes.retain(|known| known.node != node);
+    }
+
+    pub(super) fn add_pool(
+        &mut self,
+        node: NodeId,
+        name: String,
+        settings: PoolSettings,
+        change: &mut Change,
+    ) -> Result<(), Refusal> {
+        check_pool(&name, &settings)?;
+        let member = self.member(node)?;
+        let refuse = |why: String| Err(Refusal::invalid(format!("cannot add pool {name} to {}", member.name), why));
+        if member.role != Role::Node || self.membership.leaving.contains(&node) {
+            return refuse("it is a witness, or is being removed".into());
+        }
+        let changes = || self.membership.pool_changes.iter().filter(|known| known.node == node);
+        if changes().any(|known| known.name == name && known.added.as_ref() == Some(&settings)) {
+            return Ok(());
+        }
+        let added = changes().filter_map(|known| Some((known.name.as_str(), known.added.as_ref()?.location.as_str())));
+        let reported = self.pools_of(node).map(|pool| match pool.kind.as_str() {
+            "lvm" => (pool.configured_name(), pool.path.split(':').next().unwrap_or_default()),
+            _ => (pool.name.as_str(), pool.path.as_str()),
+        });
+        for (other, location) in added.chain(reported) {
+            if other == name {
+                return refuse("the node has a pool of that name; choose another with --name".into());
+            }
+            if Path::new(location) == Path::new(&settings.location) {
+                return refuse(format!("pool {other} already uses {location}"));
+            }
+        }
+        if self.pools_of(node).count().max(changes().filter(|known| known.name != name).count()) >= MAX_POOLS {
+            return refuse(format!("a node has at most {MAX_POOLS} pools and disks"));
+        }
+        self.set_pool_change(PoolChange { node, name, added: Some(settings) }, change);
+        Ok(())
+    }
+
+    pub(super) fn remove_pool(&mut self, node: NodeId, name: String, change: &mut Change) -> Result<(), Refusal> {
+        let owner = &self.member(node)?.name;
+        let what = format!("cannot remove pool {name} of {owner}");
+        let parts: Vec<String> =
+            self.pools_of(node).filter(|pool| pool.configured_name() == name).map(|pool| pool.name.clone()).collect();
+        if parts.is_empty() && self.pool_change(node, &name).is_none_or(|known| known.added.is_none()) {
+            let Some(disk) = self.pools.get(&(node, name.clone())) else {
+                return Err(Refusal::not_found(ObjectKind::Pool, format!("{name} on {owner}")));
+            };
+            let pool = disk.configured_name();
+            let why = format!("it is one disk of pool {pool}; remove that pool, or remove the disk with `vgreduce`");
+            return Err(Refusal::invalid(what, why));
+        }
+        // A volume group that the node cannot read is reported without its disks.
+        let listed: Vec<String> = self.pools_of(node).map(|pool| pool.name.clone()).collect();
+        let is_unlisted_disk = |pool: &String| disk_number(&name, pool).is_some() && !listed.contains(pool);
+        let is_here = |replica: &ReplicaInfo| {
+            replica.node == node
+                && (replica.pool == name || parts.contains(&replica.pool) || is_unlisted_disk(&replica.pool))
+        };
+        self.check_vacant(&what, &format!("drain-pool {owner} {name}"), is_here)?;
+        self.abandon_replicas(node, is_here, change);
+        self.pools.retain(|(of, pool), _| *of != node || !parts.contains(pool));
+        self.set_pool_change(PoolChange { node, name, added: None }, change);
+        Ok(())
+    }
+
+    pub(super) fn pool_closed(&mut self, node: NodeId, name: &str, change: &mut Change) {
+        let is_closed = |known: &mut PoolChange| known.node == node && known.name == name && known.added.is_none();
+        change.0 |= self.membership.pool_changes.extract_if(.., is_closed).count() > 0;
+    }
+}
+
+fn check_pool(name: &str, settings: &PoolSettings) -> Result<(), Refusal> {
+    check_name("pool name", name)?;
+    if name.len() > MAX_POOL_NAME || name.rsplit_once('.').is_some_and(|(_, end)| end.parse::<u32>().is_ok()) {
+        let why = format!("may have at most {MAX_POOL_NAME} characters, and may not end like a disk's name, `.N`");
+        return Err(Refusal::invalid("pool name", why));
+    }
+    let PoolSettings { location, lvm, capacity, .. } = settings;
+    if *lvm {
+        let target: Target = location.parse().map_err(|_| {
+            Refusal::invalid("pool", format!("{location:?} is not VG or VG/THINPOOL, as `vgs` and `lvs` print them"))
+        })?;
+        if capacity.is_some() && target.thin_pool().is_none() {
+            return Err(Refusal::invalid("capacity", "a volume group's capacity is that of its disks"));
+        }
+        return Ok(());
+    }
+    let path = Path::new(location);
+    let is_plain = !path.components().any(|part| part == Component::ParentDir) && !location.contains(char::is_control);
+    match path.is_absolute() && path.parent().is_some() && is_plain {
+        true => Ok(()),
+        false => Err(Refusal::invalid("pool", format!("{location:?} is not an absolute directory below /"))),
+    }
+}

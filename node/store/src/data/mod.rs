@@ -1,0 +1,52 @@
+//! The data plane of a storage node: the replica protocol's server, and the replicas behind it.
+//!
+//! ```text
+//! accept ─► Hello handshake ─► the data thread that owns the volume
+//!                               │ connection: frames in, replies out
+//!                               ▼
+//!                             shard: replica cores ─► disks (store::Engine), peers (copies to other nodes)
+//! ```
+//!
+//! - [`plane`]: starts and stops the data plane, and creates, opens and deletes replicas;
+//! - [`pool`]: where replicas are kept: directories, LVM, memory;
+//! - [`shard`]: one data thread: its replicas, their connections, their disks;
+//! - [`channel`]: one connection: frames in, replies out;
+//! - [`server`]: accepts connections and reads their handshake; `trust`: who may connect;
+//! - [`presence`]: when each gateway was last heard, and which replicas are intact;
+//! - [`peer`]: copies to other nodes; [`copy_window`]: their timeouts;
+//! - [`matcher`]: joins the headers and payloads of relayed writes; `forward`: sends payloads on to other nodes.
+//!
+//! A volume's replicas and connections live on one thread. They need no locks, and a small request that the page cache
+//! can serve is answered in the wake-up that received it. Worker threads move the bytes of large requests.
+
+pub mod channel;
+pub mod copy_window;
+mod forward;
+pub mod matcher;
+pub mod peer;
+pub mod plane;
+pub mod pool;
+pub mod presence;
+pub mod server;
+pub mod shard;
+mod trust;
+
+pub use plane::{
+    DataConfig, DataPlane, PoolPlace, PoolSpec, PoolStat, ReplicaProblem, ReplicaSpec, ReplicaState, ReplicaStatus,
+    StartError,
+};
+pub use trust::Trust;
+
+use proto::id::VolumeId;
+
+/// The data thread that owns a volume.
+pub(crate) fn thread_of(volume: VolumeId, threads: usize) -> usize {
+    let (high, low) = volume.0.as_u64_pair();
+    ((high ^ low).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33) as usize % threads
+}
+
+/// Milliseconds on a monotonic clock that keeps running during suspend (R3).
+pub(crate) fn now_ms() -> u64 {
+    let t = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
+    t.tv_sec as u64 * 1000 + t.tv_nsec as u64 / 1_000_000
+}

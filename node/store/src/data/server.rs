@@ -1,0 +1,156 @@
+//! Accepts connections, reads their handshake, and hands each one to the data thread of the volume that it names.
+
+use std::collections::VecDeque;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use proto::frame::{Capabilities, Code, FrameError, FrameReader, Header, Kind, Reply, Request};
+use proto::id::{AttachId, ClusterId};
+use proto::runtime::wire::{Rejection, Wire};
+use proto::tls::{Denied, Stream, TlsError};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
+use tokio::sync::mpsc::error::SendTimeoutError;
+use tokio::task::JoinHandle;
+
+use super::shard::{Command, Hello};
+use super::{Trust, thread_of};
+
+/// How long a connection may take to send its handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Connections that have not completed their handshake. The oldest is then dropped, so that silent peers cannot keep
+/// others out.
+const MAX_HANDSHAKES: usize = 256;
+/// The largest valid handshake in bytes, including the header and names.
+const MAX_HANDSHAKE_BYTES: usize = 1024;
+/// How long a data thread may take to accept a connection. A thread with a hung disk must not block other connections.
+const HANDOVER_TIMEOUT: Duration = Duration::from_millis(200);
+/// The pause after a failed `accept`, for example when file descriptors run out.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+#[derive(Debug, thiserror::Error)]
+enum HandshakeError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    #[error(transparent)]
+    Denied(Denied),
+    #[error("invalid frame: {0}")]
+    Frame(#[from] FrameError),
+    #[error("received {0:?} before the handshake")]
+    NotHello(Kind),
+    #[error("the peer belongs to cluster {0}")]
+    OtherCluster(ClusterId),
+    #[error("no handshake within {} s", HANDSHAKE_TIMEOUT.as_secs())]
+    Late,
+    #[error("the peer closed the connection")]
+    Closed,
+    #[error("the volume's data thread does not respond; a disk may be hung")]
+    Hangs,
+}
+
+/// Accepts until the task is aborted. This function is not `async`, so that the task is compiled in this crate, with its
+/// optimisation, and not in the crate that starts the data plane.
+pub(super) fn start(
+    listener: TcpListener,
+    cluster: ClusterId,
+    trust: Trust,
+    threads: Vec<mpsc::Sender<Command>>,
+) -> JoinHandle<()> {
+    tokio::spawn(accept(listener, cluster, trust, threads))
+}
+
+async fn accept(listener: TcpListener, cluster: ClusterId, trust: Trust, threads: Vec<mpsc::Sender<Command>>) {
+    proto::socket::select_congestion_control(&listener);
+    let threads = Arc::new(threads);
+    let mut handshakes = VecDeque::<JoinHandle<()>>::new();
+    loop {
+        let (stream, peer) = match listener.accept().await {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                tracing::warn!(%error, "cannot accept a connection");
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+                continue;
+            }
+        };
+        handshakes.retain(|handshake| !handshake.is_finished());
+        if handshakes.len() >= MAX_HANDSHAKES
+            && let Some(oldest) = handshakes.pop_front()
+        {
+            oldest.abort();
+        }
+        let (trust, threads) = (trust.clone(), threads.clone());
+        handshakes.push_back(tokio::spawn(async move {
+            let greeted =
+                tokio::time::timeout(HANDSHAKE_TIMEOUT, read_handshake(stream, cluster, &trust, &threads)).await;
+            if let Err(error) = greeted.unwrap_or(Err(HandshakeError::Late)) {
+                log(peer, &error);
+            }
+        }));
+    }
+}
+
+fn log(peer: SocketAddr, error: &HandshakeError) {
+    match error {
+        // Probably a port check.
+        HandshakeError::Closed => tracing::debug!(%peer, %error, "connection closed before the handshake"),
+        _ => tracing::warn!(%peer, %error, "connection refused"),
+    }
+}
+
+async fn read_handshake(
+    socket: TcpStream,
+    cluster: ClusterId,
+    trust: &Trust,
+    threads: &[mpsc::Sender<Command>],
+) -> Result<(), HandshakeError> {
+    proto::socket::tune(&socket)?;
+    let (mut stream, identity) = trust.tls.accept(socket).await?;
+    let mut reader = FrameReader::default();
+    let (header, request) = loop {
+        if stream.read_buf(&mut reader.space()).await? == 0 {
+            return Err(HandshakeError::Closed);
+        }
+        if let Some(header) = reader.peek()? {
+            if header.kind != Kind::Hello || header.is_reply {
+                return Err(HandshakeError::NotHello(header.kind));
+            }
+            if header.body_len as usize + header.payload_len as usize > MAX_HANDSHAKE_BYTES {
+                return Err(FrameError::Malformed("handshake").into());
+            }
+        }
+        if let Some(request) = reader.request()? {
+            break request;
+        }
+    };
+    let Request::Hello { role, cluster: theirs, volume, name } = request else {
+        return Err(HandshakeError::NotHello(header.kind));
+    };
+    if let Err(denied) = trust.authorise(&identity, role, &name) {
+        refuse(stream, &header, &Rejection::from(&denied).reply()).await;
+        return Err(HandshakeError::Denied(denied));
+    }
+    if theirs != cluster {
+        refuse(stream, &header, &Reply::Failed { kind: Kind::Hello, code: Code::UnknownReplica, block: 0 }).await;
+        return Err(HandshakeError::OtherCluster(theirs));
+    }
+    tracing::debug!(?name, %volume, capabilities = ?Capabilities::negotiate(&header), "connection accepted");
+    let thread = &threads[thread_of(volume, threads.len())];
+    let hello = Hello { role, volume, name, tag: header.tag };
+    let adopt = Command::Adopt { wire: Wire::new(stream, reader)?, hello, identity };
+    thread.send_timeout(adopt, HANDOVER_TIMEOUT).await.map_err(|error| match error {
+        SendTimeoutError::Timeout(_) => HandshakeError::Hangs,
+        SendTimeoutError::Closed(_) => HandshakeError::Closed,
+    })
+}
+
+/// Tells the peer why it is refused, if it still listens.
+async fn refuse(mut stream: Stream, hello: &Header, reply: &Reply) {
+    if stream.write_all(&reply.encode(hello.channel, AttachId::default(), hello.tag).head).await.is_ok() {
+        let _ = stream.shutdown().await;
+    }
+}

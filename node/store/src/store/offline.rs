@@ -1,0 +1,235 @@
+//! Reads a replica in any layout without a core, and never writes to it. The write log is applied in memory.
+//! Everything here blocks.
+
+mod layers;
+
+use std::collections::BTreeMap;
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use proto::catalogue::Catalogue;
+use proto::limits::{BLOCK_SIZE, MAX_MIRROR_SIZE, REGION_BLOCKS};
+use rustix::fs::{FlockOperation, OFlags};
+
+use self::layers::History;
+pub use self::layers::is_area;
+use super::container::{self, Header};
+use super::descriptor::{self, SIDE_FILE_COPIES, StoredDescriptor, VolumeDescriptor};
+use super::file::FileProblem;
+use super::grow3;
+use super::medium::Medium;
+use crate::replica::format::PageCodec;
+use crate::replica::layout::{BITMAP_BITS, Layout, MAP_BLOCKS, MapPage, PAGE, PageKind};
+use crate::replica::log_record::{LogReader, LoggedBlock};
+use crate::replica::superblock::Superblock;
+use crate::replica::{FileKind, Format};
+
+/// What a replica says about itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Label {
+    pub superblock: Superblock,
+    /// `None` if it is damaged, or if only md99 0.1.0 has opened the replica.
+    pub volume: Option<VolumeDescriptor>,
+    /// `None` unless it has layout 6 and an intact catalogue.
+    #[doc(hidden)]
+    pub catalogue: Option<Catalogue>,
+}
+
+impl Label {
+    /// Reads only the label. A node may have the replica open.
+    ///
+    /// # Errors
+    /// As for [`OfflineReplica::open`].
+    #[doc(hidden)]
+    pub fn read(path: &Path) -> Result<Self, FileProblem> {
+        Ok(OfflineReplica::open_label(path, false)?.label)
+    }
+
+    /// The newest catalogue version whose frozen layers the replica holds completely (S7).
+    #[doc(hidden)]
+    pub fn watermark(&self) -> u64 {
+        self.superblock.history.as_ref().map_or(0, |mark| mark.watermark)
+    }
+}
+
+/// A replica that is open for reading.
+#[derive(Debug)]
+pub struct OfflineReplica {
+    pub path: PathBuf,
+    pub label: Label,
+    /// Its write log is corrupted, so it may return outdated blocks that match their checksums.
+    pub has_lost_writes: bool,
+    data: File,
+    /// In layout 3: the meta file, or the redo file of an interrupted growth.
+    meta: Option<File>,
+    /// The redo file has the block map too.
+    is_redo: bool,
+    layout: Layout,
+    /// The pages of each bitmap; `None` if a page is damaged or unreadable.
+    dirty: Vec<Option<Vec<u64>>>,
+    presence: Vec<Option<Vec<u64>>>,
+    /// The blocks in the write log, which are at least as new as those in place.
+    logged: BTreeMap<u64, LoggedBlock>,
+    history: History,
+}
+
+/// The path by which a file in a pool's directory is opened, if it belongs to a replica. Layout 3 has several files.
+pub fn replica_path(file: &Path) -> Option<PathBuf> {
+    match file.extension()?.to_str()? {
+        "replica" => Some(file.to_owned()),
+        "data" | "meta" | "volume" | "grow" => Some(file.with_extension("data")),
+        _ => None,
+    }
+}
+
+/// With `exclusive`, fails if a node has the replica open, and keeps nodes from opening it.
+fn open(path: &Path, exclusive: bool) -> Result<File, FileProblem> {
+    let (problem, locked) = (|source| FileProblem::opening(path, source), || FileProblem::Locked { path: path.into() });
+    let kind = path.metadata().map_err(problem)?.file_type();
+    if !kind.is_file() && !kind.is_block_device() {
+        return Err(problem(io::Error::other("not a file or a block device")));
+    }
+    let flags = if exclusive && kind.is_block_device() { OFlags::EXCL } else { OFlags::empty() };
+    let file = match OpenOptions::new().read(true).custom_flags(flags.bits() as i32).open(path) {
+        Err(error) if error.kind() == io::ErrorKind::ResourceBusy => return Err(locked()),
+        file => file.map_err(problem)?,
+    };
+    if exclusive && kind.is_file() {
+        rustix::fs::flock(&file, FlockOperation::NonBlockingLockShared).map_err(|_| locked())?;
+    }
+    Ok(file)
+}
+
+impl OfflineReplica {
+    /// Opens a container and the snapshot area beside it, or the data file of a layout 3 replica. With `exclusive`, no node
+    /// may have it open.
+    ///
+    /// # Errors
+    /// [`FileProblem`], also if there is no valid superblock.
+    pub fn open(path: &Path, exclusive: bool) -> Result<Self, FileProblem> {
+        let mut replica = Self::open_label(path, exclusive)?;
+        let (layout, format) = (replica.layout, replica.label.superblock.format);
+        replica.dirty = replica.bitmap(PageKind::Dirty, layout.dirty(0), layout.dirty_pages);
+        replica.presence = replica.bitmap(PageKind::Presence, layout.presence(0), layout.presence_pages);
+        if format.has_log() {
+            let read = |offset, len: u32| replica.read(FileKind::Log, offset, len.into());
+            let logged = LogReader::new(format.id(), layout.blocks).read_all(read);
+            let log = logged.map_err(|source| FileProblem::Io { path: replica.path.clone(), source })?;
+            (replica.logged, replica.has_lost_writes) = (log.blocks, log.has_lost_writes);
+        }
+        replica.open_history();
+        Ok(replica)
+    }
+
+    fn open_label(path: &Path, exclusive: bool) -> Result<Self, FileProblem> {
+        let data = open(path, exclusive)?;
+        let (redo, is_pair) = (path.with_extension("grow"), path.extension().is_some_and(|it| it == "data"));
+        let is_redo = is_pair && redo.exists();
+        let meta =
+            is_pair.then(|| open(&if is_redo { redo } else { path.with_extension("meta") }, false)).transpose()?;
+        let (superblocks, descriptors) = match &meta {
+            Some(meta) => {
+                let side = open(&path.with_extension("volume"), false).ok();
+                (vec![grow3::superblock(meta)], SIDE_FILE_COPIES.map(|at| descriptor::read(side.as_ref()?, at).ok()?))
+            }
+            None => {
+                let header = Header::read(&data);
+                (header.superblocks.map(Result::ok).to_vec(), header.descriptors)
+            }
+        };
+        let is_usable = |copy: &Superblock| {
+            (copy.format == Format::V3) == is_pair && (1..=MAX_MIRROR_SIZE / BLOCK_SIZE).contains(&copy.blocks)
+        };
+        let superblock = superblocks.into_iter().flatten().filter(is_usable).max_by_key(|copy| copy.generation);
+        let not_a_replica = || FileProblem::opening(path, io::Error::other("no valid md99 superblock"));
+        let superblock = superblock.ok_or_else(not_a_replica)?;
+        let is_its_own = |copy: &StoredDescriptor| (copy.ids, copy.format) == (superblock.ids, superblock.format);
+        let descriptor = descriptors.into_iter().flatten().filter(is_its_own).max_by_key(|copy| copy.generation);
+        let (path, layout) = (path.to_owned(), Layout::new(superblock.blocks));
+        let label = Label { superblock, volume: descriptor.map(|copy| copy.volume), catalogue: None };
+        let mut replica = Self {
+            path,
+            label,
+            data,
+            meta,
+            is_redo,
+            layout,
+            dirty: Vec::new(),
+            presence: Vec::new(),
+            logged: BTreeMap::new(),
+            has_lost_writes: false,
+            history: History::None,
+        };
+        replica.label.catalogue = replica.read_catalogue();
+        Ok(replica)
+    }
+
+    fn codec(&self) -> PageCodec {
+        PageCodec { format: self.label.superblock.format, replica: self.label.superblock.ids.replica }
+    }
+
+    fn bitmap(&self, kind: PageKind, offset: u64, pages: u64) -> Vec<Option<Vec<u64>>> {
+        let page = |i| self.codec().decode_bitmap(&self.read(FileKind::Meta, offset + i * PAGE, PAGE).ok()?, kind, i);
+        (0..pages).map(page).collect()
+    }
+
+    fn read(&self, file: FileKind, offset: u64, len: u64) -> io::Result<Vec<u8>> {
+        let (layout, map) = (&self.layout, self.layout.map(0));
+        let (file, offset) = match (&self.meta, file) {
+            (None, _) => (&self.data, container::place(layout, file, offset, len)),
+            (Some(_), FileKind::Data) => (&self.data, offset),
+            (Some(meta), FileKind::Meta) if offset < map || self.is_redo => (meta, offset),
+            (Some(_), _) => (&self.data, layout.data_len() + offset - map),
+        };
+        Medium::read(file, offset, len as usize)
+    }
+
+    /// Reads blocks as they are in the data extent or in the log, whether or not they are allocated. Stops at the replica's
+    /// end. In layout 6 these are the blocks of the root layer.
+    ///
+    /// # Errors
+    /// The disk fails, or the first block is beyond the end.
+    pub fn read_blocks(&self, first: u64, count: u64) -> io::Result<Vec<u8>> {
+        let count = count.min(self.layout.blocks.saturating_sub(first));
+        if count == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        let mut bytes = self.read(FileKind::Data, first * BLOCK_SIZE, count * BLOCK_SIZE)?;
+        for (block, logged) in self.logged.range(first..first + count) {
+            bytes[((block - first) * BLOCK_SIZE) as usize..][..logged.data.len()].copy_from_slice(&logged.data);
+        }
+        Ok(bytes)
+    }
+
+    /// Whether a region may have unflushed writes (R5).
+    pub fn is_dirty(&self, region: u64) -> bool {
+        let mut logged = self.logged.range(region * REGION_BLOCKS..(region + 1) * REGION_BLOCKS);
+        region < self.layout.regions && (is_set(&self.dirty, region) || logged.next().is_some())
+    }
+
+    /// A page of the block map; `None` if all its blocks are unallocated. The blocks of a damaged page are unverified.
+    pub fn map_page(&self, index: u64) -> Option<Box<MapPage>> {
+        if index >= self.layout.map_pages {
+            return None;
+        }
+        let first = index * MAP_BLOCKS;
+        let logged = self.logged.range(first..first + MAP_BLOCKS);
+        let mut map = if is_set(&self.presence, index) {
+            let bytes = self.read(FileKind::Meta, self.layout.map(index), PAGE).unwrap_or_default();
+            self.codec().decode_map(&bytes, index).0
+        } else {
+            logged.clone().next().map(|_| MapPage::empty())?
+        };
+        logged.for_each(|(block, logged)| map.set((block - first) as usize, logged.sum));
+        ((self.layout.blocks - first) as usize..map.sums.len()).for_each(|at| map.clear(at));
+        Some(map)
+    }
+}
+
+/// Every bit of a damaged page counts as set.
+fn is_set(bitmap: &[Option<Vec<u64>>], bit: u64) -> bool {
+    let (page, bit) = ((bit / BITMAP_BITS) as usize, (bit % BITMAP_BITS) as usize);
+    bitmap[page].as_ref().is_none_or(|words| words[bit / 64] >> (bit % 64) & 1 == 1)
+}
