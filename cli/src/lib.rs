@@ -1,37 +1,19 @@
 //! The `cluster` command: every daemon and administration verb of md99. [`commands`] holds the verbs, and the other
 //! modules hold what they share. [`load`] and [`dev`] also serve tests.
+//!
+//! Most shared modules live in `cli_base`, `cli_tools` and `cli_web`, so that a change to one verb recompiles little.
 
-mod admin;
-mod api;
-pub mod bench;
 pub mod commands;
-pub mod config;
-pub mod daemon;
-mod dashboard;
-pub mod dev;
-pub mod drill;
-pub mod failure;
-pub mod gateway;
 mod help;
 mod host;
-pub mod html;
 mod image;
-mod keys;
-mod live;
-pub mod load;
-mod log;
-mod metrics;
-mod output;
-pub mod remote;
-pub mod render;
+mod released;
 mod repository;
 pub mod setup;
-pub mod size;
-pub mod status;
-mod top;
-pub mod verify;
-pub mod versions;
-pub mod volume;
+
+pub use cli_base::{config, daemon, failure, remote, render, size, versions};
+pub use cli_tools::{drill, html, load};
+pub use released::{bench, dev, gateway, status, verify, volume};
 
 // These paths are part of the released API.
 #[doc(hidden)]
@@ -42,6 +24,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use cli_base::{admin, keys, log, metrics, output};
 use futures::future::LocalBoxFuture;
 
 use failure::{Failure, Outcome};
@@ -232,8 +215,8 @@ pub fn main() -> ExitCode {
 /// Each verb's future is boxed. One future for all verbs would be slow to compile.
 fn run(config: Option<&Path>, verb: Command) -> LocalBoxFuture<'_, Outcome> {
     match verb {
-        Command::Demo(args) => Box::pin(commands::demo::run(args)),
-        Command::Dev(args) => Box::pin(commands::dev::run(args)),
+        Command::Demo(args) => cli_tools::run_demo(args),
+        Command::Dev(args) => cli_tools::run_dev(args),
         Command::Node(args) => Box::pin(commands::node::daemon(config, args)),
         Command::Gateway(args) => Box::pin(commands::gateway::daemon(config, args)),
         Command::Csi(args) => Box::pin(commands::csi::run(*args)),
@@ -269,7 +252,7 @@ fn run(config: Option<&Path>, verb: Command) -> LocalBoxFuture<'_, Outcome> {
         Command::Healing(verb) => Box::pin(commands::healing::run(config, verb)),
         Command::Membership(verb) => Box::pin(commands::membership::run(config, verb)),
         Command::Security(verb) => Box::pin(commands::security::run(config, verb)),
-        Command::Monitoring(verb) => Box::pin(commands::monitoring::run(config, verb)),
+        Command::Monitoring(verb) => cli_web::run(config, verb),
         Command::Events(verb) => Box::pin(commands::events::run(config, verb)),
         Command::Encryption(verb) => Box::pin(commands::encryption::run(config, verb)),
         Command::Image(verb) => Box::pin(commands::image::run(config, verb)),
@@ -277,7 +260,7 @@ fn run(config: Option<&Path>, verb: Command) -> LocalBoxFuture<'_, Outcome> {
         Command::Backups(verb) => Box::pin(commands::backups::run(config, verb)),
         Command::VerifyVolume(args) => Box::pin(commands::verify::verify(config, args)),
         Command::Drill(args) => Box::pin(commands::drill::run(config, *args)),
-        Command::Bench(args) => Box::pin(commands::bench::run(config, *args)),
+        Command::Bench(args) => cli_tools::run_bench(config, *args),
         Command::ScrubVolume(args) => Box::pin(commands::verify::scrub(config, args)),
         Command::CheckConfig(args) => Box::pin(async { commands::check_config::run(args) }),
         Command::VolumeSession(args) => Box::pin(commands::connect::session(args)),

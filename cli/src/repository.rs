@@ -89,9 +89,3 @@ pub(crate) fn location(text: &str) -> Outcome<Location> {
     };
     parsed.map_err(|error| Failure::from(error).of_kind(ErrorKind::Usage))
 }
-
-impl From<client::backup::Error> for Failure {
-    fn from(error: client::backup::Error) -> Self {
-        client::admin::Error::from(error).into()
-    }
-}

@@ -9,7 +9,7 @@ import { createServer } from "node:http";
 
 const [nodeCount, volumeCount] = [Number(process.argv[2] ?? 3), Number(process.argv[3] ?? 2)];
 const scene = process.argv[4] ?? "degraded";
-const WEB = new URL("../../cli/src/dashboard/web/", import.meta.url);
+const WEB = new URL("../../cli/web/src/dashboard/web/", import.meta.url);
 const GIB = 2 ** 30;
 /** @type {Record<string, string>} */
 const TYPES = { html: "text/html", css: "text/css", js: "text/javascript", svg: "image/svg+xml" };

@@ -3,14 +3,11 @@
 
 pub mod access;
 pub(crate) mod backups;
-pub mod bench;
 #[doc(hidden)]
 pub mod changes;
 pub mod check_config;
 pub mod connect;
 pub(crate) mod csi;
-pub mod demo;
-pub mod dev;
 pub mod drill;
 pub mod encryption;
 pub mod events;
@@ -23,7 +20,6 @@ pub mod init;
 pub mod join;
 mod labels;
 pub mod membership;
-pub mod monitoring;
 pub(crate) mod nbd;
 pub mod node;
 #[doc(hidden)]
@@ -35,3 +31,6 @@ pub mod snapshots;
 pub mod status;
 pub mod verify;
 pub mod volume;
+
+pub use cli_tools::commands::{bench, demo, dev};
+pub use cli_web::commands::monitoring;

@@ -7,37 +7,15 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use client::crypt::VolumeKey;
-use client::{Client, Error, VolumeHandle};
+use client::{Client, VolumeHandle};
 use proto::cluster::{ClusterView, VolumeInfo};
 use proto::level::FeatureLevel;
 
 use super::Interrupts;
 use crate::config::Cluster;
-use crate::failure::{ErrorKind, Failure, Outcome};
+use crate::failure::{Failure, Outcome};
 use crate::volume::{close, wait_served};
 use crate::{gateway, render};
-
-impl From<Error> for Failure {
-    fn from(error: Error) -> Self {
-        let kind = match error {
-            Error::UnknownVolume { .. } | Error::UnknownSnapshot { .. } | Error::SnapshotDeleted { .. } => {
-                ErrorKind::NotFound
-            }
-            Error::SnapshotPending { .. } => ErrorKind::WrongState,
-            Error::InUse { .. } => ErrorKind::InUse,
-            Error::Locked { .. } | Error::KeyMismatch { .. } | Error::Key { .. } => ErrorKind::Denied,
-            Error::NoQuorum { .. }
-            | Error::NoGateway
-            | Error::NotServing { .. }
-            | Error::SnapshotUnreachable { .. } => ErrorKind::Unavailable,
-            Error::NoSpace => ErrorKind::NoSpace,
-            Error::Medium { .. } | Error::SnapshotMedium { .. } | Error::SnapshotDamaged { .. } => ErrorKind::Damaged,
-            Error::Superseded { .. } => ErrorKind::Interrupted,
-            _ => ErrorKind::Failed,
-        };
-        Self::new(error.to_string()).of_kind(kind)
-    }
-}
 
 /// How far a command has changed a volume's contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -16,11 +16,12 @@ mod group;
 mod host;
 mod kept;
 mod layout;
-pub(crate) mod network;
 mod plan;
 pub mod pool;
 mod ready;
 mod service;
+
+use cli_base::setup::network;
 
 pub(crate) use self::enrol::{GatewayOptions, join_gateway, join_node};
 pub(crate) use self::found::found;

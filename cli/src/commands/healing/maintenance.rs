@@ -3,12 +3,11 @@
 use clap::{Args, ValueEnum};
 use client::admin::{Admin, state};
 use node::healing::Facts;
-use proto::cluster::*;
-use proto::id::NodeId;
 use serde_json::json;
 
 use crate::failure::Outcome;
 use crate::render;
+use crate::status::stop_risks;
 
 /// `cluster maintenance`.
 #[derive(Debug, Args)]
@@ -37,7 +36,7 @@ pub(super) async fn run(admin: &Admin, args: MaintenanceArgs) -> Outcome {
     let status = admin.status().await?;
     let member = state::member(&status.view, &args.node)?;
     let (node, name) = (member.id, &member.name);
-    let (is_on, risks) = (status.view.healing.maintenance.contains(&node), risks(&Facts::of(&status), node));
+    let (is_on, risks) = (status.view.healing.maintenance.contains(&node), stop_risks(&Facts::of(&status), node));
     if args.json {
         render::json(&json!({ "node": name, "maintenance": is_on, "safe_to_stop": risks.is_empty(), "risks": risks }));
         return Ok(());
@@ -53,25 +52,4 @@ pub(super) async fn run(admin: &Admin, args: MaintenanceArgs) -> Outcome {
         });
     }
     Ok(())
-}
-
-/// What would stop if the node did.
-pub(crate) fn risks(facts: &Facts, node: NodeId) -> Vec<String> {
-    let voters: Vec<NodeId> = facts.view.members.iter().map(|m| m.id).filter(|id| facts.view.is_voter(*id)).collect();
-    let left = voters.iter().filter(|id| **id != node && facts.up.contains(id)).count();
-    let quorum = format!("the quorum would be lost, with {left} of {} voters left", voters.len());
-    let mut risks = Vec::from_iter((2 * left <= voters.len()).then_some(quorum));
-    for volume in facts.view.volumes.iter().filter(|volume| volume.state == VolumeState::Ready) {
-        let here = volume.mirrors.iter().filter(|mirror| mirror.replicas.iter().any(|replica| replica.node == node));
-        let elsewhere = |mirror| facts.copies(volume, mirror).iter().filter(|copy| copy.node != node).count();
-        match here.map(elsewhere).min() {
-            Some(0) => risks.push(format!("volume {} would stop: a mirror has no other in-sync replica", volume.name)),
-            Some(left) if left < volume.min_in_sync as usize => risks.push(format!(
-                "writes to volume {} would wait: a mirror would have {left} in sync, and min-in-sync is {}",
-                volume.name, volume.min_in_sync
-            )),
-            _ => {}
-        }
-    }
-    risks
 }

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::{ArgGroup, Args};
+use cli_web::Certificate;
 use client::admin::SnapshotName;
 use client::crypt::VolumeKey;
 use client::{Client, Error};
@@ -17,7 +18,6 @@ use proto::cluster::VolumeInfo;
 
 use self::disk::{Served, Source};
 use crate::config::Cluster;
-use crate::dashboard::Certificate;
 use crate::failure::{ErrorKind, Failure, Outcome};
 use crate::image::Interrupts;
 use crate::keys::{self, LocalGateways, SecretArgs};

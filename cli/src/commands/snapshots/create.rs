@@ -14,6 +14,7 @@ use crate::failure::{ErrorKind, Failure, Outcome};
 use crate::host::freeze::Freeze;
 use crate::host::mounts::Mounts;
 use crate::render;
+use crate::volume::name_or_dated;
 
 #[derive(Debug, Args)]
 pub struct CreateArgs {
@@ -40,7 +41,7 @@ pub struct CreateArgs {
 }
 
 pub(super) async fn run(cluster: &Cluster, args: CreateArgs) -> Outcome {
-    let name = time::name_or_dated(args.name.clone(), "snap");
+    let name = name_or_dated(args.name.clone(), "snap");
     let (volumes, labels) = (args.volumes.clone(), args.labels.labels()?);
     let request = CreateSnapshot { volumes, name, keep_until_unix_ms: args.keep_until, labels };
     let (admin, create) = (cluster.admin(), take(cluster, &args, request.clone()));

@@ -4,9 +4,9 @@ use clap::Args;
 use client::admin::{Admin, SnapshotName};
 use serde_json::json;
 
-use super::time;
 use crate::failure::Outcome;
 use crate::render;
+use crate::volume::name_or_dated;
 
 #[derive(Debug, Args)]
 pub struct RollbackArgs {
@@ -19,7 +19,7 @@ pub struct RollbackArgs {
 }
 
 pub(super) async fn run(admin: &Admin, args: RollbackArgs) -> Outcome {
-    let (target, save_as) = (&args.snapshot, time::name_or_dated(args.save_as, "before-rollback"));
+    let (target, save_as) = (&args.snapshot, name_or_dated(args.save_as, "before-rollback"));
     let saved = admin.rollback_volume(target, &save_as).await?;
     let SnapshotName { volume, name } = target;
     render::result(&json!({"volume": volume, "rolled_back_to": name, "saved_as": saved}));

@@ -1,6 +1,5 @@
 //! Times in the arguments and the output of the snapshot verbs. All are in UTC.
 
-use client::admin::NewName;
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
 use jiff::{Span, SpanRelativeTo, Timestamp};
@@ -34,12 +33,6 @@ fn future_from(text: &str, now: Timestamp) -> Result<u64, String> {
 pub(crate) fn show(unix_ms: u64) -> String {
     let time = i64::try_from(unix_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
     time.unwrap_or(Timestamp::MAX).strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
-}
-
-/// The given name, or else `prefix` with the date and time.
-pub(crate) fn name_or_dated(given: Option<String>, prefix: &str) -> NewName {
-    let dated = || NewName::Suggested(format!("{prefix}-{}", Timestamp::now().strftime("%Y%m%d-%H%M%S")));
-    given.map_or_else(dated, NewName::Exact)
 }
 
 #[cfg(test)]

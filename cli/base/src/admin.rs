@@ -1,0 +1,79 @@
+//! Connects the verbs to the operations in [`client::admin`], and shows their events on the terminal.
+
+use std::sync::{Mutex, PoisonError};
+
+use client::admin::{Admin, Estimator, Event, Remaining};
+use node::healing::progress::{self, Progress};
+use node::healing::{Facts, jobs, rebalance};
+use proto::cluster::{Cause, ClusterStatus, Goal, MirrorInfo, VolumeInfo};
+
+use crate::config::Cluster;
+use crate::render;
+use crate::status::healing::progress_words;
+
+impl Cluster {
+    /// The cluster's operations. Progress and warnings go to standard error.
+    #[doc(hidden)]
+    pub fn admin(&self) -> Admin {
+        let shown = Mutex::new(None);
+        self.quiet_admin()
+            .with_listener(move |event| show(&mut shown.lock().unwrap_or_else(PoisonError::into_inner), event))
+    }
+
+    /// Like [`Self::admin`], without any output.
+    #[doc(hidden)]
+    pub fn quiet_admin(&self) -> Admin {
+        Admin::new(self.control.clone(), self.config.id, &self.config.name)
+            .with_file(self.path.clone())
+            .with_own_gateway(crate::remote::own_gateway(self))
+    }
+}
+
+fn show(shown: &mut Option<render::Progress>, event: Event) {
+    match event {
+        Event::Progress { subject, step } => {
+            shown.get_or_insert_with(|| render::Progress::new(format!("{subject}:"))).at(step.to_string());
+        }
+        Event::ProgressEnded => *shown = None,
+        Event::Warning(warning) => render::aside(format!("warning: {warning}")),
+        Event::Difference(difference) => render::line(difference),
+    }
+}
+
+/// Measures the work of the leader's scheduler by the scheduler's own rules.
+#[doc(hidden)]
+pub struct SchedulerEstimator;
+
+impl Estimator for SchedulerEstimator {
+    fn of_goals(&self, status: &ClusterStatus, goals: &[Goal]) -> Option<Remaining> {
+        let (view, facts) = (&status.view, Facts::of(status));
+        let mut parts = Vec::new();
+        for goal in goals {
+            match view.healing.jobs.iter().find(|job| job.goal == *goal) {
+                Some(job) => parts.push(progress::of_job(status, &facts, job)),
+                None if *goal == Goal::Rebalance && rebalance::plan(view, 1).is_empty() => {}
+                None if *goal != Goal::Rebalance && jobs::subjects(view, goal).is_empty() => {}
+                None => return None,
+            }
+        }
+        Some(remaining(&parts, goals.len()))
+    }
+
+    fn of_replica_count(&self, status: &ClusterStatus, volume: &VolumeInfo) -> Remaining {
+        let facts = Facts::of(status);
+        let is_unfinished = |mirror: &&MirrorInfo| {
+            let is_adding = mirror.healing.change.is_some_and(|change| change.cause == Cause::Count);
+            is_adding || mirror.replicas.len() != volume.replicas as usize
+        };
+        let parts = volume.mirrors.iter().filter(is_unfinished).map(|mirror| {
+            let part = progress::of_change(status, &facts, volume, mirror);
+            Progress { waits: part.waits.or_else(|| progress::rebuild_obstacle(&facts, volume, mirror)), ..part }
+        });
+        remaining(&parts.collect::<Vec<_>>(), volume.mirrors.len())
+    }
+}
+
+fn remaining(parts: &[Progress], count: usize) -> Remaining {
+    let progress = Progress::of_parts(parts, count);
+    Remaining { replicas: progress.replicas_left, done: progress.done, summary: progress_words(&progress) }
+}

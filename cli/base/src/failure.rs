@@ -1,0 +1,155 @@
+//! Command errors. Each names the object, the cause and the next step.
+
+use std::fmt;
+use std::path::Path;
+
+use client::admin::Error;
+pub use client::admin::ErrorKind;
+use client::control::ControlError;
+
+/// Why a command failed.
+#[derive(Debug)]
+pub struct Failure(Error);
+
+/// The result of a command.
+pub type Outcome<T = ()> = Result<T, Failure>;
+
+impl Failure {
+    /// `what` names the object and the cause.
+    pub fn new(what: impl Into<String>) -> Self {
+        Self(ErrorKind::Failed.error(what))
+    }
+
+    /// A usage error, with exit status 2.
+    pub fn usage(what: impl Into<String>) -> Self {
+        Self::new(what).of_kind(ErrorKind::Usage)
+    }
+
+    /// A failed operation on `path`.
+    pub fn path(path: &Path, attempt: &str, error: impl fmt::Display) -> Self {
+        Self::new(format!("{}: {attempt}: {error}", path.display()))
+    }
+
+    /// Sets the code that `--json` prints.
+    #[must_use]
+    pub fn of_kind(mut self, kind: ErrorKind) -> Self {
+        self.0.kind = kind;
+        self
+    }
+
+    #[doc(hidden)]
+    pub fn kind(&self) -> ErrorKind {
+        self.0.kind
+    }
+
+    /// The `error` object of `--json`.
+    #[doc(hidden)]
+    pub fn json(&self) -> serde_json::Value {
+        serde_json::json!({"code": self.0.kind, "message": self.0.message, "next": self.0.next})
+    }
+
+    /// Sets the suggested next step.
+    #[must_use]
+    pub fn next(self, next: impl Into<String>) -> Self {
+        Self(self.0.next(next))
+    }
+
+    /// Appends to the cause.
+    #[must_use]
+    pub fn and(self, more: &str) -> Self {
+        Self(self.0.and(more))
+    }
+
+    /// Prefixes the attempted operation.
+    #[must_use]
+    pub fn while_doing(self, attempt: &str) -> Self {
+        Self(self.0.while_doing(attempt))
+    }
+
+    /// The process's exit status.
+    pub fn status(&self) -> u8 {
+        if self.0.kind == ErrorKind::Usage { 2 } else { 1 }
+    }
+
+    /// Converts the control plane's error for the operation `attempt`.
+    pub fn control(attempt: &str, error: &ControlError) -> Self {
+        Self(Error::control(attempt, error))
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        Self(error)
+    }
+}
+
+impl From<client::Error> for Failure {
+    fn from(error: client::Error) -> Self {
+        use client::Error;
+
+        let kind = match error {
+            Error::UnknownVolume { .. } | Error::UnknownSnapshot { .. } | Error::SnapshotDeleted { .. } => {
+                ErrorKind::NotFound
+            }
+            Error::SnapshotPending { .. } => ErrorKind::WrongState,
+            Error::InUse { .. } => ErrorKind::InUse,
+            Error::Locked { .. } | Error::KeyMismatch { .. } | Error::Key { .. } => ErrorKind::Denied,
+            Error::NoQuorum { .. }
+            | Error::NoGateway
+            | Error::NotServing { .. }
+            | Error::SnapshotUnreachable { .. } => ErrorKind::Unavailable,
+            Error::NoSpace => ErrorKind::NoSpace,
+            Error::Medium { .. } | Error::SnapshotMedium { .. } | Error::SnapshotDamaged { .. } => ErrorKind::Damaged,
+            Error::Superseded { .. } => ErrorKind::Interrupted,
+            _ => ErrorKind::Failed,
+        };
+        Self::new(error.to_string()).of_kind(kind)
+    }
+}
+
+impl From<client::backup::Error> for Failure {
+    fn from(error: client::backup::Error) -> Self {
+        Error::from(error).into()
+    }
+}
+
+impl From<cli_host::Failure> for Failure {
+    fn from(failure: cli_host::Failure) -> Self {
+        Self(Error { kind: ErrorKind::Failed, message: failure.message, next: failure.next })
+    }
+}
+
+impl From<proto::tls::CredentialError> for Failure {
+    fn from(error: proto::tls::CredentialError) -> Self {
+        Self::new(error.to_string())
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl std::error::Error for Failure {}
+
+#[cfg(test)]
+mod tests {
+    use proto::cluster::{ObjectKind, Refusal};
+
+    use super::*;
+
+    #[test]
+    fn a_failure_names_the_object_and_the_next_step() {
+        let error = ControlError::Refused(Refusal::not_found(ObjectKind::Volume, "tank"));
+        let text = Failure::control("show volume tank", &error).to_string();
+        assert!(text.contains("tank") && text.contains("list-volumes"), "{text}");
+        let error = ControlError::Refused(Refusal::NoSpace {
+            place: "node-1/pool-1".into(),
+            wanted: 2 << 30,
+            available: 1 << 30,
+        });
+        let text = Failure::control("create volume tank", &error).to_string();
+        assert!(text.contains("node-1/pool-1 has 1 GiB left"), "{text}");
+    }
+}

@@ -1,0 +1,192 @@
+//! What `status` says about backups, restores and standbys. It never reads a repository, because requests cost money.
+
+pub mod view;
+
+use std::time::Duration;
+
+use proto::cluster::{BackupJob, ClusterStatus, JobState, JobWork, ReasonCode, VolumeInfo, short_id};
+use proto::text::printable;
+use serde_json::json;
+
+use self::view::{BackupState, Standby, StandbyPhase};
+use super::finding::Impact;
+use super::health::{Health, awaits_gateways};
+use super::report::Report;
+use super::snapshots::count;
+use crate::{gateway, render, size};
+
+/// A standby does not know its primary's interval, so only a lag that a daily schedule cannot explain is a warning.
+const LONG_LAG_MS: u64 = 26 * 3_600_000;
+
+fn span(ms: u64) -> String {
+    render::span(Duration::from_millis(ms))
+}
+
+fn percent(done_bytes: u64, total_bytes: u64) -> String {
+    let percent = u128::from(done_bytes) * 100 / u128::from(total_bytes.max(1));
+    format!("{}% of {}", percent.min(100), size::show(total_bytes))
+}
+
+/// Why an active job makes no progress, unless it only waits for its turn.
+pub fn obstacle(status: &ClusterStatus, job: &BackupJob) -> Option<String> {
+    let gateways = &status.view.backups.repositories.get(&job.repository)?.gateways;
+    if !status.stale && !awaits_gateways(status) && !gateways.iter().any(|name| gateway::is_up(status, name)) {
+        return Some(format!("no gateway that has repository {} is up", job.repository));
+    }
+    job.failure.as_ref().map(|failure| printable(&failure.message))
+}
+
+/// A job's progress or result in words.
+pub fn job_words(status: &ClusterStatus, job: &BackupJob) -> String {
+    let (backups, progress) = (&status.view.backups, job.progress);
+    let verb = if matches!(job.work, JobWork::Prune { .. }) { "freed" } else { "transferred" };
+    let moved = format!("{} {verb}", size::show(progress.transferred_bytes));
+    let standby = job.work.targets().first().and_then(|volume| backups.standby_of(*volume));
+    match (job.state, obstacle(status, job), backups.predecessor(job)) {
+        (JobState::Done, ..) => job.warning.iter().fold(moved, |text, it| format!("{text}; {}", printable(it))),
+        (JobState::Failed, ..) => job.failure.as_ref().map(|it| printable(&it.message)).unwrap_or_default(),
+        (JobState::Cancelled, ..) => "it was cancelled".to_owned(),
+        (_, Some(cause), _) => format!("retrying: {cause}"),
+        (_, _, Some(earlier)) => format!("waiting for job {}", short_id(earlier.id)),
+        (JobState::Waiting, ..) => "waiting for its turn".to_owned(),
+        _ if standby.is_some_and(|standby| standby.target().is_none()) => "waiting for the next backup".to_owned(),
+        _ if progress.total_bytes == 0 => "starting".to_owned(),
+        _ => format!("{}; {moved}", percent(progress.done_bytes, progress.total_bytes)),
+    }
+}
+
+/// The progress of the volume's restore in words, if one is running.
+pub fn restore_words(status: &ClusterStatus, volume: &VolumeInfo) -> Option<String> {
+    if let Some((restore, origin)) = volume.snapshots.restore.as_ref().zip(volume.snapshots.origin) {
+        let (backup, done) = (&restore.backup, percent(restore.done_bytes, origin.size));
+        return Some(format!("live restore from {}/{} ({done})", backup.repository, backup.name));
+    }
+    let job = status.view.backups.restore_of(volume.id)?;
+    let done = percent(job.progress.done_bytes, volume.size);
+    Some(format!("restore from {}/{} ({done})", job.repository, job.work.backup()?.name))
+}
+
+/// The volume's restore, standby role and backups, each in a few words with its label.
+pub fn lines(status: &ClusterStatus, volume: &VolumeInfo) -> Vec<(&'static str, String)> {
+    let mut lines = Vec::from_iter(restore_words(status, volume).map(|words| ("restoring", words)));
+    if let Some(standby) = Standby::of(status, volume) {
+        let state = match standby.lag_ms {
+            _ if standby.state == StandbyPhase::Demoting => "being demoted".to_owned(),
+            _ if standby.is_final => "holds the final backup".to_owned(),
+            Some(lag_ms) => format!("lag {}", span(lag_ms)),
+            None => "holds no backup yet".to_owned(),
+        };
+        lines.push(("role", format!("standby of {}/{}, {state}", standby.repository, standby.source)));
+    }
+    for BackupState { repository, age_ms, scheduled, .. } in BackupState::of_volume(status, volume) {
+        let on_schedule = if scheduled { " (scheduled)" } else { "" };
+        let words = match age_ms {
+            Some(age_ms) => format!("backed up to {repository} {} ago{on_schedule}", span(age_ms)),
+            None => format!("no backup in {repository} yet{on_schedule}"),
+        };
+        lines.push(("backup", words));
+    }
+    lines
+}
+
+pub(super) fn add_volume(status: &ClusterStatus, volume: &VolumeInfo, report: &mut Report) {
+    if status.stale {
+        return;
+    }
+    for state in BackupState::of_volume(status, volume) {
+        add_backups(state, report);
+    }
+    if let Some(standby) = Standby::of(status, volume) {
+        add_standby(standby, report);
+    }
+    let next = "remove that cause, and the restore continues; `cluster list-repositories` shows the repository";
+    if let Some(cause) = volume.snapshots.restore.as_ref().and_then(|restore| restore.failure.as_ref()) {
+        let finding = report.problem(Health::Waiting, ReasonCode::RestoreStalled, cause, next);
+        finding.affecting(&volume.name, Impact::state("cannot read the blocks that are not restored yet"));
+    } else if let Some(cause) = status.view.backups.restore_of(volume.id).and_then(|job| obstacle(status, job)) {
+        let finding = report.problem(Health::Degraded, ReasonCode::RestoreStalled, cause, next);
+        finding.affecting(&volume.name, Impact::state("has a stalled restore"));
+    }
+}
+
+fn add_backups(state: BackupState, report: &mut Report) {
+    let (volume, repository) = (&state.volume, &state.repository);
+    let (health, code, impact, cause, next) = match state.failure {
+        Some(cause) if state.superseded => (
+            Health::Degraded,
+            ReasonCode::VolumeSuperseded,
+            "is no longer the primary".to_owned(),
+            cause,
+            format!("stop its hosts, and run `cluster follow-volume {repository}/{volume} {volume}`"),
+        ),
+        Some(cause) => (
+            if state.scheduled { Health::Degraded } else { Health::Healthy },
+            ReasonCode::BackupFailing,
+            format!("cannot be backed up to {repository}"),
+            cause,
+            "remove that cause; `cluster list-jobs` shows the jobs, and `cluster backup-volume` starts one".to_owned(),
+        ),
+        None if state.late => (
+            Health::Degraded,
+            ReasonCode::BackupLate,
+            format!("has no recent backup in {repository}"),
+            "the last one is more than two intervals old".to_owned(),
+            "see `cluster list-jobs`; if backups take longer than the interval, raise it or --limit".to_owned(),
+        ),
+        None => return,
+    };
+    report.problem(health, code, cause, next).affecting(volume, Impact::State(impact));
+}
+
+fn add_standby(standby: Standby, report: &mut Report) {
+    let (volume, repository, source) = (&standby.volume, &standby.repository, &standby.source);
+    let (health, cause, next) = match (standby.failure, standby.state) {
+        (Some(cause), StandbyPhase::Demoting) => {
+            let next = "repeat `cluster demote-volume`, or resume service with `cluster promote-volume --force`";
+            let finding = report.problem(Health::Degraded, ReasonCode::BackupFailing, cause, next);
+            finding.affecting(volume, Impact::state("has an unfinished demotion")).provisional_if(true);
+            return;
+        }
+        (Some(cause), StandbyPhase::Stopped) => {
+            (Health::Degraded, cause, format!("run `cluster follow-volume {repository}/{source} {volume}`"))
+        }
+        (Some(cause), _) => (Health::Degraded, cause, "remove that cause; `cluster list-jobs` shows the job".into()),
+        (None, _) if standby.lag_ms.is_some_and(|lag_ms| lag_ms > LONG_LAG_MS) => (
+            Health::Healthy,
+            "its backup is more than a day old".to_owned(),
+            "run `cluster status` in the primary's cluster".to_owned(),
+        ),
+        (None, _) => return,
+    };
+    let finding = report.problem(health, ReasonCode::StandbyLagging, cause, next);
+    finding.affecting(volume, Impact::state("is a standby that is falling behind"));
+}
+
+/// Adds the line under the header, the table of active jobs and the JSON keys.
+pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
+    let (view, volumes) = (&status.view, &status.view.volumes);
+    let states: Vec<BackupState> = volumes.iter().flat_map(|it| BackupState::of_volume(status, it)).collect();
+    let standbys: Vec<Standby> = volumes.iter().filter_map(|it| Standby::of(status, it)).collect();
+    let running = view.backups.active_jobs().filter(|job| !matches!(job.work, JobWork::Follow { .. })).count();
+    let oldest = states.iter().filter_map(|it| Some((it.age_ms?, &it.volume))).max();
+    let furthest = standbys.iter().filter_map(|it| Some((it.lag_ms?, &it.volume))).max();
+    let parts = [
+        oldest.map(|(age_ms, volume)| format!("greatest age {} ({volume})", span(age_ms))),
+        furthest.map(|(lag_ms, volume)| format!("greatest standby lag {} ({volume})", span(lag_ms))),
+        (running > 0).then(|| format!("{} in progress", count(running as u32, "job"))),
+    ];
+    let parts: Vec<String> = parts.into_iter().flatten().collect();
+    if !parts.is_empty() {
+        report.line(format!("backups: {}", parts.join("; ")));
+    }
+    if view.backups.active_jobs().next().is_some() {
+        let rows =
+            view.backups.active_jobs().map(|job| [short_id(job.id), view.job_title(job), job_words(status, job)]);
+        report.detail(render::table(["JOB", "WORK", "PROGRESS"], rows));
+    }
+    report.json("backups", json!(states));
+    report.json("standbys", json!(standbys));
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

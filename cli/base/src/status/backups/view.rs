@@ -1,0 +1,197 @@
+//! Repositories, backups and standbys, as `status`, the commands, the metrics and the API describe them.
+
+use proto::cluster::{self, BackupRecord, ClusterStatus, ClusterView, FailureKind, ListedBackup, VolumeInfo};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use super::obstacle;
+
+/// A scheduled backup is late once the last one is older than two intervals and this.
+const LATE_MS: u64 = 60_000;
+
+/// A place that holds backups.
+#[derive(Serialize, ToSchema)]
+pub struct Repository {
+    pub name: String,
+    /// `s3://BUCKET/PREFIX`, or a directory on the gateways' hosts.
+    pub location: String,
+    pub encrypted: bool,
+    /// The gateways that have its key and credentials.
+    pub gateways: Vec<String>,
+    pub pruned_unix_ms: Option<u64>,
+}
+
+impl Repository {
+    pub fn all(view: &ClusterView) -> Vec<Self> {
+        let all = view.backups.repositories.iter().map(|(name, info)| Self {
+            name: name.clone(),
+            location: info.location.clone(),
+            encrypted: info.key_id.is_some(),
+            gateways: info.gateways.iter().cloned().collect(),
+            pruned_unix_ms: info.pruned_unix_ms,
+        });
+        all.collect()
+    }
+}
+
+/// One volume of a backup.
+#[derive(Serialize, ToSchema)]
+pub struct Backup {
+    /// `VOLUME@ID`.
+    pub name: String,
+    /// The volumes of a group have the same id.
+    pub id: String,
+    pub volume: String,
+    /// The id of the cluster that made it.
+    pub cluster: String,
+    pub snapshot: String,
+    /// When its snapshot was taken.
+    pub unix_ms: u64,
+    pub size_bytes: u64,
+    /// The bytes that its group added to the repository.
+    pub added_bytes: u64,
+    /// The number of volumes in its group.
+    pub group_size: usize,
+    /// A schedule made it, and may delete it.
+    pub scheduled: bool,
+    /// A demotion made it, so no write followed.
+    #[serde(rename = "final")]
+    pub is_final: bool,
+    /// The volume is encrypted, and its restored copy needs the volume's secret.
+    pub encrypted: bool,
+}
+
+impl From<&ListedBackup> for Backup {
+    fn from(listed: &ListedBackup) -> Self {
+        Self {
+            name: listed.backup.name.clone(),
+            id: cluster::short_id(listed.backup.id),
+            volume: listed.spec.name.clone(),
+            cluster: listed.backup.cluster.0.to_string(),
+            snapshot: listed.snapshot.clone(),
+            unix_ms: listed.unix_ms,
+            size_bytes: listed.spec.size,
+            added_bytes: listed.stored_bytes,
+            group_size: listed.group_size,
+            scheduled: listed.scheduled,
+            is_final: listed.is_final,
+            encrypted: listed.spec.options.encryption.is_encrypted(),
+        }
+    }
+}
+
+/// The state of one volume's backups in one repository.
+#[derive(Serialize, ToSchema)]
+pub struct BackupState {
+    pub volume: String,
+    pub repository: String,
+    pub scheduled: bool,
+    /// The id of the last good backup.
+    pub last_id: Option<String>,
+    /// When that backup's snapshot was taken.
+    pub last_unix_ms: Option<u64>,
+    /// The time since then.
+    pub age_ms: Option<u64>,
+    /// The schedule has made no backup for more than two intervals.
+    pub late: bool,
+    /// Why the last attempt failed, if none has succeeded since.
+    pub failure: Option<String>,
+    /// Another cluster has promoted its copy, so this volume is no longer backed up.
+    pub superseded: bool,
+}
+
+impl BackupState {
+    /// Empty for a standby, which makes no backups.
+    pub fn of_volume(status: &ClusterStatus, volume: &VolumeInfo) -> Vec<Self> {
+        let backups = &status.view.backups;
+        if backups.standby_of(volume.id).is_some() || volume.is_deleted() {
+            return Vec::new();
+        }
+        backups.records_of(volume.id).map(|record| Self::of(status, volume, record)).collect()
+    }
+
+    fn of(status: &ClusterStatus, volume: &VolumeInfo, record: &BackupRecord) -> Self {
+        let mut jobs = status.view.backups.active_jobs().filter(|job| job.repository == record.repository);
+        let job = jobs.find(|job| job.work.snapshots().iter().any(|snapshot| snapshot.volume == volume.id));
+        let failure =
+            job.and_then(|job| obstacle(status, job)).or(record.failure.as_ref().map(|it| it.message.clone()));
+        let last_unix_ms = record.last.as_ref().map(|last| last.snapshot.unix_ms);
+        let is_overdue = record.schedule.zip(volume.snapshots.schedule.as_ref()).is_some_and(|(backups, snapshots)| {
+            let since = last_unix_ms.unwrap_or(0).max(backups.since_unix_ms);
+            status.now_unix_ms.saturating_sub(since) > 2 * snapshots.plan.every_ms + LATE_MS
+        });
+        // The first backup copies everything, and may take many intervals.
+        let is_seeding = last_unix_ms.is_none() && job.is_some() && failure.is_none();
+        Self {
+            volume: volume.name.clone(),
+            repository: record.repository.clone(),
+            scheduled: record.schedule.is_some(),
+            last_id: record.last.as_ref().map(|last| cluster::short_id(last.id)),
+            last_unix_ms,
+            age_ms: last_unix_ms.map(|then| status.now_unix_ms.saturating_sub(then)),
+            late: is_overdue && !is_seeding,
+            failure,
+            superseded: record.failure.as_ref().is_some_and(|failure| failure.kind == FailureKind::Promoted),
+        }
+    }
+}
+
+/// `demoting`: its final backup is not published yet. `stopped`: no job updates it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum StandbyPhase {
+    Following,
+    Updating,
+    Demoting,
+    Stopped,
+}
+
+/// A volume that follows another cluster's backups.
+#[derive(Serialize, ToSchema)]
+pub struct Standby {
+    pub volume: String,
+    pub repository: String,
+    /// The primary's name.
+    pub source: String,
+    pub state: StandbyPhase,
+    /// The backup that a promotion would give, as `VOLUME@ID`.
+    pub backup: Option<String>,
+    /// The time since that backup's snapshot. It is 0 for a final backup, because no write followed.
+    pub lag_ms: Option<u64>,
+    /// That backup is the final one of a demoted primary.
+    #[serde(rename = "final")]
+    pub is_final: bool,
+    /// Why it is not being updated, or why its demotion does not finish.
+    pub failure: Option<String>,
+}
+
+impl Standby {
+    pub fn of(status: &ClusterStatus, volume: &VolumeInfo) -> Option<Self> {
+        let backups = &status.view.backups;
+        let group = backups.standby_of(volume.id)?;
+        let member = group.member(volume.id)?;
+        let job = backups.active_jobs().find(|job| job.work.volumes().contains(&volume.id));
+        let state = match job {
+            _ if group.is_demoting => StandbyPhase::Demoting,
+            None => StandbyPhase::Stopped,
+            Some(_) if member.target.is_some() => StandbyPhase::Updating,
+            Some(_) => StandbyPhase::Following,
+        };
+        let failure = match job {
+            Some(job) => obstacle(status, job),
+            None if group.is_demoting => Some("its final backup is not published".to_owned()),
+            None => Some("no job updates it".to_owned()),
+        };
+        let applied = member.applied.as_ref();
+        Some(Self {
+            volume: volume.name.clone(),
+            repository: group.repository.clone(),
+            source: member.source.clone(),
+            state,
+            backup: applied.map(|applied| applied.backup.name.clone()),
+            lag_ms: applied.map(|it| if it.is_final { 0 } else { status.now_unix_ms.saturating_sub(it.unix_ms) }),
+            is_final: applied.is_some_and(|applied| applied.is_final),
+            failure,
+        })
+    }
+}

@@ -1,0 +1,47 @@
+//! Interprets and renders a status answer, without I/O.
+//!
+//! `health` runs the parts that judge the answer, and each adds its findings to a `report`. `finding` merges those with
+//! one cause. `summary`, `text` and `json` render the result. The parts decide by reason codes, never by texts.
+
+mod advice;
+pub mod backups;
+mod claim;
+mod finding;
+pub mod healing;
+mod health;
+mod hosts;
+mod json;
+mod library;
+mod lookup;
+mod membership;
+pub mod overview;
+pub mod pools;
+mod replicas;
+mod report;
+mod risks;
+mod security;
+pub mod snapshots;
+mod summary;
+mod text;
+mod volumes;
+
+pub use claim::Claim;
+pub use client::admin::state::{is_serving, name, owner_words, place, place_of};
+pub use health::last_report;
+pub use health::{Health, Owner, SILENT_AFTER_MS, Verdict, is_provisional, judge, owner};
+pub(crate) use hosts::daemon_name;
+pub use json::json_with;
+pub use json::{as_json, volume_json};
+pub use lookup::{allotted, member_state};
+pub use membership::survival_line;
+pub use risks::stop_risks;
+pub use snapshots::Areas;
+pub use summary::summary;
+pub use summary::summary_with;
+pub use text::text_with;
+pub use text::{gateway_table, member_table, mirror_table, text};
+
+#[cfg(test)]
+pub(crate) mod example;
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,159 @@
+//! A volume's export, and what a host needs to connect to it.
+
+use axum::Json;
+use axum::http::StatusCode;
+use client::admin::{ExportVolume, GatewayRequest, PartnerRequest, state};
+use proto::cluster::{self, ClusterStatus};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+use utoipa_axum::routes;
+
+use super::caller::Caller;
+use super::input::{Body, Path};
+use super::values::Name;
+use super::{Answer, Routes};
+
+pub(super) fn routes() -> Routes {
+    Routes::new().routes(routes!(export_volume, unexport_volume)).routes(routes!(get_connection))
+}
+
+/// How hosts reach a volume: over iSCSI or over NVMe/TCP.
+#[derive(Clone, Copy, Deserialize, Serialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Protocol {
+    Iscsi,
+    Nvme,
+}
+
+impl From<Protocol> for cluster::Protocol {
+    fn from(protocol: Protocol) -> Self {
+        match protocol {
+            Protocol::Iscsi => Self::Iscsi,
+            Protocol::Nvme => Self::Nvme,
+        }
+    }
+}
+
+impl From<cluster::Protocol> for Protocol {
+    fn from(protocol: cluster::Protocol) -> Self {
+        match protocol {
+            cluster::Protocol::Iscsi => Self::Iscsi,
+            cluster::Protocol::Nvme => Self::Nvme,
+        }
+    }
+}
+
+/// The gateways that are to serve a volume. A setting that is left out keeps its value.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Export {
+    /// For an unexported volume, the default is the running gateway with the fewest exports.
+    gateway: Option<Name>,
+    /// True adds a partner gateway, which takes over if the first is lost. False removes it.
+    ha: Option<bool>,
+    /// Another protocol is refused while a host is connected. It drops the volume's reservations.
+    protocol: Option<Protocol>,
+}
+
+/// What an initiator needs to log in to a volume. The volume is LUN 0, or namespace 1.
+#[derive(Serialize, ToSchema)]
+struct Connection {
+    protocol: Protocol,
+    /// The target's name while the protocol is `iscsi`.
+    iqn: String,
+    /// The subsystem's name, or null for iSCSI.
+    nqn: Option<String>,
+    /// The namespace's NGUID as 32 hexadecimal digits, or null for iSCSI.
+    nguid: Option<String>,
+    /// The portals of the protocol. Empty if the volume is not exported.
+    portals: Vec<Portal>,
+    /// The unit serial number (VPD page 80h).
+    serial: String,
+    /// The NAA designator as `scsi_id` prints it.
+    wwid: String,
+    /// Only the initiators on the access list may log in.
+    restricted: bool,
+    /// The URL for qemu and libiscsi, or null if the volume is not exported over iSCSI.
+    url: Option<String>,
+    /// The command that connects a Linux host.
+    command: String,
+}
+
+/// An address at which initiators reach a volume.
+#[derive(Serialize, ToSchema)]
+struct Portal {
+    gateway: String,
+    /// `HOST:PORT`.
+    address: String,
+    /// The portal group tag.
+    tag: u16,
+    /// `owner`, `partner` or `floating`.
+    #[schema(value_type = String)]
+    role: cluster::PortalRole,
+}
+
+impl Connection {
+    fn of(status: &ClusterStatus, name: &str) -> Answer<Json<Self>> {
+        let volume = state::volume(status, name)?;
+        let (iqn, portals) = (status.view.iqn(name), status.view.portals(volume));
+        let steadiest = portals.iter().find(|it| it.role == cluster::PortalRole::Floating).or(portals.first());
+        let portal = |it: &cluster::VolumePortal| Portal {
+            gateway: it.gateway.clone(),
+            address: it.address.clone(),
+            tag: it.tag,
+            role: it.role,
+        };
+        let [wwid, _] = cli_host::multipath::wwids(volume.id.0);
+        let is_nvme = volume.protocol() == cluster::Protocol::Nvme;
+        Ok(Json(Self {
+            protocol: volume.protocol().into(),
+            nqn: is_nvme.then(|| status.view.nqn(name)),
+            nguid: is_nvme.then(|| uuid::Uuid::from_bytes(volume.nguid()).simple().to_string()),
+            url: steadiest.filter(|_| !is_nvme).map(|portal| crate::volume::target_url(&portal.address, &iqn)),
+            iqn,
+            portals: portals.iter().map(portal).collect(),
+            serial: volume.id.0.simple().to_string(),
+            wwid,
+            restricted: volume.access.restricted,
+            command: format!("cluster connect-volume {name}"),
+        }))
+    }
+}
+
+pub(super) fn gateway_request(gateway: Option<Name>, ha: Option<bool>) -> GatewayRequest {
+    let partner = match ha {
+        Some(true) => PartnerRequest::Any,
+        Some(false) => PartnerRequest::Drop,
+        None => PartnerRequest::Keep,
+    };
+    GatewayRequest { owner: gateway.map(|name| name.0), partner, preferred: Vec::new() }
+}
+
+/// Show how to connect to a volume
+#[utoipa::path(get, path = "/volumes/{volume}/connection", tag = "exports", params(("volume" = String, Path)),
+    responses((status = 200, description = "The target and its portals", body = Connection)))]
+async fn get_connection(caller: Caller, Path(name): Path<String>) -> Answer<Json<Connection>> {
+    Connection::of(&caller.admin.volume_status(&name).await?, &name)
+}
+
+/// Export a volume, or move it to another gateway
+///
+/// Returns once the volume is served.
+#[utoipa::path(put, path = "/volumes/{volume}/export", tag = "exports", params(("volume" = String, Path)),
+    request_body = Export, responses((status = 200, description = "The target and its portals", body = Connection)))]
+async fn export_volume(caller: Caller, Path(name): Path<String>, Body(body): Body<Export>) -> Answer<Json<Connection>> {
+    let gateways = gateway_request(body.gateway, body.ha);
+    let protocol = body.protocol.map(Into::into);
+    let request = ExportVolume { volume: name.clone(), gateways, protocol, ..ExportVolume::default() };
+    Connection::of(&caller.admin.export_volume(request).await?, &name)
+}
+
+/// Stop serving a volume
+///
+/// This disconnects its initiators.
+#[utoipa::path(delete, path = "/volumes/{volume}/export", tag = "exports", params(("volume" = String, Path)),
+    responses((status = 204, description = "The volume is closed")))]
+async fn unexport_volume(Caller { admin, .. }: Caller, Path(name): Path<String>) -> Answer<StatusCode> {
+    admin.unexport_volume(&admin.volume(&name).await?).await?;
+    Ok(StatusCode::NO_CONTENT)
+}

@@ -1,0 +1,168 @@
+//! Nodes, witnesses, pools and gateways.
+
+use axum::Json;
+use client::admin::{Admin, state};
+use node::healing::Facts;
+use proto::cluster::{self, ClusterStatus, Member};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+use utoipa_axum::routes;
+
+use super::caller::ClusterCaller;
+use super::input::{Body, Path, Query};
+use super::page::{Paging, page};
+use super::{Answer, Routes};
+use crate::status;
+
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .routes(routes!(list_nodes))
+        .routes(routes!(get_node))
+        .routes(routes!(set_maintenance))
+        .routes(routes!(list_pools))
+        .routes(routes!(list_gateways))
+}
+
+/// A storage node or a witness.
+#[derive(Serialize, ToSchema)]
+struct Node {
+    name: String,
+    /// `node` or `witness`.
+    role: String,
+    /// The leader hears it.
+    up: bool,
+    voter: bool,
+    control_address: String,
+    zone: Option<String>,
+    /// Its absence starts no rebuild.
+    maintenance: bool,
+    /// It takes no new replicas, and its replicas are moved away.
+    draining: bool,
+    /// What would stop if the node did. Empty if it can be stopped safely.
+    stop_risks: Vec<String>,
+}
+
+impl Node {
+    fn of(status: &ClusterStatus, member: &Member) -> Self {
+        let healing = &status.view.healing;
+        let drain = cluster::Goal::Drain { from: cluster::Place { node: member.id, pool: None }, to: None };
+        Self {
+            name: member.name.clone(),
+            role: member.role.to_string(),
+            up: status.members.iter().any(|known| known.id == member.id && known.up),
+            voter: status.view.is_voter(member.id),
+            control_address: member.control_addr.clone(),
+            zone: healing.zones.get(&member.id).cloned(),
+            maintenance: healing.maintenance.contains(&member.id),
+            draining: healing.jobs.iter().any(|job| job.goal.same_subject(&drain)),
+            stop_risks: crate::status::stop_risks(&Facts::of(status), member.id),
+        }
+    }
+}
+
+/// Whether a node is in maintenance.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Maintenance {
+    enabled: bool,
+}
+
+/// A directory or a volume group in which a node stores replicas.
+#[derive(Serialize, ToSchema)]
+struct Pool {
+    node: String,
+    name: String,
+    /// `file` or `lvm`.
+    kind: String,
+    path: String,
+    capacity_bytes: u64,
+    /// What new replicas can still be given. It is 0 while the pool is closed or drained.
+    available_bytes: u64,
+    problems: Vec<String>,
+}
+
+/// An iSCSI gateway.
+#[derive(Serialize, ToSchema)]
+struct Gateway {
+    name: String,
+    /// The leader hears it.
+    up: bool,
+    /// `HOST:PORT`, where initiators log in.
+    portal: String,
+    /// Null if it does not serve NVMe/TCP.
+    nvme_portal: Option<String>,
+    /// It serves only its own host, across a slow or untrusted network.
+    remote: bool,
+}
+
+page!(NodePage of Node);
+page!(PoolPage of Pool);
+page!(GatewayPage of Gateway);
+
+async fn show(admin: &Admin, name: &str) -> Answer<Json<Node>> {
+    let status = admin.status().await?;
+    Ok(Json(Node::of(&status, state::member(&status.view, name)?)))
+}
+
+/// List nodes and witnesses
+#[utoipa::path(get, path = "/nodes", tag = "nodes", params(Paging),
+    responses((status = 200, description = "The members by name", body = NodePage)))]
+async fn list_nodes(ClusterCaller(admin): ClusterCaller, Query(paging): Query<Paging>) -> Answer<Json<NodePage>> {
+    let status = admin.status().await?;
+    let (members, next) = paging.select(&status.view.members, |member| member.name.clone())?;
+    Ok(Json(NodePage { items: members.into_iter().map(|member| Node::of(&status, member)).collect(), next }))
+}
+
+/// Show a node or a witness
+#[utoipa::path(get, path = "/nodes/{node}", tag = "nodes", params(("node" = String, Path)),
+    responses((status = 200, description = "The member", body = Node)))]
+async fn get_node(ClusterCaller(admin): ClusterCaller, Path(name): Path<String>) -> Answer<Json<Node>> {
+    show(&admin, &name).await
+}
+
+/// Begin or end a node's maintenance
+#[utoipa::path(put, path = "/nodes/{node}/maintenance", tag = "nodes", params(("node" = String, Path)),
+    request_body = Maintenance, responses((status = 200, description = "The member", body = Node)))]
+async fn set_maintenance(
+    ClusterCaller(admin): ClusterCaller,
+    Path(name): Path<String>,
+    Body(body): Body<Maintenance>,
+) -> Answer<Json<Node>> {
+    admin.set_maintenance(&name, body.enabled).await?;
+    show(&admin, &name).await
+}
+
+/// List pools
+#[utoipa::path(get, path = "/pools", tag = "nodes", params(Paging),
+    responses((status = 200, description = "The pools by node and name", body = PoolPage)))]
+async fn list_pools(ClusterCaller(admin): ClusterCaller, Query(paging): Query<Paging>) -> Answer<Json<PoolPage>> {
+    let view = admin.status().await?.view;
+    let rooms = node::metadata::placement::rooms(&view);
+    let pools = view.pools.iter().map(|pool| Pool {
+        node: status::name(&view, pool.node),
+        name: pool.name.clone(),
+        kind: pool.kind.clone(),
+        path: pool.path.clone(),
+        capacity_bytes: pool.capacity,
+        available_bytes: rooms.get(&pool.node).and_then(|pools| pools.get(&pool.name)).map_or(0, |room| room.bytes),
+        problems: state::pool_problems(&view, pool).iter().map(ToString::to_string).collect(),
+    });
+    let (items, next) = paging.select(pools, |pool| format!("{},{}", pool.node, pool.name))?;
+    Ok(Json(PoolPage { items, next }))
+}
+
+/// List gateways
+#[utoipa::path(get, path = "/gateways", tag = "nodes", params(Paging),
+    responses((status = 200, description = "The gateways by name", body = GatewayPage)))]
+async fn list_gateways(ClusterCaller(admin): ClusterCaller, Query(paging): Query<Paging>) -> Answer<Json<GatewayPage>> {
+    let status = admin.status().await?;
+    let gateways = status.view.gateways.iter().map(|gateway| Gateway {
+        name: gateway.name.clone(),
+        up: state::is_up(&status, &gateway.name),
+        portal: gateway.portal.clone(),
+        nvme_portal: gateway.nvme_portal.clone(),
+        remote: gateway.is_remote(),
+    });
+    let (items, next) = paging.select(gateways, |gateway| gateway.name.clone())?;
+    Ok(Json(GatewayPage { items, next }))
+}

@@ -1,0 +1,3 @@
+//! The verbs of this crate: arguments, output and exit status.
+
+pub mod monitoring;

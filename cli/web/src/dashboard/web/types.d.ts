@@ -1,0 +1,193 @@
+// The JSON that the dashboard serves. `cli/web/src/live/snapshot.rs` defines and documents it.
+
+type Health = "HEALTHY" | "DEGRADED" | "WAITING" | "NO QUORUM";
+type Tone = "good" | "warn" | "bad" | "busy" | "idle";
+type Child = Node | string | number | null | undefined | false | Child[];
+
+interface Io {
+  read_iops: number;
+  write_iops: number;
+  read_bytes_per_second: number;
+  write_bytes_per_second: number;
+  read_latency_us: number | null;
+  write_latency_us: number | null;
+}
+
+interface Finding { health: Health; cause: string; next: string | null }
+interface Space { capacity: number; used: number | null; allotted: number }
+interface Pool { name: string; kind: string; space: Space; replicas: number; has_problem: boolean; io: Io | null }
+
+interface Member {
+  name: string;
+  role: "node" | "witness" | "gateway";
+  address: string;
+  state: "up" | "down" | "unreachable" | "unknown";
+  zone: string | null;
+  in_maintenance: boolean;
+  io: Io | null;
+  pools: Pool[];
+}
+
+interface Replica {
+  node: string;
+  pool: string;
+  state: "in-sync" | "resyncing" | "creating" | "out-of-sync" | "missing" | "failed";
+  cause?: string;
+  done?: number;
+}
+
+interface Mirror { replicas: Replica[]; waiting?: string }
+
+interface Limit {
+  resource: "iops" | "bandwidth";
+  direction: "total" | "read" | "write";
+  limit: number;
+  permitted: number | null;
+  share_in_use: number | null;
+  burst_balance: number | null;
+}
+
+interface VolumeSnapshots {
+  count: number;
+  damaged: number;
+  bytes: number | null;
+  origin: string | null;
+  schedule: { every_ms: number; last_unix_ms: number | null; missed: string | null } | null;
+}
+
+interface Volume {
+  name: string;
+  claim: string | null;
+  size: number;
+  chunk_size: number;
+  replicas: number;
+  state: "healthy" | "degraded" | "waiting" | "unknown" | "unexported" | "creating" | "deleting" | "kept-for-clones";
+  gateway: string | null;
+  io: Io | null;
+  p99_latency_us: number | null;
+  queue_depth: number | null;
+  limits: Limit[];
+  snapshots: VolumeSnapshots;
+  findings: Finding[];
+  mirrors: Mirror[];
+}
+
+interface Rebuild {
+  volume: string;
+  node: string;
+  kind: string;
+  replicas: number;
+  done: number;
+  bytes_per_second: number;
+  eta_ms: number | null;
+  waiting: string | null;
+}
+
+interface Initiator {
+  name: string;
+  alias: string;
+  address: string;
+  volume: string;
+  gateway: string;
+  read_only: boolean;
+  age_ms: number;
+}
+
+interface ClusterEvent { unix_ms: number; severity: "info" | "warning" | "error"; volume: string | null; node: string | null; caller: string | null; message: string }
+
+interface Snapshot {
+  cluster: string;
+  unix_ms: number;
+  health: Health | "UNKNOWN";
+  stale: string | null;
+  leader: string | null;
+  host_failures_survived: number | null;
+  findings: Finding[];
+  notes: string[];
+  io: Io | null;
+  space: Space;
+  members: Member[];
+  volumes: Volume[];
+  rebuilds: Rebuild[];
+  initiators: Initiator[];
+  events: ClusterEvent[];
+}
+
+/** The time, then IOPS, bytes per second and latency, each for reads and for writes. */
+type Point = [number, ...(number | null)[]];
+
+/** Everything that a page is drawn from. */
+interface View {
+  snapshot: Snapshot;
+  /** Of the volume that the page shows, or else of the cluster. */
+  history: Point[];
+  /** The page's name, and the object that it shows. */
+  path: string[];
+  query: URLSearchParams;
+  /** The pointer's place in the plots, from 0 to 1. */
+  pointer: number | null;
+}
+
+// The REST API's resources, as far as the page uses them. `api/v1/openapi.json` documents them.
+
+/** It has no value until the first answer. After an error it keeps its last value. */
+interface Resource<T> { value?: T; problem?: unknown }
+
+interface Identity { name: string; role: "viewer" | "provisioner" | "admin" }
+interface VolumeSettings { name: string; limits: Record<string, number>; labels: Record<string, string> }
+interface NodeSettings { name: string; maintenance: boolean; draining: boolean; stop_risks: string[] }
+interface Connection { iqn: string; portals: { gateway: string; address: string; role: string }[]; url: string | null; command: string }
+interface AccessEntry { initiator: string; networks: string[]; read_only: boolean; chap_user: string | null; mutual_chap_user: string | null }
+interface AccessList { restricted: boolean; initiators: AccessEntry[] }
+
+interface ListedSnapshot {
+  volume: string;
+  name: string;
+  created_unix_ms: number;
+  size_bytes: number;
+  clones: string[];
+  keep_until_unix_ms: number | null;
+  scheduled: boolean;
+  damaged: boolean;
+  pending: boolean;
+}
+
+interface Schedule {
+  every_ms: number;
+  keep_last: number;
+  keep_hourly: number;
+  keep_daily: number;
+  keep_weekly: number;
+  when_full: "refuse" | "delete-oldest";
+  together_with: string[];
+  backup_to: string | null;
+  backup_limit: number | null;
+}
+
+interface Repository { name: string; location: string; encrypted: boolean; gateways: string[] }
+interface BackupState { repository: string; scheduled: boolean; age_ms: number | null; late: boolean; failure: string | null }
+interface Standby { volume: string; repository: string; source: string; state: string; lag_ms: number | null; final: boolean; failure: string | null }
+
+interface Backup {
+  name: string;
+  volume: string;
+  unix_ms: number;
+  size_bytes: number;
+  added_bytes: number;
+  group_size: number;
+  scheduled: boolean;
+  final: boolean;
+  encrypted: boolean;
+}
+
+interface Job {
+  id: string;
+  kind: string;
+  title: string;
+  volume: string | null;
+  state: string;
+  progress: number | null;
+  eta_ms: number | null;
+  summary: string;
+  cancellable: boolean;
+}
