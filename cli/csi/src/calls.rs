@@ -3,18 +3,14 @@
 //! A cancelled call would release its volume's lock while its request or its `mkfs` is still in progress. Each call has
 //! its own thread, so a system call that blocks on one volume delays no other.
 
-use std::time::Duration;
-
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep};
 use tonic::{Code, Response, Status};
 
 use crate::Answer;
 
 /// Most calls in progress. A further call is refused, and its caller repeats it.
 const MAX_CALLS: u32 = 256;
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 static CALLS: Semaphore = Semaphore::const_new(MAX_CALLS as usize);
 
@@ -76,18 +72,6 @@ pub fn internal(failure: cli_host::Failure) -> Status {
 /// Whether the request that failed may still take effect.
 pub fn is_uncertain(status: &Status) -> bool {
     matches!(status.code(), Code::Unavailable | Code::Aborted)
-}
-
-/// Polls until `find` returns something, or the time is over.
-pub async fn wait_for<T>(limit: Duration, find: impl Fn() -> Option<T>) -> Option<T> {
-    let deadline = Instant::now() + limit;
-    loop {
-        let found = find();
-        if found.is_some() || Instant::now() >= deadline {
-            return found;
-        }
-        sleep(POLL_INTERVAL).await;
-    }
 }
 
 /// CSI's sizes and counts are signed.

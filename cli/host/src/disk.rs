@@ -10,13 +10,9 @@ use procfs::process::{FDPermissions, FDTarget, MountInfo, Process};
 use rustix::fs::{Mode, OFlags, major, minor};
 use rustix::io::Errno;
 
+use crate::attach::plan::{COMMAND_TIMEOUT, PATH_COMMAND_TIMEOUT};
 use crate::failure::{Failure, Outcome};
 
-/// The gateway holds commands while the cluster is unavailable, and the kernel's default of 30 s would fail them after a
-/// few retries. NOP-Out pings detect a dead gateway regardless of this timeout.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 60 * 60);
-/// dm-multipath retries a command that times out, and multipathd waits this long for its own commands.
-const PATH_COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 /// Opening a disk can block while its gateway is unreachable.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) const UDEV_SOCKET: &str = "/run/udev/control";
@@ -127,7 +123,7 @@ impl Disk {
 
     /// Whether this is a multipath map that has lost all its paths.
     pub fn is_empty_map(&self) -> bool {
-        attribute(&self.0, "dm/uuid").starts_with("mpath-") && children(&self.0.join("slaves")).next().is_none()
+        is_map(&self.0) && children(&self.0.join("slaves")).next().is_none()
     }
 
     /// A map's name in `/dev/mapper`.
@@ -137,7 +133,7 @@ impl Disk {
 
     /// The multipath map that holds this disk as a path.
     pub fn map(&self) -> Option<Self> {
-        self.holders().find(|dir| attribute(dir, "dm/uuid").starts_with("mpath-")).map(Self)
+        self.holders().find(|dir| is_map(dir)).map(Self)
     }
 
     /// Sets the command timeout of a path under dm-multipath.
@@ -165,15 +161,25 @@ impl Disk {
     /// Fails if the disk or one of its partitions is in use. Otherwise the returned exclusive handle, if any, keeps
     /// it from being mounted.
     pub async fn claim(&self) -> Outcome<Option<File>> {
-        let uses = self.uses(&Users::read()?);
-        if !uses.is_empty() {
-            return Err(Failure::new(uses.join("; ")).next("unmount or release it, then repeat the command"));
-        }
+        refuse(&self.uses(&Users::read()?, false))?;
         // The kernel also knows of users that the tables omit, such as a mount in a container.
-        if self.holders().any(|dir| is_mapped_partition(&dir)) {
-            // The partitions hold a map exclusively. Removing it fails if one of them is in use.
-            return Ok(None);
+        let partitions: Vec<_> = self.holders().filter(|dir| is_mapped_partition(dir)).map(Self).collect();
+        if partitions.is_empty() {
+            return self.open_exclusively().await;
         }
+        // The partitions hold a map exclusively, so only they can be tested.
+        for partition in partitions {
+            partition.open_exclusively().await?;
+        }
+        Ok(None)
+    }
+
+    /// Fails if anything but its multipath map uses this path. The map holds it exclusively, so it cannot be claimed.
+    pub(crate) fn check_path_unused(&self) -> Outcome {
+        refuse(&self.uses(&Users::read()?, true))
+    }
+
+    async fn open_exclusively(&self) -> Outcome<Option<File>> {
         let node = self.node();
         let flags = OFlags::RDONLY | OFlags::EXCL | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let open = tokio::task::spawn_blocking(move || rustix::fs::open(node, flags, Mode::empty()));
@@ -206,8 +212,8 @@ impl Disk {
         children(&self.0.join("holders"))
     }
 
-    /// One sentence for each use of the disk or of a partition.
-    fn uses(&self, users: &Users) -> Vec<String> {
+    /// One sentence for each use of the disk or of a partition. With `is_path`, a multipath map does not count.
+    fn uses(&self, users: &Users, is_path: bool) -> Vec<String> {
         let partitions = children(&self.0).filter(|dir| dir.join("partition").exists());
         let partitions = partitions.chain(self.holders().filter(|dir| is_mapped_partition(dir)));
         let mut uses = Vec::new();
@@ -220,7 +226,8 @@ impl Disk {
             if users.swaps.contains(&number) {
                 add("in use as swap".into());
             }
-            for holder in children(&dir.join("holders")).filter(|dir| !is_mapped_partition(dir)) {
+            let is_expected = |holder: &Path| is_mapped_partition(holder) || (is_path && is_map(holder));
+            for holder in children(&dir.join("holders")).filter(|dir| !is_expected(dir)) {
                 let mapped = attribute(&holder, "dm/name");
                 add(format!("held by {}", if mapped.is_empty() { name(&holder) } else { &mapped }));
             }
@@ -230,6 +237,17 @@ impl Disk {
         }
         uses
     }
+}
+
+fn refuse(uses: &[String]) -> Outcome {
+    if uses.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::new(uses.join("; ")).next("unmount or release it, then repeat the command"))
+}
+
+fn is_map(dir: &Path) -> bool {
+    attribute(dir, "dm/uuid").starts_with("mpath-")
 }
 
 /// Whether this is a partition that kpartx made of a multipath map.
@@ -268,6 +286,8 @@ impl Users {
             for file in open.filter(|file| file.mode().contains(FDPermissions::WRITE)) {
                 if let FDTarget::Path(path) = file.target
                     && path.starts_with("/dev")
+                    // Some versions keep every path open for writing.
+                    && !process.stat().is_ok_and(|stat| stat.comm == "multipathd")
                 {
                     writers.push((path, process.pid));
                 }
@@ -353,7 +373,7 @@ mod tests {
         let mounted = |number, source| Users { mounts: vec![mount(number, source)], ..Users::default() };
         let check = |files: &[(&str, &str)], users: Users, expected: &[&str]| {
             let class = sysfs(files);
-            assert_eq!(Disk(class.path().join(DISK)).uses(&users), expected);
+            assert_eq!(Disk(class.path().join(DISK)).uses(&users, false), expected);
         };
         check(&[], mounted("8:1", "/dev/sda1"), &[]);
         check(&[], mounted("8:17", "/dev/root"), &["/dev/sdb1 is mounted on /mnt"]);
@@ -366,5 +386,20 @@ mod tests {
         check(&partition, mounted("253:1", "/dev/mapper/36-part1"), &["/dev/dm-1 is mounted on /mnt"]);
         let writer = Users { writers: vec![("/dev/sdb".into(), 42)], ..Users::default() };
         check(&[], writer, &["/dev/sdb is open for writing in process 42"]);
+    }
+
+    #[test]
+    fn path_is_in_use_if_anything_but_its_map_holds_it() {
+        let map = [("holders/dm-0/dm/uuid", "mpath-36"), ("holders/dm-0/dm/name", "tank")];
+        let uses = |more: &[(&str, &str)], users: Users, is_path| {
+            let class = sysfs(&[&map[..], more].concat());
+            Disk(class.path().join(DISK)).uses(&users, is_path)
+        };
+        assert_eq!(uses(&[], Users::default(), true), [""; 0]);
+        assert_eq!(uses(&[], Users::default(), false), ["/dev/sdb is held by tank"]);
+        assert_eq!(uses(&[("holders/dm-1/dm/name", "vg-lv")], Users::default(), true), ["/dev/sdb is held by vg-lv"]);
+        assert_eq!(uses(&[("sdb1/holders/md0/dev", "9:0")], Users::default(), true), ["/dev/sdb1 is held by md0"]);
+        let writer = Users { writers: vec![("/dev/sdb".into(), 42)], ..Users::default() };
+        assert_eq!(uses(&[], writer, true), ["/dev/sdb is open for writing in process 42"]);
     }
 }

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use super::root::Root;
 use super::tool::Tool;
+use crate::attach::plan::node_settings;
 use crate::failure::{Failure, Outcome};
 
 const NAME_FILE: &str = "/etc/iscsi/initiatorname.iscsi";
@@ -11,26 +12,6 @@ const NAME_FILE: &str = "/etc/iscsi/initiatorname.iscsi";
 /// Exit statuses, from iscsiadm(8).
 const SESSION_EXISTS: i32 = 15;
 const NO_OBJECTS_FOUND: i32 = 21;
-
-/// Timeouts and queue depths of a node record. docs/initiators.md explains them to operators.
-const SETTINGS: [(&str, &str); 8] = [
-    // Queue I/O for as long as the gateway is away. The default fails it after 120 s, which shuts a file system down.
-    ("node.session.timeo.replacement_timeout", "-1"),
-    ("node.session.reopen_max", "0"),
-    ("node.conn[0].timeo.noop_out_interval", "5"),
-    ("node.conn[0].timeo.noop_out_timeout", "15"),
-    // A first login gives up after 20 s, and the caller decides whether to try again.
-    ("node.conn[0].timeo.login_timeout", "10"),
-    ("node.session.initial_login_retry_max", "2"),
-    // The default of 32 commands cannot keep 15 disks busy. The gateway accepts 128 per session.
-    ("node.session.queue_depth", "128"),
-    ("node.session.cmds_max", "256"),
-];
-
-/// What differs with two gateways: a path must fail quickly, and dm-multipath queues the I/O instead. Together, the two
-/// timeouts must exceed the volume's initiator timeout.
-const PATH_SETTINGS: [(&str, &str); 2] =
-    [("node.session.timeo.replacement_timeout", "5"), ("node.conn[0].timeo.noop_out_timeout", "5")];
 
 /// Whether `open-iscsi.service` logs in at boot.
 #[derive(Clone, Copy, Debug)]
@@ -49,12 +30,9 @@ pub struct Iscsiadm {
 }
 
 impl Iscsiadm {
-    /// Fails unless this process is root and open-iscsi is installed.
-    pub fn for_target(iqn: String) -> Outcome<Self> {
-        Self::in_root(Root::Own, iqn)
-    }
-
     /// The `iscsiadm` of `root`. It must have the version of iscsid, and share its network namespace.
+    ///
+    /// Fails unless this process is root and open-iscsi is installed.
     pub fn in_root(root: Root, iqn: String) -> Outcome<Self> {
         if !rustix::process::geteuid().is_root() {
             return Err(
@@ -83,11 +61,6 @@ impl Iscsiadm {
         })
     }
 
-    /// The target's name.
-    pub fn iqn(&self) -> &str {
-        &self.iqn
-    }
-
     /// The names of all targets that have a node record.
     pub async fn recorded_targets(&self) -> Outcome<Vec<String>> {
         let listing = self.tool.run(&["-m", "node"], &[NO_OBJECTS_FOUND]).await?;
@@ -108,15 +81,10 @@ impl Iscsiadm {
         for (portal, tag) in portals.iter().filter(|(portal, _)| !records.contains(&portal.to_string())) {
             self.node(&["-p", &format!("{portal},{tag}"), "-o", "new"], &[]).await?;
         }
-        let startup = match startup {
-            Startup::Automatic => "automatic",
-            Startup::Manual => "manual",
-        };
-        let settings = SETTINGS.into_iter().chain([("node.startup", startup)]);
-        let of_path = |name| PATH_SETTINGS.into_iter().find(|(known, _)| is_multipath && *known == name);
-        let settings = settings.map(|setting| of_path(setting.0).unwrap_or(setting));
         let mut args = vec!["-o", "update"];
-        args.extend(settings.flat_map(|(name, value)| ["-n", name, "-v", value]));
+        args.extend(
+            node_settings(is_multipath, startup).into_iter().flat_map(|(name, value)| ["-n", name, "-v", value]),
+        );
         self.node(&args, &[]).await
     }
 

@@ -1,9 +1,11 @@
 //! The host's side of a connected volume: the kernel's initiators, their disks, dm-multipath, mounts and udev.
 //!
-//! `cluster connect-volume` and the CSI driver share it. It is not part of md99's public API.
+//! `cluster connect-volume` and the CSI driver share it, and both log in and out through [`attach`].
+//! It is not part of md99's public API.
 
 #![doc(hidden)]
 
+pub mod attach;
 pub mod disk;
 mod failure;
 pub mod iscsiadm;
@@ -14,6 +16,7 @@ pub mod nvme;
 pub mod root;
 pub mod tool;
 pub mod udev;
+pub mod wait;
 
 use std::path::Path;
 

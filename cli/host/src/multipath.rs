@@ -23,11 +23,6 @@ pub struct Multipath {
 }
 
 impl Multipath {
-    /// Fails unless multipath-tools is installed.
-    pub fn find() -> Outcome<Self> {
-        Self::find_in(Root::Own)
-    }
-
     /// Fails unless `root` has multipath-tools installed.
     pub fn find_in(root: Root) -> Outcome<Self> {
         let (tool, daemon) =
@@ -40,10 +35,10 @@ impl Multipath {
 
     /// Installs md99's udev rules, and its settings unless the file exists. Also checks that the daemon runs.
     pub async fn configure(&self) -> Outcome {
-        self.daemon.run(&["show", "daemon"], &[]).await.map_err(|_| {
-            Failure::new("a volume with two gateways needs multipathd, which is not running")
-                .next("run `systemctl enable --now multipathd`")
-        })?;
+        if !self.is_running().await {
+            return Err(Failure::new("the volume needs multipathd, which is not running")
+                .next("run `systemctl enable --now multipathd`"));
+        }
         udev::install_rules(self.root).await?;
         let path = self.root.path(CONFIG_DIR).join("md99.conf");
         if path.exists() {
@@ -53,9 +48,13 @@ impl Multipath {
         self.daemon.run(&["reconfigure"], &[]).await.map(drop)
     }
 
+    pub(crate) async fn is_running(&self) -> bool {
+        self.daemon.run(&["show", "daemon"], &[]).await.is_ok()
+    }
+
     /// Makes `disk` a path of its volume's map, now and at every boot. The map appears shortly afterwards.
     pub async fn add(&self, disk: &Disk) -> Outcome {
-        self.tool.run(&["-a", &disk.node().to_string_lossy()], &[]).await?;
+        self.remember(disk).await?;
         // It fails if the daemon has already added the path, or is adding it.
         self.daemon.run(&["add", "path", disk.name()], &[1]).await.map(drop)
     }
@@ -71,8 +70,7 @@ impl Multipath {
 
     /// Whether the daemon runs, and its settings make `disk` a path without a request.
     pub async fn will_claim(&self, disk: &Disk) -> bool {
-        self.daemon.run(&["show", "daemon"], &[]).await.is_ok()
-            && self.tool.run(&["-c", &disk.node().to_string_lossy()], &[]).await.is_ok()
+        self.is_running().await && self.tool.run(&["-c", &disk.node().to_string_lossy()], &[]).await.is_ok()
     }
 
     /// Gives a map the size of its paths, which must all agree.
@@ -82,19 +80,42 @@ impl Multipath {
 
     /// Makes a map without a working path fail its I/O. Queued I/O would block unmounting and [`Self::remove`] for ever.
     pub async fn stop_queueing(&self, map: &Disk) -> Outcome {
-        self.daemon.run(&["disablequeueing", "map", &map.mapper_name()], &[]).await.map(drop)
+        self.set_queueing(map, "disablequeueing", "fail_if_no_path").await
+    }
+
+    /// Reverts [`Self::stop_queueing`].
+    pub(crate) async fn restore_queueing(&self, map: &Disk) -> Outcome {
+        self.set_queueing(map, "restorequeueing", "queue_if_no_path").await
+    }
+
+    /// Gives the daemon `command`. If the daemon has stopped or does not know the map, the kernel gets `message` instead.
+    async fn set_queueing(&self, map: &Disk, command: &str, message: &str) -> Outcome {
+        let name = map.mapper_name();
+        if self.daemon.run(&[command, "map", &name], &[]).await.is_ok() {
+            return Ok(());
+        }
+        self.dmsetup(&["message", &name, "0", message]).await
     }
 
     /// Removes a map now, or when its last user closes it.
     pub async fn remove_when_closed(&self, map: &Disk) -> Outcome {
+        self.dmsetup(&["remove", "--deferred", &map.mapper_name()]).await
+    }
+
+    async fn dmsetup(&self, args: &[&str]) -> Outcome {
         let dmsetup = Tool::find_in(self.root, "dmsetup")
             .ok_or_else(|| Failure::new("dmsetup is not installed").next("run `apt-get install dmsetup`"))?;
-        dmsetup.run(&["remove", "--deferred", &map.mapper_name()], &[]).await.map(drop)
+        dmsetup.run(args, &[]).await.map(drop)
     }
 
     /// Removes a map that is not in use.
     pub async fn remove(&self, map: &Disk) -> Outcome {
         self.tool.run(&["-f", &map.mapper_name()], &[]).await.map(drop)
+    }
+
+    /// Makes dm-multipath claim the volume of `disk` from now on.
+    pub(crate) async fn remember(&self, disk: &Disk) -> Outcome {
+        self.tool.run(&["-a", &disk.node().to_string_lossy()], &[]).await.map(drop)
     }
 
     /// Keeps dm-multipath from claiming the volume of `disk` again.

@@ -35,13 +35,8 @@ pub fn credentials(iqn: &str) -> Vec<Chap> {
     files(Root::Own, iqn).iter().filter_map(|(_, file)| parse(&read(file).ok()?)).collect()
 }
 
-/// Stores credentials in the target's records, or removes them.
-pub fn set_credentials(iqn: &str, chap: Option<&Chap>) -> Outcome {
-    set_credentials_in(Root::Own, iqn, chap)
-}
-
-/// [`set_credentials`] for the open-iscsi of `root`.
-pub fn set_credentials_in(root: Root, iqn: &str, chap: Option<&Chap>) -> Outcome {
+/// Stores credentials in the target's records in `root`, or removes them.
+pub(crate) fn set_credentials_in(root: Root, iqn: &str, chap: Option<&Chap>) -> Outcome {
     let files = files(root, iqn);
     if chap.is_some() && files.is_empty() {
         return Err(Failure::new(format!("open-iscsi's record of {iqn} is not in {}", DATABASES.join(" or ")))
@@ -69,7 +64,7 @@ fn parse(record: &str) -> Option<Chap> {
     Some(Chap { initiator: identity("")?, target: identity("_in") })
 }
 
-fn with_credentials(record: &str, chap: Option<&Chap>) -> Zeroizing<String> {
+pub(crate) fn with_credentials(record: &str, chap: Option<&Chap>) -> Zeroizing<String> {
     let (body, end) = record.split_at(record.rfind("# END RECORD").unwrap_or(record.len()));
     let mut text = Zeroizing::new(String::with_capacity(record.len() + 2048));
     text.extend(body.lines().filter(|line| !line.starts_with(AUTH)).flat_map(|line| [line, "\n"]));

@@ -34,3 +34,29 @@ impl Root {
         }
     }
 }
+
+/// Where this process runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Place {
+    Host,
+    /// A container in the host's PID namespace. It must run the host's programs in the host's namespaces.
+    Container,
+}
+
+impl Place {
+    /// The root of the host's programs.
+    pub fn root(self) -> Root {
+        match self {
+            Self::Host => Root::Own,
+            Self::Container => Root::INIT,
+        }
+    }
+
+    /// The root of iscsiadm. It must have the version of iscsid, and reaches it through a socket in its network namespace.
+    pub fn iscsid_root(self) -> Root {
+        match self {
+            Self::Host => Root::Own,
+            Self::Container => Root::of_daemon("iscsid"),
+        }
+    }
+}

@@ -1,10 +1,11 @@
-//! The udev rules that give a volume's multipath map the same links as a single path has.
+//! udev's event queue, and the rules that give a volume's multipath map the same links as a single path has.
 
 use super::disk::UDEV_SOCKET;
 use super::install;
 use super::root::Root;
 use super::tool::Tool;
 use crate::failure::Outcome;
+use crate::wait::DEVICE_TIMEOUT;
 
 const RULES: &str = include_str!("../../../deploy/udev/60-md99.rules");
 const PACKAGED: &str = "/lib/udev/rules.d/60-md99.rules";
@@ -21,5 +22,12 @@ pub async fn install_rules(root: Root) -> Outcome {
     match Tool::find_in(root, "udevadm") {
         Some(udevadm) => udevadm.run(&["control", "--reload"], &[]).await.map(drop),
         None => Ok(()),
+    }
+}
+
+/// Waits until udev has processed its events, if it runs. A timeout is no failure, because another device may cause it.
+pub(crate) async fn settle(root: Root) {
+    if let Some(udevadm) = Tool::find_in(root, "udevadm").filter(|_| root.path(UDEV_SOCKET).exists()) {
+        let _ = udevadm.run(&["settle", &format!("--timeout={}", DEVICE_TIMEOUT.as_secs())], &[]).await;
     }
 }

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use cli_host::disk::Disk;
+use cli_host::wait::wait_for;
 use tonic::Status;
 
 use super::Node;
 use super::mount_point::{MountPoint, other_use};
-use crate::calls::{internal, required, wait_for};
+use crate::calls::{internal, required};
 use crate::transport::{self, Transport};
 use crate::{Answer, pb};
 

@@ -6,8 +6,9 @@ mod nvme;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use cli_host::attach::any_path;
 use cli_host::disk::{Disk, KernelSession};
-use cli_host::root::Root;
+use cli_host::root::Place;
 use cli_host::{Failure, Outcome};
 use proto::cluster::{Chap, Protocol};
 use uuid::Uuid;
@@ -17,8 +18,6 @@ pub use self::iscsi::{forget_records, initiator_name};
 use self::nvme::Nvme;
 use crate::target::{Target, is_of_volume};
 
-/// Limit for the kernel to present a disk after a login.
-const DEVICE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Limit for a new size to show after a rescan.
 const RESIZE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -32,8 +31,8 @@ pub struct Host {
 }
 
 impl Host {
-    fn root(&self) -> Root {
-        if self.is_contained { Root::INIT } else { Root::Own }
+    fn place(&self) -> Place {
+        if self.is_contained { Place::Container } else { Place::Host }
     }
 }
 
@@ -104,35 +103,14 @@ async fn resolve(target: &Target) -> Outcome<Vec<(SocketAddr, u16)>> {
             None => Err(Failure::new(format!("the portal {address} does not resolve"))),
         });
     }
-    any_path(target, portals)
+    let (resolved, failures) = any_path(&target.name, portals)?;
+    warn_of_missing_paths(target, &failures);
+    Ok(resolved)
 }
 
-/// The results of the paths that work. One is enough, so that a volume can be staged while a gateway is down.
-fn any_path<T>(target: &Target, outcomes: Vec<Outcome<T>>) -> Outcome<Vec<T>> {
-    let mut working = Vec::new();
-    let mut failures = Vec::new();
-    for outcome in outcomes {
-        match outcome {
-            Ok(path) => working.push(path),
-            Err(failure) => failures.push(failure.to_string()),
-        }
+/// One path is enough, so that a volume can be staged while a gateway is down.
+fn warn_of_missing_paths(target: &Target, failures: &[Failure]) {
+    for failure in failures {
+        tracing::warn!(target_name = target.name, "continuing with one path: {failure}");
     }
-    let causes = failures.join("; ");
-    if working.is_empty() {
-        return Err(Failure::new(format!("cannot log in to {}: {causes}", target.name)));
-    }
-    if !failures.is_empty() {
-        tracing::warn!(target_name = target.name, "continuing with one path: {causes}");
-    }
-    Ok(working)
-}
-
-fn wrong_disk(target: &Target) -> Failure {
-    Failure::new(format!("the disk of {} does not have the volume's id, {}", target.name, target.id))
-        .next("check that no other md99 cluster uses the same portal or target name")
-}
-
-fn no_disk(target: &Target) -> Failure {
-    Failure::new(format!("logged in to {}, but the kernel found no disk", target.name))
-        .next("see `dmesg` and `cluster status`")
 }

@@ -18,13 +18,14 @@ use proto::cluster::{IqnPrefix, Protocol};
 use serde_json::json;
 
 use self::nvme::Subsystem;
-use self::session::{device_path, log_in, log_in_when_served, log_out};
+use self::session::{cannot_disconnect, device_path, log_in_when_served};
 use crate::config::{Cluster, ClusterConfig, DEFAULT_PATH};
 use crate::failure::{Failure, Outcome};
-use crate::host::disk::KernelSession;
-use crate::host::iscsiadm::{Iscsiadm, Startup};
-use crate::host::multipath::{Deferred, Multipath};
+use crate::host::attach::{Intent, IscsiTarget};
+use crate::host::iscsiadm::Startup;
+use crate::host::multipath::Deferred;
 use crate::host::node_record;
+use crate::host::root::Place;
 use crate::host::systemctl::VolumeUnit;
 use crate::remote::OwnGateway;
 use crate::{keys, render};
@@ -73,16 +74,17 @@ enum Action {
     Logout,
 }
 
-fn volume_name(text: &str) -> Result<String, String> {
-    proto::convert::check_name("name", text).map(|()| text.to_owned()).map_err(|bad| bad.to_string())
+fn volume_name(text: &str) -> Outcome<String> {
+    proto::convert::check_name("name", text).map(|()| text.to_owned()).map_err(|bad| Failure::usage(bad.to_string()))
 }
 
-fn volume_or_iqn(text: &str) -> Result<String, String> {
+fn volume_or_iqn(text: &str) -> Outcome<String> {
     match text.rsplit_once(':') {
         Some((prefix, name)) => {
             // A volume's NQN differs from its IQN only in the first letter.
             let prefix = prefix.strip_prefix("nqn.").map_or(prefix.to_owned(), |rest| format!("iqn.{rest}"));
-            Ok(prefix.parse::<IqnPrefix>()?.iqn(&volume_name(name)?))
+            let prefix = prefix.parse::<IqnPrefix>().map_err(|bad| Failure::usage(bad.to_string()))?;
+            Ok(prefix.iqn(&volume_name(name)?))
         }
         None => volume_name(text),
     }
@@ -150,14 +152,15 @@ pub async fn connect(config: Option<&Path>, args: ConnectArgs) -> Outcome {
         Protocol::Iscsi if subsystem.is_connected() => return Err(still_connected(name, "the NVMe subsystem")),
         Protocol::Iscsi => {}
     }
-    let iscsiadm = Iscsiadm::for_target(iqn.clone())?;
+    let target = IscsiTarget::new(Place::Host, &iqn);
+    let iscsiadm = target.iscsiadm()?;
     let chosen = match &own {
         Some(own) => vec![own.portal()?],
         None => portals::choose(&status.view, volume)?,
     };
-    let multipath = if chosen.len() > 1 { Some(Multipath::find()?) } else { None };
+    let multipath = if chosen.len() > 1 { Some(target.multipath()?) } else { None };
     keys::unlock_for_login(&cluster, &status, volume, &args.key).await?;
-    let (sessions, recorded) = (KernelSession::all(&iqn), node_record::credentials(&iqn));
+    let (sessions, recorded) = (target.sessions(), node_record::credentials(&iqn));
     let mut probe = Options { initiator: "iqn.2026-11.io.md99:connect-volume".into(), ..Options::new(&iqn) };
     if let Some(own) = &own {
         own.export(&cluster, name).await?;
@@ -175,10 +178,10 @@ pub async fn connect(config: Option<&Path>, args: ConnectArgs) -> Outcome {
     let unit = VolumeUnit::find(instance(&iqn)).await?;
     let (deferred, mut in_use) = (Deferred::for_target(&iqn), None);
     if let Some(multipath) = &multipath {
-        in_use = match session::busy_single_path(&sessions).await {
+        in_use = match target.busy_plain_disk().await {
             // Only the unit can hand the volume over at boot.
             Some((_, uses)) if unit.is_none() => {
-                return Err(uses.while_doing(&format!(
+                return Err(Failure::from(uses).while_doing(&format!(
                     "volume {name} has two gateways now, so dm-multipath must take over its disk"
                 )));
             }
@@ -186,8 +189,8 @@ pub async fn connect(config: Option<&Path>, args: ConnectArgs) -> Outcome {
         };
         multipath.configure().await?;
         // A session keeps the timeouts of its login, and those of a single path never let it fail.
-        if in_use.is_none() && sessions.iter().filter_map(KernelSession::disk).all(|disk| disk.map().is_none()) {
-            log_out(&iscsiadm, name, false).await?;
+        if in_use.is_none() && target.map().is_none() {
+            target.detach(Intent::Pause).await.map_err(|failure| cannot_disconnect(name, failure))?;
         }
     }
     let is_deferred = in_use.is_some();
@@ -198,8 +201,7 @@ pub async fn connect(config: Option<&Path>, args: ConnectArgs) -> Outcome {
     }
 
     let startup = if unit.is_some() { Startup::Manual } else { Startup::Automatic };
-    iscsiadm.set_records(&portals.all, multipath.is_some(), startup).await?;
-    node_record::set_credentials(&iqn, probe.chap.as_ref())?;
+    target.record(&portals.all, multipath.is_some(), startup, probe.chap.as_ref()).await?;
     if !sessions.is_empty() && probe.chap.as_ref().is_some_and(|chap| !recorded.contains(chap)) {
         warn_of_old_credentials(name);
     }
@@ -213,11 +215,8 @@ pub async fn connect(config: Option<&Path>, args: ConnectArgs) -> Outcome {
             disk
         }
         None => {
-            let disk = log_in(&iscsiadm, name, &portal.to_string(), multipath.as_ref()).await?;
-            for other in &portals.reachable[1..] {
-                log_in(&iscsiadm, name, &other.to_string(), multipath.as_ref()).await?;
-            }
-            disk
+            let reachable: Vec<_> = portals.reachable.iter().map(ToString::to_string).collect();
+            target.attach(&reachable, multipath.is_some(), Some(volume.id.0)).await?.complete()?
         }
     };
     let device = device_path(&disk).await?;
@@ -252,9 +251,10 @@ pub async fn disconnect(config: Option<&Path>, args: DisconnectArgs) -> Outcome 
     let cluster = ClusterConfig::load(config.unwrap_or(Path::new(DEFAULT_PATH))).ok();
     let iqn = target_name(name, &cluster.and_then(|cluster| cluster.iqn_prefix).unwrap_or_default());
     require_root()?;
-    let (subsystem, has_sessions) = (Subsystem::of(name, &iqn), !KernelSession::all(&iqn).is_empty());
+    let (subsystem, target) = (Subsystem::of(name, &iqn), IscsiTarget::new(Place::Host, &iqn));
+    let has_sessions = !target.sessions().is_empty();
     // A host that uses only NVMe/TCP may lack open-iscsi.
-    let iscsiadm = match Iscsiadm::for_target(iqn.clone()) {
+    let iscsiadm = match target.iscsiadm() {
         Err(failure) if has_sessions => return Err(failure.into()),
         found => found.ok(),
     };
@@ -264,10 +264,7 @@ pub async fn disconnect(config: Option<&Path>, args: DisconnectArgs) -> Outcome 
     }
     let release = async || {
         subsystem.disconnect().await?;
-        match &iscsiadm {
-            Some(iscsiadm) => log_out(iscsiadm, name, true).await,
-            None => Ok(()),
-        }
+        target.detach(Intent::Remove).await.map_err(|failure| cannot_disconnect(name, failure))
     };
     // Log out first: stopping the unit would unmount a device that this command must refuse.
     release().await?;
@@ -308,10 +305,12 @@ pub async fn session(args: SessionArgs) -> Outcome {
             Action::Logout => subsystem.stop().await,
         };
     }
-    let iscsiadm = Iscsiadm::for_target(iqn)?;
+    let target = IscsiTarget::new(Place::Host, &iqn);
+    // A logout without a session would not notice that root or open-iscsi is missing.
+    target.iscsiadm()?;
     match args.action {
-        Action::Login => log_in_when_served(&iscsiadm, name, 1).await,
-        Action::Complete => log_in_when_served(&iscsiadm, name, usize::MAX).await,
-        Action::Logout => log_out(&iscsiadm, name, false).await,
+        Action::Login => log_in_when_served(&target, name, 1).await,
+        Action::Complete => log_in_when_served(&target, name, usize::MAX).await,
+        Action::Logout => target.detach(Intent::Pause).await.map_err(|failure| cannot_disconnect(name, failure)),
     }
 }

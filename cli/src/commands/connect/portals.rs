@@ -8,7 +8,6 @@ use client::iscsi::login;
 use proto::cluster::{ClusterView, PortalRole, VolumeInfo, VolumePortal};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::session::POLL_INTERVAL;
 use crate::failure::{Failure, Outcome};
 use crate::host::disk::KernelSession;
 use crate::render;
@@ -17,6 +16,7 @@ use crate::render;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Limit for a gateway that is still opening the volume. It may have to wait for an older lease to expire.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(40);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The portals of a volume, the owner's first.
 pub(super) struct Portals {

@@ -14,16 +14,18 @@ use tokio::time::timeout;
 
 use self::record::{Record, RecordFile};
 use super::portals::Portals;
-use super::session::{retry_paths, wait_for};
+use super::session::{cannot_disconnect, retry_paths};
 use super::{ConnectArgs, credentials, instance, portals};
 use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
+use crate::host::attach::NvmeSubsystem;
 use crate::host::disk::{self, Disk, KernelSession};
 use crate::host::mounts::Mounts;
 use crate::host::nvme::{self, Controller, Fabrics, HostIdentity, Login};
 use crate::host::root::Root;
 use crate::host::systemctl::{self, VolumeUnit};
 use crate::host::tool::Tool;
+use crate::host::wait::{DEVICE_TIMEOUT, wait_for};
 use crate::{keys, render};
 
 /// Limit for unmounting at shutdown. It is below systemd's limit for stopping the unit.
@@ -33,7 +35,7 @@ const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) struct Subsystem<'a> {
     /// The volume, as the user named it.
     name: &'a str,
-    nqn: String,
+    kernel: NvmeSubsystem,
     record: RecordFile,
 }
 
@@ -41,12 +43,12 @@ impl<'a> Subsystem<'a> {
     /// The subsystem of the volume that has this IQN.
     pub(super) fn of(name: &'a str, iqn: &str) -> Self {
         let nqn = iqn.replacen("iqn", "nqn", 1);
-        Self { name, record: RecordFile::of(&nqn), nqn }
+        Self { name, record: RecordFile::of(&nqn), kernel: NvmeSubsystem::new(&nqn) }
     }
 
     /// Whether the host has a controller for the subsystem, or a record of it.
     pub(super) fn is_connected(&self) -> bool {
-        self.record.exists() || !Controller::all(&self.nqn).is_empty()
+        self.record.exists() || !self.kernel.controllers().is_empty()
     }
 
     /// `cluster connect-volume`. It follows the volume to other gateways while the disk is in use.
@@ -57,10 +59,10 @@ impl<'a> Subsystem<'a> {
         volume: &VolumeInfo,
         args: &ConnectArgs,
     ) -> Outcome {
-        let (name, nqn, iqn) = (self.name, &self.nqn, status.view.iqn(self.name));
+        let (name, nqn, iqn) = (self.name, self.kernel.nqn(), status.view.iqn(self.name));
         let fabrics = Fabrics::open(Root::Own).await?;
         let chosen = portals::choose(&status.view, volume)?;
-        let is_other_volume = nvme::namespace_of(nqn).is_some() && nvme::namespace(volume.id.0).is_none();
+        let is_other_volume = self.kernel.disk().is_some() && !self.kernel.serves(volume.id.0);
         if is_other_volume || !KernelSession::all(&iqn).is_empty() {
             return Err(super::still_connected(
                 name,
@@ -76,17 +78,11 @@ impl<'a> Subsystem<'a> {
         self.record.write(&Record { portals: all.clone(), chap: login.chap.clone() })?;
 
         if let Some(chap) = &login.chap
-            && Controller::all(nqn).iter().any(|controller| !controller.has_secrets(chap))
+            && self.kernel.controllers().iter().any(|controller| !controller.has_secrets(chap))
         {
             super::warn_of_old_credentials(name);
         }
-        // A former gateway's controller may have the id that the new gateway assigns, so it goes first where it can.
-        self.delete_former_paths(&all).await?;
-        for portal in &reachable {
-            self.add_path(&fabrics, &login, *portal).await?;
-        }
-        self.delete_former_paths(&all).await?;
-        let disk = self.await_disk().await?;
+        let disk = self.kernel.attach(&fabrics, &login, &reachable, Some(&all), Some(volume.id.0)).await?.complete()?;
         let device = device_path(volume, &disk).await?;
         let unit = VolumeUnit::find(instance(&iqn)).await?;
         match &unit {
@@ -128,53 +124,24 @@ impl<'a> Subsystem<'a> {
         let mut chap = None;
         if volume.access.restricted || args.secrets.are_given() {
             let recorded = self.record.read()?.and_then(|record| record.chap);
-            let is_connected = !Controller::all(&self.nqn).is_empty();
+            let is_connected = !self.kernel.controllers().is_empty();
             chap = credentials::choose(cluster, volume, &listed_as, &args.secrets, recorded.as_slice(), is_connected)
                 .await?;
         }
-        Ok(Login { subsystem: self.nqn.clone(), host, chap })
-    }
-
-    async fn add_path(&self, fabrics: &Fabrics, login: &Login, portal: SocketAddr) -> Outcome {
-        let failed = |error| Failure::new(format!("cannot connect to volume {} at {portal}: {error}", self.name));
-        fabrics.connect(login, portal).await.map_err(failed)?;
-        let controllers = Controller::all(&self.nqn);
-        Ok(controllers.iter().filter(|it| it.portal == Some(portal)).try_for_each(Controller::queue_during_outages)?)
-    }
-
-    /// Deletes the controllers at other portals, unless the disk would go with them.
-    async fn delete_former_paths(&self, portals: &[SocketAddr]) -> Outcome {
-        let is_current = |controller: &Controller| controller.portal.is_some_and(|portal| portals.contains(&portal));
-        let (current, former): (Vec<_>, Vec<_>) = Controller::all(&self.nqn).into_iter().partition(is_current);
-        // A new controller holds the disk only once the kernel has scanned it.
-        if current.is_empty()
-            || former.is_empty()
-            || wait_for(|| current.iter().find(|it| it.has_path())).await.is_none()
-        {
-            return Ok(());
-        }
-        for controller in former {
-            controller.delete().await?;
-        }
-        Ok(())
-    }
-
-    async fn await_disk(&self) -> Outcome<Disk> {
-        wait_for(|| nvme::namespace_of(&self.nqn)).await.ok_or_else(|| {
-            Failure::new(format!("connected to volume {}, but the kernel found no disk", self.name))
-                .next("check that this host reaches the volume's owner; see `dmesg` and `cluster status`")
-        })
+        Ok(Login { subsystem: self.kernel.nqn().to_owned(), host, chap })
     }
 
     /// Connects as the record says, until `wanted` paths or all of them are up.
     pub(super) async fn connect_when_served(&self, wanted: usize) -> Outcome {
         let Record { portals, chap } = self.record.read()?.ok_or_else(|| super::session::not_connected(self.name))?;
         let fabrics = Fabrics::open(Root::Own).await?;
-        let login =
-            Login { subsystem: self.nqn.clone(), host: HostIdentity::of_host(Path::new(nvme::CONFIG_DIR))?, chap };
+        let login = Login {
+            subsystem: self.kernel.nqn().to_owned(),
+            host: HostIdentity::of_host(Path::new(nvme::CONFIG_DIR))?,
+            chap,
+        };
         let connect = async |portal: &SocketAddr| {
-            self.add_path(&fabrics, &login, *portal).await?;
-            self.await_disk().await.map(drop)
+            self.kernel.attach(&fabrics, &login, &[*portal], None, None).await.map(drop).map_err(Failure::from)
         };
         retry_paths(self.name, &portals, wanted, connect).await;
         Ok(())
@@ -182,20 +149,11 @@ impl<'a> Subsystem<'a> {
 
     /// Deletes every controller, unless the disk is in use.
     pub(super) async fn disconnect(&self) -> Outcome {
-        let controllers = Controller::all(&self.nqn);
-        if controllers.is_empty() {
+        if self.kernel.controllers().is_empty() {
             return Ok(());
         }
         nvme::require_root()?;
-        let refused = |failure| Failure::from(failure).while_doing(&format!("cannot disconnect volume {}", self.name));
-        let _claim = match nvme::namespace_of(&self.nqn) {
-            Some(disk) => disk.claim().await.map_err(refused)?,
-            None => None,
-        };
-        for controller in controllers {
-            controller.delete().await?;
-        }
-        Ok(())
+        self.kernel.detach().await.map_err(|failure| cannot_disconnect(self.name, failure))
     }
 
     /// Stops the unit. At shutdown the network goes next, and a disk that still queued I/O would hang the host.
@@ -203,11 +161,11 @@ impl<'a> Subsystem<'a> {
         if !systemctl::is_shutting_down().await {
             return self.disconnect().await;
         }
-        if let Some(disk) = nvme::namespace_of(&self.nqn) {
+        if let Some(disk) = self.kernel.disk() {
             // The refusal below names what is still mounted.
             let _ = timeout(UNMOUNT_TIMEOUT, unmount(disk)).await;
         }
-        Controller::all(&self.nqn).iter().try_for_each(Controller::fail_during_outages)?;
+        self.kernel.controllers().iter().try_for_each(Controller::fail_during_outages)?;
         self.disconnect().await
     }
 
@@ -233,5 +191,5 @@ async fn device_path(volume: &VolumeInfo, disk: &Disk) -> Outcome<PathBuf> {
         return Ok(super::session::without_udev(node));
     }
     let is_linked = || std::fs::canonicalize(&link).is_ok_and(|target| target == node);
-    wait_for(|| is_linked().then(|| link.clone())).await.ok_or_else(|| super::session::no_link(&node))
+    wait_for(DEVICE_TIMEOUT, || is_linked().then(|| link.clone())).await.ok_or_else(|| super::session::no_link(&node))
 }

@@ -38,10 +38,6 @@ impl StoredKey {
     fn of(identity: &ChapIdentity) -> Self {
         Self { name: identity.user.clone(), key: identity.secret.expose().to_owned() }
     }
-
-    fn identity(self) -> Result<ChapIdentity, String> {
-        Ok(ChapIdentity { user: self.name, secret: ChapSecret::new(&Zeroizing::new(self.key))? })
-    }
 }
 
 /// The file of one subsystem's record. Only root can read it.
@@ -61,16 +57,19 @@ impl RecordFile {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             text => Zeroizing::new(text.map_err(|error| Failure::path(&self.0, "cannot read", error))?),
         };
-        let invalid = |why: &str| {
+        let invalid = |why: &dyn std::fmt::Display| {
             Failure::path(&self.0, "is invalid", why).next("remove the file, and run `cluster connect-volume` again")
         };
         // The whole error would quote the line, which may hold a key.
-        let stored: Stored = toml::from_str(&text).map_err(|error| invalid(error.message()))?;
-        let identity = |key: Option<StoredKey>| key.map(StoredKey::identity).transpose().map_err(|why| invalid(&why));
-        let target = identity(stored.controller)?;
-        let chap = identity(stored.host)?.map(|initiator| Chap { initiator, target });
+        let stored: Stored = toml::from_str(&text).map_err(|error| invalid(&error.message()))?;
+        let identity = |StoredKey { name, key }| -> Outcome<ChapIdentity> {
+            let secret = ChapSecret::new(&Zeroizing::new(key)).map_err(|why| invalid(&why))?;
+            Ok(ChapIdentity { user: name, secret })
+        };
+        let target = stored.controller.map(identity).transpose()?;
+        let chap = stored.host.map(identity).transpose()?.map(|initiator| Chap { initiator, target });
         if stored.portals.is_empty() {
-            return Err(invalid("it has no portal"));
+            return Err(invalid(&"it has no portal"));
         }
         Ok(Some(Record { portals: stored.portals, chap }))
     }
