@@ -99,10 +99,14 @@ subtest 'uses of a device' => sub {
 
     $put->('sys/block/sdc/holders/dm-1');
     $put->('sys/block/dm-1/dm/uuid', 'mpath-33');
-    symlink '/dev/sdc', "$dir/root/proc/7/fd/5";
+    $put->('proc/8/comm', 'multipathd');
+    $put->('proc/8/fd/0');
+    symlink '/dev/sdc', "$dir/root/proc/8/fd/5";
     is_deeply [MD99::Device::uses('sdc')], [], "a path's map and multipathd do not count";
     $put->('sys/block/sdc/holders/dm-0');
     is_deeply [MD99::Device::uses('sdc')], ['/dev/sdc is held by vg-lv'], 'a logical volume beside the map counts';
+    symlink '/dev/sdc', "$dir/root/proc/7/fd/5";
+    is((MD99::Device::uses('sdc'))[-1], '/dev/sdc is open in process 7', 'another process with the path open counts');
 };
 
 done_testing;

@@ -6,6 +6,8 @@
 mod iscsi;
 mod nvme;
 pub(crate) mod plan;
+#[cfg(test)]
+mod proxmox;
 
 use uuid::Uuid;
 

@@ -15,6 +15,8 @@ sub attribute ($device, $name) { return read_file("$ROOT/sys/block/$device/$name
 
 sub set_attribute ($device, $name, $value) { return write_file("$ROOT/sys/block/$device/$name", $value) }
 
+sub exists_at ($path) { return -b $path }
+
 sub size_bytes ($device) { return 512 * (attribute($device, 'size') || 0) }
 
 # This host's sessions, including those that have lost their connection. `disk` is undefined until the kernel has scanned it.
@@ -34,6 +36,13 @@ sub sessions () {
     return @sessions;
 }
 
+# Makes a session's I/O wait for its gateway. A session that was opened by hand lacks the node record's timeout.
+sub queue_during_outages ($session) {
+    my $path = "$ROOT/sys/class/iscsi_session/session$session->{id}/recovery_tmo";
+    write_file($path, 'off') if (read_file($path) // q{}) ne 'off';
+    return;
+}
+
 # The multipath map that holds the disk as a path, if any.
 sub map_of ($disk) {
     return first { attribute($_, 'dm/uuid') =~ /\Ampath-/ } children("$ROOT/sys/block/$disk/holders");
@@ -41,7 +50,7 @@ sub map_of ($disk) {
 
 sub map_name ($map) { return checked('name of a multipath map', attribute($map, 'dm/name'), qr/\w[\w.:+-]*/a) }
 
-# One sentence for each use of the device or of a partition. For a path, its map and multipathd do not count.
+# One sentence for each use of the device or of a partition. multipathd and a path's map do not count.
 sub uses ($device) {
     my $map = map_of($device) // q{};
     my $dir = "$ROOT/sys/block/$device";
@@ -60,11 +69,10 @@ sub uses ($device) {
         push @uses, map { "/dev/$name is held by " . (attribute($_, 'dm/name') || $_) }
             grep { $_ ne $map && !$is_partition->($_) } children("$dirs{$name}/holders");
     }
-    return @uses if $map;
     for my $pid (grep { /\A[0-9]+\z/ } children("$ROOT/proc")) {
         my @open = map { (readlink("$ROOT/proc/$pid/fd/$_") // q{}) =~ m{\A/dev/(.+)} } children("$ROOT/proc/$pid/fd");
         my $name = first { $dirs{$_} } @open;
-        push @uses, "/dev/$name is open in process $pid" if $name;
+        push @uses, "/dev/$name is open in process $pid" if $name && (read_file("$ROOT/proc/$pid/comm") // q{}) ne 'multipathd';
     }
     return @uses;
 }

@@ -1,7 +1,7 @@
 package MD99::Initiator;
 
-# Attaches volumes to this host with open-iscsi and dm-multipath, with the settings of `cluster connect-volume`.
-# docs/initiators.md explains them.
+# Attaches volumes to this host with open-iscsi and dm-multipath, with the settings and steps of `cluster connect-volume`.
+# cli/host/src/attach/plan.rs gives their reasons, and the tests beside it compare this module with it.
 #
 # A disk's path is a link to /dev/md99/IQN, which links to udev's name for the device. Detaching therefore needs no answer from
 # the cluster, and a leftover link dangles instead of leading to another disk.
@@ -16,9 +16,9 @@ use List::Util qw(all any first none pairmap);
 use MD99::Device;
 use MD99::Util qw(await checked children random_hex read_file run write_file);
 
-my $LINK_DIR = '/dev/md99';
+our $LINK_DIR = '/dev/md99';
 my $NAME_FILE = '/etc/iscsi/initiatorname.iscsi';
-my @RECORD_DIRS = qw(/var/lib/iscsi/nodes /etc/iscsi/nodes);
+our @RECORD_DIRS = qw(/var/lib/iscsi/nodes /etc/iscsi/nodes);
 
 # Exit statuses of iscsiadm.
 my $SESSION_EXISTS = 15;
@@ -26,6 +26,7 @@ my $NO_OBJECTS_FOUND = 21;
 
 my $LOCK_TIMEOUT_S = 300;
 my $DEVICE_TIMEOUT_S = 60;
+my $MAP_TIMEOUT_S = 180;
 # udev reads a disk after its last writer has closed it.
 my $RELEASE_TIMEOUT_S = 5;
 my $COMMAND_TIMEOUT_S = 7 * 24 * 60 * 60;
@@ -44,6 +45,8 @@ my %SETTINGS = (
 );
 # Together, these must exceed the volume's initiator timeout.
 my %PATH_SETTINGS = ('node.session.timeo.replacement_timeout' => 5, 'node.conn[0].timeo.noop_out_timeout' => 5);
+
+my sub succeeds (@command) { return eval { run(\@command); 1 } }
 
 my sub sessions ($iqn) { return grep { $_->{iqn} eq $iqn } MD99::Device::sessions() }
 
@@ -104,19 +107,31 @@ my sub write_records ($target, $chap) {
     return;
 }
 
+# If multipathd has stopped or does not know the map, the kernel gets the message instead.
+my sub set_queueing ($name, $command, $message) {
+    run(['dmsetup', 'message', $name, 0, $message]) if !succeeds('multipathd', $command, 'map', $name);
+    return;
+}
+
+my sub remove_map ($iqn, $map) {
+    my ($name, $path) = (MD99::Device::map_name($map), '/dev/' . first { MD99::Device::map_of($_) } disks($iqn));
+    # The last path may fail at any moment, and udev's reads would then keep the map open for ever.
+    set_queueing($name, 'disablequeueing', 'fail_if_no_path');
+    # While multipathd knows the WWID, it would recreate the map.
+    my $is_forgotten = eval { run(['multipath', '-w', $path], 1); 1 };
+    return if $is_forgotten && await($RELEASE_TIMEOUT_S, sub { succeeds('multipath', '-f', $name) || !map_of($iqn) });
+    my $cause = $is_forgotten ? "the multipath map $name is in use; repeat this when it is closed\n" : $@;
+    # A map that stays must survive the next outage.
+    succeeds('multipath', '-a', $path);
+    set_queueing($name, 'restorequeueing', 'queue_if_no_path');
+    die "md99: cannot detach $iqn: $cause";
+}
+
 my sub log_out ($iqn) {
     my @uses;
     await($RELEASE_TIMEOUT_S, sub { !(@uses = uses($iqn)) })
         or die "md99: cannot detach $iqn: " . join(', ', @uses) . "; stop the guest or task that uses it, and repeat this\n";
-    if (my $map = map_of($iqn)) {
-        my ($name, $path) = (MD99::Device::map_name($map), '/dev/' . (disks($iqn))[0]);
-        # While multipathd knows the WWID, it would recreate the map.
-        run(['multipath', '-w', $path], 1);
-        if (!await(1, sub { eval { run(['multipath', '-f', $name]); 1 } || !map_of($iqn) })) {
-            run(['multipath', '-a', $path], 1);
-            die "md99: cannot detach $iqn: the multipath map $name is in use; repeat this when it is closed\n";
-        }
-    }
+    if (my $map = map_of($iqn)) { remove_map($iqn, $map) }
     run(['systemctl', 'stop', login_unit($iqn)], 5) if record_files($iqn) > 1;
     unlink "$LINK_DIR/$iqn";
     run(['iscsiadm', '-m', 'session', '-r', $_->{id}, '--logout'], $NO_OBJECTS_FOUND) for sessions($iqn);
@@ -143,36 +158,42 @@ my sub log_in ($target, $chap) {
     return;
 }
 
-# Waits for the volume's device, and returns udev's name for it.
-my sub prepare_device ($target) {
+# Waits for the volume's device, and returns udev's name for it. `is_new` says that the sessions have just logged in.
+my sub prepare_device ($target, $is_new) {
     my $iqn = $target->{iqn};
     await($DEVICE_TIMEOUT_S, sub { all { $_->{disk} } grep { $_->{is_up} } sessions($iqn) });
     my @disks = disks($iqn) or die "md99: logged in to $iqn, but the kernel found no disk; see `dmesg` and `cluster status`\n";
-    # The records decide, because a session keeps the timeouts of its login even if the volume gains a gateway.
-    my $is_multipath = record_files($iqn) > 1;
     for my $disk (@disks) {
         die "md99: /dev/$disk is not the volume $iqn of this cluster; give each md99 cluster its own IQN prefix\n"
             if index(MD99::Device::attribute($disk, 'device/vpd_pg80'), $target->{serial}) < 0;
-        MD99::Device::set_attribute($disk, 'device/timeout', $is_multipath ? $PATH_COMMAND_TIMEOUT_S : $COMMAND_TIMEOUT_S);
     }
-    # multipath takes a disk's WWID from udev. It may also claim a single path by itself.
+    # multipath takes a disk's WWID from udev.
     my $by_wwn = '/dev/disk/by-id/wwn-0x' . substr $target->{wwid}, 1;
     if (!map_of($iqn)) {
-        await($DEVICE_TIMEOUT_S, sub { -b $by_wwn || map_of($iqn) })
+        await($DEVICE_TIMEOUT_S, sub { MD99::Device::exists_at($by_wwn) || map_of($iqn) })
             or die "md99: udev made no link for /dev/$disks[0]; see `journalctl -u systemd-udevd`\n";
         run(['udevadm', 'settle', "--timeout=$DEVICE_TIMEOUT_S"], 1);
     }
-    for my $disk (grep { $is_multipath && !MD99::Device::map_of($_) } @disks) {
+    # The records decide, because a session keeps the timeouts of its login even if the volume gains a gateway.
+    my $needs_map = record_files($iqn) > 1 || map_of($iqn);
+    # multipathd may take even a single path. An older disk stays plain, because it may be in use.
+    $needs_map ||= $is_new && succeeds(qw(multipathd show daemon)) && succeeds('multipath', '-c', "/dev/$disks[0]");
+    if (!$needs_map) {
+        MD99::Device::queue_during_outages($_) for sessions($iqn);
+        MD99::Device::set_attribute($_, 'device/timeout', $COMMAND_TIMEOUT_S) for @disks;
+        return $by_wwn;
+    }
+    MD99::Device::set_attribute($_, 'device/timeout', $PATH_COMMAND_TIMEOUT_S) for @disks;
+    for my $disk (grep { !MD99::Device::map_of($_) } @disks) {
         run(['multipath', '-a', "/dev/$disk"]);
         run(['multipathd', 'add', 'path', $disk], 1);
     }
-    return $by_wwn if !$is_multipath && !map_of($iqn);
     my $by_uuid = sub {
         my $map = map_of($iqn) // return;
         my $link = '/dev/disk/by-id/dm-uuid-' . checked('WWID', MD99::Device::attribute($map, 'dm/uuid'), qr/[\w-]+/a);
-        return -b $link && $link;
+        return MD99::Device::exists_at($link) && $link;
     };
-    return await($DEVICE_TIMEOUT_S, $by_uuid)
+    return await($MAP_TIMEOUT_S, $by_uuid)
         // die "md99: dm-multipath did not take /dev/$disks[0]; see `multipath -v3` and the blacklist in /etc/multipath.conf\n";
 }
 
@@ -210,8 +231,9 @@ sub grow ($iqn, $size_bytes) {
 sub attach ($path, $target, $admit) {
     my $iqn = $target->{iqn};
     my $lock = lock_target($iqn);
-    if ((none { $_->{is_up} } sessions($iqn)) && !uses($iqn)) {
-        if ($target->{portals}->@* > 1 && !eval { run([qw(multipathd show daemon)]); 1 }) {
+    my $is_new = (none { $_->{is_up} } sessions($iqn)) && !uses($iqn);
+    if ($is_new) {
+        if ($target->{portals}->@* > 1 && !succeeds(qw(multipathd show daemon))) {
             die "md99: a disk with two gateways needs multipathd; run `systemctl enable --now multipathd`\n";
         }
         log_out($iqn);
@@ -219,7 +241,7 @@ sub attach ($path, $target, $admit) {
         log_in($target, $admit->(random_hex(16), random_hex(16)));
     }
     set_link($path, "$LINK_DIR/$iqn");
-    set_link("$LINK_DIR/$iqn", prepare_device($target));
+    set_link("$LINK_DIR/$iqn", prepare_device($target, $is_new));
     grow($iqn, $target->{size_bytes});
     return;
 }
