@@ -54,19 +54,7 @@ pub fn backup_list(listing: &Listing) -> BackupList {
 
 /// What a backup records about a volume. Like a clone, it has nothing about hosts.
 pub fn record(volume: &VolumeInfo, lineage: Lineage, snapshot: &HeldSnapshot) -> VolumeRecord {
-    let VolumeOptions { qos, write_path, scsi, encryption, protocol, links, .. } = volume.options.clone();
-    let scsi = ScsiOptions { logical_block_bytes: scsi.logical_block_bytes, ..ScsiOptions::default() };
-    let spec = VolumeSpec {
-        name: volume.name.clone(),
-        size: snapshot.size,
-        replicas: volume.replicas,
-        stripes: volume.stripes() as u32,
-        chunk_size: volume.chunk_size,
-        min_in_sync: volume.min_in_sync,
-        write_cache: volume.write_cache,
-        export: None,
-        options: VolumeOptions { qos, write_path, scsi, encryption, protocol, links, ..VolumeOptions::default() },
-    };
+    let spec = volume.inherited_spec(snapshot.size);
     let snapshot = SnapshotRecord { name: snapshot.name.clone(), layer: snapshot.layer, unix_ms: snapshot.unix_ms };
     VolumeRecord { id: volume.id, lineage: lineage.first, promotion: lineage.promotion, spec, snapshot }
 }

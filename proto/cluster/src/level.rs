@@ -7,9 +7,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{
-    ClusterStatus, Labels, MirrorInfo, Pool, Protocol, Refusal, VolumeInfo, VolumeOptions, is_default,
-};
+use crate::cluster::{ClusterStatus, MirrorInfo, Pool, Refusal, VolumeInfo};
 
 /// A set of features. Each level includes all lower levels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -166,10 +164,10 @@ impl VolumeInfo {
     ///
     /// Replica layouts and pool kinds are private to the nodes, so level 2 asks nothing new of a gateway.
     pub fn gateway_level(&self) -> FeatureLevel {
-        // An older gateway would serve the volume over iSCSI.
-        if self.protocol() == Protocol::Nvme {
-            return FeatureLevel::NVME;
-        }
+        self.options.gateway_level().max(self.gateway_level_of_state())
+    }
+
+    fn gateway_level_of_state(&self) -> FeatureLevel {
         // An older gateway would write to a frozen layer, and would not read from the origin.
         if self.snapshots.catalogue > 0 {
             return FeatureLevel::SNAPSHOTS;
@@ -177,13 +175,6 @@ impl VolumeInfo {
         // An older gateway would neither close a borrowed volume nor keep an incomplete one from its hosts.
         if self.is_withheld() {
             return FeatureLevel::LIBRARY_SESSIONS;
-        }
-        if !is_default(&self.options.links) {
-            return FeatureLevel::LINK_OPTIONS;
-        }
-        // An older gateway would ignore the options, and would write plaintext to an encrypted volume.
-        if !is_default(&VolumeOptions { labels: Labels::new(), ..self.options.clone() }) {
-            return FeatureLevel::VOLUME_OPTIONS;
         }
         // An older gateway would neither learn of a new size nor grow a replica.
         if self.resize.grown || self.resize.target.is_some() {

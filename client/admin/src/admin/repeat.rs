@@ -117,73 +117,54 @@ pub(super) struct Differences(Vec<String>);
 
 impl Differences {
     fn of_volume(volume: &VolumeInfo, request: &CreateVolume) -> Self {
-        let (spec, mut all) = (&request.spec, Self::default());
+        let CreateVolume { spec, gateways, encrypted } = request;
+        let VolumeSpec { name: _, size, replicas, stripes, chunk_size, min_in_sync, write_cache, export: _, options } =
+            spec;
+        let mut all = Self::default();
         all.require(volume.snapshots.origin.is_none(), "it is a clone");
         let geometry = CloneSpec {
-            size: Some(spec.size),
-            replicas: Some(spec.replicas),
-            stripes: Some(spec.stripes),
-            chunk_size: Some(spec.chunk_size),
-            min_in_sync: Some(spec.min_in_sync),
-            write_cache: Some(spec.write_cache),
+            size: Some(*size),
+            replicas: Some(*replicas),
+            stripes: Some(*stripes),
+            chunk_size: Some(*chunk_size),
+            min_in_sync: Some(*min_in_sync),
+            write_cache: Some(*write_cache),
             ..CloneSpec::default()
         };
         all.geometry(volume, &geometry);
-        all.compare("encryption", switch(volume.options.encryption.is_encrypted()), switch(request.encrypted));
-        all.options(&volume.options, &spec.options);
-        all.require(volume.access.restricted || !spec.options.restricted, ADMITS_ANY);
-        all.gateways(volume, request.gateways.as_ref());
+        all.compare("encryption", switch(volume.options.encryption.is_encrypted()), switch(*encrypted));
+        all.0.extend(volume.options.differences(options));
+        all.require(volume.access.restricted || !options.restricted, ADMITS_ANY);
+        all.gateways(volume, gateways.as_ref());
         all
     }
 
     /// A setting that the request leaves to the origin is not compared, because the origin may have changed since.
     pub(super) fn of_clone(clone: &VolumeInfo, request: &CloneVolume, snapshot_bytes: u64) -> Self {
+        let CloneVolume { origin: _, spec, gateways, options: change } = request;
         let mut all = Self::default();
-        all.geometry(clone, &CloneSpec { size: request.spec.size.or(Some(snapshot_bytes)), ..request.spec.clone() });
-        let (change, mut wanted) = (&request.options, clone.options.clone());
-        wanted.qos = wanted.qos.changed(&change.qos);
-        wanted.write_path.path = change.write_path.path.unwrap_or(wanted.write_path.path);
-        wanted.protocol = change.protocol.unwrap_or(wanted.protocol);
-        wanted.links = wanted.links.changed(change.links);
-        // A clone does not inherit the other options.
-        wanted.scsi.read_only = change.scsi.read_only.unwrap_or_default();
-        wanted.failover.floating_ip = change.failover.floating_ip;
-        wanted.failover.initiator_timeout_secs = change.failover.initiator_timeout_secs;
-        wanted.labels = change.labels.set.clone();
-        all.options(&clone.options, &wanted);
+        all.geometry(clone, &CloneSpec { size: spec.size.or(Some(snapshot_bytes)), ..spec.clone() });
+        all.0.extend(clone.options.differences(&clone.options.inherited().changed(change)));
         all.require(clone.access.restricted || !change.restrict, ADMITS_ANY);
-        all.gateways(clone, request.gateways.as_ref());
+        all.gateways(clone, gateways.as_ref());
         all
     }
 
     fn geometry(&mut self, volume: &VolumeInfo, wanted: &CloneSpec) {
+        let CloneSpec { name: _, size, replicas, stripes, chunk_size, min_in_sync, write_cache, export: _, options: _ } =
+            *wanted;
         let bytes = proto::size::show_exactly;
-        self.compare("the size", bytes(volume.size), bytes(wanted.size.unwrap_or(volume.size)));
+        self.compare("the size", bytes(volume.size), bytes(size.unwrap_or(volume.size)));
         for (what, found, wanted) in [
-            ("the number of replicas", volume.replicas, wanted.replicas),
-            ("the number of stripes", volume.stripes() as u32, wanted.stripes),
-            ("the chunk size", volume.chunk_size, wanted.chunk_size),
-            ("min-in-sync", volume.min_in_sync, wanted.min_in_sync),
+            ("the number of replicas", volume.replicas, replicas),
+            ("the number of stripes", volume.stripes() as u32, stripes),
+            ("the chunk size", volume.chunk_size, chunk_size),
+            ("min-in-sync", volume.min_in_sync, min_in_sync),
         ] {
             self.compare(what, found, wanted.unwrap_or(found));
         }
-        let write_cache = wanted.write_cache.unwrap_or(volume.write_cache);
+        let write_cache = write_cache.unwrap_or(volume.write_cache);
         self.compare("the write cache", switch(volume.write_cache), switch(write_cache));
-    }
-
-    fn options(&mut self, found: &VolumeOptions, wanted: &VolumeOptions) {
-        self.require(found.qos == wanted.qos, "it has other I/O limits");
-        self.compare("the protocol", found.protocol, wanted.protocol);
-        self.compare("the write path", found.write_path.path, wanted.write_path.path);
-        self.compare("read-from", found.links.read_from, wanted.links.read_from);
-        self.compare("the node timeout in ms", found.links.node_timeout(), wanted.links.node_timeout());
-        self.compare("the block size", found.scsi.block_bytes(), wanted.scsi.block_bytes());
-        self.compare("read-only", switch(found.scsi.read_only), switch(wanted.scsi.read_only));
-        let address = |options: &VolumeOptions| options.failover.floating_ip.map_or("none".into(), |ip| ip.to_string());
-        self.compare("the floating address", address(found), address(wanted));
-        let timeout = |options: &VolumeOptions| format!("{} s", options.failover.initiator_timeout().as_secs());
-        self.compare("the initiator timeout", timeout(found), timeout(wanted));
-        self.labels(&found.labels, &wanted.labels);
     }
 
     /// A take-over swaps the owner and the partner, so a named gateway may have either role.
@@ -205,8 +186,7 @@ impl Differences {
     }
 
     pub(super) fn labels(&mut self, found: &Labels, wanted: &Labels) {
-        let words = |labels: &Labels| if labels.is_empty() { "none".to_owned() } else { label_words(labels) };
-        self.require(found == wanted, &format!("the labels are {}, not {}", words(found), words(wanted)));
+        self.0.extend(label_difference(found, wanted));
     }
 
     pub(super) fn require(&mut self, holds: bool, otherwise: &str) {

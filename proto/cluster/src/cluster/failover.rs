@@ -54,6 +54,19 @@ impl FailoverOptions {
     pub fn initiator_timeout(&self) -> Duration {
         Duration::from_secs(self.initiator_timeout_secs.unwrap_or(DEFAULT_INITIATOR_TIMEOUT_SECS).into())
     }
+
+    /// The options after `change`, with the same gateways.
+    pub(super) fn changed(&self, change: &FailoverChange) -> Self {
+        let FailoverChange { owner: _, partner: _, no_partner: _, initiator_timeout_secs, floating_ip, no_floating_ip } =
+            change;
+        Self {
+            partner: self.partner.clone(),
+            swapped: self.swapped,
+            replaces: self.replaces,
+            initiator_timeout_secs: initiator_timeout_secs.or(self.initiator_timeout_secs),
+            floating_ip: floating_ip.or(self.floating_ip).filter(|_| !no_floating_ip),
+        }
+    }
 }
 
 /// A change of [`FailoverOptions`]. The default changes nothing.

@@ -79,6 +79,12 @@ pub fn label_words(labels: &Labels) -> String {
     labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
 }
 
+/// How `found` differs from `wanted`, as a clause. `None` if they are equal.
+pub fn label_difference(found: &Labels, wanted: &Labels) -> Option<String> {
+    let words = |labels: &Labels| if labels.is_empty() { "none".to_owned() } else { label_words(labels) };
+    (found != wanted).then(|| format!("the labels are {}, not {}", words(found), words(wanted)))
+}
+
 /// Checks the labels of one object.
 ///
 /// # Errors

@@ -60,12 +60,10 @@ impl LinkOptions {
     /// The options after `change`.
     #[must_use]
     pub fn changed(self, change: LinkChange) -> Self {
+        let LinkChange { read_from, node_timeout_ms } = change;
         Self {
-            read_from: change.read_from.unwrap_or(self.read_from),
-            node_timeout_ms: change
-                .node_timeout_ms
-                .or(self.node_timeout_ms)
-                .filter(|ms| *ms != DEFAULT_NODE_TIMEOUT_MS),
+            read_from: read_from.unwrap_or(self.read_from),
+            node_timeout_ms: node_timeout_ms.or(self.node_timeout_ms).filter(|ms| *ms != DEFAULT_NODE_TIMEOUT_MS),
         }
     }
 }

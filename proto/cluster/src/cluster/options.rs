@@ -1,4 +1,7 @@
 //! The options of a volume. Any value other than the default needs feature level 3.
+//!
+//! Each rule about the options is stated here once. It names every field, so a new option does not compile until each
+//! rule has decided on it.
 
 use serde::{Deserialize, Serialize};
 
@@ -68,17 +71,124 @@ pub struct OptionsChange {
 }
 
 impl VolumeOptions {
+    /// The options of a clone or a restored backup.
+    ///
+    /// A copy inherits what its contents depend on, its protocol and the settings for performance. It inherits no labels,
+    /// and nothing about hosts: no access list, reservation, write protection or second gateway.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn inherited(&self) -> Self {
+        let Self { qos, write_path, scsi, failover: _, encryption, labels: _, protocol, restricted: _, links } = self;
+        Self {
+            qos: qos.clone(),
+            write_path: write_path.clone(),
+            scsi: scsi.inherited(),
+            failover: FailoverOptions::default(),
+            encryption: encryption.clone(),
+            labels: Labels::new(),
+            protocol: *protocol,
+            restricted: false,
+            links: *links,
+        }
+    }
+
+    /// The options after `change`, not yet validated.
+    ///
+    /// The gateways, the key slots and the access list stay as they are. Their changes depend on the cluster's state, so
+    /// only the metadata applies them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn changed(&self, change: &OptionsChange) -> Self {
+        let OptionsChange { qos, write_path, scsi, failover, encryption: _, labels, protocol, restrict: _, links } =
+            change;
+        let mut new_labels = self.labels.clone();
+        labels.clone().apply(&mut new_labels);
+        Self {
+            qos: self.qos.changed(qos),
+            write_path: self.write_path.changed(write_path),
+            scsi: self.scsi.changed(scsi),
+            failover: self.failover.changed(failover),
+            encryption: self.encryption.clone(),
+            labels: new_labels,
+            protocol: protocol.unwrap_or(self.protocol),
+            restricted: self.restricted,
+            links: self.links.changed(*links),
+        }
+    }
+
+    /// How these options differ from `wanted`, in one clause for each setting.
+    ///
+    /// It ignores the state that hosts and take-overs set. It also ignores the gateways, the keys and the access list,
+    /// which a request gives apart from its options.
+    #[doc(hidden)]
+    pub fn differences(&self, wanted: &Self) -> Vec<String> {
+        let mut all = Vec::new();
+        if self.qos != wanted.qos {
+            all.push("it has other I/O limits".to_owned());
+        }
+        for ((setting, found), (_, wanted)) in self.compared_values().into_iter().zip(wanted.compared_values()) {
+            if found != wanted {
+                all.push(format!("{setting} is {found}, not {wanted}"));
+            }
+        }
+        all.extend(label_difference(&self.labels, &wanted.labels));
+        all
+    }
+
+    /// The name and the effective value of each setting that has a single value.
+    fn compared_values(&self) -> Vec<(&'static str, String)> {
+        let Self {
+            qos: _,
+            write_path: WritePathOptions { path },
+            scsi: scsi @ ScsiOptions { logical_block_bytes: _, read_only, record: _ },
+            failover:
+                failover @ FailoverOptions { partner: _, swapped: _, replaces: _, initiator_timeout_secs: _, floating_ip },
+            encryption: _,
+            labels: _,
+            protocol,
+            restricted: _,
+            links: links @ LinkOptions { read_from, node_timeout_ms: _ },
+        } = self;
+        vec![
+            ("the protocol", protocol.to_string()),
+            ("the write path", path.to_string()),
+            ("read-from", read_from.to_string()),
+            ("the node timeout in ms", links.node_timeout().to_string()),
+            ("the block size", scsi.block_bytes().to_string()),
+            ("read-only", if *read_only { "on" } else { "off" }.to_owned()),
+            ("the floating address", floating_ip.map_or("none".to_owned(), |ip| ip.to_string())),
+            ("the initiator timeout", format!("{} s", failover.initiator_timeout().as_secs())),
+        ]
+    }
+
     /// The lowest feature level that has every option that is set.
     #[doc(hidden)]
     pub fn needed_level(&self) -> FeatureLevel {
-        let levels = [
-            (self.protocol != Protocol::Iscsi, FeatureLevel::NVME),
-            (self.restricted, FeatureLevel::EXCLUSIVE_ACCESS),
-            (!is_default(&self.links), FeatureLevel::LINK_OPTIONS),
-            (!self.labels.is_empty(), FeatureLevel::LABELS),
+        // The ignored fields came with `VOLUME_OPTIONS`. A new field needs a row of its own.
+        let Self {
+            qos: QosOptions { limits: _, burst_ms: _ },
+            write_path: WritePathOptions { path: _ },
+            scsi: ScsiOptions { logical_block_bytes: _, read_only: _, record: _ },
+            failover: FailoverOptions { partner: _, swapped: _, replaces: _, initiator_timeout_secs: _, floating_ip: _ },
+            encryption: EncryptionOptions { key_id: _, generation: _, slots: _ },
+            labels,
+            protocol,
+            restricted,
+            links: LinkOptions { read_from, node_timeout_ms },
+        } = self;
+        highest_used(&[
+            (*protocol != Protocol::Iscsi, FeatureLevel::NVME),
+            (*restricted, FeatureLevel::EXCLUSIVE_ACCESS),
+            (!is_default(read_from) || node_timeout_ms.is_some(), FeatureLevel::LINK_OPTIONS),
+            (!labels.is_empty(), FeatureLevel::LABELS),
             (!is_default(self), FeatureLevel::VOLUME_OPTIONS),
-        ];
-        highest_used(levels)
+        ])
+    }
+
+    /// The lowest feature level that a gateway must support. An older gateway would ignore an option: it would serve an
+    /// NVMe volume over iSCSI, or write plaintext to an encrypted volume. Only labels mean nothing to a gateway.
+    pub(crate) fn gateway_level(&self) -> FeatureLevel {
+        Self { labels: Labels::new(), ..self.clone() }.needed_level()
     }
 }
 
@@ -86,17 +196,120 @@ impl OptionsChange {
     /// The lowest feature level that has every change that is set.
     #[doc(hidden)]
     pub fn needed_level(&self) -> FeatureLevel {
-        let levels = [
-            (self.protocol.is_some(), FeatureLevel::NVME),
-            (self.restrict, FeatureLevel::EXCLUSIVE_ACCESS),
-            (!is_default(&self.links), FeatureLevel::LINK_OPTIONS),
-            (!is_default(&self.labels), FeatureLevel::LABELS),
+        // The ignored fields came with `VOLUME_OPTIONS`. A new field needs a row of its own.
+        let Self {
+            qos: QosChange { limits: _, burst_ms: _ },
+            write_path: WritePathChange { path: _ },
+            scsi: ScsiChange { read_only: _ },
+            failover:
+                FailoverChange {
+                    owner: _,
+                    partner: _,
+                    no_partner: _,
+                    initiator_timeout_secs: _,
+                    floating_ip: _,
+                    no_floating_ip: _,
+                },
+            encryption: EncryptionChange { generation: _, add: _, remove: _ },
+            labels,
+            protocol,
+            restrict,
+            links: LinkChange { read_from, node_timeout_ms },
+        } = self;
+        highest_used(&[
+            (protocol.is_some(), FeatureLevel::NVME),
+            (*restrict, FeatureLevel::EXCLUSIVE_ACCESS),
+            (read_from.is_some() || node_timeout_ms.is_some(), FeatureLevel::LINK_OPTIONS),
+            (!is_default(labels), FeatureLevel::LABELS),
             (true, FeatureLevel::VOLUME_OPTIONS),
-        ];
-        highest_used(levels)
+        ])
     }
 }
 
-fn highest_used(levels: [(bool, FeatureLevel); 5]) -> FeatureLevel {
-    levels.into_iter().filter(|(is_used, _)| *is_used).map(|(_, level)| level).max().unwrap_or_default()
+fn highest_used(levels: &[(bool, FeatureLevel)]) -> FeatureLevel {
+    levels.iter().filter(|(is_used, _)| *is_used).map(|(_, level)| *level).max().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Changes every setting that a copy inherits.
+    fn tuning() -> OptionsChange {
+        OptionsChange {
+            qos: QosChange { limits: [(LimitKind::Iops, 100)].into(), burst_ms: None },
+            write_path: WritePathChange { path: Some(WritePath::Relay) },
+            protocol: Some(Protocol::Nvme),
+            links: LinkChange { read_from: Some(ReadFrom::Any), node_timeout_ms: Some(700) },
+            ..OptionsChange::default()
+        }
+    }
+
+    /// Changes every setting that a copy does not inherit.
+    fn hosts_and_labels() -> OptionsChange {
+        let floating_ip = "10.0.0.9/24".parse().ok();
+        OptionsChange {
+            scsi: ScsiChange { read_only: Some(true) },
+            failover: FailoverChange { initiator_timeout_secs: Some(20), floating_ip, ..FailoverChange::default() },
+            labels: LabelsChange { set: [("team".into(), "db".into())].into(), ..LabelsChange::default() },
+            ..OptionsChange::default()
+        }
+    }
+
+    #[test]
+    fn copy_inherits_tuning_and_format_but_nothing_about_hosts() {
+        let mut expected = VolumeOptions::default().changed(&tuning());
+        expected.scsi.logical_block_bytes = Some(4096);
+        expected.encryption.key_id = Some(Hex([1; 32]));
+        let mut origin = expected.changed(&hosts_and_labels());
+        origin.restricted = true;
+        origin.failover.partner = Some("b".into());
+        origin.scsi.record.write_protect = true;
+        assert_eq!(origin.inherited(), expected);
+    }
+
+    #[test]
+    fn empty_change_keeps_every_option() {
+        let options = VolumeOptions::default().changed(&tuning()).changed(&hosts_and_labels());
+        assert_eq!(options.changed(&OptionsChange::default()), options);
+    }
+
+    #[test]
+    fn every_changed_setting_is_a_difference() {
+        let plain = VolumeOptions::default();
+        let expected = [
+            "it has other I/O limits",
+            "the protocol is nvme, not iscsi",
+            "the write path is relay, not auto",
+            "read-from is any, not nearby",
+            "the node timeout in ms is 700, not 1450",
+            "read-only is on, not off",
+            "the floating address is 10.0.0.9/24, not none",
+            "the initiator timeout is 20 s, not 9 s",
+            "the labels are team=db, not none",
+        ];
+        assert_eq!(plain.changed(&tuning()).changed(&hosts_and_labels()).differences(&plain), expected);
+    }
+
+    #[test]
+    fn explicit_default_and_state_from_hosts_are_no_difference() {
+        let mut found = VolumeOptions::default();
+        found.failover.initiator_timeout_secs = Some(DEFAULT_INITIATOR_TIMEOUT_SECS);
+        found.failover.swapped = true;
+        found.scsi.record.version = 3;
+        assert!(found.differences(&VolumeOptions::default()).is_empty());
+    }
+
+    #[test]
+    fn labels_need_a_level_of_the_cluster_but_not_of_the_gateway() {
+        let levels = |options: &VolumeOptions| (options.needed_level(), options.gateway_level());
+        let mut options = VolumeOptions::default();
+        assert_eq!(levels(&options), (FeatureLevel::BASE, FeatureLevel::BASE));
+        options.labels.insert("team".into(), "db".into());
+        assert_eq!(levels(&options), (FeatureLevel::LABELS, FeatureLevel::BASE));
+        options.scsi.read_only = true;
+        assert_eq!(levels(&options), (FeatureLevel::LABELS, FeatureLevel::VOLUME_OPTIONS));
+        options.links.read_from = ReadFrom::Any;
+        assert_eq!(options.gateway_level(), FeatureLevel::LINK_OPTIONS);
+    }
 }

@@ -88,10 +88,11 @@ pub struct QosChange {
 impl QosOptions {
     /// These options after a change. Removing the last limit also removes the burst credit.
     pub fn changed(&self, change: &QosChange) -> Self {
+        let QosChange { limits: new_limits, burst_ms } = change;
         let mut limits = self.limits.clone();
-        limits.extend(&change.limits);
+        limits.extend(new_limits);
         limits.retain(|_, rate| *rate > 0);
-        let burst_ms = change.burst_ms.unwrap_or(if limits.is_empty() { 0 } else { self.burst_ms });
+        let burst_ms = burst_ms.unwrap_or(if limits.is_empty() { 0 } else { self.burst_ms });
         Self { limits, burst_ms }
     }
 }

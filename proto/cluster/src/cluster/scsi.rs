@@ -25,9 +25,32 @@ pub struct ScsiOptions {
 }
 
 impl ScsiOptions {
+    #[doc(hidden)]
+    pub const DEFAULT_BLOCK_BYTES: u32 = 512;
+
+    /// The options of a new volume.
+    #[doc(hidden)]
+    pub fn new(block_bytes: u32, read_only: bool) -> Self {
+        let logical_block_bytes = (block_bytes != Self::DEFAULT_BLOCK_BYTES).then_some(block_bytes);
+        Self { logical_block_bytes, read_only, record: UnitRecord::default() }
+    }
+
     /// Bytes in a logical block.
     pub fn block_bytes(&self) -> u32 {
-        self.logical_block_bytes.unwrap_or(512)
+        self.logical_block_bytes.unwrap_or(Self::DEFAULT_BLOCK_BYTES)
+    }
+
+    pub(super) fn inherited(&self) -> Self {
+        Self { logical_block_bytes: self.logical_block_bytes, read_only: false, record: UnitRecord::default() }
+    }
+
+    pub(super) fn changed(&self, change: &ScsiChange) -> Self {
+        let ScsiChange { read_only } = change;
+        Self {
+            logical_block_bytes: self.logical_block_bytes,
+            read_only: read_only.unwrap_or(self.read_only),
+            record: self.record.clone(),
+        }
     }
 }
 

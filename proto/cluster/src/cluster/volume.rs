@@ -178,6 +178,21 @@ impl VolumeInfo {
     pub fn mirror(&self, id: MirrorId) -> Option<&MirrorInfo> {
         self.mirrors.iter().find(|mirror| mirror.id == id)
     }
+    /// The parameters that a clone or a restored backup of `size` bytes starts from.
+    #[doc(hidden)]
+    pub fn inherited_spec(&self, size: u64) -> VolumeSpec {
+        VolumeSpec {
+            name: self.name.clone(),
+            size,
+            replicas: self.replicas,
+            stripes: self.stripes() as u32,
+            chunk_size: self.chunk_size,
+            min_in_sync: self.min_in_sync,
+            write_cache: self.write_cache,
+            export: None,
+            options: self.options.inherited(),
+        }
+    }
 }
 
 /// The parameters of a new volume.
@@ -202,4 +217,20 @@ pub struct VolumeSpec {
     /// Limits, encryption and other options.
     #[serde(default, skip_serializing_if = "is_default")]
     pub options: super::VolumeOptions,
+}
+
+#[doc(hidden)]
+impl VolumeSpec {
+    pub const DEFAULT_REPLICAS: u32 = 3;
+    pub const DEFAULT_STRIPES: u32 = 5;
+    pub const DEFAULT_CHUNK_BYTES: u32 = 256 << 10;
+    pub const DEFAULT_MIN_IN_SYNC: u32 = 1;
+    pub const DEFAULT_WRITE_CACHE: bool = true;
+
+    /// The parameters of a copy that may ask for another number of replicas. `min_in_sync` is lowered to fit.
+    #[must_use]
+    pub fn with_replicas(self, replicas: Option<u32>) -> Self {
+        let replicas = replicas.unwrap_or(self.replicas);
+        Self { replicas, min_in_sync: self.min_in_sync.min(replicas), ..self }
+    }
 }

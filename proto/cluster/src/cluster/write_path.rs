@@ -42,3 +42,13 @@ pub struct WritePathChange {
     #[serde(default, skip_serializing_if = "is_default")]
     pub path: Option<WritePath>,
 }
+
+impl WritePathOptions {
+    /// The options after `change`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn changed(&self, change: &WritePathChange) -> Self {
+        let WritePathChange { path } = change;
+        Self { path: path.unwrap_or(self.path) }
+    }
+}

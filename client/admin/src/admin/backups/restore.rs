@@ -34,16 +34,8 @@ pub struct Restoring {
 
 /// The parameters of a volume that is to hold a backup.
 pub(super) fn spec_of(backup: &ListedBackup, name: &str, replicas: Option<u32>, stripes: Option<u32>) -> VolumeSpec {
-    let spec = backup.spec.clone();
-    let (replicas, stripes) = (replicas.unwrap_or(spec.replicas), stripes.unwrap_or(spec.stripes));
-    VolumeSpec {
-        name: name.into(),
-        replicas,
-        stripes,
-        min_in_sync: spec.min_in_sync.min(replicas),
-        export: None,
-        ..spec
-    }
+    let spec = backup.spec.clone().with_replicas(replicas);
+    VolumeSpec { name: name.into(), stripes: stripes.unwrap_or(spec.stripes), export: None, ..spec }
 }
 
 impl Admin {
