@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use proto::cluster::{LimitKind, MAX_BURST_MS, Protocol, Schedule};
+use proto::cluster::{LimitKind, MAX_BURST_MS, Protocol, Schedule, VolumeSpec};
 use proto::limits::{BLOCK_SIZE, MAX_MIRROR_SIZE, MAX_MIRRORS, MAX_REPLICAS};
 use serde_json::{Value, json};
 use tonic::Status;
@@ -12,10 +12,8 @@ use crate::{Answer, Map, names, pb};
 
 /// Kubernetes' own parameters begin with this.
 pub const RESERVED_PREFIX: &str = "csi.storage.k8s.io/";
-const DEFAULT_REPLICAS: u64 = 3;
 /// A volume gets one mirror for each full multiple of this size, so that a small claim costs few replicas.
 const BYTES_PER_STRIPE: u64 = 32 << 30;
-const MAX_DEFAULT_STRIPES: u64 = 5;
 const MAX_VOLUME_BYTES: u64 = MAX_MIRROR_SIZE * MAX_MIRRORS as u64;
 
 /// A unit's suffix and its value.
@@ -62,15 +60,18 @@ impl Class {
     /// `attributes` are those of the claim's VolumeAttributesClass, which take precedence.
     pub fn parse(parameters: &Map, attributes: &Map) -> Answer<Self> {
         let mut reader = Reader::new(parameters);
-        let replicas = reader.number("replicas", COUNT, 1..=MAX_REPLICAS as u64)?.unwrap_or(DEFAULT_REPLICAS);
+        let replicas =
+            reader.number("replicas", COUNT, 1..=MAX_REPLICAS as u64)?.unwrap_or(VolumeSpec::DEFAULT_REPLICAS.into());
         let mut limits: Limits = RATES.iter().map(|(_, field, _)| (*field, 0)).chain([("burst_ms", 0)]).collect();
         limits.extend(reader.limits()?);
         limits.extend(parse_attributes(attributes)?);
         let class = Self {
             replicas,
-            min_in_sync: reader.number("minInSync", COUNT, 1..=replicas)?.unwrap_or(1),
+            min_in_sync: reader
+                .number("minInSync", COUNT, 1..=replicas)?
+                .unwrap_or(VolumeSpec::DEFAULT_MIN_IN_SYNC.into()),
             stripes: reader.number("stripes", COUNT, 1..=MAX_MIRRORS as u64)?,
-            write_cache: reader.parsed("writeCache", "true or false")?.unwrap_or(true),
+            write_cache: reader.parsed("writeCache", "true or false")?.unwrap_or(VolumeSpec::DEFAULT_WRITE_CACHE),
             ha: reader.parsed("ha", "true or false")?.unwrap_or(false),
             protocol: reader.parsed("protocol", "iscsi or nvme")?.unwrap_or_default(),
             limits,
@@ -81,7 +82,7 @@ impl Class {
     }
 
     pub fn stripes(&self, size_bytes: u64) -> u64 {
-        let usual = (size_bytes / BYTES_PER_STRIPE).clamp(1, MAX_DEFAULT_STRIPES);
+        let usual = (size_bytes / BYTES_PER_STRIPE).clamp(1, VolumeSpec::DEFAULT_STRIPES.into());
         // A huge volume needs more mirrors, which also leave it room to grow.
         let needed = size_bytes.div_ceil(MAX_MIRROR_SIZE / 2).min(MAX_MIRRORS as u64);
         self.stripes.unwrap_or(usual.max(needed))

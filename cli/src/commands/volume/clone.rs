@@ -5,7 +5,7 @@ use std::path::Path;
 
 use clap::{ArgGroup, Args};
 use client::admin::{Change, CloneVolume, SnapshotName, create_unless_found};
-use proto::cluster::{CloneSpec, Protocol};
+use proto::cluster::{CloneSpec, OptionsChange, Protocol};
 use proto::limits::{MAX_MIRRORS, MAX_REPLICAS};
 use serde_json::json;
 
@@ -90,7 +90,9 @@ impl CloneArgs {
             chunk_size,
             min_in_sync,
             write_cache,
-            ..CloneSpec::default()
+            // `plan_clone` fills these in.
+            export: None,
+            options: OptionsChange::default(),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! `cluster create-volume`.
 
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use clap::{ArgAction, Args, ValueEnum};
 use client::admin::{CreateVolume, create_unless_found};
@@ -17,11 +17,21 @@ use crate::keys::{self, LocalGateways, SecretArgs};
 use crate::volume::{find, make};
 use crate::{render, size, status};
 
+/// As it is typed, without a space before the unit.
+static DEFAULT_CHUNK: LazyLock<String> =
+    LazyLock::new(|| size::show(VolumeSpec::DEFAULT_CHUNK_BYTES.into()).replace(' ', ""));
+
 /// `on` or `off`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Switch {
     On,
     Off,
+}
+
+impl Switch {
+    fn of(is_on: bool) -> Self {
+        if is_on { Self::On } else { Self::Off }
+    }
 }
 
 /// `cluster create-volume`.
@@ -47,19 +57,19 @@ pub struct CreateArgs {
 #[group(skip)]
 pub(crate) struct Settings {
     /// Replicas per mirror, each on a different node
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=MAX_REPLICAS as i64))]
+    #[arg(long, default_value_t = VolumeSpec::DEFAULT_REPLICAS, value_parser = clap::value_parser!(u32).range(1..=MAX_REPLICAS as i64))]
     replicas: u32,
     /// Mirrors in the stripe
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=MAX_MIRRORS as i64))]
+    #[arg(long, default_value_t = VolumeSpec::DEFAULT_STRIPES, value_parser = clap::value_parser!(u32).range(1..=MAX_MIRRORS as i64))]
     stripes: u32,
     /// Stripe unit: a power of two from 4KiB to 16MiB
-    #[arg(long, default_value = "256KiB", value_parser = size::parse_chunk)]
+    #[arg(long, default_value = DEFAULT_CHUNK.as_str(), value_parser = size::parse_chunk)]
     chunk_size: u32,
     /// Block writes to a mirror that has fewer replicas in sync
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=MAX_REPLICAS as i64))]
+    #[arg(long, default_value_t = VolumeSpec::DEFAULT_MIN_IN_SYNC, value_parser = clap::value_parser!(u32).range(1..=MAX_REPLICAS as i64))]
     min_in_sync: u32,
     /// off: every write is durable before it is acknowledged
-    #[arg(long, value_enum, default_value = "on")]
+    #[arg(long, value_enum, default_value_t = Switch::of(VolumeSpec::DEFAULT_WRITE_CACHE))]
     write_cache: Switch,
     #[command(flatten)]
     gateways: Gateways,

@@ -53,6 +53,7 @@ numbers! {
     Bandwidth: 0..=*LimitKind::Bandwidth.range().end(), 1, "Bytes per second, at least 4096. 0 is no limit.";
     JobLimit: cluster::MIN_JOB_LIMIT..=*LimitKind::Bandwidth.range().end(), 1, "Bytes per second to or from a repository.";
     BurstMs: 0..=cluster::MAX_BURST_MS, 1, "How long a rested volume may run at twice its limits. 0 is never.";
+    NodeTimeoutMs: widen(cluster::NODE_TIMEOUTS_MS), 1, "The silence after which a node counts as failed, unless its round trips are long.";
     IntervalMs: Schedule::MIN_EVERY_MS..=Schedule::MAX_EVERY_MS, 1, "The time between two snapshots.";
     KeepCount: 0..=Schedule::MAX_KEPT, 1, "A number of snapshots to keep.";
     UnixMs: 0..=MAX_UNIX_MS, 1, "Milliseconds since 1970 in UTC.";
@@ -120,7 +121,11 @@ pub(super) fn label_filters(texts: Vec<String>) -> Vec<LabelFilter> {
     texts.into_iter().map(filter).collect()
 }
 
-/// Converts a count or a chunk size, whose range fits 32 bits.
+fn widen(range: std::ops::RangeInclusive<u32>) -> std::ops::RangeInclusive<u64> {
+    u64::from(*range.start())..=u64::from(*range.end())
+}
+
+/// Converts a value whose range fits 32 bits.
 pub(super) fn narrow(value: u64) -> u32 {
     value.try_into().unwrap_or(u32::MAX)
 }

@@ -12,14 +12,23 @@ fn seconds(text: &str) -> Result<u32, String> {
 #[derive(Debug, Args)]
 #[group(skip)]
 pub struct Create {
-    /// Drop a silent initiator within this time; the initiator must take longer to give up a path [default: 9]
-    #[arg(long, value_name = "SECONDS", value_parser = seconds)]
+    #[arg(long, value_name = "SECONDS", value_parser = seconds, help = format!(
+        "Drop a silent initiator within this time; the initiator must take longer to give up a path \
+         [default: {DEFAULT_INITIATOR_TIMEOUT_SECS}]"
+    ))]
     initiator_timeout: Option<u32>,
 }
 
 impl Create {
     pub fn options(&self) -> FailoverOptions {
-        FailoverOptions { initiator_timeout_secs: self.initiator_timeout, ..Default::default() }
+        FailoverOptions {
+            initiator_timeout_secs: self.initiator_timeout,
+            // The rest belongs to the export.
+            partner: None,
+            swapped: false,
+            replaces: None,
+            floating_ip: None,
+        }
     }
 }
 
@@ -34,18 +43,27 @@ pub struct Set {
 
 impl Set {
     pub fn change(&self) -> FailoverChange {
-        FailoverChange { initiator_timeout_secs: self.initiator_timeout, ..Default::default() }
+        FailoverChange {
+            initiator_timeout_secs: self.initiator_timeout,
+            // `export-volume` changes the rest.
+            owner: None,
+            partner: None,
+            no_partner: false,
+            floating_ip: None,
+            no_floating_ip: false,
+        }
     }
 }
 
 /// The options in words, one line each.
 pub fn describe(volume: &VolumeInfo) -> Vec<String> {
-    let failover = &volume.options.failover;
-    let is_set = failover.partner.is_some() || failover.initiator_timeout_secs.is_some();
+    let failover @ FailoverOptions { partner, swapped: _, replaces: _, initiator_timeout_secs, floating_ip } =
+        &volume.options.failover;
+    let is_set = partner.is_some() || initiator_timeout_secs.is_some();
     let has_timeout = is_set && volume.protocol() == Protocol::Iscsi;
     let lines = [
-        failover.partner.as_ref().map(|partner| format!("partner      {partner}")),
-        failover.floating_ip.map(|ip| format!("floating IP  {ip}")),
+        partner.as_ref().map(|partner| format!("partner      {partner}")),
+        floating_ip.map(|ip| format!("floating IP  {ip}")),
         has_timeout.then(|| format!("initiator timeout {} s", failover.initiator_timeout().as_secs())),
     ];
     lines.into_iter().flatten().collect()

@@ -1,7 +1,7 @@
 //! Which replicas serve reads, and when a node counts as failed, in the volume verbs.
 
 use clap::{Args, ValueEnum};
-use proto::cluster::{LinkChange, LinkOptions, NODE_TIMEOUTS_MS, ReadFrom, VolumeInfo};
+use proto::cluster::{DEFAULT_NODE_TIMEOUT_MS, LinkChange, LinkOptions, NODE_TIMEOUTS_MS, ReadFrom, VolumeInfo};
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Choice {
@@ -28,11 +28,11 @@ fn change(read_from: Option<Choice>, node_timeout_ms: Option<u32>) -> LinkChange
 #[derive(Debug, Args)]
 #[group(skip)]
 pub struct Create {
-    /// Which replicas serve reads [default: nearby]
-    #[arg(long, value_name = "REPLICAS")]
+    #[arg(long, value_name = "REPLICAS", help = format!("Which replicas serve reads [default: {}]", ReadFrom::default()))]
     read_from: Option<Choice>,
-    /// Give up a silent node after this time, or later if its round trips are long [default: 1450]
-    #[arg(long, value_name = "MILLISECONDS", value_parser = milliseconds)]
+    #[arg(long, value_name = "MILLISECONDS", value_parser = milliseconds, help = format!(
+        "Give up a silent node after this time, or later if its round trips are long [default: {DEFAULT_NODE_TIMEOUT_MS}]"
+    ))]
     node_timeout: Option<u32>,
 }
 
@@ -62,9 +62,6 @@ impl Set {
 
 /// The options in words, one line each.
 pub fn describe(volume: &VolumeInfo) -> Vec<String> {
-    let links = &volume.options.links;
-    vec![
-        format!("{:<12} {}", "read from", links.read_from),
-        format!("{:<12} {} ms", "node timeout", links.node_timeout()),
-    ]
+    let links @ LinkOptions { read_from, node_timeout_ms: _ } = &volume.options.links;
+    vec![format!("{:<12} {read_from}", "read from"), format!("{:<12} {} ms", "node timeout", links.node_timeout())]
 }

@@ -9,7 +9,9 @@ mod scsi;
 mod write_path;
 
 use clap::Args;
-use proto::cluster::{OptionsChange, Protocol, VolumeInfo, VolumeOptions, is_default};
+use proto::cluster::{
+    EncryptionChange, EncryptionOptions, LabelsChange, OptionsChange, Protocol, VolumeInfo, VolumeOptions, is_default,
+};
 
 use crate::commands::labels;
 use crate::failure::Outcome;
@@ -18,7 +20,7 @@ use crate::failure::Outcome;
 #[group(skip)]
 pub struct Create {
     /// How hosts reach it: iSCSI or NVMe/TCP
-    #[arg(long, default_value = "iscsi", value_parser = protocol::parser())]
+    #[arg(long, default_value_t, value_parser = protocol::parser())]
     protocol: Protocol,
     #[command(flatten)]
     pub qos: qos::Create,
@@ -47,7 +49,9 @@ impl Create {
             failover: self.failover.options(),
             labels: self.labels.labels()?,
             protocol: self.protocol,
-            ..Default::default()
+            encryption: EncryptionOptions::default(),
+            // `allow-initiator` restricts a volume.
+            restricted: false,
         })
     }
 }
@@ -77,25 +81,35 @@ impl Set {
             links: self.links.change(),
             scsi: self.scsi.change(),
             failover: self.failover.change(),
-            ..Default::default()
+            encryption: EncryptionChange::default(),
+            // Each verb has its own flags for these.
+            labels: LabelsChange::default(),
+            protocol: None,
+            restrict: false,
         })
     }
 }
 
+type Describe = fn(&VolumeInfo) -> Vec<String>;
+
+/// The groups of options in the order of their display, each with whether `change` leaves it alone. The protocol and the
+/// access list are shown with the volume's target.
+fn groups(change: &OptionsChange) -> [(bool, Describe); 7] {
+    let OptionsChange { qos, write_path, scsi, failover, encryption, labels, protocol: _, restrict: _, links } = change;
+    [
+        (is_default(qos), qos::describe),
+        (is_default(write_path), write_path::describe),
+        (is_default(links), links::describe),
+        (is_default(scsi), scsi::describe),
+        (is_default(failover), failover::describe),
+        (is_default(encryption), encryption::describe),
+        (is_default(labels), label_lines),
+    ]
+}
+
 /// A volume's options in words, one line each.
 pub fn describe(volume: &VolumeInfo) -> Vec<String> {
-    [
-        qos::describe,
-        write_path::describe,
-        links::describe,
-        scsi::describe,
-        failover::describe,
-        encryption::describe,
-        label_lines,
-    ]
-    .iter()
-    .flat_map(|describe| describe(volume))
-    .collect()
+    groups(&OptionsChange::default()).into_iter().flat_map(|(_, describe)| describe(volume)).collect()
 }
 
 fn label_lines(volume: &VolumeInfo) -> Vec<String> {
@@ -104,13 +118,6 @@ fn label_lines(volume: &VolumeInfo) -> Vec<String> {
 
 /// The lines of [`describe`] for the groups of options that `change` touches.
 pub fn describe_changed(volume: &VolumeInfo, change: &OptionsChange) -> Vec<String> {
-    let groups = [
-        (is_default(&change.qos), qos::describe(volume)),
-        (is_default(&change.write_path), write_path::describe(volume)),
-        (is_default(&change.links), links::describe(volume)),
-        (is_default(&change.scsi), scsi::describe(volume)),
-        (is_default(&change.failover), failover::describe(volume)),
-        (is_default(&change.labels), label_lines(volume)),
-    ];
-    groups.into_iter().filter(|(unchanged, _)| !unchanged).flat_map(|(_, lines)| lines).collect()
+    let touched = groups(change).into_iter().filter(|(is_unchanged, _)| !is_unchanged);
+    touched.flat_map(|(_, describe)| describe(volume)).collect()
 }

@@ -9,7 +9,7 @@ use crate::size;
 #[group(skip)]
 pub struct Create {
     /// Logical block size that initiators see: 512 or 4096. It cannot be changed later, and ESXi needs 512
-    #[arg(long, visible_alias = "logical-block-size", value_name = "BYTES", default_value = "512", value_parser = block_size)]
+    #[arg(long, visible_alias = "logical-block-size", value_name = "BYTES", default_value_t = ScsiOptions::DEFAULT_BLOCK_BYTES, value_parser = block_size)]
     block_size: u32,
     /// Refuse writes from every initiator
     #[arg(long)]
@@ -25,8 +25,7 @@ fn block_size(text: &str) -> Result<u32, &'static str> {
 
 impl Create {
     pub fn options(&self) -> ScsiOptions {
-        let logical_block_bytes = (self.block_size != 512).then_some(self.block_size);
-        ScsiOptions { logical_block_bytes, read_only: self.read_only, ..ScsiOptions::default() }
+        ScsiOptions::new(self.block_size, self.read_only)
     }
 }
 
@@ -50,9 +49,9 @@ impl Set {
 
 /// The options in words, one line each.
 pub fn describe(volume: &VolumeInfo) -> Vec<String> {
-    let options = &volume.options.scsi;
-    let (record, table) = (&options.record, &options.record.reservations);
-    let access = if options.read_only { "read-only" } else { "read-write" };
+    let options @ ScsiOptions { logical_block_bytes: _, read_only, record } = &volume.options.scsi;
+    let table = &record.reservations;
+    let access = if *read_only { "read-only" } else { "read-write" };
     let mut lines = vec![format!("{access}, with {}-byte logical blocks", options.block_bytes())];
     if record.write_protect {
         lines.push("an initiator has set software write protection; `sdparm --clear=SWP DEVICE` removes it".into());

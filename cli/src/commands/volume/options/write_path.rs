@@ -23,11 +23,21 @@ impl From<Choice> for WritePath {
     }
 }
 
+impl From<WritePath> for Choice {
+    fn from(path: WritePath) -> Self {
+        match path {
+            WritePath::Auto => Self::Auto,
+            WritePath::Direct => Self::Direct,
+            WritePath::Relay => Self::Relay,
+        }
+    }
+}
+
 #[derive(Debug, Args)]
 #[group(skip)]
 pub struct Create {
     /// How written data reaches the replicas
-    #[arg(long, value_name = "MODE", default_value = "auto")]
+    #[arg(long, value_name = "MODE", value_enum, default_value_t = Choice::from(WritePath::default()))]
     write_path: Choice,
 }
 
@@ -54,5 +64,6 @@ impl Set {
 
 /// The options in words, one line each.
 pub fn describe(volume: &VolumeInfo) -> Vec<String> {
-    vec![format!("{:<12} {}", "write path", volume.options.write_path.path)]
+    let WritePathOptions { path } = &volume.options.write_path;
+    vec![format!("{:<12} {path}", "write path")]
 }

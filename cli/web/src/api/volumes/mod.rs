@@ -1,5 +1,6 @@
 //! Volumes and clones.
 
+mod choices;
 mod requests;
 mod view;
 
@@ -11,13 +12,13 @@ use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::routes;
 
-use self::requests::{NewClone, NewVolume, VolumeChange};
+use self::requests::{NewClone, NewVolume, Steps, VolumeChange};
 use self::view::Replica;
 pub(super) use self::view::Volume;
 use super::caller::Caller;
 use super::input::{Body, Path, Query};
 use super::page::{Paging, list_query, page};
-use super::values::{Name, label_filters, narrow};
+use super::values::{Name, label_filters};
 use super::{Answer, Routes};
 
 pub(super) fn routes() -> Routes {
@@ -122,13 +123,12 @@ async fn get_volume(caller: Caller, Path(name): Path<String>) -> Answer<Json<Vol
 async fn change_volume(
     Caller { admin, .. }: Caller,
     Path(name): Path<String>,
-    Body(mut change): Body<VolumeChange>,
+    Body(change): Body<VolumeChange>,
 ) -> Answer<Json<Volume>> {
-    let options = change.take_options();
-    if let Some(size) = change.size_bytes {
-        admin.resize_volume(&name, NewSize::Total(size.0)).await?;
+    let Steps { size, replicas, min_in_sync, options } = change.steps();
+    if let Some(size) = size {
+        admin.resize_volume(&name, NewSize::Total(size)).await?;
     }
-    let [replicas, min_in_sync] = [change.replicas, change.min_in_sync].map(|count| count.map(|it| narrow(it.0)));
     if replicas.is_some() || min_in_sync.is_some() {
         admin.set_redundancy(&name, replicas, min_in_sync).await?;
     }

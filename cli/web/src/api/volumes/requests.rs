@@ -1,22 +1,18 @@
 //! The bodies that create and change volumes, and the operations' requests that they stand for.
-
-use std::collections::BTreeSet;
+//!
+//! Each conversion names every field on both sides, so a new setting does not compile until the API offers or declines it.
 
 use client::admin::{CloneVolume, CreateVolume, GatewayRequest, SnapshotName};
 use proto::cluster::*;
 use serde::Deserialize;
 use utoipa::ToSchema;
 
+use super::choices::{ReadFrom, WritePath};
 use crate::api::exports::{Protocol, gateway_request};
 use crate::api::values::{
-    Bandwidth, BurstMs, ChunkBytes, Iops, Labels, Name, ReplicaCount, SizeBytes, StripeCount, narrow,
+    Bandwidth, BurstMs, ChunkBytes, Iops, Labels, Name, NodeTimeoutMs, ReplicaCount, SizeBytes, StripeCount, narrow,
 };
 use crate::api::{Answer, Code, Problem};
-
-/// The defaults of `cluster create-volume`.
-const DEFAULT_REPLICAS: u32 = 3;
-const DEFAULT_STRIPES: u32 = 5;
-const DEFAULT_CHUNK_BYTES: u32 = 256 << 10;
 
 /// New limits on a volume's I/O. A limit that is left out keeps its value.
 #[derive(Default, Deserialize, ToSchema)]
@@ -73,31 +69,62 @@ pub(super) struct NewVolume {
     /// restricts every new volume.
     restricted: Option<bool>,
     limits: Option<LimitsChange>,
+    /// The default is `auto`.
+    write_path: Option<WritePath>,
+    /// The default is `nearby`.
+    read_from: Option<ReadFrom>,
+    /// The default is 1450.
+    node_timeout_ms: Option<NodeTimeoutMs>,
     labels: Option<Labels>,
 }
 
 impl NewVolume {
     pub fn request(self) -> Answer<CreateVolume> {
-        let mut options = VolumeOptions {
-            qos: QosOptions::default().changed(&qos_change(self.limits)),
-            labels: self.labels.map(|it| it.0).unwrap_or_default(),
-            protocol: self.protocol.map(Into::into).unwrap_or_default(),
-            restricted: self.restricted == Some(true),
-            ..VolumeOptions::default()
+        let Self {
+            name,
+            size_bytes,
+            replicas,
+            stripes,
+            chunk_size_bytes,
+            min_in_sync,
+            write_cache,
+            blocks_4k,
+            export,
+            gateway,
+            ha,
+            protocol,
+            restricted,
+            limits,
+            write_path,
+            read_from,
+            node_timeout_ms,
+            labels,
+        } = self;
+        let block_bytes = if blocks_4k == Some(true) { 4096 } else { ScsiOptions::DEFAULT_BLOCK_BYTES };
+        let options = VolumeOptions {
+            qos: QosOptions::default().changed(&qos_change(limits)),
+            write_path: WritePathOptions::default().changed(&write_path_change(write_path)),
+            scsi: ScsiOptions::new(block_bytes, false),
+            labels: labels.map(|it| it.0).unwrap_or_default(),
+            protocol: protocol.map(Into::into).unwrap_or_default(),
+            restricted: restricted == Some(true),
+            links: LinkOptions::default().changed(link_change(read_from, node_timeout_ms)),
+            // `ha` chooses the partner. The other settings of failover, and encryption, need the commands.
+            failover: FailoverOptions::default(),
+            encryption: EncryptionOptions::default(),
         };
-        options.scsi.logical_block_bytes = (self.blocks_4k == Some(true)).then_some(4096);
         let spec = VolumeSpec {
-            name: self.name.0,
-            size: self.size_bytes.0,
-            replicas: self.replicas.map_or(DEFAULT_REPLICAS, |it| narrow(it.0)),
-            stripes: self.stripes.map_or(DEFAULT_STRIPES, |it| narrow(it.0)),
-            chunk_size: self.chunk_size_bytes.map_or(DEFAULT_CHUNK_BYTES, |it| narrow(it.0)),
-            min_in_sync: self.min_in_sync.map_or(1, |it| narrow(it.0)),
-            write_cache: self.write_cache.unwrap_or(true),
+            name: name.0,
+            size: size_bytes.0,
+            replicas: replicas.map_or(VolumeSpec::DEFAULT_REPLICAS, |it| narrow(it.0)),
+            stripes: stripes.map_or(VolumeSpec::DEFAULT_STRIPES, |it| narrow(it.0)),
+            chunk_size: chunk_size_bytes.map_or(VolumeSpec::DEFAULT_CHUNK_BYTES, |it| narrow(it.0)),
+            min_in_sync: min_in_sync.map_or(VolumeSpec::DEFAULT_MIN_IN_SYNC, |it| narrow(it.0)),
+            write_cache: write_cache.unwrap_or(VolumeSpec::DEFAULT_WRITE_CACHE),
             export: None,
             options,
         };
-        Ok(CreateVolume { spec, gateways: gateways(self.export, self.gateway, self.ha)?, encrypted: false })
+        Ok(CreateVolume { spec, gateways: gateways(export, gateway, ha)?, encrypted: false })
     }
 }
 
@@ -123,27 +150,58 @@ pub(super) struct NewClone {
     /// Also serve it from a partner gateway. The default is false.
     ha: Option<bool>,
     limits: Option<LimitsChange>,
+    write_path: Option<WritePath>,
+    read_from: Option<ReadFrom>,
+    node_timeout_ms: Option<NodeTimeoutMs>,
     /// A clone inherits no labels.
     labels: Option<Labels>,
 }
 
 impl NewClone {
     pub fn request(self, origin: SnapshotName) -> Answer<CloneVolume> {
+        let Self {
+            name,
+            size_bytes,
+            replicas,
+            min_in_sync,
+            stripes,
+            write_cache,
+            read_only,
+            protocol,
+            restricted,
+            export,
+            gateway,
+            ha,
+            limits,
+            write_path,
+            read_from,
+            node_timeout_ms,
+            labels,
+        } = self;
         let spec = CloneSpec {
-            name: self.name.0,
-            size: self.size_bytes.map(|it| it.0),
-            replicas: self.replicas.map(|it| narrow(it.0)),
-            min_in_sync: self.min_in_sync.map(|it| narrow(it.0)),
-            stripes: self.stripes.map(|it| narrow(it.0)),
-            write_cache: self.write_cache,
-            ..CloneSpec::default()
+            name: name.0,
+            size: size_bytes.map(|it| it.0),
+            replicas: replicas.map(|it| narrow(it.0)),
+            min_in_sync: min_in_sync.map(|it| narrow(it.0)),
+            stripes: stripes.map(|it| narrow(it.0)),
+            write_cache,
+            chunk_size: None,
+            // `plan_clone` fills these in.
+            export: None,
+            options: OptionsChange::default(),
         };
         let options = OptionsChange {
-            protocol: self.protocol.map(Into::into),
-            restrict: self.restricted == Some(true),
-            ..options_change(self.limits, self.read_only, self.labels, BTreeSet::new())
+            qos: qos_change(limits),
+            write_path: write_path_change(write_path),
+            scsi: ScsiChange { read_only },
+            labels: labels_change(labels, None),
+            protocol: protocol.map(Into::into),
+            restrict: restricted == Some(true),
+            links: link_change(read_from, node_timeout_ms),
+            failover: FailoverChange::default(),
+            encryption: EncryptionChange::default(),
         };
-        Ok(CloneVolume { origin, spec, gateways: gateways(self.export, self.gateway, self.ha)?, options })
+        Ok(CloneVolume { origin, spec, gateways: gateways(export, gateway, ha)?, options })
     }
 }
 
@@ -152,37 +210,75 @@ impl NewClone {
 #[serde(deny_unknown_fields)]
 pub(super) struct VolumeChange {
     /// A volume cannot shrink.
-    pub size_bytes: Option<SizeBytes>,
+    size_bytes: Option<SizeBytes>,
     /// The job `replicas:VOLUME` then adds or removes replicas.
-    pub replicas: Option<ReplicaCount>,
-    pub min_in_sync: Option<ReplicaCount>,
+    replicas: Option<ReplicaCount>,
+    min_in_sync: Option<ReplicaCount>,
     read_only: Option<bool>,
     limits: Option<LimitsChange>,
+    write_path: Option<WritePath>,
+    read_from: Option<ReadFrom>,
+    node_timeout_ms: Option<NodeTimeoutMs>,
     /// The labels to add or replace.
     labels: Option<Labels>,
     /// The keys of the labels to remove. They need not exist.
     remove_labels: Option<Vec<String>>,
 }
 
+/// The operations that a [`VolumeChange`] stands for, in their order.
+pub(super) struct Steps {
+    pub size: Option<u64>,
+    pub replicas: Option<u32>,
+    pub min_in_sync: Option<u32>,
+    pub options: OptionsChange,
+}
+
 impl VolumeChange {
-    pub fn take_options(&mut self) -> OptionsChange {
-        let removed = self.remove_labels.take().into_iter().flatten().collect();
-        options_change(self.limits.take(), self.read_only, self.labels.take(), removed)
+    pub fn steps(self) -> Steps {
+        let Self {
+            size_bytes,
+            replicas,
+            min_in_sync,
+            read_only,
+            limits,
+            write_path,
+            read_from,
+            node_timeout_ms,
+            labels,
+            remove_labels,
+        } = self;
+        let options = OptionsChange {
+            qos: qos_change(limits),
+            write_path: write_path_change(write_path),
+            scsi: ScsiChange { read_only },
+            labels: labels_change(labels, remove_labels),
+            links: link_change(read_from, node_timeout_ms),
+            // The routes for the export and the access list change these.
+            protocol: None,
+            restrict: false,
+            failover: FailoverChange::default(),
+            // Key slots need the commands.
+            encryption: EncryptionChange::default(),
+        };
+        Steps {
+            size: size_bytes.map(|it| it.0),
+            replicas: replicas.map(|it| narrow(it.0)),
+            min_in_sync: min_in_sync.map(|it| narrow(it.0)),
+            options,
+        }
     }
 }
 
-fn options_change(
-    limits: Option<LimitsChange>,
-    read_only: Option<bool>,
-    labels: Option<Labels>,
-    remove: BTreeSet<String>,
-) -> OptionsChange {
-    OptionsChange {
-        qos: qos_change(limits),
-        scsi: ScsiChange { read_only },
-        labels: LabelsChange { set: labels.map(|it| it.0).unwrap_or_default(), remove },
-        ..OptionsChange::default()
-    }
+fn write_path_change(path: Option<WritePath>) -> WritePathChange {
+    WritePathChange { path: path.map(Into::into) }
+}
+
+fn link_change(read_from: Option<ReadFrom>, node_timeout_ms: Option<NodeTimeoutMs>) -> LinkChange {
+    LinkChange { read_from: read_from.map(Into::into), node_timeout_ms: node_timeout_ms.map(|it| narrow(it.0)) }
+}
+
+fn labels_change(set: Option<Labels>, remove: Option<Vec<String>>) -> LabelsChange {
+    LabelsChange { set: set.map(|it| it.0).unwrap_or_default(), remove: remove.into_iter().flatten().collect() }
 }
 
 fn gateways(export: Option<bool>, gateway: Option<Name>, ha: Option<bool>) -> Answer<Option<GatewayRequest>> {
@@ -194,4 +290,65 @@ fn gateways(export: Option<bool>, gateway: Option<Name>, ha: Option<bool>) -> An
         return Err(Problem::new(Code::Invalid, "gateway and ha need an export").next("leave them out, or export"));
     }
     Ok(None)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde::de::DeserializeOwned;
+    use serde_json::{Value, json};
+    use utoipa::PartialSchema;
+
+    use super::*;
+
+    fn tuned<T: DeserializeOwned>(mut body: Value) -> T {
+        body["write_path"] = json!("relay");
+        body["read_from"] = json!("any");
+        body["node_timeout_ms"] = json!(700);
+        serde_json::from_value(body).unwrap()
+    }
+
+    #[test]
+    fn every_body_carries_the_settings_of_the_data_path() {
+        let origin = SnapshotName { volume: "tank".into(), name: "monday".into() };
+        let volume = tuned::<NewVolume>(json!({"name": "tank", "size_bytes": 4096})).request().unwrap();
+        let clone = tuned::<NewClone>(json!({"name": "test"})).request(origin).unwrap();
+        let change = tuned::<VolumeChange>(json!({})).steps();
+        let plain = VolumeOptions::default();
+        let expected = [
+            "the write path is relay, not auto",
+            "read-from is any, not nearby",
+            "the node timeout in ms is 700, not 1450",
+        ];
+        for options in [volume.spec.options, plain.changed(&clone.options), plain.changed(&change.options)] {
+            assert_eq!(options.differences(&plain), expected);
+        }
+    }
+
+    #[test]
+    fn values_outside_a_setting_are_refused() {
+        for body in [json!({"node_timeout_ms": 599}), json!({"node_timeout_ms": 4001}), json!({"read_from": "far"})] {
+            assert!(serde_json::from_value::<VolumeChange>(body.clone()).is_err(), "{body}");
+        }
+    }
+
+    #[test]
+    fn document_states_the_real_defaults() {
+        let body: NewVolume = serde_json::from_value(json!({"name": "tank", "size_bytes": 4096})).unwrap();
+        let spec = body.request().unwrap().spec;
+        let schema = json!(NewVolume::schema());
+        for (field, default) in [
+            ("replicas", spec.replicas.to_string()),
+            ("stripes", spec.stripes.to_string()),
+            ("chunk_size_bytes", spec.chunk_size.to_string()),
+            ("min_in_sync", spec.min_in_sync.to_string()),
+            ("write_cache", spec.write_cache.to_string()),
+            ("protocol", format!("`{}`", spec.options.protocol)),
+            ("write_path", format!("`{}`", spec.options.write_path.path)),
+            ("read_from", format!("`{}`", spec.options.links.read_from)),
+            ("node_timeout_ms", spec.options.links.node_timeout().to_string()),
+        ] {
+            let described = schema["properties"][field].to_string();
+            assert!(described.contains(&format!("The default is {default}.")), "{field}: {described}");
+        }
+    }
 }

@@ -2,10 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use proto::cluster::{self, ClusterStatus, LimitKind, QosOptions, VolumeInfo};
+use proto::cluster::{
+    self, ClusterStatus, FailoverOptions, LimitKind, LinkOptions, QosOptions, ScsiOptions, VolumeInfo, VolumeOptions,
+    WritePathOptions,
+};
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use super::choices::{ReadFrom, WritePath};
 use crate::api::cluster::{Finding, Health};
 use crate::api::exports::Protocol;
 use crate::live::snapshot::ReplicaState;
@@ -49,6 +53,10 @@ pub(in crate::api) struct Volume {
     origin: Option<String>,
     snapshot_count: u32,
     limits: Limits,
+    write_path: WritePath,
+    read_from: ReadFrom,
+    /// The silence after which a node counts as failed, unless its round trips are long.
+    node_timeout_ms: u32,
     labels: BTreeMap<String, String>,
     /// The name of the token that it belongs to.
     token: Option<String>,
@@ -71,6 +79,18 @@ struct Limits {
 impl Volume {
     pub fn of(status: &ClusterStatus, volume: &VolumeInfo) -> Self {
         let (view, overview) = (&status.view, Overview::of_volume(status, volume, &Areas::default(), false));
+        // Every field is named, so a new option does not compile until the API shows or declines it.
+        let VolumeOptions {
+            qos,
+            write_path: WritePathOptions { path },
+            scsi: scsi @ ScsiOptions { logical_block_bytes: _, read_only, record: _ },
+            failover: FailoverOptions { partner: _, swapped: _, replaces: _, initiator_timeout_secs: _, floating_ip: _ },
+            encryption,
+            labels,
+            protocol,
+            restricted: _,
+            links: links @ LinkOptions { read_from, node_timeout_ms: _ },
+        } = &volume.options;
         Self {
             id: volume.id.to_string(),
             name: volume.name.clone(),
@@ -83,20 +103,23 @@ impl Volume {
             chunk_size_bytes: volume.chunk_size,
             min_in_sync: volume.min_in_sync,
             write_cache: volume.write_cache,
-            block_size_bytes: volume.options.scsi.block_bytes(),
-            read_only: volume.options.scsi.read_only,
-            encrypted: volume.options.encryption.is_encrypted(),
+            block_size_bytes: scsi.block_bytes(),
+            read_only: *read_only,
+            encrypted: encryption.is_encrypted(),
             gateway: volume.export.clone(),
             partner: volume.partner().map(str::to_owned),
             iqn: view.iqn(&volume.name),
-            protocol: volume.protocol().into(),
-            nqn: (volume.protocol() == cluster::Protocol::Nvme).then(|| view.nqn(&volume.name)),
+            protocol: (*protocol).into(),
+            nqn: (*protocol == cluster::Protocol::Nvme).then(|| view.nqn(&volume.name)),
             restricted: volume.access.restricted,
             initiators: volume.access.entries.iter().map(|entry| entry.initiator.clone()).collect(),
             origin: status::snapshots::origin_name(view, volume),
             snapshot_count: volume.snapshots.count,
-            limits: Limits::of(&volume.options.qos),
-            labels: volume.labels().clone(),
+            limits: Limits::of(qos),
+            write_path: (*path).into(),
+            read_from: (*read_from).into(),
+            node_timeout_ms: links.node_timeout(),
+            labels: labels.clone(),
             token: view.owner_token(volume.id).map(str::to_owned),
             created_unix_ms: volume.created_unix_ms,
         }
@@ -105,9 +128,10 @@ impl Volume {
 
 impl Limits {
     fn of(qos: &QosOptions) -> Self {
+        let QosOptions { limits, burst_ms } = qos;
         let [iops, read_iops, write_iops, bandwidth, read_bandwidth, write_bandwidth] =
-            LimitKind::ALL.map(|kind| qos.limits.get(&kind).copied().unwrap_or(0));
-        Self { iops, read_iops, write_iops, bandwidth, read_bandwidth, write_bandwidth, burst_ms: qos.burst_ms }
+            LimitKind::ALL.map(|kind| limits.get(&kind).copied().unwrap_or(0));
+        Self { iops, read_iops, write_iops, bandwidth, read_bandwidth, write_bandwidth, burst_ms: *burst_ms }
     }
 }
 
