@@ -65,6 +65,7 @@ impl Blobs {
 
     /// Reads adjacent blobs of one pack with one request. Damage to one blob does not affect the others.
     async fn read_run(&self, run: Vec<Pointer>) -> Result<Vec<Result<Bytes, Error>>, Error> {
+        assert!(run.is_sorted_by(Pointer::precedes), "the blobs of a run must be adjacent");
         let len = run.iter().map(|pointer| u64::from(pointer.len)).sum();
         let (path, sealed) = self.fetch(run[0], len).await?;
         let keys = self.repository.keys.clone();

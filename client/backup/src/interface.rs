@@ -25,6 +25,16 @@ pub trait Source: Send + Sync {
     -> Reply<'a, Option<Vec<Range<u64>>>>;
 }
 
+/// Refuses a short or long answer, which padding would turn into wrong data.
+pub(crate) async fn read_exactly(source: &dyn Source, bytes: Range<u64>) -> Result<Bytes, Error> {
+    let len = (bytes.end - bytes.start) as usize;
+    let data = source.read(bytes.start, len).await?;
+    if data.len() != len {
+        return Err(Error::permanent(format!("the volume returned {} bytes instead of {len}", data.len())));
+    }
+    Ok(data)
+}
+
 /// The volume or file that a restore writes. Several requests are in flight, and they never overlap.
 pub trait Destination: Send + Sync {
     /// Writes one segment, or less at the volume's end.

@@ -7,6 +7,7 @@ use futures::{FutureExt, StreamExt, future, stream};
 use crate::Reply;
 use crate::format::keys::BlobId;
 use crate::format::page::Pointer;
+use crate::interface::read_exactly;
 use crate::tree::Leaves;
 use crate::{Destination, Error, PARALLEL_REQUESTS, Progress, Reader, Source, compute, is_zero};
 
@@ -77,6 +78,7 @@ impl Reader {
             progress.start(from.min(size), size);
             while next < end {
                 let (leaf_end, changes) = self.next_changes(base, next..end).await?;
+                assert!(changes.iter().all(|(at, _)| (next..leaf_end).contains(at)), "a change lies outside its leaf");
                 next = leaf_end;
                 let writes = stream::iter(runs(changes));
                 let mut writes =
@@ -140,7 +142,7 @@ impl Reader {
     /// The id of a segment of `source`; `None` for zeroes.
     async fn hash(&self, source: &dyn Source, segment: u64) -> Result<Option<BlobId>, Error> {
         let bytes = self.bytes(segment..segment + 1);
-        let mut data = Vec::from(source.read(bytes.start, (bytes.end - bytes.start) as usize).await?);
+        let mut data = Vec::from(read_exactly(source, bytes).await?);
         data.resize(self.segment_bytes() as usize, 0);
         let keys = self.blobs.repository.keys.clone();
         compute(move || (!is_zero(&data)).then(|| keys.blob_id(&data))).await
@@ -153,6 +155,7 @@ impl Reader {
         }
         let stored_bytes = run.blobs.iter().map(|blob| u64::from(blob.len)).sum();
         let segments = self.blobs.segments(run.blobs).await?;
+        assert_eq!(segments.len() as u64, run.segments.end - run.segments.start, "each segment has one blob");
         progress.transfer(stored_bytes);
         let mut writes = Vec::new();
         for (segment, data) in run.segments.clone().zip(segments) {

@@ -55,6 +55,7 @@ impl<'a> Tree<'a> {
     }
 
     pub async fn get(self, segment: u64) -> Result<Option<Pointer>, Error> {
+        assert!(segment < self.fanout().pow(ROOT_LEVEL + 1), "a segment beyond the tree would wrap around");
         let mut pointer = self.root;
         for level in (0..=ROOT_LEVEL).rev() {
             pointer = self.blobs.page(pointer).await?.get(segment / self.fanout().pow(level) % self.fanout());

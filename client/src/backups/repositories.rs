@@ -2,11 +2,13 @@
 //! credentials. They arrive through the local socket, never from the cluster (B7).
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use client_backup::{Access, Error, Key, Location, Repository};
+use proto::cluster::Refusal;
 use proto::convert::check_name;
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
@@ -119,17 +121,60 @@ impl Repositories {
     }
 }
 
+/// Why a gateway has not added a repository.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AddError {
+    // Try again later.
+    #[error("the gateway has not reached the cluster yet")]
+    Starting,
+    #[error("{0} does not answer; next: check the endpoint and the network")]
+    Timeout(Location),
+
+    // Correct the request.
+    #[error("the repository's name is invalid")]
+    InvalidName,
+    #[error("{0}")]
+    Refused(Refusal),
+    #[error("the repository has another key than before; next: remove it, and add it again")]
+    OtherKey,
+    #[error(transparent)]
+    Repository(#[from] Error),
+
+    // Correct the host.
+    #[error(
+        "{cause}; next: let the gateway's user write to {location}; the packaged unit also needs \
+         `ReadWritePaths={location}` (`systemctl edit md99-gateway`)"
+    )]
+    NotWritable { cause: String, location: Location },
+    #[error("{0} holds no repository on this host; next: mount the shared directory here")]
+    NotMounted(Location),
+    #[error("cannot write {}: {error}", path.display())]
+    Settings { path: PathBuf, error: io::Error },
+}
+
+impl AddError {
+    fn of_opening(error: Error, location: Location) -> Self {
+        match (error, &location) {
+            (Error::Denied(cause) | Error::Unavailable(cause), Location::Directory(_)) => {
+                Self::NotWritable { cause, location }
+            }
+            (Error::NoRepository(_), Location::Directory(_)) => Self::NotMounted(location),
+            (error, _) => Self::Repository(error),
+        }
+    }
+}
+
 /// Creates or opens a repository, and then stores its settings. Returns the id of its key.
 pub(crate) async fn add_repository(
     host: &BackupHost,
     name: &str,
     settings: &RepositorySettings,
-) -> Result<Option<String>, String> {
+) -> Result<Option<String>, AddError> {
     forbid_core_dumps();
-    let path = host.repositories.path(name).ok_or("the repository's name is invalid")?;
-    let view = host.views.get().ok_or("the gateway has not reached the cluster yet")?.borrow();
-    view.backups.check_repository(name, &settings.location).map_err(|refusal| refusal.to_string())?;
-    let (location, key) = settings.parse().map_err(|error| error.to_string())?;
+    let path = host.repositories.path(name).ok_or(AddError::InvalidName)?;
+    let view = host.views.get().ok_or(AddError::Starting)?.borrow();
+    view.backups.check_repository(name, &settings.location).map_err(AddError::Refused)?;
+    let (location, key) = settings.parse()?;
     let known = view.backups.repositories.get(name);
     let opening = async {
         match known {
@@ -138,30 +183,14 @@ pub(crate) async fn add_repository(
             None => Repository::create(&location, &settings.access, key.as_ref()).await,
         }
     };
-    let opened = tokio::time::timeout(ADD_TIMEOUT, opening).await;
-    let opened = opened.map_err(|_| format!("{location} does not answer; next: check the endpoint and the network"))?;
-    let key_id = opened.map_err(|error| with_advice(&error, &location))?.key_id();
+    let opened = tokio::time::timeout(ADD_TIMEOUT, opening).await.map_err(|_| AddError::Timeout(location.clone()))?;
+    let key_id = opened.map_err(|error| AddError::of_opening(error, location))?.key_id();
     if known.is_some_and(|known| known.key_id != key_id) {
-        return Err("the repository has another key than before; next: remove it, and add it again".into());
+        return Err(AddError::OtherKey);
     }
     let text = Zeroizing::new(serde_json::to_vec(settings).expect("plain values"));
-    let write = move || {
-        proto::file::replace(&path, &text, 0o600).map_err(|error| format!("cannot write {}: {error}", path.display()))
-    };
-    spawn_blocking(write).await.map_err(|error| error.to_string())??;
+    let write = move || proto::file::replace(&path, &text, 0o600).map_err(|error| AddError::Settings { path, error });
+    spawn_blocking(write).await.map_err(Error::transient)??;
     host.repository_asked.send_replace(());
     Ok(key_id)
-}
-
-fn with_advice(error: &Error, location: &Location) -> String {
-    match (error, location) {
-        (Error::Denied(cause) | Error::Unavailable(cause), Location::Directory(_)) => format!(
-            "{cause}; next: let the gateway's user write to {location}; the packaged unit also needs \
-             `ReadWritePaths={location}` (`systemctl edit md99-gateway`)"
-        ),
-        (Error::NoRepository(_), Location::Directory(_)) => {
-            format!("{location} holds no repository on this host; next: mount the shared directory here")
-        }
-        _ => error.to_string(),
-    }
 }

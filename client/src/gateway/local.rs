@@ -186,7 +186,7 @@ async fn serve(shared: Arc<Shared>, mut stream: UnixStream) -> io::Result<()> {
         Request::Lock { name, force, forget } => (name, lock(&shared, name, *force, *forget).await),
         Request::AddRepository { name, settings } => {
             let added = Box::pin(backups::add_repository(&shared.backups, name, settings)).await;
-            (name, added.map(|key_id| repository_key = key_id))
+            (name, added.map(|key_id| repository_key = key_id).map_err(|error| error.to_string()))
         }
     };
     let (recorded, unlocked) = shared.keys.state(name);

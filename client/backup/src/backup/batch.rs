@@ -13,6 +13,7 @@ use crate::blobs::Blobs;
 use crate::format::keys::BlobId;
 use crate::format::pack::{Compressed, PackId};
 use crate::format::page::Pointer;
+use crate::interface::read_exactly;
 use crate::tree::Tree;
 use crate::{Error, Progress, Source, compute, is_zero};
 
@@ -118,6 +119,7 @@ impl Copier<'_> {
         let mut reads = stream::iter(pieces).map(|piece| self.read(piece, known).boxed()).buffered(PARALLEL_READS);
         while let Some(read) = reads.next().await {
             let (segments, contents) = read?;
+            assert_eq!(contents.len() as u64, segments.end - segments.start, "a segment would keep its old pointer");
             let bytes = self.bytes(&segments);
             for (segment, content) in segments.zip(contents) {
                 let pointer = match content {
@@ -150,11 +152,8 @@ impl Copier<'_> {
 
     async fn read(&self, segments: Range<u64>, known: &Known) -> Result<(Range<u64>, Vec<Content>), Error> {
         let (bytes, segment_bytes) = (self.bytes(&segments), self.segment_bytes() as usize);
-        let len = (bytes.end - bytes.start) as usize;
-        let mut data = self.source.read(bytes.start, len).await?;
-        if data.len() != len {
-            return Err(Error::permanent(format!("the snapshot returned {} bytes instead of {len}", data.len())));
-        }
+        let mut data = read_exactly(self.source, bytes).await?;
+        let len = data.len();
         if !len.is_multiple_of(segment_bytes) {
             let mut padded = Vec::from(data);
             padded.resize(len.next_multiple_of(segment_bytes), 0);
@@ -186,9 +185,11 @@ impl Copier<'_> {
             Err(error) if error.is_damage() => None,
             found => found?.filter(|pointer| pointer.id == *id && !self.damaged.contains(&pointer.pack)),
         };
-        Ok(match (found, self.adopter) {
+        let found = match (found, self.adopter) {
             (Some(pointer), Some(adopter)) => adopter.adopt(pointer).await,
             _ => found,
-        })
+        };
+        assert!(found.is_none_or(|pointer| pointer.id == *id), "a reused blob must have the segment's contents");
+        Ok(found)
     }
 }

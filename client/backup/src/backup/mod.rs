@@ -157,6 +157,7 @@ impl<'a> Job<'a> {
         }
         self.progress.reach(sizes.iter().sum());
 
+        assert!(self.saved.is_some(), "only a saved checkpoint is published (B2)");
         let (repository, marker) = (&self.blobs.repository, self.state.marker);
         let listing = repository.list().await?;
         marker.volumes.iter().try_for_each(|volume| listing.check_primary(volume))?;
@@ -176,6 +177,9 @@ impl<'a> Job<'a> {
         batch: Vec<Range<u64>>,
         next: Option<u64>,
     ) -> Result<(), Error> {
+        let ahead = self.state.segment..next.unwrap_or(u64::MAX);
+        let is_ahead = |range: &Range<u64>| ahead.start <= range.start && range.end <= ahead.end;
+        assert!(batch.iter().all(is_ahead), "a batch must lie between its two checkpoints (B2)");
         let (mut packer, uploads) = Packer::new(self.blobs, self.request.id, self.progress);
         let state = &mut self.state;
         let fill = async move {
@@ -215,6 +219,10 @@ async fn resume(request: &BackupRequest, blobs: &Blobs, saved: &str) -> Result<C
     let volumes = request.volumes.len();
     if !same || state.marker.id != request.id || state.parents.len() != volumes || state.marker.roots.len() != volumes {
         return Err(Error::Invalid("the job's checkpoint belongs to other snapshots; start a new backup".into()));
+    }
+    let segments = |volume: &VolumeRecord| volume.spec.size.div_ceil(blobs.repository.geometry.segment_bytes);
+    if state.volume > volumes || state.segment > state.marker.volumes.get(state.volume).map_or(0, segments) {
+        return Err(blobs.damaged(&pointer, "a checkpoint lies beyond its volumes"));
     }
     Ok(state)
 }

@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 use crate::blobs::Blobs;
 use crate::format::keys::BlobId;
 use crate::format::names::Name;
-use crate::format::pack::{Compressed, PackBuilder, PackId};
+use crate::format::pack::{Compressed, MAX_PACK_BYTES, PackBuilder, PackId};
 use crate::format::page::{Page, Pointer};
 use crate::tree::ROOT_LEVEL;
 use crate::{BackupId, Error, Progress, Reply};
@@ -76,7 +76,9 @@ impl<'a> Packer<'a> {
 
     async fn upload(&mut self) -> Result<(), Error> {
         let Some(pack) = self.open.take() else { return Ok(()) };
-        self.full.send(pack.finish()).await.map_err(|_| Error::transient("the upload has stopped"))
+        let (id, bytes) = pack.finish();
+        assert!(bytes.len() as u64 <= MAX_PACK_BYTES, "a copy of a larger pack would be truncated");
+        self.full.send((id, bytes)).await.map_err(|_| Error::transient("the upload has stopped"))
     }
 
     pub async fn finish(mut self) -> Result<(), Error> {
@@ -85,6 +87,9 @@ impl<'a> Packer<'a> {
 
     /// Applies ascending edits to a tree whose pages are durable. Returns the new root.
     pub async fn edit_tree(&mut self, root: Option<Pointer>, edits: &[Edit]) -> Result<Option<Pointer>, Error> {
+        let segments = self.blobs.repository.geometry.fanout.pow(ROOT_LEVEL + 1);
+        assert!(edits.is_sorted_by(|a, b| a.0 < b.0), "edits of one page must be adjacent and distinct");
+        assert!(edits.last().is_none_or(|last| last.0 < segments), "an edit beyond the tree would wrap around");
         self.edit_page(root, ROOT_LEVEL, edits).await
     }
 

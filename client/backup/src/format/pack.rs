@@ -75,6 +75,7 @@ impl Compressed {
         thread_local! {
             static CONTEXT: RefCell<zstd::zstd_safe::CCtx<'static>> = RefCell::default();
         }
+        assert!(plaintext.len() <= MAX_BLOB_BYTES, "readers refuse a longer blob");
         let mut bytes = vec![0; 1 + plaintext.len() + TAG_BYTES];
         // Data that does not fit into its own length is stored as it is.
         let room = &mut bytes[1..=plaintext.len()];
@@ -135,6 +136,7 @@ impl PackBuilder {
     }
 
     pub fn add(&mut self, id: BlobId, Compressed(mut blob): Compressed) -> Pointer {
+        assert!(self.blobs() < MAX_SLOTS, "readers refuse a pointer to a later slot");
         let (slot, offset) = (self.blobs() as u16, self.bytes.len() as u32);
         self.cipher.seal(slot, &mut blob);
         self.append(slot, &blob);

@@ -1,13 +1,15 @@
 //! One scenario per rule of the format, with a small geometry in memory.
 
+use std::ops::Range;
 use std::pin::pin;
 use std::sync::Mutex;
 
+use bytes::Bytes;
 use uuid::Uuid;
 
 use super::support::{CLUSTER, Cluster, Disk, MAX_POLLS, Random, id, noise, poll, run};
 use super::{Fault, assert_detected};
-use crate::{Base, Error, Progress};
+use crate::{Base, Error, Progress, Reply, Source, VolumeRecord};
 
 /// Four batches, and a partial last segment.
 const SIZE: usize = 100 * 256 + 17;
@@ -156,6 +158,25 @@ fn restore_onto_an_earlier_backup_writes_only_the_difference() {
     run(reader.restore(Base::Backup(&base), 0, &disk, &progress)).unwrap();
     assert!(disk.0.into_inner().unwrap() == new);
     assert!(progress.transferred_bytes() < 3 * 256);
+}
+
+#[test]
+fn short_read_of_the_destination_is_refused() {
+    struct Short;
+    impl Source for Short {
+        fn read(&self, _: u64, _: usize) -> Reply<'_, Bytes> {
+            Box::pin(async { Ok(Bytes::new()) })
+        }
+
+        fn changes<'a>(&'a self, _: Option<&'a VolumeRecord>, _: Range<u64>) -> Reply<'a, Option<Vec<Range<u64>>>> {
+            Box::pin(async { Ok(None) })
+        }
+    }
+    let (mut cluster, _) = Cluster::in_memory();
+    run(cluster.backup(&[0; 256]));
+    let (reader, disk) = (run(cluster.reader(0)).unwrap(), Disk(Mutex::new(vec![1; 256])));
+    let restored = run(reader.restore(Base::Unknown(&Short), 0, &disk, &Progress::default()));
+    assert!(matches!(restored, Err(Error::Caller { transient: false, .. })), "{restored:?}");
 }
 
 #[test]
