@@ -87,10 +87,9 @@ pub(crate) const GROUPS: &[Group] = &[
             "verify-backup",
             "delete-backup",
             "prune-repository",
-            "list-jobs",
-            "cancel-job",
         ],
     },
+    Group { title: "Watch and stop long work", commands: &["list-jobs", "cancel-job"] },
     Group {
         title: "Keep a standby in another cluster",
         commands: &["follow-volume", "demote-volume", "promote-volume"],

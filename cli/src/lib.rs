@@ -135,6 +135,8 @@ enum Command {
     Snapshots(commands::snapshots::Verb),
     #[command(flatten)]
     Backups(commands::backups::Verb),
+    #[command(flatten)]
+    Jobs(commands::jobs::Verb),
     /// Compare all replicas of a volume block by block; exit 1 if they differ
     VerifyVolume(commands::verify::VerifyArgs),
     /// Rehearse failures under a verifying load, and report what each does to I/O
@@ -258,6 +260,7 @@ fn run(config: Option<&Path>, verb: Command) -> LocalBoxFuture<'_, Outcome> {
         Command::Image(verb) => Box::pin(commands::image::run(config, verb)),
         Command::Snapshots(verb) => Box::pin(commands::snapshots::run(config, verb)),
         Command::Backups(verb) => Box::pin(commands::backups::run(config, verb)),
+        Command::Jobs(verb) => Box::pin(commands::jobs::run(config, verb)),
         Command::VerifyVolume(args) => Box::pin(commands::verify::verify(config, args)),
         Command::Drill(args) => Box::pin(commands::drill::run(config, *args)),
         Command::Bench(args) => cli_tools::run_bench(config, *args),

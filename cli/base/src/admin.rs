@@ -75,5 +75,11 @@ impl Estimator for SchedulerEstimator {
 
 fn remaining(parts: &[Progress], count: usize) -> Remaining {
     let progress = Progress::of_parts(parts, count);
-    Remaining { replicas: progress.replicas_left, done: progress.done, summary: progress_words(&progress) }
+    Remaining {
+        replicas: progress.replicas_left,
+        done: progress.done,
+        eta_ms: progress.eta_ms,
+        is_waiting: progress.waits.is_some(),
+        summary: progress_words(&progress),
+    }
 }

@@ -1,15 +1,14 @@
-//! `cluster backup-volume`, `verify-backup`, `delete-backup`, `prune-repository`, `list-jobs` and `cancel-job`.
+//! `cluster backup-volume`, `verify-backup`, `delete-backup` and `prune-repository`.
 
 use clap::Args;
 use client::admin::{Admin, BackupName, BackupVolumes};
-use proto::cluster::{BackupJob, JobWork, short_id};
+use proto::cluster::{BackupJob, short_id};
 use proto::id::ClusterId;
 use proto::text::printable;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
 use crate::failure::{ErrorKind, Outcome};
-use crate::status::backups::job_words;
 use crate::{render, size};
 
 #[derive(Debug, Args)]
@@ -72,19 +71,6 @@ pub(crate) struct PruneArgs {
     yes: bool,
     #[command(flatten)]
     job: JobArgs,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct ListArgs {
-    /// Print JSON
-    #[arg(long)]
-    json: bool,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct CancelArgs {
-    /// The job's id, or its first digits
-    job: String,
 }
 
 /// Reports a job that has started, and waits for its end unless `no_wait` is set. `result` has the command's own keys.
@@ -174,53 +160,6 @@ pub(super) async fn prune(admin: &Admin, args: PruneArgs) -> Outcome {
     let id = admin.prune_repository(name, cluster, args.job.limit).await?;
     if let Some(job) = watch(admin, id, args.job.no_wait, json!({"repository": name})).await? {
         render::line(format!("repository {name} is pruned; {} freed", size::show(job.progress.transferred_bytes)));
-    }
-    Ok(())
-}
-
-pub(super) async fn list(admin: &Admin, args: ListArgs) -> Outcome {
-    let status = admin.read_status(true).await?;
-    let (view, jobs) = (&status.view, &status.view.backups.jobs);
-    if args.json {
-        let entry = |job: &BackupJob| {
-            json!({
-                "id": short_id(job.id),
-                "kind": job.work.kind(),
-                "title": view.job_title(job),
-                "repository": job.repository,
-                "state": job.state,
-                "gateway": job.gateway,
-                "limit": job.limit,
-                "total_bytes": job.progress.total_bytes,
-                "done_bytes": job.progress.done_bytes,
-                "transferred_bytes": job.progress.transferred_bytes,
-                "failure": job.failure.as_ref().map(|failure| &failure.message),
-                "warning": job.warning,
-                "created_unix_ms": job.created_unix_ms,
-                "updated_unix_ms": job.updated_unix_ms,
-            })
-        };
-        render::json(&json!({"stale": status.stale, "jobs": jobs.iter().map(entry).collect::<Vec<_>>()}));
-        return Ok(());
-    }
-    render::warn_stale(status.stale);
-    let rows = jobs.iter().map(|job| {
-        let started = format!("{} ago", render::ago(status.now_unix_ms, job.created_unix_ms));
-        [short_id(job.id), view.job_title(job), job.state.word().to_owned(), started, job_words(&status, job)]
-    });
-    render::line(render::table(["JOB", "WORK", "STATE", "STARTED", "PROGRESS"], rows));
-    Ok(())
-}
-
-pub(super) async fn cancel(admin: &Admin, args: CancelArgs) -> Outcome {
-    let job = admin.cancel_job(&args.job).await?;
-    let id = short_id(job.id);
-    render::result(&json!({"job": id, "state": "cancelled"}));
-    render::line(format!("job {id} is cancelled"));
-    match job.work {
-        JobWork::Restore { .. } => render::aside("its volume is incomplete; `cluster delete-volume` removes it"),
-        JobWork::Follow { .. } => render::aside("its standbys are not updated until the next `cluster follow-volume`"),
-        _ => {}
     }
     Ok(())
 }

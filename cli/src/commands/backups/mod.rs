@@ -34,10 +34,6 @@ pub(crate) enum Verb {
     DeleteBackup(jobs::DeleteArgs),
     /// Free the space of deleted backups and abandoned jobs
     PruneRepository(jobs::PruneArgs),
-    /// List the running and recent jobs on repositories
-    ListJobs(jobs::ListArgs),
-    /// Stop a job on a repository
-    CancelJob(jobs::CancelArgs),
     /// Keep a standby volume equal to the newest backup of another cluster's volume
     FollowVolume(standby::FollowArgs),
     /// Close a volume, publish its final backup, and make it a standby
@@ -58,8 +54,6 @@ pub(crate) async fn run(config: Option<&Path>, verb: Verb) -> Outcome {
         Verb::VerifyBackup(args) => jobs::verify(&cluster()?.admin(), args).await,
         Verb::DeleteBackup(args) => jobs::delete(&cluster()?.admin(), args).await,
         Verb::PruneRepository(args) => jobs::prune(&cluster()?.admin(), args).await,
-        Verb::ListJobs(args) => jobs::list(&cluster()?.admin(), args).await,
-        Verb::CancelJob(args) => jobs::cancel(&cluster()?.admin(), args).await,
         Verb::FollowVolume(args) => standby::follow(&cluster()?.admin(), args).await,
         Verb::DemoteVolume(args) => standby::demote(&cluster()?.admin(), args).await,
         Verb::PromoteVolume(args) => standby::promote(&cluster()?.admin(), args).await,

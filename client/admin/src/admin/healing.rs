@@ -59,6 +59,10 @@ pub struct Remaining {
     pub replicas: usize,
     /// The completed part of the work, from 0 to 1.
     pub done: f64,
+    /// The estimated time left, if it is known.
+    pub eta_ms: Option<u64>,
+    /// Something is in the way of all of the work.
+    pub is_waiting: bool,
     /// The progress in words, with the time left or the obstacle.
     pub summary: String,
 }

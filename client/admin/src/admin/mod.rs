@@ -13,6 +13,7 @@
 //! | `repeat` | creation that succeeds if the object already exists |
 //! | `snapshots` | snapshots, clones, rollback and schedules |
 //! | `backups` | repositories, backups, restores and standbys |
+//! | `jobs` | lists and cancels long-running work of every kind |
 //! | `healing`, `membership`, `pools`, `security`, `api_tokens`, `upgrade` | operations on the cluster |
 
 mod access;
@@ -24,6 +25,7 @@ mod event;
 mod exports;
 pub mod gateways;
 mod healing;
+mod jobs;
 mod keys;
 mod membership;
 mod pools;
@@ -63,6 +65,7 @@ pub use self::error::{Error, ErrorKind, Result};
 pub use self::event::{Event, Step, Warning};
 pub use self::exports::ExportVolume;
 pub use self::healing::{Estimator, JobRequest, Jobs, Remaining};
+pub use self::jobs::{IfEnded, JobId, ListedJob, job_obstacle, job_words, restore_words};
 pub use self::keys::{free_key_slot, remaining_key_slots};
 pub use self::membership::{Loss, MirrorLoss, RemoveNode, damaged_volumes, losses, removable_member};
 pub use self::pools::{AddPool, AddedPool};

@@ -47,7 +47,7 @@ fn tank() -> VolumeInfo {
 }
 
 /// Four nodes, the volume `tank`, and running gateways, each given by its name, its host and the host of its portal.
-fn cluster(gateways: &[(&str, &str, &str)]) -> ClusterStatus {
+pub(super) fn cluster(gateways: &[(&str, &str, &str)]) -> ClusterStatus {
     let member = |id| Member {
         id: NodeId(id),
         name: format!("node-{id}"),

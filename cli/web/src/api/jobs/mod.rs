@@ -4,13 +4,14 @@ mod view;
 
 use axum::Json;
 use axum::http::StatusCode;
-use client::admin::{Admin, JobRequest};
+pub(super) use client::admin::JobId;
+use client::admin::{Admin, IfEnded, JobRequest};
 use proto::cluster::ApiRole;
 use serde::Deserialize;
 use utoipa::ToSchema;
 use utoipa_axum::routes;
 
-pub(super) use self::view::{Job, JobId};
+pub(super) use self::view::Job;
 use super::caller::{Caller, ClusterCaller};
 use super::input::{Body, Path, Query};
 use super::page::{Paging, page};
@@ -90,16 +91,7 @@ async fn get_job(caller: Caller, Path(text): Path<String>) -> Answer<Json<Job>> 
     responses((status = 204, description = "The job is not running")))]
 async fn cancel_job(ClusterCaller(admin): ClusterCaller, Path(text): Path<String>) -> Answer<StatusCode> {
     let id = JobId::parse(&text).ok_or_else(|| missing(&text))?;
-    if let JobId::Repository(id) = &id {
-        if client::admin::find_job(&admin.status().await?.view, id)?.state.is_active() {
-            admin.cancel_job(id).await?;
-        }
-        return Ok(StatusCode::NO_CONTENT);
-    }
-    let Some(request) = id.request() else {
-        return Err(Problem::new(Code::WrongState, format!("job {text} cannot be cancelled")).next("wait for its end"));
-    };
-    admin.cancel_jobs(request).await?;
+    admin.cancel_listed_job(&id, IfEnded::Succeed).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -1,0 +1,93 @@
+//! The one view of the cluster's long-running work, and its cancellation.
+//!
+//! | Part | Job |
+//! |---|---|
+//! | `id` | names a job by its subject, and finds the jobs in a status answer |
+//! | `view` | a job's state and progress |
+//! | `repository` | the progress of work on a backup repository, in words |
+
+mod id;
+mod repository;
+mod view;
+
+#[cfg(test)]
+mod tests;
+
+use proto::cluster::{BackupJob, ClusterStatus, ObjectKind, Refusal};
+use proto::text::printable;
+
+pub use self::id::JobId;
+pub use self::repository::{job_obstacle, job_words, restore_words};
+pub use self::view::ListedJob;
+use super::{Admin, Error, ErrorKind, JobRequest, Operation, Result, find_job};
+
+/// What a cancellation does if its job is not running.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IfEnded {
+    Refuse,
+    /// The request can be repeated.
+    Succeed,
+}
+
+impl Admin {
+    /// Cancels a job of any kind. Replicas that have moved stay where they are. Returns the record of a job on a repository
+    /// that this call has ended.
+    pub fn cancel_listed_job<'a>(&'a self, id: &'a JobId, if_ended: IfEnded) -> Operation<'a, Option<BackupJob>> {
+        Box::pin(async move {
+            match plan(&self.status().await?, id, if_ended)? {
+                Cancellation::Nothing => Ok(None),
+                Cancellation::Repository(id) => self.cancel_job(&id).await.map(Some),
+                Cancellation::Scheduler(request) => self.cancel_jobs(request).await.map(|_| None),
+            }
+        })
+    }
+}
+
+/// The request that cancels a job.
+#[derive(Debug, PartialEq, Eq)]
+enum Cancellation {
+    Nothing,
+    Repository(String),
+    Scheduler(JobRequest),
+}
+
+fn plan(status: &ClusterStatus, id: &JobId, if_ended: IfEnded) -> Result<Cancellation> {
+    let refused = |next: String| Err(ErrorKind::WrongState.error(format!("job {id} cannot be cancelled")).next(next));
+    let request = match id.clone() {
+        JobId::Repository(id) => {
+            // The members refuse to cancel a job that has ended, and say how it ended.
+            if if_ended == IfEnded::Succeed && !find_job(&status.view, &id)?.state.is_active() {
+                return Ok(Cancellation::Nothing);
+            }
+            return Ok(Cancellation::Repository(id));
+        }
+        _ if if_ended == IfEnded::Refuse && !JobId::all(status).contains(id) => {
+            let shown = format!("{:.160}", printable(&id.to_string()));
+            return Err(Error::from(&Refusal::not_found(ObjectKind::Job, shown)));
+        }
+        JobId::Drain { node, pool: None } => JobRequest::DrainNode { node },
+        JobId::Drain { node, pool: Some(pool) } => JobRequest::DrainPool { node, pool },
+        JobId::Rebalance => JobRequest::Rebalance,
+        JobId::Move(volume) => JobRequest::MoveReplicas { volume, from: None, to: None, mirror: None },
+        JobId::Replicas(volume) => {
+            return refused(format!(
+                "wait for its end, or set another count with `cluster set-volume {volume} --replicas N`"
+            ));
+        }
+        JobId::Flatten(volume) => {
+            return refused(format!("wait for its end, or discard the volume with `cluster delete-volume {volume}`"));
+        }
+        JobId::Import(name) => {
+            return refused(match status.view.volume_named(&name).and_then(|volume| volume.borrower()) {
+                Some(client) => format!("interrupt `cluster import-image`, which runs as {client}"),
+                None => view::after_unfinished_import(&name),
+            });
+        }
+        JobId::EnableTls => {
+            return refused(
+                "a cluster never returns to plaintext; finish the switch with `cluster enable-tls`".to_owned(),
+            );
+        }
+    };
+    Ok(Cancellation::Scheduler(request))
+}

@@ -1,0 +1,52 @@
+//! The progress of work on a backup repository, in words.
+
+use proto::cluster::{BackupJob, ClusterStatus, JobState, JobWork, VolumeInfo, short_id};
+use proto::size;
+use proto::text::printable;
+
+use crate::admin::state;
+
+fn percent(done_bytes: u64, total_bytes: u64) -> String {
+    let percent = u128::from(done_bytes) * 100 / u128::from(total_bytes.max(1));
+    format!("{}% of {}", percent.min(100), size::show(total_bytes))
+}
+
+/// Why an active job makes no progress, unless it only waits for its turn.
+pub fn job_obstacle(status: &ClusterStatus, job: &BackupJob) -> Option<String> {
+    let gateways = &status.view.backups.repositories.get(&job.repository)?.gateways;
+    let awaits_gateways = status.leader_since_unix_ms.is_some() && state::is_new(status);
+    if !status.stale && !awaits_gateways && !gateways.iter().any(|name| state::is_up(status, name)) {
+        return Some(format!("no gateway that has repository {} is up", job.repository));
+    }
+    job.failure.as_ref().map(|failure| printable(&failure.message))
+}
+
+/// A job's progress or result in words.
+pub fn job_words(status: &ClusterStatus, job: &BackupJob) -> String {
+    let (backups, progress) = (&status.view.backups, job.progress);
+    let verb = if matches!(job.work, JobWork::Prune { .. }) { "freed" } else { "transferred" };
+    let moved = format!("{} {verb}", size::show(progress.transferred_bytes));
+    let standby = job.work.targets().first().and_then(|volume| backups.standby_of(*volume));
+    match (job.state, job_obstacle(status, job), backups.predecessor(job)) {
+        (JobState::Done, ..) => job.warning.iter().fold(moved, |text, it| format!("{text}; {}", printable(it))),
+        (JobState::Failed, ..) => job.failure.as_ref().map(|it| printable(&it.message)).unwrap_or_default(),
+        (JobState::Cancelled, ..) => "it was cancelled".to_owned(),
+        (_, Some(cause), _) => format!("retrying: {cause}"),
+        (_, _, Some(earlier)) => format!("waiting for job {}", short_id(earlier.id)),
+        (JobState::Waiting, ..) => "waiting for its turn".to_owned(),
+        _ if standby.is_some_and(|standby| standby.target().is_none()) => "waiting for the next backup".to_owned(),
+        _ if progress.total_bytes == 0 => "starting".to_owned(),
+        _ => format!("{}; {moved}", percent(progress.done_bytes, progress.total_bytes)),
+    }
+}
+
+/// The progress of the volume's restore in words, if one is running.
+pub fn restore_words(status: &ClusterStatus, volume: &VolumeInfo) -> Option<String> {
+    if let Some((restore, origin)) = volume.snapshots.restore.as_ref().zip(volume.snapshots.origin) {
+        let (backup, done) = (&restore.backup, percent(restore.done_bytes, origin.size));
+        return Some(format!("live restore from {}/{} ({done})", backup.repository, backup.name));
+    }
+    let job = status.view.backups.restore_of(volume.id)?;
+    let done = percent(job.progress.done_bytes, volume.size);
+    Some(format!("restore from {}/{} ({done})", job.repository, job.work.backup()?.name))
+}
