@@ -36,6 +36,7 @@ fn show(shown: &mut Option<render::Progress>, event: Event) {
         }
         Event::ProgressEnded => *shown = None,
         Event::Warning(warning) => render::aside(format!("warning: {warning}")),
+        Event::Notice(notice) => render::aside(notice),
         Event::Difference(difference) => render::line(difference),
     }
 }

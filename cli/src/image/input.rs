@@ -2,12 +2,12 @@
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Read, Seek, SeekFrom};
-use std::ops::Range;
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::Path;
 
 use bytes::Bytes;
+use client::admin::{ImageSource, Run};
 use client::block::SECTOR;
 use client::crypt::Xts;
 use rustix::io::Errno;
@@ -16,27 +16,6 @@ use super::convert::{Conversion, ExternalFiles};
 use super::format::{self, DiskFormat, LUKS_MAGIC, TRAILER_BYTES};
 use super::{BLOCK, LuksHeader, PIECE_BYTES, runs};
 use crate::failure::{ErrorKind, Failure, Outcome};
-
-/// A part of an image.
-#[derive(Debug)]
-pub enum Run {
-    /// Whole sectors at this offset.
-    Data(u64, Bytes),
-    /// Whole sectors.
-    Zeroes(Range<u64>),
-    /// The image's last bytes, if they do not fill their sector.
-    Tail(u64, Bytes),
-}
-
-impl Run {
-    /// The offset after its last byte.
-    pub fn end(&self) -> u64 {
-        match self {
-            Self::Data(offset, bytes) | Self::Tail(offset, bytes) => offset + bytes.len() as u64,
-            Self::Zeroes(range) => range.end,
-        }
-    }
-}
 
 pub struct Input {
     /// For messages.
@@ -54,6 +33,22 @@ pub struct Input {
     format: Option<DiskFormat>,
     /// A checked image, until [`Self::convert`] has made it raw.
     conversion: Option<Conversion>,
+}
+
+impl ImageSource for Input {
+    type Error = Failure;
+
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn bytes(&self) -> Option<u64> {
+        self.len
+    }
+
+    fn read_runs(self, found: impl FnMut(Run) -> Outcome) -> Outcome<u64> {
+        self.read(found)
+    }
 }
 
 impl Input {

@@ -5,11 +5,9 @@
 //! - `convert`: converts a hypervisor's image with `qemu-img`;
 //! - `output`: writes a raw or LUKS image to a new file or a pipe;
 //! - `luks`: the LUKS1 header;
-//! - `exclusive`: opens a volume while no initiator can use it;
 //! - `signals`: the signals that end a copy.
 
 mod convert;
-mod exclusive;
 mod format;
 mod input;
 mod luks;
@@ -18,14 +16,14 @@ mod signals;
 
 use std::ops::Range;
 
+use client::admin::Step;
 pub use convert::ExternalFiles;
-pub use exclusive::{Exclusive, Written};
-pub use input::{Input, Run};
+pub use input::Input;
 pub use luks::{Luks, LuksArgs, LuksHeader, LuksSecretArgs};
 pub use output::{Destination, Writer};
 pub use signals::Interrupts;
 
-use crate::{render, size};
+use crate::render;
 
 /// Bytes in one read or write.
 pub const PIECE_BYTES: usize = 1 << 20;
@@ -51,25 +49,18 @@ fn describe(name: &str) -> String {
 }
 
 /// Shows how far a copy has got.
-pub struct Meter {
+struct Meter {
     progress: render::Progress,
-    total: Option<u64>,
+    total_bytes: Option<u64>,
 }
 
 impl Meter {
-    pub fn new(volume: &str, total: Option<u64>) -> Self {
-        Self::titled(&describe(volume), total)
+    fn titled(title: &str, total_bytes: Option<u64>) -> Self {
+        Self { progress: render::Progress::new(format!("{title}:")), total_bytes }
     }
 
-    fn titled(title: &str, total: Option<u64>) -> Self {
-        Self { progress: render::Progress::new(format!("{title}:")), total }
-    }
-
-    pub fn at(&mut self, bytes: u64) {
-        self.progress.at(match self.total {
-            Some(total) => format!("{} % of {} copied", bytes.min(total) * 100 / total.max(1), size::show(total)),
-            None => format!("{} copied", size::show(bytes)),
-        });
+    fn at(&mut self, done_bytes: u64) {
+        self.progress.at(Step::Copying { done_bytes, total_bytes: self.total_bytes }.to_string());
     }
 }
 

@@ -1,9 +1,11 @@
 //! The signals that end a copy in an orderly way.
 
+use client::admin::{Interrupt, unless_interrupted};
+use futures::future::BoxFuture;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::daemon::StopSignals;
-use crate::failure::{ErrorKind, Failure, Outcome};
+use crate::failure::{Failure, Outcome};
 
 /// SIGTERM, SIGINT and SIGHUP.
 pub struct Interrupts {
@@ -23,14 +25,18 @@ impl Interrupts {
 
     /// Runs `work` until it ends or a signal arrives.
     pub async fn during<T>(&mut self, work: impl Future<Output = Outcome<T>>) -> Outcome<T> {
+        unless_interrupted(self, work).await
+    }
+}
+
+impl Interrupt for Interrupts {
+    fn next(&mut self) -> BoxFuture<'_, &'static str> {
         let Self { stop, hang_up } = self;
-        let signal = tokio::select! {
-            // The same signal may have ended a pipe's producer, which must not pass for the end of the image.
-            biased;
-            signal = stop.next() => signal,
-            Some(()) = async { hang_up.as_mut()?.recv().await } => "SIGHUP",
-            result = Box::pin(work) => return result,
-        };
-        Err(Failure::new(format!("interrupted by {signal}")).of_kind(ErrorKind::Interrupted))
+        Box::pin(async move {
+            tokio::select! {
+                signal = stop.next() => signal,
+                Some(()) = async { hang_up.as_mut()?.recv().await } => "SIGHUP",
+            }
+        })
     }
 }

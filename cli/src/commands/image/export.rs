@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use super::live;
 use crate::config::Cluster;
 use crate::failure::{ErrorKind, Failure, Outcome};
-use crate::image::{DEPTH, Destination, Exclusive, Interrupts, LuksArgs, PIECE_BYTES, Writer};
+use crate::image::{DEPTH, Destination, Interrupts, LuksArgs, PIECE_BYTES, Writer};
 use crate::keys::{LocalGateways, SecretArgs};
 use crate::render;
 use crate::volume::{find, initiators};
@@ -62,7 +62,7 @@ pub async fn run(config: Option<&Path>, args: ExportArgs) -> Outcome {
     let writer = destination.start(name, volume.size, luks)?;
     let data_bytes = if users.is_empty() {
         let work = async |source: &VolumeHandle| copy(source, volume.size, writer, &destination).await;
-        Exclusive::new(&cluster, &status.view, volume, key).read(work).await?
+        cluster.admin().read_exclusively(&status.view, volume, key, &mut Interrupts::catch()?, work).await?
     } else {
         render::aside(format!("warning: {users} is logged in, so the image may be inconsistent"));
         let work = async |source: &live::Reader| copy(source, volume.size, writer, &destination).await;

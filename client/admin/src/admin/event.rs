@@ -15,6 +15,8 @@ pub enum Event {
     ProgressEnded,
     /// The operation succeeds, but something needs attention.
     Warning(Warning),
+    /// A lasting effect that the operator should know of.
+    Notice(Notice),
     /// A verify or scrub has found a block that differs.
     Difference(Difference),
 }
@@ -34,6 +36,9 @@ pub enum Step {
     InformingReplicas,
     Flattening,
     Transferring { done_bytes: u64, total_bytes: u64, obstacle: Option<String> },
+    Copying { done_bytes: u64, total_bytes: Option<u64> },
+    Reconnecting { awaited: String },
+    RestartingSurvivors,
 }
 
 impl fmt::Display for Step {
@@ -52,6 +57,13 @@ impl fmt::Display for Step {
             Self::MovingReplicas(remaining) => f.write_str(&remaining.summary),
             Self::CompletingSnapshot => write!(f, "waiting for its owner to complete a snapshot"),
             Self::InformingReplicas => write!(f, "waiting for its owner to inform the replicas"),
+            Self::Copying { done_bytes, total_bytes: None } => write!(f, "{} copied", size::show(*done_bytes)),
+            Self::Copying { done_bytes, total_bytes: Some(total) } => {
+                let percent = u128::from(*done_bytes.min(total)) * 100 / u128::from(*total).max(1);
+                write!(f, "{percent} % of {} copied", size::show(*total))
+            }
+            Self::Reconnecting { awaited } => write!(f, "waiting for {awaited}"),
+            Self::RestartingSurvivors => write!(f, "waiting for the survivors to restart"),
             Self::Flattening => write!(f, "copying the blocks of its origin"),
             Self::Transferring { total_bytes: 0, obstacle, .. } => {
                 f.write_str(obstacle.as_deref().unwrap_or("starting"))
@@ -61,6 +73,31 @@ impl fmt::Display for Step {
                 write!(f, "{percent}% of {}", size::show(*total_bytes))?;
                 obstacle.iter().try_for_each(|obstacle| write!(f, "; {obstacle}"))
             }
+        }
+    }
+}
+
+/// A lasting effect of a running operation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Notice {
+    /// Hosts cannot use the volume until the operation ends.
+    Borrowed {
+        volume: String,
+    },
+    CertificateInstalled {
+        daemon: String,
+    },
+    TlsRequired {
+        daemon: String,
+    },
+}
+
+impl fmt::Display for Notice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Borrowed { volume } => write!(f, "volume {volume} is not served until this command ends"),
+            Self::CertificateInstalled { daemon } => write!(f, "{daemon} has a certificate"),
+            Self::TlsRequired { daemon } => write!(f, "{daemon} requires TLS"),
         }
     }
 }
@@ -82,6 +119,14 @@ pub enum Warning {
     SpaceUnknown { volume: String, cause: String },
     /// A forced promotion goes ahead although the repository may have a newer backup.
     PromotedWithoutUpdate { volume: String, cause: String },
+    /// The volume's gateway has not taken it back after an import or an export of its image.
+    NotResumed { volume: String, cause: super::Error },
+    /// The new volume of a failed import could not be deleted.
+    NotRemoved { cause: super::Error },
+    /// A member does not answer, so a recovery goes on without it.
+    NotSurviving { address: String, cause: String },
+    /// A survivor cannot read a pool or a replica.
+    Unreadable { member: String, cause: String },
 }
 
 impl fmt::Display for Warning {
@@ -110,6 +155,10 @@ impl fmt::Display for Warning {
                     "volume {volume} is promoted with the backup that it has, and there may be a newer one: {cause}"
                 )
             }
+            Self::NotResumed { volume, cause } => write!(f, "volume {volume} is not served yet: {cause}"),
+            Self::NotRemoved { cause } => write!(f, "{cause}"),
+            Self::NotSurviving { address, cause } => write!(f, "{address} does not take part: {cause}"),
+            Self::Unreadable { member, cause } => write!(f, "{member}: {cause}"),
             Self::SpaceUnknown { volume, cause } => {
                 write!(f, "cannot measure the snapshots of volume {volume}: {cause}")
             }

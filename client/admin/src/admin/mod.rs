@@ -11,25 +11,30 @@
 //! | [`gateways`] | requests to gateways |
 //! | `volumes`, `exports`, `settings`, `resize`, `rename`, `recover`, `access`, `keys`, `verify` | operations on a volume |
 //! | `repeat` | creation that succeeds if the object already exists |
+//! | `import`, `exclusive` | writes an image to a volume; opens a volume while no initiator can use it |
 //! | `snapshots` | snapshots, clones, rollback and schedules |
 //! | `backups` | repositories, backups, restores and standbys |
 //! | `jobs` | lists and cancels long-running work of every kind |
-//! | `healing`, `membership`, `pools`, `security`, `api_tokens`, `upgrade` | operations on the cluster |
+//! | `healing`, `membership`, `pools`, `security`, `enable_tls`, `api_tokens`, `upgrade`, `recover_cluster` | operations on the cluster |
 
 mod access;
 mod api_tokens;
 mod backups;
 mod choice;
+mod enable_tls;
 mod error;
 mod event;
+mod exclusive;
 mod exports;
 pub mod gateways;
 mod healing;
+mod import;
 mod jobs;
 mod keys;
 mod membership;
 mod pools;
 mod recover;
+mod recover_cluster;
 mod rename;
 mod repeat;
 mod resize;
@@ -61,15 +66,21 @@ pub use self::backups::{
     BackupName, BackupVolumes, FollowVolumes, Following, PromoteVolume, Promoted, RestoreVolume, Restoring, find_job,
 };
 pub use self::choice::{CallerHost, GatewayRequest, PartnerRequest, choose_gateway};
+pub use self::enable_tls::{EnableTls, TlsEnabled};
 pub use self::error::{Error, ErrorKind, Result};
-pub use self::event::{Event, Step, Warning};
+pub use self::event::{Event, Notice, Step, Warning};
+pub use self::exclusive::{Interrupt, unless_interrupted};
 pub use self::exports::ExportVolume;
 pub use self::healing::{Estimator, JobRequest, Jobs, Remaining};
+pub use self::import::{Aftermath, ImageSource, ImportError, ImportImage, ImportTarget, Imported, PlannedImport, Run};
 pub use self::jobs::{IfEnded, JobId, ListedJob, job_obstacle, job_words, restore_words};
 pub use self::keys::{free_key_slot, remaining_key_slots};
 pub use self::membership::{Loss, MirrorLoss, RemoveNode, damaged_volumes, losses, removable_member};
 pub use self::pools::{AddPool, AddedPool};
 pub use self::recover::DataAtRisk;
+pub use self::recover_cluster::{
+    Findings, PlannedRecovery, RecoverCluster, Recovery, RecoveryPlanner, Reseed, Survivor,
+};
 #[doc(hidden)]
 pub use self::repeat::{Ensured, create_unless_found};
 pub use self::resize::{NewSize, Resized};

@@ -90,7 +90,7 @@ fn with_partner(partner: PartnerRequest) -> ExportVolume {
     ExportVolume { gateways: GatewayRequest { partner, ..Default::default() }, ..Default::default() }
 }
 
-fn open(status: &mut ClusterStatus, owner: &str, heard_unix_ms: u64, mirrors: Vec<MirrorReport>) {
+pub(super) fn open(status: &mut ClusterStatus, owner: &str, heard_unix_ms: u64, mirrors: Vec<MirrorReport>) {
     let volume = &mut status.view.volumes[0];
     volume.session.state = SessionState::Open { gateway: owner.into() };
     let report = SessionReport { mirrors, ..Default::default() };
