@@ -156,6 +156,15 @@ async fn moves_survive_restarts_and_follow_the_settings() {
     cluster.ok(&["drain-node", &node, "--cancel"]);
     wait_for("the cancellation", || (replicas(&cluster, VOLUME) == before).then_some(()));
 
+    let drain = format!("drain:{node}");
+    cluster.ok(&["drain-node", &node, "--no-wait"]);
+    wait_for("the new replica", is_copying);
+    assert_eq!(cluster.json(&["list-jobs", "--json"])["jobs"][0]["id"], drain);
+    cluster.ok(&["cancel-job", &drain]);
+    wait_for("the cancellation", || (replicas(&cluster, VOLUME) == before).then_some(()));
+    assert!(!cluster.ok(&["list-jobs"]).contains(&drain));
+    assert!(cluster.fails(&["cancel-job", &drain], 1).contains("list-jobs"));
+
     cluster.ok(&["move-replica", VOLUME, "--from", &node, "--to", &node, "--no-wait"]);
     wait_for("the new replica", is_copying);
     assert_eq!(healing(&cluster)["changes"][0]["from"], format!("{node}/{pool}"));
