@@ -59,27 +59,27 @@ use uuid::Uuid;
 
 use super::bottleneck::Bottlenecks;
 use super::checker::Checker;
+use super::control::rpc::{OPERATOR_TICK, Rpcs};
+use super::control::{Committed, Consensus, Member};
 use super::counters::Counters;
+use super::env::processes::Processes;
+use super::env::timeline::Timeline;
 use super::event::Event;
 use super::faults::Injector;
 use super::gateway::Gateway;
-use super::healing::Moves;
-use super::invariants::SetHistory;
-use super::membership::Churn;
+use super::model::invariants::SetHistory;
+use super::model::volume::Volume;
 use super::net::{Direction, Net, Packet, Party};
 use super::node::{Node, Replicas};
 use super::operator::Operator;
-use super::processes::Processes;
+use super::operator::healing::Moves;
+use super::operator::membership::Churn;
 use super::relay::Relays;
 use super::rng::Rng;
-use super::rpc::{OPERATOR_TICK, Rpcs};
-use super::scsi::Hosts;
 use super::setup::Setup;
 use super::snapshots::Snapshots;
-use super::timeline::Timeline;
-use super::volume::Volume;
-use super::voter::{Committed, Consensus, Member};
 use super::work::Work;
+use super::work::scsi::Hosts;
 
 /// Microseconds in a millisecond.
 pub const MS: u64 = 1000;

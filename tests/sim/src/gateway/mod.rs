@@ -24,11 +24,11 @@ use proto::limits::LEASE_RENEW_MS;
 use self::owner::VolumeTask;
 use self::snapshots::Followed;
 use crate::checker::Checker;
+use crate::control::rpc::{Contact, Purpose, Rpc};
 use crate::event::Event;
 use crate::net::{Direction, Packet, Party};
 use crate::node::{decode_header, show_reply, show_request};
 use crate::pair::UNIT;
-use crate::rpc::{Contact, Purpose, Rpc};
 use crate::snapshots::LinkOwner;
 use crate::world::{MS, World};
 

@@ -19,9 +19,9 @@ use proto::id::VolumeId;
 
 use super::{Gateway, Session, with_software};
 use crate::checker::Checker;
+use crate::control::rpc::Purpose;
 use crate::faults::Fault;
 use crate::net::Party;
-use crate::rpc::Purpose;
 use crate::world::{MS, SECOND, World};
 
 /// A volume that this gateway should serve.

@@ -10,8 +10,8 @@ use proto::catalogue::{Catalogue, Report};
 use proto::cluster::{ClusterView, Refusal};
 use proto::id::{Epoch, VolumeId};
 
+use crate::control::rpc::Purpose;
 use crate::net::Party;
-use crate::rpc::Purpose;
 use crate::snapshots::LinkOwner;
 use crate::world::World;
 

@@ -15,11 +15,11 @@ use uuid::Uuid;
 
 use super::{REOPEN, Replica, data_addr};
 use crate::checker::Checker;
+use crate::control::control_addr;
 use crate::disk::Disk;
 use crate::event::Event;
-use crate::invariants::Observed;
-use crate::resize::Growth;
-use crate::voter::control_addr;
+use crate::model::invariants::Observed;
+use crate::node::growth::Growth;
 use crate::world::{MS, World};
 
 /// Delay before the agent retries a command that was not applied.

@@ -2,6 +2,7 @@
 
 mod agent;
 mod connections;
+pub(crate) mod growth;
 mod show;
 
 use std::collections::BTreeMap;
@@ -28,9 +29,9 @@ pub use self::show::{show_reply, show_request};
 use crate::checker::Checker;
 use crate::disk::{Changed, Disk, DiskFaults, LOG_PAGES, PAGE};
 use crate::event::Event;
-use crate::invariants::Observed;
+use crate::model::invariants::Observed;
 use crate::net::{Direction, Packet, Party};
-use crate::resize::Growth;
+use crate::node::growth::Growth;
 use crate::world::{MS, World, cluster_id};
 
 const TICK: u64 = 250 * MS;

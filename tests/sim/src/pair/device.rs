@@ -13,8 +13,8 @@ use proto::limits::BLOCK_SIZE;
 
 use super::UNIT;
 use super::initiator::MultipathHosts;
+use crate::control::rpc::Purpose;
 use crate::net::Party;
-use crate::rpc::Purpose;
 use crate::world::World;
 
 pub(super) struct Device {

@@ -15,9 +15,9 @@ use super::initiator::MultipathHosts;
 use super::iscsi::{ToHost, ToTarget};
 use super::{Socket, timeouts};
 use crate::checker::Checker;
+use crate::control::rpc::Purpose;
 use crate::gateway::Gateway;
 use crate::net::Party;
-use crate::rpc::Purpose;
 use crate::world::{SECOND, World};
 
 const PING_MS: u64 = 2_000;

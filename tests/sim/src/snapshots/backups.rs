@@ -12,10 +12,10 @@ use proto::id::{ClusterId, VolumeId};
 use proto::limits::BLOCK_SIZE;
 use uuid::Uuid;
 
-use super::images::{Content, Image};
 use super::orders::Order;
 use crate::checker::Checker;
 use crate::event::Event;
+use crate::model::images::{Content, Image};
 use crate::rng::Rng;
 use crate::setup::Setup;
 use crate::world::{MS, SECOND, World};

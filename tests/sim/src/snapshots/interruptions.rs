@@ -2,9 +2,9 @@
 
 use proto::cluster::SnapshotRequest;
 
-use super::medium::Version;
 use super::orders::Order;
 use crate::disk::PAGE;
+use crate::model::medium::Version;
 use crate::net::Party;
 use crate::world::{SECOND, World};
 

@@ -19,10 +19,8 @@
 
 mod backups;
 mod faults;
-mod images;
 mod interruptions;
 mod links;
-mod medium;
 mod orders;
 mod readers;
 mod scenarios;
@@ -33,12 +31,12 @@ use proto::cluster::{VolumeInfo, VolumeState};
 use proto::id::VolumeId;
 
 use self::backups::Backups;
-use self::images::Images;
 pub(crate) use self::links::LinkOwner;
 use self::links::Links;
-pub(crate) use self::medium::{HistoryCache, Version};
 use self::orders::Orders;
 use self::readers::Readers;
+use crate::model::images::Images;
+pub(crate) use crate::model::medium::{HistoryCache, Version};
 use crate::rng::Rng;
 use crate::setup::Setup;
 use crate::world::{MS, SECOND, World};
@@ -108,14 +106,14 @@ impl Setup {
 
 /// The state of everything in this module.
 pub struct Snapshots {
-    rng: Rng,
+    pub(crate) rng: Rng,
     orders: Orders,
-    images: Images,
+    pub(crate) images: Images,
     links: Links,
     readers: Readers,
     backups: Backups,
     /// The volume that is set aside but still exported, and its gateway.
-    companion: Option<(VolumeId, usize)>,
+    pub(crate) companion: Option<(VolumeId, usize)>,
     /// The current volume, if the end of the run has found that its origin has lost a block.
     unflattenable: Option<VolumeId>,
 }

@@ -11,9 +11,9 @@ use proto::id::{BlockIndex, NodeId};
 use proto::limits::{BLOCK_SIZE, REGION_BLOCKS};
 
 use super::LinkOwner;
-use super::images::Content;
 use crate::checker::Checker;
 use crate::event::Event;
+use crate::model::images::Content;
 use crate::node::data_addr;
 use crate::world::{MS, SECOND, World};
 

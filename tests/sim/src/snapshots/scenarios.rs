@@ -5,9 +5,9 @@ use proto::cluster::{CloneSpec, MAX_HOLD_MS, SnapshotRef, SnapshotRequest, Snaps
 use proto::id::VolumeId;
 
 use super::faults::HistoryFault;
-use super::medium::Version;
 use super::orders::Order;
 use crate::checker::Checker;
+use crate::model::medium::Version;
 use crate::net::Party;
 use crate::world::{MS, SECOND, World};
 

@@ -1,5 +1,7 @@
 //! Simulated initiators. Each client has one request in flight, on whichever gateway serves the volume.
 
+pub(crate) mod scsi;
+
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -10,12 +12,12 @@ use client::volume::{Ended, SessionInput};
 use proto::id::{Epoch, RegionIndex, ReplicaId, VolumeId};
 use proto::limits::{BLOCK_SIZE, REGION_BLOCKS};
 
-use super::checker::Checker;
-use super::event::Event;
-use super::history::{Asked, BLOCK_SECTORS, Told, Value, bytes_of, values_of};
-use super::net::Party;
-use super::setup::Setup;
-use super::world::{MS, World};
+use crate::checker::Checker;
+use crate::event::Event;
+use crate::history::{Asked, BLOCK_SECTORS, Told, Value, bytes_of, values_of};
+use crate::net::Party;
+use crate::setup::Setup;
+use crate::world::{MS, World};
 
 /// Number of clients. They compete for the same blocks.
 const CLIENTS: usize = 14;
@@ -24,7 +26,7 @@ const FIRST_COMPANION_CLIENT: usize = 10;
 
 /// A request in flight.
 #[derive(Clone, Debug)]
-pub(super) struct Pending {
+pub(crate) struct Pending {
     pub number: Value,
     gateway: usize,
     volume: VolumeId,
@@ -53,7 +55,7 @@ pub(super) struct Pending {
 
 /// An acknowledged whole-block write that no later request has touched.
 #[derive(Clone, Debug)]
-pub(super) struct Covered {
+pub(crate) struct Covered {
     volume: VolumeId,
     pub number: Value,
     pub block: u64,
@@ -103,48 +105,48 @@ impl Work {
     }
 
     /// The writes that every in-sync replica must have, and whether each must be durable.
-    pub(super) fn acknowledged(&self, volume: VolumeId) -> Vec<(Covered, bool)> {
+    pub(crate) fn acknowledged(&self, volume: VolumeId) -> Vec<(Covered, bool)> {
         let all = self.settled.iter().map(|c| (c, false)).chain(self.flushed.iter().map(|c| (c, true)));
         all.filter(|(c, _)| c.volume == volume).map(|(c, durable)| (c.clone(), durable)).collect()
     }
 
     /// Stops expecting unflushed writes, and optionally flushed ones too.
-    pub(super) fn forget(&mut self, flushed_too: bool) {
+    pub(crate) fn forget(&mut self, flushed_too: bool) {
         self.settled.clear();
         if flushed_too {
             self.flushed.clear();
         }
     }
 
-    pub(super) fn set_paused(&mut self, paused: bool) {
+    pub(crate) fn set_paused(&mut self, paused: bool) {
         self.paused = paused;
     }
 
     /// Keeps the clients' random requests off the first `blocks`.
-    pub(super) fn reserve_blocks(&mut self, blocks: u64) {
+    pub(crate) fn reserve_blocks(&mut self, blocks: u64) {
         self.first_block = blocks;
     }
 
     /// Whether initiators may send another request.
-    pub(super) fn may_issue(&self) -> bool {
+    pub(crate) fn may_issue(&self) -> bool {
         !self.paused && self.issued < self.budget
     }
 
-    pub(super) fn budget(&self) -> u64 {
+    pub(crate) fn budget(&self) -> u64 {
         self.budget
     }
 
-    pub(super) fn set_budget(&mut self, budget: u64) {
+    pub(crate) fn set_budget(&mut self, budget: u64) {
         self.budget = budget;
     }
 
     /// The number of the request that a client has in flight.
-    pub(super) fn request_of(&self, client: usize) -> Option<Value> {
+    pub(crate) fn request_of(&self, client: usize) -> Option<Value> {
         self.clients.get(client)?.as_ref().map(|out| out.number)
     }
 
     /// The first client from `first` on that has no request in flight. It is added if necessary.
-    pub(super) fn idle_client(&mut self, first: usize) -> usize {
+    pub(crate) fn idle_client(&mut self, first: usize) -> usize {
         let client = (first..self.clients.len()).find(|client| self.clients[*client].is_none());
         let client = client.unwrap_or(self.clients.len().max(first));
         self.clients.resize(self.clients.len().max(client + 1), None);
@@ -158,7 +160,7 @@ impl Work {
 }
 
 impl World {
-    pub(super) fn start_clients(&mut self) {
+    pub(crate) fn start_clients(&mut self) {
         for client in 0..CLIENTS {
             let at = self.rng.below(100 * MS);
             self.after(at, Event::Client { client });
@@ -169,8 +171,8 @@ impl World {
         }
     }
 
-    pub(super) fn client(&mut self, client: usize) {
-        if client >= super::scsi::DELIVERY {
+    pub(crate) fn client(&mut self, client: usize) {
+        if client >= crate::work::scsi::DELIVERY {
             return self.scsi_event(client);
         }
         // A burst's clients send only one request each.
@@ -229,13 +231,13 @@ impl World {
     }
 
     /// The oldest open request and its age, counted from `from` at the earliest.
-    pub(super) fn oldest_request(&self, from: u64) -> Option<(Value, u64)> {
+    pub(crate) fn oldest_request(&self, from: u64) -> Option<(Value, u64)> {
         let ages = self.work.clients.iter().flatten().map(|o| (o.number, self.time.now() - o.asked_at.max(from)));
         ages.max_by_key(|(_, age)| *age)
     }
 
     /// The size of the volume as a gateway's initiators see it.
-    pub(super) fn blocks_at(&self, gateway: usize) -> u64 {
+    pub(crate) fn blocks_at(&self, gateway: usize) -> u64 {
         self.session(gateway).map_or(self.current().blocks, |session| session.blocks)
     }
 
@@ -455,7 +457,7 @@ impl World {
         self.submit(client, out, |id| SessionInput::Compare { id, mirror, region, repair });
     }
 
-    pub(super) fn abort(&mut self, client: usize, number: u32) {
+    pub(crate) fn abort(&mut self, client: usize, number: u32) {
         let Some(out) = self.work.clients[client].as_mut().filter(|o| o.number == number) else { return };
         out.is_aborted = true;
         let (gateway, volume, id) = (out.gateway, out.volume, out.id);
@@ -467,7 +469,7 @@ impl World {
     }
 
     /// A request's outcome reaches its initiator.
-    pub(super) fn answered_by(&mut self, volume: VolumeId, epoch: Epoch, client: usize, ended: Ended) {
+    pub(crate) fn answered_by(&mut self, volume: VolumeId, epoch: Epoch, client: usize, ended: Ended) {
         let mut out = self.work.clients[client].take().expect("its client waits for it");
         let number = out.number;
         self.counters.completed += 1;
@@ -624,7 +626,7 @@ impl World {
     }
 
     /// A session ended, so its requests are never answered.
-    pub(super) fn dropped(&mut self, volume: VolumeId, clients: impl Iterator<Item = usize>) {
+    pub(crate) fn dropped(&mut self, volume: VolumeId, clients: impl Iterator<Item = usize>) {
         // Those requests may still take effect.
         self.work.settled.clear();
         self.work.clients.iter_mut().flatten().for_each(|out| out.covers.clear());

@@ -11,10 +11,10 @@ use proto::cluster::{ClusterView, OpenedSession, Refusal, RequestId};
 use proto::id::{Epoch, ReplicaId, SetVersion, VolumeId};
 use uuid::Uuid;
 
-use super::event::Event;
-use super::net::Party;
-use super::voter::member_of;
-use super::world::{MS, SECOND, World};
+use crate::control::member_of;
+use crate::event::Event;
+use crate::net::Party;
+use crate::world::{MS, SECOND, World};
 
 /// Timeout of one attempt.
 const TRY: u64 = 1_500 * MS;
@@ -140,7 +140,7 @@ pub struct Contact {
 }
 
 impl World {
-    pub(super) fn new_request(&mut self, since: u64) -> RequestId {
+    pub(crate) fn new_request(&mut self, since: u64) -> RequestId {
         let id = u128::from(self.rng.next()) << 64 | u128::from(self.rng.next());
         RequestId { id: Uuid::from_u128(id), since }
     }
@@ -160,7 +160,7 @@ impl World {
     }
 
     /// Retries a request until it has a final reply or its sender is gone.
-    pub(super) fn call(&mut self, from: Party, purpose: Purpose, request: Request) -> u64 {
+    pub(crate) fn call(&mut self, from: Party, purpose: Purpose, request: Request) -> u64 {
         self.rpcs.last_id += 1;
         let id = self.rpcs.last_id;
         let (sent, began, boot) = (self.clock(from), self.time.now(), self.boot_of(from));
@@ -196,12 +196,12 @@ impl World {
     }
 
     /// Whether control traffic from `from` to `to` is lost.
-    pub(super) fn cut_from_control(&self, from: Party, to: Party) -> bool {
+    pub(crate) fn cut_from_control(&self, from: Party, to: Party) -> bool {
         let net = &self.net;
         net.is_cut(from, to) || net.is_cut(from, Party::Control) || net.is_cut(Party::Control, to)
     }
 
-    pub(super) fn rpc_arrives(&mut self, id: u64, attempt: u32) {
+    pub(crate) fn rpc_arrives(&mut self, id: u64, attempt: u32) {
         let Some(rpc) = self.rpcs.open.get(&id).filter(|a| a.attempt == attempt) else { return };
         let (member, route, request) = (rpc.member, rpc.route, rpc.request.clone());
         if self.members[member].is_down() {
@@ -222,7 +222,7 @@ impl World {
         self.deliver_rpc(member, id, attempt, request);
     }
 
-    pub(super) fn send_answer(&mut self, member: usize, id: u64, attempt: u32, answer: Result<Reply, Refusal>) {
+    pub(crate) fn send_answer(&mut self, member: usize, id: u64, attempt: u32, answer: Result<Reply, Refusal>) {
         let Some(rpc) = self.rpcs.open.get(&id).filter(|a| a.attempt == attempt) else { return };
         // The reply retraces the request's route.
         let relay = Some(rpc.route.member).filter(|relay| *relay != member).map(|relay| self.member_party(relay));
@@ -244,7 +244,7 @@ impl World {
     }
 
     /// Retries after an inconclusive attempt.
-    pub(super) fn retry_rpc(&mut self, id: u64, attempt: u32) {
+    pub(crate) fn retry_rpc(&mut self, id: u64, attempt: u32) {
         let Some(rpc) = self.rpcs.open.get(&id).filter(|a| a.attempt == attempt) else { return };
         let (from, boot, began, route, heard) = (rpc.from, rpc.boot, rpc.began, rpc.route, rpc.heard);
         let renews = matches!(rpc.purpose, Purpose::Renew);
@@ -263,7 +263,7 @@ impl World {
         self.send_attempt(id);
     }
 
-    pub(super) fn answer_arrives(&mut self, id: u64, attempt: u32, answer: u64) {
+    pub(crate) fn answer_arrives(&mut self, id: u64, attempt: u32, answer: u64) {
         let answer = self.rpcs.replies.remove(&answer).expect("an answer arrives once");
         let Some(rpc) = self.rpcs.open.get(&id).filter(|a| a.attempt == attempt) else { return };
         let (from, boot, route) = (rpc.from, rpc.boot, rpc.route);
@@ -299,7 +299,7 @@ impl World {
         }
     }
 
-    pub(super) fn follow_redirect(&mut self, id: u64, attempt: u32) {
+    pub(crate) fn follow_redirect(&mut self, id: u64, attempt: u32) {
         if self.rpcs.open.get(&id).is_some_and(|a| a.attempt == attempt) {
             self.send_attempt(id);
         }

@@ -10,15 +10,15 @@ use proto::id::{Generation, VolumeId};
 use proto::limits::BLOCK_SIZE;
 
 use crate::checker::Checker;
+use crate::control::Committed;
 use crate::history::{BLOCK_SECTORS, History, Value, values_of};
+use crate::model::volume::Volume;
 use crate::pair::HOST_BLOCKS;
-use crate::volume::Volume;
-use crate::voter::Committed;
 use crate::world::World;
 
 /// A block of a snapshot, as the replicas store it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Content {
+pub(crate) enum Content {
     Unseen,
     /// All its copies were damaged at once before the snapshot was complete.
     Unchecked,
@@ -40,7 +40,7 @@ impl Content {
 }
 
 #[derive(Debug)]
-pub(super) struct Image {
+pub(crate) struct Image {
     pub volume: VolumeId,
     pub layer: Generation,
     /// The members of a group have the same name.
@@ -67,7 +67,7 @@ impl Image {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Images {
+pub(crate) struct Images {
     pub all: Vec<Image>,
     /// By name: when a snapshot was requested, on the histories' clock.
     requested_at: BTreeMap<String, u64>,
@@ -100,7 +100,7 @@ impl Images {
 
 impl World {
     /// Records what the checks need of an order that is being sent.
-    pub(super) fn note_order(&mut self, request: &SnapshotRequest) {
+    pub(crate) fn note_order(&mut self, request: &SnapshotRequest) {
         let name = match request {
             SnapshotRequest::Create(spec) => &spec.name,
             SnapshotRequest::Rollback { target, keep_as } => {
@@ -238,13 +238,13 @@ impl World {
     }
 
     /// Whether the snapshot's layer is in the committed catalogue of a volume that still exists.
-    pub(super) fn is_kept(&self, image: &Image) -> bool {
+    pub(crate) fn is_kept(&self, image: &Image) -> bool {
         let catalogue = self.committed.catalogues.get(&image.volume).filter(|_| !self.volume(image.volume).deleted);
         catalogue.is_some_and(|catalogue| catalogue.layer(image.layer).is_some())
     }
 
     /// Compares a block of a snapshot with what was seen before. `None` is a block that is absent in every layer.
-    pub(super) fn observe_block(&mut self, image: usize, block: u64, content: Option<Content>, place: &str) {
+    pub(crate) fn observe_block(&mut self, image: usize, block: u64, content: Option<Content>, place: &str) {
         let images = &mut self.snapshots.images;
         let content = content.unwrap_or_else(|| images.inherited(images.all[image].volume, block).clone());
         let Image { contents, name, volume, is_damaged: false, .. } = &mut images.all[image] else { return };
@@ -260,7 +260,7 @@ impl World {
     }
 
     /// Whether disk faults may have cost a volume's snapshots every readable copy of a block.
-    pub(super) fn may_lack_block(&self, id: VolumeId, block: u64) -> bool {
+    pub(crate) fn may_lack_block(&self, id: VolumeId, block: u64) -> bool {
         let volume = self.volume(id);
         let is_lost_here = block < volume.blocks && volume.suspect[block as usize] && {
             let (mirror, at) = volume.place(block);

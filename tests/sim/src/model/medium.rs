@@ -12,10 +12,10 @@ use proto::frame::block_sum;
 use proto::id::{Generation, VolumeId};
 use proto::limits::REGION_BLOCKS;
 
-use super::images::Content;
 use crate::checker::Checker;
 use crate::disk::PAGE;
-use crate::invariants::home_versions;
+use crate::model::images::Content;
+use crate::model::invariants::home_versions;
 use crate::node::Replica;
 use crate::world::World;
 
@@ -41,11 +41,11 @@ impl<'a> Version<'a> {
         if let Self::Data(Some(bytes), sum) = self { (block_sum(bytes) == sum).then_some(bytes) } else { None }
     }
 
-    pub(super) fn is_intact(self) -> bool {
+    pub(crate) fn is_intact(self) -> bool {
         matches!(self, Self::Absent | Self::Zero) || self.verified().is_some()
     }
 
-    pub(super) fn has_data(self) -> bool {
+    pub(crate) fn has_data(self) -> bool {
         matches!(self, Self::Data(Some(bytes), _) if Content::of(bytes) != Content::Zero)
     }
 
@@ -160,14 +160,14 @@ impl Replica {
 
     /// Whether a power cut during a fold (S9) or a flattening (S11) may have torn a block's map page, and the region still
     /// awaits its repair.
-    pub(super) fn may_have_torn_map(&self, block: u64) -> bool {
+    pub(crate) fn may_have_torn_map(&self, block: u64) -> bool {
         let changes_root = |catalogue: &Catalogue| catalogue.root().id() > Generation(0) || catalogue.origin.is_some();
         self.observed.dirty.get((block / REGION_BLOCKS) as usize) == Some(&true)
             && self.stored_catalogue().is_ok_and(|(catalogue, _)| changes_root(&catalogue))
     }
 
     /// The number of versions in the index that some layer needs.
-    pub(super) fn needed_versions(&self) -> Option<u64> {
+    pub(crate) fn needed_versions(&self) -> Option<u64> {
         let catalogue = self.with_history(false, |_, catalogue| Ok(catalogue.clone())).ok()?.unwrap_or_default();
         let own = catalogue.layers.iter().map(|layer| self.locate(0..self.blocks, Some(layer.id()), true, false));
         let is_indexed = |located: &&Located| !matches!(located, Located::Home | Located::Absent);
@@ -191,7 +191,7 @@ impl World {
     }
 
     /// Whether a disk fault may be the reason that a replica's versions of a block are bad.
-    pub(super) fn may_have_bad_version(&self, replica: usize, at: u64) -> bool {
+    pub(crate) fn may_have_bad_version(&self, replica: usize, at: u64) -> bool {
         let r = &self.replicas[replica];
         let volume = self.volume(r.volume);
         let block = volume.block_of(r.mirror, at);
@@ -235,7 +235,7 @@ impl World {
     }
 
     /// S3: a snapshot that has just completed is on the medium of every in-sync replica.
-    pub(super) fn check_sealed(&mut self, image: usize) {
+    pub(crate) fn check_sealed(&mut self, image: usize) {
         let volume = self.snapshots.images.all[image].volume;
         for mirror in 0..self.volume(volume).mirrors.len() {
             for replica in self.members_of(volume, mirror) {
@@ -281,7 +281,7 @@ impl World {
     }
 
     /// Runs `check` on one of the states that a power cut could leave a disk in now. The replica keeps running.
-    pub(super) fn after_power_cut(&mut self, replica: usize, check: impl FnOnce(&mut Self)) {
+    pub(crate) fn after_power_cut(&mut self, replica: usize, check: impl FnOnce(&mut Self)) {
         let mut cut = self.replicas[replica].disk.clone();
         cut.lose_cache(&mut self.snapshots.rng);
         let running = std::mem::replace(&mut self.replicas[replica].disk, cut);
@@ -297,7 +297,7 @@ impl World {
     }
 
     /// Whether a block that a clone needs is bad on every replica of its origin. It then cannot be flattened (S11).
-    pub(super) fn lacks_origin_block(&self, clone: VolumeId) -> bool {
+    pub(crate) fn lacks_origin_block(&self, clone: VolumeId) -> bool {
         let summary = self.committed.volumes.get(&clone).map(|info| &info.snapshots);
         let Some(origin) = summary.filter(|summary| summary.restore.is_none()).and_then(|summary| summary.origin)
         else {

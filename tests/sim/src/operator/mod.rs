@@ -1,6 +1,9 @@
 //! The simulated operator creates, exports, deletes, recreates and recovers the volume. It reads the committed state
 //! directly, but changes it only through ordinary requests.
 
+pub(crate) mod healing;
+pub(crate) mod membership;
+
 use node::control::core::{Reply, Request};
 use node::metadata::Command;
 use proto::cluster::{
@@ -8,11 +11,11 @@ use proto::cluster::{
     VolumeState,
 };
 
-use super::event::Event;
-use super::gateway::Gateway;
-use super::net::Party;
-use super::rpc::{Contact, OPERATOR_TICK, Purpose};
-use super::world::{SECOND, World};
+use crate::control::rpc::{Contact, OPERATOR_TICK, Purpose};
+use crate::event::Event;
+use crate::gateway::Gateway;
+use crate::net::Party;
+use crate::world::{SECOND, World};
 
 /// Delay before retrying a refused command.
 const AGAIN: u64 = SECOND;
@@ -23,7 +26,7 @@ const CLOSER_EVERY: u64 = 10 * SECOND;
 /// The operator's goals and pending commands.
 #[derive(Debug, Default)]
 pub struct Operator {
-    pub(super) contact: Contact,
+    pub(crate) contact: Contact,
     asking: bool,
     wanted: Option<usize>,
     /// The volume should be deleted, and another created with the same name on the same space.
@@ -31,7 +34,7 @@ pub struct Operator {
     deleting: bool,
     open_since: Option<u64>,
     recover: bool,
-    pub(super) resize_at: u64,
+    pub(crate) resize_at: u64,
     not_before: u64,
 }
 
@@ -53,7 +56,7 @@ impl Operator {
 }
 
 impl World {
-    pub(super) fn operator(&mut self) {
+    pub(crate) fn operator(&mut self) {
         self.after(OPERATOR_TICK, Event::Operator);
         if self.operator.asking || self.time.now() < self.operator.not_before {
             return;
@@ -120,7 +123,7 @@ impl World {
         (turn % 2 == 1).then_some((turn / 2) as usize % self.gateways.len())
     }
 
-    pub(super) fn spec(&self) -> VolumeSpec {
+    pub(crate) fn spec(&self) -> VolumeSpec {
         let setup = &self.setup;
         let is_taken =
             self.committed.volumes.values().any(|v| v.name == "tank" && self.committed.aside.contains(&v.id));
@@ -143,7 +146,7 @@ impl World {
         self.call(Party::Operator, Purpose::Operator, request);
     }
 
-    pub(super) fn operator_answered(&mut self, answer: Result<Reply, Refusal>) {
+    pub(crate) fn operator_answered(&mut self, answer: Result<Reply, Refusal>) {
         self.operator.asking = false;
         if self.snapshots.take_answer(answer.as_ref().err()) {
             return;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 
-use super::event::Event;
+use crate::event::Event;
 
 /// Times are in microseconds.
 pub struct Timeline {

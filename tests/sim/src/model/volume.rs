@@ -11,11 +11,11 @@ use proto::cluster::{ReasonCode, VolumeInfo, VolumeState};
 use proto::id::{Epoch, MirrorId, RegionIndex, ReplicaId, VolumeId};
 use proto::limits::{BLOCK_SIZE, REGION_BLOCKS};
 
-use super::checker::Checker;
-use super::history::{BLOCK_SECTORS, History};
-use super::invariants::has_valid_checksum;
-use super::net::Party;
-use super::world::World;
+use crate::checker::Checker;
+use crate::history::{BLOCK_SECTORS, History};
+use crate::model::invariants::has_valid_checksum;
+use crate::net::Party;
+use crate::world::World;
 
 /// One mirror of a volume.
 #[derive(Clone, Debug)]
@@ -104,7 +104,7 @@ impl Volume {
     }
 
     /// Adopts a larger size. What a disk did to the padding of the mirrors now concerns blocks of the volume.
-    pub(super) fn grow(&mut self, info: &VolumeInfo, mirror_of: &[usize]) {
+    pub(crate) fn grow(&mut self, info: &VolumeInfo, mirror_of: &[usize]) {
         let old = std::mem::replace(&mut self.blocks, info.size / BLOCK_SIZE);
         self.mirrors.iter_mut().zip(&info.mirrors).for_each(|(known, mirror)| known.blocks = mirror.size / BLOCK_SIZE);
         self.suspect.resize(self.blocks as usize, !self.unreadable.is_empty());
@@ -176,12 +176,12 @@ impl World {
         &self.volumes[self.current]
     }
 
-    pub(super) fn current_mut(&mut self) -> &mut Volume {
+    pub(crate) fn current_mut(&mut self) -> &mut Volume {
         &mut self.volumes[self.current]
     }
 
     /// Runs `act` with another volume as the current one.
-    pub(super) fn on_volume<T>(&mut self, id: VolumeId, act: impl FnOnce(&mut Self) -> T) -> T {
+    pub(crate) fn on_volume<T>(&mut self, id: VolumeId, act: impl FnOnce(&mut Self) -> T) -> T {
         let other = self.volumes.iter().position(|v| v.id == id).expect("a volume that was made is known");
         let current = std::mem::replace(&mut self.current, other);
         let result = act(self);
@@ -200,24 +200,24 @@ impl World {
         &self.current().history
     }
 
-    pub(super) fn volume_mut(&mut self, id: VolumeId) -> &mut Volume {
+    pub(crate) fn volume_mut(&mut self, id: VolumeId) -> &mut Volume {
         self.volumes.iter_mut().find(|v| v.id == id).expect("a volume that was made is known")
     }
 
-    pub(super) fn volume(&self, id: VolumeId) -> &Volume {
+    pub(crate) fn volume(&self, id: VolumeId) -> &Volume {
         self.volumes.iter().find(|v| v.id == id).expect("a volume that was made is known")
     }
 
-    pub(super) fn history_of(&mut self, id: VolumeId) -> &mut History {
+    pub(crate) fn history_of(&mut self, id: VolumeId) -> &mut History {
         &mut self.volume_mut(id).history
     }
 
-    pub(super) fn mirror_id(&self, volume: VolumeId, mirror: usize) -> MirrorId {
+    pub(crate) fn mirror_id(&self, volume: VolumeId, mirror: usize) -> MirrorId {
         self.volume(volume).mirrors[mirror].id
     }
 
     /// The metadata have changed.
-    pub(super) fn volumes_changed(&mut self) {
+    pub(crate) fn volumes_changed(&mut self) {
         let fresh: Vec<VolumeInfo> =
             self.committed.volumes.values().filter(|v| !self.volumes.iter().any(|k| k.id == v.id)).cloned().collect();
         for info in fresh {
@@ -247,7 +247,7 @@ impl World {
     }
 
     /// Records a disk failure, after which these blocks' contents are undefined.
-    pub(super) fn mark_damaged(&mut self, replica: usize, blocks: std::ops::Range<u64>) {
+    pub(crate) fn mark_damaged(&mut self, replica: usize, blocks: std::ops::Range<u64>) {
         let (volume, mirror) = (self.replicas[replica].volume, self.replicas[replica].mirror);
         let Some(volume) = self.volumes.iter_mut().find(|v| v.id == volume) else { return };
         for block in blocks {
@@ -259,7 +259,7 @@ impl World {
     }
 
     /// A node's disks fail reads: any block may have been unreadable there for a while.
-    pub(super) fn mark_unreadable(&mut self, node: usize) {
+    pub(crate) fn mark_unreadable(&mut self, node: usize) {
         let here = self.replicas_of(node);
         for id in self.live_volumes() {
             let replicas: Vec<usize> = here.iter().copied().filter(|r| self.replicas[*r].volume == id).collect();
@@ -271,7 +271,7 @@ impl World {
 
     /// Whether the block may be damaged or unreadable on every replica that the session could read at `asked_ms`. A
     /// replica that joined later may not have been tried, because the reply waits for other mirrors and for a lease.
-    pub(super) fn may_be_bad(&self, gateway: usize, volume: VolumeId, block: u64, asked_ms: u64) -> bool {
+    pub(crate) fn may_be_bad(&self, gateway: usize, volume: VolumeId, block: u64, asked_ms: u64) -> bool {
         let known = self.volume(volume);
         let (mirror, at) = known.place(block);
         let Some(session) = self.gateways[gateway].session(volume) else { return true };
@@ -281,7 +281,7 @@ impl World {
         known.suspect[block as usize] && read.all(|r| damaged(&r.replica)) || self.may_inherit_damage(volume, block)
     }
 
-    pub(super) fn damaged_blocks(&self) -> Vec<u64> {
+    pub(crate) fn damaged_blocks(&self) -> Vec<u64> {
         let volume = self.current();
         let is_damaged = |block: &u64| volume.suspect[*block as usize] || self.may_inherit_damage(volume.id, *block);
         (0..volume.blocks).filter(is_damaged).collect()
@@ -289,7 +289,7 @@ impl World {
 
     /// From now on disks may lose unflushed writes. An earlier POWER ON of a mirror that is not reconciled yet now
     /// permits a loss.
-    pub(super) fn allow_losses(&mut self) {
+    pub(crate) fn allow_losses(&mut self) {
         if !self.injector.allow_losses() {
             return;
         }
@@ -319,7 +319,7 @@ impl World {
     }
 
     /// Whether a gateway's session `epoch` has acknowledged writes in its replay buffer that all replicas may have lost.
-    pub(super) fn has_only_copy(&self, gateway: usize, volume: VolumeId, epoch: Epoch) -> bool {
+    pub(crate) fn has_only_copy(&self, gateway: usize, volume: VolumeId, epoch: Epoch) -> bool {
         let is_latest = self.committed.volumes.get(&volume).is_some_and(|info| info.session.epoch == epoch);
         let session = self.gateways[gateway].session(volume).filter(|session| is_latest && session.epoch == epoch);
         let mut mirrors = session.into_iter().flat_map(|session| session.core.mirrors()).enumerate();
@@ -345,7 +345,7 @@ impl World {
     }
 
     /// The newer copy of a replica's superblock on its medium.
-    pub(super) fn superblock_of(&self, replica: usize) -> Option<Superblock> {
+    pub(crate) fn superblock_of(&self, replica: usize) -> Option<Superblock> {
         self.replicas[replica].superblock(true)
     }
 
@@ -357,7 +357,7 @@ impl World {
 
     /// A session reports a total cache loss. That permits data loss only once it is true. Until then the blocks must
     /// wait for the replica that has them (R8).
-    pub(super) fn on_power_on(&mut self, volume: VolumeId, mirror: usize) {
+    pub(crate) fn on_power_on(&mut self, volume: VolumeId, mirror: usize) {
         self.history_of(volume).announce(mirror);
         if self.injector.is_lossless() {
             return;
@@ -372,7 +372,7 @@ impl World {
     }
 
     /// A replica may have lost what was not flushed.
-    pub(super) fn cache_lost(&mut self, replica: usize) {
+    pub(crate) fn cache_lost(&mut self, replica: usize) {
         self.replicas[replica].observed.lacks = true;
         let (volume, mirror) = (self.replicas[replica].volume, self.replicas[replica].mirror);
         let early = self.volumes.iter().any(|v| v.id == volume && v.reported_early[mirror]);
@@ -382,7 +382,7 @@ impl World {
     }
 
     /// Once a session has reconciled a mirror, its in-sync replicas no longer count as having lost data.
-    pub(super) fn note_reconciled(&mut self, gateway: usize, volume: VolumeId) {
+    pub(crate) fn note_reconciled(&mut self, gateway: usize, volume: VolumeId) {
         let lacking = self.replicas.iter().any(|r| r.volume == volume && r.observed.lacks);
         let known = self.volume(volume);
         let open =
@@ -420,7 +420,7 @@ impl World {
     }
 
     /// A disk corrupted a block silently. Its checksum reveals that, and another replica has a good copy (R10).
-    pub(super) fn on_corrupted(&mut self, replica: usize, block: u64) {
+    pub(crate) fn on_corrupted(&mut self, replica: usize, block: u64) {
         self.allow_losses();
         self.log(|| format!("block {block} of replica {replica} is spoiled"));
         self.mark_damaged(replica, block..block + 1);
@@ -446,7 +446,7 @@ impl World {
 
     /// A replica was opened. If its disk dropped a write that a killed process had not flushed, the old data still
     /// matches the old checksum. The block then looks like a valid copy that never got the write.
-    pub(super) fn replica_opened(&mut self, replica: usize) {
+    pub(crate) fn replica_opened(&mut self, replica: usize) {
         let r = &self.replicas[replica];
         let Some(known) = self.volumes.iter_mut().find(|v| v.id == r.volume) else { return };
         let spoiled = known.rot.range((replica, 0)..(replica + 1, 0)).filter(|it| !known.rewritten.contains(it));
@@ -468,7 +468,7 @@ impl World {
 
     /// No replica had a valid copy, so one was accepted (R7). If a disk had corrupted that copy, all copies were
     /// damaged at once, and the loss was unavoidable.
-    pub(super) fn on_checksum_recomputed(&mut self, volume: VolumeId, mirror: usize, region: RegionIndex) {
+    pub(crate) fn on_checksum_recomputed(&mut self, volume: VolumeId, mirror: usize, region: RegionIndex) {
         let first = u64::from(region.0) * REGION_BLOCKS;
         let replicas = &self.replicas;
         let volume = self.volumes.iter_mut().find(|v| v.id == volume).expect("it is served");
@@ -486,7 +486,7 @@ impl World {
     /// A block was unreadable before reconciliation. If another copy is corrupt, two copies are damaged at once, and
     /// the newest of the rest is unknown. After a reported cache loss, this replica may also have held the only
     /// unflushed write.
-    pub(super) fn unreadable(&mut self, replica: usize, block: u64) {
+    pub(crate) fn unreadable(&mut self, replica: usize, block: u64) {
         let (id, mirror) = (self.replicas[replica].volume, self.replicas[replica].mirror);
         let mut sessions = self.gateways.iter().filter_map(|g| g.session(id));
         let settled = sessions.all(|s| s.core.mirrors()[mirror].is_settled());
@@ -504,7 +504,7 @@ impl World {
     }
 
     /// Blocks with no good in-sync copy were marked bad on a joining replica.
-    pub(super) fn on_marked_bad(&mut self, volume: VolumeId, region: RegionIndex, replica: ReplicaId) {
+    pub(crate) fn on_marked_bad(&mut self, volume: VolumeId, region: RegionIndex, replica: ReplicaId) {
         let Some(replica) = self.replicas.index_of(&replica) else { return };
         self.volume_mut(volume).distrusted.insert((replica, region));
     }
@@ -517,7 +517,7 @@ impl World {
     }
 
     /// A session opens, and assumes that no older lease is valid after the given time on its own clock.
-    pub(super) fn check_opening(&mut self, gateway: usize, volume: VolumeId, epoch: Epoch, old_lease_until: u64) {
+    pub(crate) fn check_opening(&mut self, gateway: usize, volume: VolumeId, epoch: Epoch, old_lease_until: u64) {
         let alone = if old_lease_until == 0 { self.time.now() } else { self.true_time(gateway, old_lease_until) };
         let leases = &mut self.volume_mut(volume).leases;
         if leases.alone_from.insert(epoch, alone).is_some() && !self.consensus.is_restored() {
@@ -527,19 +527,19 @@ impl World {
     }
 
     /// A session has a lease until then, on its gateway's clock.
-    pub(super) fn check_lease(&mut self, gateway: usize, volume: VolumeId, epoch: Epoch, until: u64) {
+    pub(crate) fn check_lease(&mut self, gateway: usize, volume: VolumeId, epoch: Epoch, until: u64) {
         let until = self.true_time(gateway, until);
         self.volume_mut(volume).leases.until.insert(epoch, until);
         self.check_leases(volume);
     }
 
     /// Whether the owner of this epoch may use its lease now.
-    pub(super) fn has_lease(&self, volume: VolumeId, epoch: Epoch) -> bool {
+    pub(crate) fn has_lease(&self, volume: VolumeId, epoch: Epoch) -> bool {
         self.volume(volume).leases.until.get(&epoch).is_some_and(|until| *until > self.time.now())
     }
 
     /// The gateway has stopped using the session.
-    pub(super) fn lease_over(&mut self, volume: VolumeId, epoch: Epoch) {
+    pub(crate) fn lease_over(&mut self, volume: VolumeId, epoch: Epoch) {
         let now = self.time.now();
         if let Some(until) = self.volume_mut(volume).leases.until.get_mut(&epoch) {
             *until = now.min(*until);

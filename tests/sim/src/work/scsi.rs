@@ -21,18 +21,18 @@ use proto::cluster::{NexusId, Refusal, ReservationTable, ReservationType, UnitRe
 use proto::id::{Epoch, VolumeId};
 use proto::limits::BLOCK_SIZE;
 
-use super::checker::Checker;
-use super::event::Event;
-use super::history::{BLOCK_SECTORS, Value, bytes_of};
-use super::net::Party;
-use super::rpc::Purpose;
-use super::setup::Setup;
-use super::world::{MS, World};
+use crate::checker::Checker;
+use crate::control::rpc::Purpose;
+use crate::event::Event;
+use crate::history::{BLOCK_SECTORS, Value, bytes_of};
+use crate::net::Party;
+use crate::setup::Setup;
+use crate::world::{MS, World};
 
 /// Each two hosts share a reservation key, like the two paths of one machine.
 const HOSTS: usize = 6;
 /// Client numbers, above those of any burst: the event that delivers completions, then the hosts, then device requests.
-pub(super) const DELIVERY: usize = 500;
+pub(crate) const DELIVERY: usize = 500;
 const FIRST_HOST: usize = DELIVERY + 1;
 const FIRST_SLOT: usize = FIRST_HOST + HOSTS;
 /// The length of the shared range.
@@ -124,12 +124,12 @@ pub struct Hosts {
 }
 
 impl Hosts {
-    pub(super) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.commands.iter().all(Option::is_none)
     }
 
     /// A rollback brings back values that COMPARE AND WRITE has replaced.
-    pub(super) fn forget_values(&mut self, volume: VolumeId) {
+    pub(crate) fn forget_values(&mut self, volume: VolumeId) {
         self.known.entry(volume).or_default().replaced.clear();
     }
 
@@ -161,12 +161,12 @@ impl Setup {
 }
 
 impl World {
-    pub(super) fn start_hosts(&mut self) {
+    pub(crate) fn start_hosts(&mut self) {
         (0..HOSTS).for_each(|host| self.after(MS, Event::Client { client: FIRST_HOST + host }));
     }
 
     /// Handles the event of a client number from [`DELIVERY`] on.
-    pub(super) fn scsi_event(&mut self, client: usize) {
+    pub(crate) fn scsi_event(&mut self, client: usize) {
         self.drop_ended_units();
         while let Some((slot, outcome)) = self.hosts.completions.pop_front() {
             self.deliver_completion(&slot, outcome);
@@ -351,7 +351,7 @@ impl World {
     }
 
     /// Queues the outcome of a client's request, if an arbiter made it.
-    pub(super) fn scsi_completed(&mut self, client: usize, ended: &Ended) {
+    pub(crate) fn scsi_completed(&mut self, client: usize, ended: &Ended) {
         if let Some(slot) = self.hosts.slots.remove(&client)
             && let Ended::Block(outcome) = ended
         {
@@ -405,7 +405,7 @@ impl World {
         self.call(Party::Gateway(gateway), Purpose::Store { volume, epoch }, ControlRequest::Lead(request, command));
     }
 
-    pub(super) fn store_answered(&mut self, session: SessionId, answer: Result<ControlReply, Refusal>) {
+    pub(crate) fn store_answered(&mut self, session: SessionId, answer: Result<ControlReply, Refusal>) {
         self.drop_ended_units();
         let Some(unit) = self.hosts.units.get_mut(&session) else { return };
         match answer {

@@ -19,13 +19,13 @@ use proto::cluster::{Applicant, ClusterView, MAX_VOTERS, NewMember, Role, Volume
 use proto::id::NodeId;
 use proto::level::Software;
 
-use super::checker::Checker;
-use super::event::Event;
-use super::node::data_addr;
-use super::rng::Rng;
-use super::setup::Setup;
-use super::voter::control_addr;
-use super::world::{MS, SECOND, World};
+use crate::checker::Checker;
+use crate::control::control_addr;
+use crate::event::Event;
+use crate::node::data_addr;
+use crate::rng::Rng;
+use crate::setup::Setup;
+use crate::world::{MS, SECOND, World};
 
 /// Slots for members that join after the nodes.
 const EXTRA_SLOTS: usize = 6;
@@ -45,7 +45,7 @@ pub struct Churn {
     /// The storage node that is being drained for its removal.
     draining: Option<usize>,
     /// Messages that were refused because their sender is not a member.
-    pub(super) refused: u64,
+    pub(crate) refused: u64,
 }
 
 impl Churn {
@@ -56,7 +56,7 @@ impl Churn {
 
 impl Setup {
     /// The number of storage nodes that a new volume waits for.
-    pub(super) fn required_nodes(&self) -> usize {
+    pub(crate) fn required_nodes(&self) -> usize {
         if self.moves && self.founders > 0 { self.replicas } else { self.nodes }
     }
 
@@ -70,7 +70,7 @@ impl Setup {
 
 impl World {
     /// The voters and preferred leaders that a member starts with. The first start of a sole founder seeds its log.
-    pub(super) fn first_voters(&mut self, member: usize) -> (Vec<u64>, Vec<u64>) {
+    pub(crate) fn first_voters(&mut self, member: usize) -> (Vec<u64>, Vec<u64>) {
         let founders = self.setup.founders;
         if founders == 1 && member == 0 && self.members[0].life == 0 {
             let machine = first_state(self.consensus.definition(), None, Vec::new()).expect("a valid definition");
@@ -84,7 +84,7 @@ impl World {
     }
 
     /// Tells a member the founders' software, so that a fixed cluster reaches the newest feature level.
-    pub(super) fn report_software(&mut self, member: usize) {
+    pub(crate) fn report_software(&mut self, member: usize) {
         let Setup { resizes, remote, reservations, moves, pair, nvme, .. } = self.setup;
         let is_needed = resizes || remote || reservations || moves || pair || nvme || self.setup.snapshots.is_some();
         let count = if is_needed && self.setup.founders == 0 { self.members.len() } else { self.setup.founders };
@@ -94,7 +94,7 @@ impl World {
     }
 
     /// The operator's next change of membership, if one is due.
-    pub(super) fn member_change(&mut self) -> Option<Request> {
+    pub(crate) fn member_change(&mut self) -> Option<Request> {
         let view = &self.churn.view;
         if self.setup.founders == 0 || view.members.is_empty() {
             return None;
@@ -164,7 +164,7 @@ impl World {
     }
 
     /// Checks the newest committed state, which `member` has just applied.
-    pub(super) fn check_membership(&mut self, member: usize) {
+    pub(crate) fn check_membership(&mut self, member: usize) {
         if self.setup.founders == 0 {
             return;
         }
@@ -201,7 +201,7 @@ impl World {
     }
 
     /// Delivers a message, and checks that it is refused if the receiver knows that its sender has been removed.
-    pub(super) fn deliver_raft(&mut self, to: usize, message: raft::prelude::Message) {
+    pub(crate) fn deliver_raft(&mut self, to: usize, message: raft::prelude::Message) {
         let (from, refused) = (NodeId(message.from), self.churn.refused);
         let is_removed = self.members[to].core.as_ref().is_some_and(|core| core.machine().is_removed(from));
         self.member_step(to, Input::Messages(vec![message]));
@@ -224,7 +224,7 @@ impl World {
     }
 
     /// After healing, waits for the membership to settle.
-    pub(super) fn check_membership_settles(&mut self) {
+    pub(crate) fn check_membership_settles(&mut self) {
         if self.setup.founders > 0 && !self.run_until(SETTLED_WITHIN, |w| w.is_membership_settled()) {
             self.fail(Checker::Voters, format!("the membership does not settle: {:?}", self.churn.view.membership));
         }

@@ -5,8 +5,8 @@ use client::crypt::{Cipher, Encryption, KEY_BYTES, VolumeKey, Xts};
 use proto::id::VolumeId;
 use proto::limits::BLOCK_SIZE;
 
-use super::history::BLOCK_SECTORS;
-use super::world::World;
+use crate::history::BLOCK_SECTORS;
+use crate::world::World;
 
 impl World {
     /// Each volume has its own key, which depends only on the seed. A clone has that of its origin.
@@ -16,12 +16,12 @@ impl World {
         self.setup.encrypted.then(|| VolumeKey::from_bytes(&bytes).expect("the halves differ"))
     }
 
-    pub(super) fn encryption(&self, volume: VolumeId) -> Encryption {
+    pub(crate) fn encryption(&self, volume: VolumeId) -> Encryption {
         self.key(volume).map_or(Encryption::Plain, |key| Encryption::Key(key.into()))
     }
 
     /// What the replicas must hold after `data` has been written at this block of the volume.
-    pub(super) fn as_stored(&self, volume: VolumeId, block: u64, data: Bytes) -> Bytes {
+    pub(crate) fn as_stored(&self, volume: VolumeId, block: u64, data: Bytes) -> Bytes {
         let Some(key) = self.key(volume) else { return data };
         let mut stored = vec![0; data.len()];
         Xts::encrypting(&key).apply(block * BLOCK_SECTORS, &data, &mut stored);
@@ -29,7 +29,7 @@ impl World {
     }
 
     /// What an initiator reads at this block of the volume if the replicas hold `stored`.
-    pub(super) fn as_plain(&self, volume: VolumeId, block: u64, stored: &Bytes) -> Bytes {
+    pub(crate) fn as_plain(&self, volume: VolumeId, block: u64, stored: &Bytes) -> Bytes {
         self.key(volume)
             .map_or_else(|| stored.clone(), |key| Cipher::new(key.into()).decrypt(block * BLOCK_SIZE, stored))
     }

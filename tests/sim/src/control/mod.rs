@@ -2,6 +2,8 @@
 //!
 //! It checks that all members apply the same state, and that epochs and set versions only rise (R1, R2).
 
+pub(crate) mod rpc;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
@@ -15,12 +17,12 @@ use proto::limits::MAX_REPLICAS;
 use raft::eraftpb::MessageType;
 use raft::prelude::Message;
 
-use super::checker::Checker;
-use super::event::Event;
-use super::net::Party;
-use super::node::data_addr;
-use super::setup::Setup;
-use super::world::{MS, World, cluster_id};
+use crate::checker::Checker;
+use crate::event::Event;
+use crate::net::Party;
+use crate::node::data_addr;
+use crate::setup::Setup;
+use crate::world::{MS, World, cluster_id};
 
 /// One raft tick.
 const TICK: u64 = 100 * MS;
@@ -44,9 +46,9 @@ enum Caller {
 /// One voter.
 #[derive(Default)]
 pub struct Member {
-    pub(super) core: Option<ControlCore>,
+    pub(crate) core: Option<ControlCore>,
     /// The durable log.
-    pub(super) store: MemoryStore,
+    pub(crate) store: MemoryStore,
     /// Writes queued for the log thread.
     writing: VecDeque<Persist>,
     /// Number of queued writes in the current transaction.
@@ -222,7 +224,7 @@ impl World {
         (0..self.members.len()).filter(leads).collect()
     }
 
-    pub(super) fn member_tick(&mut self, member: usize, life: u32) {
+    pub(crate) fn member_tick(&mut self, member: usize, life: u32) {
         if self.members[member].life != life {
             return;
         }
@@ -231,7 +233,7 @@ impl World {
     }
 
     /// Delivers a remote request, which is answered once.
-    pub(super) fn deliver_rpc(&mut self, member: usize, rpc: u64, attempt: u32, request: Request) {
+    pub(crate) fn deliver_rpc(&mut self, member: usize, rpc: u64, attempt: u32, request: Request) {
         let m = &mut self.members[member];
         m.last_ticket += 1;
         let ticket = m.last_ticket;
@@ -240,7 +242,7 @@ impl World {
     }
 
     /// Delivers a request from the node's own agent.
-    pub(super) fn agent_asks(&mut self, member: usize, request: Request) {
+    pub(crate) fn agent_asks(&mut self, member: usize, request: Request) {
         let m = &mut self.members[member];
         m.last_ticket += 1;
         let ticket = m.last_ticket;
@@ -249,7 +251,7 @@ impl World {
         self.member_step(member, Input::Request(ticket, request));
     }
 
-    pub(super) fn member_step(&mut self, member: usize, input: Input) {
+    pub(crate) fn member_step(&mut self, member: usize, input: Input) {
         let boot_ms = self.clock(self.member_party(member));
         let now = Now { boot_ms, unix_ms: self.time.now() / MS };
         let Some(core) = &mut self.members[member].core else { return };
@@ -311,7 +313,7 @@ impl World {
         }
     }
 
-    pub(super) fn log_written(&mut self, member: usize, life: u32) {
+    pub(crate) fn log_written(&mut self, member: usize, life: u32) {
         let m = &mut self.members[member];
         if m.life != life {
             return;
@@ -365,7 +367,7 @@ impl World {
         }
     }
 
-    pub(super) fn raft_arrives(&mut self, message: u64, to: usize, life: u32) {
+    pub(crate) fn raft_arrives(&mut self, message: u64, to: usize, life: u32) {
         let message = self.consensus.messages.remove(&message).expect("a message arrives once");
         if self.members[to].life == life {
             self.deliver_raft(to, message);
@@ -427,7 +429,7 @@ impl World {
     }
 
     /// After healing, checks that all members have the same state at the newest index.
-    pub(super) fn check_members_agree(&mut self) {
+    pub(crate) fn check_members_agree(&mut self) {
         let cores = self.members.iter().filter_map(|m| m.core.as_ref());
         let all: Vec<(u64, [u8; 32])> = cores.map(|c| (c.machine().applied(), c.machine().hash())).collect();
         let newest = all.iter().map(|(applied, _)| *applied).max().unwrap_or(0);

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::event::Event;
-use super::net::Party;
-use super::rng::Rng;
-use super::setup::Setup;
-use super::world::MS;
+use crate::event::Event;
+use crate::net::Party;
+use crate::rng::Rng;
+use crate::setup::Setup;
+use crate::world::MS;
 
 pub struct Processes {
     /// Frozen processes and their pending events.

@@ -14,10 +14,10 @@ use proto::cluster::{ClusterView, VolumeInfo};
 use proto::id::{NodeId, VolumeId};
 use proto::limits::BLOCK_SIZE;
 
-use super::checker::Checker;
-use super::event::Event;
-use super::setup::Setup;
-use super::world::{MS, SECOND, World};
+use crate::checker::Checker;
+use crate::event::Event;
+use crate::setup::Setup;
+use crate::world::{MS, SECOND, World};
 
 /// A volume grows by at most this many blocks in all.
 const MOST_GROWTH: u64 = 1_200;
@@ -48,7 +48,7 @@ impl Setup {
 
 impl World {
     /// The operator's next request for a size, if one is due. Some ask for less than the volume has.
-    pub(super) fn size_change(&mut self, volume: &VolumeInfo) -> Option<Request> {
+    pub(crate) fn size_change(&mut self, volume: &VolumeInfo) -> Option<Request> {
         if !self.setup.resizes || self.time.now() < self.operator.resize_at {
             return None;
         }
@@ -70,7 +70,7 @@ impl World {
     }
 
     /// Extends the storage of one of a node's replicas, and returns the report. A full disk fails.
-    pub(super) fn extend_storage(&mut self, node: usize, view: &ClusterView) -> Option<Command> {
+    pub(crate) fn extend_storage(&mut self, node: usize, view: &ClusterView) -> Option<Command> {
         let (placed, bytes, at) =
             extensions(view, NodeId(node as u64 + 1)).into_iter().find_map(|(placed, bytes)| {
                 let at = self.replicas.index_of(&placed.replica)?;
@@ -86,7 +86,7 @@ impl World {
     }
 
     /// Checks a change of a volume's committed size, and adopts it.
-    pub(super) fn size_changed(&mut self, info: &VolumeInfo) {
+    pub(crate) fn size_changed(&mut self, info: &VolumeInfo) {
         let (old, new) = (self.volume(info.id).blocks, info.size / BLOCK_SIZE);
         if new == old {
             return;
@@ -110,7 +110,7 @@ impl World {
     }
 
     /// A core asks for its disk to grow.
-    pub(super) fn begin_growth(&mut self, replica: usize, blocks: u64) {
+    pub(crate) fn begin_growth(&mut self, replica: usize, blocks: u64) {
         self.log(|| format!("replica {replica} grows to {blocks} blocks"));
         let r = &mut self.replicas[replica];
         let boot = r.boot;
@@ -123,13 +123,13 @@ impl World {
     }
 
     /// The driver moves the block map, so the core must leave the disk alone.
-    pub(super) fn check_not_growing(&mut self, replica: usize) {
+    pub(crate) fn check_not_growing(&mut self, replica: usize) {
         if self.replicas[replica].growth.running.is_some() {
             self.fail(Checker::Growth, format!("replica {replica} uses its disk while that grows"));
         }
     }
 
-    pub(super) fn end_growth(&mut self, replica: usize, boot: u32) {
+    pub(crate) fn end_growth(&mut self, replica: usize, boot: u32) {
         let r = &mut self.replicas[replica];
         let Some(blocks) = r.growth.running.take_if(|_| r.boot == boot) else { return };
         // As a logical volume, a layout 4 replica has no more room than its node has given it.
@@ -150,7 +150,7 @@ impl World {
     }
 
     /// The process has ended, which leaves the old size or the new one.
-    pub(super) fn interrupt_growth(&mut self, replica: usize) {
+    pub(crate) fn interrupt_growth(&mut self, replica: usize) {
         let r = &mut self.replicas[replica];
         if let Some(blocks) = r.growth.running.take()
             && (r.growth.storage >= blocks || !r.disk.format.has_old_contents())
@@ -170,7 +170,7 @@ impl World {
     }
 
     /// Gives a replica's disk another size, without changing its superblocks.
-    pub(super) fn set_size(&mut self, replica: usize, blocks: u64) {
+    pub(crate) fn set_size(&mut self, replica: usize, blocks: u64) {
         let r = &mut self.replicas[replica];
         (r.blocks, r.layout) = (blocks, Layout::new(blocks));
         r.growth.storage = r.growth.storage.max(blocks);
@@ -179,7 +179,7 @@ impl World {
     }
 
     /// A replica's files were recreated or restored, at whatever size they now have.
-    pub(super) fn files_replaced(&mut self, replica: usize) {
+    pub(crate) fn files_replaced(&mut self, replica: usize) {
         let r = &self.replicas[replica];
         let blocks = r.disk.data.bytes() / BLOCK_SIZE;
         let is_behind = self.volumes.iter().any(|v| v.id == r.volume && blocks < v.mirrors[r.mirror].blocks);
@@ -188,7 +188,7 @@ impl World {
     }
 
     /// Whether no resize is pending, and every session and replica of the volume has its size.
-    pub(super) fn has_its_size(&self, id: VolumeId) -> bool {
+    pub(crate) fn has_its_size(&self, id: VolumeId) -> bool {
         let volume = self.volume(id);
         let mut replicas =
             self.replicas.iter().filter(|r| r.volume == id && volume.mirrors[r.mirror].replicas.contains(&r.id));

@@ -28,11 +28,11 @@ use proto::frame::block_sum;
 use proto::id::{AttachId, Epoch, ReplicaId, SetVersion, VolumeId};
 use proto::limits::{MAX_ATTACH_IN_FLIGHT, REGION_BLOCKS};
 
-use super::checker::Checker;
-use super::disk::{Content, PAGE, has_old_contents};
-use super::node::Replica;
-use super::snapshots::Version;
-use super::world::World;
+use crate::checker::Checker;
+use crate::disk::{Content, PAGE, has_old_contents};
+use crate::node::Replica;
+use crate::snapshots::Version;
+use crate::world::World;
 
 /// The number of events between full comparisons of all replicas.
 const SWEEP_EVERY: u64 = 4_000;
@@ -201,7 +201,7 @@ fn same(a: Option<&[u8]>, b: Option<&[u8]>) -> bool {
 
 impl World {
     /// Updates the recorded state of a replica's durable dirty bitmap.
-    pub(super) fn note_dirty_bitmap(&mut self, replica: usize) {
+    pub(crate) fn note_dirty_bitmap(&mut self, replica: usize) {
         let r = &mut self.replicas[replica];
         let page = r.disk.meta.durable(r.observed.dirty_page);
         let same = match (page, &r.observed.page) {
@@ -228,7 +228,7 @@ impl World {
     }
 
     /// R5: before anything changes a region on the disk, its dirty bit is durable.
-    pub(super) fn check_dirty_before_data(&mut self, replica: usize, file: FileKind, pages: Range<u64>) {
+    pub(crate) fn check_dirty_before_data(&mut self, replica: usize, file: FileKind, pages: Range<u64>) {
         if file != FileKind::Data {
             return;
         }
@@ -248,7 +248,7 @@ impl World {
     }
 
     /// R1: no write of an older attach is in flight when an attach is answered.
-    pub(super) fn check_drained(&mut self, replica: usize, attach: AttachId) {
+    pub(crate) fn check_drained(&mut self, replica: usize, attach: AttachId) {
         if self.replicas[replica].disk.writes_in_flight() {
             self.fail(
                 Checker::Drained,
@@ -258,7 +258,7 @@ impl World {
     }
 
     /// R1: when an attach is answered its epoch is on the medium, in both copies of the superblock.
-    pub(super) fn check_epoch_stored(&mut self, replica: usize, attach: AttachId) {
+    pub(crate) fn check_epoch_stored(&mut self, replica: usize, attach: AttachId) {
         let r = &self.replicas[replica];
         let stored = |copy: u8| {
             let page = r.disk.meta.durable(r.layout.superblock(copy) / PAGE).as_ref();
@@ -272,7 +272,7 @@ impl World {
     }
 
     /// R1: a replica serves no request of an attach older than one that it has answered.
-    pub(super) fn check_fenced(&mut self, replica: usize, attach: AttachId) {
+    pub(crate) fn check_fenced(&mut self, replica: usize, attach: AttachId) {
         let newest = self.replicas[replica].observed.attach;
         if attach < newest {
             return self.fail(
@@ -284,7 +284,7 @@ impl World {
     }
 
     /// R10: an allocation reaches the medium only after its data.
-    pub(super) fn check_allocated(&mut self, replica: usize) {
+    pub(crate) fn check_allocated(&mut self, replica: usize) {
         let r = &mut self.replicas[replica];
         let (codec, mut ahead) = (r.codec(), None);
         for index in 0..r.layout.map_pages {
@@ -330,7 +330,7 @@ impl World {
 
     /// R10: in layout 4, a block that holds old contents is unallocated or marked bad on the medium. Otherwise a power cut
     /// at this moment could lead to its checksum being recomputed.
-    pub(super) fn check_old_contents(&mut self, replica: usize) {
+    pub(crate) fn check_old_contents(&mut self, replica: usize) {
         let r = &self.replicas[replica];
         if !r.disk.format.has_old_contents() {
             return;
@@ -368,7 +368,7 @@ impl World {
     }
 
     /// Records the current attaches of the replicas in a proposed in-sync set.
-    pub(super) fn note_proposed(&mut self, volume: VolumeId, mirror: usize, members: &[ReplicaId]) {
+    pub(crate) fn note_proposed(&mut self, volume: VolumeId, mirror: usize, members: &[ReplicaId]) {
         let attach = |id: &ReplicaId| {
             let core = self.replicas.by_id(id)?.core.as_ref()?;
             Some((*id, core.current_attach()?))
@@ -378,7 +378,7 @@ impl World {
     }
 
     /// R7: a replica that joins the in-sync set holds every acknowledged write, and holds flushed writes durably.
-    pub(super) fn check_entered(&mut self, volume: VolumeId, mirror: usize, id: ReplicaId) {
+    pub(crate) fn check_entered(&mut self, volume: VolumeId, mirror: usize, id: ReplicaId) {
         let proposed = self.sets.proposed.get(&(volume, mirror)).and_then(|all| all.iter().find(|(r, _)| *r == id));
         let Some(replica) = self.replicas.index_of(&id) else { return };
         let attach = self.replicas[replica].core.as_ref().and_then(node::replica::ReplicaCore::current_attach);
@@ -411,7 +411,7 @@ impl World {
 
     /// R2: after an eviction, the remaining replicas hold every acknowledged write durably. The evicted replica may
     /// have had the only durable copy, and is no longer consulted.
-    pub(super) fn check_stayed(&mut self, volume: VolumeId, mirror: usize) {
+    pub(crate) fn check_stayed(&mut self, volume: VolumeId, mirror: usize) {
         let proposed = self.sets.proposed.get(&(volume, mirror)).cloned().unwrap_or_default();
         let known = self.volume(volume);
         for replica in self.members_of(volume, mirror) {
@@ -439,7 +439,7 @@ impl World {
     }
 
     /// The replicas of a mirror's committed in-sync set that have files.
-    pub(super) fn members_of(&self, volume: VolumeId, mirror: usize) -> Vec<usize> {
+    pub(crate) fn members_of(&self, volume: VolumeId, mirror: usize) -> Vec<usize> {
         let info = self.committed.volumes.get(&volume).and_then(|v| v.mirrors.get(mirror));
         let members = info.map(|m| m.in_sync.members.clone()).unwrap_or_default();
         members.iter().filter_map(|id: &ReplicaId| self.replicas.index_of(id)).collect()
@@ -447,7 +447,7 @@ impl World {
 
     /// R2: writes wait while the mirror is below min-in-sync. An earlier write may have completed in time, with its
     /// reply delayed by the lease or by another mirror.
-    pub(super) fn check_enough(&mut self, volume: VolumeId, epoch: Epoch, number: u32, block: u64, asked_at: u64) {
+    pub(crate) fn check_enough(&mut self, volume: VolumeId, epoch: Epoch, number: u32, block: u64, asked_at: u64) {
         if self.committed.volumes.get(&volume).is_none_or(|v| v.session.epoch != epoch) {
             return;
         }
@@ -462,7 +462,7 @@ impl World {
 
     /// R2: a write that an evicted replica missed is acknowledged only after the remaining replicas have stored the new
     /// set. Otherwise the evicted replica would be trusted after a total power loss and a rollback of the voters.
-    pub(super) fn check_set_stored(&mut self, volume: VolumeId, epoch: Epoch, number: u32, block: u64, asked_at: u64) {
+    pub(crate) fn check_set_stored(&mut self, volume: VolumeId, epoch: Epoch, number: u32, block: u64, asked_at: u64) {
         if self.committed.volumes.get(&volume).is_none_or(|v| v.session.epoch != epoch) {
             return;
         }
@@ -488,7 +488,7 @@ impl World {
 
     /// R2: an acknowledged write is on every replica of the committed set, except those that have lost their cache
     /// since. With `durable`, it must be on their media (R9).
-    pub(super) fn check_acknowledged(
+    pub(crate) fn check_acknowledged(
         &mut self,
         volume: VolumeId,
         epoch: Epoch,
@@ -537,7 +537,7 @@ impl World {
         }
     }
 
-    pub(super) fn check_continuously(&mut self) {
+    pub(crate) fn check_continuously(&mut self) {
         for (volume, mirror, region) in std::mem::take(&mut self.sets.cleaned) {
             self.check_clean(volume, mirror, region);
         }
@@ -548,7 +548,7 @@ impl World {
         }
     }
 
-    pub(super) fn sweep(&mut self) {
+    pub(crate) fn sweep(&mut self) {
         let living: Vec<(VolumeId, Vec<u64>)> = (self.volumes.iter().filter(|v| !v.deleted))
             .map(|v| (v.id, v.mirrors.iter().map(|m| m.blocks.div_ceil(REGION_BLOCKS)).collect()))
             .collect();
@@ -685,7 +685,7 @@ impl World {
     }
 
     /// Records the blocks that a sync silently corrupted or repaired.
-    pub(super) fn note_corruption(&mut self, replica: usize) {
+    pub(crate) fn note_corruption(&mut self, replica: usize) {
         let (healed, spoiled) = self.replicas[replica].disk.take_synced();
         let id = self.replicas[replica].volume;
         if let Some(volume) = self.volumes.iter_mut().find(|v| v.id == id) {

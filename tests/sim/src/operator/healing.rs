@@ -17,12 +17,12 @@ use proto::cluster::{
 use proto::id::{NodeId, ReplicaId, VolumeId};
 use proto::level::FeatureLevel;
 
-use super::checker::Checker;
-use super::gateway::Gateway;
-use super::net::Party;
-use super::setup::Setup;
-use super::voter::Committed;
-use super::world::{MS, SECOND, World};
+use crate::checker::Checker;
+use crate::control::Committed;
+use crate::gateway::Gateway;
+use crate::net::Party;
+use crate::setup::Setup;
+use crate::world::{MS, SECOND, World};
 
 /// Interval between two steps of the scheduler.
 const STEP_EVERY: u64 = 150 * MS;
@@ -51,7 +51,7 @@ impl Setup {
     }
 
     /// The names of a node's pools. The faulty node has one, so that it never corrupts two copies of a block.
-    pub(super) fn pools_of(&self, node: usize) -> &'static [&'static str] {
+    pub(crate) fn pools_of(&self, node: usize) -> &'static [&'static str] {
         if self.moves && node != self.bad_node { &["p", "q"] } else { &["p"] }
     }
 }
@@ -71,7 +71,7 @@ fn condition(standing: &Standing) -> ReplicaCondition {
 
 impl World {
     /// The next command of the scheduler or the operator, if one is due.
-    pub(super) fn replica_move(&mut self) -> Option<Request> {
+    pub(crate) fn replica_move(&mut self) -> Option<Request> {
         let has_scheduler = self.setup.moves || self.setup.snapshots.is_some();
         if has_scheduler && self.moves.queue.is_empty() && self.time.now() >= self.moves.step_at {
             self.moves.step_at = self.time.now() + STEP_EVERY;
@@ -173,7 +173,7 @@ impl World {
     }
 
     /// Orders the moves that empty a node.
-    pub(super) fn drain(&mut self, node: NodeId) {
+    pub(crate) fn drain(&mut self, node: NodeId) {
         let Some(volume) = self.committed.living().map(|volume| volume.id) else { return };
         let orders =
             [self.restore_redundancy(volume), start(Goal::Drain { from: Place { node, pool: None }, to: None })];
@@ -187,7 +187,7 @@ impl World {
     }
 
     /// Whether every mirror has its number of replicas, on distinct nodes, and every old replica is deleted.
-    pub(super) fn replicas_are_in_place(&self) -> bool {
+    pub(crate) fn replicas_are_in_place(&self) -> bool {
         let is_in_place = |volume: &VolumeInfo, mirror: &MirrorInfo| {
             let count = volume.replicas as usize;
             mirror.healing.change.is_none() && mirror.placed().count() == count && !mirror.shares_a_node()
@@ -198,7 +198,7 @@ impl World {
 
     /// R2: a planned move evicts the old replica only once its replacement is in the committed set, and never
     /// stops writes.
-    pub(super) fn check_retiring(&mut self, gateway: usize, volume: VolumeId, mirror: usize) {
+    pub(crate) fn check_retiring(&mut self, gateway: usize, volume: VolumeId, mirror: usize) {
         let session = self.gateways[gateway].session(volume).expect("it is stepping");
         let Some(info) = self.committed.volumes.get(&volume).filter(|v| v.session.epoch == session.epoch) else {
             return;
@@ -243,7 +243,7 @@ impl World {
     }
 
     /// Checks the definitions in the newest committed state against those in `before`.
-    pub(super) fn check_definitions(&mut self, before: &Committed) {
+    pub(crate) fn check_definitions(&mut self, before: &Committed) {
         let kept = self.committed.volumes.values().filter(|volume| volume.state != VolumeState::Deleting);
         let both = kept.filter_map(|is| Some((before.volumes.get(&is.id)?, is)));
         let mut wrong = None;
