@@ -10,8 +10,9 @@ use node::data::copy_window::{CopyWindow, Due};
 use proto::flow::Pacer;
 use proto::socket::TcpStats;
 
+use super::env::Env;
 use super::event::Event;
-use super::net::{Direction, Party};
+use super::net::{Direction, Net, Party};
 use super::world::{MS, SECOND, World};
 
 /// The interval at which the queues advance.
@@ -148,35 +149,35 @@ impl Bottlenecks {
         }
         arrivals
     }
-}
 
-impl World {
-    /// Limits some traffic to this rate from now on.
-    pub fn limit_bandwidth(&mut self, traffic: Traffic, kbit_per_s: u64) {
-        self.log(|| format!("traffic {traffic:?} is limited to {kbit_per_s} kbit/s"));
-        if self.bottlenecks.queues.is_empty() {
-            self.after(STEP, Event::Bottlenecks);
-        }
-        self.bottlenecks.queues.entry(traffic).or_default().bytes_per_s = kbit_per_s * 125;
-    }
-
-    pub(super) fn advance_bottlenecks(&mut self) {
-        self.after(STEP, Event::Bottlenecks);
-        let net = &self.net;
+    pub(crate) fn step(&mut self, env: &mut Env, net: &mut Net) {
+        env.after(STEP, Event::Bottlenecks);
         let is_cut = |(conn, direction)| {
             net.conn(conn).map(|conn| conn.ends(direction)).is_none_or(|(from, to)| net.is_cut(from, to))
         };
-        for ((conn, direction), frames) in self.bottlenecks.advance(self.time.now() / MS, is_cut) {
+        for ((conn, direction), frames) in self.advance(env.now() / MS, is_cut) {
             if frames == 0 {
-                self.after(0, Event::Trickle { conn, direction });
+                env.after(0, Event::Trickle { conn, direction });
             }
-            (0..frames).for_each(|_| self.after(0, Event::Deliver { conn, direction }));
+            (0..frames).for_each(|_| env.after(0, Event::Deliver { conn, direction }));
         }
-        self.net.queued = self.bottlenecks.queues.iter().map(|(traffic, queue)| (*traffic, queue.delay())).collect();
-        let longest = &mut self.bottlenecks.longest_queue;
-        *longest = self.net.queued.values().copied().fold(*longest, u64::max);
+        let queued: BTreeMap<Traffic, u64> =
+            self.queues.iter().map(|(traffic, queue)| (*traffic, queue.delay())).collect();
+        self.longest_queue = queued.values().copied().fold(self.longest_queue, u64::max);
+        net.set_queued(queued);
     }
 
+    /// Limits some traffic to this rate from now on.
+    pub(crate) fn limit(&mut self, env: &mut Env, traffic: Traffic, kbit_per_s: u64) {
+        env.log(|| format!("traffic {traffic:?} is limited to {kbit_per_s} kbit/s"));
+        if self.queues.is_empty() {
+            env.after(STEP, Event::Bottlenecks);
+        }
+        self.queues.entry(traffic).or_default().bytes_per_s = kbit_per_s * 125;
+    }
+}
+
+impl World {
     /// Part of a frame has arrived.
     pub(super) fn trickle(&mut self, conn: u64, direction: Direction) {
         match self.net.conn(conn).map(|conn| conn.ends(direction)).filter(|(from, to)| !self.net.is_cut(*from, *to)) {

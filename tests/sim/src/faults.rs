@@ -3,7 +3,7 @@
 use client::mirror::Standing;
 use proto::cluster::{SessionState, VolumeInfo};
 
-use super::disk::{DiskFaults, HANGS_FOR, PAGE};
+use super::disk::PAGE;
 use super::event::Event;
 use super::net::Party;
 use super::world::{MS, SECOND, World};
@@ -157,7 +157,7 @@ enum Phase {
 #[derive(Debug, Default)]
 pub struct Injector {
     phase: Phase,
-    may_lose_writes: bool,
+
     /// A lost or rolled-back replica is returning. The other replicas must stay until this time.
     returning_until: Option<u64>,
     /// A fault that waits for a healthy cluster, and when it stops waiting.
@@ -181,16 +181,6 @@ impl Injector {
         self.phase == Phase::Healed
     }
 
-    /// Whether no disk has lost anything yet. Kills alone must lose no acknowledged write.
-    pub fn is_lossless(&self) -> bool {
-        !self.may_lose_writes
-    }
-
-    /// Records that disks may lose unflushed writes from now on. Returns true the first time.
-    pub fn allow_losses(&mut self) -> bool {
-        !std::mem::replace(&mut self.may_lose_writes, true)
-    }
-
     /// Since when the cluster has been healthy enough to answer every request promptly.
     pub fn responsive_since(&self) -> Option<u64> {
         self.responsive_since
@@ -204,7 +194,7 @@ impl Injector {
 impl World {
     pub fn start_faults(&mut self) {
         self.injector.phase = Phase::Injecting;
-        self.after(SECOND, Event::Fault);
+        self.env.after(SECOND, Event::Fault);
     }
 
     pub(super) fn next_fault(&mut self) {
@@ -212,61 +202,61 @@ impl World {
             return;
         }
         if let Some((fault, until)) = self.injector.pending {
-            if self.is_whole() || self.time.now() >= until {
+            if self.is_whole() || self.env.now() >= until {
                 self.injector.pending = None;
                 self.work.set_paused(false);
                 self.replace_files(fault);
             }
-            return self.after(PAUSE_POLL, Event::Fault);
+            return self.env.after(PAUSE_POLL, Event::Fault);
         }
-        let fault = self.rng.pick(&self.setup.faults.clone());
+        let fault = self.env.rng.pick(&self.setup.faults.clone());
         if !self.is_held_back(fault) {
             self.inject(fault);
         }
-        if self.setup.bursts && self.rng.chance(100) {
+        if self.setup.bursts && self.env.rng.chance(100) {
             self.burst();
         }
-        let wait = self.rng.between(self.setup.fault_every / 10, 2 * self.setup.fault_every);
-        self.after(wait, Event::Fault);
+        let wait = self.env.rng.between(self.setup.fault_every / 10, 2 * self.setup.fault_every);
+        self.env.after(wait, Event::Fault);
     }
 
     fn a_node(&mut self) -> usize {
-        self.rng.below(self.nodes.len() as u64) as usize
+        self.env.rng.below(self.nodes.len() as u64) as usize
     }
 
     fn a_gateway(&mut self) -> usize {
         // Usually the serving gateway.
-        let any = self.rng.below(self.gateways.len() as u64) as usize;
-        self.operator.wanted().filter(|_| self.rng.chance(800)).unwrap_or(any)
+        let any = self.env.rng.below(self.gateways.len() as u64) as usize;
+        self.operator.wanted().filter(|_| self.env.rng.chance(800)).unwrap_or(any)
     }
 
     /// Draws a duration: usually short, sometimes longer than a lease.
     fn a_while(&mut self) -> u64 {
         let longest = match self.setup.single_faults {
-            false => self.rng.pick(&[300 * MS, 2 * SECOND, 12 * SECOND]),
-            true => self.rng.pick(&[300 * MS, 2 * SECOND, 12 * SECOND, 60 * SECOND]),
+            false => self.env.rng.pick(&[300 * MS, 2 * SECOND, 12 * SECOND]),
+            true => self.env.rng.pick(&[300 * MS, 2 * SECOND, 12 * SECOND, 60 * SECOND]),
         };
-        self.rng.between(50 * MS, longest)
+        self.env.rng.between(50 * MS, longest)
     }
 
     fn kill_for_a_while(&mut self, node: usize, power: bool) {
         self.kill_node(node, power);
-        let process = self.nodes[node].process;
+        let process = self.nodes[node].process();
         let wait = self.a_while();
-        self.after(wait, Event::NodeStarts { node, process });
+        self.env.after(wait, Event::NodeStarts { node, process });
     }
 
     fn kill_gateway_for_a_while(&mut self, gateway: usize) {
         self.kill_gateway(gateway);
-        let boot = self.gateways[gateway].boot;
+        let boot = self.gateways[gateway].boot();
         let wait = self.a_while();
-        self.after(wait, Event::GatewayStarts { gateway, boot });
+        self.env.after(wait, Event::GatewayStarts { gateway, boot });
     }
 
     fn stop_for_a_while(&mut self, party: Party) {
         self.freeze(party);
         let wait = self.a_while();
-        self.after(wait, Event::Resume { party });
+        self.env.after(wait, Event::Resume { party });
     }
 
     /// Cuts every link from `these` to `those`.
@@ -282,20 +272,20 @@ impl World {
     }
 
     fn all_members(&self) -> Vec<Party> {
-        (0..self.members.len()).map(|m| self.member_party(m)).collect()
+        (0..self.control.member_count()).map(|m| self.member_party(m)).collect()
     }
 
     /// Whether the cluster is fully healthy: all replicas are in sync, the volume is closed cleanly or has an owner
     /// that is evicting none, every process runs, and nothing is cut, slow or failing.
     fn is_whole(&self) -> bool {
-        let Some(volume) = self.committed.living() else { return false };
+        let Some(volume) = self.model.committed().living() else { return false };
         self.is_volume_whole(volume)
-            && self.snapshots.companion().is_none_or(|id| self.is_volume_whole(&self.committed.volumes[&id]))
+            && self.snapshots.companion().is_none_or(|id| self.is_volume_whole(&self.model.committed().volumes[&id]))
             && !self.snapshots.is_branching()
-            && self.volumes.get(self.current).is_some_and(|v| v.id == volume.id)
+            && self.model.try_current().is_some_and(|v| v.id == volume.id)
             && self.net.is_whole()
-            && self.processes.frozen().is_empty()
-            && self.nodes.iter().all(|n| n.up && n.faults.is_none())
+            && self.env.frozen().is_empty()
+            && self.nodes.iter().all(|n| !n.is_down() && n.faults.is_none())
             && self.replicas.iter().all(|r| r.gone || r.is_open)
     }
 
@@ -317,38 +307,32 @@ impl World {
     /// replica is recognisable only next to a current one.
     fn is_held_back(&mut self, fault: Fault) -> bool {
         if let Some(until) = self.injector.returning_until {
-            let back =
-                self.time.now() > until + 90 * SECOND || self.time.now() + 29 * SECOND > until && self.is_whole();
+            let back = self.env.now() > until + 90 * SECOND || self.env.now() + 29 * SECOND > until && self.is_whole();
             if back {
                 self.injector.returning_until = None;
             }
         }
         // After a while these faults are held back too, so that the replica can finish.
         let gentle = [Fault::KillGateway, Fault::TakeOver, Fault::Close, Fault::Reset, Fault::SlowHost];
-        self.injector.returning_until.is_some_and(|until| self.time.now() > until || !gentle.contains(&fault))
+        self.injector.returning_until.is_some_and(|until| self.env.now() > until || !gentle.contains(&fault))
     }
 
     /// A replica on this run's faulty node, of a volume that initiators use.
     fn a_bad_replica(&mut self) -> Option<usize> {
         let all = self.replicas_of(self.setup.bad_node);
-        let all: Vec<usize> = all.into_iter().filter(|r| self.is_in_use(self.replicas[*r].volume)).collect();
-        if all.is_empty() { None } else { Some(self.rng.pick(&all)) }
+        let all: Vec<usize> =
+            all.into_iter().filter(|r| self.snapshots.is_in_use(&self.model, self.replicas[*r].volume)).collect();
+        if all.is_empty() { None } else { Some(self.env.rng.pick(&all)) }
     }
 
     fn cut_for_a_while(&mut self, from: Party, to: Party) {
         let wait = self.a_while();
-        self.cut_for(from, to, wait);
-    }
-
-    fn cut_for(&mut self, from: Party, to: Party, micros: u64) {
-        self.log(|| format!("{from:?} is cut off from {to:?}"));
-        self.net.cut(from, to);
-        self.after(micros, Event::Heal { from, to });
+        self.net.cut_for(&mut self.env, from, to, wait);
     }
 
     fn end_fault_later(&mut self, party: Party) {
         let wait = self.a_while();
-        self.after(wait, Event::EndFault { party });
+        self.env.after(wait, Event::EndFault { party });
     }
 
     /// Injects a fault, and counts it unless it finds nothing to act on.
@@ -356,15 +340,15 @@ impl World {
         let node = self.a_node();
         let gateway = self.a_gateway();
         let (n, g) = (Party::Node(node), Party::Gateway(gateway));
-        self.log(|| format!("fault: {}", fault.name()));
+        self.env.log(|| format!("fault: {}", fault.name()));
         if fault.affects_disk() {
-            self.allow_losses();
+            self.model.allow_losses(&self.gateways);
         }
         match fault {
             Fault::KillNode => self.kill_for_a_while(node, false),
             Fault::PowerCut => self.kill_for_a_while(node, true),
             Fault::PowerCutAll => {
-                let spared = self.rng.below(3 * self.nodes.len() as u64) as usize;
+                let spared = self.env.rng.below(3 * self.nodes.len() as u64) as usize;
                 for node in (0..self.nodes.len()).filter(|node| *node != spared) {
                     self.kill_for_a_while(node, true);
                 }
@@ -372,38 +356,38 @@ impl World {
             Fault::StopNode => self.stop_for_a_while(n),
             Fault::KillWitness | Fault::StopWitness if self.setup.witnesses == 0 => return,
             Fault::KillWitness => {
-                let witness = self.rng.below(self.setup.witnesses as u64) as usize;
+                let witness = self.env.rng.below(self.setup.witnesses as u64) as usize;
                 self.kill_witness(witness);
                 let member = self.setup.nodes + witness;
-                let life = self.members[member].life;
+                let life = self.control.life(member);
                 let wait = self.a_while();
-                self.after(wait, Event::WitnessStarts { member, life });
+                self.env.after(wait, Event::WitnessStarts { member, life });
             }
             Fault::StopWitness => {
-                let witness = self.rng.below(self.setup.witnesses as u64) as usize;
+                let witness = self.env.rng.below(self.setup.witnesses as u64) as usize;
                 self.stop_for_a_while(Party::Witness(witness));
             }
             Fault::KillGateway => {
                 self.kill_gateway_for_a_while(gateway);
-                if self.rng.chance(500) {
-                    let other = self.rng.below(self.gateways.len() as u64) as usize;
-                    let take_over = self.rng.chance(500);
+                if self.env.rng.chance(500) {
+                    let other = self.env.rng.below(self.gateways.len() as u64) as usize;
+                    let take_over = self.env.rng.chance(500);
                     self.want_on(other, take_over);
                 }
             }
             Fault::StopGateway => {
                 self.stop_for_a_while(g);
-                if self.rng.chance(700) {
-                    let take_over = self.rng.chance(700);
+                if self.env.rng.chance(700) {
+                    let take_over = self.env.rng.chance(700);
                     self.want_on((gateway + 1) % self.gateways.len(), take_over);
                 }
             }
             Fault::TakeOver => self.want_on((gateway + 1) % self.gateways.len(), true),
             Fault::Close => {
-                if !self.volumes.is_empty() {
+                if !self.model.volumes().is_empty() {
                     self.close_session(gateway);
                 }
-                if self.rng.chance(300) {
+                if self.env.rng.chance(300) {
                     self.want_on((gateway + 1) % self.gateways.len(), false);
                 }
             }
@@ -417,7 +401,7 @@ impl World {
                 self.cut_for_a_while(other, n);
             }
             Fault::CutControl => self.cut_for_a_while(g, Party::Control),
-            Fault::OneWay => match self.rng.below(4) {
+            Fault::OneWay => match self.env.rng.below(4) {
                 0 => self.cut_for_a_while(g, n),
                 1 => self.cut_for_a_while(n, g),
                 2 => self.cut_for_a_while(n, Party::Node((node + 1) % self.nodes.len())),
@@ -427,49 +411,49 @@ impl World {
             Fault::Partition => {
                 let gateways = (0..self.gateways.len()).map(Party::Gateway);
                 let all: Vec<Party> = self.all_members().into_iter().chain(gateways).collect();
-                let (these, those): (Vec<Party>, Vec<Party>) = all.into_iter().partition(|_| self.rng.chance(500));
-                let both_ways = self.rng.chance(700);
+                let (these, those): (Vec<Party>, Vec<Party>) = all.into_iter().partition(|_| self.env.rng.chance(500));
+                let both_ways = self.env.rng.chance(700);
                 self.part(&these, &those, both_ways);
             }
             Fault::IsolateLeader => {
                 let leaders = self.leaders();
                 if !leaders.is_empty() {
-                    let leader = self.rng.pick(&leaders);
+                    let leader = self.env.rng.pick(&leaders);
                     let leader = self.member_party(leader);
                     let others: Vec<Party> = self.all_members().into_iter().filter(|p| *p != leader).collect();
-                    let both_ways = self.rng.chance(700);
+                    let both_ways = self.env.rng.chance(700);
                     self.part(&[leader], &others, both_ways);
                 }
             }
-            Fault::Reset if self.volumes.is_empty() => return,
+            Fault::Reset if self.model.volumes().is_empty() => return,
             Fault::Reset => self.reset_link(gateway, node),
             Fault::SlowHost => {
-                self.net.slow.insert(n);
+                self.net.set_slow(n, true);
                 self.end_fault_later(n);
             }
             Fault::SlowDisk => {
-                self.nodes[node].faults.slow = self.rng.pick(&[10, 100]);
+                self.nodes[node].faults.slow = self.env.rng.pick(&[10, 100]);
                 self.end_fault_later(n);
             }
             Fault::WriteErrors => {
-                self.nodes[node].faults.write_errors = self.rng.pick(&[20, 1000]);
+                self.nodes[node].faults.write_errors = self.env.rng.pick(&[20, 1000]);
                 self.end_fault_later(n);
             }
             Fault::PunchErrors => {
-                self.nodes[node].faults.punch_errors = self.rng.pick(&[100, 1000]);
+                self.nodes[node].faults.punch_errors = self.env.rng.pick(&[100, 1000]);
                 self.end_fault_later(n);
             }
             Fault::ReadErrors => {
-                self.mark_unreadable(node);
-                self.nodes[node].faults.read_errors = self.rng.pick(&[20, 1000]);
+                self.model.mark_unreadable(&self.replicas, node);
+                self.nodes[node].faults.read_errors = self.env.rng.pick(&[20, 1000]);
                 self.end_fault_later(n);
             }
             Fault::MetadataErrors => {
                 // A map page that stays unreadable loses its blocks too.
-                self.mark_unreadable(node);
+                self.model.mark_unreadable(&self.replicas, node);
                 let faults = &mut self.nodes[node].faults;
-                faults.meta_read_errors = self.rng.pick(&[50, 1000]);
-                faults.meta_write_errors = self.rng.pick(&[0, 0, 5, 1000]);
+                faults.meta_read_errors = self.env.rng.pick(&[50, 1000]);
+                faults.meta_write_errors = self.env.rng.pick(&[0, 0, 5, 1000]);
                 self.end_fault_later(n);
             }
             Fault::NoSpace => {
@@ -495,25 +479,25 @@ impl World {
                 let gateways = (0..self.gateways.len()).map(Party::Gateway);
                 let all = self.all_members().into_iter().chain(gateways).chain([Party::Control]);
                 let others: Vec<Party> = all.filter(|party| ![n, g].contains(party)).collect();
-                let wait = self.rng.between(3, 12) * SECOND;
+                let wait = self.env.rng.between(3, 12) * SECOND;
                 for (here, there) in others.iter().flat_map(|other| [(n, *other), (g, *other)]) {
-                    self.cut_for(here, there, wait);
-                    self.cut_for(there, here, wait);
+                    self.net.cut_for(&mut self.env, here, there, wait);
+                    self.net.cut_for(&mut self.env, there, here, wait);
                 }
                 self.want_on((gateway + 1) % self.gateways.len(), true);
             }
             Fault::TakeOverAfterPowerCut => {
                 let other = (gateway + 1) % self.gateways.len();
-                let wait = self.rng.pick(&[12, 30]);
-                let wait = self.rng.between(6, wait) * SECOND;
-                self.cut_for(n, Party::Gateway(other), wait);
-                self.cut_for(Party::Gateway(other), n, wait);
+                let wait = self.env.rng.pick(&[12, 30]);
+                let wait = self.env.rng.between(6, wait) * SECOND;
+                self.net.cut_for(&mut self.env, n, Party::Gateway(other), wait);
+                self.net.cut_for(&mut self.env, Party::Gateway(other), n, wait);
                 self.kill_gateway_for_a_while(gateway);
                 for node in (0..self.nodes.len()).filter(|at| *at != node) {
                     self.kill_node(node, true);
-                    let process = self.nodes[node].process;
-                    let wait = self.rng.between(50 * MS, SECOND);
-                    self.after(wait, Event::NodeStarts { node, process });
+                    let process = self.nodes[node].process();
+                    let wait = self.env.rng.between(50 * MS, SECOND);
+                    self.env.after(wait, Event::NodeStarts { node, process });
                 }
                 self.want_on(other, true);
             }
@@ -522,7 +506,7 @@ impl World {
                 self.end_fault_later(n);
             }
             Fault::AllRefuse => {
-                let full = self.rng.chance(500);
+                let full = self.env.rng.chance(500);
                 for node in 0..self.nodes.len() {
                     let faults = &mut self.nodes[node].faults;
                     (faults.full, faults.write_errors) = (full, if full { 0 } else { 1000 });
@@ -531,36 +515,36 @@ impl World {
             }
             Fault::SeparateNodes => {
                 let other = Party::Node((node + 1) % self.nodes.len());
-                let wait = self.rng.between(70, 90) * SECOND;
-                self.cut_for(n, other, wait);
-                self.cut_for(other, n, wait);
+                let wait = self.env.rng.between(70, 90) * SECOND;
+                self.net.cut_for(&mut self.env, n, other, wait);
+                self.net.cut_for(&mut self.env, other, n, wait);
                 self.kill_node(node, false);
-                let process = self.nodes[node].process;
-                let wait = self.rng.between(50 * MS, 2 * SECOND);
-                self.after(wait, Event::NodeStarts { node, process });
+                let process = self.nodes[node].process();
+                let wait = self.env.rng.between(50 * MS, 2 * SECOND);
+                self.env.after(wait, Event::NodeStarts { node, process });
             }
             Fault::BitFlips => {
-                for _ in 0..self.rng.between(1, 12) {
+                for _ in 0..self.env.rng.between(1, 12) {
                     let Some(replica) = self.a_bad_replica() else { return };
-                    let page = self.rng.below(self.replicas[replica].blocks);
+                    let page = self.env.rng.below(self.replicas[replica].blocks);
                     self.flip_bit(replica, page);
                     self.flip_version(replica);
                 }
             }
             Fault::LostWrites => {
-                self.nodes[self.setup.bad_node].faults.lost_writes = self.rng.pick(&[10, 200]);
+                self.nodes[self.setup.bad_node].faults.lost_writes = self.env.rng.pick(&[10, 200]);
                 self.end_fault_later(Party::Node(self.setup.bad_node));
             }
             Fault::Misdirected => {
-                self.nodes[self.setup.bad_node].faults.misdirected = self.rng.pick(&[10, 200]);
+                self.nodes[self.setup.bad_node].faults.misdirected = self.env.rng.pick(&[10, 200]);
                 self.end_fault_later(Party::Node(self.setup.bad_node));
             }
             Fault::LoseFiles | Fault::RollBack if self.setup.replicas < 2 => return,
             Fault::LoseFiles => return self.replace_files(fault),
             Fault::RollBack => {
                 let node = self.setup.bad_node;
-                let has_backup = self.replicas_of(node).iter().any(|r| self.replicas[*r].image.is_some());
-                let is_due = has_backup && self.rng.chance(700);
+                let has_backup = self.replicas_of(node).iter().any(|r| self.replicas[*r].has_backup());
+                let is_due = has_backup && self.env.rng.chance(700);
                 return if is_due { self.replace_files(fault) } else { self.back_up_replicas(node) };
             }
         }
@@ -573,13 +557,13 @@ impl World {
         if !self.is_whole() {
             if self.injector.is_injecting() && !self.injector.has_waited.contains(&fault) {
                 self.injector.has_waited.push(fault);
-                self.injector.pending = Some((fault, self.time.now() + PAUSE_FOR));
+                self.injector.pending = Some((fault, self.env.now() + PAUSE_FOR));
                 self.work.set_paused(true);
             }
             return;
         }
         let Some(replica) = self.a_bad_replica() else { return };
-        if fault == Fault::RollBack && self.replicas[replica].image.is_none() {
+        if fault == Fault::RollBack && !self.replicas[replica].has_backup() {
             return;
         }
         self.kill_for_a_while(self.setup.bad_node, true);
@@ -588,84 +572,39 @@ impl World {
         } else if !self.maybe_damage_history(replica) {
             self.lose_files(replica);
         }
-        self.injector.returning_until = Some(self.time.now() + 30 * SECOND);
+        self.injector.returning_until = Some(self.env.now() + 30 * SECOND);
         self.counters.fault(fault.name());
     }
 
     /// Flips a bit in a block on disk. Returns false if the block is not on the disk.
     pub fn flip_bit(&mut self, replica: usize, page: u64) -> bool {
-        let flipped = self.replicas[replica].disk.data.flip(page, PAGE as usize, &mut self.rng);
+        let flipped = self.replicas[replica].disk.data.flip(page, PAGE as usize, &mut self.env.rng);
         if flipped {
             self.counters.corrupted += 1;
-            self.on_corrupted(replica, page);
+            self.model.on_corrupted(&self.env, &mut self.replicas, &self.gateways, replica, page);
         }
         flipped
     }
 
-    /// Takes a backup of a node's replicas as they are on disk.
-    pub fn back_up_replicas(&mut self, node: usize) {
-        self.log(|| format!("the replicas of node {node} are copied"));
-        for replica in self.replicas_of(node) {
-            let r = &mut self.replicas[replica];
-            if r.is_open {
-                let mut observed = r.observed.clone();
-                observed.lost_at = 0;
-                r.image = Some((r.disk.durable_copy(), observed));
-            }
-        }
-    }
-
-    /// Restores that backup. The process must be down.
-    ///
-    /// # Panics
-    /// The process is running.
-    pub fn roll_back_replicas(&mut self, node: usize) {
-        assert!(self.nodes[node].is_down(), "files are restored under a running process");
-        self.allow_losses();
-        for replica in self.replicas_of(node) {
-            // No session would detect the rollback of a closed volume before the next fault.
-            let volume = self.replicas[replica].volume;
-            if self.committed.aside.contains(&volume) && !self.is_in_use(volume) {
-                continue;
-            }
-            let now = self.time.moment();
-            let r = &mut self.replicas[replica];
-            if let Some((disk, observed)) = r.image.clone() {
-                r.disk.replace(disk);
-                r.was_replaced = true;
-                r.observed = observed;
-                // Restored files have a new inode.
-                r.cache_generation += 1;
-                (r.observed.old, r.observed.lost_at) = (true, now);
-                self.files_replaced(replica);
-                self.log(|| format!("replica {replica} is rolled back"));
-                self.cache_lost(replica);
-            }
-        }
-    }
-
     pub(super) fn end_fault(&mut self, party: Party) {
-        self.log(|| format!("{party:?} has recovered"));
+        self.env.log(|| format!("{party:?} has recovered"));
         if let Party::Node(node) = party {
-            if self.nodes[node].faults.hangs {
-                self.nodes[node].hung_until = self.time.now() + HANGS_FOR.end;
-            }
-            self.nodes[node].faults = DiskFaults::default();
-            self.net.slow.remove(&party);
+            self.nodes[node].end_faults(self.env.now());
+            self.net.set_slow(party, false);
         }
     }
 
     /// Ends all faults: every process runs and every link works.
     pub fn heal(&mut self) {
-        self.log(|| "everything heals".to_owned());
+        self.env.log(|| "everything heals".to_owned());
         self.injector.phase = Phase::Healed;
         self.snapshots.retire_companion();
         self.net.heal_all();
-        self.resume_delivery();
+        self.net.resume_delivery(&mut self.env);
         for node in 0..self.nodes.len() {
             self.end_fault(Party::Node(node));
         }
-        for party in self.processes.frozen() {
+        for party in self.env.frozen() {
             self.thaw(party);
         }
         for node in 0..self.nodes.len() {
@@ -673,13 +612,13 @@ impl World {
                 self.start_node(node);
             }
         }
-        for member in self.setup.nodes..self.members.len() {
-            if self.members[member].is_down() {
+        for member in self.setup.nodes..self.control.member_count() {
+            if self.control.is_down(member) {
                 self.start_member(member);
             }
         }
         for gateway in 0..self.gateways.len() {
-            if !self.gateways[gateway].alive {
+            if !self.gateways[gateway].is_alive() {
                 self.start_gateway(gateway);
             }
         }

@@ -4,28 +4,38 @@
 //! Nodes and witnesses run `ControlCore` (raft-rs, the metadata and the lease table) and `ReplicaCore`. Gateways run
 //! `VolumeSession` over several mirrors, under the owner's state machines.
 //!
-//! - `world`: the parts of a run, and the list of injected and excluded faults;
-//! - `event`, `timeline`: the event queue and the digest; `processes`: clocks and freezes;
-//! - `setup`: the parameters of a run; `features`: how a seed draws them;
+//! A [`World`] consists of parts. Each keeps its state private to its module:
+//!
+//! | Module | Part | State |
+//! |---|---|---|
+//! | `env` | `Env` | time, the event queue, the digest, random numbers, clocks, freezes and the first violation |
+//! | `net`, `bottleneck`, `relay` | `Net`, `Bottlenecks`, `Relays` | connections and cuts, slow links, relayed writes |
+//! | `control` | `ControlPlane` | the raft members, their messages and the control requests |
+//! | `node`, `disk` | `Node`, `Replicas` | the storage nodes, and each replica's core and disk |
+//! | `gateway` | `Gateway` | the gateways and their sessions |
+//! | `operator` | `Operator` | administrative commands: exports, moves, changes of membership and resizes |
+//! | `work` | `Work` | initiators, and clustered hosts with COMPARE AND WRITE and persistent reservations |
+//! | `snapshots` | `Snapshots` | orders for snapshots, clones and rollbacks, and the readers of snapshots |
+//! | `faults` | `Injector` | the progress of fault injection |
+//! | `model` | `Model` | what the cluster must hold, and the checks against it |
+//!
+//! The other modules set up a run and drive it:
+//!
+//! - `world`: the dispatch of each `event`, and the list of injected and excluded faults;
+//! - `setup`: the parameters of a run; `features`, `tuning`: how a seed draws them;
 //! - `counters`: the statistics of a run; `coverage`: the pairs of features and faults that occurred;
-//! - `net`, `bottleneck`, `disk`: the simulated network, its slow links, and the disks;
-//! - `voter`, `node`, `gateway`, `rpc`: replacements for the drivers;
-//! - `operator`: administrative commands; `work`: initiators; `faults`: fault injection;
-//! - `relay`: relayed writes, and the faults of their path;
-//! - `membership`: joins, removals and changes of voters;
-//! - `healing`: rebuilds, moves and changes of the replica count;
-//! - `snapshots`: snapshots, clones and rollback, and their checks;
 //! - `limits`: limits on IOPS and bandwidth;
 //! - `remote`: a remote gateway and its read-ahead;
-//! - `scsi`: clustered hosts, with COMPARE AND WRITE and persistent reservations;
 //! - `pair`: multipath hosts, which use iSCSI through two gateways, or NVMe/TCP through one or two;
 //! - `liveness`: runs with one fault at a time, which check that I/O keeps working;
-//! - `volume`, `history`: check that a single disk could have given the replies that initiators saw;
-//! - `invariants`: checks of the rules in `docs/design/replication.md`; `checker`: the names of the checks;
+//! - `history`: checks that a single disk could have given the replies that initiators saw;
+//! - `bounds`: checks the limits of R11; `checker`: the names of all checks;
 //! - `mutants`: checks that planted faults are detected;
-//! - `run`: one seed or scenario from start to end; `scenarios`: scripted runs; `script`: their building blocks.
+//! - `run`: one seed or scenario from start to end; `scenarios`, `write_log`: scripted runs; `script`: their building
+//!   blocks.
 
 mod bottleneck;
+mod bounds;
 mod checker;
 mod control;
 mod counters;

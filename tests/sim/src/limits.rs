@@ -33,6 +33,6 @@ impl World {
     /// # Panics
     /// If the gateway has no session.
     pub fn throttling(&self, gateway: usize) -> ThrottleSample {
-        self.session(gateway).expect("a session").core.throttling(self.clock(super::Party::Gateway(gateway)))
+        self.session(gateway).expect("a session").core.throttling(self.env.clock(super::Party::Gateway(gateway)))
     }
 }

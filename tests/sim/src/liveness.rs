@@ -71,22 +71,24 @@ impl Fault {
 impl World {
     /// Injects faults one after another until the work is done.
     pub(super) fn inject_single_faults(&mut self, micros: u64) {
-        let (all, end) = (self.setup.ops, self.time.now() + micros);
+        let (all, end) = (self.setup.ops, self.env.now() + micros);
         // No fault is injected during the first opening, where a silent replica gets the long flush timeout.
         self.work.set_budget(self.issued());
         if !self.watch(RECOVERED_WITHIN, Self::has_recovered) {
-            return self.fail(Checker::Waits, "the volume is not served though nothing has gone wrong".to_owned());
+            return self.env.fail(Checker::Waits, "the volume is not served though nothing has gone wrong".to_owned());
         }
-        while self.issued() < all && self.time.now() < end && self.failure().is_none() {
-            let more = self.rng.between(10, 80);
+        while self.issued() < all && self.env.now() < end && self.failure().is_none() {
+            let more = self.env.rng.between(10, 80);
             self.work.set_budget((self.issued() + more).min(all));
-            let calm = self.rng.pick(&[300 * MS, 2 * SECOND, 6 * SECOND]);
-            let calm = self.rng.below(calm);
+            let calm = self.env.rng.pick(&[300 * MS, 2 * SECOND, 6 * SECOND]);
+            let calm = self.env.rng.below(calm);
             self.run_for(calm);
-            if self.branch_between_faults() && !self.watch(RECOVERED_WITHIN, Self::has_recovered) {
-                return self.fail(Checker::Waits, "no volume is served after a rollback or a clone".to_owned());
+            if self.snapshots.branch_between_faults(&self.setup, &self.model)
+                && !self.watch(RECOVERED_WITHIN, Self::has_recovered)
+            {
+                return self.env.fail(Checker::Waits, "no volume is served after a rollback or a clone".to_owned());
             }
-            let fault = self.rng.pick(&self.setup.faults.clone());
+            let fault = self.env.rng.pick(&self.setup.faults.clone());
             self.inject_and_recover(fault);
         }
         self.work.set_budget(all);
@@ -95,7 +97,7 @@ impl World {
 
     /// Injects one fault and waits for full recovery.
     fn inject_and_recover(&mut self, fault: Fault) {
-        if self.setup.bursts && self.rng.chance(300) {
+        if self.setup.bursts && self.env.rng.chance(300) {
             self.burst();
         }
         let sets = self.set_versions();
@@ -107,36 +109,36 @@ impl World {
         let mut enough = fault.leaves_enough() && self.setup.replicas > self.setup.min_in_sync;
         // A node that starts without a route to the leader does not know the latest commits.
         enough &= fault != Fault::SeparateNodes || self.setup.witnesses > 0;
-        let alone = !self.rng.chance(300);
+        let alone = !self.env.rng.chance(300);
         if !alone {
-            let wait = self.rng.pick(&[0, 100 * MS, SECOND, 4 * SECOND]);
+            let wait = self.env.rng.pick(&[0, 100 * MS, SECOND, 4 * SECOND]);
             self.run_for(wait);
             // Gateway faults may be added to any fault. So may a total power cut, but only if no replica is away: if
             // the others restart without it, only an operator can decide what is lost.
-            let is_total_power_cut = fault.keeps_caches() && self.rng.chance(300);
+            let is_total_power_cut = fault.keeps_caches() && self.env.rng.chance(300);
             enough &= !is_total_power_cut;
             let then = match is_total_power_cut {
                 true => Fault::PowerCutAll,
                 // A close would wait for the hung disk's flush.
-                false if fault == Fault::HungDisk => self.rng.pick(&[Fault::KillGateway, Fault::TakeOver]),
-                false => self.rng.pick(&[Fault::KillGateway, Fault::TakeOver, Fault::Close]),
+                false if fault == Fault::HungDisk => self.env.rng.pick(&[Fault::KillGateway, Fault::TakeOver]),
+                false => self.env.rng.pick(&[Fault::KillGateway, Fault::TakeOver, Fault::Close]),
             };
             self.inject(then);
         }
-        self.injector.expect_responses(enough.then_some(self.time.now()));
+        self.injector.expect_responses(enough.then_some(self.env.now()));
         self.run_for(2 * SECOND);
         if fault == Fault::SeparateNodes && enough && !self.watch(SEPARATED_FOR, Self::has_recovered) {
             let what = "a replica does not come back while its node can't reach another one".to_owned();
-            return self.fail(Checker::Waits, what);
+            return self.env.fail(Checker::Waits, what);
         }
         self.watch(OVER_WITHIN, Self::is_fault_free);
         for node in 0..self.nodes.len() {
             self.end_fault(Party::Node(node));
         }
-        self.injector.expect_responses(Some(self.time.now()));
+        self.injector.expect_responses(Some(self.env.now()));
         if !self.watch(RECOVERED_WITHIN, Self::has_recovered) {
             let what = format!("the cluster did not recover from a single fault: {}", fault.name());
-            return self.fail(Checker::Waits, what);
+            return self.env.fail(Checker::Waits, what);
         }
         self.injector.expect_responses(None);
         if alone && whole && fault.affects_only_gateways() {
@@ -144,36 +146,39 @@ impl World {
                 && (power_ons, failed) == (self.counters.power_ons, self.counters.failed_writes);
             if !quiet {
                 let what = format!("R8: this fault alone changed a set or lost data: {}", fault.name());
-                self.fail(Checker::Quiet, what);
+                self.env.fail(Checker::Quiet, what);
             }
         }
     }
 
     /// Runs with some load until `done` holds, and returns whether it did.
     fn watch(&mut self, micros: u64, done: impl Fn(&mut Self) -> bool) -> bool {
-        let end = self.time.now() + micros;
-        let mut unserved = self.time.now();
-        while self.time.now() < end && self.failure().is_none() {
+        let end = self.env.now() + micros;
+        let mut unserved = self.env.now();
+        while self.env.now() < end && self.failure().is_none() {
             if done(self) {
                 return true;
             }
-            let more = self.rng.below(7);
+            let more = self.env.rng.below(7);
             self.work.set_budget((self.issued().max(self.work.budget()) + more).min(self.setup.ops));
             self.run_for(POLL_INTERVAL);
             let Some(from) = self.injector.responsive_since() else { continue };
-            if let Some((number, age)) = self.oldest_request(from).filter(|(_, age)| *age > ANSWERED_WITHIN) {
+            if let Some((number, age)) =
+                self.work.oldest_request(&self.env, from).filter(|(_, age)| *age > ANSWERED_WITHIN)
+            {
                 let what =
                     format!("request {number} waits for {} s although the cluster is healthy enough", age / SECOND);
-                self.fail(Checker::Waits, what);
+                self.env.fail(Checker::Waits, what);
             }
             // A gateway that must close first waits for the hung disk's flush.
             let hangs = self.setup.faults.contains(&Fault::HungDisk);
             let served_within = SERVED_WITHIN + if hangs { CLOSE_TIMEOUT_MS * MS } else { 0 };
-            let owner = self.operator.wanted().filter(|g| self.gateways[*g].alive);
+            let owner = self.operator.wanted().filter(|g| self.gateways[*g].is_alive());
             if owner.is_none_or(|g| self.session(g).is_some_and(super::gateway::Session::is_serving)) {
-                unserved = self.time.now();
-            } else if self.time.now() - unserved > served_within {
-                self.fail(Checker::Waits, "the volume is not served although the cluster is healthy enough".to_owned());
+                unserved = self.env.now();
+            } else if self.env.now() - unserved > served_within {
+                self.env
+                    .fail(Checker::Waits, "the volume is not served although the cluster is healthy enough".to_owned());
             }
         }
         done(self)
@@ -181,27 +186,24 @@ impl World {
 
     /// The committed version of each of the volume's sets.
     fn set_versions(&self) -> Vec<u64> {
-        let mirrors = self.committed.living().map(|v| v.mirrors.iter().map(|m| m.in_sync.version.0).collect());
+        let mirrors = self.model.committed().living().map(|v| v.mirrors.iter().map(|m| m.in_sync.version.0).collect());
         mirrors.unwrap_or_default()
     }
 
     /// Every process runs, every disk works and no link is cut.
     fn is_fault_free(&mut self) -> bool {
         self.net.is_whole()
-            && self.net.slow.is_empty()
-            && self.processes.frozen().is_empty()
-            && self
-                .nodes
-                .iter()
-                .all(|n| n.up && (n.faults.is_none() || n.faults.fail_sync) && self.time.now() >= n.hung_until)
-            && self.members.iter().all(|m| !m.is_down())
-            && self.gateways.iter().all(|g| g.alive)
+            && !self.net.has_slow_host()
+            && self.env.frozen().is_empty()
+            && self.nodes.iter().all(|n| n.is_fault_free(self.env.now()))
+            && self.control.cores().count() == self.control.member_count()
+            && self.gateways.iter().all(|g| g.is_alive())
     }
 
     /// A volume that is set aside has every replica in sync, and nothing left to reconcile if it is open.
     fn has_recovered_aside(&self, volume: &VolumeInfo) -> bool {
         let mut mirrors = self.gateways.iter().filter_map(|g| g.session(volume.id)).flat_map(|s| s.core.mirrors());
-        let is_closed = volume.session.owner().is_none() && !self.is_in_use(volume.id);
+        let is_closed = volume.session.owner().is_none() && !self.snapshots.is_in_use(&self.model, volume.id);
         let is_in_sync = volume.mirrors.iter().all(|m| m.in_sync.members.len() == m.replicas.len());
         volume.state == VolumeState::Deleting
             || if is_closed { is_in_sync } else { self.is_volume_whole(volume) && mirrors.all(|m| m.is_settled()) }
@@ -209,8 +211,10 @@ impl World {
 
     /// The volume is served, with every replica in sync and nothing left to reconcile.
     fn has_recovered(&mut self) -> bool {
-        let ready = self.committed.living().is_some_and(|v| v.state == VolumeState::Ready) && self.is_recreated();
-        let mut aside = self.committed.volumes.values().filter(|v| self.committed.aside.contains(&v.id));
+        let ready =
+            self.model.committed().living().is_some_and(|v| v.state == VolumeState::Ready) && self.is_recreated();
+        let mut aside =
+            self.model.committed().volumes.values().filter(|v| self.model.committed().aside.contains(&v.id));
         if !ready || !aside.all(|v| self.has_recovered_aside(v)) || !self.is_serving() {
             return false;
         }

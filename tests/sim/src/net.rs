@@ -6,6 +6,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 
 use super::bottleneck::Traffic;
+use super::env::Env;
+use super::event::Event;
 use super::rng::Rng;
 
 /// A process, and the host that it runs on.
@@ -65,6 +67,7 @@ impl Conn {
             Direction::Reverse => &mut self.back,
         }
     }
+
     pub fn ends(&self, direction: Direction) -> (Party, Party) {
         match direction {
             Direction::Forward => (self.dialler, self.listener),
@@ -80,36 +83,36 @@ pub struct Net {
     next: u64,
     /// The cut directions, each with the number of faults that cut it.
     cuts: BTreeMap<(Party, Party), u32>,
-    pub slow: BTreeSet<Party>,
+    slow: BTreeSet<Party>,
     /// How long the queue at each bottleneck is, in microseconds.
-    pub queued: BTreeMap<Traffic, u64>,
+    queued: BTreeMap<Traffic, u64>,
 }
 
 impl Net {
-    pub fn connect(&mut self, dialler: Party, listener: Party) -> u64 {
+    pub(crate) fn connect(&mut self, dialler: Party, listener: Party) -> u64 {
         self.next += 1;
         self.conns.insert(self.next, Conn { dialler, listener, forth: Pipe::default(), back: Pipe::default() });
         self.next
     }
 
-    pub fn conn(&self, id: u64) -> Option<&Conn> {
+    pub(crate) fn conn(&self, id: u64) -> Option<&Conn> {
         self.conns.get(&id)
     }
 
-    pub fn is_cut(&self, from: Party, to: Party) -> bool {
+    pub(crate) fn is_cut(&self, from: Party, to: Party) -> bool {
         self.cuts.contains_key(&(from, to))
     }
 
     /// Whether nothing is cut anywhere.
-    pub fn is_whole(&self) -> bool {
+    pub(crate) fn is_whole(&self) -> bool {
         self.cuts.is_empty()
     }
 
-    pub fn cut(&mut self, from: Party, to: Party) {
+    pub(crate) fn cut(&mut self, from: Party, to: Party) {
         *self.cuts.entry((from, to)).or_default() += 1;
     }
 
-    pub fn heal(&mut self, from: Party, to: Party) {
+    pub(crate) fn heal(&mut self, from: Party, to: Party) {
         if let Some(n) = self.cuts.get_mut(&(from, to)) {
             *n -= 1;
             if *n == 0 {
@@ -118,13 +121,13 @@ impl Net {
         }
     }
 
-    pub fn heal_all(&mut self) {
+    pub(crate) fn heal_all(&mut self) {
         self.cuts.clear();
         self.slow.clear();
     }
 
     /// Draws a one-way delay.
-    pub fn delay(&self, from: Party, to: Party, rng: &mut Rng) -> u64 {
+    pub(crate) fn delay(&self, from: Party, to: Party, rng: &mut Rng) -> u64 {
         let slow = if self.slow.contains(&from) || self.slow.contains(&to) { 100 } else { 1 };
         let queued =
             [Traffic::From(from), Traffic::To(to)].iter().filter_map(|traffic| self.queued.get(traffic)).sum::<u64>();
@@ -132,7 +135,14 @@ impl Net {
     }
 
     /// Sends a packet, and returns its arrival time if the connection accepts it.
-    pub fn send(&mut self, now: u64, id: u64, direction: Direction, packet: Packet, rng: &mut Rng) -> Option<u64> {
+    pub(crate) fn send(
+        &mut self,
+        now: u64,
+        id: u64,
+        direction: Direction,
+        packet: Packet,
+        rng: &mut Rng,
+    ) -> Option<u64> {
         let (from, to) = self.conns.get(&id)?.ends(direction);
         let delay = self.delay(from, to, rng);
         let pipe = self.conns.get_mut(&id)?.pipe(direction);
@@ -146,7 +156,7 @@ impl Net {
     }
 
     /// The next packet, if it gets through now.
-    pub fn receive(&mut self, id: u64, direction: Direction) -> Option<Packet> {
+    pub(crate) fn receive(&mut self, id: u64, direction: Direction) -> Option<Packet> {
         let conn = self.conns.get_mut(&id)?;
         let (from, to) = conn.ends(direction);
         if self.cuts.contains_key(&(from, to)) {
@@ -163,7 +173,7 @@ impl Net {
     }
 
     /// Closes one end. Its packets in transit still arrive, unless `reset` truncates them.
-    pub fn close(&mut self, now: u64, id: u64, outgoing: Direction, reset: bool, rng: &mut Rng) -> Option<u64> {
+    fn close_end(&mut self, now: u64, id: u64, outgoing: Direction, reset: bool, rng: &mut Rng) -> Option<u64> {
         let conn = self.conns.get_mut(&id)?;
         let incoming = if outgoing == Direction::Forward { Direction::Reverse } else { Direction::Forward };
         conn.pipe(incoming).deaf = true;
@@ -176,7 +186,7 @@ impl Net {
     }
 
     /// One end loses power, without notifying the other.
-    pub fn fall_silent(&mut self, id: u64, party: Party) {
+    pub(crate) fn fall_silent(&mut self, id: u64, party: Party) {
         if let Some(conn) = self.conns.get_mut(&id) {
             let (outgoing, incoming) = if conn.dialler == party {
                 (Direction::Forward, Direction::Reverse)
@@ -189,7 +199,7 @@ impl Net {
     }
 
     /// A rebooted host resets the connections that it no longer knows.
-    pub fn refuse_stale(&mut self, now: u64, party: Party, rng: &mut Rng) -> Vec<(u64, Direction, u64)> {
+    pub(crate) fn refuse_stale(&mut self, now: u64, party: Party, rng: &mut Rng) -> Vec<(u64, Direction, u64)> {
         let mut due = Vec::new();
         for (id, conn) in &mut self.conns {
             let direction = match party {
@@ -208,12 +218,12 @@ impl Net {
     }
 
     /// Number of open connections.
-    pub fn open(&self) -> usize {
+    pub(crate) fn open(&self) -> usize {
         self.conns.len()
     }
 
     /// The connection ends that `party` holds.
-    pub fn of(&self, party: Party) -> Vec<(u64, Direction)> {
+    pub(crate) fn of(&self, party: Party) -> Vec<(u64, Direction)> {
         self.conns
             .iter()
             .filter_map(|(id, conn)| match party {
@@ -225,7 +235,7 @@ impl Net {
     }
 
     /// The queued packets as (connection, direction, count), for delivery after a cut heals.
-    pub fn waiting(&self) -> Vec<(u64, Direction, usize)> {
+    fn waiting(&self) -> Vec<(u64, Direction, usize)> {
         let mut all = Vec::new();
         for (id, conn) in &self.conns {
             all.extend([
@@ -235,5 +245,58 @@ impl Net {
         }
         all.retain(|(_, _, n)| *n > 0);
         all
+    }
+
+    /// Multiplies the delays of a host's packets, or ends that.
+    pub(crate) fn set_slow(&mut self, party: Party, is_slow: bool) {
+        if is_slow {
+            self.slow.insert(party);
+        } else {
+            self.slow.remove(&party);
+        }
+    }
+
+    pub(crate) fn has_slow_host(&self) -> bool {
+        !self.slow.is_empty()
+    }
+
+    /// Sets the length of the queue at each bottleneck, in microseconds.
+    pub(crate) fn set_queued(&mut self, queued: BTreeMap<Traffic, u64>) {
+        self.queued = queued;
+    }
+
+    /// Closes one end of a connection, and schedules the news for the other end.
+    pub(crate) fn close(&mut self, env: &mut Env, conn: u64, outgoing: Direction, reset: bool) {
+        if let Some(at) = self.close_end(env.now(), conn, outgoing, reset, &mut env.rng) {
+            env.schedule(at, Event::Deliver { conn, direction: outgoing });
+        }
+    }
+
+    /// Resumes delivery of the packets that a cut held back.
+    pub(crate) fn resume_delivery(&self, env: &mut Env) {
+        for (conn, direction, n) in self.waiting() {
+            for _ in 0..n {
+                let delay = env.rng.between(20, 2_000);
+                env.after(delay, Event::Deliver { conn, direction });
+            }
+        }
+    }
+
+    /// Whether control traffic from `from` to `to` is lost.
+    pub(crate) fn cut_from_control(&self, from: Party, to: Party) -> bool {
+        self.is_cut(from, to) || self.is_cut(from, Party::Control) || self.is_cut(Party::Control, to)
+    }
+
+    pub(crate) fn cut_for(&mut self, env: &mut Env, from: Party, to: Party, micros: u64) {
+        env.log(|| format!("{from:?} is cut off from {to:?}"));
+        self.cut(from, to);
+        env.after(micros, Event::Heal { from, to });
+    }
+
+    /// Heals a cut, and delivers the queued packets.
+    pub(crate) fn reconnect(&mut self, env: &mut Env, from: Party, to: Party) {
+        env.log(|| format!("{from:?} reaches {to:?} again"));
+        self.heal(from, to);
+        self.resume_delivery(env);
     }
 }

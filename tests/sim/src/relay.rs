@@ -15,6 +15,8 @@ use proto::frame::{Encoded, HEADER_LEN, Header, PeerRole, RelayTarget, Request};
 use proto::id::{NodeId, VolumeId};
 
 use super::checker::Checker;
+use super::counters::Counters;
+use super::env::Env;
 use super::event::Event;
 use super::net::Party;
 use super::node::{decode_header, node_of};
@@ -83,12 +85,26 @@ impl Setup {
 #[derive(Debug, Default)]
 pub struct Relays {
     /// By node. A process that ends loses its matcher.
-    pub(super) matchers: BTreeMap<usize, Matcher>,
+    matchers: BTreeMap<usize, Matcher>,
     in_transit: BTreeMap<u64, Encoded>,
     /// The payloads that nodes have forwarded.
     pub forwarded: u64,
     /// The block data that gateways have sent, in bytes.
     pub gateway_bytes: u64,
+}
+
+impl Relays {
+    pub(crate) fn drop_matcher(&mut self, node: usize) {
+        self.matchers.remove(&node);
+    }
+}
+
+fn draw_relay_fault(env: &mut Env, counters: &mut Counters, fault: &'static str, rate: u64) -> bool {
+    let happens = env.rng.chance(rate);
+    if happens {
+        counters.fault(fault);
+    }
+    happens
 }
 
 impl World {
@@ -111,21 +127,23 @@ impl World {
     ) {
         let (node, id) = (self.replicas[replica].node, self.replicas[replica].id);
         let Some(setup) = self.setup.relay.filter(|setup| setup.old_node != Some(node)) else {
-            return self.fail(Checker::Assertion, format!("node {node} cannot relay, but gets {:?}", header.kind));
+            return self.env.fail(Checker::Assertion, format!("node {node} cannot relay, but gets {:?}", header.kind));
         };
         let from = Origin { role, conn: ConnId(conn), channel: header.channel, attach: header.attach, tag: header.tag };
         let current = self.replicas[replica].core.as_ref().and_then(ReplicaCore::current_attach);
-        let (now, mut out) = (self.clock(Party::Node(node)), Vec::new());
+        let (now, mut out) = (self.env.clock(Party::Node(node)), Vec::new());
         let matcher = self.relays.matchers.entry(node).or_insert_with(|| Matcher::new(setup.buffer_bytes));
         matcher.on_request(now, (id, current), from, request, &mut out);
         if matcher.early_bytes() > setup.buffer_bytes {
-            return self.fail(Checker::Bounds, format!("R11: node {node} keeps too many payloads without a header"));
+            return self
+                .env
+                .fail(Checker::Bounds, format!("R11: node {node} keeps too many payloads without a header"));
         }
         self.matched(replica, out);
     }
 
     pub(super) fn tick_matcher(&mut self, node: usize) {
-        let now = self.clock(Party::Node(node));
+        let now = self.env.clock(Party::Node(node));
         for id in self.relays.matchers.get(&node).map(Matcher::replicas).unwrap_or_default() {
             let (replica, mut out) = (self.replicas.index_of(&id).expect("it has had a request"), Vec::new());
             let current = self.replicas[replica].core.as_ref().and_then(ReplicaCore::current_attach);
@@ -153,39 +171,33 @@ impl World {
         let setup = self.setup.relay.filter(|_| !self.injector.has_healed()).unwrap_or(RelaySetup::SOUND);
         let node = node_of(&to.addr);
         self.relays.forwarded += 1;
-        if self.draw_relay_fault(LOST, setup.lost) || self.net.is_cut(Party::Node(from), Party::Node(node)) {
+        if draw_relay_fault(&mut self.env, &mut self.counters, LOST, setup.lost)
+            || self.net.is_cut(Party::Node(from), Party::Node(node))
+        {
             return;
         }
-        if self.draw_relay_fault(CORRUPT, setup.corrupt) {
+        if draw_relay_fault(&mut self.env, &mut self.counters, CORRUPT, setup.corrupt) {
             let mut bytes = data.to_vec();
-            bytes[self.rng.below(data.len() as u64) as usize] ^= 1;
+            bytes[self.env.rng.below(data.len() as u64) as usize] ^= 1;
             data = bytes.into();
         }
         let frame = Request::Payload { replica: to.replica, data, forward: Vec::new() }.encode(0, to.attach, to.tag);
-        let first_is_late = self.draw_relay_fault(LATE, setup.late);
-        let second = self.draw_relay_fault(DUPLICATED, setup.duplicated).then_some(true);
+        let first_is_late = draw_relay_fault(&mut self.env, &mut self.counters, LATE, setup.late);
+        let second = draw_relay_fault(&mut self.env, &mut self.counters, DUPLICATED, setup.duplicated).then_some(true);
         for (copy, is_late) in (0..).zip([Some(first_is_late), second].into_iter().flatten()) {
-            let late = if is_late { self.rng.between(setup.late_micros.0, setup.late_micros.1) } else { 0 };
-            let delay = late + self.net.delay(Party::Node(from), Party::Node(node), &mut self.rng);
+            let late = if is_late { self.env.rng.between(setup.late_micros.0, setup.late_micros.1) } else { 0 };
+            let delay = late + self.net.delay(Party::Node(from), Party::Node(node), &mut self.env.rng);
             let payload = 2 * self.relays.forwarded + copy;
             self.relays.in_transit.insert(payload, frame.clone());
-            self.after(delay, Event::Relayed { node, payload });
+            self.env.after(delay, Event::Relayed { node, payload });
         }
-    }
-
-    fn draw_relay_fault(&mut self, fault: &'static str, rate: u64) -> bool {
-        let happens = self.rng.chance(rate);
-        if happens {
-            self.counters.fault(fault);
-        }
-        happens
     }
 
     pub(super) fn relay_arrives(&mut self, node: usize, payload: u64) {
         let Encoded { head, payload } = self.relays.in_transit.remove(&payload).expect("it arrives once");
         let header = decode_header(&head);
         let request = Request::decode(&header, &head[HEADER_LEN..], payload).expect("our own frame");
-        self.log(|| format!("  node {node} <- relayed payload {} #{}", header.attach, header.tag));
+        self.env.log(|| format!("  node {node} <- relayed payload {} #{}", header.attach, header.tag));
         if let Request::Payload { replica, .. } = &request
             && let Some(replica) = self.replicas.index_of(replica).filter(|_| !self.nodes[node].is_down())
         {
@@ -204,9 +216,10 @@ impl World {
     /// Waits for the open requests, and checks how many replicas have been evicted.
     fn answered_with_evictions(&mut self, evictions: u64) {
         if !self.run_until(30 * SECOND, |w| w.idle()) {
-            self.fail(Checker::Waits, "a relayed write is not answered".to_owned());
+            self.env.fail(Checker::Waits, "a relayed write is not answered".to_owned());
         } else if self.counters.lost != evictions {
-            self.fail(Checker::Quiet, format!("{} replicas were evicted instead of {evictions}", self.counters.lost));
+            self.env
+                .fail(Checker::Quiet, format!("{} replicas were evicted instead of {evictions}", self.counters.lost));
         }
     }
 

@@ -61,7 +61,7 @@ impl std::fmt::Display for Failure {
 pub fn run_seed(setup: Setup) -> Result<Outcome, Box<Failure>> {
     run_scenario(setup, |world| {
         if !world.setup.faults_at_once && !world.run_until(READY_WITHIN, |w| w.is_ready()) {
-            return world.fail(Checker::Waits, "no volume is ready although nothing has failed".to_owned());
+            return world.env.fail(Checker::Waits, "no volume is ready although nothing has failed".to_owned());
         }
         if world.setup.has_multipath_hosts() {
             return world.run_pair(FAULTS_FOR);
@@ -133,7 +133,7 @@ impl World {
         self.await_folds();
         self.check_equal();
         self.check_membership_settles();
-        self.check_members_agree();
+        self.control.check_members_agree(&mut self.env);
     }
 
     /// Brings the current volume of a healed cluster back into service, and checks it.
@@ -147,7 +147,7 @@ impl World {
             }
         }
         if !self.run_until(RECREATED_WITHIN, is_ready) {
-            return self.fail(Checker::Waits, "no volume is ready though everything has healed".to_owned());
+            return self.env.fail(Checker::Waits, "no volume is ready though everything has healed".to_owned());
         }
         let well = |w: &mut World| w.idle() && w.is_serving() && w.waits_for_nothing();
         for _ in 0..OPERATOR_CALLS {
@@ -160,12 +160,12 @@ impl World {
             }
         }
         if !self.run_until(ANSWERED_WITHIN, |w| w.idle() && w.is_serving()) {
-            return self.fail(Checker::Waits, "requests wait after healing".to_owned());
+            return self.env.fail(Checker::Waits, "requests wait after healing".to_owned());
         }
         self.work.set_paused(false);
         self.allow(60);
         if !self.run_until(ANSWERED_WITHIN, |w| w.spent() && w.idle()) {
-            return self.fail(Checker::Waits, "new requests wait after healing".to_owned());
+            return self.env.fail(Checker::Waits, "new requests wait after healing".to_owned());
         }
         self.work.set_paused(true);
         self.write_damaged_again();
@@ -174,25 +174,30 @@ impl World {
 
     /// Requires that the current volume becomes clean and equal on all replicas, and reads it.
     pub(super) fn settle_equal(&mut self) {
-        self.note_unflattenable();
+        self.snapshots.note_unflattenable(&self.replicas, &self.model);
         if !self.run_until(EQUAL_WITHIN, World::is_clean) {
             let all_in = self
-                .committed
+                .model
+                .committed()
                 .living()
                 .is_some_and(|v| v.mirrors.iter().all(|m| m.in_sync.members.len() == m.replicas.len()));
-            let checker = if all_in && self.replicas_are_in_place() { Checker::DirtyLeft } else { Checker::Waits };
-            return self.fail(checker, "the mirror does not become equal and clean after healing".to_owned());
+            let checker = if all_in && self.operator.replicas_are_in_place(&self.setup, &self.model) {
+                Checker::DirtyLeft
+            } else {
+                Checker::Waits
+            };
+            return self.env.fail(checker, "the mirror does not become equal and clean after healing".to_owned());
         }
         self.await_folds();
         self.check_equal();
-        self.sweep();
+        self.model.sweep(&mut self.env, &self.replicas);
         self.read_everything();
     }
 
     /// A fold keeps its region dirty while it runs, and may begin at any time after a deletion (S9).
     fn await_folds(&mut self) {
         let volume = self.current().id;
-        let is_dirty = |r: &Replica| r.volume == volume && !r.gone && r.observed.dirty.contains(&true);
+        let is_dirty = |r: &Replica| r.volume == volume && !r.gone && r.observed.has_dirty_region();
         let is_sweeping = |r: &Replica| r.core.as_ref().is_some_and(|core| !core.history().is_settled);
         if self.replicas.iter().any(|r| is_dirty(r) && is_sweeping(r)) {
             self.run_until(EQUAL_WITHIN, |w| !w.replicas.iter().any(is_dirty));
@@ -206,7 +211,9 @@ impl World {
         }
         if self.setup.single_faults {
             // After single faults, the returning replicas always have the data that blocked regions need.
-            return self.fail(Checker::Waits, "a mirror waits for an operator though everything is back".to_owned());
+            return self
+                .env
+                .fail(Checker::Waits, "a mirror waits for an operator though everything is back".to_owned());
         }
         self.counters.recovers += 1;
         self.operator.force_recovery();
@@ -216,14 +223,13 @@ impl World {
         if self.failure().is_some() {
             return;
         }
-        self.counters.unchecked = self.volumes.iter().map(|v| v.history.given_up() as u64).sum();
-        self.counters.terms =
-            self.members.iter().filter_map(|m| m.core.as_ref()).map(|c| c.raft().term()).max().unwrap_or(0);
-        let with_snapshots = match self.histories_with_snapshots() {
+        self.counters.unchecked = self.model.volumes().iter().map(|v| v.history.given_up() as u64).sum();
+        self.counters.terms = self.control.cores().map(|c| c.raft().term()).max().unwrap_or(0);
+        let with_snapshots = match self.model.histories_with_snapshots() {
             Ok(histories) => histories,
-            Err(what) => return self.fail(Checker::InventedData, what),
+            Err(what) => return self.env.fail(Checker::InventedData, what),
         };
-        let wrong = self.volumes.iter().enumerate().find_map(|(i, volume)| {
+        let wrong = self.model.volumes().iter().enumerate().find_map(|(i, volume)| {
             volume.histories().enumerate().find_map(|(rollbacks, history)| {
                 let why = volume.check_history(with_snapshots.get(&(volume.id, rollbacks)).unwrap_or(history)).err()?;
                 let (checker, why) = match volume.check_history(history) {
@@ -233,32 +239,32 @@ impl World {
                 Some((checker, format!("history of volume {i} after {rollbacks} rollbacks: {why}")))
             })
         });
-        wrong.into_iter().for_each(|(checker, what)| self.fail(checker, what));
+        wrong.into_iter().for_each(|(checker, what)| self.env.fail(checker, what));
     }
 
     /// There is a volume, and it can be opened.
     pub fn is_ready(&self) -> bool {
-        self.committed.living().is_some_and(|v| v.state == VolumeState::Ready && self.current().id == v.id)
+        self.model.committed().living().is_some_and(|v| v.state == VolumeState::Ready && self.current().id == v.id)
     }
 
     /// A block with no good copy stays bad until it is rewritten (R10), and blocks joins until then.
     fn write_damaged_again(&mut self) {
         let knows_size = |w: &mut World| {
-            let is_settled = w.committed.living().is_some_and(|v| v.resize.target.is_none());
+            let is_settled = w.model.committed().living().is_some_and(|v| v.resize.target.is_none());
             is_settled && w.owner().is_some_and(|owner| w.blocks_at(owner) == w.current().blocks)
         };
         if self.setup.resizes && !self.run_until(ANSWERED_WITHIN, knows_size) {
-            return self.fail(Checker::Waits, "a resize does not end after healing".to_owned());
+            return self.env.fail(Checker::Waits, "a resize does not end after healing".to_owned());
         }
-        for block in self.damaged_blocks() {
+        for block in self.model.damaged_blocks(&self.replicas) {
             // A gateway that requested the session before healing may get it only now.
             if !self.run_until(10 * SECOND, |w| w.is_serving()) {
-                return self.fail(Checker::Waits, "the volume is not served after healing".to_owned());
+                return self.env.fail(Checker::Waits, "the volume is not served after healing".to_owned());
             }
             let Some(owner) = self.owner() else { return };
             self.write(0, owner, block, 1, false);
             if !self.run_until(10 * SECOND, |w| w.idle()) {
-                return self.fail(Checker::Waits, format!("the write of block {block} waits"));
+                return self.env.fail(Checker::Waits, format!("the write of block {block} waits"));
             }
         }
     }
@@ -282,7 +288,7 @@ impl World {
             return false;
         }
         let Some(session) = self.owner().and_then(|g| self.session(g)) else { return false };
-        let epoch = self.committed.volumes.get(&session.volume).map(|v| v.session.epoch);
+        let epoch = self.model.committed().volumes.get(&session.volume).map(|v| v.session.epoch);
         epoch == Some(session.epoch) && session.is_serving()
     }
 
@@ -295,13 +301,17 @@ impl World {
     /// Every replica is in sync, nothing is dirty and nothing is in progress.
     pub fn is_clean(&mut self) -> bool {
         let Some(session) = self.owner().and_then(|g| self.session(g)) else { return false };
-        if !self.has_its_size(session.volume) || !self.has_settled_catalogue(session.volume) {
+        if !self.model.has_its_size(&self.replicas, &self.gateways, session.volume)
+            || !self.snapshots.has_settled_catalogue(&self.model, session.volume)
+        {
             return false;
         }
         // The status is expensive, so check the cheap conditions first.
-        let ours = |r: &&Replica| r.volume == session.volume && !r.gone && !self.churn.is_removed(r.node);
+        let ours = |r: &&Replica| r.volume == session.volume && !r.gone && !self.operator.has_removed(r.node);
         let clean = |r: &Replica| r.core.as_ref().is_some_and(|c| c.dirty_regions().0 == 0);
-        if !self.replicas_are_in_place() || !self.replicas.iter().filter(ours).all(clean) {
+        if !self.operator.replicas_are_in_place(&self.setup, &self.model)
+            || !self.replicas.iter().filter(ours).all(clean)
+        {
             return false;
         }
         session.core.status().iter().all(|status| {
@@ -320,7 +330,7 @@ impl World {
             let count = 64.min(blocks - block);
             self.read(0, owner, block, count);
             if !self.run_until(10 * SECOND, |w| w.idle()) {
-                return self.fail(Checker::Waits, format!("the read of block {block} waits"));
+                return self.env.fail(Checker::Waits, format!("the read of block {block} waits"));
             }
             block += count;
         }
@@ -329,13 +339,13 @@ impl World {
     /// A clean close leaves nothing dirty.
     pub(super) fn close_cleanly(&mut self) {
         let Some(owner) = self.owner() else { return };
-        self.gateways[owner].closed_clean = None;
+        self.gateways[owner].take_closed_clean();
         self.want_nowhere();
         if !self.run_until(20 * SECOND, |w| !w.has_sessions(owner)) {
-            return self.fail(Checker::Waits, "the session does not close".to_owned());
+            return self.env.fail(Checker::Waits, "the session does not close".to_owned());
         }
-        if self.gateways[owner].closed_clean != Some(true) {
-            self.fail(Checker::DirtyLeft, "a close with every replica in sync left dirty regions".to_owned());
+        if self.gateways[owner].take_closed_clean() != Some(true) {
+            self.env.fail(Checker::DirtyLeft, "a close with every replica in sync left dirty regions".to_owned());
         }
         self.run_for(SECOND);
     }
@@ -344,9 +354,9 @@ impl World {
     pub fn show_status(&self) -> String {
         let mut lines = Vec::new();
         for (i, g) in self.gateways.iter().enumerate() {
-            let session = self.volumes.get(self.current).and_then(|v| g.session(v.id));
+            let session = self.model.try_current().and_then(|v| g.session(v.id));
             let status = session.map(|s| format!("session {}, {:?}", s.epoch, s.core.status()));
-            lines.push(format!("gateway {i}: alive {}, {}", g.alive, status.as_deref().unwrap_or("no session")));
+            lines.push(format!("gateway {i}: alive {}, {}", g.is_alive(), status.as_deref().unwrap_or("no session")));
         }
         for (i, r) in self.replicas.iter().enumerate().filter(|(_, r)| !r.gone) {
             let dirty = r.core.as_ref().map(|c| c.dirty_regions());
@@ -360,18 +370,20 @@ impl World {
                 history.unwrap_or_default()
             ));
         }
-        for (i, m) in self.members.iter().enumerate() {
-            let core = m.core.as_ref().map(|c| {
+        for i in 0..self.control.member_count() {
+            let core = self.control.core(i).map(|c| {
                 format!("term {}, leader {:?}, applied {}", c.raft().term(), c.raft().leader(), c.machine().applied())
             });
             lines.push(format!("member {i}: {}", core.as_deref().unwrap_or("down")));
         }
-        for v in self.committed.volumes.values() {
+        for v in self.model.committed().volumes.values() {
             lines.push(format!("volume {}: {}, {:?}, export {:?}", v.id, v.state, v.session, v.export));
-            lines.extend(self.committed.catalogues.get(&v.id).map(|it| format!("  {:?}\n  {it:?}", v.snapshots)));
+            lines.extend(
+                self.model.committed().catalogues.get(&v.id).map(|it| format!("  {:?}\n  {it:?}", v.snapshots)),
+            );
             lines.extend(v.mirrors.iter().map(|m| format!("  mirror {}: {:?}, {:?}", m.id, m.in_sync, m.healing)));
         }
-        lines.push(format!("operator: {:?}", self.operator));
+        lines.push(format!("operator: {}", self.operator.describe()));
         lines.join("\n")
     }
 }

@@ -176,7 +176,7 @@ impl World {
         self.kill_node(2, false);
         self.until("only node 0 is left", |w| w.in_sync() == [0]);
         self.write(0, 0, 10, 8, false);
-        let wait = self.rng.between(4 * MS, 14 * MS);
+        let wait = self.env.rng.between(4 * MS, 14 * MS);
         self.run_for(wait);
         self.kill_node(0, true);
         self.start_node(0);
@@ -202,7 +202,7 @@ impl World {
         self.until("only node 0 is left", |w| w.in_sync() == [0]);
         self.write(0, 0, 40, 4, false);
         self.await_replies();
-        self.mark_unreadable(0);
+        self.model.mark_unreadable(&self.replicas, 0);
         self.nodes[0].faults.read_errors = 1000;
         self.start_node(1);
         self.until("node 1 is in sync, with its blocks marked bad", |w| w.in_sync() == [0, 1]);

@@ -4,7 +4,10 @@ use client::mirror::MirrorStatus;
 use client::volume::SessionInput;
 use node::replica::layout::MAP_BLOCKS;
 
+use super::bottleneck::Traffic;
 use super::disk::{PAGE, SECTOR};
+use super::history::History;
+use super::model::Volume;
 use super::net::Party;
 use super::world::{SECOND, World};
 
@@ -47,15 +50,8 @@ impl World {
 
     /// Cuts the link in one direction.
     pub fn cut(&mut self, from: Party, to: Party) {
-        self.log(|| format!("{from:?} is cut off from {to:?}"));
+        self.env.log(|| format!("{from:?} is cut off from {to:?}"));
         self.net.cut(from, to);
-    }
-
-    /// Heals that cut, and delivers the queued packets.
-    pub fn reconnect(&mut self, from: Party, to: Party) {
-        self.log(|| format!("{from:?} reaches {to:?} again"));
-        self.net.heal(from, to);
-        self.resume_delivery();
     }
 
     /// An initiator aborts its request.
@@ -92,7 +88,7 @@ impl World {
 
     /// The committed set of the first mirror, as nodes.
     pub fn in_sync(&self) -> Vec<usize> {
-        let Some(volume) = self.committed.living() else { return Vec::new() };
+        let Some(volume) = self.model.committed().living() else { return Vec::new() };
         let set = &volume.mirrors[0].in_sync;
         let mut nodes: Vec<usize> = volume.mirrors[0]
             .replicas
@@ -116,15 +112,70 @@ impl World {
         let replica = self.replicas_of(node).into_iter().find(here).expect("the node has a replica");
         let r = &mut self.replicas[replica];
         let index = at / MAP_BLOCKS;
-        assert!(r.disk.meta.flip(r.layout.map(index) / PAGE, SECTOR, &mut self.rng), "the page is at rest");
+        assert!(r.disk.meta.flip(r.layout.map(index) / PAGE, SECTOR, &mut self.env.rng), "the page is at rest");
         let blocks = index * MAP_BLOCKS..((index + 1) * MAP_BLOCKS).min(r.blocks);
-        self.allow_losses();
-        self.mark_damaged(replica, blocks);
+        self.model.allow_losses(&self.gateways);
+        self.model.mark_damaged(&self.replicas, replica, blocks);
     }
 
     /// Number of suspect regions on a node's replica.
     pub fn suspect(&self, node: usize) -> u64 {
         let mut cores = self.replicas_of(node).into_iter().filter_map(|r| self.replicas[r].core.as_ref());
         cores.next().map_or(0, |core| core.dirty_regions().1)
+    }
+
+    /// The volume that initiators use, or the last one that they used.
+    ///
+    /// # Panics
+    /// Before the first one is ready.
+    pub fn current(&self) -> &Volume {
+        self.model.current()
+    }
+
+    /// The history of the current volume.
+    pub fn history(&self) -> &History {
+        self.model.history()
+    }
+
+    /// Once all faults have healed, all replicas must be equal and no region may be dirty.
+    pub fn check_equal(&mut self) {
+        self.model.check_equal(&mut self.env, &self.replicas);
+    }
+
+    /// Heals a cut, and delivers the queued packets.
+    pub fn reconnect(&mut self, from: Party, to: Party) {
+        self.net.reconnect(&mut self.env, from, to);
+    }
+
+    /// Limits some traffic to this rate from now on.
+    pub fn limit_bandwidth(&mut self, traffic: Traffic, kbit_per_s: u64) {
+        self.bottlenecks.limit(&mut self.env, traffic, kbit_per_s);
+    }
+
+    pub fn member_party(&self, member: usize) -> Party {
+        self.control.party(member)
+    }
+
+    /// The members that believe they are the leader.
+    pub fn leaders(&self) -> Vec<usize> {
+        self.control.leaders()
+    }
+
+    /// Keeps a copy of the member's log.
+    pub fn copy_log(&mut self, member: usize) {
+        self.control.copy_log(member);
+    }
+
+    /// Exports the volume on this gateway.
+    pub fn want_on(&mut self, gateway: usize, take_over: bool) {
+        self.operator.want_on(&mut self.gateways, gateway, take_over);
+    }
+
+    pub fn replicas_of(&self, node: usize) -> Vec<usize> {
+        self.replicas.on_node(node)
+    }
+
+    pub fn issued(&self) -> u64 {
+        self.work.issued()
     }
 }

@@ -14,7 +14,7 @@ pub struct Setup {
     pub seed: u64,
     pub nodes: usize,
     pub witnesses: usize,
-    /// How many members form the cluster; the others join it (see `membership`). 0: the members never change.
+    /// How many members form the cluster; the others join it (see `operator`). 0: the members never change.
     pub founders: usize,
     pub gateways: usize,
     /// Size of the volume in blocks.
@@ -36,7 +36,7 @@ pub struct Setup {
     pub fault_every: u64,
     /// Start injecting faults before the volume exists.
     pub faults_at_once: bool,
-    /// Replicas move; see `healing`.
+    /// Replicas move; see `operator::healing`.
     pub moves: bool,
     /// Inject one fault at a time, and require full recovery before the next; see `liveness`.
     pub single_faults: bool,
@@ -47,9 +47,9 @@ pub struct Setup {
     /// The multipath hosts of `pair` use NVMe/TCP. They then run with a single gateway too.
     pub nvme: bool,
     pub tuning: Tuning,
-    /// The operator grows the volume; see `resize`.
+    /// The operator grows the volume; see `operator::resize`.
     pub resizes: bool,
-    /// Clustered hosts share some sectors; see `scsi`.
+    /// Clustered hosts share some sectors; see `work::scsi`.
     pub reservations: bool,
     /// The gateways encrypt the volume.
     pub encrypted: bool,

@@ -2,15 +2,13 @@
 
 use client::mirror::Reach;
 use client::volume::{SessionInput, Surroundings};
-use node::control::core::{Input, TURN_MS};
 use proto::cluster::{NODE_TIMEOUTS_MS, ReadFrom, WritePath};
 use proto::id::{NodeId, VolumeId};
 
-use super::event::Event;
 use super::relay::RelaySetup;
 use super::rng::Rng;
 use super::setup::Setup;
-use super::world::{MS, World};
+use super::world::World;
 
 /// The default has none of these, as in the tests' fixed seeds.
 #[derive(Clone, Copy, Debug, Default)]
@@ -64,35 +62,6 @@ impl World {
                 volume,
                 SessionInput::Reach { node: NodeId(node as u64 + 1), reach: Reach::Local },
             );
-        }
-    }
-
-    /// Ends the streams of a member that is about to be killed. After a power cut, that is one of the wrong reports.
-    pub(super) fn end_streams(&mut self, member: usize) {
-        if !self.setup.tuning.quick_elections || self.members[member].is_down() {
-            return;
-        }
-        if self.rng.chance(300) {
-            self.member_step(member, Input::HandOver);
-        }
-        for other in (0..self.members.len()).filter(|other| *other != member) {
-            if !self.net.is_cut(self.member_party(member), self.member_party(other)) {
-                self.end_stream(member, other);
-            }
-        }
-    }
-
-    pub(super) fn end_stream(&mut self, from: usize, to: usize) {
-        let delay = self.rng.tail(200, 50 * MS);
-        self.after(delay, Event::Succession { member: to, lost: Some(from as u64 + 1) });
-    }
-
-    pub(super) fn succession(&mut self, member: usize, lost: Option<u64>) {
-        let has_turns = |world: &Self| world.members[member].core.as_ref().is_some_and(|core| core.has_turns());
-        let is_timed = lost.is_some() && has_turns(self);
-        self.member_step(member, lost.map_or(Input::Turn, Input::Disconnected));
-        if has_turns(self) && !is_timed {
-            self.after(TURN_MS * MS, Event::Succession { member, lost: None });
         }
     }
 }

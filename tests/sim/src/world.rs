@@ -50,80 +50,63 @@
 //! Acknowledged but unflushed writes may be lost only if all of a mirror's caches are lost and the acknowledging
 //! session has ended. The mirror's history may then roll back to the flushed state, once per POWER ON (R9).
 
-use std::hash::Hash;
-
 use node::control::core::Input as MemberInput;
 use node::replica::OpId;
+use proto::frame::Encoded;
 use proto::id::ClusterId;
 use uuid::Uuid;
 
 use super::bottleneck::Bottlenecks;
 use super::checker::Checker;
-use super::control::rpc::{OPERATOR_TICK, Rpcs};
-use super::control::{Committed, Consensus, Member};
+use super::control::{ControlPlane, OPERATOR_TICK};
 use super::counters::Counters;
-use super::env::processes::Processes;
-use super::env::timeline::Timeline;
+use super::env::Env;
 use super::event::Event;
 use super::faults::Injector;
 use super::gateway::Gateway;
-use super::model::invariants::SetHistory;
-use super::model::volume::Volume;
+use super::model::Model;
 use super::net::{Direction, Net, Packet, Party};
 use super::node::{Node, Replicas};
 use super::operator::Operator;
-use super::operator::healing::Moves;
-use super::operator::membership::Churn;
 use super::relay::Relays;
-use super::rng::Rng;
 use super::setup::Setup;
 use super::snapshots::Snapshots;
 use super::work::Work;
-use super::work::scsi::Hosts;
 
 /// Microseconds in a millisecond.
 pub const MS: u64 = 1000;
 /// Microseconds in a second.
 pub const SECOND: u64 = 1000 * MS;
+/// The number of events between full comparisons of all replicas.
+const SWEEP_EVERY: u64 = 4_000;
 
-/// The parts of one run. Each part keeps its state private to its module.
+/// The parts of one run. Each part keeps its state private, and a function takes only the parts that it uses.
+///
+/// A method of `World` is an event handler that passes one part's outputs to the others, or a step of a scenario.
 pub struct World {
     pub setup: Setup,
-    pub(super) rng: Rng,
-    pub(super) time: Timeline,
-    pub(super) processes: Processes,
+    pub counters: Counters,
+    pub(crate) env: Env,
 
     // The network.
-    pub(super) net: Net,
+    pub(crate) net: Net,
     pub bottlenecks: Bottlenecks,
     pub relays: Relays,
-    pub(super) rpcs: Rpcs,
 
     // The cluster.
+    pub(crate) control: ControlPlane,
     pub nodes: Vec<Node>,
-    pub(super) replicas: Replicas,
-    /// The raft members: nodes first, then witnesses.
-    pub(super) members: Vec<Member>,
-    pub(super) consensus: Consensus,
+    pub(crate) replicas: Replicas,
     pub gateways: Vec<Gateway>,
 
     // Its users, and the faults.
-    pub(super) operator: Operator,
-    pub(super) moves: Moves,
-    pub(super) churn: Churn,
-    pub(super) work: Work,
-    pub(super) hosts: Hosts,
-    pub(super) snapshots: Snapshots,
-    pub(super) injector: Injector,
+    pub(crate) operator: Operator,
+    pub(crate) work: Work,
+    pub(crate) snapshots: Snapshots,
+    pub(crate) injector: Injector,
 
-    // The checkers.
-    pub(super) committed: Committed,
-    pub(super) volumes: Vec<Volume>,
-    /// The position in `volumes` of [`Self::current`].
-    pub(super) current: usize,
-    pub(super) sets: SetHistory,
-    pub counters: Counters,
-    failure: Option<(Checker, String)>,
+    /// What the cluster must hold.
+    pub(crate) model: Model,
 }
 
 pub fn cluster_id() -> ClusterId {
@@ -132,45 +115,33 @@ pub fn cluster_id() -> ClusterId {
 
 impl World {
     pub fn new(setup: Setup) -> Self {
-        let mut rng = Rng::new(setup.seed);
         let mut world = Self {
-            processes: Processes::new(&setup, &mut rng),
-            rng,
-            time: Timeline::default(),
+            counters: Counters::default(),
+            env: Env::new(&setup),
             net: Net::default(),
             bottlenecks: Bottlenecks::default(),
             relays: Relays::default(),
-            rpcs: Rpcs::default(),
+            control: ControlPlane::new(&setup),
             nodes: (0..setup.nodes).map(|_| Node::default()).collect(),
             replicas: Replicas::default(),
-            members: (0..setup.nodes + setup.witnesses).map(|_| Member::default()).collect(),
-            consensus: Consensus::new(&setup),
             gateways: (0..setup.gateways).map(|_| Gateway::default()).collect(),
             operator: Operator::default(),
-            moves: Moves::default(),
-            churn: Churn::default(),
             work: Work::new(&setup),
-            hosts: Hosts::default(),
             snapshots: Snapshots::new(&setup),
             injector: Injector::default(),
-            committed: Committed::default(),
-            volumes: Vec::new(),
-            current: 0,
-            sets: SetHistory::default(),
-            counters: Counters::default(),
-            failure: None,
+            model: Model::new(&setup),
             setup,
         };
         for node in 0..world.nodes.len() {
             world.start_node(node);
         }
-        for member in world.nodes.len()..world.members.len() {
+        for member in world.nodes.len()..world.control.member_count() {
             world.start_member(member);
         }
         for gateway in 0..world.gateways.len() {
             world.start_gateway(gateway);
         }
-        world.after(OPERATOR_TICK, Event::Operator);
+        world.env.after(OPERATOR_TICK, Event::Operator);
         world.start_clients();
         if world.setup.snapshots.is_some() {
             world.readers_tick();
@@ -180,94 +151,54 @@ impl World {
 
     /// The true time, in microseconds.
     pub fn now(&self) -> u64 {
-        self.time.now()
+        self.env.now()
     }
 
     pub fn seconds(&self) -> u64 {
-        self.time.now() / SECOND
+        self.env.now() / SECOND
     }
 
     pub fn digest(&self) -> u64 {
-        self.time.digest()
+        self.env.digest()
     }
 
     pub fn failure(&self) -> Option<&(Checker, String)> {
-        self.failure.as_ref()
-    }
-
-    /// Records a violation. Only the first one is reported.
-    pub(super) fn fail(&mut self, checker: Checker, what: String) {
-        self.log(|| format!("FAILED: {checker:?}: {what}"));
-        let what = format!("at {}.{:06} s: {what}", self.time.now() / SECOND, self.time.now() % SECOND);
-        self.failure.get_or_insert((checker, what));
-    }
-
-    pub(super) fn log(&self, line: impl FnOnce() -> String) {
-        if self.setup.trace {
-            println!("{:>4}.{:06} {}", self.time.now() / SECOND, self.time.now() % SECOND, line());
-        }
-    }
-
-    pub(super) fn fold(&mut self, what: &impl Hash) {
-        self.time.fold(what);
-    }
-
-    /// A process's own clock, in milliseconds.
-    pub(super) fn clock(&self, party: Party) -> u64 {
-        self.processes.clock(party, self.time.now())
-    }
-
-    pub(super) fn after(&mut self, micros: u64, event: Event) {
-        self.time.schedule(self.time.now() + micros, event);
+        self.env.failure()
     }
 
     /// SIGSTOP.
     pub fn freeze(&mut self, party: Party) {
-        self.log(|| format!("{party:?} is frozen"));
-        self.processes.freeze(party);
+        self.env.freeze(party);
     }
 
     /// SIGCONT.
     pub fn thaw(&mut self, party: Party) {
-        let Some(pending) = self.processes.thaw(party) else { return };
-        self.log(|| format!("{party:?} continues"));
+        let Some(pending) = self.env.thaw(party) else { return };
+        self.env.log(|| format!("{party:?} continues"));
         for event in pending {
             self.happen(event);
         }
     }
 
+    /// Sends a frame, and adds its header to the digest.
+    pub(super) fn send_frame(&mut self, conn: u64, direction: Direction, frame: Encoded) {
+        self.env.fold(&frame.head);
+        self.send(conn, direction, Packet::Frame(frame.head, frame.payload));
+    }
+
     pub(super) fn send(&mut self, conn: u64, direction: Direction, packet: Packet) {
         let bytes = if let Packet::Frame(head, payload) = &packet { head.len() + payload.len() } else { 0 };
-        if let Some(at) = self.net.send(self.time.now(), conn, direction, packet, &mut self.rng)
+        if let Some(at) = self.net.send(self.env.now(), conn, direction, packet, &mut self.env.rng)
             && let Some(ends) = self.net.conn(conn).map(|conn| conn.ends(direction))
-            && !self.bottlenecks.offer(self.time.now(), (conn, direction), ends, bytes as u64)
+            && !self.bottlenecks.offer(self.env.now(), (conn, direction), ends, bytes as u64)
         {
-            self.time.schedule(at, Event::Deliver { conn, direction });
-        }
-    }
-
-    pub(super) fn close(&mut self, conn: u64, outgoing: Direction, reset: bool) {
-        if let Some(at) = self.net.close(self.time.now(), conn, outgoing, reset, &mut self.rng) {
-            self.time.schedule(at, Event::Deliver { conn, direction: outgoing });
-        }
-    }
-
-    /// Resumes delivery of the packets that a cut held back.
-    pub(super) fn resume_delivery(&mut self) {
-        for (conn, direction, n) in self.net.waiting() {
-            for _ in 0..n {
-                let delay = self.rng.between(20, 2_000);
-                self.after(delay, Event::Deliver { conn, direction });
-            }
+            self.env.schedule(at, Event::Deliver { conn, direction });
         }
     }
 
     /// Processes the next event. Returns false if there is none, or after a violation.
     pub fn step(&mut self) -> bool {
-        if self.failure.is_some() {
-            return false;
-        }
-        let Some(event) = self.time.advance() else { return false };
+        let Some(event) = self.env.advance() else { return false };
         self.counters.events += 1;
         self.happen(event);
         true
@@ -275,13 +206,13 @@ impl World {
 
     /// Processes events until `done` holds, for at most `micros`. Returns whether it holds.
     pub fn run_until(&mut self, micros: u64, mut done: impl FnMut(&mut Self) -> bool) -> bool {
-        let end = self.time.now() + micros;
-        self.time.schedule(end, Event::Alarm);
+        let end = self.env.now() + micros;
+        self.env.schedule(end, Event::Alarm);
         loop {
             if done(self) {
                 return true;
             }
-            if self.time.now() >= end || !self.step() {
+            if self.env.now() >= end || !self.step() {
                 return false;
             }
         }
@@ -318,9 +249,9 @@ impl World {
             | Event::BackupAnswers { gateway, .. }
             | Event::Worked { gateway, .. }
             | Event::Dialled { gateway, .. } => Party::Gateway(*gateway),
-            Event::RpcArrives { rpc, .. } => self.member_party(self.rpcs.receiver(*rpc)?),
+            Event::RpcArrives { rpc, .. } => self.member_party(self.control.rpc_receiver(*rpc)?),
             Event::AnswerArrives { rpc, .. } | Event::RetryRpc { rpc, .. } | Event::Redirect { rpc, .. } => {
-                self.rpcs.sender(*rpc)?
+                self.control.rpc_sender(*rpc)?
             }
             _ => return None,
         })
@@ -328,20 +259,16 @@ impl World {
 
     fn happen(&mut self, event: Event) {
         let party = self.concerns(&event);
-        let Some(event) = self.processes.defer(party, event) else { return };
-        let now = self.time.now();
-        self.fold(&(now, &event));
+        let Some(event) = self.env.defer(party, event) else { return };
+        let now = self.env.now();
+        self.env.fold(&(now, &event));
         match event {
             Event::Deliver { conn, direction } => self.deliver(conn, direction),
             Event::DiskEnds { replica, boot, op } => self.disk_ends(replica, boot, OpId(op)),
             Event::ReplicaOpens { replica, boot } => self.replica_opens(replica, boot),
             Event::Grown { replica, boot } => self.end_growth(replica, boot),
             Event::NodeTick { node, process } => self.node_tick(node, process),
-            Event::NodeStarts { node, process } => {
-                if self.nodes[node].process == process && self.nodes[node].is_down() {
-                    self.start_node(node);
-                }
-            }
+            Event::NodeStarts { node, process } => self.node_starts(node, process),
             Event::Agent { node, process } => self.agent(node, process),
             Event::CopyLate { node, process, tag } => self.copy_late(node, process, tag),
             Event::PeerDialled { node, process, peer, volume, reached } => {
@@ -356,17 +283,9 @@ impl World {
             Event::SnapshotSent { member, to, arrived } => {
                 self.member_step(member, MemberInput::SnapshotSent(to, arrived));
             }
-            Event::WitnessStarts { member, life } => {
-                if self.members[member].life == life && self.members[member].is_down() {
-                    self.start_member(member);
-                }
-            }
+            Event::WitnessStarts { member, life } => self.witness_starts(member, life),
             Event::GatewayTick { gateway, boot } => self.gateway_tick(gateway, boot),
-            Event::GatewayStarts { gateway, boot } => {
-                if self.gateways[gateway].boot == boot && !self.gateways[gateway].alive {
-                    self.start_gateway(gateway);
-                }
-            }
+            Event::GatewayStarts { gateway, boot } => self.gateway_starts(gateway, boot),
             Event::Follow { gateway, boot } => self.follow(gateway, boot),
             Event::ViewArrives { gateway, boot, view } => self.view_arrives(gateway, boot, view),
             Event::Dialled { gateway, volume, session, node, reached } => {
@@ -380,16 +299,12 @@ impl World {
             Event::Client { client } => self.client(client),
             Event::Abort { client, number } => self.abort(client, number),
             Event::Resume { party } => self.thaw(party),
-            Event::Heal { from, to } => {
-                self.net.heal(from, to);
-                self.log(|| format!("{from:?} reaches {to:?} again"));
-                self.resume_delivery();
-            }
+            Event::Heal { from, to } => self.reconnect(from, to),
             Event::EndFault { party } => self.end_fault(party),
             Event::Fault => self.next_fault(),
             Event::Alarm => {}
             Event::Relayed { node, payload } => self.relay_arrives(node, payload),
-            Event::Bottlenecks => self.advance_bottlenecks(),
+            Event::Bottlenecks => self.bottlenecks.step(&mut self.env, &mut self.net),
             Event::Trickle { conn, direction } => self.trickle(conn, direction),
             Event::Readers => self.readers_tick(),
             Event::BackupAnswers { gateway, volume, epoch, id } => self.backup_answers(gateway, volume, epoch, id),
@@ -409,6 +324,15 @@ impl World {
             }
             Party::Operator => _ = self.reader_receives(conn, packet),
             other => unreachable!("{other:?} accepts no data connections"),
+        }
+    }
+
+    fn check_continuously(&mut self) {
+        self.model.check_cleaned(&mut self.env, &self.replicas);
+        if self.counters.events.is_multiple_of(SWEEP_EVERY) {
+            self.model.sweep(&mut self.env, &self.replicas);
+            self.snapshots.check_some_replica(&mut self.env, &self.setup, &self.replicas, &mut self.model);
+            self.check_bounds();
         }
     }
 }

@@ -34,8 +34,8 @@ impl World {
         }
         self.kill_gateway(0);
         (0..3).for_each(|node| self.kill_node(node, true));
-        assert!(self.replicas[replica].disk.flip_in_log(2, &mut self.rng), "the second record is at rest");
-        self.mark_damaged(replica, 1..2);
+        assert!(self.replicas[replica].disk.flip_in_log(2, &mut self.env.rng), "the second record is at rest");
+        self.model.mark_damaged(&self.replicas, replica, 1..2);
         self.start_node(node);
         self.run_for(SECOND);
         (0..3).filter(|other| *other != node).for_each(|other| self.start_node(other));

@@ -7,13 +7,14 @@ use std::sync::Arc;
 use client::control::route::{Route, Routes};
 use node::control::core::{Reply, Request};
 use proto::catalogue::Report;
-use proto::cluster::{ClusterView, OpenedSession, Refusal, RequestId};
+use proto::cluster::{ClusterView, OpenedSession, Refusal};
 use proto::id::{Epoch, ReplicaId, SetVersion, VolumeId};
-use uuid::Uuid;
 
-use crate::control::member_of;
+use super::{ControlPlane, member_of};
+use crate::env::Env;
 use crate::event::Event;
-use crate::net::Party;
+use crate::faults::Injector;
+use crate::net::{Net, Party};
 use crate::world::{MS, SECOND, World};
 
 /// Timeout of one attempt.
@@ -90,7 +91,7 @@ pub struct Rpc {
 
 /// The control requests that are open, and the replies and views that are in transit.
 #[derive(Default)]
-pub struct Rpcs {
+pub(super) struct Rpcs {
     open: BTreeMap<u64, Rpc>,
     last_id: u64,
     replies: BTreeMap<u64, Result<Reply, Refusal>>,
@@ -100,33 +101,65 @@ pub struct Rpcs {
 }
 
 impl Rpcs {
-    pub fn sender(&self, id: u64) -> Option<Party> {
-        self.open.get(&id).map(|rpc| rpc.from)
-    }
-
-    /// The member that holds a request now.
-    pub fn receiver(&self, id: u64) -> Option<usize> {
-        self.open.get(&id).map(|rpc| rpc.member)
-    }
-
-    /// The sender stops waiting. An attempt that has arrived may still take effect.
-    pub fn cancel(&mut self, id: u64) {
-        self.open.remove(&id);
-    }
-
     pub fn in_flight(&self) -> usize {
         self.open.len() + self.replies.len()
     }
+}
 
-    /// Returns the number under which the view arrives.
-    pub fn send_view(&mut self, view: Arc<ClusterView>) -> u64 {
-        self.last_sent += 1;
-        self.views.insert(self.last_sent, view);
-        self.last_sent
+impl ControlPlane {
+    pub(crate) fn rpc_sender(&self, id: u64) -> Option<Party> {
+        self.rpcs.open.get(&id).map(|rpc| rpc.from)
     }
 
-    pub fn receive_view(&mut self, number: u64) -> Arc<ClusterView> {
-        self.views.remove(&number).expect("a view arrives once")
+    /// The member that holds a request now.
+    pub(crate) fn rpc_receiver(&self, id: u64) -> Option<usize> {
+        self.rpcs.open.get(&id).map(|rpc| rpc.member)
+    }
+
+    /// The sender stops waiting. An attempt that has arrived may still take effect.
+    pub(crate) fn cancel_rpc(&mut self, id: u64) {
+        self.rpcs.open.remove(&id);
+    }
+
+    /// Returns the number under which the view arrives.
+    pub(crate) fn send_view(&mut self, view: Arc<ClusterView>) -> u64 {
+        self.rpcs.last_sent += 1;
+        self.rpcs.views.insert(self.rpcs.last_sent, view);
+        self.rpcs.last_sent
+    }
+
+    pub(crate) fn receive_view(&mut self, number: u64) -> Arc<ClusterView> {
+        self.rpcs.views.remove(&number).expect("a view arrives once")
+    }
+
+    pub(super) fn send_answer(
+        &mut self,
+        env: &mut Env,
+        net: &Net,
+        injector: &Injector,
+        member: usize,
+        id: u64,
+        attempt: u32,
+        answer: Result<Reply, Refusal>,
+    ) {
+        let Some(rpc) = self.rpcs.open.get(&id).filter(|a| a.attempt == attempt) else { return };
+        // The reply retraces the request's route.
+        let relay = Some(rpc.route.member).filter(|relay| *relay != member).map(|relay| self.party(relay));
+        let from = rpc.from;
+        let (mut party, mut delay) = (self.party(member), 0);
+        for to in relay.into_iter().chain([from]) {
+            if net.cut_from_control(party, to) {
+                return;
+            }
+            delay += net.delay(party, to, &mut env.rng);
+            party = to;
+        }
+        if injector.is_injecting() && env.rng.chance(20) {
+            return;
+        }
+        self.rpcs.last_sent += 1;
+        self.rpcs.replies.insert(self.rpcs.last_sent, answer);
+        env.after(delay, Event::AnswerArrives { rpc: id, attempt, answer: self.rpcs.last_sent });
     }
 }
 
@@ -140,32 +173,27 @@ pub struct Contact {
 }
 
 impl World {
-    pub(crate) fn new_request(&mut self, since: u64) -> RequestId {
-        let id = u128::from(self.rng.next()) << 64 | u128::from(self.rng.next());
-        RequestId { id: Uuid::from_u128(id), since }
-    }
-
     fn contact(&mut self, party: Party) -> &mut Contact {
         match party {
-            Party::Gateway(gateway) => &mut self.gateways[gateway].contact,
-            _ => &mut self.operator.contact,
+            Party::Gateway(gateway) => self.gateways[gateway].contact_mut(),
+            _ => self.operator.contact_mut(),
         }
     }
 
     fn boot_of(&self, party: Party) -> u32 {
         match party {
-            Party::Gateway(gateway) => self.gateways[gateway].boot,
+            Party::Gateway(gateway) => self.gateways[gateway].boot(),
             _ => 0,
         }
     }
 
     /// Retries a request until it has a final reply or its sender is gone.
     pub(crate) fn call(&mut self, from: Party, purpose: Purpose, request: Request) -> u64 {
-        self.rpcs.last_id += 1;
-        let id = self.rpcs.last_id;
-        let (sent, began, boot) = (self.clock(from), self.time.now(), self.boot_of(from));
-        self.fold(&(id, from, std::mem::discriminant(&purpose)));
-        self.rpcs.open.insert(
+        self.control.rpcs.last_id += 1;
+        let id = self.control.rpcs.last_id;
+        let (sent, began, boot) = (self.env.clock(from), self.env.now(), self.boot_of(from));
+        self.env.fold(&(id, from, std::mem::discriminant(&purpose)));
+        self.control.rpcs.open.insert(
             id,
             Rpc { from, boot, purpose, request, attempt: 0, route: Route::to(0), member: 0, heard: false, sent, began },
         );
@@ -174,87 +202,60 @@ impl World {
     }
 
     fn send_attempt(&mut self, id: u64) {
-        let Some(from) = self.rpcs.open.get(&id).map(|a| a.from) else { return };
-        let count = self.members.len();
-        let now = self.time.now() / MS;
+        let Some(from) = self.control.rpcs.open.get(&id).map(|a| a.from) else { return };
+        let count = self.control.members.len();
+        let now = self.env.now() / MS;
         let contact = self.contact(from);
         let route = contact.routes.leader(now).unwrap_or_else(|| {
             contact.next += 1;
             Route::to(contact.next % count)
         });
-        let rpc = self.rpcs.open.get_mut(&id).expect("found above");
+        let rpc = self.control.rpcs.open.get_mut(&id).expect("found above");
         rpc.attempt += 1;
         (rpc.route, rpc.member, rpc.heard) = (route, route.member, false);
         let attempt = rpc.attempt;
         let to = self.member_party(route.member);
-        let lost = self.cut_from_control(from, to) || self.injector.is_injecting() && self.rng.chance(20);
+        let lost = self.net.cut_from_control(from, to) || self.injector.is_injecting() && self.env.rng.chance(20);
         if !lost {
-            let delay = self.net.delay(from, to, &mut self.rng);
-            self.after(delay, Event::RpcArrives { rpc: id, attempt });
+            let delay = self.net.delay(from, to, &mut self.env.rng);
+            self.env.after(delay, Event::RpcArrives { rpc: id, attempt });
         }
-        self.after(TRY, Event::RetryRpc { rpc: id, attempt });
-    }
-
-    /// Whether control traffic from `from` to `to` is lost.
-    pub(crate) fn cut_from_control(&self, from: Party, to: Party) -> bool {
-        let net = &self.net;
-        net.is_cut(from, to) || net.is_cut(from, Party::Control) || net.is_cut(Party::Control, to)
+        self.env.after(TRY, Event::RetryRpc { rpc: id, attempt });
     }
 
     pub(crate) fn rpc_arrives(&mut self, id: u64, attempt: u32) {
-        let Some(rpc) = self.rpcs.open.get(&id).filter(|a| a.attempt == attempt) else { return };
+        let Some(rpc) = self.control.rpcs.open.get(&id).filter(|a| a.attempt == attempt) else { return };
         let (member, route, request) = (rpc.member, rpc.route, rpc.request.clone());
-        if self.members[member].is_down() {
+        if self.control.members[member].is_down() {
             // Refused at once.
-            return self.after(BACK_OFF, Event::RetryRpc { rpc: id, attempt });
+            return self.env.after(BACK_OFF, Event::RetryRpc { rpc: id, attempt });
         }
         let passes_on = route == Route { member, relayed: true };
-        let leader = self.members[member].leader().filter(|leader| passes_on && *leader != member);
+        let leader = self.control.members[member].leader().filter(|leader| passes_on && *leader != member);
         if let Some(leader) = leader {
             let (from, to) = (self.member_party(member), self.member_party(leader));
-            if !self.cut_from_control(from, to) {
-                self.rpcs.open.get_mut(&id).expect("found above").member = leader;
-                let delay = self.net.delay(from, to, &mut self.rng);
-                self.after(delay, Event::RpcArrives { rpc: id, attempt });
+            if !self.net.cut_from_control(from, to) {
+                self.control.rpcs.open.get_mut(&id).expect("found above").member = leader;
+                let delay = self.net.delay(from, to, &mut self.env.rng);
+                self.env.after(delay, Event::RpcArrives { rpc: id, attempt });
             }
             return;
         }
         self.deliver_rpc(member, id, attempt, request);
     }
 
-    pub(crate) fn send_answer(&mut self, member: usize, id: u64, attempt: u32, answer: Result<Reply, Refusal>) {
-        let Some(rpc) = self.rpcs.open.get(&id).filter(|a| a.attempt == attempt) else { return };
-        // The reply retraces the request's route.
-        let relay = Some(rpc.route.member).filter(|relay| *relay != member).map(|relay| self.member_party(relay));
-        let from = rpc.from;
-        let (mut party, mut delay) = (self.member_party(member), 0);
-        for to in relay.into_iter().chain([from]) {
-            if self.cut_from_control(party, to) {
-                return;
-            }
-            delay += self.net.delay(party, to, &mut self.rng);
-            party = to;
-        }
-        if self.injector.is_injecting() && self.rng.chance(20) {
-            return;
-        }
-        self.rpcs.last_sent += 1;
-        self.rpcs.replies.insert(self.rpcs.last_sent, answer);
-        self.after(delay, Event::AnswerArrives { rpc: id, attempt, answer: self.rpcs.last_sent });
-    }
-
     /// Retries after an inconclusive attempt.
     pub(crate) fn retry_rpc(&mut self, id: u64, attempt: u32) {
-        let Some(rpc) = self.rpcs.open.get(&id).filter(|a| a.attempt == attempt) else { return };
+        let Some(rpc) = self.control.rpcs.open.get(&id).filter(|a| a.attempt == attempt) else { return };
         let (from, boot, began, route, heard) = (rpc.from, rpc.boot, rpc.began, rpc.route, rpc.heard);
         let renews = matches!(rpc.purpose, Purpose::Renew);
         // Never ask the same member twice in a row, even if it is the leader.
         if self.boot_of(from) == boot {
-            let now = self.time.now() / MS;
+            let now = self.env.now() / MS;
             self.contact(from).routes.failed(&route, heard, now);
         }
-        if self.boot_of(from) != boot || renews && self.time.now() >= began + RENEWAL {
-            let rpc = self.rpcs.open.remove(&id).expect("found above");
+        if self.boot_of(from) != boot || renews && self.env.now() >= began + RENEWAL {
+            let rpc = self.control.rpcs.open.remove(&id).expect("found above");
             if self.boot_of(from) == boot {
                 self.renewal_failed(rpc);
             }
@@ -264,11 +265,11 @@ impl World {
     }
 
     pub(crate) fn answer_arrives(&mut self, id: u64, attempt: u32, answer: u64) {
-        let answer = self.rpcs.replies.remove(&answer).expect("an answer arrives once");
-        let Some(rpc) = self.rpcs.open.get(&id).filter(|a| a.attempt == attempt) else { return };
+        let answer = self.control.rpcs.replies.remove(&answer).expect("an answer arrives once");
+        let Some(rpc) = self.control.rpcs.open.get(&id).filter(|a| a.attempt == attempt) else { return };
         let (from, boot, route) = (rpc.from, rpc.boot, rpc.route);
         if self.boot_of(from) != boot {
-            self.rpcs.open.remove(&id);
+            self.control.rpcs.open.remove(&id);
             return;
         }
         match answer {
@@ -276,16 +277,16 @@ impl World {
                 let leader = leader.map(|(_, addr)| member_of(&addr)).filter(|l| *l != route.member);
                 self.contact(from).routes.named(&route, leader);
                 let micros = if leader.is_some() { 0 } else { BACK_OFF };
-                self.after(micros, Event::Redirect { rpc: id, attempt });
+                self.env.after(micros, Event::Redirect { rpc: id, attempt });
             }
             Err(refusal) if refusal.may_retry() => {
-                self.rpcs.open.get_mut(&id).expect("found above").heard = true;
-                self.after(BACK_OFF, Event::RetryRpc { rpc: id, attempt });
+                self.control.rpcs.open.get_mut(&id).expect("found above").heard = true;
+                self.env.after(BACK_OFF, Event::RetryRpc { rpc: id, attempt });
             }
             answer => {
-                let rpc = self.rpcs.open.remove(&id).expect("found above");
+                let rpc = self.control.rpcs.open.remove(&id).expect("found above");
                 self.contact(from).routes.answered(route);
-                self.log(|| format!("{from:?} #{id} {:?}: {}", rpc.purpose, show(&answer)));
+                self.env.log(|| format!("{from:?} #{id} {:?}: {}", rpc.purpose, show(&answer)));
                 if let Ok(reply) = &answer {
                     let revision = revision_of(reply);
                     let contact = self.contact(from);
@@ -293,14 +294,14 @@ impl World {
                 }
                 match from {
                     Party::Gateway(gateway) => self.gateway_answered(gateway, rpc, answer),
-                    _ => self.operator_answered(answer),
+                    _ => self.operator.on_answer(&self.env, &mut self.counters, &mut self.snapshots, answer),
                 }
             }
         }
     }
 
     pub(crate) fn follow_redirect(&mut self, id: u64, attempt: u32) {
-        if self.rpcs.open.get(&id).is_some_and(|a| a.attempt == attempt) {
+        if self.control.rpcs.open.get(&id).is_some_and(|a| a.attempt == attempt) {
             self.send_attempt(id);
         }
     }

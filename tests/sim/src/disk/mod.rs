@@ -11,8 +11,8 @@ use node::replica::log_record::{LogReader, LoggedBlock};
 use node::replica::{DiskData, DiskError, DiskIo, FileKind, Format, OpId};
 
 use self::area::Area;
+use crate::model::HistoryCache;
 use crate::rng::Rng;
-use crate::snapshots::HistoryCache;
 
 /// Bytes in a page, the unit in which a file is stored.
 pub const PAGE: u64 = 4096;

@@ -1,6 +1,8 @@
 //! A simulated gateway: the driver of its volume sessions, with their links, leases and control requests. Like the real
-//! one, it interprets replies with `client::gateway::decide`. `owner` opens and closes its sessions.
+//! one, it interprets replies with `client::gateway::decide`. `owner` opens and closes its sessions,
+//! and `links` connects them to the nodes.
 
+mod links;
 mod owner;
 mod snapshots;
 
@@ -8,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use client::gateway::decide::{self, Want};
-use client::link::{Due, Liveness};
+use client::link::Liveness;
 use client::mirror::{Desired, Event as MirrorEvent, SetDecision, StopReason, TICK_MS};
 use client::volume::{Ended, SessionInput, SessionOutput, Stripe, VolumeSession};
 use client_engine::owner::{SequenceInput, SessionSupervisor, SupervisorInput};
@@ -17,24 +19,21 @@ use node::metadata::Command;
 use node::metadata::state::healing::HealingCommand;
 use proto::catalogue::Catalogue;
 use proto::cluster::{ClusterView, GatewayInfo, OpenedSession, Refusal, RenewalOutcome, SessionRenewal};
-use proto::frame::{Capabilities, HEADER_LEN, Header, Kind, PeerRole, Reply, Request};
-use proto::id::{AttachId, Epoch, NodeId, ReplicaId, SetVersion, VolumeId};
+use proto::frame::Capabilities;
+use proto::id::{Epoch, ReplicaId, SetVersion, VolumeId};
 use proto::limits::LEASE_RENEW_MS;
 
 use self::owner::VolumeTask;
 use self::snapshots::Followed;
 use crate::checker::Checker;
-use crate::control::rpc::{Contact, Purpose, Rpc};
+use crate::control::{Contact, Purpose, Rpc};
 use crate::event::Event;
-use crate::net::{Direction, Packet, Party};
-use crate::node::{decode_header, show_reply, show_request};
+use crate::net::{Direction, Party};
+use crate::node::show_request;
 use crate::pair::UNIT;
 use crate::snapshots::LinkOwner;
 use crate::world::{MS, World};
 
-const REDIAL_MS: u64 = 250;
-/// Interval of link liveness checks.
-const LIVENESS_CHECK_MS: u64 = 100;
 /// After a renewal that was not answered.
 const RENEW_AGAIN_MS: u64 = 200;
 /// Interval for polling the metadata, which replaces the real stream of views.
@@ -64,28 +63,28 @@ pub struct Session {
     pub scsi: proto::cluster::ScsiOptions,
     links: BTreeMap<usize, Link>,
     /// On the gateway's clock.
-    pub lease_until: u64,
+    lease_until: u64,
     supervisor: SessionSupervisor,
     /// Maps each open request to its client.
-    pub ops: BTreeMap<u64, usize>,
-    pub next_op: u64,
-    pub closing: bool,
+    ops: BTreeMap<u64, usize>,
+    next_op: u64,
+    closing: bool,
     /// A close waits until `pair` has drained its nexuses, and sets `wants_close` meanwhile.
-    pub held_open: bool,
-    pub wants_close: bool,
+    held_open: bool,
+    wants_close: bool,
     /// The results of the logical unit's requests, until `pair` takes them.
-    pub unit_results: Vec<(u64, Ended)>,
+    unit_results: Vec<(u64, Ended)>,
     /// The forced recovery that was passed on.
     recovery: decide::Recovery,
     recovery_at: Option<u64>,
     /// By mirror: whether this session has finished reconciling it, so that its replay buffer is complete (R9).
     settled: Vec<bool>,
     /// What the mirrors were last asked to do.
-    pub desired: Vec<Desired>,
+    desired: Vec<Desired>,
     /// When it last reported POWER ON.
-    pub power_on_at: u64,
+    power_on_at: u64,
     /// By mirror: when it was last below `min_in_sync`; `u64::MAX` while it is.
-    pub short_until: Vec<u64>,
+    short_until: Vec<u64>,
     followed: Followed,
 }
 
@@ -99,19 +98,68 @@ impl Session {
     pub fn is_serving(&self) -> bool {
         self.core.mirrors().iter().all(client::mirror::Mirror::is_serving)
     }
+
+    /// The end of its lease, on the gateway's clock.
+    pub(crate) fn lease_until(&self) -> u64 {
+        self.lease_until
+    }
+
+    /// Registers a request of a client, and returns its id.
+    pub(crate) fn begin_request(&mut self, client: usize) -> u64 {
+        let id = self.next_op;
+        self.next_op += 1;
+        self.ops.insert(id, client);
+        id
+    }
+
+    pub(crate) fn has_request(&self, id: u64, client: usize) -> bool {
+        self.ops.get(&id) == Some(&client)
+    }
+
+    /// Takes the results of the logical unit's requests whose ids satisfy `is_own`.
+    pub(crate) fn take_unit_results(&mut self, is_own: impl Fn(u64) -> bool) -> Vec<(u64, Ended)> {
+        self.unit_results.extract_if(.., |(id, _)| is_own(*id)).collect()
+    }
+
+    pub(crate) fn is_closing(&self) -> bool {
+        self.closing
+    }
+
+    pub(crate) fn wants_close(&self) -> bool {
+        self.wants_close
+    }
+
+    /// A close waits while the session is held open.
+    pub(crate) fn hold_open(&mut self, is_held: bool) {
+        self.held_open = is_held;
+    }
+
+    /// What a mirror was last asked to do.
+    pub(crate) fn desired(&self, mirror: usize) -> &Desired {
+        &self.desired[mirror]
+    }
+
+    pub(crate) fn has_reported_power_on_since(&self, moment: u64) -> bool {
+        self.power_on_at > moment
+    }
+
+    /// Whether a mirror has been below `min_in_sync` after this moment.
+    pub(crate) fn was_short_since(&self, mirror: usize, moment: u64) -> bool {
+        self.short_until[mirror] > moment
+    }
 }
 
 /// One gateway process.
 #[derive(Default)]
 pub struct Gateway {
-    pub boot: u32,
-    pub alive: bool,
+    boot: u32,
+    alive: bool,
     /// Take volumes over even if another gateway's lease may be valid.
-    pub take_over: bool,
-    pub(crate) contact: Contact,
+    take_over: bool,
+    contact: Contact,
     registered: bool,
     registering: bool,
-    pub(crate) view: Option<Arc<ClusterView>>,
+    view: Option<Arc<ClusterView>>,
     follows: usize,
     /// Since when the observed member has lagged behind the others.
     lags_since: Option<u64>,
@@ -119,7 +167,7 @@ pub struct Gateway {
     renew_at: u64,
     owners: BTreeMap<VolumeId, VolumeTask>,
     /// How the last close ended.
-    pub closed_clean: Option<bool>,
+    closed_clean: Option<bool>,
     /// An empty buffer for the outputs of the next step.
     outputs: Vec<SessionOutput>,
 }
@@ -147,6 +195,44 @@ impl Gateway {
         let mirrors = self.sessions().flat_map(|s| s.core.mirrors());
         mirrors.map(client::mirror::Mirror::sent_requests).max().unwrap_or(0)
     }
+
+    /// The incarnation of its process.
+    pub(crate) fn boot(&self) -> u32 {
+        self.boot
+    }
+
+    pub(crate) fn is_alive(&self) -> bool {
+        self.alive
+    }
+
+    pub(crate) fn view(&self) -> Option<&Arc<ClusterView>> {
+        self.view.as_ref()
+    }
+
+    /// The highest revision of the metadata that it has seen.
+    pub(crate) fn revision(&self) -> u64 {
+        self.contact.revision
+    }
+
+    pub(crate) fn contact_mut(&mut self) -> &mut Contact {
+        &mut self.contact
+    }
+
+    pub(crate) fn set_take_over(&mut self, take_over: bool) {
+        self.take_over = take_over;
+    }
+
+    /// Whether the last close was clean, if one has ended since the previous call.
+    pub(crate) fn take_closed_clean(&mut self) -> Option<bool> {
+        self.closed_clean.take()
+    }
+
+    /// The volume and node that a connection belongs to.
+    fn link_of(&self, conn: u64) -> Option<(VolumeId, usize)> {
+        let is = |l: &Link| matches!(l, Link::Up { conn: c, .. } if *c == conn);
+        let found = |s: &Session| s.links.iter().find(|(_, l)| is(l)).map(|(node, _)| (s.volume, *node));
+        self.sessions().find_map(found)
+    }
 }
 
 fn with_software(request: ControlRequest) -> ControlRequest {
@@ -155,20 +241,26 @@ fn with_software(request: ControlRequest) -> ControlRequest {
 
 impl World {
     pub fn start_gateway(&mut self, gateway: usize) {
-        self.log(|| format!("gateway {gateway} starts"));
+        self.env.log(|| format!("gateway {gateway} starts"));
         let g = &mut self.gateways[gateway];
         *g = Gateway { boot: g.boot + 1, alive: true, take_over: g.take_over, follows: gateway, ..Gateway::default() };
         let boot = g.boot;
-        self.after(TICK_MS * MS, Event::GatewayTick { gateway, boot });
-        self.after(MS, Event::Follow { gateway, boot });
+        self.env.after(TICK_MS * MS, Event::GatewayTick { gateway, boot });
+        self.env.after(MS, Event::Follow { gateway, boot });
+    }
+
+    pub(crate) fn gateway_starts(&mut self, gateway: usize, boot: u32) {
+        if self.gateways[gateway].boot == boot && !self.gateways[gateway].alive {
+            self.start_gateway(gateway);
+        }
     }
 
     pub fn kill_gateway(&mut self, gateway: usize) {
         if !self.gateways[gateway].alive {
             return;
         }
-        self.log(|| format!("gateway {gateway} is killed"));
-        self.processes.thaw(Party::Gateway(gateway));
+        self.env.log(|| format!("gateway {gateway} is killed"));
+        self.env.thaw(Party::Gateway(gateway));
         for volume in self.gateways[gateway].owners.keys().copied().collect::<Vec<_>>() {
             self.end_session(gateway, volume);
         }
@@ -191,12 +283,7 @@ impl World {
 
     /// Whether a gateway has a volume open, apart from those that are set aside.
     pub fn has_sessions(&self, gateway: usize) -> bool {
-        self.gateways[gateway].sessions().any(|session| !self.is_aside(session.volume))
-    }
-
-    fn is_aside(&self, volume: VolumeId) -> bool {
-        self.committed.aside.contains(&volume)
-            || self.committed.volumes.get(&volume).is_some_and(|v| v.snapshots.hidden)
+        self.gateways[gateway].sessions().any(|session| !self.model.is_aside(session.volume))
     }
 
     /// The session of the volume that initiators use now.
@@ -211,27 +298,27 @@ impl World {
         if self.gateways[gateway].boot != boot {
             return;
         }
-        self.after(VIEW_EVERY, Event::Follow { gateway, boot });
-        let count = self.members.len();
+        self.env.after(VIEW_EVERY, Event::Follow { gateway, boot });
+        let count = self.control.member_count();
         let member = self.gateways[gateway].follows % count;
         let (party, from) = (Party::Gateway(gateway), self.member_party(member));
-        let cut = self.cut_from_control(party, from) || self.cut_from_control(from, party);
-        let core = self.members[member].core.as_ref().filter(|_| !cut && !self.processes.is_frozen(from));
+        let cut = self.net.cut_from_control(party, from) || self.net.cut_from_control(from, party);
+        let core = self.control.core(member).filter(|_| !cut && !self.env.is_frozen(from));
         let known = self.gateways[gateway].view.as_ref().map_or(0, |v| v.revision);
         match core {
             Some(core) if core.raft().leader().is_some() => {
                 let revision = core.machine().revision();
-                let lags = revision <= known && known < self.gateways[gateway].contact.revision;
-                let since = self.gateways[gateway].lags_since.filter(|_| lags).unwrap_or(self.time.now());
+                let lags = revision <= known && known < self.gateways[gateway].revision();
+                let since = self.gateways[gateway].lags_since.filter(|_| lags).unwrap_or(self.env.now());
                 self.gateways[gateway].lags_since = lags.then_some(since);
-                if self.time.now() >= since + LAG {
+                if self.env.now() >= since + LAG {
                     let g = &mut self.gateways[gateway];
                     (g.follows, g.lags_since) = (g.follows + 1, None);
                 } else if revision > known {
                     let view = Arc::new(core.machine().view(false));
-                    let delay = self.net.delay(from, party, &mut self.rng);
-                    let view = self.rpcs.send_view(view);
-                    self.after(delay, Event::ViewArrives { gateway, boot, view });
+                    let delay = self.net.delay(from, party, &mut self.env.rng);
+                    let view = self.control.send_view(view);
+                    self.env.after(delay, Event::ViewArrives { gateway, boot, view });
                 }
             }
             // It does not answer, or knows no leader.
@@ -240,7 +327,7 @@ impl World {
     }
 
     pub(crate) fn view_arrives(&mut self, gateway: usize, boot: u32, view: u64) {
-        let view = self.rpcs.receive_view(view);
+        let view = self.control.receive_view(view);
         let g = &mut self.gateways[gateway];
         if g.boot != boot || g.view.as_ref().is_some_and(|v| v.revision >= view.revision) {
             return;
@@ -281,16 +368,14 @@ impl World {
 
     fn recover_here(&mut self, gateway: usize, volume: VolumeId) {
         // Data that only a lost cache held is abandoned, so the history may roll back to the flushed state.
-        self.log(|| format!("an operator recovers the volume on gateway {gateway}"));
+        self.env.log(|| format!("an operator recovers the volume on gateway {gateway}"));
         let width = self.gateways[gateway].session(volume).map_or(0, |s| s.core.mirrors().len());
-        for mirror in 0..width {
-            self.volume_mut(volume).lose_cache(mirror);
-        }
+        self.model.on_forced_recovery(volume, width);
         if let Some(session) = self.gateways[gateway].session_mut(volume) {
             // That may include writes in the replay buffer.
             session.settled.fill(false);
         }
-        self.work.forget(true);
+
         self.session_step(gateway, volume, SessionInput::Recover);
     }
 
@@ -298,28 +383,34 @@ impl World {
     fn end_session(&mut self, gateway: usize, volume: VolumeId) {
         let task = self.gateways[gateway].owners.get_mut(&volume);
         let Some(session) = task.and_then(|task| task.session.take()) else { return };
-        self.log(|| format!("gateway {gateway} ends session {}", session.epoch));
-        self.lease_over(volume, session.epoch);
+        self.env.log(|| format!("gateway {gateway} ends session {}", session.epoch));
+        self.model.lease_over(&self.env, volume, session.epoch);
         self.drop_links(LinkOwner::Session { gateway, volume });
         for link in session.links.values() {
             if let Link::Up { conn, .. } = link {
-                let reset = self.rng.chance(500);
-                self.close(*conn, Direction::Forward, reset);
+                let reset = self.env.rng.chance(500);
+                self.net.close(&mut self.env, *conn, Direction::Forward, reset);
             }
         }
         for status in session.core.status() {
             self.counters.copied_bytes += status.copied_bytes;
             self.counters.recomputed_checksums += status.restamped_blocks;
         }
-        self.dropped(volume, session.ops.into_values().filter(|client| *client != UNIT));
+        self.work.on_session_ended(
+            &mut self.env,
+            &mut self.counters,
+            &mut self.model,
+            volume,
+            session.ops.into_values().filter(|client| *client != UNIT),
+        );
     }
 
     pub(crate) fn gateway_tick(&mut self, gateway: usize, boot: u32) {
         if self.gateways[gateway].boot != boot {
             return;
         }
-        self.after(TICK_MS * MS, Event::GatewayTick { gateway, boot });
-        let now = self.clock(Party::Gateway(gateway));
+        self.env.after(TICK_MS * MS, Event::GatewayTick { gateway, boot });
+        let now = self.env.clock(Party::Gateway(gateway));
         self.register(gateway);
         self.reconcile(gateway, now);
         for volume in self.gateways[gateway].owners.keys().copied().collect::<Vec<_>>() {
@@ -344,13 +435,13 @@ impl World {
         let (name, is_remote) = (Gateway::name(gateway), self.setup.remote && gateway == 0);
         let control_addr = if is_remote { GatewayInfo::address_via(&name, "member:1") } else { String::new() };
         let info = GatewayInfo { name, control_addr, portal: String::new(), nvme_portal: None };
-        let request = self.new_request(since);
+        let request = self.env.new_request(since);
         let command = Command::RegisterGateway { gateway: info };
         self.call(Party::Gateway(gateway), Purpose::Register, ControlRequest::Lead(request, command));
     }
 
     fn tend_session(&mut self, gateway: usize, volume: VolumeId, now: u64) {
-        self.note_reconciled(gateway, volume);
+        self.model.note_reconciled(&mut self.replicas, &self.gateways, gateway, volume);
         let Some(session) = self.gateways[gateway].session_mut(volume) else { return };
         for (settled, mirror) in session.settled.iter_mut().zip(session.core.mirrors()) {
             *settled |= mirror.is_settled();
@@ -358,8 +449,8 @@ impl World {
         if session.recovery_at.is_some_and(|at| now >= at) {
             session.recovery_at = Some(now + RECOVERY_MS);
             let epoch = session.epoch;
-            let since = self.gateways[gateway].contact.revision;
-            let request = self.new_request(since);
+            let since = self.gateways[gateway].revision();
+            let request = self.env.new_request(since);
             let command = Command::FinishRecovery { volume, epoch };
             self.call(Party::Gateway(gateway), Purpose::FinishRecovery, ControlRequest::Lead(request, command));
         }
@@ -378,143 +469,17 @@ impl World {
         self.call(Party::Gateway(gateway), Purpose::Renew, with_software(request));
     }
 
-    // ---- links ----------------------------------------------------------------------------------------------
-
-    fn tend_links(&mut self, gateway: usize, volume: VolumeId, now: u64) {
-        let nodes: Vec<usize> = match self.gateways[gateway].session(volume) {
-            Some(session) => session.links.keys().copied().collect(),
-            None => return,
-        };
-        for node in nodes {
-            let Some(session) = self.gateways[gateway].session_mut(volume) else { return };
-            let number = session.number;
-            let link = session.links.get_mut(&node).expect("listed above");
-            match link {
-                Link::Down { retry_at } if now >= *retry_at => {
-                    *link = Link::Dialling;
-                    let (micros, reached) = self.dial(Party::Gateway(gateway), node);
-                    self.after(micros, Event::Dialled { gateway, volume, session: number, node, reached });
-                }
-                Link::Up { conn, live, check_at, has_handshake } if now >= *check_at => {
-                    *check_at = now + LIVENESS_CHECK_MS;
-                    let (conn, has_handshake) = (*conn, *has_handshake);
-                    match live.look(now) {
-                        Due::GiveUp => {
-                            self.log(|| format!("gateway {gateway}: node {node} is silent"));
-                            self.close(conn, Direction::Forward, false);
-                            self.link_down(gateway, volume, node);
-                        }
-                        Due::Ping if has_handshake => {
-                            let ping = Request::Ping.encode(0, AttachId::default(), now);
-                            self.send(conn, Direction::Forward, Packet::Frame(ping.head, ping.payload));
-                        }
-                        _ => {}
-                    }
-                }
-                _ => {}
-            }
-        }
-    }
-
-    pub(crate) fn dialled(&mut self, gateway: usize, volume: VolumeId, number: u64, node: usize, reached: bool) {
-        let now = self.clock(Party::Gateway(gateway));
-        let Some(session) = self.gateways[gateway].session_mut(volume) else { return };
-        if session.number != number || !matches!(session.links.get(&node), Some(Link::Dialling)) {
-            return;
-        }
-        if !reached || self.nodes[node].is_down() {
-            return self.link_down(gateway, volume, node);
-        }
-        let conn = self.net.connect(Party::Gateway(gateway), Party::Node(node));
-        let up = Link::Up { conn, has_handshake: false, live: Liveness::new(now), check_at: now + LIVENESS_CHECK_MS };
-        session.links.insert(node, up);
-        self.send_handshake(conn, PeerRole::Gateway, volume);
-    }
-
-    fn link_down(&mut self, gateway: usize, volume: VolumeId, node: usize) {
-        let now = self.clock(Party::Gateway(gateway));
-        let Some(session) = self.gateways[gateway].session_mut(volume) else { return };
-        session.links.insert(node, Link::Down { retry_at: now + REDIAL_MS });
-        self.session_step(gateway, volume, SessionInput::LinkDown { node: NodeId(node as u64 + 1) });
-    }
-
-    /// The volume and node that a connection belongs to.
-    fn link_of(&mut self, gateway: usize, conn: u64) -> Option<(VolumeId, usize)> {
-        let is = |l: &Link| matches!(l, Link::Up { conn: c, .. } if *c == conn);
-        let found = |s: &Session| s.links.iter().find(|(_, l)| is(l)).map(|(node, _)| (s.volume, *node));
-        self.gateways[gateway].sessions().find_map(found)
-    }
-
-    /// Bytes have arrived on a link. `frame` is the header of the frame that they complete.
-    pub(crate) fn gateway_hears(&mut self, gateway: usize, conn: u64, frame: Option<&Header>) {
-        let now = self.clock(Party::Gateway(gateway));
-        let Some((volume, at)) = self.link_of(gateway, conn) else { return };
-        let (stats, moved_bytes) = self.bottlenecks.sample(conn, Party::Gateway(gateway), Party::Node(at));
-        let session = self.gateways[gateway].session_mut(volume).expect("found above");
-        let Some(Link::Up { live, .. }) = session.links.get_mut(&at) else { unreachable!("found above") };
-        let reports = [
-            live.on_received(now, frame.is_some()),
-            frame.filter(|header| header.kind == Kind::Ping).and_then(|header| live.on_ping_reply(header.tag)),
-            if live.wants_sample(now) { live.on_sample(now, &stats, moved_bytes) } else { None },
-        ];
-        for congestion in reports.into_iter().flatten() {
-            self.session_step(gateway, volume, SessionInput::Congested { node: NodeId(at as u64 + 1), congestion });
-        }
-    }
-
-    pub(crate) fn gateway_receives(&mut self, gateway: usize, conn: u64, packet: Packet) {
-        if let Packet::Frame(head, _) = &packet {
-            self.gateway_hears(gateway, conn, Some(&decode_header(head)));
-        }
-        let Some((volume, at)) = self.link_of(gateway, conn) else { return };
-        let node = NodeId(at as u64 + 1);
-        let session = self.gateways[gateway].session_mut(volume).expect("found above");
-        let Some(Link::Up { has_handshake, .. }) = session.links.get_mut(&at) else { unreachable!("found above") };
-        match packet {
-            Packet::Frame(head, payload) => {
-                let first = !std::mem::replace(has_handshake, true);
-                let header = decode_header(&head);
-                let Header { channel, tag, attach, kind, .. } = header;
-                let reply = Reply::decode(&header, &head[HEADER_LEN..], payload).expect("our own frame");
-                if first {
-                    self.announce_reach(gateway, volume, at);
-                    self.announce_proximity(gateway, volume, at);
-                    self.session_step(gateway, volume, SessionInput::LinkUp { node });
-                } else if kind != Kind::Ping {
-                    self.log(|| format!("  gateway {gateway} <- node {at} {attach} #{tag} {}", show_reply(&reply)));
-                    self.session_step(gateway, volume, SessionInput::Reply { node, channel, tag, attach, reply });
-                }
-            }
-            Packet::End => {
-                self.close(conn, Direction::Forward, false);
-                self.link_down(gateway, volume, at);
-            }
-        }
-    }
-
-    /// Resets the connection between a gateway and a node. Each end notices independently.
-    pub fn reset_link(&mut self, gateway: usize, node: usize) {
-        let Some(session) = self.session(gateway) else { return };
-        let (volume, Some(Link::Up { conn, .. })) = (session.volume, session.links.get(&node)) else { return };
-        let conn = *conn;
-        self.log(|| format!("gateway {gateway}: connection to node {node} is reset"));
-        self.close(conn, Direction::Reverse, true);
-        self.close(conn, Direction::Forward, true);
-        self.drop_connection(node, conn);
-        self.link_down(gateway, volume, node);
-    }
-
     // ---- the session ----------------------------------------------------------------------------------------
 
     pub(crate) fn session_step(&mut self, gateway: usize, volume: VolumeId, input: SessionInput) {
-        let now = self.clock(Party::Gateway(gateway));
+        let now = self.env.clock(Party::Gateway(gateway));
         let mut out = std::mem::take(&mut self.gateways[gateway].outputs);
         let Some(session) = self.gateways[gateway].session_mut(volume) else { return };
         session.core.step(now, session.lease_until, input, &mut out);
         let number = session.number;
         if out.iter().any(|output| matches!(output, SessionOutput::PowerOn { .. })) {
             // The flushes that fail with it come first.
-            let now = self.time.moment();
+            let now = self.env.moment();
             self.gateways[gateway].session_mut(volume).expect("it is stepping").power_on_at = now;
         }
         for output in out.drain(..) {
@@ -542,7 +507,7 @@ impl World {
     }
 
     fn session_output(&mut self, gateway: usize, volume: VolumeId, output: SessionOutput) {
-        let now = self.clock(Party::Gateway(gateway));
+        let now = self.env.clock(Party::Gateway(gateway));
         let session = self.gateways[gateway].session_mut(volume).expect("it is stepping");
         match output {
             SessionOutput::Send { node, channel, attach, tag, request } => {
@@ -556,7 +521,7 @@ impl World {
                     // Nodes with layout 3 stand for those that offer no capabilities.
                     let is_old = self.setup.layout_4_nodes >> node & 1 == 0 && self.setup.snapshots.is_none();
                     let request = request.for_peer(if is_old { Capabilities::default() } else { Capabilities::OURS });
-                    self.log(|| {
+                    self.env.log(|| {
                         format!(
                             "  gateway {gateway} -> node {node} mirror {channel} {attach} #{tag} {}",
                             show_request(&request)
@@ -564,8 +529,7 @@ impl World {
                     });
                     let encoded = request.encode(channel, attach, tag);
                     self.relays.gateway_bytes += encoded.payload.len() as u64;
-                    self.fold(&encoded.head);
-                    self.send(conn, Direction::Forward, Packet::Frame(encoded.head, encoded.payload));
+                    self.send_frame(conn, Direction::Forward, encoded);
                 }
             }
             SessionOutput::Report(report) => {
@@ -575,24 +539,39 @@ impl World {
             SessionOutput::Origin(output) => self.link_output(LinkOwner::Session { gateway, volume }, output),
             SessionOutput::Fetch(fetch) => {
                 let epoch = session.epoch.0;
-                self.fetch_from_backup(gateway, volume, epoch, fetch);
+                self.snapshots.fetch_from_backup(
+                    &mut self.env,
+                    &self.setup,
+                    &self.injector,
+                    gateway,
+                    volume,
+                    epoch,
+                    fetch,
+                );
             }
             SessionOutput::Work { id, work } => {
-                let (session, delay) = (session.number, self.rng.tail(100, 20 * MS));
-                self.after(delay, Event::Worked { gateway, volume, session, id, pieces: work.run() });
+                let (session, delay) = (session.number, self.env.rng.tail(100, 20 * MS));
+                self.env.after(delay, Event::Worked { gateway, volume, session, id, pieces: work.run() });
             }
             SessionOutput::Ended { id, ended } => self.reply(gateway, volume, id, ended),
             SessionOutput::ProposeSet { mirror, version, members, awaited } => {
                 let epoch = session.epoch;
-                self.log(|| format!("gateway {gateway}: mirror {mirror} proposes {members:?} after version {version}"));
+                self.env
+                    .log(|| format!("gateway {gateway}: mirror {mirror} proposes {members:?} after version {version}"));
                 self.propose(gateway, volume, epoch, mirror, version, members, awaited);
             }
             SessionOutput::ProposeRedefinition { mirror, version: expected, members, step } => {
                 let epoch = session.epoch;
-                self.log(|| format!("gateway {gateway}: mirror {mirror} proposes {step:?} after version {expected}"));
-                let request = self.new_request(self.gateways[gateway].contact.revision);
-                let command =
-                    HealingCommand::Redefine { volume, mirror: self.mirror_id(volume, mirror), epoch, expected, step };
+                self.env
+                    .log(|| format!("gateway {gateway}: mirror {mirror} proposes {step:?} after version {expected}"));
+                let request = self.env.new_request(self.gateways[gateway].revision());
+                let command = HealingCommand::Redefine {
+                    volume,
+                    mirror: self.model.mirror_id(volume, mirror),
+                    epoch,
+                    expected,
+                    step,
+                };
                 let purpose = Purpose::Propose { volume, epoch, mirror, expected, members };
                 self.call(Party::Gateway(gateway), purpose, ControlRequest::Lead(request, Command::Healing(command)));
             }
@@ -601,54 +580,61 @@ impl World {
             }
             SessionOutput::Disconnect { node } => {
                 if let Some(Link::Up { conn, .. }) = session.links.remove(&(node.0 as usize - 1)) {
-                    self.close(conn, Direction::Forward, false);
+                    self.net.close(&mut self.env, conn, Direction::Forward, false);
                 }
             }
             SessionOutput::PowerOn { mirror, .. } => {
                 let settled = session.settled[mirror];
-                self.log(|| format!("gateway {gateway}: POWER ON, mirror {mirror}"));
+                self.env.log(|| format!("gateway {gateway}: POWER ON, mirror {mirror}"));
                 self.counters.power_ons += 1;
                 if settled {
-                    return self.fail(
+                    return self.env.fail(
                         Checker::PowerOn,
                         format!("R9: gateway {gateway} lost writes that are in the replay buffer of mirror {mirror}"),
                     );
                 }
-                self.on_power_on(volume, mirror);
+                self.model.on_power_on(&self.replicas, volume, mirror);
             }
             SessionOutput::Stop(reason) => {
-                self.log(|| format!("gateway {gateway} stops: {reason}"));
+                self.env.log(|| format!("gateway {gateway} stops: {reason}"));
                 self.supervise(gateway, volume, SupervisorInput::Stopped(reason));
             }
             SessionOutput::Closed { clean } => {
                 let open = session.ops.len();
-                self.log(|| format!("gateway {gateway} closed, clean: {clean}"));
+                self.env.log(|| format!("gateway {gateway} closed, clean: {clean}"));
                 // An unclean close ends the session like a kill. A clean close answers every request, possibly later if
                 // the lease has expired.
                 if open > 0 && clean && self.lease_lives(gateway, volume) {
                     return self
+                        .env
                         .fail(Checker::Answered, format!("gateway {gateway} closed with {open} requests unanswered"));
                 }
-                if !self.is_aside(volume) {
+                if !self.model.is_aside(volume) {
                     self.gateways[gateway].closed_clean = Some(clean);
                 }
                 self.supervise(gateway, volume, SupervisorInput::Closed { clean });
             }
             SessionOutput::Log { mirror, event } => {
-                self.log(|| format!("gateway {gateway}: mirror {mirror}: {event}"));
+                self.env.log(|| format!("gateway {gateway}: mirror {mirror}: {event}"));
                 match event {
                     MirrorEvent::Lost { .. } => self.counters.lost += 1,
                     MirrorEvent::SetChanged { members, .. } => {
                         self.counters.set_changes += 1;
-                        let (short, now) = (members.len() < self.setup.min_in_sync, self.time.moment());
+                        let (short, now) = (members.len() < self.setup.min_in_sync, self.env.moment());
                         let session = self.gateways[gateway].session_mut(volume).expect("it is stepping");
                         let until = &mut session.short_until[mirror];
                         *until = if short { u64::MAX } else { now.min(*until) };
                     }
-                    MirrorEvent::Retiring { .. } => self.check_retiring(gateway, volume, mirror),
+                    MirrorEvent::Retiring { .. } => {
+                        self.model.check_retiring(&mut self.env, &self.gateways, gateway, volume, mirror)
+                    }
                     MirrorEvent::Joining { .. } => self.counters.joins += 1,
-                    MirrorEvent::Restamped { region, .. } => self.on_checksum_recomputed(volume, mirror, region),
-                    MirrorEvent::Distrusted { region, replica, .. } => self.on_marked_bad(volume, region, replica),
+                    MirrorEvent::Restamped { region, .. } => {
+                        self.model.on_checksum_recomputed(&self.replicas, volume, mirror, region)
+                    }
+                    MirrorEvent::Distrusted { region, replica, .. } => {
+                        self.model.on_marked_bad(&self.replicas, volume, region, replica)
+                    }
                     _ => {}
                 }
             }
@@ -656,7 +642,7 @@ impl World {
     }
 
     fn lease_lives(&self, gateway: usize, volume: VolumeId) -> bool {
-        let now = self.clock(Party::Gateway(gateway));
+        let now = self.env.clock(Party::Gateway(gateway));
         self.gateways[gateway].session(volume).is_some_and(|s| now < s.lease_until)
     }
 
@@ -672,10 +658,10 @@ impl World {
     ) {
         members.sort_unstable();
         awaited.sort_unstable();
-        let since = self.gateways[gateway].contact.revision;
-        let request = self.new_request(since);
-        let mirror_id = self.mirror_id(volume, mirror);
-        self.note_proposed(volume, mirror, &members);
+        let since = self.gateways[gateway].revision();
+        let request = self.env.new_request(since);
+        let mirror_id = self.model.mirror_id(volume, mirror);
+        self.model.note_proposed(&self.replicas, volume, mirror, &members);
         let command =
             Command::ChangeSet { volume, mirror: mirror_id, epoch, expected, members: members.clone(), awaited };
         let purpose = Purpose::Propose { volume, epoch, mirror, expected, members };
@@ -686,14 +672,14 @@ impl World {
 
     pub(crate) fn renewal_failed(&mut self, rpc: Rpc) {
         let Party::Gateway(gateway) = rpc.from else { return };
-        let now = self.clock(rpc.from);
+        let now = self.env.clock(rpc.from);
         let g = &mut self.gateways[gateway];
         g.renewing = false;
         g.renew_at = now + RENEW_AGAIN_MS;
     }
 
     pub(crate) fn gateway_answered(&mut self, gateway: usize, rpc: Rpc, answer: Result<ControlReply, Refusal>) {
-        let now = self.clock(rpc.from);
+        let now = self.env.clock(rpc.from);
         let g = &mut self.gateways[gateway];
         match rpc.purpose.clone() {
             Purpose::Register => {
@@ -723,12 +709,12 @@ impl World {
                         let purpose = Purpose::Decided { volume, epoch, mirror, expected, members };
                         self.call(Party::Gateway(gateway), purpose, ControlRequest::Status);
                     }
-                    None => self.fail(Checker::SetVersions, format!("a proposed set is refused: {answer:?}")),
+                    None => self.env.fail(Checker::SetVersions, format!("a proposed set is refused: {answer:?}")),
                 }
             }
             Purpose::Decided { volume, epoch, mirror, expected, members } => {
                 let Ok(ControlReply::Status(status)) = answer else { return };
-                let id = self.mirror_id(volume, mirror);
+                let id = self.model.mirror_id(volume, mirror);
                 let decision = decide::decided_before(&status.view, volume, id, epoch, &members, expected);
                 if let Some(decision) = decision {
                     self.set_decided(gateway, volume, epoch, mirror, decision);
@@ -755,12 +741,12 @@ impl World {
             RenewalOutcome::Granted { lease_ms } => {
                 session.lease_until = session.lease_until.max(decide::lease_until(sent, *lease_ms));
                 let until = session.lease_until;
-                self.check_lease(gateway, volume, epoch, until);
+                self.model.check_lease(&mut self.env, gateway, volume, epoch, until);
                 self.session_step(gateway, volume, SessionInput::Tick);
             }
             RenewalOutcome::Refused { current } => {
                 if decide::is_superseded(current.as_ref(), epoch) {
-                    self.log(|| format!("gateway {gateway} is superseded"));
+                    self.env.log(|| format!("gateway {gateway} is superseded"));
                     self.supervise(gateway, volume, SupervisorInput::Stopped(StopReason::Superseded));
                 }
             }
@@ -768,13 +754,13 @@ impl World {
     }
 
     fn opened(&mut self, gateway: usize, volume: VolumeId, opened: OpenedSession, catalogue: Option<Arc<Catalogue>>) {
-        let now = self.clock(Party::Gateway(gateway));
-        self.log(|| format!("gateway {gateway} opens session {}", opened.epoch));
+        let now = self.env.clock(Party::Gateway(gateway));
+        self.env.log(|| format!("gateway {gateway} opens session {}", opened.epoch));
         self.counters.sessions += 1;
         let old_lease_until = decide::old_lease_until(now, opened.old_lease_ms);
-        self.check_opening(gateway, volume, opened.epoch, old_lease_until);
+        self.model.check_opening(&mut self.env, gateway, volume, opened.epoch, old_lease_until);
         let view = self.gateways[gateway].view.clone().expect("it knows of the volume");
-        let rng = &mut self.rng;
+        let rng = &mut self.env.rng;
         let mirrors = decide::mirror_configs(&view, &opened, now, || {
             let mut seed = [0; 32];
             seed[..8].copy_from_slice(&rng.next().to_le_bytes());
@@ -786,7 +772,7 @@ impl World {
         let sets = opened.volume.mirrors.iter().map(|m| m.in_sync.members.len());
         let short_until = sets.map(|n| if n < self.setup.min_in_sync { u64::MAX } else { 0 }).collect();
         let (width, core) =
-            (mirrors.len(), VolumeSession::new(now, stripe, mirrors).with_encryption(self.encryption(volume)));
+            (mirrors.len(), VolumeSession::new(now, stripe, mirrors).with_encryption(self.model.encryption(volume)));
         let followed = Followed::new(catalogue.as_ref());
         let core = catalogue
             .into_iter()
@@ -841,10 +827,13 @@ impl World {
         let session = self.gateways[gateway].session_mut(volume).expect("a session replies");
         let epoch = session.epoch;
         let Some(client) = session.ops.remove(&id) else {
-            return self.fail(Checker::Answered, format!("gateway {gateway} answers request {id}, which is not open"));
+            return self
+                .env
+                .fail(Checker::Answered, format!("gateway {gateway} answers request {id}, which is not open"));
         };
         if !self.lease_lives(gateway, volume) {
             return self
+                .env
                 .fail(Checker::ReplyUnderLease, format!("R3: gateway {gateway} answers request {id} without a lease"));
         }
         match self.gateways[gateway].session_mut(volume).filter(|_| client == UNIT) {

@@ -19,7 +19,7 @@ use proto::id::VolumeId;
 
 use super::{Gateway, Session, with_software};
 use crate::checker::Checker;
-use crate::control::rpc::Purpose;
+use crate::control::Purpose;
 use crate::faults::Fault;
 use crate::net::Party;
 use crate::world::{MS, SECOND, World};
@@ -65,7 +65,7 @@ impl World {
 
     pub(super) fn open_answered(&mut self, gateway: usize, volume: VolumeId, answer: Result<Reply, Refusal>) {
         if let Ok(Reply::Opened(opened)) = answer {
-            self.gateways[gateway].take_over &= self.is_aside(volume);
+            self.gateways[gateway].take_over &= self.model.is_aside(volume);
             if opened.volume.snapshots.catalogue == 0 {
                 return self.step_sequence(gateway, volume, SequenceInput::Opened(opened.epoch), Some((opened, None)));
             }
@@ -103,20 +103,20 @@ impl World {
         input: SequenceInput<'_>,
         mut opened: Option<(OpenedSession, Option<Arc<Catalogue>>)>,
     ) {
-        let (now, mut outputs) = (self.clock(Party::Gateway(gateway)), Vec::new());
+        let (now, mut outputs) = (self.env.clock(Party::Gateway(gateway)), Vec::new());
         let Some(task) = self.gateways[gateway].owners.get_mut(&volume) else { return };
         task.sequence.step(now, input, &mut outputs);
         let open_rpc = task.open_rpc;
         for output in outputs {
             match output {
                 SequenceOutput::Open { for_maintenance } => self.request_session(gateway, volume, for_maintenance),
-                SequenceOutput::CancelOpen => self.rpcs.cancel(open_rpc),
+                SequenceOutput::CancelOpen => self.control.cancel_rpc(open_rpc),
                 SequenceOutput::Serve => {
                     let (opened, catalogue) = opened.take().expect("a session has opened");
                     self.opened(gateway, volume, opened, catalogue);
                 }
                 SequenceOutput::Release { epoch, clean } => {
-                    let request = self.new_request(self.gateways[gateway].contact.revision);
+                    let request = self.env.new_request(self.gateways[gateway].revision());
                     let command = Command::CloseSession { volume, epoch, clean };
                     self.call(Party::Gateway(gateway), Purpose::Close { volume }, Request::Lead(request, command));
                 }
@@ -127,8 +127,9 @@ impl World {
     }
 
     fn request_session(&mut self, gateway: usize, volume: VolumeId, for_maintenance: bool) {
-        let request = self.new_request(self.gateways[gateway].contact.revision);
-        let (name, take_over) = (Gateway::name(gateway), self.gateways[gateway].take_over && !self.is_aside(volume));
+        let request = self.env.new_request(self.gateways[gateway].revision());
+        let (name, take_over) =
+            (Gateway::name(gateway), self.gateways[gateway].take_over && !self.model.is_aside(volume));
         let open = if for_maintenance {
             Request::Lead(request, Command::Healing(HealingCommand::OpenForMaintenance { volume, gateway: name }))
         } else {
@@ -139,14 +140,14 @@ impl World {
     }
 
     fn owner_faulted(&mut self, gateway: usize, fault: &OwnerFault) {
-        self.log(|| format!("gateway {gateway} does not serve the volume: {fault}"));
+        self.env.log(|| format!("gateway {gateway} does not serve the volume: {fault}"));
         // An open that the gateway has given up may still commit, and then looks like a second gateway of its name.
         if matches!(fault, OwnerFault::DuplicateName) {
             return;
         }
         self.counters.refusing += 1;
-        if !self.consensus.is_restored() {
-            self.fail(Checker::MetadataOld, format!("R8: gateway {gateway} stops: {fault}"));
+        if !self.model.are_voters_restored() {
+            self.env.fail(Checker::MetadataOld, format!("R8: gateway {gateway} stops: {fault}"));
         }
     }
 
@@ -158,7 +159,7 @@ impl World {
     }
 
     pub(super) fn supervise(&mut self, gateway: usize, volume: VolumeId, input: SupervisorInput) {
-        let (now, mut outputs) = (self.clock(Party::Gateway(gateway)), Vec::new());
+        let (now, mut outputs) = (self.env.clock(Party::Gateway(gateway)), Vec::new());
         let Some(session) = self.gateways[gateway].session_mut(volume) else { return };
         session.supervisor.step(now, input, &mut outputs);
         let wants_close = outputs.iter().any(|output| matches!(output, SupervisorOutput::Hosts(HostAction::Close)));
@@ -167,7 +168,7 @@ impl World {
             match output {
                 SupervisorOutput::Hosts(HostAction::Close) => self.close_if_drained(gateway, volume),
                 // A pair follows `World::is_offered`.
-                SupervisorOutput::Hosts(action) => self.log(|| format!("gateway {gateway}: {action:?}")),
+                SupervisorOutput::Hosts(action) => self.env.log(|| format!("gateway {gateway}: {action:?}")),
                 SupervisorOutput::Abort => {
                     self.check_late_close(gateway);
                     self.supervise(gateway, volume, SupervisorInput::Stopped(StopReason::Superseded));
@@ -181,12 +182,13 @@ impl World {
     }
 
     fn check_late_close(&mut self, gateway: usize) {
-        self.log(|| format!("gateway {gateway} did not close in time"));
+        self.env.log(|| format!("gateway {gateway} did not close in time"));
         // A flush on a hung disk times out later than the close does.
         let hangs = self.setup.faults.contains(&Fault::HungDisk);
         let since = self.injector.responsive_since();
         if since.is_some_and(|since| self.now() + SECOND > since + CLOSE_TIMEOUT_MS * MS) && !hangs {
-            self.fail(Checker::Waits, "the session does not close although the cluster is healthy enough".to_owned());
+            self.env
+                .fail(Checker::Waits, "the session does not close although the cluster is healthy enough".to_owned());
         }
     }
 
@@ -200,7 +202,7 @@ impl World {
         let session = self.gateways[gateway].session_mut(volume);
         let Some(session) = session.filter(|it| it.wants_close && !it.held_open && !it.closing) else { return };
         session.closing = true;
-        self.log(|| format!("gateway {gateway} closes"));
+        self.env.log(|| format!("gateway {gateway} closes"));
         self.session_step(gateway, volume, SessionInput::Close);
     }
 }

@@ -10,7 +10,7 @@ use proto::catalogue::{Catalogue, Report};
 use proto::cluster::{ClusterView, Refusal};
 use proto::id::{Epoch, VolumeId};
 
-use crate::control::rpc::Purpose;
+use crate::control::Purpose;
 use crate::net::Party;
 use crate::snapshots::LinkOwner;
 use crate::world::World;
@@ -65,8 +65,8 @@ impl World {
     }
 
     pub(super) fn send_report(&mut self, gateway: usize, volume: VolumeId, epoch: Epoch, report: Report) {
-        self.log(|| format!("gateway {gateway} reports {report:?} of volume {volume}"));
-        let request = self.new_request(self.gateways[gateway].contact.revision);
+        self.env.log(|| format!("gateway {gateway} reports {report:?} of volume {volume}"));
+        let request = self.env.new_request(self.gateways[gateway].revision());
         let purpose = Purpose::Report { volume, epoch, report: report.clone() };
         self.call(Party::Gateway(gateway), purpose, Request::Report { request, volume, epoch, report });
     }

@@ -5,15 +5,15 @@ use client::crypt::{Cipher, Encryption, KEY_BYTES, VolumeKey, Xts};
 use proto::id::VolumeId;
 use proto::limits::BLOCK_SIZE;
 
+use super::Model;
 use crate::history::BLOCK_SECTORS;
-use crate::world::World;
 
-impl World {
+impl Model {
     /// Each volume has its own key, which depends only on the seed. A clone has that of its origin.
     fn key(&self, volume: VolumeId) -> Option<VolumeKey> {
         let volume = self.volume(volume).key_of;
         let bytes: [u8; KEY_BYTES] = std::array::from_fn(|i| volume.to_bytes()[i % 16] ^ i as u8);
-        self.setup.encrypted.then(|| VolumeKey::from_bytes(&bytes).expect("the halves differ"))
+        self.is_encrypted.then(|| VolumeKey::from_bytes(&bytes).expect("the halves differ"))
     }
 
     pub(crate) fn encryption(&self, volume: VolumeId) -> Encryption {
@@ -29,7 +29,7 @@ impl World {
     }
 
     /// What an initiator reads at this block of the volume if the replicas hold `stored`.
-    pub(crate) fn as_plain(&self, volume: VolumeId, block: u64, stored: &Bytes) -> Bytes {
+    pub(super) fn as_plain(&self, volume: VolumeId, block: u64, stored: &Bytes) -> Bytes {
         self.key(volume)
             .map_or_else(|| stored.clone(), |key| Cipher::new(key.into()).decrypt(block * BLOCK_SIZE, stored))
     }

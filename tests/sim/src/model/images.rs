@@ -4,17 +4,21 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use proto::catalogue::{Catalogue, Layer, Origin, Work};
+use proto::catalogue::{BackupOrigin, Catalogue, Layer, Origin, Work};
 use proto::cluster::{SnapshotRef, SnapshotRequest};
 use proto::id::{Generation, VolumeId};
 use proto::limits::BLOCK_SIZE;
 
+use super::Model;
+use super::committed::Committed;
+use super::volume::Volume;
 use crate::checker::Checker;
-use crate::control::Committed;
+use crate::counters::Counters;
+use crate::env::Env;
+use crate::gateway::Gateway;
 use crate::history::{BLOCK_SECTORS, History, Value, values_of};
-use crate::model::volume::Volume;
+use crate::node::Replicas;
 use crate::pair::HOST_BLOCKS;
-use crate::world::World;
 
 /// A block of a snapshot, as the replicas store it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -98,37 +102,27 @@ impl Images {
     }
 }
 
-impl World {
+impl Model {
     /// Records what the checks need of an order that is being sent.
     pub(crate) fn note_order(&mut self, request: &SnapshotRequest) {
         let name = match request {
             SnapshotRequest::Create(spec) => &spec.name,
             SnapshotRequest::Rollback { target, keep_as } => {
-                self.snapshots.images.targets.insert(keep_as.clone(), target.clone());
+                self.images.targets.insert(keep_as.clone(), target.clone());
                 keep_as
             }
             _ => return,
         };
         let now = self.current_mut().history.moment();
-        self.snapshots.images.requested_at.insert(name.clone(), now);
-    }
-
-    /// A newer volume has appeared, and the initiators move to it.
-    pub(crate) fn set_aside(&mut self, volume: VolumeId) {
-        let gateway = self.snapshots.rng.below(self.gateways.len() as u64) as usize;
-        self.snapshots.companion = (!self.injector.has_healed()).then_some((volume, gateway));
-        if self.setup.has_multipath_hosts() {
-            // The history does not have the writes of the pair's hosts, which will not return to erase them.
-            (0..HOST_BLOCKS).for_each(|block| self.history_of(volume).give_up_block(block));
-        }
+        self.images.requested_at.insert(name.clone(), now);
     }
 
     /// Begins the history of a new clone.
-    pub(crate) fn note_clone(&mut self, clone: VolumeId, origin: Origin) {
-        let Some(image) = self.snapshots.images.find(origin.volume, origin.layer) else {
-            return self.fail(Checker::Catalogues, format!("S11: {origin:?} is no completed snapshot"));
+    pub(super) fn note_clone(&mut self, env: &mut Env, counters: &mut Counters, clone: VolumeId, origin: Origin) {
+        let Some(image) = self.images.find(origin.volume, origin.layer) else {
+            return env.fail(Checker::Catalogues, format!("S11: {origin:?} is no completed snapshot"));
         };
-        self.counters.clones += 1;
+        counters.clones += 1;
         let parent = self.volume(origin.volume);
         let (history, key_of) = (parent.history.branch(), parent.key_of);
         let volume = self.volume_mut(clone);
@@ -138,61 +132,99 @@ impl World {
 
     fn start_history(&mut self, id: VolumeId, image: usize, blocks: u64) {
         let volume = self.volumes.iter_mut().find(|volume| volume.id == id).expect("a volume that was made is known");
-        self.snapshots.images.starts.insert((id, volume.past.len()), (image, blocks));
-        let image = &self.snapshots.images.all[image];
+        self.images.starts.insert((id, volume.past.len()), (image, blocks));
+        let image = &self.images.all[image];
         let unchecked = (0..blocks).filter(|block| *image.content(*block) == Content::Unchecked);
         unchecked.for_each(|block| volume.history.give_up_block(block));
     }
 
-    /// Follows the catalogues that have changed since `before`.
-    pub(crate) fn follow_catalogues(&mut self, before: &Committed) {
+    /// Follows the catalogues that have changed since `before`. Returns the volumes that were rolled back.
+    pub(super) fn follow_catalogues(
+        &mut self,
+        env: &mut Env,
+        counters: &mut Counters,
+        replicas: &Replicas,
+        gateways: &[Gateway],
+        before: &Committed,
+    ) -> Vec<VolumeId> {
+        let mut rolled_back = Vec::new();
         for (volume, new) in self.committed.catalogues.clone() {
             let old = before.catalogues.get(&volume).cloned().unwrap_or_default();
             if old.version != new.version {
-                self.log(|| format!("volume {volume} has {new:?}"));
-                self.follow_catalogue(volume, &old, &new);
+                env.log(|| format!("volume {volume} has {new:?}"));
+                let rollbacks = self.volume(volume).past.len();
+                self.follow_catalogue(env, counters, replicas, gateways, volume, &old, &new);
+                if self.volume(volume).past.len() > rollbacks {
+                    rolled_back.push(volume);
+                }
             }
-            self.check_catalogue(volume, &new);
+            self.check_catalogue(env, volume, &new);
         }
+        rolled_back
     }
 
-    fn follow_catalogue(&mut self, volume: VolumeId, old: &Catalogue, new: &Catalogue) {
+    fn follow_catalogue(
+        &mut self,
+        env: &mut Env,
+        counters: &mut Counters,
+        replicas: &Replicas,
+        gateways: &[Gateway],
+        volume: VolumeId,
+        old: &Catalogue,
+        new: &Catalogue,
+    ) {
         if let Some(Work::Rollback { layer }) = new.pending.filter(|_| old.pending != new.pending).map(|it| it.work) {
-            self.note_rollback(volume, new.layer(layer).expect("the catalogue was checked"));
+            self.note_rollback(env, counters, gateways, volume, new.layer(layer).expect("the catalogue was checked"));
         }
-        self.counters.flattenings += u64::from(old.origin.is_some() && new.origin.is_none());
+        counters.flattenings += u64::from(old.origin.is_some() && new.origin.is_none());
         for layer in new.layers.iter().filter(|layer| !new.is_pending(layer.id())) {
-            if layer.damaged && self.counters.recovers == 0 {
-                return self.fail(Checker::Catalogues, format!("S7: {layer:?} is damaged without a forced recovery"));
+            if layer.damaged && counters.recovers == 0 {
+                return env.fail(Checker::Catalogues, format!("S7: {layer:?} is damaged without a forced recovery"));
             }
-            match self.snapshots.images.find(volume, layer.id()) {
-                Some(image) => self.snapshots.images.all[image].is_damaged |= layer.damaged,
-                None => self.note_completed(volume, layer, old.pending.map(|pending| pending.work)),
+            match self.images.find(volume, layer.id()) {
+                Some(image) => self.images.all[image].is_damaged |= layer.damaged,
+                None => {
+                    self.note_completed(env, counters, replicas, volume, layer, old.pending.map(|pending| pending.work))
+                }
             }
         }
     }
 
-    fn note_rollback(&mut self, volume: VolumeId, kept: &Layer) {
-        let images = &self.snapshots.images;
+    fn note_rollback(
+        &mut self,
+        env: &mut Env,
+        counters: &mut Counters,
+        gateways: &[Gateway],
+        volume: VolumeId,
+        kept: &Layer,
+    ) {
+        let images = &self.images;
         let target = kept.snapshot.as_ref().and_then(|kept| images.named(images.targets.get(&kept.name)?));
         let Some(target) = target else {
-            return self.fail(Checker::Catalogues, format!("S10: no rollback was ordered that keeps {kept:?}"));
+            return env.fail(Checker::Catalogues, format!("S10: no rollback was ordered that keeps {kept:?}"));
         };
         let serves = |gateway: &usize| {
-            let session = self.gateways[*gateway].session(volume);
-            session.is_some_and(|it| it.is_offered() && self.has_lease(volume, it.epoch))
+            let session = gateways[*gateway].session(volume);
+            session.is_some_and(|it| it.is_offered() && self.has_lease(env, volume, it.epoch))
         };
-        if let Some(gateway) = (0..self.gateways.len()).find(serves).filter(|_| !self.consensus.is_restored()) {
-            return self.fail(Checker::Leases, format!("S10: gateway {gateway} still serves {volume} at its rollback"));
+        if let Some(gateway) = (0..gateways.len()).find(serves).filter(|_| !self.are_voters_restored) {
+            return env.fail(Checker::Leases, format!("S10: gateway {gateway} still serves {volume} at its rollback"));
         }
-        self.counters.rollbacks += 1;
+        counters.rollbacks += 1;
         self.volume_mut(volume).roll_back();
-        self.start_history(volume, target, self.snapshots.images.all[target].contents.len() as u64);
-        self.work.forget(true);
-        self.hosts.forget_values(volume);
+        self.start_history(volume, target, self.images.all[target].contents.len() as u64);
+        self.acknowledged.forget(true);
     }
 
-    fn note_completed(&mut self, id: VolumeId, layer: &Layer, work: Option<Work>) {
+    fn note_completed(
+        &mut self,
+        env: &mut Env,
+        counters: &mut Counters,
+        replicas: &Replicas,
+        id: VolumeId,
+        layer: &Layer,
+        work: Option<Work>,
+    ) {
         let Some(snapshot) = &layer.snapshot else { return };
         let volume = self.volume_mut(id);
         let history = volume.past.len() - usize::from(matches!(work, Some(Work::Rollback { .. })));
@@ -210,14 +242,14 @@ impl World {
             history,
             completed_at: volume.history.moment(),
         };
-        self.counters.snapshots += 1;
-        self.counters.grouped_snapshots += u64::from(matches!(work, Some(Work::Snapshot { group: Some(_), .. })));
-        self.snapshots.images.all.push(image);
-        self.check_sealed(self.snapshots.images.all.len() - 1);
+        counters.snapshots += 1;
+        counters.grouped_snapshots += u64::from(matches!(work, Some(Work::Snapshot { group: Some(_), .. })));
+        self.images.all.push(image);
+        self.check_sealed(env, replicas, self.images.all.len() - 1);
     }
 
     /// S3, S4 and S9, as far as the metadata alone shows them.
-    fn check_catalogue(&mut self, volume: VolumeId, catalogue: &Catalogue) {
+    fn check_catalogue(&self, env: &mut Env, volume: VolumeId, catalogue: &Catalogue) {
         let Some(info) = self.committed.volumes.get(&volume).filter(|_| !self.volume(volume).deleted) else { return };
         let is_present = |origin: &Origin| {
             self.committed.catalogues.get(&origin.volume).is_some_and(|parent| parent.layer(origin.layer).is_some())
@@ -227,14 +259,14 @@ impl World {
             error.to_string()
         } else if catalogue.pending.and_then(|it| it.epoch()).is_some_and(|epoch| epoch < info.session.epoch) {
             format!("S3: a change is still pending in epoch {}", info.session.epoch)
-        } else if pending_name.is_some_and(|it| self.snapshots.images.all.iter().any(|image| image.name == it.name)) {
+        } else if pending_name.is_some_and(|it| self.images.all.iter().any(|image| image.name == it.name)) {
             "S4: only a part of a group is complete".to_owned()
         } else if catalogue.backup.is_none() && catalogue.origin.is_some_and(|origin| !is_present(&origin)) {
             "S9: the origin's layer is gone".to_owned()
         } else {
             return;
         };
-        self.fail(Checker::Catalogues, format!("{wrong}: volume {volume} has {catalogue:?}"));
+        env.fail(Checker::Catalogues, format!("{wrong}: volume {volume} has {catalogue:?}"));
     }
 
     /// Whether the snapshot's layer is in the committed catalogue of a volume that still exists.
@@ -244,8 +276,15 @@ impl World {
     }
 
     /// Compares a block of a snapshot with what was seen before. `None` is a block that is absent in every layer.
-    pub(crate) fn observe_block(&mut self, image: usize, block: u64, content: Option<Content>, place: &str) {
-        let images = &mut self.snapshots.images;
+    pub(crate) fn observe_block(
+        &mut self,
+        env: &mut Env,
+        image: usize,
+        block: u64,
+        content: Option<Content>,
+        place: &str,
+    ) {
+        let images = &mut self.images;
         let content = content.unwrap_or_else(|| images.inherited(images.all[image].volume, block).clone());
         let Image { contents, name, volume, is_damaged: false, .. } = &mut images.all[image] else { return };
         let Some(known) = contents.get_mut(block as usize) else { return };
@@ -255,37 +294,35 @@ impl World {
             let (known, volume, name) = (known.clone(), *volume, name.clone());
             let [was, is] = [known, content].map(|content| self.values_in(volume, block, &content));
             let what = format!("block {block} of snapshot {name} of {volume} was {was:?}, and is {is:?} {place}");
-            self.fail(Checker::SnapshotChanged, what);
+            env.fail(Checker::SnapshotChanged, what);
         }
     }
 
     /// Whether disk faults may have cost a volume's snapshots every readable copy of a block.
-    pub(crate) fn may_lack_block(&self, id: VolumeId, block: u64) -> bool {
+    pub(crate) fn may_lack_block(&self, replicas: &Replicas, id: VolumeId, block: u64) -> bool {
         let volume = self.volume(id);
         let is_lost_here = block < volume.blocks && volume.suspect[block as usize] && {
             let (mirror, at) = volume.place(block);
             let set = self.committed.volumes.get(&id).map(|info| &info.mirrors[mirror].in_sync);
-            let is_damaged = |id| self.replicas.index_of(id).is_some_and(|replica| volume.may_be_damaged(replica, at));
+            let is_damaged = |id| replicas.index_of(id).is_some_and(|replica| volume.may_be_damaged(replica, at));
             // Once the set has changed, the damaged replica may have been the only one in it.
             set.is_none_or(|set| set.version.0 > 1 || set.members.iter().all(is_damaged))
         };
-        is_lost_here || self.may_inherit_damage(id, block)
+        is_lost_here || self.may_inherit_damage(replicas, id, block)
     }
 
     /// Whether a clone's origin may be unable to supply a block.
-    pub(crate) fn may_inherit_damage(&self, volume: VolumeId, block: u64) -> bool {
-        let origin = self.snapshots.images.origin_of(volume).filter(|origin| block < origin.blocks);
-        origin.is_some_and(|origin| origin.is_damaged || self.may_lack_block(origin.volume, block))
+    pub(crate) fn may_inherit_damage(&self, replicas: &Replicas, volume: VolumeId, block: u64) -> bool {
+        let origin = self.images.origin_of(volume).filter(|origin| block < origin.blocks);
+        origin.is_some_and(|origin| origin.is_damaged || self.may_lack_block(replicas, origin.volume, block))
     }
 
     /// A clone's origin, if all copies of this block were damaged at once before its snapshot was complete.
-    pub(crate) fn origin_of_lost_block(&self, clone: VolumeId, block: u64) -> Option<VolumeId> {
-        let images = &self.snapshots.images;
+    pub(super) fn origin_of_lost_block(&self, clone: VolumeId, block: u64) -> Option<VolumeId> {
+        let images = &self.images;
         let is_lost = *images.inherited(clone, block) == Content::Unchecked;
         images.origin_of(clone).filter(|_| is_lost).map(|origin| origin.volume)
     }
-
-    // ---- the histories --------------------------------------------------------------------------------------
 
     /// The values of a block's sectors. They are missing if the block is unknown, or if the history does not cover it.
     fn values_in(&self, volume: VolumeId, block: u64, content: &Content) -> Result<Option<Vec<Value>>, String> {
@@ -296,7 +333,7 @@ impl World {
                 let plain = self.as_plain(volume, block, stored);
                 match values_of(block * BLOCK_SECTORS, &plain, self.volume(volume).history.salt()) {
                     Ok(values) => Ok(Some(values)),
-                    Err(_) if self.setup.has_multipath_hosts() && block < HOST_BLOCKS => Ok(None),
+                    Err(_) if self.has_multipath_hosts && block < HOST_BLOCKS => Ok(None),
                     Err((_, why)) => Err(why),
                 }
             }
@@ -317,14 +354,14 @@ impl World {
             let values = blocks.collect::<Result<Vec<_>, _>>();
             values.map_err(|why| format!("R10: snapshot {} holds data that was never written: {why}", image.name))
         };
-        self.snapshots.images.all.iter().map(decode).collect()
+        self.images.all.iter().map(decode).collect()
     }
 
     /// Gives the histories of clones and rollbacks their initial values. Returns every history that has snapshots, with each
     /// snapshot as one read.
     pub(crate) fn histories_with_snapshots(&mut self) -> Result<BTreeMap<(VolumeId, usize), History>, String> {
         let values = self.decode_images()?;
-        let images = &self.snapshots.images;
+        let images = &self.images;
         for (&(id, number), &(image, blocks)) in &images.starts {
             let volume: &mut Volume = self.volumes.iter_mut().find(|volume| volume.id == id).expect("it was made");
             let history = volume.past.get_mut(number).unwrap_or(&mut volume.history);
@@ -357,5 +394,22 @@ impl World {
             }
         }
         Ok(histories)
+    }
+
+    /// Begins the history of a new live restore.
+    pub(super) fn note_restore(
+        &mut self,
+        env: &mut Env,
+        counters: &mut Counters,
+        volume: VolumeId,
+        backup: &BackupOrigin,
+    ) {
+        counters.restores += 1;
+        self.note_clone(env, counters, volume, self.images.all[backup.position as usize].as_origin());
+    }
+
+    pub(crate) fn kept_images(&self) -> Vec<usize> {
+        let images = &self.images.all;
+        (0..images.len()).filter(|image| self.is_kept(&images[*image]) && !images[*image].is_damaged).collect()
     }
 }

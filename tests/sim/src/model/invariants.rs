@@ -2,9 +2,9 @@
 //!
 //! | rule | checked |
 //! |---|---|
-//! | R1 | epochs increase (`voter`) and none is issued twice (`volume`); an attach is answered only after older I/O has drained and its epoch is durable; older attaches are refused afterwards |
+//! | R1 | epochs increase (`committed`) and none is issued twice (`leases`); an attach is answered only after older I/O has drained and its epoch is durable; older attaches are refused afterwards |
 //! | R2 | acknowledged writes are on every replica of the committed set; after an eviction they are durable on the remaining replicas, which have stored the new set; a write fails only if all replicas refuse it; sets change one version at a time and are never empty |
-//! | R3 | no reply without a lease (`gateway`); no older lease is valid when a newer session relies on its expiry (`volume`) |
+//! | R3 | no reply without a lease (`gateway`); no older lease is valid when a newer session relies on its expiry (`leases`) |
 //! | R4 | through the history: interleaved overlapping requests violate register semantics |
 //! | R5 | nothing changes a region on a disk while its dirty bit is not durable there |
 //! | R6 | where two replicas may differ, the region is dirty on one of them |
@@ -12,10 +12,10 @@
 //! | R8 | a rollback of the voters stops the volume, and nothing else does (`gateway`); a take-over alone changes no set and loses nothing (`liveness`) |
 //! | R9 | through the history; flushed writes and the last in-sync replica's writes are on the medium; POWER ON OCCURRED excuses a loss only if every relevant cache was lost (`volume`) |
 //! | R10 | reads return only written data; a medium error occurs only if the disks of all readable replicas damaged data; no allocation is durable without its data; a disk's old contents never count as data |
-//! | R11 | bounds of requests, copies, logs, connections |
+//! | R11 | bounds of requests, copies, logs, connections (`bounds`) |
 //! | R12 | through the history, through requests that still wait after healing (`run`), and through requests that wait although enough of the cluster is healthy (`liveness`) |
 //!
-//! `snapshots` checks S1 to S12.
+//! `snapshots` lists the checks of S1 to S12.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -26,43 +26,37 @@ use node::replica::superblock::Superblock;
 use proto::cluster::InSyncSet;
 use proto::frame::block_sum;
 use proto::id::{AttachId, Epoch, ReplicaId, SetVersion, VolumeId};
-use proto::limits::{MAX_ATTACH_IN_FLIGHT, REGION_BLOCKS};
+use proto::limits::REGION_BLOCKS;
 
+use super::Model;
+use super::medium::Version;
 use crate::checker::Checker;
+use crate::counters::Counters;
 use crate::disk::{Content, PAGE, has_old_contents};
-use crate::node::Replica;
-use crate::snapshots::Version;
-use crate::world::World;
+use crate::env::Env;
+use crate::gateway::Gateway;
+use crate::node::{Replica, Replicas};
 
-/// The number of events between full comparisons of all replicas.
-const SWEEP_EVERY: u64 = 4_000;
 /// Only one in this many acknowledged writes is looked up in a snapshot area, because that takes a replay of its journal.
 const CHECK_VERSIONS_EVERY: u32 = 4;
-/// Limit on open connections (R11). Each session has one to each node, and each node has one to each peer.
-const MAX_CONNS: usize = 256;
-/// Limit on control-plane messages in flight (R11).
-const MAX_MESSAGES: usize = 20_000;
-
-/// Limit on applied entries that a raft log retains (R11). `voter` decides when the log is compacted.
-const MAX_APPLIED: u64 = 200;
 
 /// The checkers' state for one replica.
 #[derive(Clone, Debug)]
 pub struct Observed {
     /// The dirty bitmap's page on the medium. The following fields decode it.
     page: Content,
-    pub dirty: Vec<bool>,
+    pub(super) dirty: Vec<bool>,
     dirty_page: u64,
     /// The replica was rolled back to old files and has not been marked all dirty yet, so its dirty bits are outdated.
-    pub old: bool,
+    pub(super) old: bool,
     /// Logical time of the last cache loss.
-    pub lost_at: u64,
+    pub(super) lost_at: u64,
     /// Logical time of the last refused write.
-    pub refused_at: u64,
-    /// The replica lost its cache and has not been repaired since. See `World::cache_lost`.
-    pub lacks: bool,
+    refused_at: u64,
+    /// The replica lost its cache and has not been repaired since. See `Model::cache_lost`.
+    pub(super) lacks: bool,
     /// Its area or its catalogue was damaged, and it has not been opened since.
-    pub is_history_damaged: bool,
+    pub(super) is_history_damaged: bool,
     /// The newest attach under which the replica acknowledged a request.
     attach: AttachId,
     /// The durable map pages at the last check, with their allocated blocks.
@@ -70,7 +64,7 @@ pub struct Observed {
 }
 
 impl Observed {
-    pub fn new(layout: &Layout) -> Self {
+    pub(crate) fn new(layout: &Layout) -> Self {
         let dirty = vec![true; layout.regions as usize];
         let maps = vec![(None, vec![false; MAP_BLOCKS as usize]); layout.map_pages as usize];
         Self {
@@ -87,17 +81,54 @@ impl Observed {
         }
     }
 
-    /// Follows a disk that has grown. [`World::note_dirty_bitmap`] then reads the new dirty bits.
-    pub fn resize(&mut self, layout: &Layout) {
+    /// Follows a disk that has grown. [`Model::note_dirty_bitmap`] then reads the new dirty bits.
+    pub(crate) fn resize(&mut self, layout: &Layout) {
         self.page = None;
         self.dirty.resize(layout.regions as usize, true);
         self.maps.resize(layout.map_pages as usize, (None, vec![false; MAP_BLOCKS as usize]));
+    }
+
+    pub(crate) fn has_dirty_region(&self) -> bool {
+        self.dirty.contains(&true)
+    }
+
+    /// The state that belongs to a backup of the replica's files.
+    pub(crate) fn for_backup(&self) -> Self {
+        Self { lost_at: 0, ..self.clone() }
+    }
+
+    /// Follows a disk that was formatted. What the replica has lost stays lost.
+    pub(crate) fn on_formatted(&mut self, layout: &Layout) {
+        *self = Self { lost_at: self.lost_at, lacks: self.lacks, ..Self::new(layout) };
+    }
+
+    /// The dirty bits do not count until the replica has been marked all dirty.
+    pub(crate) fn mark_outdated(&mut self) {
+        self.old = true;
+    }
+
+    pub(crate) fn on_cache_lost(&mut self, moment: u64) {
+        self.lost_at = moment;
+    }
+
+    pub(crate) fn on_history_damaged(&mut self, moment: u64) {
+        self.mark_outdated();
+        self.on_cache_lost(moment);
+        self.is_history_damaged = true;
+    }
+
+    pub(crate) fn on_refused(&mut self, moment: u64) {
+        self.refused_at = moment;
+    }
+
+    pub(crate) fn has_refused_since(&self, moment: u64) -> bool {
+        self.refused_at > moment
     }
 }
 
 /// What the checkers remember of the in-sync sets and dirty bitmaps. Keys are volumes and mirrors.
 #[derive(Default)]
-pub struct SetHistory {
+pub(super) struct SetHistory {
     /// The replicas of the last proposed set, with their attaches at that time.
     proposed: BTreeMap<(VolumeId, usize), Vec<(ReplicaId, AttachId)>>,
     /// When the set last shrank, and the set that remained.
@@ -199,10 +230,10 @@ fn same(a: Option<&[u8]>, b: Option<&[u8]>) -> bool {
     }
 }
 
-impl World {
+impl Model {
     /// Updates the recorded state of a replica's durable dirty bitmap.
-    pub(crate) fn note_dirty_bitmap(&mut self, replica: usize) {
-        let r = &mut self.replicas[replica];
+    pub(crate) fn note_dirty_bitmap(&mut self, replicas: &mut Replicas, replica: usize) {
+        let r = &mut replicas[replica];
         let page = r.disk.meta.durable(r.observed.dirty_page);
         let same = match (page, &r.observed.page) {
             (Some(a), Some(b)) => a.as_ptr() == b.as_ptr(),
@@ -228,16 +259,23 @@ impl World {
     }
 
     /// R5: before anything changes a region on the disk, its dirty bit is durable.
-    pub(crate) fn check_dirty_before_data(&mut self, replica: usize, file: FileKind, pages: Range<u64>) {
+    pub(crate) fn check_dirty_before_data(
+        &mut self,
+        env: &mut Env,
+        replicas: &mut Replicas,
+        replica: usize,
+        file: FileKind,
+        pages: Range<u64>,
+    ) {
         if file != FileKind::Data {
             return;
         }
-        self.note_dirty_bitmap(replica);
+        self.note_dirty_bitmap(replicas, replica);
         for region in pages.start / REGION_BLOCKS..pages.end.div_ceil(REGION_BLOCKS) {
-            let r = &self.replicas[replica];
+            let r = &replicas[replica];
             let blocks = pages.start.max(region * REGION_BLOCKS)..pages.end.min((region + 1) * REGION_BLOCKS);
             if !r.observed.dirty[region as usize] && !r.is_home_unused(blocks) {
-                return self.fail(
+                return env.fail(
                     Checker::DirtyFirst,
                     format!(
                         "R5: pages {pages:?} of replica {replica} changed while region {region} was clean on its disk"
@@ -247,45 +285,9 @@ impl World {
         }
     }
 
-    /// R1: no write of an older attach is in flight when an attach is answered.
-    pub(crate) fn check_drained(&mut self, replica: usize, attach: AttachId) {
-        if self.replicas[replica].disk.writes_in_flight() {
-            self.fail(
-                Checker::Drained,
-                format!("R1: replica {replica} answers attach {attach} with older writes in flight on its disk"),
-            );
-        }
-    }
-
-    /// R1: when an attach is answered its epoch is on the medium, in both copies of the superblock.
-    pub(crate) fn check_epoch_stored(&mut self, replica: usize, attach: AttachId) {
-        let r = &self.replicas[replica];
-        let stored = |copy: u8| {
-            let page = r.disk.meta.durable(r.layout.superblock(copy) / PAGE).as_ref();
-            page.and_then(|page| Superblock::decode(page).ok()).map(|superblock| superblock.epoch)
-        };
-        let stored = [stored(0), stored(1)];
-        if stored.iter().any(|epoch| epoch.is_none_or(|epoch| epoch < attach.epoch)) {
-            let what = format!("R1: replica {replica} answers attach {attach}, but its disk stores {stored:?}");
-            self.fail(Checker::Fenced, what);
-        }
-    }
-
-    /// R1: a replica serves no request of an attach older than one that it has answered.
-    pub(crate) fn check_fenced(&mut self, replica: usize, attach: AttachId) {
-        let newest = self.replicas[replica].observed.attach;
-        if attach < newest {
-            return self.fail(
-                Checker::Fenced,
-                format!("R1: replica {replica} served a request of attach {attach} after {newest} was answered"),
-            );
-        }
-        self.replicas[replica].observed.attach = attach;
-    }
-
     /// R10: an allocation reaches the medium only after its data.
-    pub(crate) fn check_allocated(&mut self, replica: usize) {
-        let r = &mut self.replicas[replica];
+    pub(crate) fn check_allocated(&self, env: &mut Env, replicas: &mut Replicas, replica: usize) {
+        let r = &mut replicas[replica];
         let (codec, mut ahead) = (r.codec(), None);
         for index in 0..r.layout.map_pages {
             let page = r.disk.meta.durable(r.layout.map(index) / PAGE);
@@ -319,19 +321,19 @@ impl World {
             }
         }
         let Some(block) = ahead else { return };
-        let volume = self.replicas[replica].volume;
+        let volume = replicas[replica].volume;
         let rot = self.volumes.iter().any(|v| v.id == volume && v.may_be_damaged(replica, block));
         if !rot {
             let what =
                 format!("R10: block {block} of replica {replica} is allocated on its disk, but has no data there");
-            self.fail(Checker::Allocated, what);
+            env.fail(Checker::Allocated, what);
         }
     }
 
     /// R10: in layout 4, a block that holds old contents is unallocated or marked bad on the medium. Otherwise a power cut
     /// at this moment could lead to its checksum being recomputed.
-    pub(crate) fn check_old_contents(&mut self, replica: usize) {
-        let r = &self.replicas[replica];
+    pub(crate) fn check_old_contents(&self, env: &mut Env, replicas: &Replicas, replica: usize) {
+        let r = &replicas[replica];
         if !r.disk.format.has_old_contents() {
             return;
         }
@@ -341,36 +343,41 @@ impl World {
             let trusted = blocks.filter(|(_, at)| map.is_allocated(*at) && !map.is_disowned(*at));
             trusted
                 .map(|(block, _)| block)
-                .find(|block| has_old_contents(r.disk.data.durable(*block)) && !self.was_spoiled(r, *block))
+                .find(|block| has_old_contents(r.disk.data.durable(*block)) && !self.was_spoiled(replicas, r, *block))
         });
         if let Some(block) = exposed {
             let what = format!("R10: block {block} of replica {replica} holds old contents, and its map allocates it");
-            self.fail(Checker::OldContents, what);
+            env.fail(Checker::OldContents, what);
         }
     }
 
     /// Whether a disk of the mirror has silently dropped or misplaced a write, which leaves old contents under a valid
     /// allocation, and this block is affected.
-    fn was_spoiled(&self, r: &Replica, block: u64) -> bool {
+    fn was_spoiled(&self, replicas: &Replicas, r: &Replica, block: u64) -> bool {
         let Some(volume) = self.volumes.iter().find(|v| v.id == r.volume) else { return true };
         let block = volume.block_of(r.mirror, block);
-        block.map_or_else(|| self.has_rotten_disk(r.volume), |block| self.was_spoiled_in(r.volume, block))
-    }
-
-    fn has_rotten_disk(&self, volume: VolumeId) -> bool {
-        self.replicas.iter().any(|r| r.disk.rotten && r.volume == volume)
+        block
+            .map_or_else(|| has_rotten_disk(replicas, r.volume), |block| self.was_spoiled_in(replicas, r.volume, block))
     }
 
     /// [`Self::was_spoiled`] for a block of a volume. A clone inherits such a block if its origin had no other copy.
-    fn was_spoiled_in(&self, volume: VolumeId, block: u64) -> bool {
-        self.has_rotten_disk(volume) && self.volume(volume).suspect[block as usize]
-            || self.origin_of_lost_block(volume, block).is_some_and(|origin| self.was_spoiled_in(origin, block))
+    fn was_spoiled_in(&self, replicas: &Replicas, volume: VolumeId, block: u64) -> bool {
+        has_rotten_disk(replicas, volume) && self.volume(volume).suspect[block as usize]
+            || self
+                .origin_of_lost_block(volume, block)
+                .is_some_and(|origin| self.was_spoiled_in(replicas, origin, block))
     }
 
     /// Records the current attaches of the replicas in a proposed in-sync set.
-    pub(crate) fn note_proposed(&mut self, volume: VolumeId, mirror: usize, members: &[ReplicaId]) {
+    pub(crate) fn note_proposed(
+        &mut self,
+        replicas: &Replicas,
+        volume: VolumeId,
+        mirror: usize,
+        members: &[ReplicaId],
+    ) {
         let attach = |id: &ReplicaId| {
-            let core = self.replicas.by_id(id)?.core.as_ref()?;
+            let core = replicas.by_id(id)?.core.as_ref()?;
             Some((*id, core.current_attach()?))
         };
         let attaches = members.iter().filter_map(attach).collect();
@@ -378,27 +385,34 @@ impl World {
     }
 
     /// R7: a replica that joins the in-sync set holds every acknowledged write, and holds flushed writes durably.
-    pub(crate) fn check_entered(&mut self, volume: VolumeId, mirror: usize, id: ReplicaId) {
+    pub(super) fn check_entered(
+        &mut self,
+        env: &mut Env,
+        replicas: &mut Replicas,
+        volume: VolumeId,
+        mirror: usize,
+        id: ReplicaId,
+    ) {
         let proposed = self.sets.proposed.get(&(volume, mirror)).and_then(|all| all.iter().find(|(r, _)| *r == id));
-        let Some(replica) = self.replicas.index_of(&id) else { return };
-        let attach = self.replicas[replica].core.as_ref().and_then(node::replica::ReplicaCore::current_attach);
+        let Some(replica) = replicas.index_of(&id) else { return };
+        let attach = replicas[replica].core.as_ref().and_then(node::replica::ReplicaCore::current_attach);
         // A replica that lost its attach meanwhile may have lost data, and will be evicted.
         if attach.is_none() || attach != proposed.map(|(_, attach)| *attach) {
             return;
         }
-        self.replicas[replica].observed.lacks = false;
-        self.check_watermark(replica);
-        self.check_snapshots_on(replica);
-        for (covered, durable) in self.work.acknowledged(volume) {
+        replicas[replica].observed.lacks = false;
+        self.check_watermark(env, replicas, replica);
+        self.check_snapshots_on(env, replicas, replica);
+        for (covered, durable) in self.acknowledged.of(volume) {
             let known = self.volume(volume);
             let (at_mirror, at) = known.place(covered.block);
             if at_mirror != mirror {
                 continue;
             }
             let damaged = known.may_be_damaged(replica, at) || known.history.is_given_up(covered.block);
-            if !damaged && self.replicas[replica].block(at, durable) != Some(&covered.data) {
+            if !damaged && replicas[replica].block(at, durable) != Some(&covered.data) {
                 let kept = if durable { "flushed" } else { "acknowledged" };
-                return self.fail(
+                return env.fail(
                     Checker::Entered,
                     format!(
                         "R7: replica {replica} enters the set without block {at} of {kept} write {}",
@@ -411,18 +425,18 @@ impl World {
 
     /// R2: after an eviction, the remaining replicas hold every acknowledged write durably. The evicted replica may
     /// have had the only durable copy, and is no longer consulted.
-    pub(crate) fn check_stayed(&mut self, volume: VolumeId, mirror: usize) {
+    pub(super) fn check_stayed(&self, env: &mut Env, replicas: &Replicas, volume: VolumeId, mirror: usize) {
         let proposed = self.sets.proposed.get(&(volume, mirror)).cloned().unwrap_or_default();
         let known = self.volume(volume);
-        for replica in self.members_of(volume, mirror) {
-            let r = &self.replicas[replica];
+        for replica in self.members_of(replicas, volume, mirror) {
+            let r = &replicas[replica];
             // A replica that was lost meanwhile is evicted too, or has its cache loss repaired. A stale replica that
             // cannot be detected is equalised while it is in the set.
             let attach = r.core.as_ref().and_then(node::replica::ReplicaCore::current_attach);
             if r.observed.old || attach.is_none() || !proposed.contains(&(r.id, attach.expect("checked"))) {
                 continue;
             }
-            for (covered, _) in self.work.acknowledged(volume) {
+            for (covered, _) in self.acknowledged.of(volume) {
                 let (at_mirror, at) = known.place(covered.block);
                 let damaged = known.may_be_damaged(replica, at) || known.history.is_given_up(covered.block);
                 if at_mirror != mirror || damaged || r.block(at, true) == Some(&covered.data) {
@@ -433,36 +447,54 @@ impl World {
                     "R2: replica {replica} stays in the set without block {at} of acknowledged write {number} on its \
                      medium"
                 );
-                return self.fail(Checker::Durable, what);
+                return env.fail(Checker::Durable, what);
             }
         }
     }
 
     /// The replicas of a mirror's committed in-sync set that have files.
-    pub(crate) fn members_of(&self, volume: VolumeId, mirror: usize) -> Vec<usize> {
+    pub(crate) fn members_of(&self, replicas: &Replicas, volume: VolumeId, mirror: usize) -> Vec<usize> {
         let info = self.committed.volumes.get(&volume).and_then(|v| v.mirrors.get(mirror));
         let members = info.map(|m| m.in_sync.members.clone()).unwrap_or_default();
-        members.iter().filter_map(|id: &ReplicaId| self.replicas.index_of(id)).collect()
+        members.iter().filter_map(|id: &ReplicaId| replicas.index_of(id)).collect()
     }
 
     /// R2: writes wait while the mirror is below min-in-sync. An earlier write may have completed in time, with its
     /// reply delayed by the lease or by another mirror.
-    pub(crate) fn check_enough(&mut self, volume: VolumeId, epoch: Epoch, number: u32, block: u64, asked_at: u64) {
+    pub(crate) fn check_enough(
+        &self,
+        env: &mut Env,
+        replicas: &Replicas,
+        volume: VolumeId,
+        epoch: Epoch,
+        number: u32,
+        block: u64,
+        asked_at: u64,
+    ) {
         if self.committed.volumes.get(&volume).is_none_or(|v| v.session.epoch != epoch) {
             return;
         }
         let mirror = self.volume(volume).place(block).0;
-        let there = self.members_of(volume, mirror).len();
+        let there = self.members_of(replicas, volume, mirror).len();
         let shrunk_at = self.sets.shrunk_at.get(&(volume, mirror)).map_or(0, |(at, _)| *at);
-        if there < self.setup.min_in_sync && shrunk_at < asked_at {
+        if there < self.min_in_sync && shrunk_at < asked_at {
             let what = format!("R2: write {number} was acknowledged with {there} in sync");
-            self.fail(Checker::Acknowledged, what);
+            env.fail(Checker::Acknowledged, what);
         }
     }
 
     /// R2: a write that an evicted replica missed is acknowledged only after the remaining replicas have stored the new
     /// set. Otherwise the evicted replica would be trusted after a total power loss and a rollback of the voters.
-    pub(crate) fn check_set_stored(&mut self, volume: VolumeId, epoch: Epoch, number: u32, block: u64, asked_at: u64) {
+    pub(crate) fn check_set_stored(
+        &self,
+        env: &mut Env,
+        replicas: &Replicas,
+        volume: VolumeId,
+        epoch: Epoch,
+        number: u32,
+        block: u64,
+        asked_at: u64,
+    ) {
         if self.committed.volumes.get(&volume).is_none_or(|v| v.session.epoch != epoch) {
             return;
         }
@@ -472,16 +504,16 @@ impl World {
         };
         let version = left.version;
         // An operator may have abandoned those replicas since.
-        let members = self.members_of(volume, mirror);
-        let stayed = left.members.iter().filter_map(|id| self.replicas.index_of(id));
+        let members = self.members_of(replicas, volume, mirror);
+        let stayed = left.members.iter().filter_map(|id| replicas.index_of(id));
         for replica in stayed.filter(|replica| members.contains(replica)).collect::<Vec<_>>() {
-            let known = self.superblock_of(replica).map_or(SetVersion(0), |superblock| superblock.set.version);
-            if known < version && self.replicas[replica].observed.lost_at < asked_at {
+            let known = replicas[replica].superblock(true).map_or(SetVersion(0), |superblock| superblock.set.version);
+            if known < version && replicas[replica].observed.lost_at < asked_at {
                 let what = format!(
                     "R2: write {number} was acknowledged while replica {replica} knows the set of version {known}, and \
                      a member has left with {version}"
                 );
-                return self.fail(Checker::Acknowledged, what);
+                return env.fail(Checker::Acknowledged, what);
             }
         }
     }
@@ -489,7 +521,9 @@ impl World {
     /// R2: an acknowledged write is on every replica of the committed set, except those that have lost their cache
     /// since. With `durable`, it must be on their media (R9).
     pub(crate) fn check_acknowledged(
-        &mut self,
+        &self,
+        env: &mut Env,
+        replicas: &Replicas,
         volume: VolumeId,
         epoch: Epoch,
         number: u32,
@@ -507,11 +541,11 @@ impl World {
                 continue;
             }
             let (mirror, at) = self.volume(volume).place(block + i as u64);
-            let members = self.members_of(volume, mirror);
+            let members = self.members_of(replicas, volume, mirror);
             // No other replica could repair a cache loss of the last in-sync replica.
             let durable = durable || members.len() == 1;
             for replica in members {
-                let r = &self.replicas[replica];
+                let r = &replicas[replica];
                 if r.disk.area.bytes() > 0 && !number.is_multiple_of(CHECK_VERSIONS_EVERY) {
                     continue;
                 }
@@ -525,7 +559,7 @@ impl World {
                         true => (Checker::Durable, "R9: the durable write"),
                         false => (Checker::Acknowledged, "R2: write"),
                     };
-                    return self.fail(
+                    return env.fail(
                         checker,
                         format!(
                             "{rule} {number} was acknowledged while replica {replica}, of the committed set of mirror \
@@ -537,81 +571,49 @@ impl World {
         }
     }
 
-    pub(crate) fn check_continuously(&mut self) {
+    /// R6: compares the regions that have become clean during the current event.
+    pub(crate) fn check_cleaned(&mut self, env: &mut Env, replicas: &Replicas) {
         for (volume, mirror, region) in std::mem::take(&mut self.sets.cleaned) {
-            self.check_clean(volume, mirror, region);
-        }
-        if self.counters.events.is_multiple_of(SWEEP_EVERY) {
-            self.sweep();
-            self.check_some_snapshots();
-            self.check_bounds();
+            self.check_clean(env, replicas, volume, mirror, region);
         }
     }
 
-    pub(crate) fn sweep(&mut self) {
+    pub(crate) fn sweep(&self, env: &mut Env, replicas: &Replicas) {
         let living: Vec<(VolumeId, Vec<u64>)> = (self.volumes.iter().filter(|v| !v.deleted))
             .map(|v| (v.id, v.mirrors.iter().map(|m| m.blocks.div_ceil(REGION_BLOCKS)).collect()))
             .collect();
         for (volume, mirrors) in living {
             for (mirror, regions) in mirrors.into_iter().enumerate() {
                 for region in 0..regions {
-                    self.check_clean(volume, mirror, region);
+                    self.check_clean(env, replicas, volume, mirror, region);
                 }
             }
         }
     }
 
-    /// R11: requests in flight, raft logs, connections and messages are bounded.
-    fn check_bounds(&mut self) {
-        let limit =
-            MAX_ATTACH_IN_FLIGHT * if self.setup.moves { proto::limits::MAX_REPLICAS } else { self.setup.replicas };
-        for gateway in 0..self.gateways.len() {
-            let sent = self.gateways[gateway].most_sent();
-            if sent > limit {
-                self.fail(
-                    Checker::Bounds,
-                    format!("R11: a mirror of gateway {gateway} has {sent} requests in flight; the limit is {limit}"),
-                );
-            }
-        }
-        for (i, member) in self.members.iter().enumerate() {
-            let kept = member.core.as_ref().map_or(0, |c| c.machine().applied() - c.raft().log().before().0);
-            if kept > MAX_APPLIED {
-                let what = format!("R11: member {i} keeps {kept} entries that it has applied");
-                return self.fail(Checker::Bounds, what);
-            }
-        }
-        let (conns, messages) = (self.net.open(), self.consensus.in_flight() + self.rpcs.in_flight());
-        let volumes = if self.setup.snapshots.is_some() { self.volumes.len().max(1) } else { 1 };
-        if conns > MAX_CONNS * volumes || messages > MAX_MESSAGES {
-            self.fail(
-                Checker::Bounds,
-                format!("R11: {conns} connections and {messages} messages of the control plane"),
-            );
-        }
-    }
-
     /// R6: where two replicas differ, the region is dirty on at least one of them.
-    fn check_clean(&mut self, volume: VolumeId, mirror: usize, region: u64) {
+    fn check_clean(&self, env: &mut Env, replicas: &Replicas, volume: VolumeId, mirror: usize, region: u64) {
         let known = self.volume(volume);
-        let of_mirror = known.mirrors[mirror].replicas.iter().filter_map(|id| self.replicas.index_of(id));
+        let of_mirror = known.mirrors[mirror].replicas.iter().filter_map(|id| replicas.index_of(id));
         let clean: Vec<usize> = of_mirror
             .filter(|r| {
-                let r = &self.replicas[*r];
+                let r = &replicas[*r];
                 !r.gone && !r.observed.old && r.observed.dirty.get(region as usize) == Some(&false)
             })
             .collect();
         let first = region * REGION_BLOCKS;
         for pair in clean.windows(2) {
-            let (a, b) = (&self.replicas[pair[0]], &self.replicas[pair[1]]);
+            let (a, b) = (&replicas[pair[0]], &replicas[pair[1]]);
             let last = (first + REGION_BLOCKS).min(a.blocks).min(b.blocks);
             if a.is_layered() || b.is_layered() {
-                let Some((block, layer)) = self.layers_differ([pair[0], pair[1]], first..last) else { continue };
+                let Some((block, layer)) = self.layers_differ(replicas, [pair[0], pair[1]], first..last) else {
+                    continue;
+                };
                 let what = format!(
                     "R6: block {block} of mirror {mirror} differs in layer {layer} between replicas {pair:?}, and region \
                      {region} is clean on both"
                 );
-                return self.fail(Checker::CleanMeansEqual, what);
+                return env.fail(Checker::CleanMeansEqual, what);
             }
             let (of_a, of_b) = (durable_blocks(a, first..last), durable_blocks(b, first..last));
             // Silent corruption shows in checksums, not in dirty bits. After a disk failure, other copies may have been
@@ -634,7 +636,7 @@ impl World {
                 differ && !excused(*block)
             });
             let Some((block, _)) = differs else { continue };
-            self.fail(
+            env.fail(
                 Checker::CleanMeansEqual,
                 format!(
                     "R6: block {block} of mirror {mirror} differs between replicas {} and {}, and region {region} is \
@@ -647,21 +649,21 @@ impl World {
     }
 
     /// Once all faults have healed, all replicas must be equal and no region may be dirty.
-    pub fn check_equal(&mut self) {
+    pub(crate) fn check_equal(&self, env: &mut Env, replicas: &Replicas) {
         let volume = self.current();
         let mirrors: Vec<(Vec<usize>, u64)> = (volume.mirrors.iter())
-            .map(|m| (m.replicas.iter().filter_map(|id| self.replicas.index_of(id)).collect(), m.blocks))
+            .map(|m| (m.replicas.iter().filter_map(|id| replicas.index_of(id)).collect(), m.blocks))
             .collect();
-        for (mirror, (replicas, blocks)) in mirrors.into_iter().enumerate() {
-            for r in &replicas {
-                if let Some(region) = self.replicas[*r].observed.dirty.iter().position(|d| *d) {
-                    return self.fail(
+        for (mirror, (copies, blocks)) in mirrors.into_iter().enumerate() {
+            for r in &copies {
+                if let Some(region) = replicas[*r].observed.dirty.iter().position(|d| *d) {
+                    return env.fail(
                         Checker::DirtyLeft,
                         format!("region {region} is still dirty on replica {r} after everything"),
                     );
                 }
             }
-            let contents: Vec<_> = replicas.iter().map(|r| durable_blocks(&self.replicas[*r], 0..blocks)).collect();
+            let contents: Vec<_> = copies.iter().map(|r| durable_blocks(&replicas[*r], 0..blocks)).collect();
             for block in 0..blocks {
                 let all: Vec<_> = contents.iter().map(|contents| contents[block as usize]).collect();
                 if all.iter().any(|b| !matches!((b, all[0]), (Ok(b), Ok(first)) if same(*b, first))) {
@@ -669,13 +671,13 @@ impl World {
                     // Blocks past the volume's end are never read or rewritten, so damage to them persists. A disk
                     // failure makes such a block bad on every replica. This also checks that no block is bad without a
                     // cause.
-                    let spoiled = replicas.iter().any(|r| known.rot.contains(&(*r, block)));
-                    let failed = replicas.iter().any(|r| known.has_failed(*r, block));
+                    let spoiled = copies.iter().any(|r| known.rot.contains(&(*r, block)));
+                    let failed = copies.iter().any(|r| known.has_failed(*r, block));
                     let bad = all.iter().all(|b| *b == Err(Unreadable::Block));
                     if known.block_of(mirror, block).is_none() && (spoiled || failed && bad) {
                         continue;
                     }
-                    return self.fail(
+                    return env.fail(
                         Checker::CleanMeansEqual,
                         format!("block {block} is not the same everywhere after healing"),
                     );
@@ -685,12 +687,19 @@ impl World {
     }
 
     /// Records the blocks that a sync silently corrupted or repaired.
-    pub(crate) fn note_corruption(&mut self, replica: usize) {
-        let (healed, spoiled) = self.replicas[replica].disk.take_synced();
-        let id = self.replicas[replica].volume;
+    pub(crate) fn note_corruption(
+        &mut self,
+        env: &Env,
+        counters: &mut Counters,
+        replicas: &mut Replicas,
+        gateways: &[Gateway],
+        replica: usize,
+    ) {
+        let (healed, spoiled) = replicas[replica].disk.take_synced();
+        let id = replicas[replica].volume;
         if let Some(volume) = self.volumes.iter_mut().find(|v| v.id == id) {
             for key in healed.into_iter().map(|block| (replica, block)) {
-                if !self.replicas[replica].is_layered() {
+                if !replicas[replica].is_layered() {
                     volume.rot.remove(&key);
                 } else if volume.rot.contains(&key) {
                     volume.rewritten.insert(key);
@@ -698,8 +707,48 @@ impl World {
             }
         }
         for page in spoiled {
-            self.counters.corrupted += 1;
-            self.on_corrupted(replica, page);
+            counters.corrupted += 1;
+            self.on_corrupted(env, replicas, gateways, replica, page);
         }
     }
+}
+
+/// R1: no write of an older attach is in flight when an attach is answered.
+pub(crate) fn check_drained(env: &mut Env, replicas: &Replicas, replica: usize, attach: AttachId) {
+    if replicas[replica].disk.writes_in_flight() {
+        env.fail(
+            Checker::Drained,
+            format!("R1: replica {replica} answers attach {attach} with older writes in flight on its disk"),
+        );
+    }
+}
+
+/// R1: when an attach is answered its epoch is on the medium, in both copies of the superblock.
+pub(crate) fn check_epoch_stored(env: &mut Env, replicas: &Replicas, replica: usize, attach: AttachId) {
+    let r = &replicas[replica];
+    let stored = |copy: u8| {
+        let page = r.disk.meta.durable(r.layout.superblock(copy) / PAGE).as_ref();
+        page.and_then(|page| Superblock::decode(page).ok()).map(|superblock| superblock.epoch)
+    };
+    let stored = [stored(0), stored(1)];
+    if stored.iter().any(|epoch| epoch.is_none_or(|epoch| epoch < attach.epoch)) {
+        let what = format!("R1: replica {replica} answers attach {attach}, but its disk stores {stored:?}");
+        env.fail(Checker::Fenced, what);
+    }
+}
+
+/// R1: a replica serves no request of an attach older than one that it has answered.
+pub(crate) fn check_fenced(env: &mut Env, replicas: &mut Replicas, replica: usize, attach: AttachId) {
+    let newest = replicas[replica].observed.attach;
+    if attach < newest {
+        return env.fail(
+            Checker::Fenced,
+            format!("R1: replica {replica} served a request of attach {attach} after {newest} was answered"),
+        );
+    }
+    replicas[replica].observed.attach = attach;
+}
+
+fn has_rotten_disk(replicas: &Replicas, volume: VolumeId) -> bool {
+    replicas.iter().any(|r| r.disk.rotten && r.volume == volume)
 }

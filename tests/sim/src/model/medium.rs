@@ -6,21 +6,19 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use node::replica::history::{Located, Offline};
-use node::replica::{DiskIo, FileKind};
+use node::replica::{DiskIo, FileKind, Format};
 use proto::catalogue::Catalogue;
 use proto::frame::block_sum;
 use proto::id::{Generation, VolumeId};
 use proto::limits::REGION_BLOCKS;
 
+use super::Model;
+use super::images::Content;
+use super::invariants::home_versions;
 use crate::checker::Checker;
 use crate::disk::PAGE;
-use crate::model::images::Content;
-use crate::model::invariants::home_versions;
-use crate::node::Replica;
-use crate::world::World;
-
-/// The probability of a preview of a power cut, per thousand disk operations.
-const PREVIEWS: u64 = 2;
+use crate::env::Env;
+use crate::node::{Replica, Replicas};
 
 /// A block in one layer of a replica's medium.
 #[derive(Clone, Copy, Debug)]
@@ -175,51 +173,62 @@ impl Replica {
     }
 }
 
-impl World {
+impl Model {
     /// R5: a version is written only after its region's dirty bit is durable.
-    pub(crate) fn check_dirty_before_version(&mut self, replica: usize, io: &DiskIo) {
+    pub(crate) fn check_dirty_before_version(
+        &mut self,
+        env: &mut Env,
+        replicas: &mut Replicas,
+        replica: usize,
+        io: &DiskIo,
+    ) {
         if !matches!(io, DiskIo::Write { file: FileKind::Area, .. }) {
             return;
         }
-        self.note_dirty_bitmap(replica);
-        let r = &self.replicas[replica];
+        self.note_dirty_bitmap(replicas, replica);
+        let r = &replicas[replica];
         let is_clean = |block: &u64| !r.observed.dirty[(block / REGION_BLOCKS) as usize];
         if let Some(block) = r.disk.area.blocks_of(io).into_iter().find(is_clean) {
             let what = format!("R5: replica {replica} writes a version of block {block} in a region that is clean");
-            self.fail(Checker::DirtyFirst, what);
+            env.fail(Checker::DirtyFirst, what);
         }
     }
 
     /// Whether a disk fault may be the reason that a replica's versions of a block are bad.
-    pub(crate) fn may_have_bad_version(&self, replica: usize, at: u64) -> bool {
-        let r = &self.replicas[replica];
+    pub(crate) fn may_have_bad_version(&self, replicas: &Replicas, replica: usize, at: u64) -> bool {
+        let r = &replicas[replica];
         let volume = self.volume(r.volume);
         let block = volume.block_of(r.mirror, at);
-        volume.may_be_damaged(replica, at) || block.is_none_or(|block| self.may_lack_block(r.volume, block))
+        volume.may_be_damaged(replica, at) || block.is_none_or(|block| self.may_lack_block(replicas, r.volume, block))
     }
 
     /// R6: compares a region of two replicas in every layer that both know. Returns the block and the layer
     /// of a difference.
-    pub(crate) fn layers_differ(&self, pair: [usize; 2], blocks: Range<u64>) -> Option<(u64, Generation)> {
+    pub(super) fn layers_differ(
+        &self,
+        replicas: &Replicas,
+        pair: [usize; 2],
+        blocks: Range<u64>,
+    ) -> Option<(u64, Generation)> {
         let mut sides = Vec::new();
         for replica in pair {
-            sides.push((replica, self.replicas[replica].stored_catalogue().ok()?.0));
+            sides.push((replica, replicas[replica].stored_catalogue().ok()?.0));
         }
         sides.sort_by_key(|(_, catalogue)| catalogue.version);
         let [(a, older), (b, newer)] = &sides[..] else { unreachable!("a pair") };
         let in_clone = older.origin.is_some() && newer.origin.is_some();
-        let volume = self.volume(self.replicas[*a].volume);
+        let volume = self.volume(replicas[*a].volume);
         // The older head may have been merged into a later layer. In a clean region that layer has no further writes.
         let counterpart = |id| if id == older.head().id() { newer.layer_of(id) } else { newer.layer(id) };
         older.layers.iter().find_map(|layer| {
             let other = counterpart(layer.id()).filter(|other| !other.damaged)?;
-            let of_a = self.replicas[*a].versions(blocks.clone(), Some(layer.id()), false);
-            let of_b = self.replicas[*b].versions(blocks.clone(), Some(other.id()), false);
+            let of_a = replicas[*a].versions(blocks.clone(), Some(layer.id()), false);
+            let of_b = replicas[*b].versions(blocks.clone(), Some(other.id()), false);
             let is_excused = |replica: usize, block, version: Version| {
                 // A record in the write log needs no dirty bit.
-                self.replicas[replica].disk.logged(block).is_some()
+                replicas[replica].disk.logged(block).is_some()
                     || volume.rot.contains(&(replica, block))
-                    || !version.is_intact() && self.may_have_bad_version(replica, block)
+                    || !version.is_intact() && self.may_have_bad_version(replicas, replica, block)
             };
             let (block, _) = blocks.clone().zip(of_a.into_iter().zip(of_b)).find(|(block, (x, y))| {
                 x.differs(*y, in_clone) && !is_excused(*a, *block, *x) && !is_excused(*b, *block, *y)
@@ -228,76 +237,49 @@ impl World {
         })
     }
 
-    /// Whether the replica may lack its history, because a fault has taken files from it and it is not repaired yet.
-    fn may_lack_history(&self, replica: usize) -> bool {
-        let r = &self.replicas[replica];
-        r.gone || r.observed.old || r.was_replaced && r.observed.lacks
-    }
-
     /// S3: a snapshot that has just completed is on the medium of every in-sync replica.
-    pub(crate) fn check_sealed(&mut self, image: usize) {
-        let volume = self.snapshots.images.all[image].volume;
+    pub(super) fn check_sealed(&mut self, env: &mut Env, replicas: &Replicas, image: usize) {
+        let volume = self.images.all[image].volume;
         for mirror in 0..self.volume(volume).mirrors.len() {
-            for replica in self.members_of(volume, mirror) {
-                self.check_watermark(replica);
-                self.check_image_on(replica, image);
+            for replica in self.members_of(replicas, volume, mirror) {
+                self.check_watermark(env, replicas, replica);
+                self.check_image_on(env, replicas, replica, image);
             }
         }
     }
 
     /// S3, S7: an in-sync replica's watermark covers every completed snapshot.
-    pub(crate) fn check_watermark(&mut self, replica: usize) {
-        let r = &self.replicas[replica];
+    pub(crate) fn check_watermark(&self, env: &mut Env, replicas: &Replicas, replica: usize) {
+        let r = &replicas[replica];
         let sealed = self.committed.catalogues.get(&r.volume).map_or(0, |catalogue| catalogue.sealed());
         let watermark = r.stored_catalogue().map_or(0, |(_, watermark)| watermark);
-        if watermark < sealed && !self.may_lack_history(replica) {
+        if watermark < sealed && !may_lack_history(replicas, replica) {
             let what = format!("S7: replica {replica} is in sync with watermark {watermark}, and {sealed} is sealed");
-            self.fail(Checker::Sealed, what);
+            env.fail(Checker::Sealed, what);
         }
     }
 
     /// S12: a replica's medium holds every snapshot that its watermark covers.
-    pub(crate) fn check_snapshots_on(&mut self, replica: usize) {
-        let r = &self.replicas[replica];
+    pub(crate) fn check_snapshots_on(&mut self, env: &mut Env, replicas: &Replicas, replica: usize) {
+        let r = &replicas[replica];
         if !r.is_layered() {
             return;
         }
         match r.stored_catalogue() {
             Ok((catalogue, _)) => {
-                let images = catalogue.layers.iter().filter_map(|it| self.snapshots.images.find(r.volume, it.id()));
-                images.collect::<Vec<_>>().into_iter().for_each(|image| self.check_image_on(replica, image));
+                let images = catalogue.layers.iter().filter_map(|it| self.images.find(r.volume, it.id()));
+                images
+                    .collect::<Vec<_>>()
+                    .into_iter()
+                    .for_each(|image| self.check_image_on(env, replicas, replica, image));
             }
-            Err(_) if self.may_lack_history(replica) => {}
-            Err(why) => self.fail(Checker::Sealed, format!("S12: the medium of replica {replica} is unusable: {why}")),
-        }
-    }
-
-    /// Checks the snapshots on one replica, and on another one the next time.
-    pub(crate) fn check_some_snapshots(&mut self) {
-        if self.setup.snapshots.is_some() && !self.replicas.is_empty() {
-            let replica = self.snapshots.rng.below(self.replicas.len() as u64) as usize;
-            self.check_snapshots_on(replica);
-        }
-    }
-
-    /// Runs `check` on one of the states that a power cut could leave a disk in now. The replica keeps running.
-    pub(crate) fn after_power_cut(&mut self, replica: usize, check: impl FnOnce(&mut Self)) {
-        let mut cut = self.replicas[replica].disk.clone();
-        cut.lose_cache(&mut self.snapshots.rng);
-        let running = std::mem::replace(&mut self.replicas[replica].disk, cut);
-        check(self);
-        self.replicas[replica].disk = running;
-    }
-
-    /// Call it before each disk operation completes.
-    pub(crate) fn sometimes_preview_power_cut(&mut self, replica: usize) {
-        if self.replicas[replica].disk.area.bytes() > 0 && self.snapshots.rng.chance(PREVIEWS) {
-            self.after_power_cut(replica, |world| world.check_snapshots_on(replica));
+            Err(_) if may_lack_history(replicas, replica) => {}
+            Err(why) => env.fail(Checker::Sealed, format!("S12: the medium of replica {replica} is unusable: {why}")),
         }
     }
 
     /// Whether a block that a clone needs is bad on every replica of its origin. It then cannot be flattened (S11).
-    pub(crate) fn lacks_origin_block(&self, clone: VolumeId) -> bool {
+    pub(crate) fn lacks_origin_block(&self, replicas: &Replicas, clone: VolumeId) -> bool {
         let summary = self.committed.volumes.get(&clone).map(|info| &info.snapshots);
         let Some(origin) = summary.filter(|summary| summary.restore.is_none()).and_then(|summary| summary.origin)
         else {
@@ -305,18 +287,19 @@ impl World {
         };
         let volume = self.volume(origin.volume);
         let lacks_block = |mirror: usize| {
-            let members = self.members_of(origin.volume, mirror).into_iter().map(|replica| &self.replicas[replica]);
+            let members =
+                self.members_of(replicas, origin.volume, mirror).into_iter().map(|replica| &replicas[replica]);
             let copies: Vec<_> = members.map(|r| r.versions(0..r.blocks, Some(origin.layer), false)).collect();
             let is_lost = |at: u64| copies.iter().all(|copy| copy.get(at as usize).is_none_or(|it| !it.is_intact()));
             let is_excused =
-                |at| volume.block_of(mirror, at).is_some_and(|block| self.may_inherit_damage(clone, block));
+                |at| volume.block_of(mirror, at).is_some_and(|block| self.may_inherit_damage(replicas, clone, block));
             (0..volume.mirrors[mirror].blocks).any(|at| is_excused(at) && is_lost(at))
         };
-        (0..volume.mirrors.len()).any(lacks_block) || self.lacks_origin_block(origin.volume)
+        (0..volume.mirrors.len()).any(lacks_block) || self.lacks_origin_block(replicas, origin.volume)
     }
 
-    fn check_image_on(&mut self, replica: usize, index: usize) {
-        let (r, image) = (&self.replicas[replica], &self.snapshots.images.all[index]);
+    fn check_image_on(&mut self, env: &mut Env, replicas: &Replicas, replica: usize, index: usize) {
+        let (r, image) = (&replicas[replica], &self.images.all[index]);
         let is_covered = r.stored_catalogue().is_ok_and(|(catalogue, watermark)| {
             catalogue.layer(image.layer).is_some_and(|layer| catalogue.is_covered(layer, watermark))
         });
@@ -333,12 +316,12 @@ impl World {
                 (Version::Zero, _) => seen.push((block, Some(Content::Zero))),
                 (Version::Absent, _) => seen.push((block, None)),
                 _ if version.is_intact() => seen.push((block, version.verified().map(Content::of))),
-                _ if self.may_have_bad_version(replica, at) || self.may_lack_history(replica) => {}
+                _ if self.may_have_bad_version(replicas, replica, at) || may_lack_history(replicas, replica) => {}
                 (Version::Bad | Version::Unknown, _) if r.may_have_torn_map(at) => {}
                 _ => {
                     let state = if let Version::Data(..) = version { "corrupt".into() } else { format!("{version:?}") };
                     let what = format!("S3: block {at} of snapshot {} is {state} on replica {replica}", image.name);
-                    return self.fail(Checker::Sealed, what);
+                    return env.fail(Checker::Sealed, what);
                 }
             }
         }
@@ -346,7 +329,38 @@ impl World {
         let has_origin = r.stored_catalogue().is_ok_and(|(catalogue, _)| catalogue.origin.is_some());
         let place = format!("on the medium of replica {replica}");
         for (block, content) in seen {
-            self.observe_block(index, block, content.or((!has_origin).then_some(Content::Zero)), &place);
+            self.observe_block(env, index, block, content.or((!has_origin).then_some(Content::Zero)), &place);
         }
     }
+
+    /// A replica has opened. If it has survived damage to its history, its dirty bits count again.
+    pub(crate) fn history_opened(&mut self, env: &mut Env, replicas: &mut Replicas, replica: usize, is_lost: bool) {
+        let r = &mut replicas[replica];
+        if is_lost && !r.was_replaced {
+            let what = format!("S12: replica {replica} has lost its history, although nothing has damaged it");
+            return env.fail(Checker::Sealed, what);
+        }
+        if std::mem::take(&mut r.observed.is_history_damaged) && !is_lost {
+            (r.observed.old, r.was_replaced) = (false, false);
+            self.check_snapshots_on(env, replicas, replica);
+        }
+    }
+
+    /// The replicas of the current volume that can hold snapshots, by mirror.
+    pub(crate) fn layered_mirrors(&self, replicas: &Replicas) -> Vec<Vec<usize>> {
+        let mirrors =
+            (0..self.current().mirrors.len()).map(|mirror| self.members_of(replicas, self.current().id, mirror));
+        let is_new = |replica: &usize| replicas[*replica].disk.format != Format::V3;
+        mirrors.map(|members| members.into_iter().filter(is_new).collect()).collect()
+    }
+
+    pub(crate) fn all_replicas(&self, replicas: &Replicas, hold: impl Fn(&Replica) -> bool) -> bool {
+        self.layered_mirrors(replicas).concat().into_iter().all(|replica| hold(&replicas[replica]))
+    }
+}
+
+/// Whether the replica may lack its history, because a fault has taken files from it and it is not repaired yet.
+fn may_lack_history(replicas: &Replicas, replica: usize) -> bool {
+    let r = &replicas[replica];
+    r.gone || r.observed.old || r.was_replaced && r.observed.lacks
 }

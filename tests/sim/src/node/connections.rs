@@ -12,10 +12,12 @@ use proto::frame::{Code, CopyTarget, HEADER_LEN, Header, Kind, PeerRole, Reply, 
 use proto::id::{AttachId, NodeId, RegionIndex, ReplicaId, VolumeId};
 use proto::limits::REGION_BLOCKS;
 
-use super::{Copy, Peer, Replica, Served, decode_header, node_of, show_request};
+use super::show::show_request;
+use super::{Copy, Node, Peer, Replica, Served, decode_header, node_of};
 use crate::checker::Checker;
+use crate::env::Env;
 use crate::event::Event;
-use crate::net::{Direction, Packet, Party};
+use crate::net::{Direction, Net, Packet, Party};
 use crate::world::{MS, SECOND, World, cluster_id};
 
 /// How long a node waits for a peer's reply to a copy.
@@ -25,6 +27,19 @@ const DIAL_TIMEOUT: u64 = 1_500 * MS;
 /// Limit on copies that await a reply (R11), as in the real driver.
 const MAX_COPIES: usize = 1024;
 
+/// The duration of a connection attempt, and whether it succeeds.
+pub(crate) fn dial(env: &mut Env, net: &Net, nodes: &[Node], from: Party, node: usize) -> (u64, bool) {
+    let to = Party::Node(node);
+    let cut = net.is_cut(from, to) || net.is_cut(to, from);
+    let delay = 2 * net.delay(from, to, &mut env.rng);
+    match (cut, nodes[node].is_down()) {
+        (true, _) => (DIAL_TIMEOUT, false),
+        // A host without power does not answer. A host without the process refuses the connection.
+        (false, true) => (if env.rng.chance(500) { delay } else { DIAL_TIMEOUT }, false),
+        (false, false) => (delay, true),
+    }
+}
+
 impl World {
     pub(crate) fn node_receives(&mut self, node: usize, conn: u64, direction: Direction, packet: Packet) {
         if self.nodes[node].is_down() {
@@ -33,7 +48,7 @@ impl World {
         match (direction, packet) {
             (Direction::Forward, Packet::Frame(head, payload)) => self.requested(node, conn, &head, payload),
             (Direction::Forward, Packet::End) => {
-                self.close(conn, Direction::Reverse, false);
+                self.net.close(&mut self.env, conn, Direction::Reverse, false);
                 self.drop_connection(node, conn);
             }
             (Direction::Reverse, Packet::Frame(head, payload)) => {
@@ -49,7 +64,7 @@ impl World {
                 self.copy_ended(copy, result);
             }
             (Direction::Reverse, Packet::End) => {
-                self.close(conn, Direction::Forward, false);
+                self.net.close(&mut self.env, conn, Direction::Forward, false);
                 let peers = &mut self.nodes[node].peers;
                 let gone = peers.iter().find(|(_, p)| matches!(p, Peer::Up(c) if *c == conn)).map(|(key, _)| *key);
                 if let Some((peer, volume)) = gone {
@@ -62,7 +77,7 @@ impl World {
 
     /// Part of a request has arrived.
     pub(crate) fn node_hears(&mut self, node: usize, conn: u64) {
-        let now = self.clock(Party::Node(node));
+        let now = self.env.clock(Party::Node(node));
         let Some(served) = self.nodes[node].served.get_mut(&conn) else { return };
         if served.role == PeerRole::Gateway && served.heartbeat.on_received(now) {
             for replica in served.channels.values().copied().collect::<Vec<_>>() {
@@ -81,7 +96,7 @@ impl World {
         let here = self.replicas.iter().filter(|r| (r.node, r.volume) == (node, volume) && !r.is_faulted);
         Observation {
             node: NodeId(node as u64 + 1),
-            silent_ms: served.map(|(_, served)| (self.time.now() - served.heard_at) / MS).min(),
+            silent_ms: served.map(|(_, served)| (self.env.now() - served.heard_at) / MS).min(),
             intact: Some(here.filter(is_intact).map(|r| r.id).collect()),
         }
     }
@@ -98,7 +113,7 @@ impl World {
         let header = decode_header(head);
         let request = Request::decode(&header, &head[HEADER_LEN..], payload).expect("our own frame");
         let Header { channel, tag, attach, kind, .. } = header;
-        let heard_at = self.time.now();
+        let heard_at = self.env.now();
         self.nodes[node].served.entry(conn).and_modify(|served| served.heard_at = heard_at);
         if let Request::Hello { role, volume, .. } = request {
             self.nodes[node].served.insert(
@@ -107,7 +122,7 @@ impl World {
             );
             return self.answer_frame(conn, channel, tag, attach, &Reply::Done(kind));
         }
-        self.log(|| format!("  node {node} <- conn {conn} {attach} #{tag} {}", show_request(&request)));
+        self.env.log(|| format!("  node {node} <- conn {conn} {attach} #{tag} {}", show_request(&request)));
         let Some(served) = self.nodes[node].served.get(&conn) else { return };
         let (volume, role) = (served.volume, served.role);
         if let Request::Ping = request {
@@ -132,7 +147,7 @@ impl World {
         if let (Ok(replica), Request::Restamp { block, .. }) = (&found, inner) {
             // This also accepts corruption that occurred after the block was hashed.
             let region = RegionIndex((block.0 / REGION_BLOCKS) as u32);
-            self.on_checksum_recomputed(volume, self.replicas[*replica].mirror, region);
+            self.model.on_checksum_recomputed(&self.replicas, volume, self.replicas[*replica].mirror, region);
         }
         let found = found.and_then(|r| match self.replicas[r].core {
             Some(_) => Ok(r),
@@ -181,12 +196,14 @@ impl World {
             (r.node, r.volume, r.boot)
         };
         let peer = node_of(&to.addr);
-        self.log(|| {
+        self.env.log(|| {
             format!("  replica {replica} copy {} to node {peer} {} {}", token.0, to.attach, show_request(&request))
         });
         let n = &mut self.nodes[node];
         if n.copies.len() > MAX_COPIES {
-            return self.fail(Checker::Bounds, format!("R11: node {node} has more than {MAX_COPIES} copies in flight"));
+            return self
+                .env
+                .fail(Checker::Bounds, format!("R11: node {node} has more than {MAX_COPIES} copies in flight"));
         }
         n.next_copy += 1;
         let tag = n.next_copy;
@@ -200,22 +217,9 @@ impl World {
             None => {
                 n.peers.insert((peer, volume), Peer::Dialling(vec![tag]));
                 let process = n.process;
-                let (micros, reached) = self.dial(Party::Node(node), peer);
-                self.after(micros, Event::PeerDialled { node, process, peer, volume, reached });
+                let (micros, reached) = dial(&mut self.env, &self.net, &self.nodes, Party::Node(node), peer);
+                self.env.after(micros, Event::PeerDialled { node, process, peer, volume, reached });
             }
-        }
-    }
-
-    /// The duration of a connection attempt, and whether it succeeds.
-    pub(crate) fn dial(&mut self, from: Party, node: usize) -> (u64, bool) {
-        let to = Party::Node(node);
-        let cut = self.net.is_cut(from, to) || self.net.is_cut(to, from);
-        let delay = 2 * self.net.delay(from, to, &mut self.rng);
-        match (cut, self.nodes[node].is_down()) {
-            (true, _) => (DIAL_TIMEOUT, false),
-            // A host without power does not answer. A host without the process refuses the connection.
-            (false, true) => (if self.rng.chance(500) { delay } else { DIAL_TIMEOUT }, false),
-            (false, false) => (delay, true),
         }
     }
 
@@ -224,10 +228,9 @@ impl World {
         let Some(copy) = n.copies.get(&tag) else { return };
         let encoded = copy.request.encode(0, copy.attach, tag);
         let process = n.process;
-        self.fold(&encoded.head);
-        self.send(conn, Direction::Forward, Packet::Frame(encoded.head, encoded.payload));
-        let delay = self.bottlenecks.time_copy(self.time.now(), conn, node, tag).unwrap_or(COPY_TIMEOUT);
-        self.after(delay, Event::CopyLate { node, process, tag });
+        self.send_frame(conn, Direction::Forward, encoded);
+        let delay = self.bottlenecks.time_copy(self.env.now(), conn, node, tag).unwrap_or(COPY_TIMEOUT);
+        self.env.after(delay, Event::CopyLate { node, process, tag });
     }
 
     pub(crate) fn peer_dialled(&mut self, node: usize, process: u32, peer: usize, volume: VolumeId, reached: bool) {
@@ -261,19 +264,19 @@ impl World {
         let Some(copy) = self.nodes[node].copies.get(&tag) else { return };
         let (peer, volume) = (copy.peer, copy.volume);
         if let Some((due @ (Due::Nothing | Due::ReportSlow), delay)) =
-            self.bottlenecks.check_copy(self.time.now(), node, tag)
+            self.bottlenecks.check_copy(self.env.now(), node, tag)
         {
             let is_told = |s: &Served| due == Due::ReportSlow && s.role == PeerRole::Gateway && s.volume == volume;
             let told = self.nodes[node].served.iter().filter(|(_, served)| is_told(served)).map(|(conn, _)| *conn);
             for conn in told.collect::<Vec<_>>() {
                 self.answer_frame(conn, 0, COPYING_TAG, AttachId::default(), &Reply::Done(Kind::Ping));
             }
-            return self.after(delay, Event::CopyLate { node, process, tag });
+            return self.env.after(delay, Event::CopyLate { node, process, tag });
         }
         self.counters.late_copies += 1;
-        self.log(|| format!("  node {node}: copy {tag} is late"));
+        self.env.log(|| format!("  node {node}: copy {tag} is late"));
         if let Some(Peer::Up(conn)) = self.nodes[node].peers.remove(&(peer, volume)) {
-            self.close(conn, Direction::Forward, false);
+            self.net.close(&mut self.env, conn, Direction::Forward, false);
         }
         self.copies_failed(node, peer, volume);
     }

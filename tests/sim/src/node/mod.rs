@@ -1,8 +1,9 @@
-//! A simulated storage node: a thin driver for its replica cores. Its raft member is in `voter`.
+//! A simulated storage node: a thin driver for its replica cores. Its raft member is in `control`.
 
 mod agent;
 mod connections;
-pub(crate) mod growth;
+mod faults;
+mod growth;
 mod show;
 
 use std::collections::BTreeMap;
@@ -24,14 +25,17 @@ use proto::flow::Heartbeat;
 use proto::frame::{Code, HEADER_LEN, Header, Kind, PeerRole, Reply, Request};
 use proto::id::{AttachId, Incarnation, MirrorId, ReplicaId, VolumeId};
 
+pub(crate) use self::connections::dial;
+use self::growth::Growth;
 use self::show::show_io;
-pub use self::show::{show_reply, show_request};
+pub(crate) use self::show::{show_reply, show_request};
 use crate::checker::Checker;
-use crate::disk::{Changed, Disk, DiskFaults, LOG_PAGES, PAGE};
+use crate::disk::{Changed, Disk, DiskFaults, HANGS_FOR, LOG_PAGES, PAGE};
+use crate::env::Env;
 use crate::event::Event;
-use crate::model::invariants::Observed;
-use crate::net::{Direction, Packet, Party};
-use crate::node::growth::Growth;
+use crate::gateway::Gateway;
+use crate::model::{Model, Observed, check_drained, check_epoch_stored, check_fenced};
+use crate::net::{Direction, Party};
 use crate::world::{MS, World, cluster_id};
 
 const TICK: u64 = 250 * MS;
@@ -77,14 +81,14 @@ struct Served {
 #[derive(Default)]
 pub struct Node {
     /// Incremented whenever the process starts or stops.
-    pub process: u32,
-    pub up: bool,
+    process: u32,
+    up: bool,
     /// The faults that currently affect the node's disks.
     pub faults: DiskFaults,
     /// Operations on a hung disk may be outstanding until this time.
-    pub hung_until: u64,
+    hung_until: u64,
     /// The number of reboots, most of them after power cuts.
-    pub boots: u32,
+    boots: u32,
     incarnation: u64,
     served: BTreeMap<u64, Served>,
     peers: BTreeMap<(usize, VolumeId), Peer>,
@@ -95,13 +99,31 @@ pub struct Node {
     /// The command that the agent wants applied.
     wish: Option<(RequestId, Command)>,
     /// The ticket under which it submitted that command.
-    pub(crate) asked: Option<u64>,
+    asked: Option<u64>,
 }
 
 impl Node {
     /// Whether the node's process is not running.
     pub fn is_down(&self) -> bool {
         !self.up
+    }
+
+    /// The incarnation of its process.
+    pub(crate) fn process(&self) -> u32 {
+        self.process
+    }
+
+    /// Ends the faults of its disks. An operation that hangs may complete much later.
+    pub(crate) fn end_faults(&mut self, now: u64) {
+        if self.faults.hangs {
+            self.hung_until = now + HANGS_FOR.end;
+        }
+        self.faults = DiskFaults::default();
+    }
+
+    /// Whether it runs and its disks work. A sync that is yet to fail does not count.
+    pub(crate) fn is_fault_free(&self, now: u64) -> bool {
+        self.up && (self.faults.is_none() || self.faults.fail_sync) && now >= self.hung_until
     }
 }
 
@@ -120,12 +142,12 @@ pub struct Replica {
     files: bool,
     pub core: Option<ReplicaCore>,
     /// Incremented for each new core.
-    pub boot: u32,
+    boot: u32,
     pub is_open: bool,
     /// Its core has faulted, and waits to be reopened.
     is_faulted: bool,
     /// Counts the events that ended a page-cache generation. See `node::store::era`.
-    pub cache_generation: u64,
+    cache_generation: u64,
     /// It was added to an existing mirror.
     is_added: bool,
     /// How to create the replica if its files turn out to be empty.
@@ -137,9 +159,9 @@ pub struct Replica {
     /// A fault has deleted or rolled back some of its files.
     pub was_replaced: bool,
     pub observed: Observed,
-    pub growth: Growth,
+    growth: Growth,
     /// A backup of its files, for the fault that restores a stale replica.
-    pub image: Option<(Disk, Observed)>,
+    image: Option<(Disk, Observed)>,
 }
 
 impl Replica {
@@ -166,11 +188,11 @@ pub struct Replicas {
 }
 
 impl Replicas {
-    pub fn index_of(&self, id: &ReplicaId) -> Option<usize> {
+    pub(crate) fn index_of(&self, id: &ReplicaId) -> Option<usize> {
         self.indices.get(id).copied()
     }
 
-    pub fn by_id(&self, id: &ReplicaId) -> Option<&Replica> {
+    pub(crate) fn by_id(&self, id: &ReplicaId) -> Option<&Replica> {
         self.index_of(id).map(|index| &self.all[index])
     }
 
@@ -178,6 +200,73 @@ impl Replicas {
         self.indices.insert(replica.id, self.all.len());
         self.all.push(replica);
         self.all.len() - 1
+    }
+
+    pub(crate) fn on_node(&self, node: usize) -> Vec<usize> {
+        (0..self.len()).filter(|r| self.all[*r].node == node && !self.all[*r].gone).collect()
+    }
+
+    /// Drops the core. Each of its disk operations takes effect or is dropped before another core opens the files (R1).
+    fn end_core(&mut self, env: &mut Env, model: &mut Model, replica: usize) {
+        self.interrupt_growth(env, model, replica);
+        let r = &mut self.all[replica];
+        r.boot += 1;
+        r.core = None;
+        r.is_open = false;
+        r.retry_at = 0;
+        let changed = r.disk.process_gone(&mut env.rng);
+        for what in changed {
+            self.disk_changed(env, model, replica, what);
+        }
+    }
+
+    fn disk_changed(&mut self, env: &mut Env, model: &mut Model, replica: usize, changed: Changed) {
+        if let Some((file, pages)) = changed {
+            model.check_dirty_before_data(env, self, replica, file, pages);
+        }
+    }
+
+    pub(crate) fn lose_cache(&mut self, env: &mut Env, gateways: &[Gateway], model: &mut Model, replica: usize) {
+        model.allow_losses(gateways);
+        let now = env.moment();
+        let r = &mut self.all[replica];
+        r.disk.lose_cache(&mut env.rng);
+        r.observed.on_cache_lost(now);
+        model.note_dirty_bitmap(self, replica);
+        model.check_allocated(env, self, replica);
+        model.check_old_contents(env, self, replica);
+        model.check_snapshots_on(env, self, replica);
+        model.cache_lost(self, replica);
+    }
+
+    /// Ends the replica's page-cache generation, as after a failed sync.
+    fn end_cache_generation(&mut self, env: &mut Env, gateways: &[Gateway], model: &mut Model, replica: usize) {
+        model.allow_losses(gateways);
+        let now = env.moment();
+        let r = &mut self.all[replica];
+        r.cache_generation += 1;
+        r.observed.on_cache_lost(now);
+        model.cache_lost(self, replica);
+    }
+
+    fn begin_disk(
+        &mut self,
+        env: &mut Env,
+        nodes: &mut [Node],
+        model: &mut Model,
+        replica: usize,
+        op: OpId,
+        io: DiskIo,
+    ) {
+        self.check_not_growing(env, replica);
+        env.log(|| format!("  replica {replica} disk {} {}", op.0, show_io(&io)));
+        model.check_dirty_before_version(env, self, replica, &io);
+        let r = &mut self.all[replica];
+        let faults = &mut nodes[r.node].faults;
+        let (micros, changed) = r.disk.begin(op, io, faults, &mut env.rng);
+        let boot = r.boot;
+        self.disk_changed(env, model, replica, changed);
+        env.after(micros, Event::DiskEnds { replica, boot, op: op.0 });
     }
 }
 
@@ -211,21 +300,27 @@ pub(crate) fn node_of(addr: &str) -> usize {
 impl World {
     /// Starts a node's process: first its raft member, then its replicas as the metadata becomes known.
     pub fn start_node(&mut self, node: usize) {
-        for (conn, direction, at) in self.net.refuse_stale(self.time.now(), Party::Node(node), &mut self.rng) {
-            self.time.schedule(at, Event::Deliver { conn, direction });
+        for (conn, direction, at) in self.net.refuse_stale(self.env.now(), Party::Node(node), &mut self.env.rng) {
+            self.env.schedule(at, Event::Deliver { conn, direction });
         }
-        let incarnation = self.rng.next();
+        let incarnation = self.env.rng.next();
         let n = &mut self.nodes[node];
         n.process += 1;
         n.up = true;
         n.confirms = false;
         n.incarnation = incarnation;
         let process = n.process;
-        self.log(|| format!("node {node} starts, incarnation {incarnation:x}"));
+        self.env.log(|| format!("node {node} starts, incarnation {incarnation:x}"));
         self.start_member(node);
-        self.after(TICK, Event::NodeTick { node, process });
+        self.env.after(TICK, Event::NodeTick { node, process });
         // Like the real node, it opens the replicas in its raft snapshot without waiting for a quorum.
-        self.after(MS, Event::Agent { node, process });
+        self.env.after(MS, Event::Agent { node, process });
+    }
+
+    pub(crate) fn node_starts(&mut self, node: usize, process: u32) {
+        if self.nodes[node].process == process && self.nodes[node].is_down() {
+            self.start_node(node);
+        }
     }
 
     /// Kills the node's process. With `power`, the host also loses its disk caches, and peers are not notified.
@@ -233,10 +328,10 @@ impl World {
         if self.nodes[node].is_down() {
             return;
         }
-        self.log(|| format!("node {node} {}", if power { "loses power" } else { "is killed" }));
-        self.processes.thaw(Party::Node(node));
+        self.env.log(|| format!("node {node} {}", if power { "loses power" } else { "is killed" }));
+        self.env.thaw(Party::Node(node));
         self.kill_member(node);
-        self.relays.matchers.remove(&node);
+        self.relays.drop_matcher(node);
         let n = &mut self.nodes[node];
         n.process += 1;
         n.up = false;
@@ -245,64 +340,23 @@ impl World {
         n.copies.clear();
         (n.wish, n.asked) = (None, None);
         if power {
-            self.allow_losses();
+            self.model.allow_losses(&self.gateways);
             self.nodes[node].boots += 1;
         }
         for replica in self.replicas_of(node) {
-            self.end_core(replica);
+            self.replicas.end_core(&mut self.env, &mut self.model, replica);
             if power {
-                self.lose_cache(replica);
+                self.replicas.lose_cache(&mut self.env, &self.gateways, &mut self.model, replica);
             }
         }
         for (conn, direction) in self.net.of(Party::Node(node)) {
             if power {
                 self.net.fall_silent(conn, Party::Node(node));
             } else {
-                let reset = self.rng.chance(500);
-                self.close(conn, direction, reset);
+                let reset = self.env.rng.chance(500);
+                self.net.close(&mut self.env, conn, direction, reset);
             }
         }
-    }
-
-    pub fn replicas_of(&self, node: usize) -> Vec<usize> {
-        (0..self.replicas.len()).filter(|r| self.replicas[*r].node == node && !self.replicas[*r].gone).collect()
-    }
-
-    /// Drops the core. Each of its disk operations takes effect or is dropped before another core opens the files (R1).
-    fn end_core(&mut self, replica: usize) {
-        self.interrupt_growth(replica);
-        let r = &mut self.replicas[replica];
-        r.boot += 1;
-        r.core = None;
-        r.is_open = false;
-        r.retry_at = 0;
-        let changed = r.disk.process_gone(&mut self.rng);
-        for what in changed {
-            self.disk_changed(replica, what);
-        }
-    }
-
-    fn lose_cache(&mut self, replica: usize) {
-        self.allow_losses();
-        let now = self.time.moment();
-        let r = &mut self.replicas[replica];
-        r.disk.lose_cache(&mut self.rng);
-        r.observed.lost_at = now;
-        self.note_dirty_bitmap(replica);
-        self.check_allocated(replica);
-        self.check_old_contents(replica);
-        self.check_snapshots_on(replica);
-        self.cache_lost(replica);
-    }
-
-    /// Ends the replica's page-cache generation, as after a failed sync.
-    fn end_cache_generation(&mut self, replica: usize) {
-        self.allow_losses();
-        let now = self.time.moment();
-        let r = &mut self.replicas[replica];
-        r.cache_generation += 1;
-        r.observed.lost_at = now;
-        self.cache_lost(replica);
     }
 
     fn open_core(&mut self, replica: usize, create: Option<Create>) {
@@ -330,7 +384,7 @@ impl World {
         }
         r.is_faulted = false;
         r.is_open = false;
-        self.log(|| format!("replica {replica} opens, {create:?}"));
+        self.env.log(|| format!("replica {replica} opens, {create:?}"));
         self.replica_outputs(replica, out);
     }
 
@@ -340,9 +394,9 @@ impl World {
             return;
         }
         if !self.replicas[replica].core.as_ref().is_some_and(ReplicaCore::is_quiet) {
-            return self.after(REOPEN, Event::ReplicaOpens { replica, boot });
+            return self.env.after(REOPEN, Event::ReplicaOpens { replica, boot });
         }
-        self.lose_cache(replica);
+        self.replicas.lose_cache(&mut self.env, &self.gateways, &mut self.model, replica);
         self.open_core(replica, None);
     }
 
@@ -354,8 +408,8 @@ impl World {
             self.replica_step(replica, Input::Tick);
         }
         self.tick_matcher(node);
-        self.after(TICK, Event::NodeTick { node, process });
-        let waits = |r: &usize| self.replicas[*r].core.is_none() && self.time.now() >= self.replicas[*r].retry_at;
+        self.env.after(TICK, Event::NodeTick { node, process });
+        let waits = |r: &usize| self.replicas[*r].core.is_none() && self.env.now() >= self.replicas[*r].retry_at;
         if self.setup.resizes || self.replicas_of(node).iter().any(waits) {
             self.agent(node, process);
         }
@@ -373,26 +427,27 @@ impl World {
         let touched = r.disk.touches(op);
         let in_area = r.disk.area_blocks(op);
         let syncs = r.disk.is_sync(op);
-        let (result, changed) = r.disk.end(op, &mut self.rng);
-        self.log(|| format!("  replica {replica} disk {} {}", op.0, if result.is_ok() { "done" } else { "FAILED" }));
+        let (result, changed) = r.disk.end(op, &mut self.env.rng);
+        self.env
+            .log(|| format!("  replica {replica} disk {} {}", op.0, if result.is_ok() { "done" } else { "FAILED" }));
         if let (Err(_), Some((FileKind::Data, pages))) = (&result, &touched) {
-            self.mark_damaged(replica, pages.clone());
+            self.model.mark_damaged(&self.replicas, replica, pages.clone());
         }
         if result.is_err() {
-            in_area.into_iter().for_each(|block| self.mark_damaged(replica, block..block + 1));
+            in_area.into_iter().for_each(|block| self.model.mark_damaged(&self.replicas, replica, block..block + 1));
         }
-        self.disk_changed(replica, changed);
+        self.replicas.disk_changed(&mut self.env, &mut self.model, replica, changed);
         if syncs {
-            self.note_dirty_bitmap(replica);
-            self.note_corruption(replica);
-            self.check_allocated(replica);
-            self.check_old_contents(replica);
+            self.model.note_dirty_bitmap(&mut self.replicas, replica);
+            self.model.note_corruption(&self.env, &mut self.counters, &mut self.replicas, &self.gateways, replica);
+            self.model.check_allocated(&mut self.env, &mut self.replicas, replica);
+            self.model.check_old_contents(&mut self.env, &self.replicas, replica);
         }
         self.replica_step(replica, Input::DiskDone { op, result });
     }
 
     pub(crate) fn replica_step(&mut self, replica: usize, input: Input) {
-        let now = self.clock(Party::Node(self.replicas[replica].node));
+        let now = self.env.clock(Party::Node(self.replicas[replica].node));
         let r = &mut self.replicas.all[replica];
         let Some(core) = &mut r.core else { return };
         if let Input::Request { request, .. } = &input
@@ -402,12 +457,12 @@ impl World {
         }
         // The real driver plugs a core for each batch of inputs.
         let may_plug = r.disk.format.has_log() && !matches!(input, Input::Unplug);
-        let (plugged, boot) = (may_plug && self.rng.chance(200) && core.plug(), r.boot);
+        let (plugged, boot) = (may_plug && self.env.rng.chance(200) && core.plug(), r.boot);
         let mut out = std::mem::take(&mut self.replicas.outputs);
         core.step(now, input, &mut out);
         if plugged {
-            let micros = self.rng.below(200);
-            self.after(micros, Event::DiskEnds { replica, boot, op: UNPLUG.0 });
+            let micros = self.env.rng.below(200);
+            self.env.after(micros, Event::DiskEnds { replica, boot, op: UNPLUG.0 });
         }
         self.replica_outputs(replica, out);
     }
@@ -417,7 +472,7 @@ impl World {
         for output in out.drain(..) {
             match output {
                 Output::Reply { conn, channel, tag, attach, reply } => {
-                    self.log(|| {
+                    self.env.log(|| {
                         format!("  replica {replica} -> conn {} {attach} #{tag} {}", conn.0, show_reply(&reply))
                     });
                     match &reply {
@@ -425,63 +480,66 @@ impl World {
                             if *kind != Kind::Grow && !self.replicas[replica].disk.was_full =>
                         {
                             let what = format!("replica {replica} has no space, although its pool has never been full");
-                            self.fail(Checker::Refused, what);
+                            self.env.fail(Checker::Refused, what);
                         }
                         Reply::Failed { code: Code::WriteFailed | Code::NoSpace, .. } => {
-                            self.replicas[replica].observed.refused_at = self.time.moment();
+                            self.replicas[replica].observed.on_refused(self.env.moment());
                         }
                         Reply::Failed { .. } => {}
                         // A snapshot reader has no attach (S8).
                         _ if attach == AttachId::default() => {}
-                        _ => self.check_fenced(replica, attach),
+                        _ => check_fenced(&mut self.env, &mut self.replicas, replica, attach),
                     }
                     if let Reply::Attached(_) = &reply {
-                        self.check_drained(replica, attach);
-                        self.check_epoch_stored(replica, attach);
+                        check_drained(&mut self.env, &self.replicas, replica, attach);
+                        check_epoch_stored(&mut self.env, &self.replicas, replica, attach);
                     }
                     self.answer_frame(conn.0, channel, tag, attach, &reply);
                 }
-                Output::Disk { op, io } => self.begin_disk(replica, op, io),
-                Output::Grow { blocks, .. } => self.begin_growth(replica, blocks),
+                Output::Disk { op, io } => {
+                    self.replicas.begin_disk(&mut self.env, &mut self.nodes, &mut self.model, replica, op, io)
+                }
+                Output::Grow { blocks, .. } => self.replicas.begin_growth(&mut self.env, &self.nodes, replica, blocks),
                 Output::SendCopy { to, token, request } => self.begin_copy(replica, &to, token, request),
                 Output::CloseConnection { conn, reason } => {
-                    self.fail(Checker::Bounds, format!("R11: node {node} closes connection {}: {reason}", conn.0));
+                    self.env.fail(Checker::Bounds, format!("R11: node {node} closes connection {}: {reason}", conn.0));
                 }
                 Output::Opened(report) => {
                     self.replicas[replica].is_open = true;
-                    self.log(|| format!("replica {replica} open: {report:?}"));
-                    self.note_dirty_bitmap(replica);
-                    self.history_opened(replica, report.lost_history);
-                    self.replica_opened(replica);
-                    let process = self.nodes[node].process;
-                    self.after(MS, Event::Agent { node, process });
+                    self.env.log(|| format!("replica {replica} open: {report:?}"));
+                    self.model.note_dirty_bitmap(&mut self.replicas, replica);
+                    self.model.history_opened(&mut self.env, &mut self.replicas, replica, report.lost_history);
+                    self.model.replica_opened(&self.replicas, replica);
+                    self.wake_agent(node);
                 }
                 Output::OpenFailed(error) => {
-                    self.log(|| format!("replica {replica} can't be opened: {error}"));
-                    self.end_core(replica);
-                    self.replicas[replica].retry_at = self.time.now() + REOPEN;
+                    self.env.log(|| format!("replica {replica} can't be opened: {error}"));
+                    self.replicas.end_core(&mut self.env, &mut self.model, replica);
+                    self.replicas[replica].retry_at = self.env.now() + REOPEN;
                     if matches!(error, OpenError::Disk { .. }) {
-                        self.end_cache_generation(replica);
+                        self.replicas.end_cache_generation(&mut self.env, &self.gateways, &mut self.model, replica);
                     }
                     match self.replicas[replica].unmade {
                         Some(create) if is_unmade(&error) => return self.make_files(replica, create),
                         _ if is_unmade(&error) || matches!(error, OpenError::Disk { .. }) => {}
-                        _ => self.fail(Checker::Files, format!("replica {replica} can't be opened: {error}")),
+                        _ => self.env.fail(Checker::Files, format!("replica {replica} can't be opened: {error}")),
                     }
                     return;
                 }
                 Output::Faulted(reason) => {
-                    self.log(|| format!("replica {replica} faulted: {reason}"));
+                    self.env.log(|| format!("replica {replica} faulted: {reason}"));
                     self.replicas[replica].is_faulted = true;
                     let boot = self.replicas[replica].boot;
-                    self.end_cache_generation(replica);
-                    self.after(REOPEN, Event::ReplicaOpens { replica, boot });
+                    self.replicas.end_cache_generation(&mut self.env, &self.gateways, &mut self.model, replica);
+                    self.env.after(REOPEN, Event::ReplicaOpens { replica, boot });
                 }
-                Output::EraOver => self.end_cache_generation(replica),
+                Output::EraOver => {
+                    self.replicas.end_cache_generation(&mut self.env, &self.gateways, &mut self.model, replica)
+                }
                 Output::Notice(notice) => {
-                    self.log(|| format!("  replica {replica} {notice:?}"));
+                    self.env.log(|| format!("  replica {replica} {notice:?}"));
                     if let Notice::ReadFailed { block } = notice {
-                        self.unreadable(replica, block.0);
+                        self.model.unreadable(&self.replicas, &self.gateways, replica, block.0);
                     }
                 }
             }
@@ -492,26 +550,6 @@ impl World {
     }
 
     pub(crate) fn answer_frame(&mut self, conn: u64, channel: u32, tag: u64, attach: AttachId, reply: &Reply) {
-        let encoded = reply.encode(channel, attach, tag);
-        self.fold(&encoded.head);
-        self.send(conn, Direction::Reverse, Packet::Frame(encoded.head, encoded.payload));
-    }
-
-    fn begin_disk(&mut self, replica: usize, op: OpId, io: DiskIo) {
-        self.check_not_growing(replica);
-        self.log(|| format!("  replica {replica} disk {} {}", op.0, show_io(&io)));
-        self.check_dirty_before_version(replica, &io);
-        let r = &mut self.replicas[replica];
-        let faults = &mut self.nodes[r.node].faults;
-        let (micros, changed) = r.disk.begin(op, io, faults, &mut self.rng);
-        let boot = r.boot;
-        self.disk_changed(replica, changed);
-        self.after(micros, Event::DiskEnds { replica, boot, op: op.0 });
-    }
-
-    fn disk_changed(&mut self, replica: usize, changed: Changed) {
-        if let Some((file, pages)) = changed {
-            self.check_dirty_before_data(replica, file, pages);
-        }
+        self.send_frame(conn, Direction::Reverse, reply.encode(channel, attach, tag));
     }
 }

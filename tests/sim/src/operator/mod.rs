@@ -1,8 +1,11 @@
 //! The simulated operator creates, exports, deletes, recreates and recovers the volume. It reads the committed state
 //! directly, but changes it only through ordinary requests.
+//!
+//! `healing` moves replicas, `membership` changes the members, and `resize` grows the volume.
 
-pub(crate) mod healing;
-pub(crate) mod membership;
+mod healing;
+mod membership;
+mod resize;
 
 use node::control::core::{Reply, Request};
 use node::metadata::Command;
@@ -11,10 +14,17 @@ use proto::cluster::{
     VolumeState,
 };
 
-use crate::control::rpc::{Contact, OPERATOR_TICK, Purpose};
+use self::healing::Moves;
+use self::membership::Churn;
+use crate::control::{Contact, OPERATOR_TICK, Purpose};
+use crate::counters::Counters;
+use crate::env::Env;
 use crate::event::Event;
 use crate::gateway::Gateway;
+use crate::model::Model;
 use crate::net::Party;
+use crate::setup::Setup;
+use crate::snapshots::Snapshots;
 use crate::world::{SECOND, World};
 
 /// Delay before retrying a refused command.
@@ -24,9 +34,9 @@ const AGAIN: u64 = SECOND;
 const CLOSER_EVERY: u64 = 10 * SECOND;
 
 /// The operator's goals and pending commands.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct Operator {
-    pub(crate) contact: Contact,
+    contact: Contact,
     asking: bool,
     wanted: Option<usize>,
     /// The volume should be deleted, and another created with the same name on the same space.
@@ -34,44 +44,128 @@ pub struct Operator {
     deleting: bool,
     open_since: Option<u64>,
     recover: bool,
-    pub(crate) resize_at: u64,
+    resize_at: u64,
     not_before: u64,
+    moves: Moves,
+    churn: Churn,
 }
 
 impl Operator {
     /// The gateway that is to serve the volume.
-    pub fn wanted(&self) -> Option<usize> {
+    pub(crate) fn wanted(&self) -> Option<usize> {
         self.wanted
     }
 
     /// Accepts a take-over instead of moving the volume back.
-    pub fn accept_owner(&mut self, gateway: usize) {
+    pub(crate) fn accept_owner(&mut self, gateway: usize) {
         self.wanted = Some(gateway);
     }
 
     /// Orders `recover-volume --force`.
-    pub fn force_recovery(&mut self) {
+    pub(crate) fn force_recovery(&mut self) {
         self.recover = true;
+    }
+
+    pub(crate) fn contact_mut(&mut self) -> &mut Contact {
+        &mut self.contact
+    }
+
+    /// Whether the node has been removed from the cluster.
+    pub(crate) fn has_removed(&self, node: usize) -> bool {
+        self.churn.is_removed(node)
+    }
+
+    /// The goals and the pending commands, for a run that did not finish.
+    pub(crate) fn describe(&self) -> String {
+        let Self { contact, asking, wanted, recreate, deleting, open_since, recover, not_before, .. } = self;
+        format!(
+            "wanted {wanted:?}, recreate {recreate}, recover {recover}, asking {asking}, deleting {deleting}, \
+             open since {open_since:?}, not before {not_before}, {contact:?}"
+        )
+    }
+
+    /// The gateway that should open the volume only to close it. If a gateway dies with a session open, raft still
+    /// shows the session, and the volume cannot be deleted.
+    fn closer(&mut self, env: &Env, setup: &Setup, open: bool) -> Option<usize> {
+        if !open {
+            self.open_since = None;
+            return None;
+        }
+        let since = *self.open_since.get_or_insert(env.now());
+        let turn = (env.now() - since) / CLOSER_EVERY;
+        (turn % 2 == 1).then_some((turn / 2) as usize % setup.gateways)
+    }
+
+    pub(crate) fn on_answer(
+        &mut self,
+        env: &Env,
+        counters: &mut Counters,
+        snapshots: &mut Snapshots,
+        answer: Result<Reply, Refusal>,
+    ) {
+        self.asking = false;
+        if snapshots.take_answer(answer.as_ref().err()) {
+            return;
+        }
+        match answer {
+            Ok(_) if self.deleting => {
+                (self.deleting, self.recreate) = (false, false);
+                counters.recreated += 1;
+            }
+            Ok(_) => {}
+            // Retry later: the volume is still open, its space is not free yet, or the gateway has not registered.
+            Err(_) => {
+                self.deleting = false;
+                self.not_before = env.now() + AGAIN;
+            }
+        }
+    }
+
+    /// Exports the volume on this gateway.
+    pub(crate) fn want_on(&mut self, gateways: &mut [Gateway], gateway: usize, take_over: bool) {
+        self.wanted = Some(gateway);
+        for (i, g) in gateways.iter_mut().enumerate() {
+            g.set_take_over(take_over && i == gateway);
+        }
+    }
+}
+
+pub(crate) fn volume_spec(setup: &Setup, model: &Model) -> VolumeSpec {
+    let is_taken =
+        model.committed().volumes.values().any(|v| v.name == "tank" && model.committed().aside.contains(&v.id));
+    let protocol = if setup.nvme { Protocol::Nvme } else { Protocol::Iscsi };
+    VolumeSpec {
+        name: if is_taken { format!("tank-{}", model.volumes().len()) } else { "tank".into() },
+        size: setup.blocks * 4096,
+        replicas: setup.replicas as u32,
+        stripes: setup.stripes as u32,
+        chunk_size: (setup.chunk_blocks * 4096) as u32,
+        min_in_sync: setup.min_in_sync as u32,
+        write_cache: setup.write_cache,
+        export: None,
+        options: VolumeOptions { protocol, ..Default::default() },
     }
 }
 
 impl World {
     pub(crate) fn operator(&mut self) {
-        self.after(OPERATOR_TICK, Event::Operator);
-        if self.operator.asking || self.time.now() < self.operator.not_before {
+        self.env.after(OPERATOR_TICK, Event::Operator);
+        if self.operator.asking || self.env.now() < self.operator.not_before {
             return;
         }
         if let Some(request) = self.member_change().or_else(|| self.replica_move()) {
             return self.order(request);
         }
-        let since = self.committed.applied;
-        let Some(volume) = self.committed.living().cloned() else {
-            if self.committed.pools < self.setup.required_nodes() || self.committed.gateways < self.gateways.len() {
+        let since = self.model.committed().applied;
+        let Some(volume) = self.model.committed().living().cloned() else {
+            if self.model.committed().pools < self.setup.required_nodes()
+                || self.model.committed().gateways < self.gateways.len()
+            {
                 return;
             }
             self.operator.deleting = false;
-            let request = self.new_request(since);
-            return self.order(Request::Create(request, self.spec()));
+            let request = self.env.new_request(since);
+            return self.order(Request::Create(request, volume_spec(&self.setup, &self.model)));
         };
         if volume.state != VolumeState::Ready {
             return;
@@ -83,7 +177,7 @@ impl World {
         let open = matches!(volume.session.state, SessionState::Open { .. }) && !volume.is_in_maintenance();
         let wanted = match self.operator.recreate || self.snapshots.wants_rollback() {
             false => self.operator.wanted,
-            true => self.closer(open),
+            true => self.operator.closer(&self.env, &self.setup, open),
         };
         let wanted = wanted.map(Gateway::name);
         let needs_partner = self.setup.pair && volume.partner().is_none() && !self.snapshots.wants_rollback();
@@ -95,82 +189,25 @@ impl World {
             }
             self.operator.deleting = true;
             if volume.snapshots.catalogue > 0 {
-                let request = self.new_request(since);
+                let request = self.env.new_request(since);
                 return self.order(Request::Snapshot(request, SnapshotRequest::DeleteVolume { volume: id }));
             }
             Command::DeleteVolume { volume: id }
         } else if std::mem::take(&mut self.operator.recover) {
-            Command::RecoverVolume { volume: id, unix_ms: self.time.now() / 1000 }
+            Command::RecoverVolume { volume: id, unix_ms: self.env.now() / 1000 }
         } else if let Some(owner) = self.operator.wanted.filter(|_| needs_partner) {
             let failover = FailoverChange { partner: Some(Gateway::name(1 - owner)), ..Default::default() };
             Command::ChangeOptions { volume: id, change: Box::new(OptionsChange { failover, ..Default::default() }) }
         } else {
             return self.snapshot_order(&volume, open).into_iter().for_each(|request| self.order(request));
         };
-        let request = self.new_request(since);
+        let request = self.env.new_request(since);
         self.order(Request::Lead(request, command));
-    }
-
-    /// The gateway that should open the volume only to close it. If a gateway dies with a session open, raft still
-    /// shows the session, and the volume cannot be deleted.
-    fn closer(&mut self, open: bool) -> Option<usize> {
-        if !open {
-            self.operator.open_since = None;
-            return None;
-        }
-        let since = *self.operator.open_since.get_or_insert(self.time.now());
-        let turn = (self.time.now() - since) / CLOSER_EVERY;
-        (turn % 2 == 1).then_some((turn / 2) as usize % self.gateways.len())
-    }
-
-    pub(crate) fn spec(&self) -> VolumeSpec {
-        let setup = &self.setup;
-        let is_taken =
-            self.committed.volumes.values().any(|v| v.name == "tank" && self.committed.aside.contains(&v.id));
-        let protocol = if setup.nvme { Protocol::Nvme } else { Protocol::Iscsi };
-        VolumeSpec {
-            name: if is_taken { format!("tank-{}", self.volumes.len()) } else { "tank".into() },
-            size: setup.blocks * 4096,
-            replicas: setup.replicas as u32,
-            stripes: setup.stripes as u32,
-            chunk_size: (setup.chunk_blocks * 4096) as u32,
-            min_in_sync: setup.min_in_sync as u32,
-            write_cache: setup.write_cache,
-            export: None,
-            options: VolumeOptions { protocol, ..Default::default() },
-        }
     }
 
     fn order(&mut self, request: Request) {
         self.operator.asking = true;
         self.call(Party::Operator, Purpose::Operator, request);
-    }
-
-    pub(crate) fn operator_answered(&mut self, answer: Result<Reply, Refusal>) {
-        self.operator.asking = false;
-        if self.snapshots.take_answer(answer.as_ref().err()) {
-            return;
-        }
-        match answer {
-            Ok(_) if self.operator.deleting => {
-                (self.operator.deleting, self.operator.recreate) = (false, false);
-                self.counters.recreated += 1;
-            }
-            Ok(_) => {}
-            // Retry later: the volume is still open, its space is not free yet, or the gateway has not registered.
-            Err(_) => {
-                self.operator.deleting = false;
-                self.operator.not_before = self.time.now() + AGAIN;
-            }
-        }
-    }
-
-    /// Exports the volume on this gateway.
-    pub fn want_on(&mut self, gateway: usize, take_over: bool) {
-        self.operator.wanted = Some(gateway);
-        for (i, g) in self.gateways.iter_mut().enumerate() {
-            g.take_over = take_over && i == gateway;
-        }
     }
 
     /// Unexports the volume.
@@ -186,6 +223,6 @@ impl World {
     pub fn is_recreated(&self) -> bool {
         !self.operator.recreate
             && !self.snapshots.is_branching()
-            && self.committed.living().is_some_and(|v| v.state == VolumeState::Ready)
+            && self.model.committed().living().is_some_and(|v| v.state == VolumeState::Ready)
     }
 }

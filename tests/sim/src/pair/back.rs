@@ -57,18 +57,18 @@ pub(super) struct Back {
 impl Back {
     /// Makes `back` belong to the gateway's current volume session, if it has one.
     pub(super) fn follow_session(back: &mut Option<Self>, world: &mut World, gateway: usize, volume: VolumeId) {
-        let opened_at = world.clock(Party::Gateway(gateway));
-        let is_killed = !world.gateways[gateway].alive;
-        let info = world.committed.volumes.get(&volume);
+        let opened_at = world.env.clock(Party::Gateway(gateway));
+        let is_killed = !world.gateways[gateway].is_alive();
+        let info = world.model.committed().volumes.get(&volume);
         let session = world.gateways[gateway].session_mut(volume);
         if let Some(old) =
             back.take_if(|back| session.as_ref().is_none_or(|session| session.epoch != back.device.epoch))
         {
             old.links.values().filter(|_| is_killed).for_each(|link| link.socket.reset());
         }
-        let Some(session) = session.filter(|session| back.is_none() && !session.closing) else { return };
+        let Some(session) = session.filter(|session| back.is_none() && !session.is_closing()) else { return };
         let Some(info) = info.map(device_info) else { return };
-        session.held_open = true;
+        session.hold_open(true);
         let mut arbiter = Arbiter::new(session.scsi.clone());
         arbiter.step(opened_at, Input::Ports(vec![(1, gateway == 0), (2, gateway == 1)]), &mut Vec::new());
         *back = Some(Self {
@@ -91,7 +91,7 @@ impl Back {
     }
 
     fn now(&self, world: &World) -> u64 {
-        world.clock(Party::Gateway(self.gateway))
+        world.env.clock(Party::Gateway(self.gateway))
     }
 
     pub(super) fn accept(&mut self, world: &World, from: usize, socket: Socket<Reply, Request>) {
@@ -116,8 +116,8 @@ impl Back {
     pub(super) fn step(&mut self, world: &mut World, hosts: &MultipathHosts, has_controllers: bool) {
         let now = self.now(world);
         let Some(session) = world.gateways[self.gateway].session_mut(self.volume) else { return };
-        let leased = now < session.lease_until.max(self.opened_at + LEASE_MS);
-        let wants_close = session.wants_close;
+        let leased = now < session.lease_until().max(self.opened_at + LEASE_MS);
+        let wants_close = session.wants_close();
         let mut inputs = VecDeque::new();
         for (id, outcome) in self.device.take_outcomes(world) {
             inputs.push_back(Input::Completed { id, outcome });
@@ -146,7 +146,7 @@ impl Back {
         let is_drained = self.halves.is_empty() && !has_controllers;
         if self.closing_since.is_some_and(|since| is_drained || now >= since + DRAIN_MS) {
             (0..2).for_each(|from| self.end_link(from));
-            world.gateways[self.gateway].session_mut(self.volume).into_iter().for_each(|it| it.held_open = false);
+            world.gateways[self.gateway].session_mut(self.volume).into_iter().for_each(|it| it.hold_open(false));
             world.close_if_drained(self.gateway, self.volume);
         }
     }
@@ -183,7 +183,7 @@ impl Back {
             }
             Request::Open { nexus: number, initiator, resumed } => {
                 if !self.seen.insert((from, number)) {
-                    world.fail(Checker::Forwarded, format!("a session of gateway {from} outlives its link"));
+                    world.env.fail(Checker::Forwarded, format!("a session of gateway {from} outlives its link"));
                 }
                 let state = DeviceState { power_on: 0, own_lost: 0, capacity: 0, gone: false };
                 let mut nexus = Nexus::new(state, Default::default());

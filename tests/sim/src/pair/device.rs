@@ -13,7 +13,7 @@ use proto::limits::BLOCK_SIZE;
 
 use super::UNIT;
 use super::initiator::MultipathHosts;
-use crate::control::rpc::Purpose;
+use crate::control::Purpose;
 use crate::net::Party;
 use crate::world::World;
 
@@ -34,16 +34,14 @@ impl Device {
     pub(super) fn submit(&mut self, world: &mut World, hosts: &MultipathHosts, id: u64, request: BlockRequest) {
         // Only the replicas stop an older session's writes, so those show in what the hosts read.
         if let BlockRequest::Write { offset, data, .. } = &request
-            && world.committed.volumes.get(&self.volume).is_some_and(|known| known.session.epoch == self.epoch)
+            && world.model.committed().volumes.get(&self.volume).is_some_and(|known| known.session.epoch == self.epoch)
         {
             hosts.check_write(world, (offset / BLOCK_SIZE) as usize, data);
         }
-        let Some(session) = world.gateways[self.gateway].session_mut(self.volume).filter(|it| !it.closing) else {
+        let Some(session) = world.gateways[self.gateway].session_mut(self.volume).filter(|it| !it.is_closing()) else {
             return;
         };
-        let number = session.next_op;
-        session.next_op += 1;
-        session.ops.insert(number, UNIT);
+        let number = session.begin_request(UNIT);
         self.requests.insert(number, id);
         world.session_step(self.gateway, self.volume, SessionInput::Submit { id: number, request });
     }
@@ -58,11 +56,10 @@ impl Device {
     pub(super) fn take_outcomes(&mut self, world: &mut World) -> Vec<(u64, BlockOutcome)> {
         let mut outcomes = Vec::new();
         let Some(session) = world.gateways[self.gateway].session_mut(self.volume) else { return outcomes };
-        for (number, ended) in std::mem::take(&mut session.unit_results) {
-            match (self.requests.remove(&number), ended) {
-                (Some(id), Ended::Block(outcome)) => outcomes.push((id, outcome)),
-                // The other protocol's arbiter has made this request.
-                (_, ended) => session.unit_results.push((number, ended)),
+        // The other protocol's arbiter takes the remaining results.
+        for (number, ended) in session.take_unit_results(|number| self.requests.contains_key(&number)) {
+            if let (Some(id), Ended::Block(outcome)) = (self.requests.remove(&number), ended) {
+                outcomes.push((id, outcome));
             }
         }
         outcomes
@@ -71,7 +68,7 @@ impl Device {
     pub(super) fn store(&mut self, world: &mut World, record: UnitRecord) {
         let (volume, epoch) = (self.volume, self.epoch);
         self.storing = Some(record.clone());
-        let request = world.new_request(world.gateways[self.gateway].contact.revision);
+        let request = world.env.new_request(world.gateways[self.gateway].revision());
         let command = Command::Reservations(ReservationsCommand::Store { volume, epoch, record });
         world.call(Party::Gateway(self.gateway), Purpose::Operator, ControlRequest::Lead(request, command));
     }
@@ -79,7 +76,7 @@ impl Device {
     /// Returns true once, when raft has committed the record that [`Self::store`] proposed.
     pub(super) fn take_stored(&mut self, world: &World) -> bool {
         let is_stored = |record: &mut UnitRecord| {
-            let volume = world.committed.volumes.get(&self.volume);
+            let volume = world.model.committed().volumes.get(&self.volume);
             volume.is_some_and(|volume| volume.session.epoch == self.epoch && volume.options.scsi.record == *record)
         };
         self.storing.take_if(is_stored).is_some()

@@ -41,7 +41,7 @@ impl Pair {
 
     /// Cuts a gateway off from the raft members and from the other gateway.
     pub(super) fn isolate(&mut self, world: &mut World, gateway: usize, micros: u64) {
-        let members: Vec<Party> = (0..world.members.len()).map(|member| world.member_party(member)).collect();
+        let members: Vec<Party> = (0..world.control.member_count()).map(|member| world.member_party(member)).collect();
         for party in members.into_iter().chain([Party::Gateway(1 - gateway)]) {
             self.cut(world, Party::Gateway(gateway), party, micros);
             self.cut(world, party, Party::Gateway(gateway), micros);
@@ -58,7 +58,7 @@ impl Pair {
         let now = world.now();
         for (_, from, to) in self.cuts.extract_if(.., |(until, ..)| *until <= now) {
             world.net.heal(from, to);
-            world.resume_delivery();
+            world.net.resume_delivery(&mut world.env);
         }
         self.freezes.extract_if(.., |(until, _)| *until <= now).for_each(|(_, party)| world.thaw(party));
     }
@@ -68,11 +68,11 @@ impl Pair {
         if world.setup.pair_faults.is_empty() || world.injector.needs_all_replicas() {
             return;
         }
-        let fault = world.rng.pick(&world.setup.pair_faults);
-        let longest = world.rng.pick(&[SECOND, 5 * SECOND, 30 * SECOND]);
-        let (micros, gateway) = (world.rng.between(longest / 5, longest), world.rng.below(2) as usize);
+        let fault = world.env.rng.pick(&world.setup.pair_faults);
+        let longest = world.env.rng.pick(&[SECOND, 5 * SECOND, 30 * SECOND]);
+        let (micros, gateway) = (world.env.rng.between(longest / 5, longest), world.env.rng.below(2) as usize);
         let (this, other) = (Party::Gateway(gateway), Party::Gateway(1 - gateway));
-        world.log(|| format!("fault: {}, gateway {gateway}, for {} ms", fault.name(), micros / MS));
+        world.env.log(|| format!("fault: {}, gateway {gateway}, for {} ms", fault.name(), micros / MS));
         world.counters.fault(fault.name());
         match fault {
             PairFault::CutLink => self.cut_link(world, micros),

@@ -15,7 +15,7 @@ use super::initiator::MultipathHosts;
 use super::iscsi::{ToHost, ToTarget};
 use super::{Socket, timeouts};
 use crate::checker::Checker;
-use crate::control::rpc::Purpose;
+use crate::control::Purpose;
 use crate::gateway::Gateway;
 use crate::net::Party;
 use crate::world::{SECOND, World};
@@ -70,21 +70,21 @@ pub(super) struct Front {
 impl Front {
     /// Starts afresh if the process has ended. This runs even while the gateway is frozen.
     pub(super) fn follow_process(&mut self, world: &World, gateway: usize) {
-        let boot = world.gateways[gateway].boot;
+        let boot = world.gateways[gateway].boot();
         if self.boot != boot {
             *self = Self { gateway, boot, next_nexus: u64::from(boot) << 32, ..Self::default() };
         }
-        let is_connected = self.reaches_other(world) && !world.processes.is_frozen(Party::Gateway(gateway));
+        let is_connected = self.reaches_other(world) && !world.env.is_frozen(Party::Gateway(gateway));
         self.connected_since = is_connected.then(|| self.connected_since.unwrap_or(world.now()));
     }
 
     fn reaches_other(&self, world: &World) -> bool {
         let (here, there) = (Party::Gateway(self.gateway), Party::Gateway(1 - self.gateway));
-        !world.net.is_cut(here, there) && !world.net.is_cut(there, here) && !world.processes.is_frozen(there)
+        !world.net.is_cut(here, there) && !world.net.is_cut(there, here) && !world.env.is_frozen(there)
     }
 
     fn now(&self, world: &World) -> u64 {
-        world.clock(Party::Gateway(self.gateway))
+        world.env.clock(Party::Gateway(self.gateway))
     }
 
     fn input(&mut self, world: &World, input: Input) {
@@ -111,7 +111,7 @@ impl Front {
     /// A host logs in, if this gateway is a path.
     pub(super) fn login(&mut self, world: &World, host: usize) -> Option<Socket<ToTarget, ToHost>> {
         let now = self.now(world);
-        if world.processes.is_frozen(Party::Gateway(self.gateway)) || !self.standby.is_path(now) {
+        if world.env.is_frozen(Party::Gateway(self.gateway)) || !self.standby.is_path(now) {
             return None;
         }
         if let Some((&older, _)) = self.sessions.iter().find(|(_, session)| session.host == host) {
@@ -133,7 +133,7 @@ impl Front {
         backs: &mut [Option<Back>; 2],
         hosts: &MultipathHosts,
     ) {
-        let Some(view) = world.gateways[self.gateway].view.clone() else { return };
+        let Some(view) = world.gateways[self.gateway].view().cloned() else { return };
         let Some(volume) = view.volume(volume).filter(|volume| volume.is_served_by(&Gateway::name(self.gateway)))
         else {
             // The gateway closes the front, and later starts a new one.
@@ -210,7 +210,7 @@ impl Front {
         };
         let (socket, theirs) = Socket::pair();
         backs[to].as_mut().expect("it is open").accept(world, this, theirs);
-        world.log(|| format!("gateway {this} links to gateway {to}; owner {:?}", volume.export));
+        world.env.log(|| format!("gateway {this} links to gateway {to}; owner {:?}", volume.export));
         self.input(world, Input::Linked { local: to == this });
         (self.link, self.dial_at) = (Some((socket, to)), now + REDIAL_MS);
     }
@@ -220,7 +220,7 @@ impl Front {
         let answers = |node: &usize| {
             let party = Party::Node(*node);
             let is_cut = world.net.is_cut(this, party) || world.net.is_cut(party, this);
-            !is_cut && !world.nodes[*node].is_down() && !world.processes.is_frozen(party)
+            !is_cut && !world.nodes[*node].is_down() && !world.env.is_frozen(party)
         };
         let holds_replica = |node: &usize| {
             volume.mirrors.iter().flat_map(|mirror| &mirror.replicas).any(|replica| replica.node.0 == *node as u64 + 1)
@@ -234,19 +234,19 @@ impl Front {
         }
         let TakeOver::Replace(replaces) = verdict else { return };
         let is_known_alive = self.connected_since.is_some_and(|since| world.now() >= since + CONTACT_WITHIN);
-        if is_known_alive && world.has_only_copy(owner, volume.id, replaces) {
+        if is_known_alive && world.model.has_only_copy(&world.replicas, &world.gateways, owner, volume.id, replaces) {
             let what = format!("R9: gateway {} takes over from a live owner that has writes to replay", self.gateway);
-            return world.fail(Checker::Replay, what);
+            return world.env.fail(Checker::Replay, what);
         }
         if now < self.take_over_at {
             return;
         }
         self.take_over_at = now + TAKE_OVER_MS;
-        world.log(|| format!("gateway {} asks to replace epoch {replaces}", self.gateway));
+        world.env.log(|| format!("gateway {} asks to replace epoch {replaces}", self.gateway));
         world.counters.take_overs += 1;
         let (gateway, from) = (Gateway::name(self.gateway), Gateway::name(1 - self.gateway));
         let command = Command::Partners(PartnersCommand::TakeOver { volume: volume.id, gateway, from, replaces });
-        let request = world.new_request(world.gateways[self.gateway].contact.revision);
+        let request = world.env.new_request(world.gateways[self.gateway].revision());
         world.call(this, Purpose::Operator, ControlRequest::Lead(request, command));
     }
 }

@@ -154,9 +154,11 @@ impl MultipathHosts {
     pub(super) fn check_write(&self, world: &mut World, block: usize, data: &[u8]) {
         let (number, known) = (number_in(data), self.lanes[block].known);
         if number < known && world.current().losses[0] == self.losses {
-            world.fail(Checker::Ghost, format!("write {number} of block {block} starts after write {known} has ended"));
+            world
+                .env
+                .fail(Checker::Ghost, format!("write {number} of block {block} starts after write {known} has ended"));
         } else if block % HOSTS == VICTIM && self.is_fenced && self.changes.is_multiple_of(2) {
-            world.fail(
+            world.env.fail(
                 Checker::Forwarded,
                 format!("write {number} of block {block} starts although its host is fenced"),
             );
@@ -200,10 +202,10 @@ impl MultipathHosts {
             Report::Answer(answer) => match self.lanes.iter().position(|lane| lane.sent == Some((gateway, answer.tag)))
             {
                 Some(lane) => self.answered(world, lane, &answer),
-                None => world.fail(Checker::Answered, format!("command {} is answered twice", answer.tag)),
+                None => world.env.fail(Checker::Answered, format!("command {} is answered twice", answer.tag)),
             },
             Report::Lost { retry_after, is_closed_by_gateway } => {
-                world.log(|| format!("host {host} loses its path to gateway {gateway}"));
+                world.env.log(|| format!("host {host} loses its path to gateway {gateway}"));
                 self.dropped += u64::from(is_closed_by_gateway);
                 for lane in 0..self.lanes.len() {
                     if self.host_of(lane) == host && self.lanes[lane].sent.take_if(|sent| sent.0 == gateway).is_some() {
@@ -224,7 +226,7 @@ impl MultipathHosts {
             }
             let may_write =
                 !self.is_finishing && !lane.is_inherited && (index % HOSTS != COMPARER || lane.expected.is_some());
-            if !may_write || self.only_reads || self.prefer.is_none() && !world.rng.chance(650) {
+            if !may_write || self.only_reads || self.prefer.is_none() && !world.env.rng.chance(650) {
                 return Some(Job::Read);
             }
             (lane.issued, lane.compared) = (lane.issued + 1, lane.expected.take().unwrap_or_default());
@@ -252,7 +254,7 @@ impl MultipathHosts {
     fn send(&mut self, world: &mut World, index: usize) {
         let (host, lane) = (self.host_of(index), &mut self.lanes[index]);
         let Some(job) = lane.job else { return };
-        let first = self.prefer.unwrap_or_else(|| world.rng.below(2) as usize);
+        let first = self.prefer.unwrap_or_else(|| world.env.rng.below(2) as usize);
         let choices = match job {
             // A SCSI registration belongs to one path, and an NVMe registration to the host.
             Job::Reserve { path: Some(path), .. } if !world.setup.nvme => [path; 2],
@@ -274,7 +276,7 @@ impl MultipathHosts {
         };
         self.next_tag += 1;
         let tag = self.next_tag;
-        world.log(|| format!("host {host} -> gateway {gateway}: #{tag} {job:?} {} in lane {index}", lane.issued));
+        world.env.log(|| format!("host {host} -> gateway {gateway}: #{tag} {job:?} {} in lane {index}", lane.issued));
         self.paths[host][gateway].send(world.now(), tag, command);
         (lane.sent, lane.changes, lane.spans_loss) = (Some((gateway, tag)), self.changes, false);
     }
@@ -283,8 +285,8 @@ impl MultipathHosts {
         let lane = &mut self.lanes[index];
         let (job, sent) = (lane.job.expect("it was sent"), lane.sent.take());
         let Answer { status, code, .. } = *answer;
-        world.log(|| format!("lane {index}: {sent:?} has status {status:?} {code:x?}"));
-        world.fold(&(index, code.0, code.1));
+        world.env.log(|| format!("lane {index}: {sent:?} has status {status:?} {code:x?}"));
+        world.env.fold(&(index, code.0, code.1));
         if status == Status::Retry {
             return;
         }
@@ -292,9 +294,10 @@ impl MultipathHosts {
         let is_settled = lane.changes == self.changes && self.changes.is_multiple_of(2);
         let is_fenced = if index % HOSTS == VICTIM { is_settled.then_some(self.is_fenced) } else { Some(false) };
         let is_checked = !world.history().is_given_up(index as u64);
-        let is_damaged = world.current().suspect[index] || world.may_inherit_damage(world.current().id, index as u64);
+        let is_damaged = world.current().suspect[index]
+            || world.model.may_inherit_damage(&world.replicas, world.current().id, index as u64);
         // A close fails the writes that wait for `min_in_sync`.
-        let may_fail = !world.injector.is_lossless() || world.setup.min_in_sync > 1;
+        let may_fail = !world.model.is_lossless() || world.setup.min_in_sync > 1;
         let preempts = matches!(job, Job::Reserve { action: ReserveAction::PreemptAndAbort, .. });
         match (job, status) {
             (Job::Read, Status::Good) => {
@@ -305,7 +308,7 @@ impl MultipathHosts {
                 if is_checked && (answer.data != sector(index, number) || !(lane.known..=lane.issued).contains(&number))
                 {
                     let what = format!("block {index} holds write {number} after write {} has ended", lane.known);
-                    return world.fail(Checker::Ghost, what);
+                    return world.env.fail(Checker::Ghost, what);
                 }
                 if is_checked && !lane.spans_loss {
                     (lane.known, lane.expected) = (number, Some(number));
@@ -336,7 +339,7 @@ impl MultipathHosts {
             }
             _ => {
                 let what = format!("{job:?} in lane {index} ends with status {status:?} {code:x?}");
-                return world.fail(Checker::Forwarded, format!("{what}; fenced: {is_fenced:?}"));
+                return world.env.fail(Checker::Forwarded, format!("{what}; fenced: {is_fenced:?}"));
             }
         }
         world.counters.forwarded += 1;
@@ -344,6 +347,6 @@ impl MultipathHosts {
             Job::Reserve { .. } if self.script.is_empty() => 10 * SECOND,
             _ => 400 * MS,
         };
-        (lane.job, lane.in_doubt, lane.not_before) = (None, false, world.now() + world.rng.below(longest));
+        (lane.job, lane.in_doubt, lane.not_before) = (None, false, world.now() + world.env.rng.below(longest));
     }
 }

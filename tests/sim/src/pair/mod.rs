@@ -126,14 +126,14 @@ impl Pair {
             (MultipathHosts::new(world.setup.nvme), Default::default(), [None, None]);
         self.targets = [0, 1].map(Target::new);
         for session in world.gateways.iter_mut().filter_map(|gateway| gateway.session_mut(self.volume)) {
-            session.held_open = false;
+            session.hold_open(false);
         }
     }
 
     fn step(&mut self, world: &mut World) {
         let second = Gateway::name(1);
         world.run_until(STEP, |world| {
-            let export = world.committed.living().and_then(|volume| volume.export.as_ref());
+            let export = world.model.committed().living().and_then(|volume| volume.export.as_ref());
             if let Some(owner) = export.map(|name| usize::from(*name == second)).filter(|owner| *owner != self.owner) {
                 self.owner = owner;
                 world.operator.accept_owner(owner);
@@ -141,7 +141,7 @@ impl Pair {
             false
         });
         self.end_faults(world);
-        let Some((volume, rollbacks)) = world.volumes.get(world.current).map(|it| (it.id, it.past.len())) else {
+        let Some((volume, rollbacks)) = world.model.try_current().map(|it| (it.id, it.past.len())) else {
             return;
         };
         if (volume, rollbacks) != (self.volume, self.rollbacks) {
@@ -157,7 +157,7 @@ impl Pair {
             Back::follow_session(&mut self.backs[gateway], world, gateway, volume);
         }
         let runs =
-            |gateway: &usize| world.gateways[*gateway].alive && !world.processes.is_frozen(Party::Gateway(*gateway));
+            |gateway: &usize| world.gateways[*gateway].is_alive() && !world.env.is_frozen(Party::Gateway(*gateway));
         let running: Vec<usize> = (0..2).filter(runs).collect();
         // The owner goes first, so that what has stalled on an old link arrives before a new link replaces it.
         for &gateway in &running {
@@ -189,7 +189,7 @@ impl Pair {
 
     fn expect(&mut self, world: &mut World, micros: u64, what: &str, done: impl Fn(&Self, &World) -> bool) {
         if !self.run_until(world, micros, done) {
-            world.fail(Checker::Waits, format!("{} ms were not enough until {what}", micros / MS));
+            world.env.fail(Checker::Waits, format!("{} ms were not enough until {what}", micros / MS));
         }
     }
 
@@ -229,7 +229,7 @@ impl Pair {
                 return world.work.reserve_blocks(0);
             }
         }
-        world.fail(Checker::Waits, "the volume is not served after healing".to_owned());
+        world.env.fail(Checker::Waits, "the volume is not served after healing".to_owned());
     }
 }
 
@@ -246,7 +246,7 @@ impl World {
         self.start_faults();
         let is_over = |_: &Pair, world: &World| world.spent() && world.now() >= start + SHORTEST_RUN;
         while self.now() < start + micros && self.failure().is_none() {
-            let pause = self.rng.between(SECOND, 15 * SECOND);
+            let pause = self.env.rng.between(SECOND, 15 * SECOND);
             if pair.run_until(self, pause, is_over) {
                 break;
             }

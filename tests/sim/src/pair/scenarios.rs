@@ -31,7 +31,8 @@ impl World {
     /// Gives the volume a partner, and waits until the hosts have registered.
     pub(super) fn start_pair(&mut self) -> Pair {
         (self.setup.pair, self.setup.reservations) = (true, true);
-        (0..self.members.len()).for_each(|member| self.report_software(member));
+        self.model.expect_multipath_hosts();
+        (0..self.control.member_count()).for_each(|member| self.report_software(member));
         let mut pair = Pair::new(self);
         pair.expect(self, 30 * SECOND, "the hosts register on both paths", |pair, _| pair.hosts.is_registered());
         pair
@@ -67,6 +68,7 @@ impl World {
         if outage != Outage::OwnerDies && self.failure().is_none() {
             if self.counters.power_ons > 0 {
                 return self
+                    .env
                     .fail(Checker::Replay, "R9: acknowledged writes were lost although the owner lived".to_owned());
             }
             self.read(0, pair.owner, FIRST_BLOCK, WRITES as u64);
@@ -112,7 +114,7 @@ impl World {
         resume(&mut pair, self, 5 * SECOND, "writes resume after a swap");
         pair.run_for(self, 2 * SECOND);
         if pair.hosts.dropped > dropped {
-            self.fail(Checker::Quiet, "a swap has dropped a session".to_owned());
+            self.env.fail(Checker::Quiet, "a swap has dropped a session".to_owned());
         }
 
         for micros in [3_500 * MS, 20 * SECOND] {

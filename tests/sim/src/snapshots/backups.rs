@@ -12,10 +12,14 @@ use proto::id::{ClusterId, VolumeId};
 use proto::limits::BLOCK_SIZE;
 use uuid::Uuid;
 
+use super::Snapshots;
 use super::orders::Order;
 use crate::checker::Checker;
+use crate::env::Env;
 use crate::event::Event;
-use crate::model::images::{Content, Image};
+use crate::faults::Injector;
+use crate::model::{Content, Image, Model};
+use crate::operator::volume_spec;
 use crate::rng::Rng;
 use crate::setup::Setup;
 use crate::world::{MS, SECOND, World};
@@ -43,40 +47,31 @@ impl Backups {
     }
 }
 
-impl World {
+impl Snapshots {
     /// Usually a live restore of `snapshot`, if the run has any and every block of the snapshot is known.
-    pub(super) fn maybe_restore(&mut self, snapshot: &SnapshotRef, name: &str) -> Option<SnapshotRequest> {
-        self.setup.snapshots.filter(|it| it.restores && self.snapshots.backups.rng.chance(700))?;
-        self.restore_request(snapshot, name)
+    pub(super) fn maybe_restore(
+        &mut self,
+        setup: &Setup,
+        model: &Model,
+        snapshot: &SnapshotRef,
+        name: &str,
+    ) -> Option<SnapshotRequest> {
+        setup.snapshots.filter(|it| it.restores && self.backups.rng.chance(700))?;
+        restore_request(setup, model, snapshot, name)
     }
 
-    fn restore_request(&self, snapshot: &SnapshotRef, name: &str) -> Option<SnapshotRequest> {
-        let position = self.snapshots.images.named(snapshot)?;
-        let image = &self.snapshots.images.all[position];
-        if image.is_damaged || (0..image.blocks).any(|block| *image.content(block) == Content::Unseen) {
-            return None;
-        }
-        let backup = BackupOrigin {
-            repository: "offsite".into(),
-            cluster: ClusterId::default(),
-            id: Uuid::nil(),
-            position: position as u32,
-            name: snapshot.name.clone(),
-            bytes_per_second: None,
-        };
-        let spec = VolumeSpec { name: name.into(), size: image.blocks * BLOCK_SIZE, ..self.spec() };
-        Some(SnapshotRequest::Restore { backup: Box::new(backup), spec: Box::new(spec) })
-    }
-
-    /// Begins the history of a new live restore.
-    pub(crate) fn note_restore(&mut self, volume: VolumeId, backup: &BackupOrigin) {
-        self.counters.restores += 1;
-        self.note_clone(volume, self.snapshots.images.all[backup.position as usize].as_origin());
-    }
-
-    pub(crate) fn fetch_from_backup(&mut self, gateway: usize, volume: VolumeId, epoch: u64, fetch: Fetch) {
-        let (now, has_faults) = (self.now(), !self.injector.has_healed() && !self.setup.faults.is_empty());
-        let backups = &mut self.snapshots.backups;
+    pub(crate) fn fetch_from_backup(
+        &mut self,
+        env: &mut Env,
+        setup: &Setup,
+        injector: &Injector,
+        gateway: usize,
+        volume: VolumeId,
+        epoch: u64,
+        fetch: Fetch,
+    ) {
+        let (now, has_faults) = (env.now(), !injector.has_healed() && !setup.faults.is_empty());
+        let backups = &mut self.backups;
         let (id, longest) = match fetch {
             // The answer may be on its way.
             Fetch::Cancel { .. } if backups.rng.chance(500) => return,
@@ -92,15 +87,35 @@ impl World {
         }
         let delay = backups.unreachable_until.saturating_sub(now) + backups.rng.between(longest / 10, longest);
         backups.fetches.insert((volume, epoch, id), fetch);
-        self.after(delay, Event::BackupAnswers { gateway, volume, epoch, id });
+        env.after(delay, Event::BackupAnswers { gateway, volume, epoch, id });
     }
+}
 
+fn restore_request(setup: &Setup, model: &Model, snapshot: &SnapshotRef, name: &str) -> Option<SnapshotRequest> {
+    let position = model.images().named(snapshot)?;
+    let image = &model.images().all[position];
+    if image.is_damaged || (0..image.blocks).any(|block| *image.content(block) == Content::Unseen) {
+        return None;
+    }
+    let backup = BackupOrigin {
+        repository: "offsite".into(),
+        cluster: ClusterId::default(),
+        id: Uuid::nil(),
+        position: position as u32,
+        name: snapshot.name.clone(),
+        bytes_per_second: None,
+    };
+    let spec = VolumeSpec { name: name.into(), size: image.blocks * BLOCK_SIZE, ..volume_spec(setup, model) };
+    Some(SnapshotRequest::Restore { backup: Box::new(backup), spec: Box::new(spec) })
+}
+
+impl World {
     pub(crate) fn backup_answers(&mut self, gateway: usize, volume: VolumeId, epoch: u64, id: u64) {
         let Some(fetch) = self.snapshots.backups.fetches.remove(&(volume, epoch, id)) else { return };
         if self.gateways[gateway].session(volume).is_none_or(|session| session.epoch.0 != epoch) {
             return;
         }
-        let image = self.snapshots.images.origin_of(volume).expect("a restore has an image");
+        let image = self.model.images().origin_of(volume).expect("a restore has an image");
         let damaged = self.snapshots.backups.damaged;
         let answer = match &fetch {
             Fetch::Read { offset, len, .. }
@@ -130,7 +145,7 @@ impl World {
             }
             Fetch::Cancel { .. } => unreachable!("it is not kept"),
         };
-        self.log(|| format!("  gateway {gateway} <- backup: {fetch:?}"));
+        self.env.log(|| format!("  gateway {gateway} <- backup: {fetch:?}"));
         self.session_step(gateway, volume, SessionInput::Fetched(answer));
     }
 }
@@ -143,7 +158,7 @@ impl World {
         (0..5).for_each(|part| self.write_blocks(part * 100, 64));
         let origin = self.take_snapshot();
         self.snapshots.backups.background_delay = 3 * SECOND;
-        if let Some(request) = self.restore_request(&origin, "restored") {
+        if let Some(request) = restore_request(&self.setup, &self.model, &origin, "restored") {
             self.give_order(Order::Request(request));
         }
         self.until("the restore is served", |w| w.current().id != origin.volume && w.is_serving());
@@ -151,7 +166,7 @@ impl World {
     }
 
     fn is_restoring(&self) -> bool {
-        self.committed.volumes[&self.current().id].snapshots.restore.is_some()
+        self.model.committed().volumes[&self.current().id].snapshots.restore.is_some()
     }
 
     fn await_restore(&mut self) {

@@ -1,10 +1,12 @@
-//! Damage to snapshot areas and catalogues.
+//! Damage to snapshot areas and catalogues, and previews of what a power cut would leave of them.
 
 use node::replica::DiskIo;
 
-use crate::checker::Checker;
 use crate::disk::PAGE;
 use crate::world::World;
+
+/// The probability of a preview of a power cut, per thousand disk operations.
+const PREVIEWS: u64 = 2;
 
 /// A fault that may cost a replica its history. It is injected under the same conditions as the loss of a disk.
 #[derive(Clone, Copy, Debug)]
@@ -28,7 +30,7 @@ impl World {
         let (page, block) = self.snapshots.rng.pick(&versions);
         area.file.flip(page, PAGE as usize, &mut self.snapshots.rng);
         self.counters.corrupted += 1;
-        self.on_corrupted(replica, block);
+        self.model.on_corrupted(&self.env, &mut self.replicas, &self.gateways, replica, block);
     }
 
     /// Sometimes damages the history of a replica whose node is down. Returns whether it has.
@@ -44,9 +46,9 @@ impl World {
     }
 
     pub(super) fn damage_history(&mut self, replica: usize, fault: HistoryFault) {
-        self.log(|| format!("replica {replica}: {fault:?}"));
+        self.env.log(|| format!("replica {replica}: {fault:?}"));
         self.counters.damaged_histories += 1;
-        let (now, rng, r) = (self.time.moment(), &mut self.snapshots.rng, &mut self.replicas[replica]);
+        let (now, rng, r) = (self.env.moment(), &mut self.snapshots.rng, &mut self.replicas[replica]);
         assert!(r.core.is_none(), "files are damaged under a running process");
         match fault {
             HistoryFault::RemoveArea => r.disk.area.perform(&DiskIo::RemoveArea),
@@ -65,21 +67,26 @@ impl World {
                 (first..first + copies).for_each(|copy| _ = r.disk.catalogue.flip(copy % 2 * half, 64, rng));
             }
         }
-        (r.was_replaced, r.observed.old, r.observed.lost_at) = (true, true, now);
-        r.observed.is_history_damaged = true;
-        self.cache_lost(replica);
+        r.was_replaced = true;
+        r.observed.on_history_damaged(now);
+        self.model.cache_lost(&mut self.replicas, replica);
     }
 
-    /// A replica has opened. If it has survived damage to its history, its dirty bits count again.
-    pub(crate) fn history_opened(&mut self, replica: usize, is_lost: bool) {
-        let r = &mut self.replicas[replica];
-        if is_lost && !r.was_replaced {
-            let what = format!("S12: replica {replica} has lost its history, although nothing has damaged it");
-            return self.fail(Checker::Sealed, what);
-        }
-        if std::mem::take(&mut r.observed.is_history_damaged) && !is_lost {
-            (r.observed.old, r.was_replaced) = (false, false);
-            self.check_snapshots_on(replica);
+    /// Runs `check` on one of the states that a power cut could leave a disk in now. The replica keeps running.
+    pub(super) fn after_power_cut(&mut self, replica: usize, check: impl FnOnce(&mut Self)) {
+        let mut cut = self.replicas[replica].disk.clone();
+        cut.lose_cache(&mut self.snapshots.rng);
+        let running = std::mem::replace(&mut self.replicas[replica].disk, cut);
+        check(self);
+        self.replicas[replica].disk = running;
+    }
+
+    /// Call it before each disk operation completes.
+    pub(crate) fn sometimes_preview_power_cut(&mut self, replica: usize) {
+        if self.replicas[replica].disk.area.bytes() > 0 && self.snapshots.rng.chance(PREVIEWS) {
+            self.after_power_cut(replica, |world| {
+                world.model.check_snapshots_on(&mut world.env, &world.replicas, replica)
+            });
         }
     }
 }

@@ -4,7 +4,7 @@ use proto::cluster::SnapshotRequest;
 
 use super::orders::Order;
 use crate::disk::PAGE;
-use crate::model::medium::Version;
+use crate::model::Version;
 use crate::net::Party;
 use crate::world::{SECOND, World};
 
@@ -50,7 +50,7 @@ impl World {
         self.cut(Party::Gateway(0), Party::Node(2));
         self.start_node(2);
         self.run_for(5 * SECOND);
-        self.check_snapshots_on(replica);
+        self.model.check_snapshots_on(&mut self.env, &self.replicas, replica);
         self.reconnect(Party::Gateway(0), Party::Node(2));
     }
 
@@ -65,7 +65,7 @@ impl World {
         self.until("nothing is dirty", |w| w.is_clean());
         let volume = self.current().id;
         self.give_order(Order::Request(SnapshotRequest::Flatten { volume }));
-        let mut running = self.members_of(volume, 0);
+        let mut running = self.model.members_of(&self.replicas, volume, 0);
         while !running.is_empty() && self.failure().is_none() {
             let is_writing_map = |w: &Self, replica: usize| {
                 let r = &w.replicas[replica];

@@ -8,7 +8,7 @@ use proto::frame::{HEADER_LEN, Kind, PeerRole, Reply};
 use proto::id::{AttachId, NodeId, VolumeId};
 
 use crate::net::{Direction, Packet, Party};
-use crate::node::{decode_header, show_reply};
+use crate::node::{decode_header, dial, show_reply};
 use crate::world::{MS, World};
 
 /// Delay between attempts to connect.
@@ -61,14 +61,13 @@ impl World {
             }
             LinkOutput::Disconnect { volume, node } => {
                 if let Some(Link::Up { conn, .. }) = links.remove(&(owner, volume, node)) {
-                    self.close(conn, Direction::Forward, false);
+                    self.net.close(&mut self.env, conn, Direction::Forward, false);
                 }
             }
             LinkOutput::Send { volume, node, tag, request } => {
                 let Some(&Link::Up { conn, .. }) = links.get(&(owner, volume, node)) else { return };
                 let encoded = request.encode(0, AttachId::default(), tag);
-                self.fold(&encoded.head);
-                self.send(conn, Direction::Forward, Packet::Frame(encoded.head, encoded.payload));
+                self.send_frame(conn, Direction::Forward, encoded);
             }
         }
     }
@@ -87,7 +86,7 @@ impl World {
                 continue;
             }
             let at = node.0 as usize - 1;
-            if self.dial(owner.party(), at).1 {
+            if dial(&mut self.env, &self.net, &self.nodes, owner.party(), at).1 {
                 let conn = self.net.connect(owner.party(), Party::Node(at));
                 self.snapshots.links.0.insert(key, Link::Up { conn, has_handshake: false });
                 self.send_handshake(conn, PeerRole::Gateway, volume);
@@ -110,7 +109,7 @@ impl World {
         let Some((&key, Link::Up { has_handshake, .. })) = found else { return Some(packet) };
         let (owner, volume, node) = key;
         let Packet::Frame(head, payload) = packet else {
-            self.close(conn, Direction::Forward, false);
+            self.net.close(&mut self.env, conn, Direction::Forward, false);
             self.reader_link_down(key);
             return None;
         };
@@ -119,7 +118,7 @@ impl World {
         if !std::mem::replace(has_handshake, true) {
             self.link_input(owner, LinkInput::Up { volume, node });
         } else if header.kind != Kind::Ping {
-            self.log(|| format!("  {owner:?} <- node {} #{} {}", node.0 - 1, header.tag, show_reply(&reply)));
+            self.env.log(|| format!("  {owner:?} <- node {} #{} {}", node.0 - 1, header.tag, show_reply(&reply)));
             self.link_input(owner, LinkInput::Reply { volume, node, tag: header.tag, reply });
         }
         None

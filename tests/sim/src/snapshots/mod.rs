@@ -6,9 +6,9 @@
 //!
 //! | check | where |
 //! |---|---|
-//! | Every replica that serves a snapshot returns the same bytes | `images` has the first bytes seen; `medium` compares the disks with them, and `readers` the replies |
-//! | A snapshot is a state between its request and its completion, and respects the order of writes across mirrors and groups | `images` adds it to the volume's history as one read |
-//! | Where replicas differ in any layer, the region is dirty on one of them | `medium` |
+//! | Every replica that serves a snapshot returns the same bytes | `model::images` has the first bytes seen; `model::medium` compares the disks with them, and `readers` the replies |
+//! | A snapshot is a state between its request and its completion, and respects the order of writes across mirrors and groups | `model::images` adds it to the volume's history as one read |
+//! | Where replicas differ in any layer, the region is dirty on one of them | `model::medium` |
 //! | A changed-block list has every block in which two snapshots differ | `readers` |
 //! | No slot is leaked or owned twice, replicas share the same versions, and the last deletion removes the area | `teardown` |
 //! | A snapshot of one volume delays no request, and deletion works in a full pool | `scenarios`, `teardown` |
@@ -27,7 +27,6 @@ mod scenarios;
 mod teardown;
 
 use node::control::agent::ReplicaAssignment;
-use proto::cluster::{VolumeInfo, VolumeState};
 use proto::id::VolumeId;
 
 use self::backups::Backups;
@@ -35,11 +34,13 @@ pub(crate) use self::links::LinkOwner;
 use self::links::Links;
 use self::orders::Orders;
 use self::readers::Readers;
-use crate::model::images::Images;
-pub(crate) use crate::model::medium::{HistoryCache, Version};
+use crate::env::Env;
+use crate::faults::Injector;
+use crate::model::Model;
+use crate::node::Replicas;
 use crate::rng::Rng;
 use crate::setup::Setup;
-use crate::world::{MS, SECOND, World};
+use crate::world::{MS, SECOND};
 
 /// The operator creates no further volume once the run has had this many.
 const MAX_VOLUMES: usize = 6;
@@ -106,24 +107,24 @@ impl Setup {
 
 /// The state of everything in this module.
 pub struct Snapshots {
-    pub(crate) rng: Rng,
+    rng: Rng,
     orders: Orders,
-    pub(crate) images: Images,
+
     links: Links,
     readers: Readers,
     backups: Backups,
     /// The volume that is set aside but still exported, and its gateway.
-    pub(crate) companion: Option<(VolumeId, usize)>,
+    companion: Option<(VolumeId, usize)>,
     /// The current volume, if the end of the run has found that its origin has lost a block.
     unflattenable: Option<VolumeId>,
 }
 
 impl Snapshots {
-    pub fn new(setup: &Setup) -> Self {
+    pub(crate) fn new(setup: &Setup) -> Self {
         Self {
             rng: Rng::new(setup.seed ^ 0x5aau64 << 32),
             orders: Orders::default(),
-            images: Images::default(),
+
             links: Links::default(),
             readers: Readers::default(),
             backups: Backups::new(setup),
@@ -132,31 +133,37 @@ impl Snapshots {
         }
     }
 
-    pub fn companion(&self) -> Option<VolumeId> {
+    pub(crate) fn companion(&self) -> Option<VolumeId> {
         self.companion.map(|(volume, _)| volume)
     }
 
     /// Unexports the companion.
-    pub fn retire_companion(&mut self) {
+    pub(crate) fn retire_companion(&mut self) {
         self.companion = None;
     }
-}
 
-impl World {
-    /// The volumes that an operator sees and can use.
-    fn visible_volumes(&self) -> impl Iterator<Item = &VolumeInfo> {
-        self.committed.volumes.values().filter(|volume| volume.state == VolumeState::Ready && !volume.snapshots.hidden)
+    /// A newer volume has appeared, and the initiators move to it.
+    pub(crate) fn set_aside(&mut self, setup: &Setup, injector: &Injector, volume: VolumeId) {
+        let gateway = self.rng.below(setup.gateways as u64) as usize;
+        self.companion = (!injector.has_healed()).then_some((volume, gateway));
+    }
+
+    /// Checks the snapshots on one replica, and on another one the next time.
+    pub(crate) fn check_some_replica(&mut self, env: &mut Env, setup: &Setup, replicas: &Replicas, model: &mut Model) {
+        if setup.snapshots.is_some() && !replicas.is_empty() {
+            let replica = self.rng.below(replicas.len() as u64) as usize;
+            model.check_snapshots_on(env, replicas, replica);
+        }
     }
 
     /// Whether initiators are meant to use the volume.
-    pub(crate) fn is_in_use(&self, volume: VolumeId) -> bool {
-        self.volumes.get(self.current).is_some_and(|current| current.id == volume)
-            || self.snapshots.companion() == Some(volume)
+    pub(crate) fn is_in_use(&self, model: &Model, volume: VolumeId) -> bool {
+        model.try_current().is_some_and(|current| current.id == volume) || self.companion() == Some(volume)
     }
+}
 
-    /// The program never creates a replica of layout 3, so a run with snapshots has them only from its start.
-    pub(crate) fn may_have_layout_3(&self, placed: &ReplicaAssignment) -> bool {
-        let is_original = !placed.is_added && self.volumes.first().is_some_and(|first| first.id == placed.volume);
-        self.setup.snapshots.is_none_or(|snapshots| snapshots.layout_3 && is_original)
-    }
+/// The program never creates a replica of layout 3, so a run with snapshots has them only from its start.
+pub(crate) fn may_have_layout_3(setup: &Setup, model: &Model, placed: &ReplicaAssignment) -> bool {
+    let is_original = !placed.is_added && model.volumes().first().is_some_and(|first| first.id == placed.volume);
+    setup.snapshots.is_none_or(|snapshots| snapshots.layout_3 && is_original)
 }

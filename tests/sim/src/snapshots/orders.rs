@@ -11,6 +11,9 @@ use proto::limits::BLOCK_SIZE;
 use super::{MAX_VOLUMES, Snapshots};
 use crate::checker::Checker;
 use crate::gateway::Gateway;
+use crate::model::Model;
+use crate::operator::volume_spec;
+use crate::setup::Setup;
 use crate::world::{SECOND, World};
 
 /// The operator deletes a snapshot instead of taking one while there are this many.
@@ -44,12 +47,12 @@ pub(super) struct Orders {
 
 impl Snapshots {
     /// Whether the current volume must be closed.
-    pub fn wants_rollback(&self) -> bool {
+    pub(crate) fn wants_rollback(&self) -> bool {
         matches!(self.orders.next, Some(Order::Request(SnapshotRequest::Rollback { .. })))
     }
 
     /// Whether the initiators are about to get another volume, or other contents.
-    pub fn is_branching(&self) -> bool {
+    pub(crate) fn is_branching(&self) -> bool {
         self.wants_rollback()
             || matches!(
                 self.orders.next,
@@ -61,7 +64,7 @@ impl Snapshots {
 
     /// Takes the answer to the operator's request, if that was an order from here. Only a rollback of a volume that is
     /// still in use is repeated.
-    pub fn take_answer(&mut self, refusal: Option<&Refusal>) -> bool {
+    pub(crate) fn take_answer(&mut self, refusal: Option<&Refusal>) -> bool {
         if !std::mem::take(&mut self.orders.is_sent) {
             return false;
         }
@@ -79,6 +82,50 @@ impl Snapshots {
     fn any<T: Clone>(&mut self, of: &[T]) -> Option<T> {
         (!of.is_empty()).then(|| of[self.rng.below(of.len() as u64) as usize].clone())
     }
+
+    /// Of the volumes that are set aside, only the companion is exported.
+    fn export_aside(&self, model: &Model) -> Option<Command> {
+        model.visible_volumes().filter(|volume| model.committed().aside.contains(&volume.id)).find_map(|volume| {
+            let companion = self.companion.filter(|(companion, _)| *companion == volume.id);
+            let gateway = companion.map(|(_, gateway)| Gateway::name(gateway));
+            (volume.export != gateway).then_some(Command::ExportVolume { volume: volume.id, gateway })
+        })
+    }
+
+    /// A rollback, a clone or a further volume.
+    fn draw_branch(&mut self, setup: &Setup, model: &Model, current: VolumeId) -> Option<Order> {
+        setup.snapshots.filter(|snapshots| snapshots.branches)?;
+        let listed = model.listed_snapshots();
+        let own: Vec<SnapshotRef> = listed.iter().filter(|it| it.volume == current).cloned().collect();
+        let choice = self.rng.below(10);
+        if choice < 4 || model.volumes().len() >= MAX_VOLUMES {
+            let (target, keep_as) = (self.any(&own)?, self.new_name());
+            return Some(Order::Request(SnapshotRequest::Rollback { target, keep_as }));
+        }
+        if choice == 4 {
+            return Some(Order::NewVolume);
+        }
+        let origin = self.any(&own).filter(|_| self.rng.chance(700)).or(self.any(&listed))?;
+        let (_, snapshot) = model.committed().catalogues[&origin.volume].named(&origin.name)?;
+        let spec = CloneSpec {
+            name: self.new_name(),
+            size: self.rng.chance(300).then(|| snapshot.size + self.rng.between(1, 100) * BLOCK_SIZE),
+            replicas: Some(setup.replicas as u32),
+            stripes: self.rng.pick(&[None, Some(setup.stripes as u32)]),
+            chunk_size: Some((self.rng.pick(&[16, 64, 256]) * BLOCK_SIZE) as u32),
+            ..CloneSpec::default()
+        };
+        let restore = self.maybe_restore(setup, model, &origin, &spec.name);
+        Some(Order::Request(restore.unwrap_or(SnapshotRequest::Clone { origin, spec })))
+    }
+
+    /// Sometimes orders a rollback, a clone or a further volume. Returns whether it has.
+    pub(crate) fn branch_between_faults(&mut self, setup: &Setup, model: &Model) -> bool {
+        if setup.snapshots.is_some() && self.orders.next.is_none() && self.rng.chance(300) {
+            self.orders.next = self.draw_branch(setup, model, model.current().id);
+        }
+        self.is_branching()
+    }
 }
 
 impl World {
@@ -86,8 +133,8 @@ impl World {
     /// `current`.
     pub(crate) fn snapshot_order(&mut self, current: &VolumeInfo, is_open: bool) -> Option<Request> {
         self.setup.snapshots?;
-        if let Some(command) = self.export_aside() {
-            return Some(Request::Lead(self.new_request(self.committed.applied), command));
+        if let Some(command) = self.snapshots.export_aside(&self.model) {
+            return Some(Request::Lead(self.env.new_request(self.model.committed().applied), command));
         }
         if self.snapshots.orders.next.is_none() && self.is_order_due() {
             self.snapshots.orders.next = self.draw_order(current.id);
@@ -96,24 +143,18 @@ impl World {
             return None;
         }
         let order = self.snapshots.orders.next.clone()?;
-        self.log(|| format!("operator: {order:?}"));
+        self.env.log(|| format!("operator: {order:?}"));
         self.snapshots.orders.is_sent = true;
-        let id = self.new_request(self.committed.applied);
+        let id = self.env.new_request(self.model.committed().applied);
         Some(match order {
-            Order::NewVolume => Request::Create(id, VolumeSpec { name: self.snapshots.new_name(), ..self.spec() }),
+            Order::NewVolume => Request::Create(
+                id,
+                VolumeSpec { name: self.snapshots.new_name(), ..volume_spec(&self.setup, &self.model) },
+            ),
             Order::Request(request) => {
-                self.note_order(&request);
+                self.model.note_order(&request);
                 Request::Snapshot(id, request)
             }
-        })
-    }
-
-    /// Of the volumes that are set aside, only the companion is exported.
-    fn export_aside(&self) -> Option<Command> {
-        self.visible_volumes().filter(|volume| self.committed.aside.contains(&volume.id)).find_map(|volume| {
-            let companion = self.snapshots.companion.filter(|(companion, _)| *companion == volume.id);
-            let gateway = companion.map(|(_, gateway)| Gateway::name(gateway));
-            (volume.export != gateway).then_some(Command::ExportVolume { volume: volume.id, gateway })
         })
     }
 
@@ -129,24 +170,17 @@ impl World {
         true
     }
 
-    /// The completed snapshots that an operator sees.
-    pub(super) fn listed_snapshots(&self) -> Vec<SnapshotRef> {
-        let catalogues = self.visible_volumes().filter_map(|it| Some((it.id, self.committed.catalogues.get(&it.id)?)));
-        let listed = catalogues.flat_map(|(volume, catalogue)| {
-            let completed = catalogue.snapshots().filter(|(layer, _)| !catalogue.is_pending(layer.id()));
-            completed.map(move |(_, snapshot)| SnapshotRef { volume, name: snapshot.name.clone() })
-        });
-        listed.collect()
-    }
-
     fn draw_order(&mut self, current: VolumeId) -> Option<Order> {
-        let (listed, volumes) = (self.listed_snapshots(), self.visible_volumes().map(|it| it.id).collect::<Vec<_>>());
+        let (listed, volumes) =
+            (self.model.listed_snapshots(), self.model.visible_volumes().map(|it| it.id).collect::<Vec<_>>());
         let aside: Vec<VolumeId> = volumes.iter().copied().filter(|volume| *volume != current).collect();
         // A lost replica must return before its volume closes. Runs with single faults branch between their faults.
         let may_interrupt = !self.injector.needs_all_replicas() && !self.setup.single_faults;
         if may_interrupt && self.counters.restores == 0 && self.setup.snapshots.is_some_and(|it| it.restores) {
             let name = self.snapshots.new_name();
-            let restore = listed.last().and_then(|snapshot| self.maybe_restore(snapshot, &name));
+            let restore = listed
+                .last()
+                .and_then(|snapshot| self.snapshots.maybe_restore(&self.setup, &self.model, snapshot, &name));
             if restore.is_some() || listed.is_empty() {
                 let first_snapshot = SnapshotRequest::Create(SnapshotSpec::new(vec![current], name));
                 return Some(Order::Request(restore.unwrap_or(first_snapshot)));
@@ -164,7 +198,7 @@ impl World {
             }
             48..65 => SnapshotRequest::Delete(vec![snapshots.any(&listed)?]),
             65..70 => SnapshotRequest::Delete(listed.into_iter().filter(|it| it.volume == volume).collect()),
-            70..88 if may_interrupt => return self.draw_branch(current),
+            70..88 if may_interrupt => return self.snapshots.draw_branch(&self.setup, &self.model, current),
             88..95 => SnapshotRequest::Flatten { volume },
             95..100 if may_interrupt => {
                 let volume = snapshots.any(&aside)?;
@@ -178,51 +212,15 @@ impl World {
         Some(Order::Request(request))
     }
 
-    /// A rollback, a clone or a further volume.
-    fn draw_branch(&mut self, current: VolumeId) -> Option<Order> {
-        self.setup.snapshots.filter(|snapshots| snapshots.branches)?;
-        let listed = self.listed_snapshots();
-        let own: Vec<SnapshotRef> = listed.iter().filter(|it| it.volume == current).cloned().collect();
-        let snapshots = &mut self.snapshots;
-        let choice = snapshots.rng.below(10);
-        if choice < 4 || self.volumes.len() >= MAX_VOLUMES {
-            let (target, keep_as) = (snapshots.any(&own)?, snapshots.new_name());
-            return Some(Order::Request(SnapshotRequest::Rollback { target, keep_as }));
-        }
-        if choice == 4 {
-            return Some(Order::NewVolume);
-        }
-        let origin = snapshots.any(&own).filter(|_| snapshots.rng.chance(700)).or(snapshots.any(&listed))?;
-        let (_, snapshot) = self.committed.catalogues[&origin.volume].named(&origin.name)?;
-        let spec = CloneSpec {
-            name: snapshots.new_name(),
-            size: snapshots.rng.chance(300).then(|| snapshot.size + snapshots.rng.between(1, 100) * BLOCK_SIZE),
-            replicas: Some(self.setup.replicas as u32),
-            stripes: snapshots.rng.pick(&[None, Some(self.setup.stripes as u32)]),
-            chunk_size: Some((snapshots.rng.pick(&[16, 64, 256]) * BLOCK_SIZE) as u32),
-            ..CloneSpec::default()
-        };
-        let restore = self.maybe_restore(&origin, &spec.name);
-        Some(Order::Request(restore.unwrap_or(SnapshotRequest::Clone { origin, spec })))
-    }
-
-    /// Sometimes orders a rollback, a clone or a further volume. Returns whether it has.
-    pub(crate) fn branch_between_faults(&mut self) -> bool {
-        if self.setup.snapshots.is_some() && self.snapshots.orders.next.is_none() && self.snapshots.rng.chance(300) {
-            self.snapshots.orders.next = self.draw_branch(self.current().id);
-        }
-        self.snapshots.is_branching()
-    }
-
     /// Has the operator give an order, and runs until it is answered. A refusal fails the run.
     pub(super) fn give_order(&mut self, order: Order) {
         let is_idle = |world: &mut Self| world.snapshots.orders.next.is_none();
         self.run_until(ANSWERED_WITHIN, is_idle);
         self.snapshots.orders.next = Some(order.clone());
         if !self.run_until(ANSWERED_WITHIN, is_idle) {
-            self.fail(Checker::Waits, format!("{order:?} is not answered"));
+            self.env.fail(Checker::Waits, format!("{order:?} is not answered"));
         } else if let Some(refusal) = self.snapshots.orders.refusal.take() {
-            self.fail(Checker::Waits, format!("{order:?} is refused: {refusal}"));
+            self.env.fail(Checker::Waits, format!("{order:?} is refused: {refusal}"));
         }
     }
 }

@@ -10,11 +10,13 @@ use proto::frame::{Code, ReaderQuery, Reply, Request, block_sum};
 use proto::id::{BlockIndex, NodeId};
 use proto::limits::{BLOCK_SIZE, REGION_BLOCKS};
 
-use super::LinkOwner;
+use super::links::LinkOwner;
 use crate::checker::Checker;
+use crate::counters::Counters;
+use crate::env::Env;
 use crate::event::Event;
-use crate::model::images::Content;
-use crate::node::data_addr;
+use crate::model::{Content, Model};
+use crate::node::{Replicas, data_addr};
 use crate::world::{MS, SECOND, World};
 
 /// Interval of the readers' timers, and of their random requests.
@@ -63,22 +65,120 @@ fn blocks_in(data: &Bytes) -> impl Iterator<Item = Bytes> {
     data.chunks(BLOCK_SIZE as usize).map(|block| data.slice_ref(block))
 }
 
+/// The volume's block at a block of the probe's mirror, if the snapshot has it.
+fn probed_block(replicas: &Replicas, model: &Model, probe: &Probe, at: u64) -> Option<u64> {
+    let r = &replicas[probe.replica];
+    let blocks = model.images().all[probe.image].blocks;
+    model.volume(r.volume).block_of(r.mirror, at).filter(|block| *block < blocks)
+}
+
+fn probe_answered(
+    env: &mut Env,
+    counters: &mut Counters,
+    replicas: &Replicas,
+    model: &mut Model,
+    probe: &Probe,
+    reply: Reply,
+) {
+    match reply {
+        Reply::Read { sums, data, .. } => check_probed_data(env, replicas, model, probe, &sums, &data, [0; 4]),
+        Reply::Partial { sums, data, absent, .. } => {
+            check_probed_data(env, replicas, model, probe, &sums, &data, absent)
+        }
+        Reply::Allocation { runs, .. } => check_changes(env, counters, replicas, model, probe, &runs),
+        Reply::Failed { code, block, .. } if may_refuse(replicas, model, probe, code, block) => {}
+        other => env.fail(Checker::SnapshotServed, format!("S8: {probe:?} is answered with {other:?}")),
+    }
+}
+
+fn may_refuse(replicas: &Replicas, model: &Model, probe: &Probe, code: Code, block: u64) -> bool {
+    let images = &model.images().all;
+    let since = if let Question::Changes(since) = probe.question { since } else { None };
+    let is_gone = |image: usize| !model.is_kept(&images[image]) || images[image].is_damaged;
+    match code {
+        _ if is_gone(probe.image) || since.is_some_and(is_gone) => true,
+        Code::Checksum if replicas[probe.replica].may_have_torn_map(block) => true,
+        Code::Checksum | Code::ReadFailed => model.may_have_bad_version(replicas, probe.replica, block),
+        // Its disk may have been replaced by a smaller one meanwhile.
+        Code::Invalid => replicas[probe.replica].was_replaced,
+        _ => !probe.must_serve,
+    }
+}
+
+fn check_probed_data(
+    env: &mut Env,
+    replicas: &Replicas,
+    model: &mut Model,
+    probe: &Probe,
+    sums: &[u32],
+    data: &Bytes,
+    absent: [u64; 4],
+) {
+    let place = format!("in a reply of replica {}", probe.replica);
+    for (i, (at, bytes)) in probe.blocks.clone().zip(blocks_in(data)).enumerate() {
+        let Some(block) = probed_block(replicas, model, probe, at) else { continue };
+        if absent[i / 64] >> (i % 64) & 1 == 1 {
+            model.observe_block(env, probe.image, block, None, &place);
+        } else if block_sum(&bytes) == sums[i] {
+            model.observe_block(env, probe.image, block, Some(Content::of(&bytes)), &place);
+        } else if !model.may_have_bad_version(replicas, probe.replica, at) {
+            env.fail(Checker::SnapshotServed, format!("R10: block {at} fails its checksum {place}"));
+        }
+    }
+}
+
+/// The blocks that a changed-block list omits are equal in both snapshots.
+fn check_changes(
+    env: &mut Env,
+    counters: &mut Counters,
+    replicas: &Replicas,
+    model: &Model,
+    probe: &Probe,
+    runs: &[u32],
+) {
+    let Question::Changes(since) = probe.question else { unreachable!("a read is not answered with runs") };
+    let images = &model.images();
+    let image = &images.all[probe.image];
+    let listed = runs.iter().enumerate().flat_map(|(i, run)| std::iter::repeat_n(i % 2 == 0, *run as usize));
+    let omitted = probe.blocks.clone().zip(listed).filter(|(_, is_listed)| !is_listed);
+    let wrong = omitted.filter_map(|(at, _)| probed_block(replicas, model, probe, at)).find(|block| {
+        let content = image.content(*block);
+        match since {
+            Some(since) => content.contradicts(images.all[since].content(*block)),
+            None => content.contradicts(&Content::Zero) && content.contradicts(images.inherited(image.volume, *block)),
+        }
+    });
+    counters.change_lists += 1;
+    if let Some(block) = wrong {
+        env.fail(Checker::Changes, format!("block {block} has changed, but the answer to {probe:?} omits it"));
+    }
+}
+
+fn check_export_error(env: &mut Env, replicas: &Replicas, model: &Model, image: usize, error: &ReadError) {
+    let image = &model.images().all[image];
+    let may_lack = |offset: u64| model.may_lack_block(replicas, image.volume, offset / BLOCK_SIZE);
+    let is_bad = matches!(error, ReadError::Medium { offset } if may_lack(*offset));
+    if !is_bad && !image.is_damaged && model.is_kept(image) {
+        env.fail(Checker::SnapshotServed, format!("the export of snapshot {} fails: {error:?}", image.name));
+    }
+}
+
 impl World {
     pub(crate) fn readers_tick(&mut self) {
-        self.after(TICK, Event::Readers);
+        self.env.after(TICK, Event::Readers);
         self.dial_links(LinkOwner::Probes);
         self.dial_links(LinkOwner::Export);
         self.tend_export();
-        let images = &self.snapshots.images.all;
+        let images = &self.model.images().all;
         if self.injector.has_healed() || images.is_empty() || !self.snapshots.rng.chance(300) {
             return;
         }
         // A replica may still serve a deleted snapshot, and must then have it unchanged.
-        let (kept, rng) = (self.kept_images(), &mut self.snapshots.rng);
-        let any = rng.below(self.snapshots.images.all.len() as u64) as usize;
+        let (kept, rng) = (self.model.kept_images(), &mut self.snapshots.rng);
+        let any = rng.below(self.model.images().all.len() as u64) as usize;
         let image = if kept.is_empty() || rng.chance(100) { any } else { rng.pick(&kept) };
         if rng.chance(150) {
-            let blocks = self.snapshots.images.all[image].blocks;
+            let blocks = self.model.images().all[image].blocks;
             let first = rng.below(blocks);
             self.start_export(image, first..blocks.min(first + 200));
         } else {
@@ -86,15 +186,10 @@ impl World {
         }
     }
 
-    pub(super) fn kept_images(&self) -> Vec<usize> {
-        let images = &self.snapshots.images.all;
-        (0..images.len()).filter(|image| self.is_kept(&images[*image]) && !images[*image].is_damaged).collect()
-    }
-
     // ---- single replicas ------------------------------------------------------------------------------------
 
     fn send_random_probe(&mut self, image: usize, kept: &[usize]) {
-        let (images, rng) = (&self.snapshots.images.all, &mut self.snapshots.rng);
+        let (images, rng) = (&self.model.images().all, &mut self.snapshots.rng);
         let volume = images[image].volume;
         let holds = |replica: &usize| self.replicas[*replica].volume == volume && !self.replicas[*replica].gone;
         let replicas: Vec<usize> = (0..self.replicas.len()).filter(holds).collect();
@@ -113,7 +208,7 @@ impl World {
 
     /// Returns false if the link is not up yet.
     fn send_probe(&mut self, probe: Probe) -> bool {
-        let (r, images) = (&self.replicas[probe.replica], &self.snapshots.images.all);
+        let (r, images) = (&self.replicas[probe.replica], &self.model.images().all);
         let (volume, node, addr) = (r.volume, NodeId(r.node as u64 + 1), data_addr(r.node));
         if !self.snapshots.links.is_up((LinkOwner::Probes, volume, node)) {
             self.link_output(LinkOwner::Probes, LinkOutput::Connect { volume, node, addr });
@@ -144,76 +239,11 @@ impl World {
                 (r.volume, r.node as u64 + 1) != (volume, node.0)
             }),
             LinkInput::Reply { tag, reply, .. } => match probes.remove(&tag) {
-                Some(probe) => self.probe_answered(&probe, reply),
-                None => self.fail(Checker::Answered, format!("the reader's request {tag} is answered twice")),
-            },
-        }
-    }
-
-    /// The volume's block at a block of the probe's mirror, if the snapshot has it.
-    fn probed_block(&self, probe: &Probe, at: u64) -> Option<u64> {
-        let r = &self.replicas[probe.replica];
-        let blocks = self.snapshots.images.all[probe.image].blocks;
-        self.volume(r.volume).block_of(r.mirror, at).filter(|block| *block < blocks)
-    }
-
-    fn probe_answered(&mut self, probe: &Probe, reply: Reply) {
-        match reply {
-            Reply::Read { sums, data, .. } => self.check_probed_data(probe, &sums, &data, [0; 4]),
-            Reply::Partial { sums, data, absent, .. } => self.check_probed_data(probe, &sums, &data, absent),
-            Reply::Allocation { runs, .. } => self.check_changes(probe, &runs),
-            Reply::Failed { code, block, .. } if self.may_refuse(probe, code, block) => {}
-            other => self.fail(Checker::SnapshotServed, format!("S8: {probe:?} is answered with {other:?}")),
-        }
-    }
-
-    fn may_refuse(&self, probe: &Probe, code: Code, block: u64) -> bool {
-        let images = &self.snapshots.images.all;
-        let since = if let Question::Changes(since) = probe.question { since } else { None };
-        let is_gone = |image: usize| !self.is_kept(&images[image]) || images[image].is_damaged;
-        match code {
-            _ if is_gone(probe.image) || since.is_some_and(is_gone) => true,
-            Code::Checksum if self.replicas[probe.replica].may_have_torn_map(block) => true,
-            Code::Checksum | Code::ReadFailed => self.may_have_bad_version(probe.replica, block),
-            // Its disk may have been replaced by a smaller one meanwhile.
-            Code::Invalid => self.replicas[probe.replica].was_replaced,
-            _ => !probe.must_serve,
-        }
-    }
-
-    fn check_probed_data(&mut self, probe: &Probe, sums: &[u32], data: &Bytes, absent: [u64; 4]) {
-        let place = format!("in a reply of replica {}", probe.replica);
-        for (i, (at, bytes)) in probe.blocks.clone().zip(blocks_in(data)).enumerate() {
-            let Some(block) = self.probed_block(probe, at) else { continue };
-            if absent[i / 64] >> (i % 64) & 1 == 1 {
-                self.observe_block(probe.image, block, None, &place);
-            } else if block_sum(&bytes) == sums[i] {
-                self.observe_block(probe.image, block, Some(Content::of(&bytes)), &place);
-            } else if !self.may_have_bad_version(probe.replica, at) {
-                self.fail(Checker::SnapshotServed, format!("R10: block {at} fails its checksum {place}"));
-            }
-        }
-    }
-
-    /// The blocks that a changed-block list omits are equal in both snapshots.
-    fn check_changes(&mut self, probe: &Probe, runs: &[u32]) {
-        let Question::Changes(since) = probe.question else { unreachable!("a read is not answered with runs") };
-        let images = &self.snapshots.images;
-        let image = &images.all[probe.image];
-        let listed = runs.iter().enumerate().flat_map(|(i, run)| std::iter::repeat_n(i % 2 == 0, *run as usize));
-        let omitted = probe.blocks.clone().zip(listed).filter(|(_, is_listed)| !is_listed);
-        let wrong = omitted.filter_map(|(at, _)| self.probed_block(probe, at)).find(|block| {
-            let content = image.content(*block);
-            match since {
-                Some(since) => content.contradicts(images.all[since].content(*block)),
-                None => {
-                    content.contradicts(&Content::Zero) && content.contradicts(images.inherited(image.volume, *block))
+                Some(probe) => {
+                    probe_answered(&mut self.env, &mut self.counters, &self.replicas, &mut self.model, &probe, reply)
                 }
-            }
-        });
-        self.counters.change_lists += 1;
-        if let Some(block) = wrong {
-            self.fail(Checker::Changes, format!("block {block} has changed, but the answer to {probe:?} omits it"));
+                None => self.env.fail(Checker::Answered, format!("the reader's request {tag} is answered twice")),
+            },
         }
     }
 
@@ -229,7 +259,7 @@ impl World {
                     self.run_until(READ_WITHIN, |w| !w.snapshots.readers.probes.contains_key(&tag))
                 };
                 if !is_answered {
-                    return self.fail(Checker::Waits, format!("{probe:?} is not answered"));
+                    return self.env.fail(Checker::Waits, format!("{probe:?} is not answered"));
                 }
             }
         }
@@ -254,12 +284,12 @@ impl World {
     /// Passes on the newest view that a gateway has, and ends an export that has nothing left to read.
     fn tend_export(&mut self) {
         let Some(export) = &self.snapshots.readers.export else { return };
-        let image = &self.snapshots.images.all[export.image];
-        if export.open.is_empty() || !self.is_kept(image) && self.snapshots.rng.chance(100) {
+        let image = &self.model.images().all[export.image];
+        if export.open.is_empty() || !self.model.is_kept(image) && self.snapshots.rng.chance(100) {
             self.snapshots.readers.export = None;
             return self.drop_links(LinkOwner::Export);
         }
-        let views = self.gateways.iter().filter_map(|gateway| gateway.view.as_ref());
+        let views = self.gateways.iter().filter_map(|gateway| gateway.view());
         if let Some(view) = views.max_by_key(|view| view.revision).filter(|view| view.revision > export.revision) {
             let (sources, revision) = (origin::sources(view, image.as_origin()), view.revision);
             self.snapshots.readers.export.iter_mut().for_each(|export| export.revision = revision);
@@ -284,7 +314,13 @@ impl World {
                     let first = open.remove(&id).expect("a request is answered once");
                     result.map(|data| {
                         for (block, bytes) in (first..).zip(blocks_in(&data)) {
-                            self.observe_block(image, block, Some(Content::of(&bytes)), "in an export");
+                            self.model.observe_block(
+                                &mut self.env,
+                                image,
+                                block,
+                                Some(Content::of(&bytes)),
+                                "in an export",
+                            );
                         }
                     })
                 }
@@ -293,22 +329,20 @@ impl World {
                     result.map(|allocation| {
                         let unmapped = allocation.runs(first * BLOCK_SIZE).filter(|(_, is_mapped)| !is_mapped);
                         for block in unmapped.flat_map(|(bytes, _)| bytes.start / BLOCK_SIZE..bytes.end / BLOCK_SIZE) {
-                            self.observe_block(image, block, Some(Content::Zero), "in an export's allocation");
+                            self.model.observe_block(
+                                &mut self.env,
+                                image,
+                                block,
+                                Some(Content::Zero),
+                                "in an export's allocation",
+                            );
                         }
                     })
                 }
                 Output::Measured { .. } => unreachable!("no export asks for that"),
             };
-            result.unwrap_or_else(|error| self.check_export_error(image, &error));
-        }
-    }
-
-    fn check_export_error(&mut self, image: usize, error: &ReadError) {
-        let image = &self.snapshots.images.all[image];
-        let is_bad =
-            matches!(error, ReadError::Medium { offset } if self.may_lack_block(image.volume, offset / BLOCK_SIZE));
-        if !is_bad && !image.is_damaged && self.is_kept(image) {
-            self.fail(Checker::SnapshotServed, format!("the export of snapshot {} fails: {error:?}", image.name));
+            result
+                .unwrap_or_else(|error| check_export_error(&mut self.env, &self.replicas, &self.model, image, &error));
         }
     }
 
@@ -316,9 +350,9 @@ impl World {
     pub(super) fn export_all(&mut self, image: usize) {
         let has_ended = |w: &mut Self| w.snapshots.readers.export.is_none();
         self.run_until(READ_WITHIN, has_ended);
-        self.start_export(image, 0..self.snapshots.images.all[image].blocks);
+        self.start_export(image, 0..self.model.images().all[image].blocks);
         if !self.run_until(READ_WITHIN, has_ended) {
-            self.fail(Checker::Waits, "the export of a snapshot waits".to_owned());
+            self.env.fail(Checker::Waits, "the export of a snapshot waits".to_owned());
         }
     }
 }

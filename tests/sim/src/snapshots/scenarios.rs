@@ -7,7 +7,7 @@ use proto::id::VolumeId;
 use super::faults::HistoryFault;
 use super::orders::Order;
 use crate::checker::Checker;
-use crate::model::medium::Version;
+use crate::model::Version;
 use crate::net::Party;
 use crate::world::{MS, SECOND, World};
 
@@ -23,7 +23,7 @@ impl World {
     }
 
     fn is_complete(&self, snapshot: &SnapshotRef) -> bool {
-        self.snapshots.images.named(snapshot).is_some()
+        self.model.images().named(snapshot).is_some()
     }
 
     fn await_snapshot(&mut self, snapshot: &SnapshotRef) {
@@ -43,7 +43,9 @@ impl World {
     /// Gives an order that interrupts the initiators, and waits until they can continue.
     fn branch(&mut self, order: Order) {
         self.give_order(order);
-        self.until("the volume is served", |w| w.is_serving() && w.has_settled_catalogue(w.current().id));
+        self.until("the volume is served", |w| {
+            w.is_serving() && w.snapshots.has_settled_catalogue(&w.model, w.current().id)
+        });
     }
 
     pub(super) fn clone_snapshot(&mut self, origin: &SnapshotRef) {
@@ -52,14 +54,14 @@ impl World {
     }
 
     /// Returns the snapshot of the state before.
-    pub(super) fn roll_back_to(&mut self, target: &SnapshotRef) -> SnapshotRef {
+    fn roll_back_to(&mut self, target: &SnapshotRef) -> SnapshotRef {
         let keep_as = self.snapshots.new_name();
         self.branch(Order::Request(SnapshotRequest::Rollback { target: target.clone(), keep_as: keep_as.clone() }));
         SnapshotRef { volume: target.volume, name: keep_as }
     }
 
     /// Sends one request through the serving gateway, and waits for its reply.
-    pub(super) fn request(&mut self, send: impl FnOnce(&mut Self, usize)) {
+    pub(crate) fn request(&mut self, send: impl FnOnce(&mut Self, usize)) {
         if let Some(gateway) = self.operator.wanted().filter(|_| self.failure().is_none()) {
             send(self, gateway);
             self.await_replies();
@@ -93,7 +95,7 @@ impl World {
                 }
             }
             self.run_for(MS);
-            longest = longest.max(self.oldest_request(0).map_or(0, |(_, age)| age));
+            longest = longest.max(self.work.oldest_request(&self.env, 0).map_or(0, |(_, age)| age));
         }
         self.await_snapshot(snapshot);
         self.await_replies();
@@ -110,7 +112,7 @@ impl World {
             if longest > DELAYED_AFTER || self.counters.lost > 0 {
                 let what =
                     format!("S2: a snapshot costs {} replicas, and delays a write {longest} µs", self.counters.lost);
-                return self.fail(Checker::Quiet, what);
+                return self.env.fail(Checker::Quiet, what);
             }
         }
     }
@@ -132,7 +134,7 @@ impl World {
         self.branch(Order::NewVolume);
         self.snapshots.companion = Some((first, 1));
         self.until("the companion is served", |w| w.gateways[1].session(first).is_some_and(|it| it.is_serving()));
-        self.net.slow.insert(Party::Gateway(1));
+        self.net.set_slow(Party::Gateway(1), true);
         let volumes = [self.current().id, first];
         for _ in 0..2 {
             let snapshot = self.begin_snapshot(volumes.to_vec());
@@ -209,7 +211,7 @@ impl World {
         self.limit_resync(0, Some(512 << 10));
         self.reconnect(Party::Gateway(0), Party::Node(2));
         self.run_for(SECOND / 2);
-        if let Some(image) = self.snapshots.images.named(&second) {
+        if let Some(image) = self.model.images().named(&second) {
             self.probe_all(self.replicas_of(2)[0], image, None, false);
         }
         (0..2).for_each(|node| self.nodes[node].faults.slow_catalogue = 2 * SECOND);
@@ -217,7 +219,7 @@ impl World {
         self.until("node 2 is back", |w| w.in_sync() == [0, 1, 2]);
         self.limit_resync(0, None);
         if self.counters.lost > 1 {
-            self.fail(Checker::Quiet, "S6: a new catalogue interrupts the join".to_owned());
+            self.env.fail(Checker::Quiet, "S6: a new catalogue interrupts the join".to_owned());
         }
     }
 
@@ -248,7 +250,7 @@ impl World {
         self.write_blocks(0, 8);
         self.nodes[2].faults.slow_catalogue = 100 * MS;
         let snapshot = self.begin_snapshot(vec![self.current().id]);
-        let version = self.committed.catalogues[&snapshot.volume].version;
+        let version = self.model.committed().catalogues[&snapshot.volume].version;
         let replica = self.replicas_of(0)[0];
         let has_stored =
             |w: &mut Self| w.replicas[replica].core.as_ref().is_some_and(|it| it.history().catalogue == version);
@@ -298,7 +300,7 @@ impl World {
         for _ in 0..20 {
             self.after_power_cut(replica, |w| {
                 if !w.replicas[replica].versions(0..8, None, false).into_iter().all(Version::is_intact) {
-                    w.fail(Checker::OldContents, "S12: a power cut leaves a version without its data".to_owned());
+                    w.env.fail(Checker::OldContents, "S12: a power cut leaves a version without its data".to_owned());
                 }
             });
         }
@@ -316,7 +318,9 @@ impl World {
             let disk = &w.replicas[replica].disk;
             let version = [&disk.data, &disk.meta, &disk.area.file].map(|file| file.version(false)).iter().sum();
             if std::mem::replace(&mut previewed, version) != version {
-                (0..2).for_each(|_| w.after_power_cut(replica, |w| w.check_snapshots_on(replica)));
+                (0..2).for_each(|_| {
+                    w.after_power_cut(replica, |w| w.model.check_snapshots_on(&mut w.env, &w.replicas, replica))
+                });
             }
             w.idle()
         };

@@ -1,12 +1,13 @@
 //! The end of a run with snapshots. Each volume in turn, the newest first, is verified, flattened and loses its snapshots.
 
-use node::replica::Format;
 use proto::cluster::SnapshotRequest;
 use proto::id::VolumeId;
 
+use super::Snapshots;
 use super::orders::Order;
 use crate::checker::Checker;
-use crate::node::Replica;
+use crate::model::Model;
+use crate::node::{Replica, Replicas};
 use crate::world::{MS, SECOND, World};
 
 /// Limit for each step in a healthy cluster.
@@ -14,15 +15,30 @@ const WITHIN: u64 = 60 * SECOND;
 /// The conditions here are too expensive to test after every event.
 const POLL: u64 = 100 * MS;
 
+impl Snapshots {
+    /// Whether the owner has done everything that the volume's catalogue asks for.
+    pub(crate) fn has_settled_catalogue(&self, model: &Model, volume: VolumeId) -> bool {
+        let Some(snapshots) = model.committed().volumes.get(&volume).map(|info| &info.snapshots) else { return true };
+        let is_stuck = self.unflattenable == Some(volume);
+        !snapshots.needs_owner() || is_stuck && snapshots.pending.is_none() && snapshots.stored == snapshots.catalogue
+    }
+
+    /// Finds out whether disk faults prevent the flattening of the current volume.
+    pub(crate) fn note_unflattenable(&mut self, replicas: &Replicas, model: &Model) {
+        self.unflattenable = Some(model.current().id).filter(|volume| model.lacks_origin_block(replicas, *volume));
+    }
+}
+
 impl World {
     /// Requires a healed cluster whose current volume is served and clean, and leaves one.
     pub(crate) fn tear_down_snapshots(&mut self) {
-        let mut volumes: Vec<usize> = (0..self.volumes.len()).collect();
-        volumes.retain(|volume| self.visible_volumes().any(|info| info.id == self.volumes[*volume].id));
+        let mut volumes: Vec<VolumeId> = self.model.volumes().iter().map(|volume| volume.id).collect();
+        volumes.retain(|volume| self.model.visible_volumes().any(|info| info.id == *volume));
         for volume in volumes.into_iter().rev() {
-            if volume != self.current {
+            if volume != self.current().id {
                 self.close_cleanly();
-                self.make_current(volume);
+                self.model.make_current(volume);
+                self.want_on(0, false);
                 self.settle();
             }
             let steps = [Self::verify_snapshots, Self::flatten, Self::delete_all_snapshots, Self::settle_equal];
@@ -33,17 +49,11 @@ impl World {
                 step(self);
             }
         }
-        let volumes = |w: &Self| w.committed.volumes.values().map(|it| it.snapshots.clone()).collect::<Vec<_>>();
+        let volumes =
+            |w: &Self| w.model.committed().volumes.values().map(|it| it.snapshots.clone()).collect::<Vec<_>>();
         self.await_that(Checker::Areas, "a deleted volume stays without a clone", |w| {
             volumes(w).iter().any(|it| it.origin.is_some()) || !volumes(w).iter().any(|it| it.hidden)
         });
-    }
-
-    fn make_current(&mut self, volume: usize) {
-        self.committed.aside.insert(self.current().id);
-        self.current = volume;
-        self.committed.aside.remove(&self.volumes[volume].id);
-        self.want_on(0, false);
     }
 
     pub(super) fn await_that(&mut self, checker: Checker, otherwise: &str, holds: impl Fn(&Self) -> bool) {
@@ -53,38 +63,15 @@ impl World {
             }
             self.run_for(POLL);
         }
-        self.fail(checker, otherwise.to_owned());
-    }
-
-    /// Whether the owner has done everything that the volume's catalogue asks for.
-    pub(crate) fn has_settled_catalogue(&self, volume: VolumeId) -> bool {
-        let Some(snapshots) = self.committed.volumes.get(&volume).map(|info| &info.snapshots) else { return true };
-        let is_stuck = self.snapshots.unflattenable == Some(volume);
-        !snapshots.needs_owner() || is_stuck && snapshots.pending.is_none() && snapshots.stored == snapshots.catalogue
-    }
-
-    /// Finds out whether disk faults prevent the flattening of the current volume.
-    pub(crate) fn note_unflattenable(&mut self) {
-        self.snapshots.unflattenable = Some(self.current().id).filter(|volume| self.lacks_origin_block(*volume));
-    }
-
-    /// The replicas of the current volume that can hold snapshots, by mirror.
-    fn layered_mirrors(&self) -> Vec<Vec<usize>> {
-        let mirrors = (0..self.current().mirrors.len()).map(|mirror| self.members_of(self.current().id, mirror));
-        let is_new = |replica: &usize| self.replicas[*replica].disk.format != Format::V3;
-        mirrors.map(|members| members.into_iter().filter(is_new).collect()).collect()
-    }
-
-    fn all_replicas(&self, hold: impl Fn(&Replica) -> bool) -> bool {
-        self.layered_mirrors().concat().into_iter().all(|replica| hold(&self.replicas[replica]))
+        self.env.fail(checker, otherwise.to_owned());
     }
 
     /// Reads every snapshot of the current volume from every replica, and checks the areas.
-    pub(super) fn verify_snapshots(&mut self) {
-        let mut images = self.kept_images();
-        images.retain(|image| self.snapshots.images.all[*image].volume == self.current().id);
-        for replica in self.layered_mirrors().concat() {
-            self.check_watermark(replica);
+    fn verify_snapshots(&mut self) {
+        let mut images = self.model.kept_images();
+        images.retain(|image| self.model.images().all[*image].volume == self.current().id);
+        for replica in self.model.layered_mirrors(&self.replicas).concat() {
+            self.model.check_watermark(&mut self.env, &self.replicas, replica);
             for (i, image) in images.iter().enumerate() {
                 self.probe_all(replica, *image, i.checked_sub(1).map(|earlier| images[earlier]), true);
             }
@@ -99,11 +86,11 @@ impl World {
     fn check_areas(&mut self) {
         let is_settled = |r: &Replica| r.core.as_ref().is_some_and(|core| core.history().is_settled);
         self.await_that(Checker::Areas, "a replica never finishes the work in its area", |w| {
-            w.all_replicas(is_settled)
+            w.model.all_replicas(&w.replicas, is_settled)
         });
-        let catalogue = self.committed.catalogues.get(&self.current().id).cloned().unwrap_or_default();
+        let catalogue = self.model.committed().catalogues.get(&self.current().id).cloned().unwrap_or_default();
         let mut wrong = None;
-        for replicas in self.layered_mirrors() {
+        for replicas in self.model.layered_mirrors(&self.replicas) {
             for &replica in &replicas {
                 let r = &self.replicas[replica];
                 let Some(core) = &r.core else { continue };
@@ -118,7 +105,9 @@ impl World {
             {
                 let [a, b] = [pair[0], pair[1]].map(|replica| &self.replicas[replica]);
                 let [of_a, of_b] = [a, b].map(|r| r.versions(0..r.blocks, Some(layer.id()), true));
-                let is_intact = |at: &u64| pair.iter().all(|replica| !self.may_have_bad_version(*replica, *at));
+                let is_intact = |at: &u64| {
+                    pair.iter().all(|replica| !self.model.may_have_bad_version(&self.replicas, *replica, *at))
+                };
                 let differing =
                     (0..).zip(of_a.into_iter().zip(of_b)).filter(|(_, (x, y))| x.has_data() != y.has_data());
                 if let Some(at) = differing.map(|(at, _)| at).find(is_intact).filter(|_| !layer.damaged) {
@@ -126,43 +115,54 @@ impl World {
                 }
             }
         }
-        wrong.into_iter().for_each(|what| self.fail(Checker::Areas, what));
+        wrong.into_iter().for_each(|what| self.env.fail(Checker::Areas, what));
     }
 
     /// Flattens the current volume if it is a clone, and verifies its snapshots again.
-    pub(super) fn flatten(&mut self) {
+    pub(crate) fn flatten(&mut self) {
         let volume = self.current().id;
-        let snapshots = &self.committed.volumes[&volume].snapshots;
-        if snapshots.origin.is_none() || snapshots.origin_damaged || self.lacks_origin_block(volume) {
+        let snapshots = &self.model.committed().volumes[&volume].snapshots;
+        if snapshots.origin.is_none()
+            || snapshots.origin_damaged
+            || self.model.lacks_origin_block(&self.replicas, volume)
+        {
             return;
         }
         self.give_order(Order::Request(SnapshotRequest::Flatten { volume }));
-        let is_flat = |w: &Self| w.committed.volumes[&volume].snapshots.origin.is_none();
+        let is_flat = |w: &Self| w.model.committed().volumes[&volume].snapshots.origin.is_none();
         self.await_that(Checker::Waits, "a flattening does not end", is_flat);
         self.settle_equal();
-        self.layered_mirrors().concat().into_iter().for_each(|replica| self.check_snapshots_on(replica));
+        self.model
+            .layered_mirrors(&self.replicas)
+            .concat()
+            .into_iter()
+            .for_each(|replica| self.model.check_snapshots_on(&mut self.env, &self.replicas, replica));
     }
 
     /// S9: deletion frees the versions even in a full pool, and the last one removes the areas.
     fn delete_all_snapshots(&mut self) {
         let volume = self.current().id;
         let is_full = self.setup.snapshots.is_some_and(|snapshots| snapshots.ends_full);
-        let mut listed = self.listed_snapshots();
+        let mut listed = self.model.listed_snapshots();
         listed.retain(|snapshot| snapshot.volume == volume);
         if !listed.is_empty() {
             self.nodes.iter_mut().for_each(|node| node.faults.full = is_full);
             self.give_order(Order::Request(SnapshotRequest::Delete(listed)));
-            let version = self.committed.catalogues[&volume].version;
+            let version = self.model.committed().catalogues[&volume].version;
             let has_freed = |r: &Replica| {
                 let history = r.core.as_ref().map(|core| core.history());
                 history.is_some_and(|it| it.catalogue >= version && r.needed_versions() >= Some(it.versions))
             };
-            self.await_that(Checker::Areas, "S9: a deletion does not free its versions", |w| w.all_replicas(has_freed));
+            self.await_that(Checker::Areas, "S9: a deletion does not free its versions", |w| {
+                w.model.all_replicas(&w.replicas, has_freed)
+            });
             self.nodes.iter_mut().for_each(|node| node.faults.full = false);
         }
-        if self.committed.volumes[&volume].snapshots.layers == 0 {
+        if self.model.committed().volumes[&volume].snapshots.layers == 0 {
             let otherwise = "S9: an area stays after the last snapshot";
-            self.await_that(Checker::Areas, otherwise, |w| w.all_replicas(|r| r.disk.area.bytes() == 0));
+            self.await_that(Checker::Areas, otherwise, |w| {
+                w.model.all_replicas(&w.replicas, |r| r.disk.area.bytes() == 0)
+            });
         }
     }
 }

@@ -77,7 +77,7 @@ impl Association {
     fn completed(&mut self, world: &mut World, host: usize, completion: &Completion) -> Option<Answer> {
         let (now, id, status) = (world.now(), completion.id, completion.status);
         let Some((purpose, _)) = self.pending.remove(&id) else {
-            world.fail(Checker::Answered, format!("command {id} of host {host} is answered twice"));
+            world.env.fail(Checker::Answered, format!("command {id} of host {host} is answered twice"));
             return None;
         };
         let is_success = status == command::Status::SUCCESS;
@@ -96,7 +96,9 @@ impl Association {
                     *failure = (!is_success).then_some(status);
                 }
             }
-            _ if !is_success => world.fail(Checker::Forwarded, format!("{purpose:?} of host {host} gets {status:x?}")),
+            _ if !is_success => {
+                world.env.fail(Checker::Forwarded, format!("{purpose:?} of host {host} gets {status:x?}"))
+            }
             Purpose::Enable => {
                 self.keep_alive_at = now;
                 self.read_log(now, commands::ANA_LOG);
@@ -173,7 +175,7 @@ impl Path {
             pending: BTreeMap::new(),
             last_id: 0,
             keep_alive_at: u64::MAX,
-            fault_at: now + world.rng.below(RESET_WITHIN),
+            fault_at: now + world.env.rng.below(RESET_WITHIN),
             reset_at: u64::MAX,
         });
         association.administer(Purpose::Enable, now + ADMIN_TIMEOUT, commands::enable);
@@ -210,10 +212,10 @@ impl Path {
             *self = Self { association: None, connect_at: if has_failed { now + RECONNECT_DELAY } else { now } };
             reports.push(Report::Lost { retry_after: 0, is_closed_by_gateway });
         } else if now >= association.fault_at && world.injector.is_injecting() {
-            let delay = world.rng.pick(&[0, 2 * SECOND, 8 * SECOND, 20 * SECOND]);
-            world.log(|| format!("fault: host {host} resets a controller, whose commands take {} ms", delay / MS));
+            let delay = world.env.rng.pick(&[0, 2 * SECOND, 8 * SECOND, 20 * SECOND]);
+            world.env.log(|| format!("fault: host {host} resets a controller, whose commands take {} ms", delay / MS));
             world.counters.fault("controller reset");
-            self.reset(now + world.rng.below(SECOND), now + delay);
+            self.reset(now + world.env.rng.below(SECOND), now + delay);
         }
         reports
     }

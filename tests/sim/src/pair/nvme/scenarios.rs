@@ -50,7 +50,9 @@ impl World {
         let completed = self.counters.forwarded;
         pair.run_for(self, 5 * SECOND);
         if self.counters.forwarded > completed {
-            return self.fail(Checker::Ghost, "the partner serves commands that may still reach the owner".to_owned());
+            return self
+                .env
+                .fail(Checker::Ghost, "the partner serves commands that may still reach the owner".to_owned());
         }
         pair.hosts.stall(pair.owner, 0);
         pair.await_writes(self, "writes resume at the owner");

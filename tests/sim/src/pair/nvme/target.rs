@@ -159,7 +159,7 @@ impl Target {
 
     /// Starts afresh if the process has ended. This runs even while the gateway is frozen.
     pub(in crate::pair) fn follow_process(&mut self, world: &World) {
-        let boot = world.gateways[self.gateway].boot;
+        let boot = world.gateways[self.gateway].boot();
         if self.boot != boot {
             *self = Self { boot, ..Self::new(self.gateway) };
         }
@@ -176,11 +176,13 @@ impl Target {
         host: usize,
         delayed_until: Rc<Cell<u64>>,
     ) -> Option<Socket<Capsule, Completion>> {
-        if self.namespace.is_none() || world.processes.is_frozen(Party::Gateway(self.gateway)) {
+        if self.namespace.is_none() || world.env.is_frozen(Party::Gateway(self.gateway)) {
             return None;
         }
         self.last_connection += 1;
-        world.log(|| format!("host {host} connects controller {} at gateway {}", self.last_connection, self.gateway));
+        world
+            .env
+            .log(|| format!("host {host} connects controller {} at gateway {}", self.last_connection, self.gateway));
         let is_busy = |earlier: &Connection| earlier.controller.as_ref().is_some_and(|it| !it.is_drained());
         let awaits_device = self.connections.values().any(|earlier| earlier.host == host && is_busy(earlier));
         world.counters.busy_controllers += u64::from(awaits_device);
@@ -203,7 +205,7 @@ impl Target {
         self.follow_session(world, volume);
         self.follow_view(world, volume);
         let Some(namespace) = self.namespace else { return self.connections.clear() };
-        let now = world.clock(Party::Gateway(self.gateway));
+        let now = world.env.clock(Party::Gateway(self.gateway));
         self.connections.retain(|number, connection| connection.tend_login(*number, namespace, now));
         self.follow_offer(world, volume);
         let is_stalled = hosts.is_stalled(self.gateway, world.now());
@@ -213,7 +215,7 @@ impl Target {
     }
 
     fn follow_view(&mut self, world: &World, volume: VolumeId) {
-        let info = world.gateways[self.gateway].view.as_ref().and_then(|view| view.volume(volume));
+        let info = world.gateways[self.gateway].view().and_then(|view| view.volume(volume));
         let info = info.filter(|info| self.unit.is_some() || info.is_served_by(&Gateway::name(self.gateway)));
         self.namespace = info.map(|info| Namespace {
             id: volume.0,
@@ -259,7 +261,7 @@ impl Target {
                 }
                 (Some(_), true) if has_grown => controller.update(STATE, bytes, out),
                 (Some(_), true) => {}
-                (Some(_), false) if open.wants_close && !open.closing => controller.close(),
+                (Some(_), false) if open.wants_close() && !open.is_closing() => controller.close(),
                 (Some(_), false) => controller.end(End::Withdrawn, out),
             }
         }
@@ -306,7 +308,7 @@ impl Target {
                 let (number, &mut Connection { host, .. }) = find(&mut self.connections, session);
                 if let Some((_, earlier)) = unit.in_device.values().find(|other| other.0 == host && other.1 < number) {
                     let what = format!("controller {number} of host {host} serves I/O before {earlier} is drained");
-                    world.fail(Checker::Reconnected, what);
+                    world.env.fail(Checker::Reconnected, what);
                 }
                 unit.in_device.insert(id, (host, number));
                 unit.device.submit(world, hosts, id, request);
@@ -333,7 +335,7 @@ impl Target {
                 return true;
             };
             if socket.take().is_some() {
-                world.log(|| format!("gateway {}: controller {number} ends: {end}", self.gateway));
+                world.env.log(|| format!("gateway {}: controller {number} ends: {end}", self.gateway));
             }
             if let (Some(unit), Some(session), true) = (&mut self.unit, *session, is_drained) {
                 unit.arbiter.step(Input::Disconnect { session }, &mut Vec::new());
