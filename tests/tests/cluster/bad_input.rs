@@ -464,16 +464,14 @@ async fn lost_or_corrupt_replica_data_is_never_returned() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn a_full_disk_affects_only_its_own_replica() {
-    if !rustix::process::geteuid().is_root() {
-        eprintln!("skipped: mounting a small file system needs root");
+    if !have_root() {
         return;
     }
     let cluster = TestCluster::up(&["--witnesses", "0", "--pool-size", "256MiB"]);
     cluster.terminate("node-2");
     let pool = cluster.home("node-2").join("pools").join("pool-1");
     let mounted = Mounted::tmpfs(&pool, "12m");
-    if mounted.is_none() {
-        eprintln!("skipped: this machine does not allow to mount a tmpfs");
+    if !can(mounted.is_some(), "to mount a tmpfs") {
         return;
     }
     cluster.start("node-2");
@@ -679,8 +677,7 @@ async fn malformed_input_closes_only_its_own_connection() {
 
 #[test]
 fn a_gateway_started_before_its_network_registers_a_reachable_address() {
-    if !rustix::process::geteuid().is_root() || !have("unshare") || !have("ip") {
-        eprintln!("skipped: a network of its own needs root, unshare and ip");
+    if !have_root() || !have("unshare") || !have("ip") {
         return;
     }
     let dir = tempfile::tempdir().expect("a directory");
@@ -691,8 +688,7 @@ fn a_gateway_started_before_its_network_registers_a_reachable_address() {
         command.env_remove("MD99_CONFIG").env_remove("MD99_LOG").stdin(Stdio::null());
         output(command)
     };
-    if !alone("ip link set lo up").status.success() {
-        eprintln!("skipped: no network namespaces here");
+    if !can(alone("ip link set lo up").status.success(), "a network namespace") {
         return;
     }
     // Its child processes exit with it.

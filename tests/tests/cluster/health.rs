@@ -118,8 +118,8 @@ async fn status_names_what_is_wrong_with_a_directory_pool() {
     fs::remove_file(typo.join("md99-created")).unwrap();
 
     fs::create_dir(&required).unwrap();
-    if !run("mount", &["-t", "tmpfs", "-o", "size=40m", "tmpfs"], &required) {
-        return eprintln!("skipped the rest: this user may not mount a tmpfs");
+    if !can(run("mount", &["-t", "tmpfs", "-o", "size=40m", "tmpfs"], &required), "to mount a tmpfs") {
+        return;
     }
     let _mount = Mount(required.clone());
     wait_for("no findings", || (cluster.json(&["status", "--json"])["why"] == json!([])).then_some(()));

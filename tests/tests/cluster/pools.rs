@@ -90,10 +90,13 @@ fn a_directory_belongs_to_one_pool_under_any_path() {
 
 #[test]
 fn a_node_refuses_the_private_temporary_directory_of_its_unit() {
-    let cluster = TestCluster::one_node(&[]);
     let can_mount = Command::new("unshare").args(["--mount", "true"]).status().is_ok_and(|status| status.success());
-    if !can_mount || cluster.dir().starts_with("/var/tmp") {
-        return eprintln!("skipped: needs a mount namespace, and a TMPDIR outside /var/tmp");
+    if !can(can_mount, "a mount namespace") {
+        return;
+    }
+    let cluster = TestCluster::one_node(&[]);
+    if !can(!cluster.dir().starts_with("/var/tmp"), "a TMPDIR outside /var/tmp") {
+        return;
     }
     // This is the mount that `PrivateTmp=yes` makes.
     let private = cluster.home("systemd-private-0123-md99-node.service-AbCdEf/tmp");

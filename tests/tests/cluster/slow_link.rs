@@ -2,7 +2,7 @@
 
 use std::process::{Command, Stdio};
 
-use crate::support::{PROGRAM, TestCluster, have, output, stderr, stdout};
+use crate::support::{PROGRAM, TestCluster, can, have, have_root, output, stderr, stdout};
 
 /// All traffic shares one queue of 400 ms: data, lease renewals and raft. A request of 1 MiB needs 8 s there, and the
 /// transfers outlast every timeout for a request.
@@ -20,8 +20,7 @@ const SCRIPT: &str = r#"
 
 #[test]
 fn a_full_slow_link_loses_no_connection_and_evicts_no_replica() {
-    if !rustix::process::geteuid().is_root() || !have("unshare") || !have("tc") {
-        eprintln!("skipped: a network of its own needs root, unshare and tc");
+    if !have_root() || !have("unshare") || !have("tc") {
         return;
     }
     let cluster = TestCluster::empty();
@@ -33,8 +32,8 @@ fn a_full_slow_link_loses_no_connection_and_evicts_no_replica() {
         command.env_remove("MD99_CONFIG").env_remove("MD99_LOG").stdin(Stdio::null());
         output(command)
     };
-    if !alone("tc qdisc add dev lo root tbf rate 1mbit burst 8kb latency 1s").status.success() {
-        eprintln!("skipped: no network namespaces or no traffic shaping here");
+    let shaped = alone("tc qdisc add dev lo root tbf rate 1mbit burst 8kb latency 1s");
+    if !can(shaped.status.success(), "a network namespace with traffic shaping") {
         return;
     }
     let done = alone(SCRIPT);

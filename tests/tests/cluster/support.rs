@@ -11,6 +11,7 @@ use client::initiator::{Options, Session};
 use proto::tls::unix_ms;
 use rustix::process::Signal;
 use serde_json::Value;
+pub use tests::skip::{can, have_root};
 
 /// Timeout for one command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
@@ -470,12 +471,9 @@ pub async fn finish(mut load: Load) {
     load.log_out().await;
 }
 
-/// Whether a system tool is installed. In CI, a missing tool fails the test.
+/// Whether a system tool is installed. If not, the test is skipped or fails; see [`can`].
+#[track_caller]
 pub fn have(tool: &str) -> bool {
     let found = Command::new(tool).arg("--help").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok();
-    if !found {
-        assert!(std::env::var_os("MD99_TESTS_NEED_TOOLS").is_none(), "{tool} is not installed");
-        eprintln!("skipped: {tool} is not installed; tests/run installs it");
-    }
-    found
+    can(found, &format!("{tool}, which tests/run installs"))
 }

@@ -3,6 +3,8 @@
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use tests::skip::{can, have_root};
+
 const SEED: &str = "1";
 /// Far longer than a slow machine needs.
 const TIMEOUT: Duration = Duration::from_secs(30 * 60);
@@ -13,18 +15,8 @@ fn have_namespaces() -> bool {
         let status = Command::new(program).args(args).stdout(Stdio::null()).stderr(Stdio::null()).status();
         status.is_ok_and(|status| status.success())
     };
-    let why = if !rustix::process::geteuid().is_root() {
-        "not root"
-    } else if !works("unshare", &["--net", "--mount", "--pid", "--fork", "--mount-proc", "nft", "list", "ruleset"]) {
-        "no network namespaces, or no nft"
-    } else if !works("ip", &["-V"]) {
-        "no ip"
-    } else {
-        return true;
-    };
-    assert!(std::env::var_os("MD99_TESTS_NEED_TOOLS").is_none(), "chaos cannot run here: {why}");
-    eprintln!("skipped: {why}; tests/run installs iproute2 and nftables, and chaos must be root");
-    false
+    let list_rules = ["--net", "--mount", "--pid", "--fork", "--mount-proc", "nft", "list", "ruleset"];
+    have_root() && can(works("unshare", &list_rules), "network namespaces and nft") && can(works("ip", &["-V"]), "ip")
 }
 
 fn run(args: &[&str]) {

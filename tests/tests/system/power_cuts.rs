@@ -3,16 +3,18 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use tests::skip::can;
+
 /// One cut each of one node, two nodes and all nodes, in an order that the seed decides.
 const CUTS: &str = "3";
 const SEED: &str = "1";
 
-/// Describes the missing prerequisite for virtual machines, if any.
-fn missing() -> Option<String> {
+/// Whether this user and this machine can run virtual machines.
+fn can_boot() -> bool {
     for tool in ["qemu-system-x86_64", "ip", "unshare", "mkfs.ext4", "strip"] {
         let found = Command::new(tool).arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status();
-        if found.is_err() {
-            return Some(format!("{tool} is not installed"));
+        if !can(found.is_ok(), tool) {
+            return false;
         }
     }
     let mut unshare = Command::new("unshare");
@@ -20,19 +22,17 @@ fn missing() -> Option<String> {
         unshare.args(["--user", "--map-root-user"]);
     }
     let allowed = unshare.args(["--net", "ip", "tuntap", "add", "tap1", "mode", "tap"]).stderr(Stdio::null()).status();
-    if !allowed.is_ok_and(|status| status.success()) {
-        return Some("this user cannot create a network namespace with a tap device".into());
+    if !can(allowed.is_ok_and(|status| status.success()), "a network namespace with a tap device") {
+        return false;
     }
     let guest = Path::new(env!("CARGO_MANIFEST_DIR")).join("vm/guest");
     let found = Command::new(guest).arg("--find").stdout(Stdio::null()).status();
-    (!found.is_ok_and(|status| status.success())).then(|| "tests/vm/guest has not been run".into())
+    can(found.is_ok_and(|status| status.success()), "the kernel that tests/vm/guest downloads")
 }
 
 #[test]
 fn power_cuts_lose_no_durable_write() {
-    if let Some(missing) = missing() {
-        assert!(std::env::var_os("MD99_TESTS_NEED_TOOLS").is_none(), "{missing}");
-        eprintln!("skipped: {missing}; tests/run sets this up");
+    if !can_boot() {
         return;
     }
     let output = Command::new(env!("CARGO_BIN_EXE_power-cuts"))

@@ -17,12 +17,10 @@ pub(super) fn can_run_workers() -> bool {
     let has_devices = ["/dev/fuse", "/dev/loop-control"].iter().all(|device| Path::new(device).exists());
     let mut probe = Command::new("unshare");
     probe.args(["--mount", "--pid", "--fork", "true"]);
-    if !rustix::process::geteuid().is_root() || !has_devices || !probe.output().is_ok_and(|it| it.status.success()) {
-        assert!(std::env::var_os("MD99_TESTS_NEED_TOOLS").is_none(), "a worker needs root, FUSE and loop devices");
-        eprintln!("skipped: a worker needs root, FUSE and loop devices");
-        return false;
-    }
-    ["qemu-storage-daemon", "iscsi-inq", "mkfs.ext4", "mkfs.xfs"].into_iter().all(have)
+    have_root()
+        && can(has_devices, "FUSE and loop devices")
+        && can(probe.output().is_ok_and(|it| it.status.success()), "mount and pid namespaces")
+        && ["qemu-storage-daemon", "iscsi-inq", "mkfs.ext4", "mkfs.xfs"].into_iter().all(have)
 }
 
 /// The worker's namespaces.

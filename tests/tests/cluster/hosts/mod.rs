@@ -44,9 +44,7 @@ impl Hosts {
     pub fn boot(servers: u8) -> Option<Self> {
         let mut probe = Command::new("unshare");
         probe.args(["--net", "--mount", "--uts", "--pid", "--fork", "ip", "link", "set", "lo", "up"]);
-        if !rustix::process::geteuid().is_root() || !probe.output().is_ok_and(|output| output.status.success()) {
-            assert!(std::env::var_os("MD99_TESTS_NEED_TOOLS").is_none(), "namespaces need root and iproute2");
-            eprintln!("skipped: namespaces need root and iproute2");
+        if !have_root() || !can(probe.output().is_ok_and(|output| output.status.success()), "namespaces and iproute2") {
             return None;
         }
         let mut hosts = Self { hosts: BTreeMap::new(), logs: TestCluster::empty() };
