@@ -107,7 +107,10 @@ async fn a_full_drill_passes_and_leaves_another_volume_intact() {
     for scenario in scenarios {
         let (name, figure) = (scenario["scenario"].as_str().unwrap(), |key: &str| scenario[key].as_f64().unwrap());
         assert_eq!(scenario["data_correct"], true, "{name}");
-        assert!(figure("iops_during") >= 0.0 && figure("resync_seconds") > 0.0, "{name}");
+        assert!(figure("resync_seconds") > 0.0, "{name}");
+        // Only a restart takes the gateway away. I/O continues during every other fault.
+        let iops_during = figure("iops_during");
+        assert!(iops_during > 0.0 || name.starts_with("restart-"), "{name}: no command completed during the fault");
         // Only a node that was away has writes to catch up on.
         if name.ends_with("-node") || name.starts_with("two-") {
             assert!(figure("resync_bytes") > 0.0, "{name}");
