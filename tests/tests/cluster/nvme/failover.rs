@@ -4,27 +4,23 @@ use cli::load::{INITIATOR, Initiator, Load, LoadSpec};
 use proto::cluster::Protocol;
 use serde_json::json;
 
-use super::commands::{ACQUIRE, REGISTER, WRITE_EXCLUSIVE, registrations, reserve};
+use super::pair::*;
+use super::reservations::{ACQUIRE, REGISTER, WRITE_EXCLUSIVE, registrations, reserve};
 use super::*;
 use crate::encryption::shell;
 
-pub const VOLUME: &str = "safe";
 /// The load uses the bytes below this offset.
 const AREA: u64 = 8 << 20;
 /// The first block that the test writes itself.
 const LBA: u64 = AREA / 512;
 const MARKER: &str = "plaintext-marker";
 
-/// The cluster's files that contain `text`.
-pub fn files_with(cluster: &TestCluster, text: &str) -> String {
-    let mut grep = std::process::Command::new("grep");
-    grep.args(["-rlF", "-e", text]).arg(cluster.dir());
-    let found = output(grep);
-    assert!(found.status.code().is_some_and(|code| code < 2), "{}", stderr(&found));
-    stdout(&found)
-}
-
-pub fn drill_loses_a_gateway(cluster: &TestCluster) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn drill_loses_a_gateway() {
+    let cluster = &TestCluster::three_nodes(&SECURE_PAIR);
+    for gateway in GATEWAYS {
+        portal(cluster, gateway).await;
+    }
     cluster.wait_health("HEALTHY");
     let dir = cluster.dir().display();
     let results =
@@ -32,17 +28,11 @@ pub fn drill_loses_a_gateway(cluster: &TestCluster) {
     assert_eq!((&results["scenarios"][0]["data_correct"], &results["passed"]), (&json!(true), &json!(true)));
 }
 
-pub fn create_encrypted_pair(cluster: &TestCluster) {
-    let create = "cluster create-volume safe --size 16MiB --stripes 1 --protocol nvme --key-file key";
-    shell(cluster, &format!("head -c 32 /dev/urandom >key; {create} --gateway gateway-1 --gateway gateway-2"));
-}
-
-/// The owner is gateway-1 before and after.
-pub async fn load_survives_moves_a_lost_node_and_a_killed_owner(
-    cluster: &TestCluster,
-    portals: [SocketAddr; 2],
-    host: &Options,
-) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn load_survives_moves_a_lost_node_and_a_killed_owner() {
+    let cluster = &TestCluster::up(&[&["--witnesses", "0", "--pools", "2"][..], &SECURE_PAIR].concat());
+    let portals = create_pair(cluster, 3).await;
+    let host = &allow_host(cluster, &Keys::generate());
     let (owner, partner) = (attach(portals[0], host).await, wait_connect(portals[1], host).await);
     assert_eq!((partner.namespace().ana, partner.namespace().nguid), (Ana::Inaccessible, owner.namespace().nguid));
     assert_ne!(owner.identity().controller_id, partner.identity().controller_id);
@@ -99,7 +89,11 @@ pub async fn load_survives_moves_a_lost_node_and_a_killed_owner(
 }
 
 /// The host repeats a write on the other path at once, as Linux does, while the first copy waits in the owner's socket.
-pub async fn frozen_owner_lands_no_late_write(cluster: &TestCluster, portals: [SocketAddr; 2], host: &Options) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn frozen_owner_lands_no_late_write() {
+    let cluster = &TestCluster::three_nodes(&SECURE_PAIR);
+    let portals = create_pair(cluster, 3).await;
+    let host = &allow_host(cluster, &Keys::generate());
     let (owner, partner) = (attach(portals[0], host).await, wait_connect(portals[1], host).await);
     assert_eq!(reserve(&owner, REGISTER, 0, &[0, 0xa]).await, 0);
     assert_eq!(reserve(&owner, ACQUIRE, WRITE_EXCLUSIVE, &[0xa, 0]).await, 0);

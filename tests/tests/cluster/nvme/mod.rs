@@ -1,18 +1,20 @@
-//! NVMe/TCP volumes, with md99's own initiator. Each test runs its parts on one cluster. `tests/vm` has Linux's initiator.
+//! NVMe/TCP volumes, with md99's own initiator. `tests/vm` has Linux's initiator.
 
 mod access;
-mod bad_input;
-mod commands;
 mod failover;
+mod in_memory;
 mod lifecycle;
 mod operations;
+mod pair;
+mod reservations;
+mod volumes;
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use client::nvme::initiator::{Ana, Controller, Error, Found, Options, discover};
-use proto::cluster::ClusterView;
+use proto::cluster::{Chap, ChapSecret, ClusterView};
 
 use crate::snapshots::{MIB, refused, run, run_json};
 use crate::support::*;
@@ -53,6 +55,24 @@ fn options(volume: &str) -> Options {
         connect_timeout: WAIT_TIMEOUT,
         command_timeout: WAIT_TIMEOUT,
         ..Options::new(nqn(volume))
+    }
+}
+
+/// The DH-HMAC-CHAP keys of [`HOST`] and of its controllers.
+struct Keys {
+    host: ChapSecret,
+    controller: ChapSecret,
+}
+
+impl Keys {
+    fn generate() -> Self {
+        Self { host: ChapSecret::generate_dhchap(), controller: ChapSecret::generate_dhchap() }
+    }
+
+    /// The options of a host that authenticates in both directions.
+    fn options(&self, volume: &str) -> Options {
+        let chap = Chap::dhchap(self.host.clone(), Some(self.controller.clone())).unwrap();
+        Options { chap: Some(chap), io_queues: 2, ..options(volume) }
     }
 }
 
@@ -131,45 +151,9 @@ fn create(cluster: &TestCluster, volume: &str, more: &str) -> String {
     run(cluster, &format!("create-volume {volume} --size 16MiB --replicas 1 --stripes 2 --protocol nvme{more}"))
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn hosts_use_every_command_and_bad_input_harms_only_its_sender() {
+/// A cluster of one node, and its gateway's NVMe/TCP portal.
+async fn one_node() -> (TestCluster, SocketAddr) {
     let cluster = TestCluster::one_node(&[]);
     let portal = portal(&cluster, GATEWAYS[0]).await;
-    says(&create(&cluster, "tank", ""), &[&nqn("tank"), &portal.to_string()]);
-    cluster.create("legacy", "8MiB");
-    commands::discovery_lists_only_nvme_volumes(&cluster, portal).await;
-    commands::data_survives_every_kind_of_transfer(portal).await;
-    commands::zeroed_ranges_read_as_zeroes(portal).await;
-    commands::fused_compare_and_write_loses_no_update(portal).await;
-    commands::reservations_fence_other_hosts(&cluster, portal).await;
-    commands::reconnecting_host_replaces_its_controller(portal).await;
-    commands::growth_is_announced(&cluster, portal).await;
-    commands::blocks_may_have_4096_bytes(&cluster, portal).await;
-    bad_input::invalid_commands_fail_alone(portal).await;
-    bad_input::malformed_pdus_close_only_their_connection(portal).await;
-    bad_input::connect_is_checked(portal).await;
-    bad_input::silent_connections_lock_no_host_out(&cluster, portal).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn operators_manage_nvme_volumes_like_iscsi_volumes() {
-    let cluster = TestCluster::one_node(&[]);
-    let portal = portal(&cluster, GATEWAYS[0]).await;
-    operations::sessions_metrics_and_events_show_the_host(&cluster, portal).await;
-    operations::throttled_volume_stays_responsive(&cluster, portal).await;
-    operations::protocol_changes_only_without_hosts(&cluster, portal).await;
-    operations::bench_measures_and_verifies(&cluster, portal);
-    operations::clones_and_restored_backups_keep_the_protocol(&cluster, portal).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn encrypted_volume_admits_only_its_hosts_and_fails_over() {
-    let cluster = TestCluster::up(&["--witnesses", "0", "--pools", "2", "--gateways", "2", "--tls"]);
-    let portals = [portal(&cluster, GATEWAYS[0]).await, portal(&cluster, GATEWAYS[1]).await];
-    failover::drill_loses_a_gateway(&cluster);
-    failover::create_encrypted_pair(&cluster);
-    let host = access::hosts_need_an_entry_and_its_key(&cluster, portals).await;
-    failover::load_survives_moves_a_lost_node_and_a_killed_owner(&cluster, portals, &host).await;
-    failover::frozen_owner_lands_no_late_write(&cluster, portals, &host).await;
-    access::revocation_ends_both_controllers(&cluster, portals, &host).await;
+    (cluster, portal)
 }

@@ -5,12 +5,15 @@ use client::nvme::initiator::Command;
 use futures::FutureExt;
 use serde_json::json;
 
+use super::reservations::{ACQUIRE, REGISTER, WRITE_EXCLUSIVE, reserve};
 use super::*;
 use crate::encryption::{login, shell};
 use crate::monitoring::{Scrape, events};
 
-pub async fn sessions_metrics_and_events_show_the_host(cluster: &TestCluster, portal: SocketAddr) {
-    create(cluster, "tank", "");
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sessions_metrics_and_events_show_the_host() {
+    let (cluster, portal) = one_node().await;
+    create(&cluster, "tank", "");
     let controller = attach(portal, &Options { io_queues: 3, ..options("tank") }).await;
     for index in 0..10 {
         controller.write(index * 8, block(7), index == 0).await.unwrap();
@@ -18,24 +21,27 @@ pub async fn sessions_metrics_and_events_show_the_host(cluster: &TestCluster, po
     controller.read(0, 80).await.unwrap();
     controller.flush().await.unwrap();
     controller.deallocate(2048, 128).await.unwrap();
-    let metrics = Scrape::of(cluster, GATEWAYS[0]);
+    let metrics = Scrape::of(&cluster, GATEWAYS[0]);
     let of = |name, op: &str| metrics.sum(name, &["volume=\"tank\"", &format!("op=\"{op}\"")]) as u64;
     assert_eq!(["read", "write", "flush", "discard"].map(|op| of("volume_operations_total", op)), [1, 10, 1, 1]);
     assert_eq!(["read", "write", "discard"].map(|op| of("volume_bytes_total", op)), [40_960, 40_960, 64 << 10]);
     assert_eq!(metrics.sum("volume_initiators", &["volume=\"tank\""]) as u64, 1, "a controller counts once");
 
-    let sessions = || run_json(cluster, "list-sessions")["sessions"].as_array().unwrap().clone();
+    let sessions = || run_json(&cluster, "list-sessions")["sessions"].as_array().unwrap().clone();
     let listed: Vec<_> = sessions().iter().map(|it| json!([it["volume"], it["initiator"], it["protocol"]])).collect();
     assert_eq!(listed, [json!(["tank", HOST, "nvme"])]);
     assert!(cluster.fails(&["delete-volume", "tank", "--yes"], 1).contains(HOST));
-    run(cluster, &format!("disconnect-initiator tank {HOST}"));
+    run(&cluster, &format!("disconnect-initiator tank {HOST}"));
     in_time("the controller to end", controller.closed()).await;
     assert!(sessions().is_empty());
-    events::listed(cluster, &["--volume", "tank"], "for NVMe/TCP");
+    events::listed(&cluster, &["--volume", "tank"], "for NVMe/TCP");
 }
 
-pub async fn throttled_volume_stays_responsive(cluster: &TestCluster, portal: SocketAddr) {
-    create(cluster, "slow", " --bandwidth-limit 4KiB");
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn throttled_volume_stays_responsive() {
+    let (cluster, portal) = one_node().await;
+    create(&cluster, "tank", "");
+    create(&cluster, "slow", " --bandwidth-limit 4KiB");
     let controller = attach(portal, &options("slow")).await;
     // This write overdraws the limit by more than four minutes.
     controller.write(0, vec![7; MIB].into(), false).await.unwrap();
@@ -46,58 +52,67 @@ pub async fn throttled_volume_stays_responsive(cluster: &TestCluster, portal: So
     controller.admin(Command::keep_alive()).await.unwrap().checked().unwrap();
     attach(portal, &options("tank")).await.read(0, 8).await.unwrap();
     assert!((&mut read).now_or_never().is_none(), "the limit does not hold the read");
-    run(cluster, "set-volume slow --bandwidth-limit none");
+    run(&cluster, "set-volume slow --bandwidth-limit none");
     assert_eq!(read.await.unwrap(), block(7));
 }
 
-pub async fn protocol_changes_only_without_hosts(cluster: &TestCluster, portal: SocketAddr) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn protocol_changes_only_without_hosts() {
+    let (cluster, portal) = one_node().await;
     let iscsi_options = iscsi::Options::new(client::iscsi::iqn("both"));
-    run(cluster, "create-volume both --size 8MiB --replicas 1 --stripes 1");
-    let session = login(cluster, "both").await;
+    run(&cluster, "create-volume both --size 8MiB --replicas 1 --stripes 1");
+    let session = login(&cluster, "both").await;
     session.write(0, block(1), false).await.unwrap();
-    refused(cluster, "export-volume both --protocol nvme", "in-use", &iscsi_options.initiator);
+    refused(&cluster, "export-volume both --protocol nvme", "in-use", &iscsi_options.initiator);
     session.logout().await.unwrap();
 
-    run(cluster, "export-volume both --protocol nvme");
+    run(&cluster, "export-volume both --protocol nvme");
     let controller = attach(portal, &options("both")).await;
     assert_eq!(controller.read(0, 8).await.unwrap(), block(1));
     assert!(iscsi::Session::connect(cluster.portal(GATEWAYS[0]), &iscsi_options).await.is_err());
-    assert_eq!(commands::reserve(&controller, commands::REGISTER, 0, &[0, 0xa]).await, 0);
-    assert_eq!(commands::reserve(&controller, commands::ACQUIRE, commands::WRITE_EXCLUSIVE, &[0xa, 0]).await, 0);
-    refused(cluster, "export-volume both --protocol iscsi", "in-use", HOST);
+    assert_eq!(reserve(&controller, REGISTER, 0, &[0, 0xa]).await, 0);
+    assert_eq!(reserve(&controller, ACQUIRE, WRITE_EXCLUSIVE, &[0xa, 0]).await, 0);
+    refused(&cluster, "export-volume both --protocol iscsi", "in-use", HOST);
     controller.write(8, block(2), false).await.expect("the refusal interrupts no host");
     controller.shut_down().await.unwrap();
-    wait_for("the controller to go", || (!run(cluster, "list-sessions both").contains(HOST)).then_some(()));
+    wait_for("the controller to go", || (!run(&cluster, "list-sessions both").contains(HOST)).then_some(()));
 
-    run(cluster, "export-volume both --protocol iscsi");
+    run(&cluster, "export-volume both --protocol iscsi");
     assert_eq!(code(Controller::connect(portal, &options("both")).await), status::INVALID_CONNECT);
-    let session = login(cluster, "both").await;
+    let session = login(&cluster, "both").await;
     assert_eq!(session.read(8, 8).await.unwrap(), block(2));
     session.write(0, block(3), false).await.expect("the reservation went with its protocol");
 }
 
-pub fn bench_measures_and_verifies(cluster: &TestCluster, portal: SocketAddr) {
-    let found = run_json(cluster, "bench tank --shape randread32,seqwrite --sessions 2 --total 8MiB --yes");
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bench_measures_and_verifies() {
+    let (cluster, portal) = one_node().await;
+    create(&cluster, "tank", "");
+    let found = run_json(&cluster, "bench tank --shape randread32,seqwrite --sessions 2 --total 8MiB --yes");
     for (measurement, requests) in found["measurements"].as_array().unwrap().iter().zip([2048, 8]) {
         assert_eq!((&measurement["errors"], &measurement["rounds"][0]["requests"]), (&json!(0), &json!(requests)));
     }
     let url = |volume| format!("nvme://{portal}/{}/1?hdr-digest&data-digest", nqn(volume));
-    let verified = run(cluster, &format!("bench --verify --yes --seconds 1 --region 8MiB --url {}", url("tank")));
+    let verified = run(&cluster, &format!("bench --verify --yes --seconds 1 --region 8MiB --url {}", url("tank")));
     says(&verified, &["every byte is right"]);
     says(&cluster.fails(&["bench", "--url", &url("absent")], 1), &["nvme discover"]);
 }
 
-pub async fn clones_and_restored_backups_keep_the_protocol(cluster: &TestCluster, portal: SocketAddr) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clones_and_restored_backups_keep_the_protocol() {
+    let (cluster, portal) = one_node().await;
+    create(&cluster, "tank", "");
+    attach(portal, &options("tank")).await.write(0, vec![7; MIB].into(), false).await.unwrap();
     let script = r#"
         head -c 32 /dev/urandom >key
         cluster add-repository local "$PWD/repo" --key-file key
-        cluster backup-volume slow --to local
-        cluster restore-volume local/slow@latest restored --replicas 1
-        cluster create-snapshot slow --name monday
-        cluster clone-volume slow@monday copy"#;
-    shell(cluster, script);
+        cluster backup-volume tank --to local
+        cluster restore-volume local/tank@latest restored --replicas 1
+        cluster create-snapshot tank --name monday
+        cluster clone-volume tank@monday copy"#;
+    shell(&cluster, script);
     let mut identifiers = std::collections::BTreeSet::new();
-    for volume in ["slow", "restored", "copy"] {
+    for volume in ["tank", "restored", "copy"] {
         let controller = attach(portal, &options(volume)).await;
         assert_eq!(controller.read(2040, 16).await.unwrap(), [block(7), block(0)].concat(), "{volume}");
         assert!(identifiers.insert(controller.namespace().nguid), "Linux would take {volume} for another volume");

@@ -7,6 +7,7 @@ use client::nvme::initiator::Command;
 use client::nvme::limits::{MAX_ADMIN_DATA, MAX_IN_CAPSULE, MAX_IO_QUEUES, MAX_QUEUE_ENTRIES, MAX_TRANSFER};
 use client_export::transport::MAX_PENDING;
 use tests::hostile::nvme::pdu::{self, ANY_CONTROLLER, DIGESTS, with};
+use tokio::io::AsyncReadExt;
 
 use super::*;
 
@@ -104,7 +105,9 @@ pub fn announcing(len: usize) -> Vec<u8> {
     header
 }
 
-pub async fn invalid_commands_fail_alone(portal: SocketAddr) {
+#[tokio::test]
+async fn invalid_commands_fail_alone() {
+    let (_target, portal) = Target::start();
     let controller = attach(portal, &options("tank")).await;
     let (end, too_long) = (controller.namespace().blocks, MAX_TRANSFER as u32 + 512);
     controller.write(0, block(1), false).await.unwrap();
@@ -125,7 +128,9 @@ pub async fn invalid_commands_fail_alone(portal: SocketAddr) {
     assert_eq!(controller.read(0, 8).await.unwrap(), block(1));
 }
 
-pub async fn malformed_pdus_close_only_their_connection(portal: SocketAddr) {
+#[tokio::test]
+async fn malformed_pdus_close_only_their_connection() {
+    let (_target, portal) = Target::start();
     let bystander = attach(portal, &options("tank")).await;
     bystander.write(0, block(1), false).await.unwrap();
     let (request, capsule) = (|| pdu::initialisation(0), || pdu::capsule(1, &write()));
@@ -168,7 +173,9 @@ pub async fn malformed_pdus_close_only_their_connection(portal: SocketAddr) {
     assert_eq!(bystander.read(0, 16).await.unwrap()[..4096], block(1));
 }
 
-pub async fn connect_is_checked(portal: SocketAddr) {
+#[tokio::test]
+async fn connect_is_checked() {
+    let (_target, portal) = Target::start();
     let connect = |host, queue, controller| pdu::connect(&nqn("tank"), host, queue, controller);
     assert_eq!(Raw::initialised(portal, 0).status(&write()), status::SEQUENCE_ERROR);
     let (_admin, controller) = Raw::admin_queue(portal, 0);
@@ -187,14 +194,19 @@ pub async fn connect_is_checked(portal: SocketAddr) {
     }
 }
 
-pub async fn silent_connections_lock_no_host_out(cluster: &TestCluster, portal: SocketAddr) {
+#[tokio::test]
+async fn silent_connections_lock_no_host_out() {
+    let (_target, portal) = Target::start();
     let mut silent = Vec::new();
     for _ in 0..=MAX_PENDING {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.2:0".parse().unwrap()).unwrap();
         silent.push(socket.connect(portal).await.unwrap());
     }
-    cluster.wait_log(GATEWAYS[0], "too many connections without a login");
+    let end = in_time("the oldest connection to close", silent[0].read(&mut [0])).await.map_err(|error| error.kind());
+    assert!(matches!(end, Ok(0) | Err(ErrorKind::ConnectionReset)), "{end:?}");
+    // The timeout of the handshake would have closed this connection too.
+    assert_eq!(silent[1].try_read(&mut [0]).map_err(|error| error.kind()), Err(ErrorKind::WouldBlock));
     let controller = Controller::connect(portal, &options("tank")).await.unwrap();
-    assert_eq!(controller.read(0, 8).await.unwrap(), block(1));
+    assert_eq!(controller.read(0, 8).await.unwrap(), block(0));
 }
