@@ -1,4 +1,4 @@
-//! What the routes do, apart from their roles. The steps share one cluster, to save time.
+//! What the routes do, apart from their roles.
 
 use std::io::{BufRead, BufReader};
 
@@ -17,21 +17,19 @@ fn names(page: &Value) -> Vec<&str> {
     page["items"].as_array().unwrap().iter().map(|item| item["name"].as_str().unwrap()).collect()
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn provisioner_manages_its_volumes_through_two_servers() {
+/// A cluster of one node, its API, and the provisioner `csi` with a quota of 4 MiB.
+fn provisioner() -> (TestCluster, Server, Client) {
     let cluster = TestCluster::one_node(&[]);
-    let (server, second) = (Server::start(&cluster), Server::start(&cluster));
+    let server = Server::start(&cluster);
     let client = server.token(&cluster, "csi", &["--role", "provisioner", "--quota", "4MiB"]);
-    creation_can_be_repeated_at_another_server(&client, &second.client(client.secret.as_deref()));
-    lists_are_paged_and_filtered(&client);
-    bad_input_is_refused(&client);
-    sessions_block_deletion_until_access_is_revoked(&cluster, &client).await;
-    wrong_tokens_delay_only_unknown_tokens(&second, &client);
-    revocation_ends_a_stream(&cluster, &client);
-    live_figures_need_no_quorum(&cluster, &server);
+    (cluster, server, client)
 }
 
-fn creation_can_be_repeated_at_another_server(client: &Client, elsewhere: &Client) {
+#[test]
+fn creation_can_be_repeated_at_another_server() {
+    let (cluster, _server, client) = provisioner();
+    let second = Server::start(&cluster);
+    let elsewhere = second.client(client.secret.as_deref());
     let request = volume("a", json!({"team": "db", "note": "<b>é"}));
     let created = client.expect(201, "POST", "/volumes", request.clone());
     assert_eq!((&created["token"], &created["labels"]), (&json!("csi"), &request["labels"]));
@@ -45,7 +43,11 @@ fn creation_can_be_repeated_at_another_server(client: &Client, elsewhere: &Clien
     assert_eq!(client.get("/capacity")["quota_left_bytes"], 3 * MIB);
 }
 
-fn lists_are_paged_and_filtered(client: &Client) {
+#[test]
+fn lists_are_paged_and_filtered() {
+    let (_cluster, _server, client) = provisioner();
+    client.expect(201, "POST", "/volumes", volume("a", json!({"team": "db", "note": "first"})));
+    client.expect(201, "POST", "/volumes/a/snapshots", json!({"name": "s", "labels": {"kind": "manual"}}));
     client.expect(201, "POST", "/volumes", volume("c", json!({"team": "db"})));
     client.expect(201, "POST", "/volumes", volume("old", json!({"team": "db"})));
     client.expect(200, "POST", "/volumes/old/rename", json!({"name": "b"}));
@@ -59,7 +61,10 @@ fn lists_are_paged_and_filtered(client: &Client) {
     assert!(names(&client.get("/snapshots?label=kind=other")).is_empty());
 }
 
-fn bad_input_is_refused(client: &Client) {
+#[test]
+fn bad_input_is_refused() {
+    let (_cluster, _server, client) = provisioner();
+    client.expect(201, "POST", "/volumes", volume("a", json!({})));
     let large = format!("{{{}}}", " ".repeat(64 << 10));
     for (method, path, body, status, cause) in [
         ("POST", "/volumes", "{", 400, "JSON"),
@@ -79,7 +84,10 @@ fn bad_input_is_refused(client: &Client) {
     }
 }
 
-async fn sessions_block_deletion_until_access_is_revoked(cluster: &TestCluster, client: &Client) {
+#[tokio::test(flavor = "multi_thread")]
+async fn sessions_block_deletion_until_access_is_revoked() {
+    let (cluster, _server, client) = provisioner();
+    client.expect(201, "POST", "/volumes", volume("c", json!({})));
     let entry = format!("/volumes/c/access/{INITIATOR}");
     client.expect(200, "PUT", &entry, json!({"networks": ["127.0.0.1"], "exclusive": true}));
     let rival = format!("{entry}2");
@@ -103,7 +111,10 @@ async fn sessions_block_deletion_until_access_is_revoked(cluster: &TestCluster, 
     cluster.fails(&["show-volume", "c"], 1);
 }
 
-fn wrong_tokens_delay_only_unknown_tokens(server: &Server, known: &Client) {
+#[test]
+fn wrong_tokens_delay_only_unknown_tokens() {
+    let (_cluster, server, known) = provisioner();
+    known.get("/whoami");
     let mut guess = 0;
     let problem = wait_for("wrong tokens are delayed", || {
         let mut answers = (0..25).map(|_| {
@@ -113,10 +124,13 @@ fn wrong_tokens_delay_only_unknown_tokens(server: &Server, known: &Client) {
         answers.find(|(status, _)| *status != 401)
     });
     assert_eq!((problem.0, &problem.1["code"]), (429, &json!("too-many-requests")));
-    assert_eq!(server.client(known.secret.as_deref()).get("/whoami")["name"], "csi");
+    assert_eq!(known.get("/whoami")["name"], "csi");
 }
 
-fn revocation_ends_a_stream(cluster: &TestCluster, client: &Client) {
+#[test]
+fn revocation_ends_a_stream() {
+    let (cluster, _server, client) = provisioner();
+    client.expect(201, "POST", "/volumes", volume("a", json!({})));
     let request = client.request("GET", "/events?volume=a").header("accept", "text/event-stream");
     let stream = http().run(request.body(()).unwrap()).unwrap().into_body().into_reader();
     // A stream that stays open fails at the agent's timeout.
@@ -129,8 +143,11 @@ fn revocation_ends_a_stream(cluster: &TestCluster, client: &Client) {
     client.expect(401, "GET", "/events", Value::Null);
 }
 
-fn live_figures_need_no_quorum(cluster: &TestCluster, server: &Server) {
-    let viewer = server.token(cluster, "viewer", &["--role", "viewer"]);
+#[test]
+fn live_figures_need_no_quorum() {
+    let cluster = TestCluster::one_node(&[]);
+    let server = Server::start(&cluster);
+    let viewer = server.token(&cluster, "viewer", &["--role", "viewer"]);
     viewer.get("/whoami");
     cluster.kill("node-1");
     assert_eq!(viewer.get("/live")["cluster"], "dev");

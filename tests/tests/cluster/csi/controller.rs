@@ -1,4 +1,4 @@
-//! The identity, controller and group controller services. The steps of a test share its cluster, to save time.
+//! The identity, controller and group controller services.
 
 use cli_csi::pb::group_controller_client::GroupControllerClient;
 use cli_csi::pb::identity_client::IdentityClient;
@@ -23,24 +23,9 @@ fn snapshot_ids(driver: &Driver, request: pb::ListSnapshotsRequest) -> Vec<Strin
 }
 
 #[test]
-fn claims_are_provisioned_changed_and_deleted() {
-    let mut storage = Storage::one_node();
+fn driver_identifies_itself() {
+    let storage = Storage::unreachable();
     let driver = storage.controller();
-    driver_identifies_itself(&storage, &driver);
-    bad_requests_create_nothing(&storage, &driver);
-    let claim = parameters_and_labels_reach_the_volume(&storage, &driver);
-    claim_is_shown_in_the_list_and_the_metrics(&storage);
-    attributes_class_changes_only_its_limits(&storage, &driver, &claim);
-    volume_grows_while_attached_and_is_deleted_after_detaching(&storage, &driver, &claim);
-    capacity_follows_the_quota(&storage, &driver);
-    concurrent_claims_are_listed_in_pages_and_leave_nothing(&storage, &driver);
-
-    storage.stop_api();
-    refused(driver.create(raw("late", &[])), Code::Unavailable, "");
-    assert!(call!(driver, IdentityClient.probe(pb::ProbeRequest {})).is_ok(), "a restart would not help");
-}
-
-fn driver_identifies_itself(storage: &Storage, driver: &Driver) {
     let info = call!(driver, IdentityClient.get_plugin_info(pb::GetPluginInfoRequest {})).unwrap();
     assert_eq!((&*info.name, &*info.vendor_version), ("csi.md99.io", env!("CARGO_PKG_VERSION")));
     let endpoint = format!("unix://{}", driver.socket.display());
@@ -48,7 +33,18 @@ fn driver_identifies_itself(storage: &Storage, driver: &Driver) {
     storage.cluster.fails(&["csi-probe", "--endpoint", &format!("{endpoint}.missing")], 1);
 }
 
-fn bad_requests_create_nothing(storage: &Storage, driver: &Driver) {
+#[test]
+fn driver_stays_alive_while_the_api_is_unavailable() {
+    let storage = Storage::unreachable();
+    let driver = storage.controller();
+    refused(driver.create(raw("late", &[])), Code::Unavailable, "");
+    assert!(call!(driver, IdentityClient.probe(pb::ProbeRequest {})).is_ok(), "a restart would not help");
+}
+
+#[test]
+fn invalid_claims_are_refused_before_the_api_is_called() {
+    let storage = Storage::unreachable();
+    let driver = storage.controller();
     for parameter in [("replica", "1"), ("stripes", "many"), ("protocol", "fc"), ("ha", "maybe"), ("iops", "-1")] {
         refused(driver.create(raw("bad", &[parameter])), Code::InvalidArgument, parameter.0);
     }
@@ -57,6 +53,12 @@ fn bad_requests_create_nothing(storage: &Storage, driver: &Driver) {
     let access_mode = Some(AccessMode { mode: Mode::MultiNodeMultiWriter.into() });
     let shared = VolumeCapability { access_mode, ..file_system("ext4") };
     refused(driver.create(request("bad", shared, &[])), Code::InvalidArgument, "volumeMode: Block");
+}
+
+#[test]
+fn claims_that_the_cluster_refuses_leave_nothing() {
+    let storage = Storage::one_node();
+    let driver = storage.controller();
     let restore = pb::CreateVolumeRequest { volume_content_source: from_snapshot("no@such"), ..raw("bad", &[]) };
     refused(driver.create(restore), Code::NotFound, "");
     let huge = pb::CreateVolumeRequest { capacity_range: at_least(1 << 22), ..raw("bad", &[]) };
@@ -64,7 +66,10 @@ fn bad_requests_create_nothing(storage: &Storage, driver: &Driver) {
     assert_eq!(storage.volumes(), [""; 0]);
 }
 
-fn parameters_and_labels_reach_the_volume(storage: &Storage, driver: &Driver) -> Claim {
+#[test]
+fn parameters_reach_the_volume_and_its_claim_is_shown() {
+    let storage = Storage::one_node();
+    let driver = storage.controller();
     let parameters = [
         ("stripes", "2"),
         ("writeCache", "false"),
@@ -82,8 +87,15 @@ fn parameters_and_labels_reach_the_volume(storage: &Storage, driver: &Driver) ->
     assert_eq!((volume["mirrors"].as_array().unwrap().len(), &volume["write_cache"]), (2, &json!(false)));
     assert_eq!(volume["snapshots"]["schedule"]["plan"]["every_ms"], 86_400_000);
     assert_eq!(volume["access"]["restricted"], true);
-    assert_eq!(limits(storage, &claim), [5000, 100 * MIB]);
-    claim
+    assert_eq!(limits(&storage, &claim), [5000, 100 * MIB]);
+
+    says(&storage.cluster.ok(&["list-volumes", "--label", "kubernetes.io/claim=db"]), &["CLAIM", "pvc-1", "shop/db"]);
+    let url = format!("http://{}/metrics", storage.cluster.part("node-1")["metrics"].as_str().unwrap());
+    wait_until("the claim's series", || {
+        let text = http().get(&url).call().unwrap().body_mut().read_to_string().unwrap();
+        let series = r#"md99_volume_claim_info{volume="pvc-1",claim_namespace="shop",claim="db""#;
+        if text.contains(series) { Ok(()) } else { Err(text) }
+    });
 }
 
 /// The limits on IOPS and on the write bandwidth, from the API.
@@ -95,17 +107,11 @@ fn limits(storage: &Storage, claim: &Claim) -> [i64; 2] {
     ["iops", "write_bandwidth"].map(|key| volume["limits"][key].as_i64().unwrap())
 }
 
-fn claim_is_shown_in_the_list_and_the_metrics(storage: &Storage) {
-    says(&storage.cluster.ok(&["list-volumes", "--label", "kubernetes.io/claim=db"]), &["CLAIM", "pvc-1", "shop/db"]);
-    let url = format!("http://{}/metrics", storage.cluster.part("node-1")["metrics"].as_str().unwrap());
-    wait_until("the claim's series", || {
-        let text = http().get(&url).call().unwrap().body_mut().read_to_string().unwrap();
-        let series = r#"md99_volume_claim_info{volume="pvc-1",claim_namespace="shop",claim="db""#;
-        if text.contains(series) { Ok(()) } else { Err(text) }
-    });
-}
-
-fn attributes_class_changes_only_its_limits(storage: &Storage, driver: &Driver, claim: &Claim) {
+#[test]
+fn attributes_class_changes_only_its_limits() {
+    let storage = Storage::one_node();
+    let driver = storage.controller();
+    let claim = driver.create(raw("limited", &[("iops", "5000"), ("writeBandwidth", "100Mi")])).unwrap();
     let modify = |parameter| {
         let request =
             pb::ControllerModifyVolumeRequest { volume_id: claim.id.clone(), mutable_parameters: map(&[parameter]) };
@@ -113,12 +119,17 @@ fn attributes_class_changes_only_its_limits(storage: &Storage, driver: &Driver, 
     };
     modify(("iops", "700")).unwrap();
     refused(modify(("stripes", "3")), Code::InvalidArgument, "stripes");
-    assert_eq!(limits(storage, claim), [700, 100 * MIB]);
+    assert_eq!(limits(&storage, &claim), [700, 100 * MIB]);
     modify(("writeBandwidth", "0")).unwrap();
-    assert_eq!(limits(storage, claim), [700, 0]);
+    assert_eq!(limits(&storage, &claim), [700, 0]);
 }
 
-fn volume_grows_while_attached_and_is_deleted_after_detaching(storage: &Storage, driver: &Driver, claim: &Claim) {
+#[test]
+fn volume_grows_while_attached_and_is_deleted_after_detaching() {
+    let storage = Storage::one_node();
+    let driver = storage.controller();
+    let claim =
+        &driver.create(raw("growing", &[("stripes", "2"), ("snapshotEvery", "1d"), ("keepDaily", "7")])).unwrap();
     driver.attach(claim, &node_id("w1")).unwrap();
     let disk = storage.disk(claim, "w1");
     disk.write(1).unwrap();
@@ -134,11 +145,14 @@ fn volume_grows_while_attached_and_is_deleted_after_detaching(storage: &Storage,
         driver.delete(claim).unwrap();
     }
     driver.detach(claim, &node_id("w1")).unwrap();
-    refused(condition(driver, claim), Code::NotFound, "");
+    refused(condition(&driver, claim), Code::NotFound, "");
     refused(driver.attach(claim, &node_id("w1")), Code::NotFound, "");
 }
 
-fn capacity_follows_the_quota(storage: &Storage, driver: &Driver) {
+#[test]
+fn capacity_follows_the_quota() {
+    let storage = Storage::one_node();
+    let driver = storage.controller();
     let capacity = || {
         let request = pb::GetCapacityRequest { parameters: map(&[("replicas", "1")]), ..Default::default() };
         call!(driver, ControllerClient.get_capacity(request)).unwrap().available_capacity
@@ -152,7 +166,10 @@ fn capacity_follows_the_quota(storage: &Storage, driver: &Driver) {
     assert_eq!(capacity(), 200 * MIB);
 }
 
-fn concurrent_claims_are_listed_in_pages_and_leave_nothing(storage: &Storage, driver: &Driver) {
+#[test]
+fn concurrent_claims_are_listed_in_pages_and_leave_nothing() {
+    let storage = Storage::one_node();
+    let driver = storage.controller();
     let names: Vec<String> = (10..22).map(|number| format!("pvc-{number}")).collect();
     let claims = at_once(&names, |name| driver.create(raw(name, &[])).unwrap());
     assert_eq!(

@@ -123,11 +123,22 @@ struct Storage {
 impl Storage {
     fn new(cluster: TestCluster) -> Self {
         let token = cluster.ok(&["create-api-token", "kubernetes", "--role", "provisioner"]);
-        std::fs::write(cluster.home("token"), token).unwrap();
         let (dashboard, address) = dashboard(&cluster, &[]);
+        Self::with_api(cluster, &token, &address, Some(dashboard))
+    }
+
+    /// Only a directory for the driver's files. No cluster runs, and nothing listens at the API's address.
+    fn unreachable() -> Self {
+        let cluster = TestCluster::empty();
+        std::fs::create_dir(cluster.dir()).unwrap();
+        Self::with_api(cluster, "unused", &format!("127.0.0.1:{}", free_ports(1)), None)
+    }
+
+    fn with_api(cluster: TestCluster, token: &str, address: &str, dashboard: Option<Running>) -> Self {
+        std::fs::write(cluster.home("token"), token).unwrap();
         let api_url = format!("http://{}", address.trim_end_matches('/'));
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-        Self { api_url, dashboard: Some(dashboard), controllers: AtomicU32::new(0), runtime, cluster }
+        Self { api_url, dashboard, controllers: AtomicU32::new(0), runtime, cluster }
     }
 
     fn one_node() -> Self {
