@@ -1,5 +1,5 @@
 //! Microbenchmarks of PDU framing, CDB parsing, a mirror's range locks and the cipher.
-//! Run them with `cargo bench -p client`.
+//! Run them with `cargo bench -p microbench --bench iscsi`.
 
 use std::hint::black_box;
 use std::io::IoSlice;

@@ -1,4 +1,4 @@
-//! The cost of a frame: checksums, encoding and decoding. Run with `cargo bench -p proto`.
+//! The cost of a frame: checksums, encoding and decoding. Run with `cargo bench -p microbench --bench frames`.
 
 use std::hint::black_box;
 use std::time::Duration;
