@@ -40,7 +40,7 @@ fn five_commands_make_a_cluster_that_grows_to_seven_nodes_under_load() {
     // The runtime's threads inherit the client's network, so it cannot start earlier.
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let spec = LoadSpec::new("127.0.0.1:3260".parse().unwrap(), client::iscsi::iqn("tank"), 1);
-        let load = Load::start(LoadSpec { depth: 2, ..spec }).await.unwrap();
+        let load = Load::start(light(spec)).await.unwrap();
         for n in 4..=7 {
             answered(&load, 50).await;
             let token = &tokens(&hosts.ok("client", "cluster create-token"))[0];

@@ -147,8 +147,7 @@ async fn a_cluster_grows_from_one_node_to_seven_and_shrinks_under_load() {
     cluster.home.ok(&["create-volume", "tank", "--size", "16MiB"]);
     let survives = |s: &Value| s["host_failures_survived"] == 1 && s["storage_host_failures_survived"] == 2;
     cluster.await_status("the count of failures", survives);
-    let load =
-        Load::start(LoadSpec { depth: 2, ..LoadSpec::new(portal, client::iscsi::iqn("tank"), 29) }).await.unwrap();
+    let load = Load::start(light(LoadSpec::new(portal, client::iscsi::iqn("tank"), 29))).await.unwrap();
     answered(&load, 100).await;
 
     // Two servers fail at once. The founder also loses its log, and must not form a cluster of its own.

@@ -450,6 +450,11 @@ impl Drop for TestCluster {
     }
 }
 
+/// Paces a load that only accompanies slow changes of the cluster. At full speed it would keep a core busy throughout.
+pub fn light(spec: LoadSpec) -> LoadSpec {
+    LoadSpec { depth: 4, pause: Duration::from_millis(20), ..spec }
+}
+
 /// Waits until the load has completed `more` further commands.
 pub async fn answered(load: &Load, more: u64) {
     let (until, goal) = (Instant::now() + WAIT_TIMEOUT, load.commands() + more);

@@ -18,7 +18,7 @@ async fn settings_are_checked_inherited_and_applied() {
 
     cluster.ok(&["set-volume", "tank", "--node-timeout", "2100ms"]);
     cluster.wait_in_sync("tank");
-    let load = Load::start(cluster.load_spec("tank", 1)).await.unwrap();
+    let load = Load::start(light(cluster.load_spec("tank", 1))).await.unwrap();
     answered(&load, 100).await;
     cluster.signal("node-2", "STOP");
     cluster.wait_log("gateway-1", "did not respond for 2100 ms");

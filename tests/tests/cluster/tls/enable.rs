@@ -15,7 +15,7 @@ async fn serving_cluster_moves_to_tls_and_never_falls_back() {
     cluster.start("witness-2");
     wait_for("witness-2 to count as up", || (!cluster.ok(&["list-nodes"]).contains("down")).then_some(()));
 
-    let load = Load::start(cluster.load_spec("tank", 1)).await.unwrap();
+    let load = Load::start(light(cluster.load_spec("tank", 1))).await.unwrap();
     answered(&load, 100).await;
     cluster.ok(&["enable-tls"]);
     answered(&load, 100).await;

@@ -46,7 +46,7 @@ async fn ca_is_replaced_under_load_with_a_node_down_and_old_identities_are_refus
     let sealed = keyring(&node_1).seal(b"", b"secret").unwrap();
     cluster.ok(&["create-token"]);
 
-    let load = Load::start(cluster.load_spec("tank", 1)).await.unwrap();
+    let load = Load::start(light(cluster.load_spec("tank", 1))).await.unwrap();
     answered(&load, 100).await;
     cluster.kill("node-3");
     answered(&load, 100).await;
