@@ -87,7 +87,7 @@ impl Drop for Daemon {
 /// The binary under test, in this program's directory.
 fn program() -> Result<PathBuf> {
     let program = std::env::current_exe()?.with_file_name("cluster-under-test");
-    ensure!(program.exists(), "{} is not built: cargo build --release -p tests --bins", program.display());
+    ensure!(program.exists(), "{} is not built; start the test with tests/vm/power-cuts", program.display());
     Ok(program)
 }
 

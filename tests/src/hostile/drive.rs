@@ -79,7 +79,7 @@ impl Slot {
         let (target, seed, path) = (self.target, self.seed, file.display());
         eprintln!(
             "hostile: target {target}, seed {seed}: {why}\n  input: {path}\n  \
-             again: cargo run --release -p tests --bin hostile -- --target {target} --replay {path}"
+             again: cargo run --release -p tests --features tools --bin hostile -- --target {target} --replay {path}"
         );
         file
     }
