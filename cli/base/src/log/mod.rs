@@ -3,6 +3,7 @@
 //! A command writes its log directly. A daemon must keep serving when the log's reader stalls, so its lines pass
 //! through `queue` to a thread of their own, after `limit` has removed repeats.
 
+mod filter;
 mod limit;
 mod queue;
 
@@ -18,6 +19,7 @@ use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::prelude::*;
 use tracing_subscriber::{EnvFilter, fmt};
 
+use self::filter::with_crate_names;
 use self::limit::Limiter;
 use self::queue::Queue;
 use crate::failure::{Failure, Outcome};
@@ -85,18 +87,6 @@ pub fn init(filter: Option<&str>, format: Format, is_daemon: bool) -> Outcome {
     Ok(())
 }
 
-/// Translates the public paths of `client`'s modules into the crates that log under their own names.
-fn with_crate_names(filter: &str) -> String {
-    let crates = [
-        ("client_engine", ["crypt", "link", "mirror", "volume"]),
-        ("client_iscsi", ["forward", "initiator", "iscsi", "scsi"]),
-    ];
-    let modules = crates.iter().flat_map(|(name, modules)| modules.map(|module| (name, module)));
-    modules.fold(filter.to_owned(), |filter, (name, module)| {
-        filter.replace(&format!("client::{module}"), &format!("{name}::{module}"))
-    })
-}
-
 /// Starts the thread that writes a daemon's log.
 pub fn start_writer() -> Outcome {
     let Some(log) = DAEMON.get() else { return Ok(()) };
@@ -149,15 +139,4 @@ pub fn last_words(error: &str) {
     };
     log.queue.push(format!("{}\n", escape_invisible(&line)).as_bytes());
     flush();
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn a_filter_may_name_a_module_by_its_public_path() {
-        assert_eq!(
-            super::with_crate_names("client=info,client::mirror::dirty=debug,client::gateway=warn,client::scsi"),
-            "client=info,client_engine::mirror::dirty=debug,client::gateway=warn,client_iscsi::scsi"
-        );
-    }
 }
