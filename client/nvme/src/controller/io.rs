@@ -44,8 +44,9 @@ pub(super) const OPCODES: [(u8, bool); 10] = [
 
 /// What a command does with the result of its request.
 enum Kind {
-    /// It returns the result.
+    /// It returns only a status.
     Plain,
+    Read,
     /// With [`Io::delivered_losses`] at its start.
     Flush(FlushStamp, u64),
     Compare(Bytes),
@@ -143,6 +144,7 @@ impl Io {
     }
 
     pub(super) fn loss_delivered(&mut self, losses: u64) {
+        assert!(losses <= self.state.power_on, "a later cache loss must still fail a flush (R9)");
         self.delivered_losses = losses;
     }
 
@@ -196,7 +198,7 @@ impl Io {
         let (kind, request) = match opcode {
             READ | COMPARE => {
                 let (offset, len) = self.transfer(command, &data)?;
-                (if opcode == READ { Kind::Plain } else { Kind::Compare(data) }, BlockRequest::Read { offset, len })
+                (if opcode == READ { Kind::Read } else { Kind::Compare(data) }, BlockRequest::Read { offset, len })
             }
             WRITE => {
                 let (offset, _) = self.transfer(command, &data)?;
@@ -258,7 +260,8 @@ impl Io {
             self.tasks.len() - 1
         });
         self.busy_bytes += task.bytes;
-        self.tasks[tag] = Some(task);
+        let previous = self.tasks[tag].replace(task);
+        assert!(previous.is_none(), "a tag belongs to one command, which gets its result");
         out.push(Output::Submit { tag: tag as u64, request });
     }
 
@@ -289,7 +292,11 @@ impl Io {
         let status = status_of(&result);
         let mut completion = Completion::new(id, status);
         match (kind, result) {
-            (Kind::Plain, Ok(BlockOutcome::Done(data))) => completion.data = data,
+            (Kind::Read, Ok(BlockOutcome::Done(data))) => {
+                // The host would take the rest of its buffer for the volume's data.
+                assert_eq!(length(&data), bytes, "a read returns all of its range");
+                completion.data = data;
+            }
             (Kind::Flush(stamp, delivered_losses), Ok(outcome)) => {
                 let verdict = self.history.verdict(stamp, self.state, &outcome);
                 match if self.session.is_read_only() { verdict.for_reader() } else { verdict } {
@@ -305,10 +312,11 @@ impl Io {
                     }
                 }
             }
-            (Kind::Compare(expected), Ok(BlockOutcome::Done(found)))
-                if first_difference(&expected, &found.concat()).is_some() =>
-            {
-                completion.status = Status::COMPARE_FAILURE;
+            (Kind::Compare(expected), Ok(BlockOutcome::Done(found))) => {
+                assert_eq!(length(&found), expected.len() as u64, "a comparison covers all of its range");
+                if first_difference(&expected, &found.concat()).is_some() {
+                    completion.status = Status::COMPARE_FAILURE;
+                }
             }
             (Kind::Fused(write), _) => {
                 let (compared, written) = match status {
@@ -336,6 +344,10 @@ impl Io {
         }
         out.push(Output::Complete { queue, completion });
     }
+}
+
+fn length(data: &[Bytes]) -> u64 {
+    data.iter().map(|part| part.len() as u64).sum()
 }
 
 fn is_fua(command: &Command) -> bool {

@@ -205,6 +205,8 @@ impl Controller {
         out: &mut Vec<Output>,
     ) {
         assert!(self.io.is_none(), "a controller serves one volume session");
+        let described = self.admin.namespace().map(|namespace| namespace.block_bytes);
+        assert_eq!(described, Some(session.shared().block_bytes()), "the host and the volume agree on block numbers");
         let identity = self.admin.identity();
         session.set_read_only(identity.read_only);
         let io = self.io.insert(Io::new(identity, session, &history, state, bytes));
