@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::{FutureExt, StreamExt, stream};
 use proto::id::ClusterId;
 
 use crate::cache::Cache;
 use crate::format::names::{self, DAMAGED, Name};
 use crate::format::pack::{self, MAX_TABLE_BYTES, PackId, Table};
 use crate::format::page::{Page, Pointer};
-use crate::{Error, Repository, compute};
+use crate::{Error, PARALLEL_REQUESTS, Repository, compute};
 
 /// Pages in memory, of 80 KiB at most.
 pub(crate) const CACHED_PAGES: usize = 256;
@@ -29,6 +30,12 @@ pub(crate) struct Blobs {
 struct CompactedCopy {
     path: String,
     table: Table,
+}
+
+impl CompactedCopy {
+    fn has(&self, run: &[Pointer]) -> bool {
+        run.iter().all(|pointer| self.table.contains_key(&pointer.slot))
+    }
 }
 
 impl Blobs {
@@ -67,7 +74,7 @@ impl Blobs {
     async fn read_run(&self, run: Vec<Pointer>) -> Result<Vec<Result<Bytes, Error>>, Error> {
         assert!(run.is_sorted_by(Pointer::precedes), "the blobs of a run must be adjacent");
         let len = run.iter().map(|pointer| u64::from(pointer.len)).sum();
-        let (path, sealed) = self.fetch(run[0], len).await?;
+        let (path, sealed) = self.fetch(&run, len).await?;
         let keys = self.repository.keys.clone();
         compute(move || {
             let mut rest = &sealed[..];
@@ -81,8 +88,9 @@ impl Blobs {
         .await
     }
 
-    /// Reads `len` bytes from the start of a blob. Returns the object's path too.
-    async fn fetch(&self, first: Pointer, len: u64) -> Result<(String, Bytes), Error> {
+    /// Reads the `len` bytes of a run. Returns the object's path too.
+    async fn fetch(&self, run: &[Pointer], len: u64) -> Result<(String, Bytes), Error> {
+        let first = run[0];
         let store = &self.repository.store;
         let original = Name::Pack(first.pack).path(self.cluster);
         if !self.copies.cell(first.pack).initialized() {
@@ -94,9 +102,13 @@ impl Blobs {
         for _ in 0..SEARCHES {
             let read = async {
                 let cell = self.copies.cell(first.pack);
-                let copy = cell.get_or_try_init(|| self.find_copy(first.pack)).await?;
-                let range = copy.table.get(&first.slot).ok_or_else(|| Error::damaged(&copy.path, "it lacks a blob"))?;
-                Ok((copy.path.clone(), store.get(&copy.path, range.start..range.start + len).await?))
+                let mut copy = cell.get_or_try_init(|| self.find_copy(run)).await?.clone();
+                if !copy.has(run) {
+                    self.copies.remove(&first.pack);
+                    copy = self.find_copy(run).await?;
+                }
+                let start = copy.table[&first.slot].start;
+                Ok((copy.path.clone(), store.get(&copy.path, start..start + len).await?))
             };
             match read.await {
                 Err(Error::Missing(_)) => self.copies.remove(&first.pack),
@@ -106,17 +118,28 @@ impl Blobs {
         Err(Error::Missing(original))
     }
 
-    async fn find_copy(&self, pack: PackId) -> Result<Arc<CompactedCopy>, Error> {
+    /// The smallest copy that has the whole run. Pruning keeps the smallest. An add-only copy of the repository also has
+    /// the larger ones, which deleted backups need.
+    async fn find_copy(&self, run: &[Pointer]) -> Result<Arc<CompactedCopy>, Error> {
         let store = &self.repository.store;
-        let folder = names::copies(self.cluster, pack);
-        let copies = store.list(&folder).await?.into_iter().filter(|copy| Name::parse(&copy.path).is_some());
-        // Pruning keeps the smallest copy.
-        let copy = copies.min_by_key(|copy| (copy.size, copy.path.clone())).filter(|copy| copy.size > 0);
-        let copy = copy.ok_or(Error::Missing(folder))?;
-        let tail = store.get(&copy.path, copy.size.saturating_sub(MAX_TABLE_BYTES)..copy.size).await?;
-        let table =
-            pack::read_table(&tail, copy.size).ok_or_else(|| Error::damaged(&copy.path, "its table is invalid"))?;
-        Ok(Arc::new(CompactedCopy { path: copy.path, table }))
+        let folder = names::copies(self.cluster, run[0].pack);
+        let mut objects = store.list(&folder).await?;
+        objects.retain(|object| object.size > 0 && Name::parse(&object.path).is_some());
+        objects.sort_by(|a, b| (a.size, &a.path).cmp(&(b.size, &b.path)));
+        let mut error = Error::Missing(folder);
+        for object in objects {
+            let tail = store.get(&object.path, object.size.saturating_sub(MAX_TABLE_BYTES)..object.size).await?;
+            let Some(table) = pack::read_table(&tail, object.size) else {
+                error = Error::damaged(object.path, "its table is invalid");
+                continue;
+            };
+            let copy = CompactedCopy { path: object.path, table };
+            if copy.has(run) {
+                return Ok(Arc::new(copy));
+            }
+            error = Error::damaged(copy.path, "it lacks a blob");
+        }
+        Err(error)
     }
 
     pub fn damaged(&self, pointer: &Pointer, cause: &str) -> Error {
@@ -130,6 +153,17 @@ impl Blobs {
             _ => None,
         };
         Ok(self.repository.objects(DAMAGED, self.cluster).await?.into_iter().filter_map(pack).collect())
+    }
+
+    /// Tells later backups not to use these packs (B6). A full store records nothing.
+    pub async fn record_damaged_packs(&self, packs: &BTreeSet<PackId>) -> Result<(), Error> {
+        let names: Vec<Name> = packs.iter().map(|pack| Name::Damaged(*pack)).collect();
+        let put = |name: Name| self.repository.put_flag_if_writable(self.cluster, name).boxed();
+        let mut puts = stream::iter(names).map(put).buffered(PARALLEL_REQUESTS);
+        while let Some(written) = puts.next().await {
+            written?;
+        }
+        Ok(())
     }
 
     /// Tells later backups not to use the pack that `error` names (B6). Returns false if that failed.

@@ -4,11 +4,14 @@
 //! one of them therefore sees the other. A reader that saw no tombstone records that in a confirmation. Only a confirmed
 //! hold lets the reader's next attempt open a backup that has been deleted since.
 
+use std::collections::BTreeSet;
+
 use proto::id::ClusterId;
 use uuid::Uuid;
 
 use crate::format::names::{HOLDS, Holder, Name};
-use crate::{Backup, BackupId, Error, Repository};
+use crate::listing::MAX_MARKER_BYTES;
+use crate::{Backup, BackupId, Coordinator, Error, Reply, Repository};
 
 impl Repository {
     /// Reads the marker of a backup that is not deleted. A hold that was written before this call protects the backup.
@@ -17,7 +20,15 @@ impl Repository {
         if self.exists(cluster, Name::Tombstone(id)).await? && !planted!(HoldIgnoresTombstone) {
             return Err(Error::UnknownBackup(id.to_string()));
         }
-        self.marker(cluster, id).await.map_err(|error| unknown_if_missing(error, id))
+        self.unpruned(cluster, id).await
+    }
+
+    /// Reads the marker of a backup that may be deleted. Pruning removes a marker before its data.
+    pub(crate) async fn unpruned(&self, cluster: ClusterId, id: BackupId) -> Result<Backup, Error> {
+        match self.marker(cluster, id).await {
+            Err(Error::Missing(_)) => Err(Error::UnknownBackup(id.to_string())),
+            read => read,
+        }
     }
 
     /// Holds a backup for a reader. Returns the marker, and whether the hold is effective.
@@ -25,7 +36,7 @@ impl Repository {
         let (hold, confirmation) = (Name::Hold(id, Holder::Reader(holder)), Name::Confirmation(id, holder));
         let is_resumed = self.exists(cluster, hold).await?;
         if is_resumed && (self.exists(cluster, confirmation).await? || planted!(UnconfirmedHoldTrusted)) {
-            return Ok((self.marker(cluster, id).await.map_err(|error| unknown_if_missing(error, id))?, true));
+            return Ok((self.unpruned(cluster, id).await?, true));
         }
         let protected = is_resumed || self.put_flag_if_writable(cluster, hold).await?;
         match self.published(cluster, id).await {
@@ -45,12 +56,17 @@ impl Repository {
         }
     }
 
-    /// Returns false if the store is read-only or full.
-    async fn put_flag_if_writable(&self, cluster: ClusterId, name: Name) -> Result<bool, Error> {
-        match self.put_flag(cluster, name).await {
-            Err(Error::Denied(_) | Error::Full(_)) => Ok(false),
-            written => written.map(|()| true),
+    /// Renews a reader's hold. Pruning removes the hold on a deleted backup after 30 days without a renewal.
+    ///
+    /// # Errors
+    /// Those of the store.
+    #[doc(hidden)]
+    pub async fn renew(&self, cluster: ClusterId, id: BackupId, holder: Uuid) -> Result<(), Error> {
+        let hold = Name::Hold(id, Holder::Reader(holder));
+        if self.exists(cluster, Name::Tombstone(id)).await? && self.exists(cluster, hold).await? {
+            self.put_flag(cluster, hold).await?;
         }
+        Ok(())
     }
 
     /// Removes the hold of [`Self::reader`], if it exists.
@@ -63,30 +79,103 @@ impl Repository {
     }
 
     /// Deletes a backup with all its volumes. [`Self::prune`] frees the space. Returns the number of readers whose holds keep
-    /// the data for now. `force` removes those holds, so their reads may fail.
+    /// the data for now. `force` removes those holds, so their reads may fail. The backup may be deleted already.
     ///
     /// # Errors
-    /// Those of the store.
+    /// Those of the store. [`Error::Full`] only if the store refuses every write, and the backup has a hold.
     pub async fn delete(&self, cluster: ClusterId, id: BackupId, force: bool) -> Result<usize, Error> {
-        self.put_flag(cluster, Name::Tombstone(id)).await?;
-        let reader = |(name, _)| match name {
-            Name::Hold(held, Holder::Reader(reader)) if held == id => Some(reader),
+        self.delete_in_job(cluster, id, force, None).await
+    }
+
+    /// Like [`Self::delete`]. With the `coordinator` of the backup's cluster, the holds of ended jobs do not count.
+    ///
+    /// # Errors
+    /// As for [`Self::delete`], and those of the coordinator.
+    #[doc(hidden)]
+    pub fn delete_in_job<'a>(
+        &'a self,
+        cluster: ClusterId,
+        id: BackupId,
+        force: bool,
+        coordinator: Option<&'a dyn Coordinator>,
+    ) -> Reply<'a, usize> {
+        Box::pin(async move {
+            if !self.put_tombstone(cluster, id).await? {
+                self.delete_marker(cluster, id, force, coordinator).await?;
+            }
+            let readers = self.readers(cluster, id).await?;
+            if !force {
+                return Ok(readers.len());
+            }
+            for reader in readers {
+                self.release(cluster, id, reader).await?;
+            }
+            Ok(0)
+        })
+    }
+
+    /// Deletes a backup in a store that has no room for its tombstone. A hold protects nothing without the marker, so the
+    /// backup must have no holder.
+    async fn delete_marker(
+        &self,
+        cluster: ClusterId,
+        id: BackupId,
+        force: bool,
+        coordinator: Option<&dyn Coordinator>,
+    ) -> Result<(), Error> {
+        let holders = self.holders(cluster, id).await?;
+        let running = match coordinator {
+            Some(coordinator) => Some(coordinator.running().await?),
+            None => None,
+        };
+        for holder in &holders {
+            let cause = match holder {
+                Holder::Reader(_) if !force => "a reader holds it (--force removes that hold)",
+                Holder::Job(job) if *job != id && running.as_ref().is_none_or(|running| running.contains(job)) => {
+                    "a backup job holds it (end that job, and prune in its cluster)"
+                }
+                _ => continue,
+            };
+            return Err(Error::Full(format!("backup {id} cannot be deleted while {cause}")));
+        }
+        let path = Name::Marker(id).path(cluster);
+        let marker = match self.store.get(&path, 0..MAX_MARKER_BYTES).await {
+            Err(Error::Missing(_)) => return Ok(()),
+            read => read?,
+        };
+        self.store.delete(&path).await?;
+        // If the store has gained room meanwhile, a new holder may have read the marker.
+        if self.put_tombstone(cluster, id).await? && !self.holders(cluster, id).await?.is_subset(&holders) {
+            self.store.put(&path, marker).await?;
+        }
+        Ok(())
+    }
+
+    /// Checks that a forced deletion of a deleted backup has a hold to remove.
+    ///
+    /// # Errors
+    /// [`Error::UnknownBackup`], and those of the store.
+    #[doc(hidden)]
+    pub async fn check_held(&self, cluster: ClusterId, id: BackupId) -> Result<(), Error> {
+        if self.readers(cluster, id).await?.is_empty() {
+            return Err(Error::UnknownBackup(format!("{id} (it is deleted; `cluster read-backup` can still read it)")));
+        }
+        Ok(())
+    }
+
+    async fn holders(&self, cluster: ClusterId, id: BackupId) -> Result<BTreeSet<Holder>, Error> {
+        let holder = |(name, _)| match name {
+            Name::Hold(held, holder) if held == id => Some(holder),
             _ => None,
         };
-        let readers: Vec<Uuid> = self.objects(HOLDS, cluster).await?.into_iter().filter_map(reader).collect();
-        if !force {
-            return Ok(readers.len());
-        }
-        for reader in readers {
-            self.release(cluster, id, reader).await?;
-        }
-        Ok(0)
+        Ok(self.objects(HOLDS, cluster).await?.into_iter().filter_map(holder).collect())
     }
-}
 
-fn unknown_if_missing(error: Error, id: BackupId) -> Error {
-    match error {
-        Error::Missing(_) => Error::UnknownBackup(id.to_string()),
-        other => other,
+    async fn readers(&self, cluster: ClusterId, id: BackupId) -> Result<Vec<Uuid>, Error> {
+        let reader = |holder| match holder {
+            Holder::Reader(reader) => Some(reader),
+            Holder::Job(_) => None,
+        };
+        Ok(self.holders(cluster, id).await?.into_iter().filter_map(reader).collect())
     }
 }

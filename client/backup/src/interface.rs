@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -68,6 +68,7 @@ pub struct Progress {
     total: AtomicU64,
     done: AtomicU64,
     transferred: AtomicU64,
+    repaired: AtomicBool,
 }
 
 impl Progress {
@@ -84,6 +85,18 @@ impl Progress {
     /// The bytes of packs that this attempt has uploaded or downloaded.
     pub fn transferred_bytes(&self) -> u64 {
         self.transferred.load(Ordering::Relaxed)
+    }
+
+    /// Whether this attempt of a backup has found stored data lost or damaged, and uploads it again (B6).
+    #[doc(hidden)]
+    pub fn has_repaired(&self) -> bool {
+        self.repaired.load(Ordering::Relaxed)
+    }
+
+    /// Starts the count again for a repair.
+    pub(crate) fn repair(&self) {
+        self.repaired.store(true, Ordering::Relaxed);
+        self.done.store(0, Ordering::Relaxed);
     }
 
     pub(crate) fn start(&self, done_bytes: u64, total_bytes: u64) {

@@ -5,6 +5,7 @@
 //! - `store`: the directory and S3 back ends, and the bandwidth limit;
 //! - `repository`, `listing`, `holds`: opening a repository, finding backups, and protecting or deleting them;
 //! - `blobs`, `tree`: reading blobs from packs, and the tree that maps a volume's segments to blobs;
+//! - `inventory`: finding lost packs without reading the others;
 //! - `backup`, `reader`, `restore`, `verify`, `prune`: the operations;
 //! - `standby`: which backup a standby applies next, and whether it may be promoted.
 //!
@@ -30,6 +31,7 @@ mod error;
 mod format;
 mod holds;
 mod interface;
+mod inventory;
 mod listing;
 mod prune;
 mod reader;

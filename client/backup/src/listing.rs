@@ -9,8 +9,11 @@ use proto::text::printable;
 
 use crate::format::names::{BACKUPS, Claim, Name};
 use crate::format::pack::MAX_BLOB_BYTES;
-use crate::repository::Markers;
+use crate::repository::{Identified, Markers};
 use crate::{Backup, BackupId, Error, PARALLEL_REQUESTS, Repository, VolumeRecord, tree};
+
+/// No more of a marker is read.
+pub(crate) const MAX_MARKER_BYTES: u64 = 2 * MAX_BLOB_BYTES as u64;
 
 /// The backups of every cluster in a repository.
 #[derive(Clone, Debug, Default)]
@@ -20,6 +23,10 @@ pub struct Listing {
     /// Backups whose markers are damaged. They can only be deleted.
     pub unreadable: Vec<(ClusterId, BackupId)>,
     pub(crate) claims: Vec<(ClusterId, Claim)>,
+    /// What the checkpoints say about the unreadable backups.
+    identified: Identified,
+    /// Deleted backups that still have their markers. `None` stands for a damaged marker.
+    deleted: Identified,
 }
 
 impl Repository {
@@ -39,9 +46,6 @@ impl Repository {
                 claims.push((cluster, claim));
             }
             let Name::Marker(id) = name else { continue };
-            if names.contains(&(cluster, Name::Tombstone(id))) {
-                continue;
-            }
             match cached.get(&(cluster, id)) {
                 Some(backup) => _ = markers.insert((cluster, id), backup.clone()),
                 None => reads.push(async move { ((cluster, id), self.marker(cluster, id).await) }.boxed()),
@@ -58,16 +62,42 @@ impl Repository {
                 Err(error) => return Err(error),
             }
         }
-        let mut backups: Vec<_> = markers.values().cloned().collect();
+        let is_deleted = |&(cluster, id): &(ClusterId, BackupId)| names.contains(&(cluster, Name::Tombstone(id)));
+        let mut deleted: Identified = unreadable.iter().copied().filter(is_deleted).map(|key| (key, None)).collect();
+        unreadable.retain(|key| !is_deleted(key));
+        let mut backups = Vec::new();
+        for (key, backup) in &markers {
+            if is_deleted(key) {
+                deleted.insert(*key, Some(backup.clone()));
+            } else {
+                backups.push(backup.clone());
+            }
+        }
         backups.sort_by_key(|backup| (backup.sequence, backup.volumes[0].snapshot.unix_ms));
         *self.markers.lock().expect("no holder of the lock panics") = markers;
-        Ok(Listing { backups, unreadable, claims })
+        // With a wrong key, every marker is unreadable, and so is every checkpoint.
+        let identified = if backups.is_empty() { Identified::new() } else { self.identify_all(&unreadable).await? };
+        Ok(Listing { backups, unreadable, claims, identified, deleted })
+    }
+
+    async fn identify_all(&self, unreadable: &[(ClusterId, BackupId)]) -> Result<Identified, Error> {
+        let mut cached = self.identified.lock().expect("no holder of the lock panics").clone();
+        let mut identified = Identified::new();
+        for &(cluster, id) in unreadable {
+            let backup = match cached.remove(&(cluster, id)) {
+                Some(backup) => backup,
+                None => self.identify(cluster, id).boxed().await?.map(Arc::new),
+            };
+            identified.insert((cluster, id), backup);
+        }
+        self.identified.lock().expect("no holder of the lock panics").clone_from(&identified);
+        Ok(identified)
     }
 
     /// Reads a marker, whether or not the backup is deleted.
     pub(crate) async fn marker(&self, cluster: ClusterId, id: BackupId) -> Result<Backup, Error> {
         let path = Name::Marker(id).path(cluster);
-        let sealed = self.store.get(&path, 0..2 * MAX_BLOB_BYTES as u64).await?;
+        let sealed = self.store.get(&path, 0..MAX_MARKER_BYTES).await?;
         let json = self.keys.open_marker(&sealed).ok_or_else(|| Error::damaged(&path, "it fails authentication"))?;
         let backup: Backup = serde_json::from_slice(&json).map_err(|_| Error::damaged(&path, "it is not a marker"))?;
         if (backup.cluster, backup.id) != (cluster, id) {
@@ -82,7 +112,8 @@ impl Repository {
 }
 
 impl Listing {
-    /// Finds `VOLUME@ID` or `VOLUME@latest`. Returns the backup, and the volume's position in it.
+    /// Finds `VOLUME@ID` or `VOLUME@latest`. Returns the backup, and the volume's position in it. An id also finds a deleted
+    /// backup that has not been pruned, which only a reader without a hold can open.
     ///
     /// # Errors
     /// [`Error::UnknownBackup`], or [`Error::Damaged`] if a damaged marker may be the one that is meant.
@@ -90,23 +121,46 @@ impl Listing {
         let unknown = || Error::UnknownBackup(printable(name));
         let (volume, id) = name.rsplit_once('@').ok_or_else(unknown)?;
         if id == "latest" {
-            if let Some((_, id)) = self.unreadable.first() {
-                return Err(Error::Invalid(format!(
-                    "the marker of backup {id} is damaged, so the latest backup is unknown; name a backup by its id, or \
-                     delete {}@{id}",
-                    printable(volume)
-                )));
-            }
-            let named = self.volumes().filter(|(_, _, record)| record.spec.name == volume);
-            let named: Vec<_> = named.collect();
-            let lineage = named.last().ok_or_else(unknown)?.2.lineage;
-            return newest(named.into_iter(), lineage).ok_or_else(unknown);
+            return self.find_latest(volume);
         }
         if let Some(&(cluster, id)) = self.unreadable.iter().find(|(_, other)| other.matches(id)) {
             return Err(Error::damaged(Name::Marker(id).path(cluster), "it is not a valid marker"));
         }
-        let found = self.volumes().find(|(backup, _, record)| backup.id.matches(id) && record.spec.name == volume);
-        found.map(|(backup, position, _)| (backup.clone(), position)).ok_or_else(unknown)
+        let backups = self.backups.iter().chain(self.deleted.values().flatten());
+        let mut named = backups.filter(|backup| backup.id.matches(id));
+        named.find_map(|backup| Some((backup.clone(), backup.position(volume)?))).ok_or_else(unknown)
+    }
+
+    fn find_latest(&self, volume: &str) -> Result<(Arc<Backup>, usize), Error> {
+        let named: Vec<_> = self.volumes().filter(|(_, _, record)| record.spec.name == volume).collect();
+        let found = named.last().and_then(|(_, _, last)| newest(named.iter().copied(), last.lineage));
+        let may_be_newer = |key: &&(ClusterId, BackupId)| {
+            let Some(Some(damaged)) = self.identified.get(*key) else { return true };
+            let Some(position) = damaged.position(volume) else { return false };
+            let Some((found, at)) = &found else { return true };
+            if damaged.volumes[position].lineage == found.volumes[*at].lineage {
+                damaged.applied(position).rank() > found.applied(*at).rank()
+            } else {
+                damaged.sequence >= found.sequence
+            }
+        };
+        let shown = printable(volume);
+        if let Some((_, id)) = self.unreadable.iter().find(may_be_newer) {
+            let example = found.as_ref().map_or(String::new(), |(backup, at)| format!(" such as {}", backup.name(*at)));
+            return Err(Error::Invalid(format!(
+                "the marker of backup {id} is damaged, so the latest backup is unknown; name a backup by its \
+                 id{example}, or delete {shown}@{id}"
+            )));
+        }
+        found.ok_or_else(|| {
+            let deleted = self.deleted.values().flatten().filter(|backup| backup.position(volume).is_some());
+            Error::UnknownBackup(match deleted.max_by_key(|backup| backup.sequence).map(|backup| backup.id) {
+                Some(id) => {
+                    format!("{shown}@latest ({shown}@{id} is deleted; `cluster read-backup` can still read it)")
+                }
+                None => format!("{shown}@latest"),
+            })
+        })
     }
 
     /// Like [`Self::find`], but also finds a backup whose marker is damaged.
@@ -115,13 +169,19 @@ impl Listing {
     /// [`Error::UnknownBackup`].
     pub fn find_id(&self, name: &str) -> Result<(ClusterId, BackupId), Error> {
         let id = name.rsplit_once('@').map_or(name, |(_, id)| id);
-        match self.unreadable.iter().find(|(_, other)| other.matches(id)) {
+        match self.unreadable.iter().chain(self.deleted.keys()).find(|(_, other)| other.matches(id)) {
             Some(found) => Ok(*found),
             None => self.find(name).map(|(backup, _)| (backup.cluster, backup.id)),
         }
     }
 
-    /// The newest backup of a lineage's current primary. A former primary's later backups do not count.
+    /// Whether a backup that [`Self::find`] or [`Self::find_id`] has returned is deleted.
+    #[doc(hidden)]
+    pub fn is_deleted(&self, cluster: ClusterId, id: BackupId) -> bool {
+        self.deleted.contains_key(&(cluster, id))
+    }
+
+    /// The backup of the newest snapshot of a lineage's current primary (B9). A former primary's later backups do not count.
     pub fn latest(&self, lineage: VolumeId) -> Option<(Arc<Backup>, usize)> {
         newest(self.volumes(), lineage)
     }
@@ -136,7 +196,7 @@ fn newest<'a>(
     volumes: impl Iterator<Item = (&'a Arc<Backup>, usize, &'a VolumeRecord)>,
     lineage: VolumeId,
 ) -> Option<(Arc<Backup>, usize)> {
-    let newest =
-        volumes.filter(|(_, _, record)| record.lineage == lineage).max_by_key(|(_, _, it)| (it.promotion, it.id));
+    let volumes = volumes.filter(|(_, _, record)| record.lineage == lineage);
+    let newest = volumes.max_by_key(|(backup, position, _)| backup.applied(*position).rank());
     newest.map(|(backup, position, _)| (backup.clone(), position))
 }

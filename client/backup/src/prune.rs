@@ -4,6 +4,7 @@
 //! every deletion remains safe however late the store performs it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::UNIX_EPOCH;
 
 use futures::{FutureExt, StreamExt, stream};
 use proto::id::ClusterId;
@@ -13,12 +14,15 @@ use crate::blobs::Blobs;
 use crate::format::names::{BACKUPS, COMPACTED, DAMAGED, HOLDS, Holder, Name, PACKS};
 use crate::format::pack::{self, MAX_PACK_BYTES, PackId, Usage};
 use crate::format::page::Pointer;
+use crate::inventory::Inventory;
 use crate::store::Object;
 use crate::tree::{Tree, Visited};
 use crate::{BackupId, Coordinator, Error, PARALLEL_REQUESTS, Progress, Repository, compute};
 
 /// A tombstone stays this long by the store's clock, to cancel a marker whose upload is still in flight.
 const TOMBSTONE_SECONDS: u64 = 7 * 24 * 3600;
+/// A reader's hold expires once the tombstone and the hold's last renewal are both this old (B5).
+const HOLD_SECONDS: u64 = 30 * 24 * 3600;
 
 /// The result of [`Repository::prune`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -28,6 +32,9 @@ pub struct Pruned {
     pub freed_bytes: u64,
     /// Deleted backups whose data stays, because a restore or a backup job holds them.
     pub held_backups: Vec<BackupId>,
+    /// The damaged markers and the lost or truncated packs of backups that are not deleted. Those backups cannot be restored,
+    /// so the caller must tell the user.
+    pub damaged_objects: Vec<String>,
 }
 
 /// What pruning has learnt from its listings.
@@ -35,20 +42,34 @@ pub struct Pruned {
 struct Survey {
     /// The original and the copies of each pack whose job has ended.
     packs: BTreeMap<PackId, Vec<Object>>,
-    /// The backups whose data must stay.
-    needed: Vec<BackupId>,
+    inventory: Inventory,
+    /// The backups that are not deleted.
+    published: Vec<BackupId>,
+    /// Deleted backups whose data must stay.
     held: Vec<BackupId>,
+    /// Backups that a running job holds, and whose markers are gone. Their data is unknown.
+    unknown: Vec<BackupId>,
+    /// Ended jobs for whose tombstones the store had no room.
+    unwritten: Vec<BackupId>,
+    /// Holds of ended jobs, and expired holds of readers.
     ended_holds: Vec<String>,
     /// Markers of deleted backups, expired tombstones, confirmations without holds, and partial files.
     obsolete: Vec<String>,
     damaged: Vec<PackId>,
 }
 
+/// What the trees of the published and the held backups need.
+#[derive(Default)]
+struct Marks {
+    usage: BTreeMap<PackId, Usage>,
+    damaged_markers: Vec<String>,
+}
+
 impl Repository {
     /// Frees the space of a cluster's deleted backups and abandoned jobs. Backups and restores may run meanwhile.
     ///
     /// `coordinator` must know every running job of `cluster`. Another cluster's part may thus be pruned only if that cluster
-    /// no longer exists (B1).
+    /// no longer exists (B1). Pruning needs no free space.
     ///
     /// # Errors
     /// [`Error::PruningBlocked`], and those of the store and the coordinator.
@@ -59,17 +80,33 @@ impl Repository {
         progress: &'a Progress,
     ) -> Reply<'a, Pruned> {
         Box::pin(async move {
-            let survey = self.survey(cluster, coordinator).await?;
+            let mut survey = self.survey(cluster, coordinator).await?;
+            if !survey.unknown.is_empty() {
+                return Ok(Pruned { held_backups: [survey.held, survey.unknown].concat(), ..Pruned::default() });
+            }
             let blobs = Blobs::new(self, cluster);
-            let usage = self.mark(&blobs, &survey.needed).await?;
+            let Marks { usage, damaged_markers: mut damaged_objects } = self.mark(&blobs, &mut survey).await?;
+            let lost = survey.inventory.take_lost(&blobs).await?;
+            if !lost.is_empty() {
+                // A newer pruning job may have deleted these packs.
+                coordinator.running().await?;
+                blobs.record_damaged_packs(&lost).await?;
+                damaged_objects.extend(lost.into_iter().map(|pack| Name::Pack(pack).path(cluster)));
+            }
             // Holds and markers go before the packs, so that whatever has a hold or a marker also has its data.
             self.delete_all(survey.ended_holds).await?;
             self.delete_all(survey.obsolete).await?;
 
-            let mut pruned = Pruned { held_backups: survey.held, ..Pruned::default() };
+            let mut pruned = Pruned { held_backups: survey.held, damaged_objects, ..Pruned::default() };
             let mut garbage = Vec::new();
             let mut sparse = Vec::new();
+            let published: BTreeSet<BackupId> = survey.published.into_iter().collect();
             for (pack, mut copies) in survey.packs {
+                // A job's last pack is sparse only if it is this small. Its checkpoint identifies a damaged marker (B4).
+                let is_small = copies.iter().all(|copy| copy.size <= self.geometry.segment_bytes / 4);
+                if is_small && published.contains(&pack.job()) {
+                    continue;
+                }
                 if let Some(usage) = usage.get(&pack) {
                     // Every copy has all the blobs that are still needed. All runs agree to keep the smallest.
                     copies.sort_by(|a, b| (a.size, &a.path).cmp(&(b.size, &b.path)));
@@ -90,13 +127,27 @@ impl Repository {
             self.delete_all(garbage.into_iter().map(|object| object.path).collect()).await?;
             let repaired = survey.damaged.into_iter().filter(|pack| !usage.contains_key(pack));
             self.delete_all(repaired.map(|pack| Name::Damaged(pack).path(cluster)).collect()).await?;
+            for job in survey.unwritten {
+                if self.put_tombstone(cluster, job).await? {
+                    self.store.delete(&Name::Hold(job, Holder::Job(job)).path(cluster)).await?;
+                }
+            }
             progress.reach(pruned.freed_bytes);
 
+            // Each copy needs room until its original is deleted, so the smallest ones come first.
+            sparse.sort_by_key(|(_, _, usage)| usage.bytes);
             for (pack, object, usage) in sparse {
                 if let Some(copy) = self.compacted(&blobs, pack, &object, usage).await? {
                     let size = copy.len() as u64;
                     if size < object.size {
-                        self.store.put(&Name::Compacted(pack, self.unique_number()).path(cluster), copy.into()).await?;
+                        let path = Name::Compacted(pack, self.unique_number()).path(cluster);
+                        match self.store.put(&path, copy.into()).await {
+                            Err(Error::Full(cause)) => {
+                                tracing::warn!(cause, "the store is full, so further packs are not compacted");
+                                break;
+                            }
+                            written => written?,
+                        }
                         self.store.delete(&object.path).await?;
                         pruned.compacted_packs += 1;
                         pruned.freed_bytes += object.size - size;
@@ -124,6 +175,7 @@ impl Repository {
         let mut ended_holds = BTreeSet::new();
         let mut confirmations = BTreeMap::new();
         for (name, object) in objects {
+            survey.inventory.add(name, &object);
             match name {
                 Name::Pack(pack) | Name::Compacted(pack, _)
                     if has_ended(pack.job()) || planted!(RunningPacksPruned) =>
@@ -138,7 +190,6 @@ impl Repository {
                 Name::Hold(_, Holder::Job(job)) if has_ended(job) => {
                     ended_jobs.insert(job);
                     ended_holds.insert(name);
-                    survey.ended_holds.push(object.path);
                 }
                 _ => {}
             }
@@ -146,21 +197,44 @@ impl Repository {
 
         let listed = self.objects(BACKUPS, cluster).await?;
         let mut names: BTreeSet<Name> = listed.iter().map(|(name, _)| *name).collect();
+        // One object with a wrong date must not end every hold.
+        let local_unix_s = UNIX_EPOCH.elapsed().map_or(0, |elapsed| elapsed.as_secs());
+        let now_unix_s = listed.iter().map(|(_, object)| object.unix_s).fold(newest_unix_s, u64::max).min(local_unix_s);
+        let is_older = |object: &Object, seconds: u64| object.unix_s.saturating_add(seconds) < now_unix_s;
+        let old_names: BTreeSet<Name> =
+            listed.iter().filter(|(_, object)| is_older(object, HOLD_SECONDS)).map(|(name, _)| *name).collect();
         // The marker of a cancelled job may still arrive.
         for job in ended_jobs {
-            if !names.contains(&Name::Marker(job)) && names.insert(Name::Tombstone(job)) && !planted!(LateMarkerCounts)
-            {
-                self.put_flag(cluster, Name::Tombstone(job)).await?;
+            let needs_tombstone = !names.contains(&Name::Marker(job)) && names.insert(Name::Tombstone(job));
+            if needs_tombstone && !planted!(LateMarkerCounts) && !self.put_tombstone(cluster, job).await? {
+                survey.unwritten.push(job);
             }
         }
+        // A job's own hold reminds a later run of the missing tombstone.
+        let is_reminder = |name: &Name| survey.unwritten.iter().any(|&job| *name == Name::Hold(job, Holder::Job(job)));
+        survey.ended_holds = ended_holds.iter().filter(|name| !is_reminder(name)).map(|it| it.path(cluster)).collect();
 
         let mut held = BTreeSet::new();
-        for (name, _) in self.objects(HOLDS, cluster).await? {
+        let mut parents = BTreeSet::new();
+        for (name, object) in self.objects(HOLDS, cluster).await? {
+            if let Name::Hold(id, Holder::Reader(reader)) = name
+                && old_names.contains(&Name::Tombstone(id))
+                && is_older(&object, HOLD_SECONDS)
+            {
+                tracing::warn!(backup = %id, %reader, "a reader's hold on a deleted backup has expired");
+                survey.ended_holds.push(object.path);
+                continue;
+            }
             confirmations.remove(&name);
             match name {
                 Name::Hold(_, Holder::Job(_)) if planted!(JobHoldsIgnored) => {}
                 Name::Hold(_, Holder::Reader(_)) if planted!(ReaderHoldsIgnored) => {}
-                Name::Hold(id, _) if !ended_holds.contains(&name) => _ = held.insert(id),
+                Name::Hold(id, holder) if !ended_holds.contains(&name) => {
+                    held.insert(id);
+                    if matches!(holder, Holder::Job(job) if job != id) {
+                        parents.insert(id);
+                    }
+                }
                 _ => {}
             }
         }
@@ -171,15 +245,16 @@ impl Repository {
                 names.insert(Name::Marker(id));
             }
         }
+        survey.unknown =
+            parents.into_iter().filter(|&id| has_ended(id) && !names.contains(&Name::Marker(id))).collect();
         // A newer pruning job may have removed holds before they were listed.
         coordinator.running().await?;
 
         for &name in &names {
             let Name::Marker(id) = name else { continue };
             if !names.contains(&Name::Tombstone(id)) {
-                survey.needed.push(id);
+                survey.published.push(id);
             } else if held.contains(&id) {
-                survey.needed.push(id);
                 survey.held.push(id);
             } else {
                 survey.obsolete.push(name.path(cluster));
@@ -187,38 +262,65 @@ impl Repository {
         }
         for (name, object) in listed {
             let Name::Tombstone(id) = name else { continue };
-            let expired = object.unix_s.saturating_add(TOMBSTONE_SECONDS) < newest_unix_s;
-            if expired && !names.contains(&Name::Marker(id)) && has_ended(id) {
+            if is_older(&object, TOMBSTONE_SECONDS) && !names.contains(&Name::Marker(id)) && has_ended(id) {
                 survey.obsolete.push(object.path);
             }
         }
         Ok(survey)
     }
 
-    /// Finds the blobs of these backups. Any error stops pruning (B4).
-    async fn mark(&self, blobs: &Blobs, backups: &[BackupId]) -> Result<BTreeMap<PackId, Usage>, Error> {
-        let mut usage: BTreeMap<PackId, Usage> = BTreeMap::new();
+    /// Finds the blobs of the published and the held backups. Pruning stops unless it finds all of them (B4).
+    async fn mark(&self, blobs: &Blobs, survey: &mut Survey) -> Result<Marks, Error> {
+        let Survey { published, held, inventory, .. } = survey;
+        let mut marks = Marks::default();
         let mut visited = Visited::default();
-        let mut visit = |pointer: &Pointer| usage.entry(pointer.pack).or_default().add(pointer);
-        for &id in backups {
+        let backups: Vec<BackupId> = [&published[..], &held[..]].concat();
+        for (position, id) in backups.into_iter().enumerate() {
+            let is_published = position < published.len();
             let mut name = id.to_string();
             let walked = async {
-                let backup = self.marker(blobs.cluster, id).await?;
-                name = backup.name(0);
-                for root in backup.roots {
-                    Tree { blobs, root }.walk(&mut visited, &mut visit).await?;
+                let markers = match self.marker(blobs.cluster, id).await {
+                    Err(error @ Error::Damaged { .. }) => {
+                        let markers = self.finished_markers(blobs.cluster, id).boxed().await?;
+                        if markers.is_empty() {
+                            return Err(error);
+                        }
+                        if is_published {
+                            marks.damaged_markers.push(Name::Marker(id).path(blobs.cluster));
+                        }
+                        markers
+                    }
+                    marker => vec![marker?],
+                };
+                let mut visit = |pointer: &Pointer| {
+                    marks.usage.entry(pointer.pack).or_default().add(pointer);
+                    if is_published {
+                        inventory.require(pointer);
+                    }
+                };
+                for backup in markers {
+                    name = backup.name(0);
+                    for root in backup.roots {
+                        let mut damage = Tree { blobs, root }.walk(&mut visited, &mut visit).await?;
+                        if let Some((_, error)) = damage.pop_first() {
+                            return Err(error);
+                        }
+                    }
                 }
                 Ok::<(), Error>(())
             };
             match walked.await {
                 Err(error) if !planted!(ReadErrorIgnored) => {
-                    let Some(object) = error.damaged_object() else { return Err(error) };
-                    return Err(Error::PruningBlocked { backup: name, object: object.into() });
+                    let Some(object) = error.damaged_object().map(str::to_owned) else { return Err(error) };
+                    if !self.exists(blobs.cluster, Name::Marker(id)).await? {
+                        return Err(Error::Unavailable(format!("backup {name} was removed while pruning read it")));
+                    }
+                    return Err(Error::PruningBlocked { backup: name, object });
                 }
                 _ => {}
             }
         }
-        Ok(usage)
+        Ok(marks)
     }
 
     /// The used blobs of one copy of a pack. Returns `None`, and records the damage, if the copy lacks any of them.
@@ -238,7 +340,7 @@ impl Repository {
         let compacted = compute(move || pack::compact(&keys, id, &bytes, &usage)).await?;
         if compacted.is_none() {
             tracing::warn!(object = copy.path, "pack is damaged, so it is not compacted");
-            self.put_flag(blobs.cluster, Name::Damaged(id)).await?;
+            self.put_flag_if_writable(blobs.cluster, Name::Damaged(id)).await?;
         }
         Ok(compacted)
     }

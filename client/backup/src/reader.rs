@@ -31,7 +31,10 @@ impl Repository {
     /// Opens the volume at this position of a backup.
     ///
     /// With a `holder`, the data stays until [`Self::release`], even if the backup is deleted (B5). The same holder can open
-    /// the backup again meanwhile, but not afterwards. The caller releases the hold even if this call fails.
+    /// the backup again meanwhile, but not afterwards. The caller releases the hold even if this call fails. The hold
+    /// expires 30 days after the deletion, unless a gateway renews it.
+    ///
+    /// Without a `holder`, a deleted backup opens until it is pruned. In an add-only copy of a repository, it always opens.
     ///
     /// # Errors
     /// [`Error::UnknownBackup`], [`Error::Damaged`], and those of the store.
@@ -44,7 +47,7 @@ impl Repository {
     ) -> Result<Reader, Error> {
         let (backup, protected) = match holder {
             Some(holder) => self.hold(cluster, id, holder).await?,
-            None => (self.published(cluster, id).await?, false),
+            None => (self.unpruned(cluster, id).await?, false),
         };
         if volume >= backup.volumes.len() {
             return Err(Error::UnknownBackup(format!("{id} with {} volumes", volume + 1)));

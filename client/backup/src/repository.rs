@@ -19,6 +19,9 @@ const MIN_PACK_BYTES: usize = 512 << 10;
 /// The markers that the last listing found. Markers never change, so they are read once.
 pub(crate) type Markers = BTreeMap<(ClusterId, BackupId), Arc<Backup>>;
 
+/// Backups with what is known of their markers.
+pub(crate) type Identified = BTreeMap<(ClusterId, BackupId), Option<Arc<Backup>>>;
+
 /// An open repository. Clones share its connections and its cache of markers.
 #[derive(Clone)]
 pub struct Repository {
@@ -26,6 +29,8 @@ pub struct Repository {
     pub(crate) keys: Arc<Keys>,
     pub(crate) geometry: Geometry,
     pub(crate) markers: Arc<Mutex<Markers>>,
+    /// What the checkpoints say about the damaged markers that the last listing found.
+    pub(crate) identified: Arc<Mutex<Identified>>,
     /// For messages.
     location: String,
     /// Starts at a random value, so that no two processes use one number.
@@ -79,6 +84,7 @@ impl Repository {
             keys,
             geometry,
             markers: Arc::default(),
+            identified: Arc::default(),
             location: String::new(),
             next_number: Arc::new(random.into()),
         }
@@ -119,6 +125,28 @@ impl Repository {
     /// Writes an object whose name is all that matters. Some stores mishandle empty objects, so it has one byte.
     pub(crate) async fn put_flag(&self, cluster: ClusterId, name: Name) -> Result<(), Error> {
         self.store.put(&name.path(cluster), Bytes::from_static(b"\n")).await
+    }
+
+    /// Returns false if the store is read-only or full.
+    pub(crate) async fn put_flag_if_writable(&self, cluster: ClusterId, name: Name) -> Result<bool, Error> {
+        match self.put_flag(cluster, name).await {
+            Err(Error::Denied(_) | Error::Full(_)) => Ok(false),
+            written => written.map(|()| true),
+        }
+    }
+
+    /// A full store gets an empty tombstone, for which a file system needs no block. Returns false if that fails too.
+    pub(crate) async fn put_tombstone(&self, cluster: ClusterId, id: BackupId) -> Result<bool, Error> {
+        let name = Name::Tombstone(id);
+        match self.put_flag(cluster, name).await {
+            Err(Error::Full(_)) => {}
+            written => return written.map(|()| true),
+        }
+        match self.store.put(&name.path(cluster), Bytes::new()).await {
+            // The store may drop an empty object, or have an earlier tombstone.
+            Ok(()) | Err(Error::Full(_)) => self.exists(cluster, name).await,
+            Err(error) => Err(error),
+        }
     }
 
     pub(crate) async fn exists(&self, cluster: ClusterId, name: Name) -> Result<bool, Error> {

@@ -55,7 +55,7 @@ pub enum NotPromotable {
 impl Applied {
     /// Orders a lineage's backups without a clock, and whichever of them are deleted. The primary's id decides between two
     /// forced promotions that got the same number.
-    fn rank(self) -> (u64, VolumeId, Generation, bool) {
+    pub(crate) fn rank(self) -> (u64, VolumeId, Generation, bool) {
         (self.promotion, self.primary, self.layer, self.is_final)
     }
 }

@@ -3,7 +3,7 @@
 //! Every tree has the same height, so growing a volume changes no page. Level 0 holds the leaves. An absent pointer stands for
 //! zeroes at every level. Backups share their unchanged pages.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use futures::{FutureExt, StreamExt, stream};
@@ -88,16 +88,29 @@ impl<'a> Tree<'a> {
         })
     }
 
-    /// Passes every pointer to a page or a segment to `visit`, except those in pages that were visited before.
-    pub async fn walk(self, visited: &mut Visited, visit: &mut (dyn FnMut(&Pointer) + Send)) -> Result<(), Error> {
+    /// Passes every pointer to a page or a segment to `visit`, except those in pages that were visited before or are
+    /// damaged. Returns the packs of the damaged pages.
+    pub async fn walk(
+        self,
+        visited: &mut Visited,
+        visit: &mut (dyn FnMut(&Pointer) + Send),
+    ) -> Result<BTreeMap<PackId, Error>, Error> {
+        let mut damage = BTreeMap::new();
         let mut pages: Vec<Pointer> = self.root.into_iter().collect();
         pages.iter().for_each(&mut *visit);
         for level in (0..=ROOT_LEVEL).rev() {
             pages.retain(|page| visited.is_new(page));
-            let reads = stream::iter(std::mem::take(&mut pages));
-            let mut reads = reads.map(move |page| self.blobs.page(Some(page)).boxed()).buffered(PARALLEL_REQUESTS);
-            while let Some(page) = reads.next().await {
-                for (_, pointer) in page?.present() {
+            let read = move |page: Pointer| async move { (page.pack, self.blobs.page(Some(page)).await) }.boxed();
+            let mut reads = stream::iter(std::mem::take(&mut pages)).map(read).buffered(PARALLEL_REQUESTS);
+            while let Some((pack, page)) = reads.next().await {
+                let page = match page {
+                    Err(error) if error.is_damage() => {
+                        damage.insert(pack, error);
+                        continue;
+                    }
+                    page => page?,
+                };
+                for (_, pointer) in page.present() {
                     visit(&pointer);
                     if level > 0 {
                         pages.push(pointer);
@@ -105,7 +118,7 @@ impl<'a> Tree<'a> {
                 }
             }
         }
-        Ok(())
+        Ok(damage)
     }
 }
 

@@ -46,9 +46,9 @@ impl Reader {
                 Verifier { reader: self, progress, result: Verification::default(), damage: BTreeMap::new() };
             verifier.page(self.tree().root, ROOT_LEVEL, 0).await?;
             let Verifier { mut result, damage, .. } = verifier;
-            if !damage.is_empty() && !self.is_protected() {
-                // The objects of a backup that was deleted meanwhile are missing, but not damaged.
-                self.blobs.repository.published(self.backup().cluster, self.backup().id).await?;
+            if !damage.is_empty() {
+                // The objects of a backup that was pruned meanwhile are missing, but not damaged.
+                self.blobs.repository.unpruned(self.backup().cluster, self.backup().id).await?;
             }
             result.recorded = true;
             for error in damage.values() {

@@ -46,7 +46,7 @@ pub(super) struct Outcome {
     pub warning: Option<String>,
     pub has_expired: bool,
     pub freed_bytes: Option<u64>,
-    /// A verification has found this, so the job counts as failed.
+    /// Verification or pruning has found this, so the job counts as failed.
     pub damage: Option<String>,
 }
 

@@ -5,7 +5,7 @@
 //! | `repositories` | stores keys and credentials, and opens repositories |
 //! | `service` | answers questions about a repository |
 //! | `decide` | pure decisions: which job to start, which holds are needed, which backups have expired |
-//! | `runner` | starts and stops jobs as the metadata changes, and releases holds |
+//! | `runner` | starts and stops jobs as the metadata changes, and renews and releases holds |
 //! | `attempt` | one gateway's attempt at a job: reports and retries |
 //! | `work`, `follow` | the jobs |
 //! | `volumes` | snapshots and volumes as a transfer's source and destination |

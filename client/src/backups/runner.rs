@@ -32,6 +32,8 @@ const MAX_UPDATES: usize = 2;
 /// A hold that cannot be released in this many attempts stays until `delete-backup --force`.
 const RELEASE_ATTEMPTS: u32 = 60;
 const RELEASE_RETRY: Duration = Duration::from_secs(60);
+/// The interval between renewals of the holds on deleted backups. Such a hold expires after 30 days (B5).
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Starts the tasks. Dropping the result ends them and the jobs, which any gateway may then resume.
 pub(crate) fn start(host: &Arc<BackupHost>, views: &ViewReceiver) -> JoinSet<()> {
@@ -39,6 +41,7 @@ pub(crate) fn start(host: &Arc<BackupHost>, views: &ViewReceiver) -> JoinSet<()>
     let mut tasks = JoinSet::new();
     tasks.spawn(Runner { host: host.clone(), views: views.clone(), threads: None, running: BTreeMap::new() }.run());
     tasks.spawn(clean_up(host.clone(), views.clone()));
+    tasks.spawn(renew_holds(host.clone(), views.clone()));
     tasks
 }
 
@@ -163,6 +166,26 @@ async fn clean_up(host: Arc<BackupHost>, mut views: ViewReceiver) {
             host.repositories.forget(name);
         }
         (previous, held) = (view, needed);
+    }
+}
+
+/// Every gateway that has the repository renews the cluster's holds, so that an idle or waiting reader keeps its hold too.
+async fn renew_holds(host: Arc<BackupHost>, views: ViewReceiver) {
+    loop {
+        let holds = decide::holds(&views.borrow());
+        for hold in holds {
+            if !host.repositories.has(&hold.repository) {
+                continue;
+            }
+            let renewed = async {
+                let repository = host.repositories.open(&hold.repository).await?;
+                repository.renew(hold.cluster, BackupId(hold.backup), hold.holder).await
+            };
+            if let Err(error) = renewed.await {
+                tracing::warn!(repository = hold.repository, backup = short_id(hold.backup), %error, "cannot renew a hold");
+            }
+        }
+        sleep(RENEWAL_INTERVAL).await;
     }
 }
 

@@ -26,16 +26,20 @@ impl Service {
     }
 
     async fn list(&self, request: ListBackupsRequest) -> Result<BackupList, Error> {
-        let listing = self.0.repositories.open(&request.repository).await?.list().await?;
+        let repository = self.0.repositories.open(&request.repository).await?;
+        let listing = repository.list().await?;
         let Some(name) = request.name else { return Ok(convert::backup_list(&listing)) };
-        Ok(match listing.find(&name) {
-            Ok((backup, index)) => {
-                BackupList { backups: vec![convert::listed(&backup, index)], unreadable: Vec::new() }
-            }
-            Err(_) => {
-                BackupList { backups: Vec::new(), unreadable: vec![convert::unreadable(listing.find_id(&name)?)] }
-            }
-        })
+        if let Ok((backup, index)) = listing.find(&name)
+            && !listing.is_deleted(backup.cluster, backup.id)
+        {
+            return Ok(BackupList { backups: vec![convert::listed(&backup, index)], unreadable: Vec::new() });
+        }
+        // Only `delete-backup` accepts this answer. It can thus remove a lost reader's hold on a deleted backup (B5).
+        let (cluster, id) = listing.find_id(&name)?;
+        if listing.is_deleted(cluster, id) {
+            repository.check_held(cluster, id).await?;
+        }
+        Ok(BackupList { backups: Vec::new(), unreadable: vec![convert::unreadable((cluster, id))] })
     }
 
     async fn promote(&self, query: PromotionQuery) -> Result<u64, Error> {

@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use client_backup::{Backup, BackupId, BackupRequest, Base, Error, Reader, Reply, Repository, Source, convert};
+use client_backup::{
+    Backup, BackupId, BackupRequest, Base, Coordinator, Error, Reader, Reply, Repository, Source, convert,
+};
 use proto::cluster::{BackupRef, HeldSnapshot, JobWork, Schedule};
 use proto::id::{ClusterId, VolumeId};
 use proto::size;
@@ -58,11 +60,23 @@ async fn back_up(
     }
     let request = BackupRequest { id: BackupId(attempt.job.id), cluster: view.id, is_final, scheduled, volumes };
     let backup = repository.backup(request, attempt, &attempt.progress).await?;
-    let Some(plan) = plan.filter(|_| scheduled) else { return Ok(Outcome::default()) };
-    Ok(match delete_expired(repository, &backup, &plan).await {
-        Ok(has_expired) => Outcome { has_expired, ..Outcome::default() },
-        Err(error) => Outcome { warning: Some(format!("expired backups remain: {error}")), ..Outcome::default() },
-    })
+    let mut warnings = Vec::new();
+    if attempt.progress.has_repaired() {
+        warnings
+            .push("lost or damaged data was uploaded again; check earlier backups with `cluster verify-backup`".into());
+    }
+    let mut has_expired = false;
+    if let Some(plan) = plan.filter(|_| scheduled) {
+        match delete_expired(repository, &backup, &plan).await {
+            Ok(deleted) => has_expired = deleted,
+            Err(error) => warnings.push(format!("expired backups remain: {error}")),
+        }
+    }
+    Ok(Outcome { warning: joined(&warnings), has_expired, ..Outcome::default() })
+}
+
+fn joined(warnings: &[String]) -> Option<String> {
+    (!warnings.is_empty()).then(|| warnings.join("; "))
 }
 
 /// Deletes the earlier scheduled backups of the same volumes that the plan does not keep. Returns whether there were any.
@@ -116,16 +130,42 @@ async fn prune(
     delete: Option<&BackupRef>,
     force: bool,
 ) -> Result<Outcome, Error> {
-    let mut warning = None;
+    let mut warnings = Vec::new();
     if let Some(backup) = delete {
-        let readers = repository.delete(backup.cluster, BackupId(backup.id), force).await?;
-        if backup.cluster != cluster {
-            // B1: only that cluster knows its running jobs.
+        // B1: only the backup's cluster knows its running jobs.
+        let is_own = backup.cluster == cluster;
+        let coordinator = is_own.then_some::<&dyn Coordinator>(attempt);
+        let readers = repository.delete_in_job(backup.cluster, BackupId(backup.id), force, coordinator).await?;
+        if !is_own {
             let warning = Some(format!("its space is freed when cluster {} prunes the repository", backup.cluster));
             return Ok(Outcome { warning, freed_bytes: Some(0), ..Outcome::default() });
         }
-        warning = (readers > 0).then(|| "its data stays for as long as a restore or a standby reads it".into());
+        if readers > 0 {
+            warnings.push(
+                "its data stays for as long as a restore or a standby reads it; if that reader is lost, repeat the \
+                 command with the backup's id and --force"
+                    .into(),
+            );
+        }
     }
     let pruned = repository.prune(cluster, attempt, &attempt.progress).await?;
-    Ok(Outcome { warning, freed_bytes: Some(pruned.freed_bytes), ..Outcome::default() })
+    if let (None, Some(id)) = (delete, pruned.held_backups.first()) {
+        let (count, name) = (pruned.held_backups.len(), &attempt.job.repository);
+        warnings.push(format!(
+            "deleted backups that are still in use: {count}; if the reader is lost, run `cluster delete-backup \
+             {name}/VOLUME@{id} --force`"
+        ));
+    }
+    let mut damage = pruned.damaged_objects.first().map(|object| {
+        format!(
+            "some backups cannot be restored, and `cluster verify-backup` shows which; make new ones, and delete those \
+             (missing or damaged objects: {}, such as {object})",
+            pruned.damaged_objects.len()
+        )
+    });
+    if delete.is_some() {
+        // The cluster forgets a deleted backup only if its job succeeds.
+        warnings.extend(damage.take());
+    }
+    Ok(Outcome { warning: joined(&warnings), damage, freed_bytes: Some(pruned.freed_bytes), ..Outcome::default() })
 }

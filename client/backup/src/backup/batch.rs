@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
 use bytes::Bytes;
@@ -93,6 +94,8 @@ pub(super) struct Copier<'a> {
     pub progress: &'a Progress,
     /// The size of the job's finished volumes.
     pub earlier_bytes: u64,
+    /// The last leaf of the parent that was unreadable. Its other segments do not request it again.
+    pub unreadable_leaf: AtomicU64,
 }
 
 enum Content {
@@ -181,8 +184,15 @@ impl Copier<'_> {
     }
 
     async fn in_parent(&self, segment: u64, id: &BlobId) -> Result<Option<Pointer>, Error> {
+        let leaf = segment / self.parent.fanout();
+        if self.unreadable_leaf.load(Ordering::Relaxed) == leaf {
+            return Ok(None);
+        }
         let found = match self.parent.get(segment).await {
-            Err(error) if error.is_damage() => None,
+            Err(error) if error.is_damage() => {
+                self.unreadable_leaf.store(leaf, Ordering::Relaxed);
+                None
+            }
             found => found?.filter(|pointer| pointer.id == *id && !self.damaged.contains(&pointer.pack)),
         };
         let found = match (found, self.adopter) {

@@ -7,17 +7,22 @@
 //! - `changes`: turns the source's changed ranges into batches;
 //! - `batch`: reads, deduplicates and compresses segments;
 //! - `adopt`: copies the packs of a former primary;
-//! - `packer`: fills and uploads packs, and rewrites the tree.
+//! - `packer`: fills and uploads packs, and rewrites the tree;
+//! - `check`: finds lost data before the job commits;
+//! - `salvage`: reads the checkpoints of a backup whose marker is damaged.
 
 mod adopt;
 mod batch;
 mod changes;
+mod check;
 mod packer;
 mod plan;
+mod salvage;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use futures::{FutureExt, future};
 use proto::id::ClusterId;
@@ -34,6 +39,9 @@ use crate::format::pack::{MAX_BLOB_BYTES, PackId};
 use crate::format::page::Pointer;
 use crate::tree::Tree;
 use crate::{Backup, BackupId, Coordinator, Error, Progress, Repository, Source, VolumeRecord};
+
+/// An attempt starts again after damage once per volume, and this many more times. Further damage fails the job.
+const EXTRA_REPAIRS: usize = 2;
 
 /// What to back up. An attempt that resumes uses the records of the first attempt.
 #[derive(Clone)]
@@ -71,6 +79,35 @@ struct Parent {
     foreign: Option<ClusterId>,
 }
 
+impl Checkpoint {
+    fn is_finished(&self) -> bool {
+        self.volume == self.marker.volumes.len()
+    }
+
+    /// Reads this volume again from its start, and builds a tree that shares no page with another.
+    fn restart(&mut self, volume: usize) {
+        self.marker.roots[volume] = None;
+        if let Some(parent) = &mut self.parents[volume] {
+            parent.since = None;
+        }
+        // These trees may refer to further lost packs.
+        self.held.clear();
+        self.volume = self.volume.min(volume);
+        self.segment = 0;
+    }
+
+    /// Restarts these volumes of a finished job. Each finished tree becomes its volume's parent, so that intact data is not
+    /// uploaded twice.
+    fn rebuild(&mut self, volumes: impl Iterator<Item = usize>) {
+        assert!(self.is_finished(), "an unfinished tree has segments of an earlier snapshot");
+        for (parent, &root) in self.parents.iter_mut().zip(&self.marker.roots) {
+            let since = parent.take().and_then(|parent| parent.since);
+            *parent = Some(Parent { root, since, foreign: None });
+        }
+        volumes.for_each(|volume| self.restart(volume));
+    }
+}
+
 /// One attempt of a job.
 struct Job<'a> {
     request: &'a BackupRequest,
@@ -78,6 +115,8 @@ struct Job<'a> {
     coordinator: &'a dyn Coordinator,
     progress: &'a Progress,
     damaged: BTreeSet<PackId>,
+    /// How often the attempt has started again after damage.
+    repairs: usize,
     state: Checkpoint,
     /// The checkpoint that the cluster has.
     saved: Option<String>,
@@ -87,8 +126,8 @@ impl Repository {
     /// Makes and publishes a backup, or resumes it from the coordinator's checkpoint.
     ///
     /// # Errors
-    /// [`Error::Promoted`], and those of the store, the sources and the coordinator. Damage to the parent fails this job, and
-    /// is recorded so that the next job does not depend on it.
+    /// [`Error::Promoted`], and those of the store, the sources and the coordinator. Data that the store has lost is uploaded
+    /// again, unless it is the job's checkpoint or the job has committed already (B6).
     pub fn backup<'a>(
         &'a self,
         request: BackupRequest,
@@ -97,11 +136,7 @@ impl Repository {
     ) -> Reply<'a, Backup> {
         Box::pin(async move {
             let blobs = Blobs::new(self, request.cluster);
-            let result = async { Job::start(&request, &blobs, coordinator, progress).await?.run().await }.boxed().await;
-            if let Err(error) = &result {
-                blobs.record_damage(error).await;
-            }
-            result
+            Job::start(&request, &blobs, coordinator, progress).await?.run().await
         })
     }
 }
@@ -117,45 +152,40 @@ impl<'a> Job<'a> {
         let saved = coordinator.load().await?;
         let state = match &saved {
             Some(saved) => resume(request, blobs, saved).await?,
-            None => plan::plan(request, blobs, &damaged).await?,
+            None => plan::plan(request, blobs).await?,
         };
-        Ok(Self { request, blobs, coordinator, progress, damaged, state, saved })
+        Ok(Self { request, blobs, coordinator, progress, damaged, repairs: 0, state, saved })
     }
 
     async fn run(mut self) -> Result<Backup, Error> {
-        let sizes: Vec<u64> = self.state.marker.volumes.iter().map(|volume| volume.spec.size).collect();
-        let segment_bytes = self.blobs.repository.geometry.segment_bytes;
+        let total_bytes = self.state.marker.volumes.iter().map(|volume| volume.spec.size).sum();
+        self.progress.start(0, total_bytes);
+        // An earlier attempt has committed, and may have written the marker. The trees can no longer change (B1).
+        if self.state.is_finished()
+            && let Some((_, pack)) = self.damaged_trees().await?.pop_first()
+        {
+            return Err(self.lost(pack));
+        }
         let mut known = Known::new(self.state.held.clone());
-        self.progress.start(0, sizes.iter().sum());
-        while let Some(&size) = sizes.get(self.state.volume) {
+        while !self.state.is_finished() {
             let volume = self.state.volume;
-            let earlier_bytes: u64 = sizes[..volume].iter().sum();
-            let source = &*self.request.volumes[volume].1;
-            let parent = self.state.parents[volume].clone();
-            let since = parent.as_ref().and_then(|parent| parent.since.as_ref());
-            let mut changes = Changes::new(source, since, size, self.blobs.repository.geometry, self.state.segment);
-            let adopter = match parent.as_ref().and_then(|parent| parent.foreign) {
-                Some(foreign) => Some(Adopter::new(self.blobs, foreign, self.request.id).await?),
-                None => None,
+            let damage = match self.copy_volume(&mut known).boxed().await {
+                Ok(checkpoint) => self.end_volume(checkpoint).await?,
+                Err(error) if error.is_damage() => {
+                    // The data of a job that has ended is pruned, and not lost.
+                    self.coordinator.load().await?;
+                    self.blobs.record_damage(&error).await;
+                    self.state.restart(volume);
+                    Some(error)
+                }
+                Err(error) => return Err(error),
             };
-            let blobs = adopter.as_ref().map_or(self.blobs, |adopter| &adopter.foreign);
-            let copier = Copier {
-                source,
-                size,
-                parent: Tree { blobs, root: parent.as_ref().and_then(|parent| parent.root) },
-                adopter: adopter.as_ref(),
-                damaged: &self.damaged.clone(),
-                progress: self.progress,
-                earlier_bytes,
-            };
-            while self.state.volume == volume {
-                self.progress.reach(earlier_bytes + size.min(self.state.segment * segment_bytes));
-                let batch = changes.next_batch().await?;
-                known.load(self.blobs, &self.damaged, &batch).await?;
-                self.copy(&copier, &known, batch, changes.position()).await?;
+            if let Some(error) = damage {
+                self.prepare_repair(error).await?;
+                known = Known::new(self.state.held.clone());
             }
         }
-        self.progress.reach(sizes.iter().sum());
+        self.progress.reach(total_bytes);
 
         assert!(self.saved.is_some(), "only a saved checkpoint is published (B2)");
         let (repository, marker) = (&self.blobs.repository, self.state.marker);
@@ -169,14 +199,85 @@ impl<'a> Job<'a> {
         Ok(marker)
     }
 
-    /// Copies one batch, and saves a checkpoint. `next` is the segment after the batch, or `None` at the volume's end.
+    /// Copies the rest of the current volume. Returns its last checkpoint, which is not saved yet.
+    async fn copy_volume(&mut self, known: &mut Known) -> Result<Pointer, Error> {
+        let (volume, geometry) = (self.state.volume, self.blobs.repository.geometry);
+        let size = self.state.marker.volumes[volume].spec.size;
+        let earlier_bytes: u64 = self.state.marker.volumes[..volume].iter().map(|earlier| earlier.spec.size).sum();
+        let source = &*self.request.volumes[volume].1;
+        let parent = self.state.parents[volume].clone();
+        let since = parent.as_ref().and_then(|parent| parent.since.as_ref());
+        let mut changes = Changes::new(source, since, size, geometry, self.state.segment);
+        let adopter = match parent.as_ref().and_then(|parent| parent.foreign) {
+            Some(foreign) => Some(Adopter::new(self.blobs, foreign, self.request.id).await?),
+            None => None,
+        };
+        let blobs = adopter.as_ref().map_or(self.blobs, |adopter| &adopter.foreign);
+        let damaged = self.damaged.clone();
+        let copier = Copier {
+            source,
+            size,
+            parent: Tree { blobs, root: parent.as_ref().and_then(|parent| parent.root) },
+            adopter: adopter.as_ref(),
+            damaged: &damaged,
+            progress: self.progress,
+            earlier_bytes,
+            unreadable_leaf: AtomicU64::new(u64::MAX),
+        };
+        loop {
+            self.progress.reach(earlier_bytes + size.min(self.state.segment * geometry.segment_bytes));
+            let batch = changes.next_batch().await?;
+            known.load(self.blobs, &damaged, &batch).await?;
+            let checkpoint = self.copy(&copier, known, batch, changes.position()).await?;
+            if self.state.volume != volume {
+                return Ok(checkpoint);
+            }
+            self.save(checkpoint).await?;
+        }
+    }
+
+    /// Saves a volume's last checkpoint. The job's last one commits the backup, so the trees are checked first (B6). Damaged
+    /// trees are restarted instead, and the damage is returned.
+    async fn end_volume(&mut self, checkpoint: Pointer) -> Result<Option<Error>, Error> {
+        if self.state.is_finished() {
+            let damaged = self.damaged_trees().await?;
+            if let Some((_, &pack)) = damaged.first_key_value() {
+                self.state.rebuild(damaged.into_keys());
+                return Ok(Some(self.lost(pack)));
+            }
+        }
+        self.save(checkpoint).await?;
+        Ok(None)
+    }
+
+    fn damaged_trees(&self) -> Reply<'a, BTreeMap<usize, PackId>> {
+        check::damaged_trees(self.blobs, self.coordinator, self.state.marker.roots.clone()).boxed()
+    }
+
+    fn lost(&self, pack: PackId) -> Error {
+        Error::damaged(Name::Pack(pack).path(self.request.cluster), "it lacks data that the new backup needs")
+    }
+
+    async fn prepare_repair(&mut self, error: Error) -> Result<(), Error> {
+        if self.repairs == self.request.volumes.len() + EXTRA_REPAIRS {
+            return Err(error);
+        }
+        tracing::warn!(backup = %self.request.id, %error, "stored data is damaged; uploading it again");
+        self.repairs += 1;
+        self.progress.repair();
+        let recorded = self.blobs.damaged_packs().await?;
+        self.damaged.extend(recorded);
+        Ok(())
+    }
+
+    /// Copies one batch, and stores its checkpoint. `next` is the segment after the batch, or `None` at the volume's end.
     async fn copy(
         &mut self,
         copier: &Copier<'_>,
         known: &Known,
         batch: Vec<Range<u64>>,
         next: Option<u64>,
-    ) -> Result<(), Error> {
+    ) -> Result<Pointer, Error> {
         let ahead = self.state.segment..next.unwrap_or(u64::MAX);
         let is_ahead = |range: &Range<u64>| ahead.start <= range.start && range.end <= ahead.end;
         assert!(batch.iter().all(is_ahead), "a batch must lie between its two checkpoints (B2)");
@@ -199,6 +300,10 @@ impl<'a> Job<'a> {
             Ok(checkpoint)
         };
         let (checkpoint, ()) = future::try_join(fill.boxed(), uploads).await?;
+        Ok(checkpoint)
+    }
+
+    async fn save(&mut self, checkpoint: Pointer) -> Result<(), Error> {
         let checkpoint = String::from(checkpoint);
         self.coordinator.save(self.saved.as_deref(), &checkpoint).await?;
         self.saved = Some(checkpoint);

@@ -5,20 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{BackupRequest, Checkpoint, Parent, changes};
 use crate::blobs::Blobs;
 use crate::format::names::{Holder, Name};
-use crate::format::pack::PackId;
 use crate::format::page::Pointer;
-use crate::tree::{self, Tree, Visited};
-use crate::{Backup, BackupId, Error, VolumeRecord};
+use crate::{Backup, BackupId, Error, VolumeRecord, tree};
 
 /// A full backup also deduplicates against the newest backups of this many other volumes.
 const OTHER_VOLUMES: usize = 4;
 
 /// The state of a job that has copied nothing.
-pub(super) async fn plan(
-    request: &BackupRequest,
-    blobs: &Blobs,
-    damaged: &BTreeSet<PackId>,
-) -> Result<Checkpoint, Error> {
+pub(super) async fn plan(request: &BackupRequest, blobs: &Blobs) -> Result<Checkpoint, Error> {
     let repository = &blobs.repository;
     let volumes: Vec<VolumeRecord> = request.volumes.iter().map(|(record, _)| record.clone()).collect();
     if volumes.is_empty() || volumes.iter().any(|it| it.spec.size > tree::max_volume_bytes(repository.geometry)) {
@@ -41,9 +35,8 @@ pub(super) async fn plan(
         {
             let root = backup.roots[position];
             let window = changes::window(0, volume.spec.size, repository.geometry);
-            let incremental = earlier.spec.size <= volume.spec.size
-                && source.changes(Some(earlier), window).await?.is_some()
-                && is_intact(Tree { blobs, root }, damaged).await?;
+            let incremental =
+                earlier.spec.size <= volume.spec.size && source.changes(Some(earlier), window).await?.is_some();
             parent = Some(Parent { root, since: incremental.then(|| earlier.clone()), foreign: None });
         } else if let Some((backup, position)) = listing.latest(volume.lineage)
             && backup.cluster != request.cluster
@@ -102,18 +95,5 @@ impl Holds<'_> {
         };
         self.outcomes.insert(id, held);
         Ok(held)
-    }
-}
-
-/// Whether a tree avoids every pack that is recorded as damaged (B6).
-async fn is_intact(tree: Tree<'_>, damaged: &BTreeSet<PackId>) -> Result<bool, Error> {
-    if damaged.is_empty() {
-        return Ok(true);
-    }
-    let mut intact = true;
-    let mut visit = |pointer: &Pointer| intact &= !damaged.contains(&pointer.pack);
-    match tree.walk(&mut Visited::default(), &mut visit).await {
-        Err(error) if error.is_damage() => Ok(false),
-        walked => walked.map(|()| intact),
     }
 }

@@ -97,19 +97,21 @@ pub(crate) fn open_blob(keys: &Keys, pointer: &Pointer, sealed: &[u8]) -> Result
     if sealed.len() != pointer.len as usize {
         return Err("it is truncated");
     }
-    let mut bytes =
-        keys.pack_cipher(pointer.pack.salt()).open(pointer.slot, sealed).ok_or("a blob fails authentication")?;
-    let plaintext = match bytes.split_first() {
-        Some((&PLAIN, _)) => bytes.split_off(1),
-        Some((&ZSTD, frame)) => {
-            zstd::bulk::decompress(frame, MAX_BLOB_BYTES).map_err(|_| "a blob is not valid zstd")?
-        }
-        _ => return Err("a blob has an unknown compression method"),
-    };
+    let plaintext = unseal(keys, pointer.pack, pointer.slot, sealed)?;
     if keys.blob_id(&plaintext) != pointer.id {
         return Err("a blob does not match its id");
     }
     Ok(plaintext)
+}
+
+/// Decrypts and decompresses a blob whose id is unknown.
+pub(crate) fn unseal(keys: &Keys, pack: PackId, slot: u16, sealed: &[u8]) -> Result<Vec<u8>, &'static str> {
+    let mut bytes = keys.pack_cipher(pack.salt()).open(slot, sealed).ok_or("a blob fails authentication")?;
+    match bytes.split_first() {
+        Some((&PLAIN, _)) => Ok(bytes.split_off(1)),
+        Some((&ZSTD, frame)) => zstd::bulk::decompress(frame, MAX_BLOB_BYTES).map_err(|_| "a blob is not valid zstd"),
+        _ => Err("a blob has an unknown compression method"),
+    }
 }
 
 /// A pack that is being filled.

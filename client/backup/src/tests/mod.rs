@@ -5,8 +5,10 @@
 //! - `server`, `s3`: real and scripted S3 servers;
 //! - `memory`: the memory of a large job;
 //! - `rules`: one scenario per rule of the format, and the planted faults;
-//! - `simulation`, `standbys`: seeded runs of concurrent jobs in one cluster, and of switches among three.
+//! - `damage`, `space`: lost objects and copied repositories; full stores and lost readers;
+//! - `simulation`, `standbys`: seeded runs of concurrent jobs in two clusters, and of switches among three.
 
+mod damage;
 mod directory;
 mod fixture;
 mod memory;
@@ -14,6 +16,7 @@ mod rules;
 mod s3;
 mod server;
 mod simulation;
+mod space;
 mod standbys;
 mod store;
 mod support;
@@ -33,6 +36,7 @@ pub enum Fault {
     HoldIgnoresTombstone,
     UnconfirmedHoldTrusted,
     DamagedPackReused,
+    LostPackUnnoticed,
     FailedCopyIgnored,
     StandbyGoesBack,
     PromotedWithoutDemotion,

@@ -14,21 +14,11 @@ use crate::{Base, Error, Progress, Reply, Source, VolumeRecord};
 /// Four batches, and a partial last segment.
 const SIZE: usize = 100 * 256 + 17;
 
-/// Drops a job's attempt right after its first checkpoint.
-fn interrupt(cluster: &Cluster, number: usize) {
-    let mut attempt = pin!(cluster.attempt(number));
-    let saved = (0..MAX_POLLS).any(|_| {
-        assert!(poll(attempt.as_mut()).is_none());
-        cluster.jobs.lock().unwrap()[&id(number)].checkpoint.is_some()
-    });
-    assert!(saved);
-}
-
 #[test]
 fn interrupted_backup_survives_pruning_and_resumes_at_its_checkpoint() {
     let (mut cluster, store) = Cluster::in_memory();
     cluster.start(&noise(1, SIZE));
-    interrupt(&cluster, 0);
+    cluster.interrupt(0);
     assert!(run(cluster.repository.list()).unwrap().backups.is_empty());
     run(cluster.prune()).unwrap();
     let progress = Progress::default();
@@ -42,8 +32,9 @@ fn interrupted_backup_survives_pruning_and_resumes_at_its_checkpoint() {
 fn failed_upload_publishes_nothing() {
     let (mut cluster, store) = Cluster::in_memory();
     store.state().failing = Some("packs/".into());
-    cluster.start(&noise(1, 300));
+    cluster.start(&noise(1, SIZE));
     assert!(run(cluster.attempt(0)).unwrap_err().is_transient());
+    assert_eq!(cluster.jobs.lock().unwrap()[&id(0)].checkpoint, None);
     store.state().failing = None;
     run(cluster.attempt(0)).unwrap();
     run(cluster.check(0)).unwrap();
@@ -70,7 +61,7 @@ fn running_job_keeps_its_deleted_parent() {
     run(cluster.backup(&data));
     data[..SIZE / 2].copy_from_slice(&noise(2, SIZE / 2));
     cluster.start(&data);
-    interrupt(&cluster, 1);
+    cluster.interrupt(1);
     run(cluster.delete(0));
     assert_eq!(run(cluster.prune()).unwrap().held_backups, [id(0)]);
     run(cluster.attempt(1)).unwrap();

@@ -1,9 +1,12 @@
-//! Seeded runs of one cluster's backups, restores, deletions and pruning. Jobs crash, are cancelled, and keep running after
-//! they are superseded. The store fails requests, and completes them late. The checks are:
+//! Seeded runs of backups, restores, deletions and pruning in two clusters, which share a repository and a volume name. Jobs
+//! crash, are cancelled, and keep running after they are superseded. The store fails requests, and completes them late. In
+//! some seeds it also loses and alters objects, or fills up. The checks are:
 //!
 //! 1. Every published backup restores to its snapshot's bytes, and so does a deleted backup that a reader holds.
-//! 2. Corruption causes an error, never wrong data, and the next backup is intact.
-//! 3. Pruning removes every unused object in the end.
+//! 2. After damage, a published backup restores or fails its next verification. It never restores wrong data.
+//! 3. A backup that starts after the loss of a pack, or after a verification, is intact.
+//! 4. A cluster whose objects are intact meets no damage, whatever happens to the other cluster.
+//! 5. Deleting and pruning work in a full store, and remove every unused object in the end.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,12 +18,14 @@ use futures::future::LocalBoxFuture;
 use uuid::Uuid;
 
 use super::store::Memory;
-use super::support::{CLUSTER, Cluster, Random, id, noise, poll, run};
+use super::support::{Cluster, Random, noise, poll, run};
 use super::{Fault, assert_detected, run_seed, seeds};
 use crate::format::names::Name;
-use crate::{Backup, Error, Progress};
+use crate::{Backup, BackupId, Error, Progress};
 
 const STEPS: usize = 300;
+/// The second cluster takes one step in this many.
+const NEIGHBOUR_INTERVAL: usize = 5;
 const MAX_JOBS: usize = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,10 +36,26 @@ enum Task {
     Prune,
 }
 
-type Attempt = LocalBoxFuture<'static, Result<(), Error>>;
+/// Returns whether it has found damage.
+type Attempt = LocalBoxFuture<'static, Result<bool, Error>>;
 
+/// What the store does during a run, besides failing requests.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Hazard {
+    None,
+    LosesPacks,
+    Corrupts,
+    Fills,
+}
+
+/// One cluster's part of a run.
 struct Simulation {
     random: Random,
+    hazard: Hazard,
+    /// Backups from this number on must be intact. It is 0 until the store damages an object.
+    intact_from: usize,
+    /// Backups whose markers the store has damaged.
+    lost_markers: BTreeSet<BackupId>,
     cluster: Cluster,
     store: Arc<Memory>,
     data: Vec<u8>,
@@ -55,18 +76,46 @@ fn number(backup: &Backup) -> usize {
 }
 
 impl Simulation {
+    fn new(seed: u64, hazard: Hazard, cluster: Cluster, store: &Arc<Memory>) -> Self {
+        Self {
+            random: Random(seed),
+            hazard,
+            intact_from: 0,
+            lost_markers: BTreeSet::new(),
+            cluster,
+            store: store.clone(),
+            data: noise(0, 24 * 256),
+            tasks: BTreeMap::new(),
+            stale: Vec::new(),
+            opened: BTreeMap::new(),
+            published: BTreeSet::new(),
+            checked: 0,
+        }
+    }
+
+    fn is_damaged(&self) -> bool {
+        self.intact_from > 0
+    }
+
     /// Starts an attempt, and returns the previous one.
     fn spawn(&mut self, task: Task) -> Option<Attempt> {
         let cluster = self.cluster.clone();
         let mut attempt = match task {
-            Task::Backup(number) => async move { cluster.attempt(number).await.map(drop) }.boxed_local(),
-            Task::Prune => async move { cluster.prune().await.map(drop) }.boxed_local(),
+            Task::Backup(number) => {
+                let backup = async move {
+                    let progress = Progress::default();
+                    cluster.attempt_with(number, &progress).await.map(|_| progress.has_repaired())
+                };
+                backup.boxed_local()
+            }
+            Task::Prune => async move { cluster.prune().await.map(|it| !it.damaged_objects.is_empty()) }.boxed_local(),
             Task::Restore(number, holder) => {
                 let opened = self.opened.entry(holder).or_default().clone();
                 let restore = async move {
-                    let reader = cluster.repository.reader(CLUSTER, id(number), 0, Some(holder)).await?;
+                    let reader =
+                        cluster.repository.reader(cluster.id, cluster.backup_id(number), 0, Some(holder)).await?;
                     opened.set(true);
-                    cluster.check_reader(&reader).await
+                    cluster.check_reader(&reader).await.map(|()| false)
                 };
                 restore.boxed_local()
             }
@@ -97,16 +146,55 @@ impl Simulation {
         self.tasks.remove(&task);
         match (task, result) {
             (_, Err(error)) if error.is_transient() => drop(self.spawn(task)),
-            (Task::Backup(number), Ok(())) => _ = self.published.insert(number),
-            (Task::Prune, Ok(())) => self.check(),
+            (_, Ok(true)) if !self.is_damaged() => panic!("{task:?} found damage in an intact store"),
+            (Task::Backup(number), Ok(_)) => _ = self.published.insert(number),
+            (Task::Backup(number), Err(Error::Full(_))) => self.cluster.end(number),
+            (Task::Backup(number), Err(error)) if error.is_damage() && number < self.intact_from => {
+                self.cluster.end(number);
+            }
+            (Task::Prune, Ok(_)) => self.check(),
+            (Task::Prune, Err(Error::PruningBlocked { .. })) if self.is_damaged() => {}
             (Task::Restore(number, holder), result) => {
-                let is_refused = matches!(result, Err(Error::UnknownBackup(_)));
-                let may_be_refused = !self.opened[&holder].get() && !self.published.contains(&number);
-                assert!(result.is_ok() || is_refused && may_be_refused, "{task:?}: {result:?}");
-                self.store.reliably(|| run(self.cluster.repository.release(CLUSTER, id(number), holder))).unwrap();
+                if let Err(error) = result {
+                    let is_deleted = !self.published.contains(&number);
+                    let is_refused = matches!(error, Error::UnknownBackup(_));
+                    // A full store may have refused the hold.
+                    let may_fail = number < self.intact_from || is_deleted && self.hazard == Hazard::Fills;
+                    let was_late = is_refused && is_deleted && !self.opened[&holder].get();
+                    assert!(was_late || may_fail && (is_refused || error.is_damage()), "{task:?}: {error}");
+                }
+                let release = self.cluster.repository.release(self.cluster.id, self.cluster.backup_id(number), holder);
+                self.store.reliably(|| run(release)).unwrap();
             }
             (_, Err(error)) => panic!("{task:?}: {error}"),
         }
+    }
+
+    fn fill_or_free(&mut self) {
+        let mut state = self.store.state();
+        let room = [0, 1, 2000][self.random.below(3)];
+        state.capacity = state.capacity.is_none().then_some(state.used_bytes() + room);
+    }
+
+    fn complete_all_late(&mut self) {
+        let late = self.store.state().late.len();
+        (0..late).for_each(|_| self.store.state().complete_late(&mut self.random));
+    }
+
+    /// Deletes and prunes while the store refuses every write. Without tombstones, no marker may be in flight.
+    fn delete_over_quota(&mut self, number: usize) {
+        self.tasks.remove(&Task::Prune);
+        self.stale.clear();
+        self.complete_all_late();
+        self.store.state().is_over_quota = true;
+        let deleted = self.store.reliably(|| run(self.cluster.delete_in_job(number, false)));
+        match deleted {
+            Ok(_) => _ = self.published.remove(&number),
+            Err(error) => assert!(matches!(error, Error::Full(_)) && !self.store.paths("holds/").is_empty(), "{error}"),
+        }
+        self.store.reliably(|| run(self.cluster.prune())).unwrap();
+        self.store.state().is_over_quota = false;
+        self.check();
     }
 
     fn step(&mut self) {
@@ -137,6 +225,13 @@ impl Simulation {
                 self.stale.extend(self.tasks.remove(&task));
                 self.cluster.end(number);
             }
+            (21, ..) if matches!(self.hazard, Hazard::LosesPacks | Hazard::Corrupts) => {
+                if self.random.below(2) == 0 {
+                    self.corrupt();
+                }
+            }
+            (21, ..) if self.hazard == Hazard::Fills => self.fill_or_free(),
+            (22, _, Some(number)) if self.hazard == Hazard::Fills => self.delete_over_quota(number),
             (17..=20, ..) if !self.stale.is_empty() => {
                 let at = self.random.below(self.stale.len());
                 if (0..=self.random.below(32)).any(|_| poll(self.stale[at].as_mut()).is_some()) {
@@ -149,59 +244,95 @@ impl Simulation {
     }
 
     fn listed(&self) -> Vec<usize> {
-        self.cluster.repository.markers.lock().unwrap().clear();
-        run(self.cluster.repository.list()).unwrap().backups.iter().map(|backup| number(backup)).collect()
+        let listing = self.cluster.list();
+        let own = listing.backups.iter().filter(|backup| backup.cluster == self.cluster.id);
+        own.inspect(|backup| assert_eq!(listing.find(&backup.name(0)).unwrap().0, **backup))
+            .map(|it| number(it))
+            .collect()
     }
 
-    /// Every acknowledged backup is listed, and every listed backup restores to its snapshot.
+    /// Returns whether the backup restores. Otherwise, verification must report the damage.
+    fn restores_or_fails_verification(&self, number: usize) -> bool {
+        let Err(error) = run(self.cluster.check(number)) else { return true };
+        assert!(error.is_damage() && number < self.intact_from, "backup {number}: {error}");
+        assert!(self.damaged_bytes(number) > 0, "verification passed backup {number}");
+        false
+    }
+
+    fn damaged_bytes(&self, number: usize) -> u64 {
+        run(run(self.cluster.reader(number)).unwrap().verify(&Progress::default())).unwrap().damaged_bytes
+    }
+
+    /// Every acknowledged backup is listed, and every listed backup restores to its snapshot or is reported as damaged.
     fn check(&mut self) {
         self.checked += self.store.reliably(|| {
             let listed = self.listed();
-            assert!(self.published.iter().all(|number| listed.contains(number)), "a backup is lost");
-            for &number in &listed {
-                assert_eq!(run(self.cluster.check(number)), Ok(()), "backup {number}");
-            }
-            listed.len()
+            let is_lost = |number: &usize| self.lost_markers.contains(&self.cluster.backup_id(*number));
+            assert!(self.published.iter().all(|it| listed.contains(it) || is_lost(it)), "a backup is lost");
+            listed.into_iter().filter(|number| self.restores_or_fails_verification(*number)).count()
         });
     }
 
-    /// Alters, truncates, replaces or removes one pack or marker.
+    /// Alters, truncates, replaces or removes one of the cluster's packs or markers.
     fn corrupt(&mut self) {
-        let objects = &mut self.store.state().objects;
-        let has_data = |path: &&String| {
-            matches!(Name::parse(path), Some((_, Name::Marker(_) | Name::Pack(_) | Name::Compacted(..))))
+        let loses_pack = self.hazard == Hazard::LosesPacks;
+        let is_exposed = |path: &String| match Name::parse(path) {
+            Some((cluster, Name::Pack(_))) => cluster == self.cluster.id,
+            Some((cluster, Name::Marker(_) | Name::Compacted(..))) => cluster == self.cluster.id && !loses_pack,
+            _ => false,
         };
-        let paths: Vec<String> = objects.keys().filter(has_data).cloned().collect();
+        let paths: Vec<String> = self.store.paths("").into_iter().filter(is_exposed).collect();
+        if paths.is_empty() {
+            return;
+        }
         let [victim, other] = [(); 2].map(|()| &paths[self.random.below(paths.len())]);
-        let mut bytes = objects[victim].to_vec();
-        let at = self.random.below(bytes.len());
+        // A job notices a lost pack by itself, but altered bytes only after a verification.
+        self.intact_from = if loses_pack { self.cluster.snapshots.len() } else { usize::MAX };
+        if let Some((_, Name::Marker(id))) = Name::parse(victim) {
+            self.lost_markers.insert(id);
+        }
+        let mut bytes = self.store.state().objects[victim].to_vec();
+        let at = self.random.below(bytes.len().max(1));
         match self.random.below(4) {
+            _ if loses_pack || bytes.is_empty() => return drop(self.store.state().objects.remove(victim)),
             0 => bytes[at] ^= 1 << self.random.below(8),
             1 => bytes.truncate(at),
-            2 => bytes = objects[other].to_vec(),
-            _ => return drop(objects.remove(victim)),
+            2 => bytes = self.store.state().objects[other].to_vec(),
+            _ => return drop(self.store.state().objects.remove(victim)),
         }
-        objects.insert(victim.clone(), bytes.into());
+        self.store.alter(victim, bytes.into());
+    }
+
+    fn prune(&self) {
+        match run(self.cluster.prune()) {
+            Ok(pruned) => assert!(pruned.damaged_objects.is_empty() || self.is_damaged(), "{pruned:?}"),
+            Err(error) => assert!(matches!(error, Error::PruningBlocked { .. }) && self.is_damaged(), "{error}"),
+        }
     }
 
     /// Verification agrees with restores, pruning spreads no damage, and the next backup is intact.
     fn check_corruption(&mut self) {
-        let mut intact = Vec::new();
-        for number in self.listed() {
-            let restore = run(self.cluster.check(number));
-            assert!(restore.as_ref().err().is_none_or(Error::is_damage), "backup {number}: {restore:?}");
-            let verification = run(run(self.cluster.reader(number)).unwrap().verify(&Progress::default())).unwrap();
-            assert_eq!(verification.damaged_bytes == 0, restore.is_ok(), "backup {number}");
-            if restore.is_ok() {
-                intact.push(number);
-            }
-        }
-        let pruned = run(self.cluster.prune());
-        assert!(matches!(pruned, Ok(_) | Err(Error::PruningBlocked { .. })), "{pruned:?}");
+        let mut intact = self.listed();
+        intact.retain(|number| self.restores_or_fails_verification(*number));
+        assert!(intact.iter().all(|number| self.damaged_bytes(*number) == 0), "verification failed an intact backup");
+        self.prune();
         intact.push(number(&run(self.cluster.backup(&self.data))));
         for number in intact {
             assert_eq!(run(self.cluster.check(number)), Ok(()), "backup {number} after the corruption");
         }
+    }
+
+    fn stop(&mut self) {
+        self.tasks.clear();
+        self.stale.clear();
+        self.cluster.jobs.lock().unwrap().clear();
+    }
+
+    fn empty(&self) {
+        for number in 0..self.cluster.snapshots.len() {
+            run(self.cluster.delete_in_job(number, true)).unwrap();
+        }
+        run(self.cluster.prune()).unwrap();
     }
 }
 
@@ -210,44 +341,50 @@ fn simulate(seed: u64) -> usize {
     let (mut cluster, store) = Cluster::in_memory();
     cluster.repository.geometry.pack_bytes = [256, 1024, 4096][seed as usize % 3];
     store.state().flaky = Some(Random(!seed));
-    let mut simulation = Simulation {
-        random: Random(seed),
-        cluster,
-        store: store.clone(),
-        data: noise(0, 24 * 256),
-        tasks: BTreeMap::new(),
-        stale: Vec::new(),
-        opened: BTreeMap::new(),
-        published: BTreeSet::new(),
-        checked: 0,
-    };
-    (0..STEPS).for_each(|_| simulation.step());
+    let hazard = [Hazard::None, Hazard::LosesPacks, Hazard::None, Hazard::Corrupts, Hazard::Fills][seed as usize % 5];
+    // A full store affects both clusters.
+    let shared = if hazard == Hazard::Fills { hazard } else { Hazard::None };
+    let mut neighbour = Simulation::new(seed ^ (1 << 32), shared, cluster.neighbour(), &store);
+    let mut simulation = Simulation::new(seed, hazard, cluster, &store);
+    neighbour.data.truncate(8 * 256);
+    store.reliably(|| run(neighbour.cluster.backup(&neighbour.data)));
+    neighbour.published.insert(0);
+    for step in 0..STEPS {
+        simulation.step();
+        if step % NEIGHBOUR_INTERVAL == 0 {
+            neighbour.step();
+        }
+    }
 
-    simulation.tasks.clear();
-    simulation.stale.clear();
-    simulation.cluster.jobs.lock().unwrap().clear();
+    simulation.stop();
+    neighbour.stop();
     store.state().flaky = None;
-    run(simulation.cluster.prune()).unwrap();
-    let late = store.state().late.len();
-    (0..late).for_each(|_| store.state().complete_late(&mut simulation.random));
+    simulation.prune();
+    neighbour.prune();
+    store.state().capacity = None;
+    simulation.complete_all_late();
     run(simulation.cluster.backup(&simulation.data));
     simulation.check();
+    simulation.hazard = Hazard::Corrupts;
     simulation.corrupt();
     simulation.check_corruption();
 
-    let Simulation { cluster, checked, .. } = simulation;
-    for number in 0..cluster.snapshots.len() {
-        run(cluster.repository.delete(CLUSTER, id(number), true)).unwrap();
-    }
-    run(cluster.prune()).unwrap();
-    let left: Vec<String> = store.state().objects.keys().filter(|path| !path.ends_with(".deleted")).cloned().collect();
+    store.state().is_over_quota = hazard == Hazard::Fills;
+    simulation.empty();
+    neighbour.check();
+    neighbour.empty();
+    assert_eq!(store.pack_bytes(), 0);
+    store.state().is_over_quota = false;
+    simulation.prune();
+    neighbour.prune();
+    let left: Vec<String> = store.paths("").into_iter().filter(|path| !path.ends_with(".deleted")).collect();
     assert!(left.is_empty(), "objects are left: {left:?}");
-    checked
+    simulation.checked + neighbour.checked
 }
 
 #[test]
 fn random_jobs_lose_no_backup_and_leak_no_pack() {
-    let seeds = seeds(40);
+    let seeds = seeds(25);
     let checked: usize = seeds.clone().map(|seed| run_seed(seed, simulate)).sum();
     println!("{checked} restores were compared");
     assert!(checked >= seeds.count());
@@ -256,7 +393,15 @@ fn random_jobs_lose_no_backup_and_leak_no_pack() {
 #[test]
 fn seeds_detect_planted_faults() {
     use Fault::*;
-    for fault in [FailedUploadIgnored, RunningPacksPruned, JobHoldsIgnored, ReadErrorIgnored, DamagedPackReused] {
+    let faults = [
+        FailedUploadIgnored,
+        RunningPacksPruned,
+        JobHoldsIgnored,
+        ReadErrorIgnored,
+        DamagedPackReused,
+        LostPackUnnoticed,
+    ];
+    for fault in faults {
         assert_detected(fault, || (0..200).for_each(|seed| _ = run_seed(seed, simulate)));
     }
 }

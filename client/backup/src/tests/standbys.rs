@@ -152,7 +152,9 @@ impl Simulation {
         own.jobs.lock().unwrap().insert(request.id, Job::default());
         let (repository, attempt) = (own.repository.clone(), Attempt::new(&own.jobs, request.id));
         Box::pin(async move {
-            let backup = repository.backup(request, &attempt, &Progress::default()).await?;
+            let progress = Progress::default();
+            let backup = repository.backup(request, &attempt, &progress).await?;
+            assert!(!progress.has_repaired(), "a job found damage in an intact store");
             Ok(Outcome::Published(Arc::new(backup)))
         })
     }

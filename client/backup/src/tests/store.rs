@@ -1,6 +1,6 @@
 //! An object store in memory. Every request yields first, so that a test can interleave or drop operations.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::ops::Range;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -26,6 +26,17 @@ pub struct State {
     pub flaky: Option<Random>,
     /// The number of packs that were copied within the store.
     pub copies: usize,
+    /// A write that would exceed this many bytes in total is refused, unless it is empty.
+    pub capacity: Option<usize>,
+    /// Every write is refused, as by a bucket that is over its quota.
+    pub is_over_quota: bool,
+    /// The store's clock.
+    pub unix_s: u64,
+    /// When each object was written.
+    written_unix_s: BTreeMap<String, u64>,
+    /// The objects that a test has altered.
+    pub altered: BTreeSet<String>,
+    pub read_bytes: usize,
 }
 
 impl State {
@@ -41,10 +52,24 @@ impl State {
         match bytes {
             Some(bytes) => {
                 let old = self.objects.insert(path.clone(), bytes.clone());
-                assert!(old.is_none_or(|old| old == bytes), "{path} was overwritten with other bytes (B1)");
+                // Only the name of a flag matters.
+                let may_differ = bytes.len() <= 1 || self.altered.contains(&path);
+                assert!(
+                    may_differ || old.is_none_or(|old| old == bytes),
+                    "{path} was overwritten with other bytes (B1)"
+                );
+                self.written_unix_s.insert(path, self.unix_s);
             }
             None => _ = self.objects.remove(&path),
         }
+    }
+
+    pub fn used_bytes(&self) -> usize {
+        self.objects.values().map(Bytes::len).sum()
+    }
+
+    fn has_room(&self, len: usize) -> bool {
+        !self.is_over_quota && (len == 0 || self.capacity.is_none_or(|capacity| self.used_bytes() + len <= capacity))
     }
 
     /// Completes one of the failed requests, if there is any.
@@ -78,6 +103,18 @@ impl Memory {
         self.state().objects.iter().filter(|(path, _)| is_pack(path)).map(|(_, bytes)| bytes.len()).sum()
     }
 
+    /// The paths that start with this prefix.
+    pub fn paths(&self, prefix: &str) -> Vec<String> {
+        self.state().objects.keys().filter(|path| path.starts_with(prefix)).cloned().collect()
+    }
+
+    /// Replaces an object, as damage would.
+    pub fn alter(&self, path: &str, bytes: Bytes) {
+        let mut state = self.state();
+        state.altered.insert(path.into());
+        state.objects.insert(path.into(), bytes);
+    }
+
     /// Runs `check` while no request fails.
     pub fn reliably<T>(&self, check: impl FnOnce() -> T) -> T {
         let flaky = self.state().flaky.take();
@@ -91,6 +128,9 @@ impl Memory {
         yield_once().await;
         self.state().check(path)?;
         let (path, bytes) = request.1.take().unwrap();
+        if bytes.as_ref().is_some_and(|bytes| !self.state().has_room(bytes.len())) {
+            return Err(Error::Full("injected".into()));
+        }
         self.state().apply(path.clone(), bytes);
         // The reply may be lost too.
         yield_once().await;
@@ -121,7 +161,9 @@ impl Store for Memory {
             let mut state = self.state();
             state.check(path)?;
             let bytes = state.objects.get(path).ok_or_else(|| Error::Missing(path.into()))?;
-            Ok(bytes.slice(bytes.len().min(range.start as usize)..bytes.len().min(range.end as usize)))
+            let bytes = bytes.slice(bytes.len().min(range.start as usize)..bytes.len().min(range.end as usize));
+            state.read_bytes += bytes.len();
+            Ok(bytes)
         })
     }
 
@@ -132,7 +174,11 @@ impl Store for Memory {
             state.check("")?;
             let prefix = format!("{folder}/");
             let listed = state.objects.iter().filter(|(path, _)| path.starts_with(&prefix));
-            Ok(listed.map(|(path, bytes)| Object { path: path.clone(), size: bytes.len() as u64, unix_s: 0 }).collect())
+            let object = |(path, bytes): (&String, &Bytes)| {
+                let unix_s = state.written_unix_s.get(path).copied().unwrap_or(0);
+                Object { path: path.clone(), size: bytes.len() as u64, unix_s }
+            };
+            Ok(listed.map(object).collect())
         })
     }
 

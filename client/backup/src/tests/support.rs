@@ -14,8 +14,8 @@ use uuid::Uuid;
 use super::store::{Memory, yield_once};
 use crate::format::config::Geometry;
 use crate::{
-    Backup, BackupId, BackupRequest, Base, Coordinator, Destination, Error, Key, Progress, Pruned, Reader, Reply,
-    Repository, SnapshotRecord, Source, VolumeRecord,
+    Backup, BackupId, BackupRequest, Base, Coordinator, Destination, Error, Key, Listing, Progress, Pruned, Reader,
+    Reply, Repository, SnapshotRecord, Source, VolumeRecord,
 };
 
 pub const CLUSTER: ClusterId = ClusterId(Uuid::from_u128(1));
@@ -215,11 +215,47 @@ pub struct Cluster {
     pub repository: Repository,
     pub snapshots: Vec<Bytes>,
     pub jobs: Jobs,
+    pub id: ClusterId,
+    volume: VolumeId,
+    /// The volume's name.
+    pub name: &'static str,
+    /// Added to the numbers in the ids of backups.
+    offset: usize,
 }
 
 impl Cluster {
     pub fn new(repository: Repository) -> Self {
-        Self { repository, snapshots: Vec::new(), jobs: Jobs::default() }
+        let (snapshots, jobs) = (Vec::new(), Jobs::default());
+        Self { repository, snapshots, jobs, id: CLUSTER, volume: VOLUME, name: "volume", offset: 0 }
+    }
+
+    /// Another cluster in the same repository, with an unrelated volume of the same name.
+    pub fn neighbour(&self) -> Self {
+        let repository =
+            Repository::new(self.repository.store.clone(), Some(&key(1)), self.repository.geometry, 1 << 32);
+        let (id, volume) = (ClusterId(Uuid::from_u128(3)), VolumeId(Uuid::from_u128(4)));
+        Self { id, volume, offset: 1 << 16, ..Self::new(repository) }
+    }
+
+    pub fn backup_id(&self, number: usize) -> BackupId {
+        id(self.offset + number)
+    }
+
+    /// Lists the repository as a new process would.
+    pub fn list(&self) -> Listing {
+        self.repository.markers.lock().unwrap().clear();
+        self.repository.identified.lock().unwrap().clear();
+        run(self.repository.list()).unwrap()
+    }
+
+    /// Drops a job's attempt right after its first checkpoint.
+    pub fn interrupt(&self, number: usize) {
+        let mut attempt = pin!(self.attempt(number));
+        let saved = (0..MAX_POLLS).any(|_| {
+            assert!(poll(attempt.as_mut()).is_none());
+            self.jobs.lock().unwrap()[&self.backup_id(number)].checkpoint.is_some()
+        });
+        assert!(saved);
     }
 
     pub fn in_memory() -> (Self, Arc<Memory>) {
@@ -231,12 +267,12 @@ impl Cluster {
     pub fn start(&mut self, data: &[u8]) -> usize {
         let number = self.snapshots.len();
         self.snapshots.push(Bytes::copy_from_slice(data));
-        self.jobs.lock().unwrap().insert(id(number), Job::default());
+        self.jobs.lock().unwrap().insert(self.backup_id(number), Job::default());
         number
     }
 
     pub fn end(&self, number: usize) {
-        self.jobs.lock().unwrap().remove(&id(number));
+        self.jobs.lock().unwrap().remove(&self.backup_id(number));
     }
 
     /// One attempt of a job. Success ends the job.
@@ -245,11 +281,13 @@ impl Cluster {
     }
 
     pub async fn attempt_with(&self, number: usize, progress: &Progress) -> Result<Backup, Error> {
-        let attempt = Attempt::new(&self.jobs, id(number));
-        let record = record(VOLUME, self.snapshots[number].len() as u64, number);
+        let id = self.backup_id(number);
+        let attempt = Attempt::new(&self.jobs, id);
+        let mut record = record(self.volume, self.snapshots[number].len() as u64, number);
+        record.spec.name = self.name.into();
         let source: Arc<dyn Source> = Arc::new(History(self.snapshots[..=number].to_vec()));
         let volumes = vec![(record, source)];
-        let request = BackupRequest { id: id(number), cluster: CLUSTER, is_final: false, scheduled: false, volumes };
+        let request = BackupRequest { id, cluster: self.id, is_final: false, scheduled: false, volumes };
         let backup = self.repository.backup(request, &attempt, progress).await?;
         attempt.finish()?;
         Ok(backup)
@@ -261,15 +299,21 @@ impl Cluster {
     }
 
     pub async fn delete(&self, number: usize) -> usize {
-        self.repository.delete(CLUSTER, id(number), false).await.unwrap()
+        self.repository.delete(self.id, self.backup_id(number), false).await.unwrap()
+    }
+
+    /// Deletes a backup as a pruning job does.
+    pub async fn delete_in_job(&self, number: usize, force: bool) -> Result<usize, Error> {
+        let attempt = Attempt::pruning(&self.jobs);
+        self.repository.delete_in_job(self.id, self.backup_id(number), force, Some(&attempt)).await
     }
 
     pub async fn prune(&self) -> Result<Pruned, Error> {
-        self.repository.prune(CLUSTER, &Attempt::pruning(&self.jobs), &Progress::default()).await
+        self.repository.prune(self.id, &Attempt::pruning(&self.jobs), &Progress::default()).await
     }
 
     pub async fn reader(&self, number: usize) -> Result<Reader, Error> {
-        self.repository.reader(CLUSTER, id(number), 0, None).await
+        self.repository.reader(self.id, self.backup_id(number), 0, None).await
     }
 
     /// Restores a backup. Panics if the restore succeeds with other bytes than the snapshot's.
