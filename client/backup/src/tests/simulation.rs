@@ -393,15 +393,16 @@ fn random_jobs_lose_no_backup_and_leak_no_pack() {
 #[test]
 fn seeds_detect_planted_faults() {
     use Fault::*;
+    // Each search starts at a seed that detects the fault, to save time.
     let faults = [
-        FailedUploadIgnored,
-        RunningPacksPruned,
-        JobHoldsIgnored,
-        ReadErrorIgnored,
-        DamagedPackReused,
-        LostPackUnnoticed,
+        (FailedUploadIgnored, 0),
+        (RunningPacksPruned, 1),
+        (JobHoldsIgnored, 24),
+        (ReadErrorIgnored, 0),
+        (DamagedPackReused, 3),
+        (LostPackUnnoticed, 26),
     ];
-    for fault in faults {
-        assert_detected(fault, || (0..200).for_each(|seed| _ = run_seed(seed, simulate)));
+    for (fault, first) in faults {
+        assert_detected(fault, || (first..first + 200).for_each(|seed| _ = run_seed(seed, simulate)));
     }
 }

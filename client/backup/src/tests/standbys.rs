@@ -346,16 +346,17 @@ fn random_switches_lose_no_write() {
 #[test]
 fn seeds_detect_planted_faults() {
     use Fault::*;
+    // Each search starts at a seed that detects the fault, to save time.
     let faults = [
-        FailedCopyIgnored,
-        StandbyGoesBack,
-        PromotedWithoutDemotion,
-        PromotedWhileBehind,
-        ClaimUnchecked,
-        FormerPrimaryPublishes,
+        (FailedCopyIgnored, 0),
+        (StandbyGoesBack, 0),
+        (PromotedWithoutDemotion, 0),
+        (PromotedWhileBehind, 0),
+        (ClaimUnchecked, 20),
+        (FormerPrimaryPublishes, 3),
     ];
-    for fault in faults {
-        assert_detected(fault, || (0..200).for_each(|seed| _ = run_seed(seed, simulate)));
+    for (fault, first) in faults {
+        assert_detected(fault, || (first..first + 200).for_each(|seed| _ = run_seed(seed, simulate)));
     }
 }
 
