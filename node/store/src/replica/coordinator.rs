@@ -186,7 +186,7 @@ impl ReplicaCore {
     /// Checks that no slot of a settled snapshot area is leaked.
     #[doc(hidden)]
     pub fn check_area(&self) -> Result<(), String> {
-        self.history.check()
+        self.history.check().map_err(|mismatch| mismatch.to_string())
     }
 
     #[cfg(test)]

@@ -31,6 +31,14 @@ pub(in crate::replica) enum Admission {
     Full,
 }
 
+/// The allocator and the index of a settled area disagree.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{used} slots are in use, and {owned} have an owner")]
+pub(in crate::replica) struct SlotMismatch {
+    used: u64,
+    owned: u64,
+}
+
 #[derive(Debug)]
 pub(in crate::replica) struct Area {
     limits: AreaLimits,
@@ -152,6 +160,8 @@ impl Area {
     }
 
     pub(super) fn replay(&mut self, record: Version) {
+        let is_data_slot = || record.slot >= ROOT_SLOTS + self.root.journal_pages && self.space.is_taken(record.slot);
+        assert!(!record.has_data() || is_data_slot(), "S12: {record:?} names a slot that was not allocated for it");
         self.checkpoint_at.get_or_insert(self.now + MAX_CHECKPOINT_AGE_MS);
         let old = self.index.apply(record).filter(Version::has_data);
         if old.is_some_and(|old| old.slot == record.slot) {
@@ -199,7 +209,14 @@ impl Area {
         self.is_idle() && self.checkpoint_at.is_none() && !self.space.is_draining()
     }
 
-    pub(super) fn take_waiters(&mut self) -> Vec<u64> {
+    /// Ends an area that is about to be deleted. Returns the requests to resume.
+    pub(super) fn close(self) -> Vec<u64> {
+        let held = (self.index.len(), self.data_slots);
+        assert_eq!(held, (0, 0), "S9: an area is deleted while it holds versions or their data");
+        self.waiters
+    }
+
+    fn take_waiters(&mut self) -> Vec<u64> {
         self.demand = 0;
         std::mem::take(&mut self.waiters)
     }
@@ -220,6 +237,8 @@ impl Area {
             || self.journal.end() - self.root.floor >= u64::from(self.root.journal_pages / 2);
         if is_due && self.checkpoint.is_none() && self.may_checkpoint() {
             let floor = self.journal.end_page();
+            assert!(floor >= self.root.floor, "S12: the journal's floor falls from {} to {floor}", self.root.floor);
+            assert!(self.young[0].is_empty(), "S12: a checkpoint begins before the previous one is durable");
             self.checkpoint = Some(Checkpoint::begin(&self.root, floor, &mut self.index, &mut self.space, disk, out));
             self.young.swap(0, 1);
             (self.checkpoint_at, self.has_progressed) = (None, true);
@@ -272,9 +291,9 @@ impl Area {
     }
 
     /// Checks that each slot in use belongs to the header, to an index page or to a version. The area must be settled.
-    pub(super) fn check(&self) -> Result<(), String> {
+    pub(super) fn check(&self) -> Result<(), SlotMismatch> {
         let (header, pages) = (ROOT_SLOTS + self.root.journal_pages, self.index.page_slots().count());
         let (used, owned) = (self.space.used(), u64::from(header) + pages as u64 + self.data_slots);
-        if used == owned { Ok(()) } else { Err(format!("{used} slots are in use, and {owned} have an owner")) }
+        if used == owned { Ok(()) } else { Err(SlotMismatch { used, owned }) }
     }
 }

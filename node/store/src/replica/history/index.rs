@@ -5,7 +5,7 @@
 //! and the directory pages above them, to free slots.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::{Range, RangeInclusive};
+use std::ops::{Bound, Range, RangeInclusive};
 
 use fixedbitset::FixedBitSet;
 use proto::limits::REGION_BLOCKS;
@@ -229,7 +229,8 @@ impl Index {
         let leaf = self.leaves.get_mut(&key).expect("a leaf stays while it is read");
         match std::mem::replace(&mut leaf.state, State::Cached(versions)) {
             State::Loading(waiters) => waiters,
-            State::OnDisk | State::Cached(_) => Vec::new(),
+            State::OnDisk => Vec::new(),
+            State::Cached(_) => panic!("S12: a copy from the disk replaces the cached leaf {}", leaf.number),
         }
     }
 
@@ -318,6 +319,7 @@ impl Index {
         };
         let (mut bytes, mut written, mut changed) = (Vec::new(), Vec::new(), BTreeSet::new());
         for key in std::mem::take(&mut self.dirty) {
+            self.assert_ordered(key);
             let leaf = self.leaves.get_mut(&key).expect("a changed leaf exists");
             if leaf.versions().is_empty() {
                 replace(&mut self.directory[0], leaf.number, Pointer::default());
@@ -345,6 +347,15 @@ impl Index {
             }
         }
         self.directory[DEPTH].first().copied().unwrap_or_default()
+    }
+
+    /// A lookup would miss a version that is out of order, and return an older one. Opening refuses such a leaf.
+    fn assert_ordered(&mut self, key: u64) {
+        let next = self.leaves.range((Bound::Excluded(key), Bound::Unbounded)).next().map(|(next, _)| *next);
+        let versions = self.leaves.get_mut(&key).expect("a changed leaf exists").versions();
+        let is_ordered = versions.first().is_none_or(|first| first.key() >= key)
+            && versions.iter().map(Version::key).chain(next).is_sorted_by(|a, b| a < b);
+        assert!(is_ordered, "S12: the leaf at {key:#x} is unsorted or overlaps a neighbour");
     }
 
     /// Joins changed leaves that are empty or small with their predecessors. Returns the numbers of those that are gone.

@@ -87,6 +87,7 @@ impl Journal {
 
     /// Makes all records and their data durable. Returns true if they are already.
     pub fn begin_sync(&mut self) -> bool {
+        assert!(self.sync.is_none(), "R9: a flush pass begins while the previous one waits for the area");
         let end = self.end_page();
         self.sync = (self.synced < end).then_some(Sync::Wanted(end));
         self.sync.is_none()
@@ -115,6 +116,8 @@ impl Journal {
             JournalPage { number, synced: self.synced, records }.encode(&mut bytes, root.id);
         }
         self.writing = count as u64;
+        let end = self.written + self.writing;
+        assert!(end <= root.floor + ring, "S12: journal page {} overwrites a page that the index lacks", end - 1);
         let offset = (u64::from(ROOT_SLOTS) + self.written % ring) * PAGE;
         let write = DiskIo::Write { file: FileKind::Area, offset, bytes: bytes.into() };
         disk.submit(Io::History(HistoryIo::Journal), write, out);
@@ -122,12 +125,15 @@ impl Journal {
 
     /// The write has ended. Returns the requests to resume.
     pub fn on_written(&mut self) -> Vec<u64> {
+        assert!(self.writing > 0, "no write of the journal is running");
         self.written += std::mem::take(&mut self.writing);
         std::iter::from_fn(|| self.waiters.pop_front_if(|(end, _)| *end <= self.written)).map(|(_, id)| id).collect()
     }
 
     pub fn on_synced(&mut self) {
         let Some(Sync::Running(covered)) = self.sync.take() else { panic!("no sync of the area is running") };
+        // Opening does not verify the records of the pages that count as durable.
+        assert!((self.synced..=self.written).contains(&covered), "S12: a sync cannot cover journal page {covered}");
         self.synced = covered;
     }
 }

@@ -35,7 +35,7 @@ use proto::frame::{Code, Kind, Reply, Room};
 use proto::id::{AttachId, Generation};
 use proto::mutant::{self, Mutant};
 
-pub(super) use self::area::{Admission, Area};
+pub(super) use self::area::{Admission, Area, SlotMismatch};
 pub use self::offline::{Located, Offline, read_catalogue};
 pub(super) use self::open::{LoadError, Loaded, Loader, ReadResult};
 pub use self::pages::CATALOGUE_COPY_BYTES;
@@ -239,7 +239,7 @@ impl History {
         status
     }
 
-    pub(super) fn check(&self) -> Result<(), String> {
+    pub(super) fn check(&self) -> Result<(), SlotMismatch> {
         self.area.as_ref().filter(|area| area.is_settled()).map_or(Ok(()), Area::check)
     }
 }
@@ -326,7 +326,7 @@ impl History {
             && self.sweep.is_done()
             && is_unused()
         {
-            requests.wake(self.area.take()?.take_waiters());
+            requests.wake(self.area.take()?.close());
             return Some(Update::remove_area(self.tree.catalogue.clone(), superblock.history));
         }
         let has_leftover = now >= self.remove_at && std::mem::take(&mut self.has_leftover) && self.area.is_none();
@@ -368,6 +368,7 @@ impl History {
             return Reply::Failed { kind: Kind::StoreCatalogue, code: Code::NoSpace, block: 0 };
         }
         let new = &update.catalogue;
+        assert!(new.version >= self.catalogue().version, "S1: catalogue {} replaces a newer one", new.version);
         if self.catalogue().layers.iter().any(|layer| new.position(layer.id()).is_none()) {
             self.sweep.restart();
         }
@@ -376,6 +377,7 @@ impl History {
         }
         self.area_error = update.area_error;
         if let Some(root) = update.new_area {
+            assert!(self.area.is_none(), "S12: a new area replaces an open one");
             self.area = Some(Area::empty(self.limits, root));
         }
         let room = match &self.area {

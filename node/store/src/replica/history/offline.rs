@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use super::AreaLimits;
 use super::area::Area;
-use super::open::{Loaded, Loader};
+use super::open::{LoadError, Loaded, Loader};
 use super::pages::{self, Version};
 use super::tree::Tree;
 use crate::replica::interface::{DiskError, FileKind};
@@ -39,13 +39,13 @@ fn load(
     mark: HistoryMark,
     blocks: u64,
     read: &mut impl FnMut(FileKind, u64, u32) -> Result<Vec<u8>, DiskError>,
-) -> Result<Loaded, String> {
+) -> Result<Loaded, LoadError> {
     let mut loader = Loader::new(AreaLimits::DEFAULT, format_id, mark, blocks);
     while let reads = loader.reads()
         && !reads.is_empty()
     {
         let results = reads.into_iter().map(|(file, offset, len)| read(file, offset, len));
-        loader.feed(results.collect()).map_err(|error| error.to_string())?;
+        loader.feed(results.collect())?;
     }
     Ok(loader.finish())
 }
@@ -60,7 +60,8 @@ pub fn read_catalogue(
     read: &mut impl FnMut(FileKind, u64, u32) -> Result<Vec<u8>, DiskError>,
 ) -> Result<Option<Catalogue>, String> {
     let without_area = superblock.history.map(|mark| HistoryMark { area: 0, ..mark });
-    without_area.map(|mark| Ok(load(format_id, mark, superblock.blocks, read)?.catalogue)).transpose()
+    let loaded = without_area.map(|mark| load(format_id, mark, superblock.blocks, read)).transpose();
+    Ok(loaded.map_err(|error| error.to_string())?.map(|loaded| loaded.catalogue))
 }
 
 /// A replica's catalogue and index.
@@ -82,7 +83,7 @@ impl Offline {
         read: &mut impl FnMut(FileKind, u64, u32) -> Result<Vec<u8>, DiskError>,
     ) -> Result<Option<Self>, String> {
         let Some(mark) = superblock.history else { return Ok(None) };
-        let loaded = load(format_id, mark, superblock.blocks, read)?;
+        let loaded = load(format_id, mark, superblock.blocks, read).map_err(|error| error.to_string())?;
         Ok(Some(Self {
             tree: Tree::new(loaded.catalogue.into()),
             watermark: mark.watermark,

@@ -90,6 +90,8 @@ struct Scan {
     index: Index,
     space: Space,
     data_slots: u64,
+    /// The first and the last key of each leaf.
+    spans: Vec<(u64, u64)>,
 }
 
 const INDEX_LOST: LoadError = LoadError::Lost("snapshot index");
@@ -305,7 +307,7 @@ impl Loader {
         if !(0..ROOT_SLOTS + root.journal_pages).chain(index.page_slots()).all(|slot| space.claim(slot)) {
             return Err(INDEX_LOST);
         }
-        Ok(Stage::Leaves(Box::new(Scan { root, index, space, data_slots: 0 })))
+        Ok(Stage::Leaves(Box::new(Scan { root, index, space, data_slots: 0, spans: Vec::new() })))
     }
 
     fn on_leaves(&mut self, mut scan: Box<Scan>, results: Vec<ReadResult>) -> Result<Stage, LoadError> {
@@ -317,12 +319,17 @@ impl Loader {
                 }
                 scan.data_slots += u64::from(version.has_data());
             }
+            scan.spans.push((versions[0].key(), versions[versions.len() - 1].key()));
             scan.index.add_leaf(number as usize, versions, is_second);
         }
         if !self.queue.is_empty() {
             return Ok(Stage::Leaves(scan));
         }
-        let Scan { root, mut index, space, data_slots } = *scan;
+        let Scan { root, mut index, space, data_slots, mut spans } = *scan;
+        spans.sort_unstable();
+        if !spans.is_sorted_by(|a, b| a.1 < b.0) {
+            return Err(INDEX_LOST);
+        }
         index.opened();
         let blocks = self.changes.values().map(|record| u64::from(record.block));
         let needed: BTreeMap<_, _> =

@@ -75,7 +75,8 @@ impl Space {
         self.chunks.resize(self.chunks.len().max(chunks.end as usize), None);
         self.taken.grow(self.chunks.len() * self.chunk_slots as usize);
         for chunk in chunks {
-            self.chunks[chunk as usize] = Some(0);
+            let old = self.chunks[chunk as usize].replace(0);
+            assert!(old.is_none(), "S12: chunk {chunk} was provided while it was backed");
             self.open.insert((0, chunk));
             self.free += u64::from(self.chunk_slots);
         }
@@ -91,7 +92,7 @@ impl Space {
 
     fn unback(&mut self, chunk: u32) {
         self.open.remove(&(0, chunk));
-        self.chunks[chunk as usize] = None;
+        assert_eq!(self.chunks[chunk as usize].take(), Some(0), "S12: chunk {chunk} is released while it is in use");
         self.free -= u64::from(self.chunk_slots);
     }
 
@@ -121,7 +122,12 @@ impl Space {
         self.used
     }
 
+    pub fn is_taken(&self, slot: u32) -> bool {
+        self.taken.contains(slot as usize)
+    }
+
     fn set(&mut self, slot: u32, taken: bool) {
+        assert_ne!(self.is_taken(slot), taken, "S12: slot {slot} is taken twice or freed twice");
         let chunk = slot / self.chunk_slots;
         self.taken.set(slot as usize, taken);
         let count = self.chunks[chunk as usize].as_mut().expect("the slot is backed");
@@ -138,7 +144,7 @@ impl Space {
     /// Takes a slot that the disk names. Returns false if it is taken already, or lies beyond the area.
     #[must_use]
     pub fn claim(&mut self, slot: u32) -> bool {
-        let is_free = slot < self.slots() && !self.taken.contains(slot as usize);
+        let is_free = slot < self.slots() && !self.is_taken(slot);
         if is_free {
             self.set(slot, true);
         }
@@ -147,6 +153,7 @@ impl Space {
 
     /// Takes `count` free slots, and returns them as runs.
     pub fn allocate(&mut self, mut count: u32) -> Vec<Range<u32>> {
+        assert!(u64::from(count) <= self.free, "S12: {count} slots were admitted, and {} are free", self.free);
         let mut runs: Vec<Range<u32>> = Vec::new();
         while count > 0 {
             let chunk = *self.filling.get_or_insert_with(|| self.open.pop_first().expect("the caller has checked").1);
@@ -154,7 +161,7 @@ impl Space {
                 if count == 0 {
                     break;
                 }
-                if self.taken.contains(slot as usize) {
+                if self.is_taken(slot) {
                     continue;
                 }
                 self.set(slot, true);
@@ -176,6 +183,7 @@ impl Space {
 
     /// Frees a slot after the next checkpoint.
     pub fn free_later(&mut self, slot: u32) {
+        assert!(self.is_taken(slot), "S12: the index named the free slot {slot}");
         if mutant::is(Mutant::SlotReusedEarly) { self.give_back(slot) } else { self.freed.push(slot) }
     }
 

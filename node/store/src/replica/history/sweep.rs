@@ -145,7 +145,7 @@ impl Sweep {
                     self.batch_began = now;
                 }
                 self.batch = (self.batch.0 + 1, self.batch.1 + found.of_root.len());
-                self.folding.insert(region, false);
+                assert!(self.folding.insert(region, false).is_none(), "S9: region {region} is folded twice at once");
                 folds.push(found.of_root);
             } else if versions.is_empty() {
                 area.index.forget_region(region);
@@ -172,6 +172,7 @@ struct Found {
 fn examine(versions: &[Version], tree: &Tree, area: &Area) -> Found {
     let mut found = Found::default();
     let mut newest: BTreeMap<usize, &Version> = BTreeMap::new();
+    assert!(versions.is_sorted_by(|a, b| a.key() < b.key()), "S9: the sweep cannot tell which version is the newest");
     for versions in versions.chunk_by(|a, b| a.block == b.block) {
         for version in versions.iter().rev() {
             match tree.layer_of(version.generation).map(|layer| *newest.entry(layer).or_insert(version)) {

@@ -74,6 +74,9 @@ impl HomeOp {
     /// Folds these versions, which are in ascending order and in one region (S9).
     pub(in crate::replica) fn fold(versions: Vec<Version>) -> Self {
         let blocks = u64::from(versions[0].block)..u64::from(versions[versions.len() - 1].block) + 1;
+        let is_one_region = blocks.start / REGION_BLOCKS == (blocks.end - 1) / REGION_BLOCKS;
+        assert!(is_one_region, "R5: a fold of {blocks:?} changes a region that it does not mark dirty");
+        assert!(versions.is_sorted_by(|a, b| a.block < b.block), "S9: a fold has unsorted or repeated blocks");
         Self { replaced: versions, ..Self::empty(blocks, Stage::Fetching) }
     }
 

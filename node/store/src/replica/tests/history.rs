@@ -487,6 +487,33 @@ fn s12_one_damaged_copy_of_the_index_is_survived_and_two_lose_the_replica() {
 }
 
 #[test]
+fn s12_an_index_whose_leaves_overlap_is_refused() {
+    let mut volume = Volume::new(Catalogue::default());
+    volume.snapshot();
+    volume.done(write(100, 30, 1));
+    volume.settle();
+    // The second leaf's first version moves to block 0, in front of the first leaf. All checksums up to the root follow it.
+    let area = &mut volume.rig.area.current;
+    let is_second_leaf = |page: &&[u8]| page.starts_with(b"m9lf") && page[16] > 100;
+    let mut old = area.chunks(B).find(is_second_leaf).unwrap().to_vec();
+    let mut new = old.clone();
+    new[16] = 0;
+    for _ in 0..4 {
+        area.chunks_mut(B).filter(|page| **page == *old).for_each(|page| page.copy_from_slice(&new));
+        let [from, to] = [&old, &new].map(|page| crc32fast::hash(page).to_le_bytes());
+        let parent = area.chunks(B).find_map(|page| Some((page, page.chunks(4).position(|word| word == from)?)));
+        let (page, word) = parent.unwrap();
+        (old, new) = (page.to_vec(), page.to_vec());
+        new[word * 4..][..4].copy_from_slice(&to);
+    }
+    assert!(new.starts_with(b"m9ix"));
+    let sum = crc32fast::hash(&new[8..512]);
+    new[4..8].copy_from_slice(&sum.to_le_bytes());
+    area[..2 * B].copy_from_slice(&new.repeat(2));
+    assert!(volume.rig.reopen().as_ref().unwrap().lost_history);
+}
+
+#[test]
 fn s1_a_gateway_that_knows_no_catalogue_cannot_use_a_replica_with_snapshots() {
     let mut volume = Volume::new(Catalogue::default());
     volume.snapshot();
