@@ -46,7 +46,7 @@ mutants! {
     IgnoreDoubt: "R2", "mirror/in_sync", "writes do not require a replica whose addition is in doubt";
     RefusalCountsAsDone: "R2", "mirror/foreground/write", "a write that a member refused counts as completed there";
     SetKeepsVersion: "R2", "metadata/state", "an in-sync set changes without a new version";
-    StaleSetChange: "R2", "metadata/state", "an old session changes an in-sync set from an outdated version";
+    StaleSetChange: "R2", "metadata/parts/volumes", "an old session changes an in-sync set from an outdated version";
     RemovedUnflushed: "R2", "mirror/in_sync", "a removal is proposed before the survivors have flushed";
     TooFewMembers: "R2", "mirror/in_sync", "writes are acknowledged below min-in-sync";
     ForgottenRead: "R2", "mirror/foreground/read", "a read in flight to an evicted member is not resent";
@@ -184,13 +184,13 @@ mutants! {
     EarlierControllerKept: "NVMe", "export/host", "the earlier controller of a reconnecting host stays connected";
     LoginBeforeDrain: "NVMe", "export/logins", "a new controller serves I/O while the device has commands of the earlier one";
     SendBeforePersist: "raft", "raft/core", "votes and acknowledgements are sent before they are durable";
-    NoJointConsensus: "raft", "metadata/state/membership", "the voters change in one step";
-    IdReused: "raft", "metadata/state/membership", "a new member gets the id of a removed one";
+    NoJointConsensus: "raft", "metadata/parts/members", "the voters change in one step";
+    IdReused: "raft", "metadata/parts/members", "a new member gets the id of a removed one";
     RemovedWithReplicas: "raft", "metadata/state/membership", "a node is removed while it holds replicas";
     RemovedHeard: "raft", "raft/core/members", "a member without a leader accepts messages from a removed member";
     PromotedUnready: "raft", "control/core/members", "a learner gets a vote before it has caught up";
     DeadVoterKept: "raft", "control/core/members", "a dead voter is never replaced";
-    SnapshotForgets: "raft", "metadata/snapshot", "a state machine restored from a snapshot forgets which commands it has answered";
+    SnapshotForgets: "raft", "metadata/state/encoding", "a state machine restored from a snapshot forgets which commands it has answered";
 }
 
 /// Whether this fault is enabled. Always false in shipping builds.

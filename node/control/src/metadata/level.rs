@@ -55,11 +55,6 @@ impl Command {
 }
 
 impl Metadata {
-    /// The cluster's feature level. It never decreases.
-    pub fn feature_level(&self) -> FeatureLevel {
-        self.feature_level
-    }
-
     /// Checks that the cluster's level allows `command`. A member checks this before it proposes a command, so that
     /// older members never see it, and again when it applies the command.
     ///
@@ -69,8 +64,8 @@ impl Metadata {
         let needed = command.needed_level();
         match command {
             Command::RaiseFeatureLevel { .. } if needed.is_supported() => Ok(()),
-            Command::ReportPools { .. } => self.feature_level.require(needed, "this pool report"),
-            _ => self.feature_level.require(needed, "this request"),
+            Command::ReportPools { .. } => self.feature_level().require(needed, "this pool report"),
+            _ => self.feature_level().require(needed, "this request"),
         }
     }
 }

@@ -2,9 +2,12 @@
 //!
 //! It is deterministic. Ids, times and lease verdicts arrive in commands, and only ordered maps are iterated. Voters
 //! that have applied the same log therefore hold identical state, byte for byte.
+//!
+//! `parts` holds the state, and [`state`] applies commands to it.
 
 pub mod command;
 mod level;
+mod parts;
 pub mod placement;
 pub mod snapshot;
 pub mod state;

@@ -86,10 +86,10 @@ impl Metadata {
     /// are out of sync or on nodes that are down do not count, because the snapshot does not wait for them.
     fn area_needs(&self, volumes: &[VolumeId], is_up: &impl Fn(NodeId) -> bool) -> Vec<(&Pool, u64)> {
         let mut needs = BTreeMap::new();
-        for volume in volumes.iter().filter_map(|volume| self.volumes.get(volume)) {
+        for volume in volumes.iter().filter_map(|volume| self.volumes().get(volume)) {
             let in_sync = volume.mirrors.iter().flat_map(|m| m.replicas.iter().filter(|it| m.is_in_sync(it.id)));
             for replica in in_sync.filter(|replica| is_up(replica.node)) {
-                let Some(pool) = self.pools.get(&(replica.node, replica.pool.clone())) else { continue };
+                let Some(pool) = self.pool(replica.node, &replica.pool) else { continue };
                 let is_spare = pool.detail.as_ref().is_some_and(|detail| detail.spare_areas.contains(&replica.id));
                 // A pool without capacity has failed, and its replicas leave their sets.
                 if pool.capacity > 0 && !is_spare {
@@ -105,7 +105,7 @@ impl Metadata {
     pub(crate) fn check_areas(&self, volumes: &[VolumeId], is_up: impl Fn(NodeId) -> bool) -> Result<(), Refusal> {
         let lacking = self.area_needs(volumes, &is_up).into_iter().find(|(pool, wanted)| pool.free < *wanted);
         let Some((pool, wanted)) = lacking else { return Ok(()) };
-        let node = self.members.get(&pool.node).map_or_else(|| pool.node.to_string(), |member| member.name.clone());
+        let node = self.members().get(&pool.node).map_or_else(|| pool.node.to_string(), |member| member.name.clone());
         let place =
             format!("a snapshot needs {} of free space to grow into: pool {} of {node}", show(wanted), pool.name);
         Err(Refusal::NoSpace { place, wanted, available: pool.free })

@@ -49,7 +49,7 @@ fn entry_level(entry: &AccessEntry) -> FeatureLevel {
 impl Metadata {
     pub(super) fn apply_access(&mut self, command: AccessCommand, change: &mut Change) -> Result<Answer, Refusal> {
         let id = command.volume();
-        let volume = self.live_volume(id)?;
+        let volume = self.volumes.live(id)?;
         if let AccessCommand::AllowSole { entry, .. } = &command
             && let Some(other) = volume.access.entries.iter().find(|other| other.initiator != entry.initiator)
         {
@@ -78,17 +78,17 @@ impl Metadata {
                 entries.remove(find(&initiator).map_err(|_| refuse("has no such entry".into()))?);
             }
         }
-        change.set(&mut self.volume_mut(id)?.access, VolumeAccess { restricted: true, entries });
+        change.set(&mut self.volumes.get_mut(id)?.access, VolumeAccess { restricted: true, entries });
         Ok(Answer::Done)
     }
 
     fn access_entries(&self) -> usize {
-        self.volumes.values().map(|volume| volume.access.entries.len()).sum()
+        self.volumes.iter().map(|volume| volume.access.entries.len()).sum()
     }
 
     /// Checks the access lists of a decoded snapshot.
     pub(in crate::metadata) fn check_access(&self) -> Result<(), String> {
-        for volume in self.volumes.values() {
+        for volume in self.volumes.iter() {
             let VolumeAccess { restricted, entries } = &volume.access;
             let is_valid = entries.len() <= if *restricted { MAX_ACCESS_ENTRIES } else { 0 }
                 && entries.is_sorted_by(|a, b| a.initiator < b.initiator)
@@ -194,7 +194,7 @@ mod tests {
         let mut bench = bench();
         bench.ok(proposal.command);
         assert_eq!(Metadata::decode(&bench.machine.encode()).unwrap(), bench.machine);
-        bench.machine.volume_mut(VOLUME).unwrap().access.restricted = false;
+        bench.machine.volumes.get_mut(VOLUME).unwrap().access.restricted = false;
         assert!(Metadata::decode(&bench.machine.encode()).is_err(), "its entries would not be enforced");
     }
 }

@@ -1,19 +1,12 @@
 //! The list of events in the cluster, as raft stores it. It is not part of the view, and a new event makes no new revision.
 
-use std::collections::VecDeque;
-
 use proto::cluster::*;
 use proto::level::FeatureLevel;
 use serde::{Deserialize, Serialize};
 
 use super::{Answer, Change, Metadata};
-
-/// Most commands in the list. A further one displaces the oldest. No number of other events displaces a command.
-pub const MAX_COMMANDS: usize = 500;
-/// Most other events in the list.
-pub const MAX_OBSERVATIONS: usize = 2_000;
-/// Most events in one log entry. A larger batch is refused.
-pub const MAX_BATCH: usize = 64;
+use crate::metadata::parts::events::needed_level;
+pub use crate::metadata::parts::events::{EventLog, MAX_BATCH, MAX_COMMANDS, MAX_OBSERVATIONS};
 
 /// A change of this part of the metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,50 +26,6 @@ impl EventsCommand {
     }
 }
 
-fn needed_level(event: &ClusterEvent) -> FeatureLevel {
-    if event.kind == EventKind::Snapshot {
-        return FeatureLevel::SNAPSHOTS;
-    }
-    if event.code.is_some() { FeatureLevel::REASON_CODES } else { FeatureLevel::EVENTS }
-}
-
-/// The recent events.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EventLog {
-    commands: VecDeque<ClusterEvent>,
-    observations: VecDeque<ClusterEvent>,
-    last_seq: u64,
-    through: u64,
-}
-
-impl EventLog {
-    /// The events that `query` asks for, oldest first.
-    pub fn list(&self, query: EventQuery) -> Vec<ClusterEvent> {
-        let all = self.commands.iter().chain(&self.observations);
-        let mut found: Vec<_> = all.filter(|event| event.seq > query.after).collect();
-        found.sort_by_key(|event| event.seq);
-        let older = (found.len() as u64).saturating_sub(query.limit);
-        found.into_iter().skip(older as usize).cloned().collect()
-    }
-
-    /// The revision up to which every change of the metadata has been recorded.
-    pub fn through(&self) -> u64 {
-        self.through
-    }
-
-    fn append(&mut self, event: ClusterEvent) {
-        let (list, most) = match event.kind {
-            EventKind::Command => (&mut self.commands, MAX_COMMANDS),
-            _ => (&mut self.observations, MAX_OBSERVATIONS),
-        };
-        if list.len() == most {
-            list.pop_front();
-        }
-        self.last_seq += 1;
-        list.push_back(ClusterEvent { seq: self.last_seq, ..event });
-    }
-}
-
 impl Metadata {
     /// The recent events.
     pub fn events(&self) -> &EventLog {
@@ -85,25 +34,8 @@ impl Metadata {
 
     pub(super) fn apply_events(&mut self, command: EventsCommand, _: &mut Change) -> Result<Answer, Refusal> {
         let EventsCommand::Record { events, through } = command;
-        if events.len() > MAX_BATCH || !events.iter().all(ClusterEvent::is_valid) {
-            return Err(Refusal::invalid("events", "are too many, or one has an invalid text"));
-        }
-        events.into_iter().for_each(|event| self.events.append(event));
-        self.events.through = self.events.through.max(through.min(self.revision));
+        self.events.record(events, through.min(self.revision))?;
         Ok(Answer::Done)
-    }
-
-    /// Checks a snapshot's events.
-    pub(in crate::metadata) fn check_events(&self) -> Result<(), String> {
-        let log = &self.events;
-        let is_valid = (self.feature_level >= FeatureLevel::EVENTS || is_default(log))
-            && log.commands.len() <= MAX_COMMANDS
-            && log.observations.len() <= MAX_OBSERVATIONS
-            && log.last_seq <= u64::MAX / 2
-            && log.commands.iter().chain(&log.observations).all(|event| {
-                event.is_valid() && event.seq <= log.last_seq && needed_level(event) <= self.feature_level
-            });
-        is_valid.then_some(()).ok_or_else(|| "the list of events is invalid".into())
     }
 }
 

@@ -3,20 +3,15 @@
 mod changes;
 
 use proto::cluster::*;
-use proto::convert::check_name;
 use proto::id::*;
 use proto::level::FeatureLevel;
 use proto::limits::MAX_REPLICAS;
 use serde::{Deserialize, Serialize};
 
 pub use self::changes::MAX_RETIRED;
-use super::{Answer, Change, MIN_RESYNC_LIMIT, Metadata};
+use super::{Answer, Change, Metadata};
 use crate::metadata::command::{LeaseVerdict, PlannedReplica};
-
-/// Most jobs. Further ones are refused.
-pub const MAX_JOBS: usize = 512;
-/// The range of the settings that are times, in milliseconds: one second to ten years.
-const TIMES_MS: std::ops::RangeInclusive<u64> = 1_000..=3_650 * 24 * 3_600 * 1_000;
+pub use crate::metadata::parts::healing::MAX_JOBS;
 
 /// This part of the metadata. The rest is in each volume and mirror.
 pub type HealingState = HealingView;
@@ -66,35 +61,26 @@ impl Metadata {
         use HealingCommand::*;
         let before = self.healing.clone();
         match command {
-            Configure(update) => self.configure(update)?,
-            SetZone { node, zone: Some(zone) } => {
-                check_name("zone", &zone)?;
-                self.check_member(node)?;
-                self.healing.zones.insert(node, zone);
-            }
-            SetZone { node, zone: None } => _ = self.healing.zones.remove(&node),
-            SetMaintenance { node, on: true } => {
-                self.check_member(node)?;
-                self.healing.maintenance.insert(node);
-            }
-            SetMaintenance { node, on: false } => _ = self.healing.maintenance.remove(&node),
+            Configure(update) => self.healing.configure(update)?,
+            SetZone { node, zone } => self.healing.set_zone(node, zone, &self.members)?,
+            SetMaintenance { node, on } => self.healing.set_maintenance(node, on, &self.members)?,
             SetRedundancy { volume, replicas, min_in_sync } => {
                 self.set_redundancy(volume, replicas, min_in_sync, change)?;
             }
-            StartJobs(jobs) => self.start_jobs(jobs)?,
-            EndJobs(goals) => self.healing.jobs.retain(|job| !goals.iter().any(|goal| goal.same_subject(&job.goal))),
+            StartJobs(jobs) => self.healing.start_jobs(jobs)?,
+            EndJobs(goals) => self.healing.end_jobs(&goals),
             PlanChange { volume, mirror, expected, add, remove, cause } => {
                 self.plan_change(volume, mirror, expected, add, remove, cause)?;
                 change.0 = true;
             }
             EndChange { volume, mirror, change: planned } => change.0 |= self.end_change(volume, mirror, planned)?,
             Redefine { volume, mirror, epoch, expected, step } => {
-                let set = changes::redefine(self.mirror_to_change(volume, mirror, epoch, expected)?, step)?;
+                let set = changes::redefine(self.volumes.mirror_to_change(volume, mirror, epoch, expected)?, step)?;
                 change.0 = true;
                 return Ok(Answer::Set(set));
             }
             SetCaretaker { volume, caretaker } => {
-                let volume = self.kept_volume_mut(volume)?;
+                let volume = self.volumes.kept_mut(volume)?;
                 // A snapshot has begun since the scheduler decided, and closing its session would cancel it.
                 let is_needed =
                     volume.snapshots.pending.is_some() && volume.export.is_none() && volume.borrower().is_none();
@@ -105,10 +91,10 @@ impl Metadata {
             OpenForMaintenance { volume, gateway } => return self.open_for_maintenance(volume, gateway, change),
             SetScrub { volume, started_unix_ms } => {
                 let scrub = started_unix_ms.map(|started_unix_ms| Scrub { started_unix_ms, ..Scrub::default() });
-                change.set(&mut self.kept_volume_mut(volume)?.healing.scrub, scrub);
+                change.set(&mut self.volumes.kept_mut(volume)?.healing.scrub, scrub);
             }
             RecordScrub { volume, epoch, scrub } => {
-                let healing = &mut self.owned_volume(volume, epoch)?.healing;
+                let healing = &mut self.volumes.owned(volume, epoch)?.healing;
                 if scrub.finished_unix_ms.is_some() {
                     change.set(&mut healing.scrub, None);
                     change.set(&mut healing.last_scrub, Some(scrub));
@@ -122,28 +108,6 @@ impl Metadata {
         Ok(Answer::Done)
     }
 
-    fn check_member(&self, node: NodeId) -> Result<(), Refusal> {
-        self.members.get(&node).map(drop).ok_or(Refusal::not_found(ObjectKind::Member, node))
-    }
-
-    fn kept_volume_mut(&mut self, volume: VolumeId) -> Result<&mut VolumeInfo, Refusal> {
-        self.kept_volume(volume)?;
-        self.volume_mut(volume)
-    }
-
-    fn configure(&mut self, update: SettingsUpdate) -> Result<(), Refusal> {
-        let merge = |new: Option<u64>, old| new.map_or(old, |new| Some(new).filter(|new| *new > 0));
-        let old = self.healing.settings;
-        let new = HealingSettings {
-            rebuild_after_ms: merge(update.rebuild_after_ms, old.rebuild_after_ms),
-            rebuild_limit: merge(update.rebuild_limit, old.rebuild_limit),
-            scrub_every_ms: merge(update.scrub_every_ms, old.scrub_every_ms),
-        };
-        check_settings(&new)?;
-        self.healing.settings = new;
-        Ok(())
-    }
-
     fn set_redundancy(
         &mut self,
         volume: VolumeId,
@@ -151,7 +115,7 @@ impl Metadata {
         min_in_sync: Option<u32>,
         change: &mut Change,
     ) -> Result<(), Refusal> {
-        let volume = self.kept_volume_mut(volume)?;
+        let volume = self.volumes.kept_mut(volume)?;
         let (replicas, minimum) = (replicas.unwrap_or(volume.replicas), min_in_sync.unwrap_or(volume.min_in_sync));
         if replicas == 0 || replicas as usize > MAX_REPLICAS {
             return Err(Refusal::invalid("replicas", format!("{replicas} is not from 1 to {MAX_REPLICAS}")));
@@ -173,24 +137,9 @@ impl Metadata {
         Ok(())
     }
 
-    fn start_jobs(&mut self, new: Vec<Job>) -> Result<(), Refusal> {
-        let mut jobs = self.healing.jobs.clone();
-        for job in new {
-            if !jobs.iter().any(|known| known.goal == job.goal) {
-                jobs.retain(|known| !known.goal.same_subject(&job.goal));
-                jobs.push(job);
-            }
-        }
-        if jobs.len() > MAX_JOBS {
-            return Err(Refusal::invalid("jobs", format!("at most {MAX_JOBS} are allowed; wait for some to finish")));
-        }
-        self.healing.jobs = jobs;
-        Ok(())
-    }
-
     /// The assignment names the epoch that it replaces, so this never supersedes a session that opened since.
     fn open_for_maintenance(&mut self, id: VolumeId, gateway: String, change: &mut Change) -> Result<Answer, Refusal> {
-        let volume = self.kept_volume(id)?;
+        let volume = self.volumes.kept(id)?;
         if volume.caretaker() != Some(&gateway) {
             let state = format!("not assigned to {gateway} for maintenance");
             return Err(Refusal::WrongState { kind: ObjectKind::Volume, name: volume.name.clone(), state });
@@ -198,53 +147,31 @@ impl Metadata {
         // No lease is judged to have ended, so the new owner fences the old one or waits for it (R3).
         let verdict = LeaseVerdict { term: 0, epoch: volume.session.epoch, ended: false };
         let answer = self.open_session(verdict.term, id, gateway.clone(), true, verdict, change)?;
-        let volume = self.volume_mut(id)?;
+        let volume = self.volumes.get_mut(id)?;
         volume.healing.maintenance_epoch = Some(volume.session.epoch);
         volume.healing.caretaker = Some(Caretaker { gateway, epoch: volume.session.epoch });
         Ok(answer)
     }
 
     fn forget_node(&mut self, node: NodeId, change: &mut Change) -> Result<(), Refusal> {
-        if let Some(member) = self.members.get(&node) {
+        if let Some(member) = self.members.get(node) {
             return Err(Refusal::invalid("node", format!("{} is still a member", member.name)));
         }
-        self.healing.zones.remove(&node);
-        self.healing.maintenance.remove(&node);
-        self.healing.jobs.retain(|job| !job.goal.nodes().any(|named| named == node));
-        self.drop_tombstones(|replica| replica.node == node, change);
+        self.healing.forget_node(node);
+        self.volumes.drop_tombstones(|replica| replica.node == node, change);
         Ok(())
     }
 
-    pub(super) fn healing_view(&self) -> HealingView {
-        self.healing.clone()
-    }
-
-    /// Checks this part of a decoded snapshot.
+    /// Checks the scheduler's state and the mirrors' changes in a decoded snapshot.
     pub(in crate::metadata) fn check_healing(&self) -> Result<(), String> {
-        check_settings(&self.healing.settings).map_err(|refusal| refusal.to_string())?;
-        if self.healing.jobs.len() > MAX_JOBS {
-            return Err(format!("{} jobs, at most {MAX_JOBS} are allowed", self.healing.jobs.len()));
-        }
-        self.healing.zones.values().try_for_each(|zone| check_name("zone", zone)).map_err(|bad| bad.to_string())?;
-        let mut mirrors = self.volumes.values().flat_map(|volume| &volume.mirrors);
+        self.healing.check()?;
+        let mut mirrors = self.volumes.iter().flat_map(|volume| &volume.mirrors);
         let is_used = !is_default(&self.healing)
-            || self.volumes.values().any(|volume| !is_default(&volume.healing))
+            || self.volumes.iter().any(|volume| !is_default(&volume.healing))
             || mirrors.clone().any(|mirror| !is_default(&mirror.healing) || mirror.shares_a_node());
         if is_used && self.feature_level < FeatureLevel::HEALING {
             return Err(format!("replica moves need feature level {}", FeatureLevel::HEALING));
         }
         mirrors.try_for_each(|mirror| changes::check(mirror).map_err(|why| format!("mirror {}: {why}", mirror.id)))
     }
-}
-
-fn check_settings(settings: &HealingSettings) -> Result<(), Refusal> {
-    for (name, time) in [("rebuild-after", settings.rebuild_after_ms), ("scrub-every", settings.scrub_every_ms)] {
-        if time.is_some_and(|time| !TIMES_MS.contains(&time)) {
-            return Err(Refusal::invalid(name, "must be from 1 second to 10 years"));
-        }
-    }
-    if settings.rebuild_limit.is_some_and(|limit| limit < MIN_RESYNC_LIMIT) {
-        return Err(Refusal::invalid("rebuild-limit", format!("must be at least {} KiB/s", MIN_RESYNC_LIMIT >> 10)));
-    }
-    Ok(())
 }

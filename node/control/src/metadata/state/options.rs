@@ -31,7 +31,7 @@ impl Metadata {
         asked: OptionsChange,
         change: &mut Change,
     ) -> Result<Answer, Refusal> {
-        let mut volume = self.live_volume(id)?.clone();
+        let mut volume = self.volumes.live(id)?.clone();
         let has_new_protocol = protocol::change(&mut volume, asked.protocol)?;
         qos::change(self, &mut volume, asked.qos)?;
         write_path::change(self, &mut volume, asked.write_path)?;
@@ -42,10 +42,10 @@ impl Metadata {
         volume.access.restricted |= asked.restrict;
         asked.labels.apply(&mut volume.options.labels);
         check(&volume)?;
-        change.set(self.volume_mut(id)?, volume);
+        change.set(self.volumes.get_mut(id)?, volume);
         if has_new_protocol {
             // A maintenance session would serve hosts once the volume is exported.
-            self.end_session(id);
+            self.volumes.end_session(id);
             self.cancel_if_orphaned(id, change);
         }
         Ok(Answer::Volume(id))
@@ -53,7 +53,7 @@ impl Metadata {
 
     /// Checks the options in a decoded snapshot.
     pub(in crate::metadata) fn check_options(&self) -> Result<(), String> {
-        self.volumes.values().filter(|volume| !is_default(&volume.options)).try_for_each(|volume| {
+        self.volumes.iter().filter(|volume| !is_default(&volume.options)).try_for_each(|volume| {
             let allowed = self.feature_level.require(volume.options.needed_level(), "an option");
             allowed.and_then(|()| check(volume)).map_err(|refusal| format!("volume {}: {refusal}", volume.id))
         })

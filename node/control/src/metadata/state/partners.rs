@@ -47,8 +47,8 @@ pub(super) fn assign(volume: &mut VolumeInfo, owner: Option<String>, partner: Op
 impl Metadata {
     pub(super) fn apply_partners(&mut self, command: PartnersCommand, change: &mut Change) -> Result<Answer, Refusal> {
         let PartnersCommand::TakeOver { volume, gateway, from, replaces } = command;
-        let id = self.live_volume(volume)?.id;
-        let volume = self.volume_mut(id)?;
+        let id = self.volumes.live(volume)?.id;
+        let volume = self.volumes.get_mut(id)?;
         let epoch = volume.session.epoch;
         if epoch != replaces {
             let gateway = volume.session.owner().unwrap_or_default().to_owned();

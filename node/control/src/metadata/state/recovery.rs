@@ -48,21 +48,14 @@ impl Metadata {
             self.feature_level = self.feature_level.max(FeatureLevel::VOLUME_OPTIONS);
         }
         if let Some(prefix) = iqn_prefix.filter(|_| self.volumes.is_empty()) {
-            self.set_iqn_prefix(prefix, &mut Change(false))?;
+            self.settings.set_iqn_prefix(prefix, false, &mut Change(false))?;
         }
         (self.applied, self.revision) = (index, index);
-        self.volumes.extend(volumes.into_iter().map(|volume| (volume.id, volume)));
+        self.volumes.replace(volumes);
         self.recover_catalogues(catalogues, &watermarks)?;
         self.recover_backups();
-        for member in definition.members {
-            self.members.entry(member.id).or_insert(member);
-        }
-        let state = &mut self.membership;
-        let last = self.members.keys().copied().fold(state.last_id, NodeId::max);
-        state.last_id = NodeId(last.0.saturating_add(retired_ids));
-        // `force_voters` removes every voter that it does not keep.
-        (state.voters, state.outgoing) = (voters.clone(), lost);
-        self.force_voters(&voters)?;
+        let deleted = self.members.recover(definition.members, retired_ids, &voters, lost)?;
+        self.forget_members(deleted);
         Self::decode(&self.encode()).map_err(|bad| Refusal::invalid("the recovered metadata", bad.to_string()))
     }
 }

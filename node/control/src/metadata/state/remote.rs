@@ -20,7 +20,7 @@ impl Metadata {
         if self.remote_lease_ms(&gateway).is_none() {
             return Err(Refusal::invalid("gateway", format!("{gateway} is not a registered remote gateway")));
         }
-        let known = self.live_volume(volume)?;
+        let known = self.volumes.live(volume)?;
         if let Some(other) = known.export.as_ref().filter(|other| **other != gateway) {
             return Err(Refusal::invalid("volume", format!("{} is exported by {other}", known.name)));
         }
@@ -29,7 +29,7 @@ impl Metadata {
 
     /// The lease of a new session of this gateway, if it is remote.
     pub(super) fn remote_lease_ms(&self, gateway: &str) -> Option<u32> {
-        let is_remote = self.gateways.get(gateway).is_some_and(GatewayInfo::is_remote);
+        let is_remote = self.gateways().get(gateway).is_some_and(GatewayInfo::is_remote);
         (is_remote && self.feature_level >= FeatureLevel::REMOTE_GATEWAYS).then_some(REMOTE_LEASE_MS as u32)
     }
 }

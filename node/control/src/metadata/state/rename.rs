@@ -10,13 +10,13 @@ impl Metadata {
     /// A session keeps the target name that it opened with, so no session may outlast the old name.
     pub(super) fn rename_volume(&mut self, id: VolumeId, name: String, change: &mut Change) -> Result<Answer, Refusal> {
         check_name("volume name", &name)?;
-        let volume = self.live_volume(id)?;
+        let volume = self.volumes.live(id)?;
         if volume.name == name {
             return Ok(Answer::Volume(id));
         }
         // Target names are case-insensitive.
         let has_name = |other: &&VolumeInfo| other.id != id && other.name.eq_ignore_ascii_case(&name);
-        if let Some(other) = self.volumes.values().filter(|other| !other.is_deleted()).find(has_name) {
+        if let Some(other) = self.volumes.iter().filter(|other| !other.is_deleted()).find(has_name) {
             return Err(Refusal::AlreadyExists { kind: ObjectKind::Volume, name: other.name.clone() });
         }
         if volume.state != VolumeState::Ready {
@@ -28,9 +28,9 @@ impl Metadata {
             return Err(Refusal::InUse { volume: volume.name.clone(), gateway, epoch });
         }
         // A maintenance session would serve hosts once the volume is exported.
-        self.end_session(id);
+        self.volumes.end_session(id);
         self.cancel_if_orphaned(id, change);
-        change.set(&mut self.volume_mut(id)?.name, name);
+        change.set(&mut self.volumes.get_mut(id)?.name, name);
         Ok(Answer::Volume(id))
     }
 }

@@ -23,7 +23,7 @@ impl Metadata {
         let ReservationsCommand::Store { volume, epoch, record } = command;
         record.reservations.check().map_err(|why| Refusal::invalid("reservation table", why))?;
         let unchecked = mutant::is(Mutant::StaleReservation);
-        let volume = if unchecked { self.volume_mut(volume)? } else { self.owned_volume(volume, epoch)? };
+        let volume = if unchecked { self.volumes.get_mut(volume)? } else { self.volumes.owned(volume, epoch)? };
         let current = &mut volume.options.scsi.record;
         if record != *current && current.version.checked_add(1) != Some(record.version) {
             return Err(Refusal::invalid("record version", "does not follow the stored one"));

@@ -20,7 +20,7 @@ pub enum ResizeCommand {
 impl Metadata {
     pub(super) fn apply_resize(&mut self, command: ResizeCommand, change: &mut Change) -> Result<Answer, Refusal> {
         let (ResizeCommand::Request { volume: id, .. } | ResizeCommand::Extended { volume: id, .. }) = command;
-        let mut volume = self.live_volume(id)?.clone();
+        let mut volume = self.volumes.live(id)?.clone();
         match command {
             ResizeCommand::Request { size, absent, .. } => request(&mut volume, size, absent)?,
             ResizeCommand::Extended { replica, bytes, failure, .. } => {
@@ -28,7 +28,7 @@ impl Metadata {
             }
         }
         commit_if_ready(&mut volume);
-        change.set(self.volume_mut(id)?, volume);
+        change.set(self.volumes.get_mut(id)?, volume);
         Ok(Answer::Volume(id))
     }
 
@@ -46,7 +46,7 @@ impl Metadata {
             && volume.resize.target.take().is_some()
         {
             reason.truncate(reason.floor_char_boundary(MAX_REASON));
-            let node = self.members.get(&member.node).map_or("a removed node", |node| &node.name);
+            let node = self.members.get(member.node).map_or("a removed node", |node| &node.name);
             volume.resize.failure = Some(format!("pool {} of {node}: {reason}", member.pool));
         }
     }
@@ -54,7 +54,7 @@ impl Metadata {
     /// Checks this part of a decoded snapshot.
     pub(in crate::metadata) fn check_resize(&self) -> Result<(), String> {
         let check = |volume: &VolumeInfo| volume.resize.target.map_or(Ok(()), |size| check_size(volume, size));
-        self.volumes.values().try_for_each(check).map_err(|refusal| refusal.to_string())
+        self.volumes.iter().try_for_each(check).map_err(|refusal| refusal.to_string())
     }
 }
 

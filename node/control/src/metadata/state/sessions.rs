@@ -21,14 +21,14 @@ impl Metadata {
         verdict: LeaseVerdict,
         change: &mut Change,
     ) -> Result<Answer, Refusal> {
-        if !self.gateways.contains_key(&gateway) && !is_library_client(&gateway) {
+        if !self.gateways.contains(&gateway) && !is_library_client(&gateway) {
             return Err(Refusal::not_found(ObjectKind::Gateway, gateway));
         }
-        if self.kept_volume(volume)?.caretaker() != Some(&gateway) {
-            self.live_volume(volume)?;
+        if self.volumes.kept(volume)?.caretaker() != Some(&gateway) {
+            self.volumes.live(volume)?;
         }
         let (id, remote_lease_ms) = (volume, self.remote_lease_ms(&gateway));
-        let volume = self.volume_mut(id)?;
+        let volume = self.volumes.get_mut(id)?;
         if volume.state != VolumeState::Ready {
             return Err(Refusal::WrongState {
                 kind: ObjectKind::Volume,
@@ -88,7 +88,7 @@ impl Metadata {
         clean: bool,
         change: &mut Change,
     ) -> Result<Answer, Refusal> {
-        let volume = self.owned_volume(volume, epoch)?;
+        let volume = self.volumes.owned(volume, epoch)?;
         let id = volume.id;
         let gateway = volume.session.owner().unwrap_or_default().to_owned();
         volume.healing.claim.take_if(|client| *client == gateway);
@@ -103,7 +103,7 @@ impl Metadata {
         unix_ms: u64,
         change: &mut Change,
     ) -> Result<Answer, Refusal> {
-        let volume = self.kept_volume(volume)?;
+        let volume = self.volumes.kept(volume)?;
         let id = volume.id;
         // A forced recovery applies to the regions that are waiting now, and only an open session knows them.
         if volume.session.owner().is_none() {
@@ -113,7 +113,7 @@ impl Metadata {
                 state: "not open at any gateway, so that nothing waits".into(),
             });
         }
-        change.set(&mut self.volume_mut(id)?.recover_unix_ms, Some(unix_ms));
+        change.set(&mut self.volumes.get_mut(id)?.recover_unix_ms, Some(unix_ms));
         Ok(Answer::Volume(id))
     }
 
@@ -123,39 +123,8 @@ impl Metadata {
         epoch: Epoch,
         change: &mut Change,
     ) -> Result<Answer, Refusal> {
-        change.set(&mut self.owned_volume(volume, epoch)?.recover_unix_ms, None);
+        change.set(&mut self.volumes.owned(volume, epoch)?.recover_unix_ms, None);
         Ok(Answer::Done)
-    }
-
-    /// The mirror, if `epoch` is its volume's open session and its in-sync set has the `expected` version (R2).
-    pub(super) fn mirror_to_change(
-        &mut self,
-        volume: VolumeId,
-        mirror: MirrorId,
-        epoch: Epoch,
-        expected: SetVersion,
-    ) -> Result<&mut MirrorInfo, Refusal> {
-        let unchecked = mutant::is(Mutant::StaleSetChange);
-        let volume = if unchecked { self.volume_mut(volume)? } else { self.owned_volume(volume, epoch)? };
-        let found = volume.mirrors.iter_mut().find(|found| found.id == mirror);
-        let found = found.ok_or(Refusal::not_found(ObjectKind::Mirror, mirror))?;
-        if found.in_sync.version != expected && !unchecked {
-            return Err(Refusal::SetChanged { mirror, current: found.in_sync.clone() });
-        }
-        Ok(found)
-    }
-
-    /// The volume, if `epoch` is its open session.
-    pub(super) fn owned_volume(&mut self, id: VolumeId, epoch: Epoch) -> Result<&mut VolumeInfo, Refusal> {
-        let volume = self.volume_mut(id)?;
-        if volume.session.epoch != epoch || volume.session.owner().is_none() {
-            let gateway = match &volume.session.state {
-                SessionState::Never => String::new(),
-                SessionState::Open { gateway } | SessionState::Closed { gateway, .. } => gateway.clone(),
-            };
-            return Err(Refusal::Superseded { volume: volume.name.clone(), gateway, epoch: volume.session.epoch });
-        }
-        Ok(volume)
     }
 }
 

@@ -31,19 +31,12 @@ use uuid::Uuid;
 pub(super) use self::live_restore::check_restored;
 use super::{Answer, Change, Metadata};
 use crate::metadata::command::PlannedMirror;
+pub use crate::metadata::parts::catalogues::Stamp;
 
 /// Bytes of a catalogue that are kept free for each layer, and once more for the whole. They hold what may grow without a
 /// check: marks of damage, counts of clones and longer numbers.
 const RESERVE_PER_LAYER: usize = 32;
 const RESERVE: usize = 1024;
-
-/// The leader's clocks when it proposed a command.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Stamp {
-    pub unix_ms: u64,
-    /// The cluster clock, which never runs faster than real time. See `docs/design/clocks.md`.
-    pub clock_ms: u64,
-}
 
 /// A change of this part of the metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,82 +79,21 @@ pub struct ScheduledRun {
     pub now: Stamp,
 }
 
-/// This part of the metadata. Each volume has a summary of its own.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::metadata) struct SnapshotState {
-    /// The highest [`Stamp::clock_ms`] that has been applied.
-    clock_ms: u64,
-    /// The volumes whose catalogue version is above 0. A tombstone has none.
-    histories: BTreeMap<VolumeId, History>,
-}
-
-/// A volume's catalogue, and what only raft knows about its snapshots.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct History {
-    #[serde(with = "shared")]
-    catalogue: Arc<Catalogue>,
-    /// The owner has sealed the pending change, which waits for the rest of its group.
-    sealed: bool,
-    /// When each lock ends on the cluster clock.
-    locks: BTreeMap<Generation, u64>,
-    /// When each scheduled snapshot was taken on the cluster clock.
-    taken: BTreeMap<Generation, u64>,
-}
-
-/// Serialises a shared catalogue as a plain one.
-mod shared {
-    use super::*;
-
-    pub(super) fn serialize<S: serde::Serializer>(catalogue: &Arc<Catalogue>, to: S) -> Result<S::Ok, S::Error> {
-        Catalogue::serialize(catalogue, to)
-    }
-
-    pub(super) fn deserialize<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Arc<Catalogue>, D::Error> {
-        Catalogue::deserialize(from).map(Arc::new)
-    }
-}
-
-impl History {
-    /// Puts the snapshots that have no times yet on the cluster clock.
-    fn date(&mut self, now: Stamp) {
-        for (layer, snapshot) in self.catalogue.snapshots() {
-            if let Some(until_unix_ms) = snapshot.keep_until_unix_ms {
-                self.locks.entry(layer.id()).or_insert(now.on_cluster_clock(until_unix_ms));
-            }
-            if snapshot.scheduled {
-                self.taken.entry(layer.id()).or_insert(now.clock_ms);
-            }
-        }
-    }
-}
-
-impl Stamp {
-    /// What the cluster clock will show at a later wall-clock time, if neither clock stops or jumps.
-    fn on_cluster_clock(self, unix_ms: u64) -> u64 {
-        self.clock_ms.saturating_add(unix_ms.saturating_sub(self.unix_ms))
-    }
-}
-
 impl Metadata {
     /// A volume's catalogue, or `None` while its version is 0.
     #[doc(hidden)]
     pub fn catalogue(&self, volume: VolumeId) -> Option<&Arc<Catalogue>> {
-        self.snapshots.histories.get(&volume).map(|history| &history.catalogue)
+        self.catalogues.get(volume)
     }
 
     /// The last stored reading of the cluster clock.
     pub(crate) fn clock_ms(&self) -> u64 {
-        self.snapshots.clock_ms
+        self.catalogues.clock_ms()
     }
 
     /// Whether a lock or a schedule depends on the cluster clock.
     pub(crate) fn needs_clock(&self) -> bool {
-        let has_running_lock = |history: &History| {
-            let mut locked = history.catalogue.snapshots().filter(|(_, it)| it.keep_until_unix_ms.is_some());
-            locked.any(|(layer, _)| history.locks.get(&layer.id()).is_none_or(|end| *end > self.clock_ms()))
-        };
-        self.volumes.values().any(|volume| volume.snapshots.schedule.is_some())
-            || self.snapshots.histories.values().any(has_running_lock)
+        self.volumes.iter().any(|volume| volume.snapshots.schedule.is_some()) || self.catalogues.has_running_lock()
     }
 
     pub(super) fn apply_snapshots(&mut self, command: SnapshotCommand, change: &mut Change) -> Result<Answer, Refusal> {
@@ -177,7 +109,7 @@ impl Metadata {
                 return self.apply_report(volume, epoch, report, change).map(|()| Answer::Done);
             }
             SnapshotCommand::TimeOut { volume, version } => {
-                if self.pending(volume).is_some_and(|pending| pending.version == version) {
+                if self.volumes.pending(volume).is_some_and(|pending| pending.version == version) {
                     self.cancel(volume, Failure::TimedOut, change);
                 }
                 return Ok(Answer::Done);
@@ -185,11 +117,11 @@ impl Metadata {
             SnapshotCommand::RunSchedule(run) => (self.run_schedule(&run, change).map(|()| Answer::Done)?, run.now),
             SnapshotCommand::Tick { now } => {
                 // A recovered catalogue has no times on the cluster clock.
-                self.snapshots.histories.values_mut().for_each(|history| history.date(now));
+                self.catalogues.date_all(now);
                 (Answer::Done, now)
             }
         };
-        self.snapshots.clock_ms = self.snapshots.clock_ms.max(now.clock_ms);
+        self.catalogues.advance_clock(now);
         Ok(answer)
     }
 
@@ -230,16 +162,10 @@ impl Metadata {
     }
 
     /// Replaces a volume's catalogue, and updates its summary.
-    fn store(&mut self, volume: VolumeId, catalogue: Catalogue, change: &mut Change) -> &mut History {
+    fn store(&mut self, volume: VolumeId, catalogue: Catalogue, change: &mut Change) {
         let summary = self.summary(&self.volumes[&volume].snapshots, &catalogue);
-        change.set(self.summary_mut(volume), summary);
-        let history = self.snapshots.histories.entry(volume).or_default();
-        let has_snapshot = |id: &Generation, _: &mut u64| catalogue.layer(*id).is_some_and(|it| it.snapshot.is_some());
-        history.locks.retain(has_snapshot);
-        history.taken.retain(has_snapshot);
-        history.sealed &= catalogue.pending == history.catalogue.pending;
-        history.catalogue = Arc::new(catalogue);
-        history
+        change.set(self.volumes.summary_mut(volume), summary);
+        self.catalogues.replace(volume, catalogue);
     }
 
     fn edit(&mut self, volume: VolumeId, change: &mut Change, edit: impl FnOnce(&mut Catalogue)) {
@@ -268,13 +194,9 @@ impl Metadata {
         }
     }
 
-    fn summary_mut(&mut self, volume: VolumeId) -> &mut VolumeSnapshots {
-        &mut self.volumes.get_mut(&volume).expect("the command has checked the volume").snapshots
-    }
-
     /// A complete snapshot of a volume that has not been deleted.
     pub(super) fn snapshot(&self, wanted: &SnapshotRef) -> Result<(&Layer, &Snapshot), Refusal> {
-        self.live_volume(wanted.volume)?;
+        self.volumes.live(wanted.volume)?;
         check_name("snapshot name", &wanted.name)?;
         let missing = || Refusal::not_found(ObjectKind::Snapshot, self.full_name(wanted.volume, &wanted.name));
         let catalogue = self.catalogue(wanted.volume).ok_or_else(missing)?;

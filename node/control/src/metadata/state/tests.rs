@@ -1,5 +1,8 @@
+use uuid::Uuid;
+
 use super::*;
 use crate::metadata::command::{LeaseVerdict, PlannedMirror, PlannedReplica};
+use crate::metadata::parts::volumes::{MAX_ALL_MIRRORS, OLD_MAX_VOLUMES};
 
 /// A state machine and a source of request ids.
 pub(crate) struct Bench {
@@ -96,7 +99,7 @@ impl Bench {
         }
     }
 
-    fn run(&mut self, command: Command) -> Answer {
+    pub(crate) fn run(&mut self, command: Command) -> Answer {
         self.requests += 1;
         let request = RequestId { id: Uuid::from_u128(self.requests), since: self.machine.applied };
         self.run_as(request, command)
@@ -199,7 +202,7 @@ fn member_updates_its_addresses() {
     let (control_addr, data_addr) = ("there:1".to_owned(), "there:2".to_owned());
     let node = NodeId(2);
     bench.ok(Command::UpdateMember { node, control_addr: control_addr.clone(), data_addr: data_addr.clone() });
-    let member = &bench.machine.members[&node];
+    let member = &bench.machine.members()[&node];
     assert_eq!((&member.control_addr, &member.data_addr), (&control_addr, &data_addr));
 }
 
@@ -259,7 +262,7 @@ fn gateway_can_be_removed_only_when_it_serves_no_volume() {
     assert!(matches!(bench.refused(remove("a")), Refusal::Invalid { .. }), "it has the volume open");
     bench.ok(Command::CloseSession { volume: VOLUME, epoch: Epoch(1), clean: true });
     bench.ok(remove("a"));
-    assert!(!bench.machine.gateways.contains_key("a") && bench.machine.gateways.contains_key("b"));
+    assert!(!bench.machine.gateways.contains("a") && bench.machine.gateways.contains("b"));
     assert!(matches!(bench.refused(remove("a")), Refusal::NotFound { .. }));
 }
 
@@ -272,7 +275,7 @@ fn full_table_refuses_new_entries_and_updates_existing_ones() {
     assert!(matches!(bench.refused(register("new".into())), Refusal::Invalid { .. }));
     let moved = GatewayInfo { portal: "elsewhere:1".into(), ..gateway("a") };
     bench.ok(Command::RegisterGateway { gateway: moved.clone() });
-    assert_eq!(bench.machine.gateways["a"], moved);
+    assert_eq!(bench.machine.gateways()["a"], moved);
 
     let report = |node, pools: usize| {
         let pools = (1..=pools).map(|n| pool(node, &format!("p{n}"), 4 << 30));
@@ -295,10 +298,10 @@ fn level_4_allows_more_volumes_within_a_limit_on_all_mirrors() {
     // Copies without replicas take no space.
     let mut copy = bench.machine.volumes[&VOLUME].clone();
     copy.mirrors[0].replicas.clear();
-    bench.machine.volumes.extend((2..MAX_VOLUMES).map(|n| (id(n), copy.clone())));
-    bench.machine.volume_mut(id(2)).unwrap().mirrors = vec![copy.mirrors[0].clone(); MAX_ALL_MIRRORS];
+    bench.machine.volumes.replace((2..MAX_VOLUMES).map(|n| VolumeInfo { id: id(n), ..copy.clone() }));
+    bench.machine.volumes.get_mut(id(2)).unwrap().mirrors = vec![copy.mirrors[0].clone(); MAX_ALL_MIRRORS];
     assert!(bench.refused(bench.create(id(0), "last", 20)).to_string().contains("mirrors"));
-    bench.machine.volumes.insert(id(2), copy);
+    bench.machine.volumes.replace([VolumeInfo { id: id(2), ..copy }]);
     bench.ok(bench.create(id(0), "last", 20));
     assert!(bench.refused(bench.create(id(1), "more", 30)).to_string().contains("8192 already"));
 }
@@ -432,11 +435,11 @@ fn request_older_than_the_remembered_answers_is_refused() {
     for _ in 0..MAX_ANSWERS {
         bench.ok(setting("new"));
     }
-    let forgotten = bench.machine.forgotten;
+    let (_, forgotten) = bench.machine.answers.stored();
     assert!(forgotten > old.since);
     assert_eq!(bench.run_as(old, setting("old")), Answer::Refused(Refusal::Forgotten { revision: forgotten }));
-    assert_eq!(bench.machine.settings["k"], "new");
-    assert_eq!(bench.machine.answers.len(), MAX_ANSWERS);
+    assert!(bench.machine.settings.stored().contains(&("k".into(), "new".into())));
+    assert_eq!(bench.machine.answers.stored().0.len(), MAX_ANSWERS);
 }
 
 #[test]
@@ -462,10 +465,10 @@ fn a_deleted_volume_is_a_tombstone_until_its_last_replica_is_gone() {
     assert!(matches!(bench.open("a", false, true), Answer::Refused(Refusal::WrongState { .. })));
     bench.ok(bench.create(VolumeId(Uuid::from_u128(9)), "tank", 20));
     for n in 1..=3 {
-        assert!(bench.machine.volumes.contains_key(&VOLUME));
+        assert!(bench.machine.volumes().contains_key(&VOLUME));
         bench.ok(Command::ReplicaDeleted { node: NodeId(n), replica: rid(10 + u128::from(n)) });
     }
-    assert!(!bench.machine.volumes.contains_key(&VOLUME));
+    assert!(!bench.machine.volumes().contains_key(&VOLUME));
 }
 
 #[test]
@@ -564,7 +567,7 @@ fn settings_are_bounded_and_nodes_report_only_their_own_pools() {
     (0..MAX_SETTINGS).for_each(|n| _ = bench.ok(set(n, "old")));
     assert!(matches!(bench.refused(set(MAX_SETTINGS, "old")), Refusal::Invalid { .. }));
     bench.ok(set(0, "new"));
-    assert_eq!(bench.machine.settings["k0"], "new");
+    assert!(bench.machine.settings.stored().contains(&("k0".into(), "new".into())));
     // Another node's pool, and a pool on a witness.
     for (node, of) in [(1, 2), (4, 4)] {
         let report = Command::ReportPools { node: NodeId(node), pools: vec![pool(of, "p9", 1 << 20)] };

@@ -76,7 +76,7 @@ impl Metadata {
             return Err(FLOATING_ADDRESS);
         }
         // A repeated request must learn that the volume exists, even if that volume has used up the quota.
-        let exists = self.volumes.values().any(|other| other.name == spec.name && !other.is_deleted());
+        let exists = self.volumes.has_name(&spec.name);
         Ok(Scope { volumes: Vec::new(), created: Some(volume), added_bytes: if exists { 0 } else { spec.size } })
     }
 }

@@ -1,3 +1,4 @@
+use proto::id::VolumeId;
 use uuid::Uuid;
 
 use super::*;
@@ -99,5 +100,5 @@ fn a_replacement_inherits_the_volumes_of_a_revoked_token() {
 
     bench.ok(admin(ApiTokenRequest::Revoke { name: "ci".into() }));
     bench.ok(admin(ApiTokenRequest::Give { volume: OWN, name: None }));
-    assert!(bench.machine.api_tokens.is_empty(), "a revoked token without volumes is forgotten");
+    assert_eq!(bench.machine.api_tokens.iter().count(), 0, "a revoked token without volumes is forgotten");
 }

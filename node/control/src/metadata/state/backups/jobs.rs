@@ -11,21 +11,6 @@ const PRUNE_INTERVALS: u64 = 24;
 const MAX_PRUNE_INTERVAL_MS: u64 = 24 * 3_600_000;
 
 impl Metadata {
-    pub(super) fn check_new_job(&self, id: Uuid, repository: &str, limit: Option<u64>) -> Result<(), Refusal> {
-        self.repository(repository)?;
-        check_limit(limit)?;
-        if self.backups.job(id).is_some() {
-            return Err(Refusal::AlreadyExists { kind: ObjectKind::Job, name: short_id(id) });
-        }
-        if self.backups.active_jobs().count() >= MAX_ACTIVE_JOBS {
-            return Err(Refusal::invalid(
-                "job",
-                format!("{MAX_ACTIVE_JOBS} jobs have not ended; wait, or cancel some"),
-            ));
-        }
-        Ok(())
-    }
-
     /// Checks a task, and creates the volume of a restore.
     pub(super) fn prepare_work(
         &mut self,
@@ -48,12 +33,10 @@ impl Metadata {
                 let backup = check(backup)?;
                 let gateways: Vec<String> =
                     spec.export.take().into_iter().chain(spec.options.failover.partner.take()).collect();
-                if let Some(unknown) = gateways.iter().find(|gateway| !self.gateways.contains_key(*gateway)) {
-                    return Err(Refusal::not_found(ObjectKind::Gateway, unknown));
-                }
+                self.gateways.require(&gateways)?;
                 let (volume, mirrors) = placed.ok_or_else(|| Refusal::invalid("restore", "has no placement"))?;
                 self.create_volume(volume, *spec, mirrors, VolumeSnapshots::default(), now.unix_ms, change)?;
-                self.volume_mut(volume)?.healing.incomplete = true;
+                self.volumes.get_mut(volume)?.healing.incomplete = true;
                 JobWork::Restore { backup, volume, gateways }
             }
             JobTask::Follow { sources } => self.prepare_following(sources, repository, now, change)?,
@@ -68,24 +51,6 @@ impl Metadata {
         let (layer, snapshot) = self.intact_snapshot(wanted)?;
         let (volume, name, layer) = (wanted.volume, wanted.name.clone(), layer.id());
         Ok(HeldSnapshot { volume, name, layer, size: snapshot.size, unix_ms: snapshot.unix_ms, is_temporary })
-    }
-
-    pub(super) fn queue_job(&mut self, id: Uuid, repository: String, work: JobWork, limit: Option<u64>, unix_ms: u64) {
-        self.backups.jobs.push(BackupJob {
-            id,
-            repository,
-            work,
-            limit,
-            state: JobState::Waiting,
-            epoch: 0,
-            gateway: None,
-            checkpoint: None,
-            progress: JobProgress::default(),
-            failure: None,
-            warning: None,
-            created_unix_ms: unix_ms,
-            updated_unix_ms: unix_ms,
-        });
     }
 
     /// An id for something that the applied entry causes. It is as unpredictable as the cluster's id.
@@ -104,31 +69,20 @@ impl Metadata {
             let Some(first) = snapshots.first() else { continue };
             let (limit, unix_ms) = (schedule(first.volume).and_then(|it| it.limit), first.unix_ms);
             let work = JobWork::Backup { snapshots, scheduled: true, is_final: false };
-            self.backups.jobs.retain(|job| {
-                let is_same = matches!(job.work, JobWork::Backup { scheduled: true, .. })
-                    && job.repository == repository
-                    && job.work.volumes() == work.volumes();
-                !(is_same && job.state == JobState::Waiting)
-            });
+            self.backups.drop_waiting_scheduled(&repository, &work);
             let id = self.derived_id(&repository, unix_ms);
-            match self.check_new_job(id, &repository, limit) {
-                Ok(()) => self.queue_job(id, repository, work, limit, unix_ms),
+            match self.backups.check_new_job(id, &repository, limit) {
+                Ok(()) => self.backups.queue_job(id, repository, work, limit, unix_ms),
                 Err(refusal) => {
                     let failure = JobFailure { kind: FailureKind::Failed, message: refusal.to_string() };
-                    self.record_failure(&work, &repository, Some(&failure));
+                    self.backups.record_failure(&work, &repository, Some(&failure));
                 }
             }
         }
     }
 
-    fn job_mut(&mut self, id: Uuid) -> Result<&mut BackupJob, Refusal> {
-        let found = self.backups.jobs.iter_mut().find(|job| job.id == id);
-        let job = found.ok_or_else(|| Refusal::not_found(ObjectKind::Job, short_id(id)))?;
-        if job.state.is_active() { Ok(job) } else { Err(job_is(id, format!("already {}", job.state.word()))) }
-    }
-
     pub(super) fn cancel_job(&mut self, id: Uuid, now: Stamp, change: &mut Change) -> Result<(), Refusal> {
-        self.job_mut(id)?;
+        self.backups.job_mut(id)?;
         self.end_job(id, JobState::Cancelled, now, change);
         Ok(())
     }
@@ -140,28 +94,28 @@ impl Metadata {
         change: &mut Change,
     ) -> Result<(), Refusal> {
         let JobReport { job: id, gateway, epoch, step } = report;
-        let known = self.job_mut(id)?.clone();
+        let known = self.backups.job_mut(id)?.clone();
         if known.epoch != epoch || step != JobStep::Start && known.gateway.as_ref() != Some(&gateway) {
             return Err(job_is(id, format!("at epoch {}", known.epoch)));
         }
         match step {
             JobStep::Start => {
-                if !self.repository(&known.repository)?.gateways.contains(&gateway) {
+                if !self.backups.repository(&known.repository)?.gateways.contains(&gateway) {
                     return Err(job_is(id, "for a repository that this gateway does not have"));
                 }
                 if let Some(earlier) = self.backups.predecessor(&known) {
                     return Err(job_is(id, format!("waiting for job {}", short_id(earlier.id))));
                 }
                 self.end_sessions_of(&known, change);
-                let job = self.job_mut(id)?;
+                let job = self.backups.job_mut(id)?;
                 (job.state, job.epoch, job.gateway) = (JobState::Running, epoch.saturating_add(1), Some(gateway));
             }
             JobStep::Progress { progress, failure } => {
                 let failure = failure.map(shortened);
                 if failure != known.failure {
-                    self.record_failure(&known.work, &known.repository, failure.as_ref());
+                    self.backups.record_failure(&known.work, &known.repository, failure.as_ref());
                 }
-                let job = self.job_mut(id)?;
+                let job = self.backups.job_mut(id)?;
                 (job.progress, job.failure) = (progress, failure);
             }
             JobStep::Checkpoint { previous, next } => {
@@ -169,23 +123,28 @@ impl Metadata {
                 if known.checkpoint != previous && known.checkpoint.as_ref() != Some(&next) {
                     return Err(job_is(id, "at another checkpoint"));
                 }
-                self.job_mut(id)?.checkpoint = Some(next);
+                self.backups.job_mut(id)?.checkpoint = Some(next);
             }
             JobStep::Update(targets) => {
                 if self.begin_update(&known, targets, now, change)? {
-                    self.job_mut(id)?.checkpoint = None;
+                    self.backups.job_mut(id)?.checkpoint = None;
                 }
             }
             JobStep::Grow { .. } => return Err(Refusal::invalid("report", "is for the leader, not for the log")),
             JobStep::Snapshot => self.snapshot_update(&known, now, change)?,
             JobStep::Applied(backups) => {
                 self.complete_update(&known, backups, now, change)?;
-                self.job_mut(id)?.checkpoint = None;
+                self.backups.job_mut(id)?.checkpoint = None;
             }
             JobStep::Done { progress, warning, has_expired } => {
-                let job = self.job_mut(id)?;
+                let job = self.backups.job_mut(id)?;
                 (job.progress, job.failure, job.warning) = (progress, None, warning.as_deref().map(short_text));
-                let replaced = self.record_success(&known, now);
+                let replaced = self.backups.record_success(&known, now.unix_ms);
+                if let JobWork::Restore { volume, .. } = known.work
+                    && let Ok(volume) = self.volumes.get_mut(volume)
+                {
+                    volume.healing.incomplete = false;
+                }
                 self.end_job(id, JobState::Done, now, change);
                 self.release_snapshots(replaced, now, change);
                 match &known.work {
@@ -198,47 +157,14 @@ impl Metadata {
             }
             JobStep::Failed(failure) => {
                 let failure = shortened(failure);
-                self.record_failure(&known.work, &known.repository, Some(&failure));
-                self.job_mut(id)?.failure = Some(failure);
+                self.backups.record_failure(&known.work, &known.repository, Some(&failure));
+                self.backups.job_mut(id)?.failure = Some(failure);
                 self.end_job(id, JobState::Failed, now, change);
                 return Ok(());
             }
         }
-        self.job_mut(id)?.updated_unix_ms = now.unix_ms;
+        self.backups.job_mut(id)?.updated_unix_ms = now.unix_ms;
         Ok(())
-    }
-
-    fn record_failure(&mut self, work: &JobWork, repository: &str, failure: Option<&JobFailure>) {
-        for snapshot in work.snapshots() {
-            self.backup_record(snapshot.volume, repository).failure = failure.cloned();
-        }
-    }
-
-    /// Returns the snapshots that the records no longer hold.
-    fn record_success(&mut self, job: &BackupJob, now: Stamp) -> Vec<HeldSnapshot> {
-        let mut replaced = Vec::new();
-        match &job.work {
-            JobWork::Backup { snapshots, .. } => {
-                for snapshot in snapshots {
-                    let record = self.backup_record(snapshot.volume, &job.repository);
-                    record.failure = None;
-                    replaced.extend(record.last.replace(LastBackup { id: job.id, snapshot: snapshot.clone() }));
-                }
-            }
-            JobWork::Restore { volume, .. } => {
-                self.volumes.entry(*volume).and_modify(|volume| volume.healing.incomplete = false);
-            }
-            JobWork::Verify { .. } | JobWork::Follow { .. } => {}
-            JobWork::Prune { delete, .. } => {
-                let deleted = delete.as_ref().map(|backup| backup.id);
-                for record in self.backups.records.iter_mut().filter(|record| record.repository == job.repository) {
-                    replaced.extend(record.last.take_if(|last| Some(last.id) == deleted));
-                }
-                let repository = self.backups.repositories.entry(job.repository.clone());
-                repository.and_modify(|repository| repository.pruned_unix_ms = Some(now.unix_ms));
-            }
-        }
-        replaced.into_iter().map(|last| last.snapshot).collect()
     }
 
     /// The volume stays unexported if one of its gateways has been removed meanwhile.
@@ -253,7 +179,7 @@ impl Metadata {
         let client = job.client_name();
         for &id in job.work.targets() {
             if self.volumes.get(&id).is_some_and(|volume| volume.session.owner() == Some(client.as_str())) {
-                self.end_session(id);
+                self.volumes.end_session(id);
                 self.cancel_if_orphaned(id, change);
             }
         }
@@ -268,31 +194,19 @@ impl Metadata {
         let is_due = pruned_unix_ms.is_none_or(|then| now.unix_ms.abs_diff(then) >= interval_ms);
         let is_pruning = |job: &BackupJob| job.repository == *name && matches!(job.work, JobWork::Prune { .. });
         let id = self.derived_id("prune", now.unix_ms);
-        if is_due && !self.backups.active_jobs().any(is_pruning) && self.check_new_job(id, name, None).is_ok() {
+        if is_due && !self.backups.active_jobs().any(is_pruning) && self.backups.check_new_job(id, name, None).is_ok() {
             let work = JobWork::Prune { cluster: self.cluster().unwrap_or_default(), delete: None, force: false };
-            self.queue_job(id, name.clone(), work, backup.limit, now.unix_ms);
+            self.backups.queue_job(id, name.clone(), work, backup.limit, now.unix_ms);
         }
     }
 
-    /// Ends a job, releases its snapshots, and forgets the job that ended first if too many have ended.
+    /// Ends a job and its sessions, and releases its snapshots.
     pub(super) fn end_job(&mut self, id: Uuid, state: JobState, now: Stamp, change: &mut Change) {
-        let Ok(job) = self.job_mut(id) else { return };
-        (job.state, job.checkpoint, job.updated_unix_ms) = (state, None, now.unix_ms);
-        let job = job.clone();
+        let Some(job) = self.backups.end_job(id, state, now.unix_ms) else { return };
         self.end_sessions_of(&job, change);
         self.release_snapshots(job.work.snapshots().to_vec(), now, change);
-        let jobs = &mut self.backups.jobs;
-        let others: Vec<_> = jobs.iter().filter(|job| !job.state.is_active() && job.id != id).collect();
-        if others.len() >= MAX_ENDED_JOBS {
-            let oldest = others.into_iter().min_by_key(|job| job.updated_unix_ms).map(|job| job.id);
-            jobs.retain(|job| Some(job.id) != oldest);
-        }
         change.0 = true;
     }
-}
-
-fn job_is(id: Uuid, state: impl ToString) -> Refusal {
-    Refusal::WrongState { kind: ObjectKind::Job, name: short_id(id), state: state.to_string() }
 }
 
 fn short_text(text: &str) -> String {

@@ -8,7 +8,7 @@ use crate::metadata::state::snapshots::SnapshotCommand;
 impl Metadata {
     fn standby_mut(&mut self, volume: VolumeId) -> Result<&mut Standby, Refusal> {
         let refusal = self.volume_is(volume, "not a standby");
-        self.backups.standbys.iter_mut().find(|standby| standby.member(volume).is_some()).ok_or(refusal)
+        self.backups.standby_mut(volume).ok_or(refusal)
     }
 
     fn change_snapshots(&mut self, request: SnapshotRequest, now: Stamp, change: &mut Change) -> Result<(), Refusal> {
@@ -19,7 +19,7 @@ impl Metadata {
     /// The group of exactly these volumes, or `None` if all of them are free to form one.
     fn existing_group(&self, volumes: &[VolumeId], repository: &str) -> Result<Option<&Standby>, Refusal> {
         check_group(volumes)?;
-        self.repository(repository)?;
+        self.backups.repository(repository)?;
         if let Some(standby) = volumes.iter().find_map(|volume| self.backups.standby_of(*volume)) {
             let is_same =
                 standby.members.len() == volumes.len() && standby.volumes().iter().all(|it| volumes.contains(it));
@@ -31,7 +31,7 @@ impl Metadata {
             return Err(self.volume_is(standby.members[0].volume, state));
         }
         for &id in volumes {
-            let volume = self.live_volume(id)?;
+            let volume = self.volumes.live(id)?;
             self.check_not_managed(id)?;
             check_restored(volume)?;
             let owner = volume.session.owner().filter(|_| !volume.is_in_maintenance());
@@ -56,12 +56,9 @@ impl Metadata {
         let schedule = volumes.iter().find_map(|id| Some(self.volumes.get(id)?.snapshots.schedule.as_ref()?.plan));
         let schedule_limit = self.backups.records_of(volumes[0]).find_map(|record| record.schedule?.limit);
         self.change_snapshots(SnapshotRequest::SetSchedule { volumes: volumes.clone(), schedule: None }, now, change)?;
-        for record in self.backups.records.iter_mut().filter(|record| volumes.contains(&record.volume)) {
-            record.failure = None;
-        }
         let member = |(volume, source)| StandbyVolume { volume, source, applied: None, target: None };
         let (repository, members) = (repository.to_owned(), sources.into_iter().map(member).collect());
-        self.backups.standbys.push(Standby { repository, members, is_demoting: false, base, schedule, schedule_limit });
+        self.backups.add_standby(Standby { repository, members, is_demoting: false, base, schedule, schedule_limit });
         self.standby_mut(volumes[0])
     }
 
@@ -123,7 +120,7 @@ impl Metadata {
             }
         }
         let id = self.derived_id("follow", now.unix_ms);
-        self.queue_job(id, job.repository.clone(), JobWork::Follow { volumes }, job.limit, now.unix_ms);
+        self.backups.queue_job(id, job.repository.clone(), JobWork::Follow { volumes }, job.limit, now.unix_ms);
     }
 
     pub(super) fn prepare_following(
@@ -156,8 +153,8 @@ impl Metadata {
             change,
         )?;
         for FollowedVolume { volume, lineage, .. } in sources {
-            self.backups.lineages.insert(volume, Lineage { first: lineage, promotion: 0 });
-            self.volume_mut(volume)?.healing.incomplete = false;
+            self.backups.set_lineage(volume, Lineage { first: lineage, promotion: 0 });
+            self.volumes.get_mut(volume)?.healing.incomplete = false;
         }
         Ok(JobWork::Follow { volumes })
     }
@@ -232,7 +229,7 @@ impl Metadata {
             let backup = target.ok_or_else(|| Refusal::invalid("report", "is about another update"))?;
             let snapshot = self.hold(&SnapshotRef { volume: member.volume, name: name.clone() }, true)?;
             // The primary's key slots may have changed. Its key cannot.
-            let mut volume = self.live_volume(member.volume)?.clone();
+            let mut volume = self.volumes.live(member.volume)?.clone();
             if volume.options.encryption.key_id == listed.spec.options.encryption.key_id {
                 volume.options.encryption = listed.spec.options.encryption;
                 crate::metadata::state::options::check(&volume)?;
@@ -249,7 +246,7 @@ impl Metadata {
             replaced.extend(member.applied.replace(applied).map(|old| old.snapshot));
         }
         *self.followed(job, None)? = Standby { base: StandbyBase::Applied, ..standby };
-        self.volumes.extend(updated.into_iter().map(|volume| (volume.id, volume)));
+        self.volumes.replace(updated);
         self.release_snapshots(replaced, now, change);
         Ok(())
     }
@@ -271,7 +268,7 @@ impl Metadata {
         let snapshots: Vec<HeldSnapshot> =
             standby.members.iter().filter_map(|it| Some(it.applied.as_ref()?.snapshot.clone())).collect();
         let is_changed = standby.base != StandbyBase::Applied || standby.target().is_some();
-        self.check_new_job(job, &repository, standby.schedule_limit)?;
+        self.backups.check_new_job(job, &repository, standby.schedule_limit)?;
         for snapshot in &snapshots {
             self.intact_snapshot(&snapshot.reference())?;
             if is_changed {
@@ -291,14 +288,14 @@ impl Metadata {
             let request = SnapshotRequest::Rollback { target: snapshot.reference(), keep_as: before_promotion(job) };
             self.change_snapshots(request, now, change)?;
         }
-        self.backups.standbys.retain(|other| other.member(volume).is_none());
+        self.backups.remove_standby(volume);
         if applied.is_some() {
             for &volume in &volumes {
                 let lineage = Lineage { promotion, ..self.backups.lineage(volume) };
-                self.backups.lineages.insert(volume, lineage);
+                self.backups.set_lineage(volume, lineage);
             }
             let work = JobWork::Backup { snapshots, scheduled: false, is_final: false };
-            self.queue_job(job, repository.clone(), work, standby.schedule_limit, now.unix_ms);
+            self.backups.queue_job(job, repository.clone(), work, standby.schedule_limit, now.unix_ms);
         }
         if standby.schedule.is_some() {
             self.set_backup_schedule(&volumes, Some(&repository), standby.schedule_limit, now)?;
@@ -309,7 +306,7 @@ impl Metadata {
 
     /// Checks that a member of a group of `count` can be rolled back once its follower has been cancelled.
     fn check_rollback(&self, id: VolumeId, count: usize) -> Result<(), Refusal> {
-        let volume = self.live_volume(id)?;
+        let volume = self.volumes.live(id)?;
         let is_open =
             volume.session.owner().is_some_and(|owner| !is_library_client(owner)) && !volume.is_in_maintenance();
         if is_open || volume.snapshots.pending.is_some() {

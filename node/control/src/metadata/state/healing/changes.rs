@@ -16,7 +16,7 @@ use proto::limits::MAX_REPLICAS;
 use proto::mutant::{self, Mutant};
 
 use crate::metadata::command::PlannedReplica;
-use crate::metadata::state::{Change, Metadata};
+use crate::metadata::state::Metadata;
 
 /// Most tombstones of one mirror. Its next change waits until a node has deleted one.
 pub const MAX_RETIRED: usize = 16;
@@ -31,7 +31,7 @@ impl Metadata {
         remove: Option<ReplicaId>,
         cause: Cause,
     ) -> Result<(), Refusal> {
-        let known = self.kept_volume(volume)?;
+        let known = self.volumes.kept(volume)?;
         let found = known.mirror(mirror).ok_or(Refusal::not_found(ObjectKind::Mirror, mirror))?;
         if found.in_sync.version != expected || found.in_sync.members.is_empty() || found.healing.change.is_some() {
             return Err(Refusal::SetChanged { mirror, current: found.in_sync.clone() });
@@ -49,7 +49,7 @@ impl Metadata {
             }
             None => {}
         }
-        let healing = &mut self.mirror_mut(volume, mirror)?.healing;
+        let healing = &mut self.volumes.mirror_mut(volume, mirror)?.healing;
         healing.change = Some(MirrorChange { add: add.as_ref().map(|add| add.id), remove, cause });
         healing.incoming =
             add.map(|PlannedReplica { id, node, pool }| ReplicaInfo { id, node, pool, ready: false, failure: None });
@@ -70,14 +70,14 @@ impl Metadata {
         if to.replicas.len() >= MAX_REPLICAS || to.replicas.iter().any(clashes) {
             return Err(Refusal::invalid("plan", format!("the mirror cannot take a replica on node {}", add.node)));
         }
-        let mirrors = self.volumes.values().flat_map(|volume| &volume.mirrors);
+        let mirrors = self.volumes.iter().flat_map(|volume| &volume.mirrors);
         if mirrors.flat_map(MirrorInfo::placed).any(|replica| replica.id == add.id) {
             return Err(Refusal::AlreadyExists { kind: ObjectKind::Replica, name: add.id.to_string() });
         }
         let place = format!("pool {} of node {}", add.pool, add.node);
         match self.space().get(&add.node).and_then(|pools| pools.get(&add.pool)) {
             None => Err(Refusal::not_found(ObjectKind::Pool, format!("{}/{}", add.node, add.pool))),
-            Some(&available) if available < to.size && self.is_charged(volume, add.node, &add.pool) => {
+            Some(&available) if available < to.size && self.pools.is_charged(volume, add.node, &add.pool) => {
                 Err(Refusal::NoSpace { place, wanted: to.size, available })
             }
             Some(_) => Ok(()),
@@ -86,7 +86,7 @@ impl Metadata {
 
     /// Returns whether `change` was in progress.
     pub(super) fn end_change(&mut self, id: VolumeId, mirror: MirrorId, change: MirrorChange) -> Result<bool, Refusal> {
-        let mirror = self.mirror_mut(id, mirror)?;
+        let mirror = self.volumes.mirror_mut(id, mirror)?;
         let in_progress = mirror.healing.change == Some(change);
         if in_progress {
             let abandoned = mirror.added().filter(|_| mutant::is(Mutant::FreedWhileDefined)).cloned();
@@ -94,31 +94,6 @@ impl Metadata {
             mirror.healing.end_change();
         }
         Ok(in_progress)
-    }
-
-    /// Forgets the tombstones that `is_gone` selects, and any deleted volume that has no replica left.
-    pub(in crate::metadata::state) fn drop_tombstones(
-        &mut self,
-        is_gone: impl Fn(&ReplicaInfo) -> bool,
-        change: &mut Change,
-    ) {
-        self.volumes.retain(|_, volume| {
-            let is_deleted = volume.state == VolumeState::Deleting;
-            let count = |mirrors: &[MirrorInfo]| mirrors.iter().flat_map(MirrorInfo::placed).count();
-            let before = count(&volume.mirrors);
-            for mirror in &mut volume.mirrors {
-                mirror.healing.retired.retain(|replica| !is_gone(replica));
-                mirror.replicas.retain(|replica| !(is_deleted && is_gone(replica)));
-            }
-            let after = count(&volume.mirrors);
-            change.0 |= after < before;
-            after > 0 || after == before
-        });
-    }
-
-    fn mirror_mut(&mut self, volume: VolumeId, mirror: MirrorId) -> Result<&mut MirrorInfo, Refusal> {
-        let found = self.volume_mut(volume)?.mirrors.iter_mut().find(|found| found.id == mirror);
-        found.ok_or(Refusal::not_found(ObjectKind::Mirror, mirror))
     }
 }
 

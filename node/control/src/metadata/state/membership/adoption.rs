@@ -10,7 +10,6 @@
 use proto::cluster::*;
 use proto::id::NodeId;
 
-use super::check_distinct;
 use crate::metadata::state::security::SecurityCommand;
 use crate::metadata::state::{Change, Metadata};
 
@@ -33,65 +32,19 @@ impl Metadata {
         if self.is_removed(former) {
             self.apply_security(join, change)?;
             if let Some(heir) = self.joined(&applicant.key).first() {
-                self.inherit_replicas(former, *heir);
+                self.volumes.inherit_replicas(former, *heir);
             }
             return Ok(());
         }
-        let member = self.successor(former, new)?;
-        self.changeable()?;
-
         // A join whose key is enrolled adds no member.
-        let before = self.membership.clone();
-        let old = self.membership.enrolments.extract_if(.., |known| known.id == former).next();
-        let host = applicant.host.clone().or(old.and_then(|old| old.host));
-        let adopted_at = Some(self.applied);
-        self.membership.enrolments.push(Enrolment { id: former, key: applicant.key.clone(), host, adopted_at });
+        let before = self.members.clone();
+        let member = self.members.enrol_successor(former, new, &applicant, self.applied)?;
         if let Err(refusal) = self.apply_security(join, change) {
-            self.membership = before;
+            self.members = before;
             return Err(refusal);
         }
-        self.begin_change(change);
-        self.members.insert(former, member);
-        // The host's new configuration lists all of its pools.
-        self.membership.pool_changes.retain(|known| known.node != former);
+        self.members.install_successor(member, change);
         Ok(())
-    }
-
-    /// The member `former` at the addresses of the host that takes its place.
-    fn successor(&self, former: NodeId, new: &NewMember) -> Result<Member, Refusal> {
-        let refuse = |why: String| Err(Refusal::invalid("pool", why));
-        let Some(old) = self.members.get(&former).filter(|old| old.role == Role::Node) else {
-            return refuse(format!(
-                "it belongs to node {former}, which this cluster does not know; \
-                 `cluster read-replicas` can save its volumes"
-            ));
-        };
-        let name = &old.name;
-        if self.membership.leaving.contains(&former) {
-            return refuse(format!("it belongs to {name}, which is being removed; repeat the command afterwards"));
-        }
-        if *name != new.name {
-            return refuse(format!(
-                "it belongs to {name}; if this host replaces {name}, repeat the command with --name {name}"
-            ));
-        }
-        let member = Member { control_addr: new.control_addr.clone(), data_addr: new.data_addr.clone(), ..old.clone() };
-        let mut others = self.members.values().filter(|other| other.id != former);
-        others.try_for_each(|other| check_distinct(&member, other))?;
-        Ok(member)
-    }
-
-    /// The scheduler drops or replaces the other replicas of a removed node, and may have begun to.
-    fn inherit_replicas(&mut self, former: NodeId, heir: NodeId) {
-        let living = self.volumes.values_mut().filter(|volume| volume.state != VolumeState::Deleting);
-        for mirror in living.flat_map(|volume| &mut volume.mirrors) {
-            // Another in-sync replica is no reason to leave one behind, because its disk may be dead.
-            let set = &mirror.in_sync;
-            let is_needed = |id| set.members.contains(&id) || set.awaited.contains(&id);
-            for replica in mirror.replicas.iter_mut().filter(|it| it.node == former && is_needed(it.id)) {
-                replica.node = heir;
-            }
-        }
     }
 }
 
@@ -184,7 +137,7 @@ mod tests {
             [(&[2][..], &[][..], 1, 6), (&[1], &[2], 1, 6), (&[1, 2], &[], 0, 6), (&[1], &[], 0, 2)]
         {
             let machine = &mut cluster(FeatureLevel::POOL_ADOPTION);
-            let set = &mut machine.volumes.get_mut(&VOLUME).unwrap().mirrors[0].in_sync;
+            let set = &mut machine.volumes.get_mut(VOLUME).unwrap().mirrors[0].in_sync;
             (set.members, set.awaited) = (ids(in_sync), ids(awaited));
             let set = set.clone();
             run(machine, MembershipCommand::Remove { node: NodeId(2), force: true }).unwrap();

@@ -14,27 +14,6 @@ use crate::metadata::state::{Change, MAX_POOLS, Metadata};
 const MAX_POOL_NAME: usize = 48;
 
 impl Metadata {
-    /// Whether the metadata ignores reports of this pool, which its node may not have closed yet.
-    pub(in crate::metadata::state) fn is_pool_removed(&self, pool: &Pool) -> bool {
-        self.membership.leaving.contains(&pool.node)
-            || self.pool_change(pool.node, pool.configured_name()).is_some_and(|known| known.added.is_none())
-    }
-
-    fn pool_change(&self, node: NodeId, name: &str) -> Option<&PoolChange> {
-        self.membership.pool_changes.iter().find(|known| known.node == node && known.name == name)
-    }
-
-    fn set_pool_change(&mut self, new: PoolChange, change: &mut Change) {
-        self.membership.pool_changes.retain(|known| (known.node, &known.name) != (new.node, &new.name));
-        self.membership.pool_changes.push(new);
-        change.0 = true;
-    }
-
-    pub(super) fn drop_pools(&mut self, node: NodeId) {
-        self.pools.retain(|(of, _), _| *of != node);
-        self.membership.pool_changes.retain(|known| known.node != node);
-    }
-
     pub(super) fn add_pool(
         &mut self,
         node: NodeId,
@@ -43,12 +22,12 @@ impl Metadata {
         change: &mut Change,
     ) -> Result<(), Refusal> {
         check_pool(&name, &settings)?;
-        let member = self.member(node)?;
+        let member = self.members.require(node)?;
         let refuse = |why: String| Err(Refusal::invalid(format!("cannot add pool {name} to {}", member.name), why));
-        if member.role != Role::Node || self.membership.leaving.contains(&node) {
+        if member.role != Role::Node || self.members.is_leaving(node) {
             return refuse("it is a witness, or is being removed".into());
         }
-        let changes = || self.membership.pool_changes.iter().filter(|known| known.node == node);
+        let changes = || self.members.pool_changes(node);
         if changes().any(|known| known.name == name && known.added.as_ref() == Some(&settings)) {
             return Ok(());
         }
@@ -68,17 +47,17 @@ impl Metadata {
         if self.pools_of(node).count().max(changes().filter(|known| known.name != name).count()) >= MAX_POOLS {
             return refuse(format!("a node has at most {MAX_POOLS} pools and disks"));
         }
-        self.set_pool_change(PoolChange { node, name, added: Some(settings) }, change);
+        self.members.set_pool_change(PoolChange { node, name, added: Some(settings) }, change);
         Ok(())
     }
 
     pub(super) fn remove_pool(&mut self, node: NodeId, name: String, change: &mut Change) -> Result<(), Refusal> {
-        let owner = &self.member(node)?.name;
+        let owner = &self.members.require(node)?.name;
         let what = format!("cannot remove pool {name} of {owner}");
         let parts: Vec<String> =
             self.pools_of(node).filter(|pool| pool.configured_name() == name).map(|pool| pool.name.clone()).collect();
-        if parts.is_empty() && self.pool_change(node, &name).is_none_or(|known| known.added.is_none()) {
-            let Some(disk) = self.pools.get(&(node, name.clone())) else {
+        if parts.is_empty() && self.members.pool_change(node, &name).is_none_or(|known| known.added.is_none()) {
+            let Some(disk) = self.pools.get(node, &name) else {
                 return Err(Refusal::not_found(ObjectKind::Pool, format!("{name} on {owner}")));
             };
             let pool = disk.configured_name();
@@ -92,16 +71,11 @@ impl Metadata {
             replica.node == node
                 && (replica.pool == name || parts.contains(&replica.pool) || is_unlisted_disk(&replica.pool))
         };
-        self.check_vacant(&what, &format!("drain-pool {owner} {name}"), is_here)?;
-        self.abandon_replicas(node, is_here, change);
-        self.pools.retain(|(of, pool), _| *of != node || !parts.contains(pool));
-        self.set_pool_change(PoolChange { node, name, added: None }, change);
+        self.volumes.check_vacant(&what, &format!("drain-pool {owner} {name}"), is_here)?;
+        self.volumes.drop_tombstones(is_here, change);
+        self.pools.remove(node, |pool| parts.contains(&pool.name));
+        self.members.set_pool_change(PoolChange { node, name, added: None }, change);
         Ok(())
-    }
-
-    pub(super) fn pool_closed(&mut self, node: NodeId, name: &str, change: &mut Change) {
-        let is_closed = |known: &mut PoolChange| known.node == node && known.name == name && known.added.is_none();
-        change.0 |= self.membership.pool_changes.extract_if(.., is_closed).count() > 0;
     }
 }
 

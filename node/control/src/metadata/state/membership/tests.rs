@@ -3,6 +3,7 @@ use uuid::Uuid;
 use super::MembershipCommand::*;
 use super::Reconfiguration::*;
 use super::*;
+use crate::metadata::parts::Members;
 use crate::metadata::state::tests::{Bench, pool};
 use crate::metadata::{Command, Proposal};
 
@@ -145,9 +146,9 @@ fn each_member_replaces_only_its_own_report_of_duplicates() {
     for command in [report(1, &[2]), report(3, &[2, 4]), report(1, &[])] {
         run(machine, command).unwrap();
     }
-    assert_eq!(machine.membership.duplicates.iter().map(|it| it.observer.0).collect::<Vec<_>>(), [3, 3]);
+    assert_eq!(machine.membership().duplicates.iter().map(|it| it.observer.0).collect::<Vec<_>>(), [3, 3]);
     machine.force_voters(&ids(&[1, 2, 4])).unwrap();
-    assert_eq!(machine.membership.duplicates, [], "the observer was removed");
+    assert_eq!(machine.membership().duplicates, [], "the observer was removed");
 }
 
 #[test]
@@ -169,7 +170,9 @@ fn a_snapshot_with_impossible_voters_is_refused() {
     for spoil in spoiled {
         let mut machine = cluster();
         run(&mut machine, node("k", "d", "d")).unwrap();
-        spoil(&mut machine.membership);
+        let mut state = machine.membership().clone();
+        spoil(&mut state);
+        machine.members = Members::restore(machine.members.iter().cloned().collect(), state);
         assert!(Metadata::decode(&machine.encode()).is_err());
     }
 }
@@ -194,5 +197,5 @@ fn stored_commands_and_state_are_read() {
     let stored = r#"{"voters":[1,2,3,4,6],"outgoing":[],"leaving":[],"last_id":6,
         "enrolments":[{"id":1,"key":"","host":"rack-1"},{"id":6,"key":"k","host":null}],
         "removed":[{"id":5,"name":"witness-5"}],"pool_changes":[{"node":6,"name":"q","added":null}]}"#;
-    assert_eq!(machine.membership, serde_json::from_str(stored).unwrap());
+    assert_eq!(*machine.membership(), serde_json::from_str(stored).unwrap());
 }

@@ -7,11 +7,7 @@ use super::Metadata;
 
 /// Applies `change` to a copy of a volume, which [`check`] then validates.
 pub(super) fn change(metadata: &Metadata, volume: &mut VolumeInfo, change: FailoverChange) -> Result<(), Refusal> {
-    if let Some(unknown) =
-        change.owner.iter().chain(&change.partner).find(|name| !metadata.gateways.contains_key(*name))
-    {
-        return Err(Refusal::not_found(ObjectKind::Gateway, unknown));
-    }
+    metadata.gateways.require(change.owner.iter().chain(&change.partner))?;
     if change.owner.is_some() || change.partner.is_some() || change.no_partner {
         let owner = change.owner.or_else(|| volume.export.clone());
         let kept = partner_of(volume, owner.as_deref());
@@ -22,7 +18,7 @@ pub(super) fn change(metadata: &Metadata, volume: &mut VolumeInfo, change: Failo
             let is_same = other.options.failover.floating_ip.is_some_and(|known| known.addr() == ip.addr());
             is_same && other.id != volume.id && other.state != VolumeState::Deleting
         };
-        if let Some(other) = metadata.volumes.values().find(holds) {
+        if let Some(other) = metadata.volumes.iter().find(holds) {
             let why = format!("{} belongs to volume {}; each volume needs its own address", ip.addr(), other.name);
             return Err(Refusal::invalid("floating-ip", why));
         }

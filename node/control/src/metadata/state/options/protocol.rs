@@ -83,7 +83,7 @@ mod tests {
     #[test]
     fn new_protocol_drops_the_registrations_but_not_an_unfinished_sanitize() {
         fn record(bench: &mut Bench) -> &mut UnitRecord {
-            &mut bench.machine.volume_mut(VOLUME).unwrap().options.scsi.record
+            &mut bench.machine.volumes.get_mut(VOLUME).unwrap().options.scsi.record
         }
         let mut bench = bench(FeatureLevel::NVME);
         record(&mut bench).reservations.registrations.push(Registration { nexus: NexusId::default(), key: 1 });

@@ -4,6 +4,7 @@ use proto::level::FeatureLevel;
 
 use super::*;
 use crate::metadata::Command;
+use crate::metadata::parts::security::KEEP_EXPIRED_MS;
 use crate::metadata::state::tests::Bench;
 
 const HOUR_MS: u64 = 3_600_000;
@@ -109,7 +110,7 @@ fn last_admin_stays_and_a_revoked_one_is_not_listed_again() {
         apply(&mut bench, command).unwrap();
     }
     assert!(apply(&mut bench, revoke("b")).unwrap_err().contains("last"));
-    assert_eq!(bench.machine.security_view().admins, ["b"]);
+    assert_eq!(bench.machine.view(false).security.admins, ["b"]);
 }
 
 #[test]
@@ -123,7 +124,7 @@ fn tokens_are_limited_and_old_ones_are_dropped() {
     };
     assert!(apply(&mut bench, another(0)).unwrap_err().contains("revoke-token"));
     apply(&mut bench, another(KEEP_EXPIRED_MS + 1000)).unwrap();
-    assert_eq!(bench.machine.security_view().tokens.len(), 1);
+    assert_eq!(bench.machine.view(false).security.tokens.len(), 1);
 }
 
 #[test]

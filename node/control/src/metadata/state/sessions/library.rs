@@ -31,14 +31,14 @@ impl Metadata {
     ) -> Result<Answer, Refusal> {
         match command {
             LibraryCommand::Claim { volume, client } => {
-                let volume = self.volume_mut(self.live_volume(volume)?.id)?;
+                let volume = self.volumes.get_mut(self.volumes.live(volume)?.id)?;
                 if let Some(other) = volume.healing.claim.as_ref().filter(|other| **other != client) {
                     return Err(in_use(volume, other));
                 }
                 change.set(&mut volume.healing.claim, Some(client));
             }
             LibraryCommand::DropClaim { volume: id, client } => {
-                let volume = self.volume_mut(id)?;
+                let volume = self.volumes.get_mut(id)?;
                 if volume.healing.claim.as_ref() == Some(&client) {
                     change.set(&mut volume.healing.claim, None);
                 }
@@ -50,10 +50,10 @@ impl Metadata {
                 }
             }
             LibraryCommand::SetIncomplete { volume, epoch, incomplete } => {
-                change.set(&mut self.owned_volume(volume, epoch)?.healing.incomplete, incomplete);
+                change.set(&mut self.volumes.owned(volume, epoch)?.healing.incomplete, incomplete);
             }
             LibraryCommand::AcceptIncomplete { volume } => {
-                let volume = self.volume_mut(volume)?;
+                let volume = self.volumes.get_mut(volume)?;
                 if let Some(borrower) = volume.borrower() {
                     return Err(in_use(volume, borrower));
                 }

@@ -71,7 +71,7 @@ impl Metadata {
         let mut tentative = Change(false);
         let answer = self.create_volume(id, spec, mirrors, summary, unix_ms, &mut tentative)?;
         if let Err(refusal) = self.change_options(id, options, &mut tentative) {
-            self.volumes.remove(&id);
+            self.volumes.withdraw(id);
             return Err(refusal);
         }
         change.0 = true;
@@ -82,7 +82,7 @@ impl Metadata {
 
     /// From now on, placement charges the clone's full size. The leader has checked that it fits.
     pub(super) fn flatten(&mut self, id: VolumeId, change: &mut Change) -> Result<(), Refusal> {
-        let volume = self.live_volume(id)?;
+        let volume = self.volumes.live(id)?;
         let Some(origin) = volume.snapshots.origin else { return Err(volume_is(volume, "not a clone")) };
         if volume.snapshots.origin_damaged {
             return Err(volume_is(volume, "a clone of a damaged snapshot, whose blocks cannot be copied"));
@@ -109,7 +109,7 @@ impl Metadata {
             Some(Work::Flatten { .. }) => {}
             Some(_) => return Err(volume_is(volume, "busy with a snapshot or a rollback")),
             None => {
-                self.summary_mut(id).failure = None;
+                self.volumes.summary_mut(id).failure = None;
                 self.edit(id, change, |catalogue| catalogue.begin_dropping_origin(epoch));
             }
         }
@@ -135,7 +135,7 @@ impl Metadata {
         change: &mut Change,
     ) -> Result<Answer, Refusal> {
         let count = self.catalogue(id).map_or(0, |catalogue| catalogue.snapshots().count());
-        let volume = self.volume_mut(id)?;
+        let volume = self.volumes.get_mut(id)?;
         if count > 0 && !volume.snapshots.hidden {
             let snapshots = if count == 1 { "1 snapshot".to_owned() } else { format!("{count} snapshots") };
             let why = format!("has {snapshots}; add --with-snapshots to delete the volume with all of its snapshots");
@@ -156,7 +156,7 @@ impl Metadata {
     }
 
     fn remove_volume(&mut self, id: VolumeId, change: &mut Change) -> Result<(), Refusal> {
-        let volume = self.volume_mut(id)?;
+        let volume = self.volumes.get_mut(id)?;
         if volume.snapshots.hidden {
             return Ok(());
         }
@@ -177,7 +177,7 @@ impl Metadata {
             let complete = catalogue.snapshots().map(|(layer, _)| layer.id()).filter(|id| !catalogue.is_pending(*id));
             complete.collect::<Vec<_>>().into_iter().for_each(|layer| catalogue.delete(layer));
         });
-        let volume = self.volumes.get_mut(&id).expect("the command has checked the volume");
+        let volume = self.volumes.get_mut(id).expect("the command has checked the volume");
         let suffix = format!(".deleted-{:.8}", id.to_string());
         volume.name.truncate(MAX_NAME - suffix.len());
         volume.name += &suffix;
@@ -189,8 +189,8 @@ impl Metadata {
 
     /// Returns the origin that the volume no longer needs.
     fn make_tombstone(&mut self, id: VolumeId, change: &mut Change) -> Option<Origin> {
-        self.snapshots.histories.remove(&id);
-        let volume = self.volumes.get_mut(&id)?;
+        self.catalogues.remove(id);
+        let volume = self.volumes.get_mut(id).ok()?;
         if let Some(gateway) = volume.session.owner() {
             volume.session.state = SessionState::Closed { gateway: gateway.to_owned(), clean: false };
         }

@@ -25,8 +25,7 @@ impl Metadata {
         let Some(Snapshot { name, keep_until_unix_ms: Some(until_unix_ms), .. }) = &layer.snapshot else {
             return Ok(());
         };
-        let end_ms = self.snapshots.histories[&volume].locks.get(&layer.id());
-        let left_ms = end_ms.map_or(0, |end_ms| end_ms.saturating_sub(now.clock_ms));
+        let left_ms = self.catalogues.lock_left_ms(volume, layer.id(), now);
         let state = if now.unix_ms < *until_unix_ms {
             format!("locked until {}", utc(*until_unix_ms))
         } else if left_ms > 0 {
@@ -62,8 +61,8 @@ impl Metadata {
         let mut catalogue = self.draft(wanted.volume);
         catalogue.change(id, |layer| layer.snapshot = Some(locked));
         check_size(&self.volumes[&wanted.volume], &catalogue)?;
-        let end_ms = self.store(wanted.volume, catalogue, change).locks.entry(id).or_default();
-        *end_ms = now.on_cluster_clock(until_unix_ms).max(*end_ms);
+        self.store(wanted.volume, catalogue, change);
+        self.catalogues.extend_lock(wanted.volume, id, until_unix_ms, now);
         Ok(())
     }
 

@@ -1,6 +1,6 @@
 //! Changes that are pending until a session's owner has sealed them (S3): how they begin, complete and are cancelled.
 
-use proto::catalogue::{Group, MAX_SNAPSHOTS, Pending};
+use proto::catalogue::{Group, MAX_SNAPSHOTS};
 use proto::mutant::{self, Mutant};
 
 use super::locks::check_lock_time;
@@ -10,15 +10,9 @@ use super::*;
 const MAX_GENERATION: u32 = u32::MAX - (1 << 28);
 
 impl Metadata {
-    pub(super) fn pending(&self, volume: VolumeId) -> Option<Pending> {
-        self.volumes.get(&volume)?.snapshots.pending
-    }
-
     /// The volumes whose pending changes complete together with that of `volume`, including itself.
     pub(crate) fn group_of(&self, volume: VolumeId) -> Vec<VolumeId> {
-        let Some(group) = self.pending(volume).and_then(|pending| pending.group()) else { return vec![volume] };
-        let is_member = |it: &&VolumeInfo| it.snapshots.pending.is_some_and(|pending| pending.group() == Some(group));
-        self.volumes.values().filter(is_member).map(|member| member.id).collect()
+        self.volumes.group_of(volume)
     }
 
     pub(super) fn begin_snapshot(
@@ -38,7 +32,7 @@ impl Metadata {
         let group = (spec.volumes.len() > 1).then_some(Group { id, hold_ms: spec.hold_ms });
         let mut drafts = Vec::new();
         for &volume in &spec.volumes {
-            let volume = self.live_volume(volume)?;
+            let volume = self.volumes.live(volume)?;
             if volume.is_incomplete() {
                 return Err(volume_is(volume, "incomplete, because an import has not finished; finish or repeat it"));
             }
@@ -56,10 +50,11 @@ impl Metadata {
         }
         for (volume, catalogue, is_closing) in drafts {
             if is_closing {
-                self.end_session(volume);
+                self.volumes.end_session(volume);
             }
-            self.summary_mut(volume).failure = None;
-            self.store(volume, catalogue, change).date(now);
+            self.volumes.summary_mut(volume).failure = None;
+            self.store(volume, catalogue, change);
+            self.catalogues.date(volume, now);
         }
         Ok(())
     }
@@ -69,7 +64,7 @@ impl Metadata {
             return Ok(());
         }
         check_labels(&spec.labels)?;
-        let snapshots = self.snapshots.histories.values().flat_map(|history| history.catalogue.snapshots());
+        let snapshots = self.catalogues.iter().flat_map(|(_, catalogue)| catalogue.snapshots());
         let used: usize = snapshots.map(|(_, snapshot)| label_bytes(&snapshot.labels)).sum();
         if used + spec.volumes.len() * label_bytes(&spec.labels) > MAX_CLUSTER_SNAPSHOT_LABEL_BYTES {
             let most = MAX_CLUSTER_SNAPSHOT_LABEL_BYTES >> 20;
@@ -88,14 +83,14 @@ impl Metadata {
         change: &mut Change,
     ) -> Result<(), Refusal> {
         let layer = self.intact_snapshot(target)?.0.id();
-        let volume = self.live_volume(target.volume)?;
+        let volume = self.volumes.live(target.volume)?;
         volume_is_unused(volume)?;
         let mut catalogue = self.draft_to_freeze(volume, &keep_as, 1)?;
         let kept = Snapshot { name: keep_as, size: volume.size, unix_ms: now.unix_ms, ..Snapshot::default() };
         catalogue.roll_back(layer, kept);
         check_size(volume, &catalogue)?;
-        self.end_session(target.volume);
-        let volume = self.volume_mut(target.volume)?;
+        self.volumes.end_session(target.volume);
+        let volume = self.volumes.get_mut(target.volume)?;
         // No snapshot is taken during an import, so the target is complete.
         volume.healing.incomplete = false;
         volume.snapshots.failure = None;
@@ -131,25 +126,11 @@ impl Metadata {
             let why = format!("has reached the limit of {MAX_SNAPSHOTS} snapshots, {advice}");
             return Err(Refusal::invalid(format!("volume {}", volume.name), why));
         }
-        if self.frozen_layers() + more > MAX_CLUSTER_SNAPSHOTS {
+        if self.volumes.frozen_layers() + more > MAX_CLUSTER_SNAPSHOTS {
             let why = format!("would exceed the limit of {MAX_CLUSTER_SNAPSHOTS} snapshots, {advice}");
             return Err(Refusal::invalid("the cluster", why));
         }
         Ok(())
-    }
-
-    pub(super) fn frozen_layers(&self) -> usize {
-        self.volumes.values().map(|volume| volume.snapshots.layers as usize).sum()
-    }
-
-    /// Closes the volume's session without its owner.
-    pub(in crate::metadata::state) fn end_session(&mut self, volume: VolumeId) {
-        let Some(volume) = self.volumes.get_mut(&volume) else { return };
-        let Some(gateway) = volume.session.owner().map(str::to_owned) else { return };
-        volume.session.state = SessionState::Closed { gateway, clean: false };
-        // R3: the owner may still hold a lease, so the next one must fence it or wait.
-        volume.session.settled = false;
-        volume.healing.caretaker = None;
     }
 
     /// A report about a change that is no longer pending changes nothing, so every report may be repeated.
@@ -160,7 +141,7 @@ impl Metadata {
         report: Report,
         change: &mut Change,
     ) -> Result<(), Refusal> {
-        let summary = &mut self.owned_volume(volume, epoch)?.snapshots;
+        let summary = &mut self.volumes.owned(volume, epoch)?.snapshots;
         let pending = summary.pending.map(|pending| pending.version);
         match report {
             Report::Stored { version } if version > summary.catalogue => {
@@ -188,9 +169,7 @@ impl Metadata {
     /// S4: a group completes in one entry.
     fn seal(&mut self, volume: VolumeId, change: &mut Change) {
         let group = self.group_of(volume);
-        let histories = &mut self.snapshots.histories;
-        histories.entry(volume).and_modify(|history| history.sealed = true);
-        if !group.iter().all(|member| histories[member].sealed) {
+        if !self.catalogues.seal(volume, &group) {
             return;
         }
         let mut scheduled_name = None;
@@ -217,20 +196,22 @@ impl Metadata {
     /// Cancels the volume's pending change, and those of its group. A rollback cannot be cancelled.
     pub(super) fn cancel(&mut self, volume: VolumeId, cause: Failure, change: &mut Change) {
         for member in self.group_of(volume) {
-            let Some(pending) = self.pending(member).filter(|pending| pending.epoch().is_some()) else { continue };
+            let Some(pending) = self.volumes.pending(member).filter(|pending| pending.epoch().is_some()) else {
+                continue;
+            };
             let mut catalogue = self.draft(member);
             if scheduled_time(&catalogue).is_some() {
                 self.record_attempt(member, Err(cause.to_string()));
             }
             catalogue.cancel();
-            self.summary_mut(member).failure = Some(CancelledChange { version: pending.version, cause });
+            self.volumes.summary_mut(member).failure = Some(CancelledChange { version: pending.version, cause });
             self.store(member, catalogue, change);
         }
     }
 
     /// Cancels a pending change whose session has ended. Every command that opens or closes a session calls this.
     pub(in crate::metadata::state) fn cancel_if_orphaned(&mut self, volume: VolumeId, change: &mut Change) {
-        let Some(epoch) = self.pending(volume).and_then(|pending| pending.epoch()) else { return };
+        let Some(epoch) = self.volumes.pending(volume).and_then(|pending| pending.epoch()) else { return };
         let session = &self.volumes[&volume].session;
         // S3: a later session may have reconciled or lost the writes that the snapshot was to hold.
         let is_superseded = session.epoch > epoch && !mutant::is(Mutant::PendingOutlivesEpoch);
@@ -246,7 +227,7 @@ impl Metadata {
         self.cancel(volume, Failure::CacheLost, change);
         self.edit(volume, change, |catalogue| _ = catalogue.damage_above(watermark));
         let is_clone = |it: &&VolumeInfo| it.snapshots.origin.is_some_and(|origin| origin.volume == volume);
-        let clones: Vec<VolumeId> = self.volumes.values().filter(is_clone).map(|clone| clone.id).collect();
+        let clones: Vec<VolumeId> = self.volumes.iter().filter(is_clone).map(|clone| clone.id).collect();
         for clone in clones {
             self.edit(clone, change, |_| {});
         }

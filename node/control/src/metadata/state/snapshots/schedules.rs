@@ -13,7 +13,7 @@ impl Metadata {
     /// The volumes of each schedule. They share its settings and its progress.
     pub(crate) fn schedules(&self) -> BTreeMap<Uuid, (&VolumeSchedule, Vec<VolumeId>)> {
         let mut schedules = BTreeMap::new();
-        for volume in self.volumes.values() {
+        for volume in self.volumes.iter() {
             if let Some(schedule) = &volume.snapshots.schedule {
                 schedules.entry(schedule.id).or_insert((schedule, Vec::new())).1.push(volume.id);
             }
@@ -28,8 +28,7 @@ impl Metadata {
 
     /// The age of a scheduled snapshot on the cluster clock, or 0 if that is not known yet.
     pub(crate) fn snapshot_age_ms(&self, volume: VolumeId, layer: Generation, now: Stamp) -> u64 {
-        let taken_ms = self.snapshots.histories.get(&volume).and_then(|history| history.taken.get(&layer));
-        taken_ms.map_or(0, |taken_ms| now.clock_ms.saturating_sub(*taken_ms))
+        self.catalogues.age_ms(volume, layer, now)
     }
 
     pub(super) fn set_schedule(
@@ -42,7 +41,7 @@ impl Metadata {
     ) -> Result<(), Refusal> {
         check_group(volumes)?;
         plan.as_ref().map_or(Ok(()), Schedule::check)?;
-        volumes.iter().try_for_each(|volume| self.live_volume(*volume).map(drop))?;
+        volumes.iter().try_for_each(|volume| self.volumes.live(*volume).map(drop))?;
         // A group that stays the same keeps its progress, so that repeating the command takes no further snapshot.
         let is_same = |members: &[VolumeId]| {
             members.len() == volumes.len() && members.iter().all(|member| volumes.contains(member))
@@ -62,10 +61,10 @@ impl Metadata {
             },
         });
         for volume in volumes {
-            change.set(&mut self.summary_mut(*volume).schedule, schedule.clone());
+            change.set(&mut self.volumes.summary_mut(*volume).schedule, schedule.clone());
         }
-        for record in self.backups.records.iter_mut().filter(|it| plan.is_none() && volumes.contains(&it.volume)) {
-            change.set(&mut record.schedule, None);
+        if plan.is_none() {
+            self.backups.clear_schedules(volumes, change);
         }
         Ok(())
     }
@@ -90,7 +89,7 @@ impl Metadata {
             schedule.failure = Some(failure);
         }
         for volume in volumes {
-            change.set(&mut self.summary_mut(volume).schedule, Some(schedule.clone()));
+            change.set(&mut self.volumes.summary_mut(volume).schedule, Some(schedule.clone()));
         }
         Ok(())
     }
@@ -106,7 +105,7 @@ impl Metadata {
 
     /// Records how a scheduled snapshot has ended: with its time, or with the cause of its failure.
     pub(super) fn record_attempt(&mut self, volume: VolumeId, outcome: Result<u64, String>) {
-        let Some(schedule) = &mut self.summary_mut(volume).schedule else { return };
+        let Some(schedule) = &mut self.volumes.summary_mut(volume).schedule else { return };
         match outcome {
             Ok(unix_ms) => (schedule.is_taken, schedule.last_unix_ms, schedule.failure) = (true, Some(unix_ms), None),
             Err(cause) => schedule.failure = Some(cause),

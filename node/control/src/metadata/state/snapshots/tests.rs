@@ -41,7 +41,7 @@ impl Fixture {
     }
 
     fn refusal(&mut self, command: Command) -> String {
-        let state = |machine: &Metadata| (machine.volumes.clone(), machine.snapshots.clone());
+        let state = |machine: &Metadata| (machine.volumes.clone(), machine.catalogues.clone());
         let before = state(&self.bench.machine);
         let refusal = self.bench.refused(command);
         assert_eq!(state(&self.bench.machine), before, "a refusal changes nothing");
@@ -219,8 +219,8 @@ fn cluster_clock_is_stored_only_while_a_lock_runs() {
 #[test]
 fn state_whose_summary_or_clone_count_is_wrong_is_refused() {
     let spoilers: [fn(&mut Metadata); 4] = [
-        |machine| machine.summary_mut(VOLUME).count += 1,
-        |machine| machine.snapshots.histories.clear(),
+        |machine| machine.volumes.summary_mut(VOLUME).count += 1,
+        |machine| machine.catalogues.remove(VOLUME),
         |machine| machine.edit(VOLUME, &mut Change(false), |catalogue| catalogue.layers[0].clones = 1),
         |machine| machine.edit(VOLUME, &mut Change(false), |catalogue| catalogue.layers[0].frozen = None),
     ];
@@ -249,7 +249,7 @@ fn recovery_takes_the_newer_catalogue_and_skips_the_numbers_that_may_be_lost() {
     assert!(catalogue.head().contains(found.head().id()) && survivor.needs_clock());
     assert!(survivor.check_unlocked(VOLUME, catalogue.root(), fixture.now).is_err());
 
-    survivor.volumes.remove(&VOLUME);
+    survivor.volumes.withdraw(VOLUME);
     survivor.recover_catalogues(BTreeMap::new(), &BTreeMap::new()).unwrap();
     assert!(Metadata::decode(&survivor.encode()).unwrap().volumes[&clone].snapshots.origin_damaged);
 }

@@ -39,7 +39,7 @@ impl Fixture {
 #[test]
 fn clone_inherits_keys_and_block_size_but_nothing_about_hosts() {
     let (mut fixture, _) = cloned();
-    let origin = fixture.bench.machine.volumes.get_mut(&VOLUME).unwrap();
+    let origin = fixture.bench.machine.volumes.get_mut(VOLUME).unwrap();
     (origin.size, origin.min_in_sync, origin.options.failover.partner) = (2 * MIB, 3, Some("b".into()));
     origin.options.scsi = ScsiOptions { logical_block_bytes: Some(4096), read_only: true, ..ScsiOptions::default() };
     origin.options.encryption.key_id = Some(Hex([3; 32]));
@@ -107,7 +107,7 @@ fn hidden_volumes_free_their_names_and_go_with_their_last_clone() {
         fixture.ok(Command::DeleteVolume { volume: leaf });
         assert_eq!([VOLUME, middle].map(|volume| fixture.info(volume).state), [state; 2]);
     }
-    assert!(fixture.bench.machine.snapshots.histories.is_empty());
+    assert_eq!(fixture.bench.machine.catalogues.iter().count(), 0);
 }
 
 #[test]

@@ -138,7 +138,7 @@ fn limits_refuse_a_snapshot_but_never_a_deletion() {
     fixture.refuses(rollback("last", "more"), "limit of 1024 snapshots");
     fixture.ask(delete(VOLUME, &["last"]));
     let other = fixture.create("other");
-    fixture.bench.machine.summary_mut(other).layers = (MAX_CLUSTER_SNAPSHOTS - MAX_SNAPSHOTS + 1) as u32;
+    fixture.bench.machine.volumes.summary_mut(other).layers = (MAX_CLUSTER_SNAPSHOTS - MAX_SNAPSHOTS + 1) as u32;
     fixture.refuses(create(&[VOLUME], "more"), "limit of 32768 snapshots");
 }
 

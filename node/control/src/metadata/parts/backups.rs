@@ -1,0 +1,202 @@
+//! Backup repositories, the record of each volume's backups, and standby groups. `jobs` has the queue of jobs.
+
+mod jobs;
+
+use std::collections::BTreeSet;
+use std::ops::Deref;
+
+use proto::cluster::*;
+use proto::convert::check_name;
+use proto::id::VolumeId;
+use proto::level::FeatureLevel;
+
+pub(crate) use self::jobs::job_is;
+use super::{Change, Gateways, Volumes};
+
+/// Answers the queries of [`Backups`], and changes only through its own methods.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct BackupState {
+    state: Backups,
+}
+
+impl Deref for BackupState {
+    type Target = Backups;
+
+    fn deref(&self) -> &Backups {
+        &self.state
+    }
+}
+
+impl BackupState {
+    pub(crate) fn restore(state: Backups) -> Self {
+        Self { state }
+    }
+
+    pub(crate) fn repository(&self, name: &str) -> Result<&RepositoryInfo, Refusal> {
+        check_name("repository name", name)?;
+        self.state.repositories.get(name).ok_or_else(|| Refusal::not_found(ObjectKind::Repository, name))
+    }
+
+    pub(crate) fn add_repository(
+        &mut self,
+        name: String,
+        location: String,
+        key_id: Option<String>,
+        gateways: BTreeSet<String>,
+        registered: &Gateways,
+    ) -> Result<(), Refusal> {
+        check_name("repository name", &name)?;
+        check_text("location", &location)?;
+        key_id.iter().try_for_each(|id| check_text("key id", id))?;
+        registered.require(&gateways)?;
+        self.state.check_repository(&name, &location)?;
+        let new = RepositoryInfo { location, key_id: key_id.clone(), ..RepositoryInfo::default() };
+        let repository = self.state.repositories.entry(name.clone()).or_insert(new);
+        if repository.key_id != key_id {
+            let why = "has another key than before; remove it with `cluster remove-repository`, and add it again";
+            return Err(Refusal::invalid(format!("repository {name}"), why));
+        }
+        repository.gateways.extend(gateways);
+        Ok(())
+    }
+
+    /// Removes a repository that nothing uses. Returns the snapshots that its records held.
+    pub(crate) fn remove_repository(&mut self, name: &str, volumes: &Volumes) -> Result<Vec<HeldSnapshot>, Refusal> {
+        self.repository(name)?;
+        let in_use = |state| Err(Refusal::WrongState { kind: ObjectKind::Repository, name: name.into(), state });
+        if let Some(job) = self.state.active_jobs().find(|job| job.repository == name) {
+            return in_use(format!("in use by job {}; wait for it, or run `cluster cancel-job`", short_id(job.id)));
+        }
+        let needs_it = |volume: &&VolumeInfo| {
+            self.state.standby_of(volume.id).is_some_and(|standby| standby.repository == name)
+                || volume.snapshots.restore.as_ref().is_some_and(|restore| restore.backup.repository == name)
+        };
+        if let Some(volume) = volumes.iter().find(needs_it) {
+            return in_use(format!("the source of volume {}", volume.name));
+        }
+        let (own, others): (Vec<_>, Vec<_>) = self.state.records.iter().cloned().partition(|it| it.repository == name);
+        if let Some(volume) = own.iter().find(|it| it.schedule.is_some()).and_then(|it| volumes.get(&it.volume)) {
+            return in_use(format!(
+                "in the schedule of volume {}; change that with `cluster set-schedule`",
+                volume.name
+            ));
+        }
+        self.state.repositories.remove(name);
+        self.state.records = others;
+        Ok(own.into_iter().filter_map(|record| Some(record.last?.snapshot)).collect())
+    }
+
+    /// Sends the volumes' scheduled snapshots to this repository and to no other.
+    pub(crate) fn set_schedule(
+        &mut self,
+        volumes: &[VolumeId],
+        repository: Option<&str>,
+        limit: Option<u64>,
+        unix_ms: u64,
+    ) {
+        for record in self.state.records.iter_mut().filter(|record| volumes.contains(&record.volume)) {
+            if record.schedule.is_some() && Some(record.repository.as_str()) != repository {
+                (record.schedule, record.failure) = (None, None);
+            }
+        }
+        for (volume, repository) in volumes.iter().filter_map(|volume| Some((*volume, repository?))) {
+            let schedule = &mut self.record(volume, repository).schedule;
+            let since_unix_ms = schedule.map_or(unix_ms, |known| known.since_unix_ms);
+            *schedule = Some(BackupSchedule { since_unix_ms, limit });
+        }
+    }
+
+    /// Ends the scheduled backups of volumes that take no more scheduled snapshots. Their last failure stays.
+    pub(crate) fn clear_schedules(&mut self, volumes: &[VolumeId], change: &mut Change) {
+        for record in self.state.records.iter_mut().filter(|it| volumes.contains(&it.volume)) {
+            change.set(&mut record.schedule, None);
+        }
+    }
+
+    fn record(&mut self, volume: VolumeId, repository: &str) -> &mut BackupRecord {
+        let records = &mut self.state.records;
+        let at =
+            records.iter().position(|it| it.volume == volume && it.repository == repository).unwrap_or_else(|| {
+                let repository = repository.to_owned();
+                records.push(BackupRecord { volume, repository, schedule: None, last: None, failure: None });
+                records.len() - 1
+            });
+        &mut records[at]
+    }
+
+    /// Adds a standby group. Its volumes are no longer backed up, so their failures are cleared.
+    pub(crate) fn add_standby(&mut self, standby: Standby) {
+        for record in self.state.records.iter_mut().filter(|record| standby.member(record.volume).is_some()) {
+            record.failure = None;
+        }
+        self.state.standbys.push(standby);
+    }
+
+    /// The group that has this volume.
+    pub(crate) fn standby_mut(&mut self, volume: VolumeId) -> Option<&mut Standby> {
+        self.state.standbys.iter_mut().find(|standby| standby.member(volume).is_some())
+    }
+
+    /// Dissolves the group that has this volume.
+    pub(crate) fn remove_standby(&mut self, volume: VolumeId) {
+        self.state.standbys.retain(|standby| standby.member(volume).is_none());
+    }
+
+    /// Marks the contents of every standby as unknown, and abandons its update.
+    pub(crate) fn forget_standby_bases(&mut self) {
+        for standby in &mut self.state.standbys {
+            standby.base = StandbyBase::Unknown;
+            standby.members.iter_mut().for_each(|member| member.target = None);
+        }
+    }
+
+    pub(crate) fn set_lineage(&mut self, volume: VolumeId, lineage: Lineage) {
+        self.state.lineages.insert(volume, lineage);
+    }
+
+    /// Forgets the volumes that are gone, and the gateways that are no longer registered. Jobs stay.
+    pub(crate) fn forget(&mut self, is_gone: impl Fn(&VolumeId) -> bool, gateways: &Gateways) {
+        self.state.records.retain(|record| !is_gone(&record.volume));
+        self.state.lineages.retain(|volume, _| !is_gone(volume));
+        self.state.standbys.retain_mut(|standby| {
+            standby.members.retain(|member| !is_gone(&member.volume));
+            !standby.members.is_empty()
+        });
+        for repository in self.state.repositories.values_mut() {
+            repository.gateways.retain(|gateway| gateways.contains(gateway));
+        }
+    }
+
+    /// Checks this part of a decoded snapshot.
+    pub(crate) fn check(&self, level: FeatureLevel) -> Result<(), String> {
+        if !is_default(&self.state) && level < FeatureLevel::BACKUPS {
+            return Err(format!("backups need feature level {}", FeatureLevel::BACKUPS));
+        }
+        let Backups { repositories, jobs, standbys, .. } = &self.state;
+        let follows_nothing = |job: &BackupJob| matches!(&job.work, JobWork::Follow { volumes } if volumes.is_empty());
+        if standbys.iter().any(|standby| standby.members.is_empty()) || jobs.iter().any(follows_nothing) {
+            return Err("a standby group is empty".into());
+        }
+        if repositories.len() > MAX_REPOSITORIES || jobs.len() > MAX_ACTIVE_JOBS + MAX_ENDED_JOBS {
+            return Err(format!("{} repositories and {} backup jobs", repositories.len(), jobs.len()));
+        }
+        Ok(())
+    }
+}
+
+pub(crate) fn check_text(what: &str, text: &str) -> Result<(), Refusal> {
+    if text.is_empty() || text.len() > MAX_BACKUP_TEXT || text.chars().any(char::is_control) {
+        return Err(Refusal::invalid(
+            what,
+            format!("must have 1 to {MAX_BACKUP_TEXT} bytes, and no control character"),
+        ));
+    }
+    Ok(())
+}
+
+pub(crate) fn check_limit(limit: Option<u64>) -> Result<(), Refusal> {
+    if limit.is_some_and(|limit| limit < MIN_JOB_LIMIT) {
+        return Err(Refusal::invalid("--limit", format!("is less than {} KiB a second", MIN_JOB_LIMIT >> 10)));
+    }
+    Ok(())
+}

@@ -1,0 +1,35 @@
+//! Commands that found the cluster and remove a gateway.
+
+use proto::cluster::*;
+
+use super::{Answer, Change, Metadata};
+
+impl Metadata {
+    pub(super) fn init(&mut self, definition: ClusterDefinition, change: &mut Change) -> Result<Answer, Refusal> {
+        match self.cluster() {
+            Some(ours) if ours != definition.id => {
+                return Err(Refusal::OtherCluster { ours, theirs: definition.id });
+            }
+            Some(_) => return Ok(Answer::Done),
+            None => {}
+        }
+        self.cluster = Some((definition.id, definition.name));
+        self.members.init(definition.members);
+        change.0 = true;
+        Ok(Answer::Done)
+    }
+
+    pub(super) fn remove_gateway(&mut self, name: String, change: &mut Change) -> Result<Answer, Refusal> {
+        let serves = |v: &&VolumeInfo| v.is_served_by(&name) || v.session.owner() == Some(name.as_str());
+        if let Some(volume) = self.volumes.iter().find(serves) {
+            return Err(Refusal::invalid("gateway", format!("{name} is to serve volume {}", volume.name)));
+        }
+        let had_certificate = self.security.revoke_gateway(&name, &self.gateways, self.applied)?;
+        if !self.gateways.remove(&name) && !had_certificate {
+            return Err(Refusal::not_found(ObjectKind::Gateway, name));
+        }
+        self.volumes.forget_partner(&name);
+        change.0 = true;
+        Ok(Answer::Done)
+    }
+}
