@@ -5,7 +5,6 @@ mod failover;
 mod protocol;
 mod qos;
 mod scsi;
-mod write_path;
 
 use proto::cluster::*;
 use proto::id::VolumeId;
@@ -14,7 +13,7 @@ use super::{Answer, Change, Metadata};
 
 /// Validates the options of a volume against each other and against the volume.
 pub(super) fn check(volume: &VolumeInfo) -> Result<(), Refusal> {
-    [qos::check, write_path::check, scsi::check, failover::check, encryption::check, protocol::check]
+    [qos::check, scsi::check, failover::check, encryption::check, protocol::check]
         .iter()
         .try_for_each(|check| check(volume))?;
     if !NODE_TIMEOUTS_MS.contains(&volume.options.links.node_timeout()) {
@@ -33,14 +32,10 @@ impl Metadata {
     ) -> Result<Answer, Refusal> {
         let mut volume = self.volumes.live(id)?.clone();
         let has_new_protocol = protocol::change(&mut volume, asked.protocol)?;
-        qos::change(self, &mut volume, asked.qos)?;
-        write_path::change(self, &mut volume, asked.write_path)?;
-        scsi::change(self, &mut volume, asked.scsi)?;
-        failover::change(self, &mut volume, asked.failover)?;
-        encryption::change(self, &mut volume, asked.encryption)?;
-        volume.options.links = volume.options.links.changed(asked.links);
+        failover::change(self, &mut volume, asked.failover.clone())?;
+        encryption::change(self, &mut volume, asked.encryption.clone())?;
         volume.access.restricted |= asked.restrict;
-        asked.labels.apply(&mut volume.options.labels);
+        volume.options = volume.options.changed(&asked);
         check(&volume)?;
         change.set(self.volumes.get_mut(id)?, volume);
         if has_new_protocol {

@@ -5,7 +5,8 @@ use proto::cluster::*;
 use super::super::partners::{assign, partner_of};
 use super::Metadata;
 
-/// Applies `change` to a copy of a volume, which [`check`] then validates.
+/// Assigns the gateways to a copy of a volume, and refuses a floating address that is taken. [`VolumeOptions::changed`]
+/// applies the rest of `change`.
 pub(super) fn change(metadata: &Metadata, volume: &mut VolumeInfo, change: FailoverChange) -> Result<(), Refusal> {
     metadata.gateways.require(change.owner.iter().chain(&change.partner))?;
     if change.owner.is_some() || change.partner.is_some() || change.no_partner {
@@ -23,9 +24,6 @@ pub(super) fn change(metadata: &Metadata, volume: &mut VolumeInfo, change: Failo
             return Err(Refusal::invalid("floating-ip", why));
         }
     }
-    let failover = &mut volume.options.failover;
-    failover.floating_ip = change.floating_ip.or(failover.floating_ip).filter(|_| !change.no_floating_ip);
-    failover.initiator_timeout_secs = change.initiator_timeout_secs.or(failover.initiator_timeout_secs);
     Ok(())
 }
 

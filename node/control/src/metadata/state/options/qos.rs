@@ -2,14 +2,6 @@
 
 use proto::cluster::*;
 
-use super::Metadata;
-
-/// Applies `change` to a copy of a volume, which [`check`] then validates.
-pub(super) fn change(_: &Metadata, volume: &mut VolumeInfo, change: QosChange) -> Result<(), Refusal> {
-    volume.options.qos = volume.options.qos.changed(&change);
-    Ok(())
-}
-
 /// Validates a volume that is new, changed, or decoded from a snapshot.
 pub(super) fn check(volume: &VolumeInfo) -> Result<(), Refusal> {
     let QosOptions { limits, burst_ms } = &volume.options.qos;

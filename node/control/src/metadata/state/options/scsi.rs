@@ -2,15 +2,6 @@
 
 use proto::cluster::*;
 
-use super::Metadata;
-
-/// Applies `change` to a copy of a volume, which [`check`] then validates.
-pub(super) fn change(_: &Metadata, volume: &mut VolumeInfo, change: ScsiChange) -> Result<(), Refusal> {
-    let options = &mut volume.options.scsi;
-    options.read_only = change.read_only.unwrap_or(options.read_only);
-    Ok(())
-}
-
 /// Validates a volume that is new, changed, or decoded from a snapshot.
 pub(super) fn check(volume: &VolumeInfo) -> Result<(), Refusal> {
     let options = &volume.options.scsi;

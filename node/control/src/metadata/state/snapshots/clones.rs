@@ -11,27 +11,23 @@ use crate::metadata::placement::MAX_FILE_MIRROR_SIZE;
 
 impl Metadata {
     /// The parameters of a clone, for the leader to place.
-    ///
-    /// A clone inherits what its contents depend on, its protocol and the settings for performance. It inherits nothing
-    /// about hosts: no access list, reservation, write protection or second gateway. Labels are not inherited.
     pub(crate) fn clone_spec(&self, origin: &SnapshotRef, asked: CloneSpec) -> Result<VolumeSpec, Refusal> {
         let size = self.origin(origin, asked.size)?.size;
         let (size, from) = (asked.size.unwrap_or(size), &self.volumes[&origin.volume]);
-        let replicas = asked.replicas.unwrap_or(from.replicas);
+        let CloneSpec { name, size: _, replicas, stripes, chunk_size, min_in_sync, write_cache, export, options: _ } =
+            asked;
+        let inherited = from.inherited_spec(size).with_replicas(replicas);
         let fewest_stripes = size.div_ceil(MAX_FILE_MIRROR_SIZE).min(MAX_MIRRORS as u64) as u32;
-        let VolumeOptions { qos, write_path, scsi, encryption, protocol, links, failover: _, labels: _, restricted: _ } =
-            from.options.clone();
-        let scsi = ScsiOptions { logical_block_bytes: scsi.logical_block_bytes, ..ScsiOptions::default() };
         Ok(VolumeSpec {
-            name: asked.name,
+            name,
             size,
-            replicas,
-            stripes: asked.stripes.unwrap_or(fewest_stripes),
-            chunk_size: asked.chunk_size.unwrap_or(from.chunk_size),
-            min_in_sync: asked.min_in_sync.unwrap_or(from.min_in_sync.min(replicas)),
-            write_cache: asked.write_cache.unwrap_or(from.write_cache),
-            export: asked.export,
-            options: VolumeOptions { qos, write_path, scsi, encryption, protocol, links, ..VolumeOptions::default() },
+            replicas: inherited.replicas,
+            stripes: stripes.unwrap_or(fewest_stripes),
+            chunk_size: chunk_size.unwrap_or(inherited.chunk_size),
+            min_in_sync: min_in_sync.unwrap_or(inherited.min_in_sync),
+            write_cache: write_cache.unwrap_or(inherited.write_cache),
+            export,
+            options: inherited.options,
         })
     }
 
