@@ -181,28 +181,22 @@ impl Results {
         [vec![shapes, lines], self.notes.clone()].concat().join("\n\n")
     }
 
-    /// Renders the figures for the manual, without the raw rows and the notes.
+    /// Renders the figures for the manual, without the raw rows, the targets and the circumstances of the run.
     pub fn markdown(&self, about: &About) -> String {
-        let mut text = String::new();
-        let _ = writeln!(text, "Measured on {} at {}.\n", about.date, about.commit);
-        let machine = &about.machine;
-        let _ = writeln!(
-            text,
-            "{}, {} processors, {} MiB of memory, {}. Load average before {}, after {}; {} % of the time stolen. {}\n",
-            machine.processor,
-            machine.processors,
-            machine.memory_bytes >> 20,
-            machine.kernel,
-            machine.load_average,
-            about.load_average_after,
-            about.stolen_percent,
-            about.parameters,
-        );
-        let _ = writeln!(text, "| {} |\n|{}", HEADER.join(" | ").to_lowercase(), "---|".repeat(HEADER.len()));
+        let Machine { processor, processors, memory_bytes, kernel, .. } = &about.machine;
+        let mut ratios = String::from("| figure | md99 | bound | ratio | note |\n|---|---|---|---|---|\n");
+        let mut values = String::from("| figure | md99 | note |\n|---|---|---|\n");
         for line in &self.lines {
-            let _ = writeln!(text, "| {} |", line.cells().join(" | "));
+            let [figure, value, bound, ratio, _, _, _, note] = line.cells();
+            let _ = match line.by {
+                By::AtMost => writeln!(values, "| {figure} | {value} | {note} |"),
+                _ => writeln!(ratios, "| {figure} | {value} | {bound} | {ratio} | {note} |"),
+            };
         }
-        text
+        let (memory_mib, parameters) = (memory_bytes >> 20, &about.parameters);
+        format!(
+            "{processor}, {processors} processors, {memory_mib} MiB of memory, {kernel}. {parameters}\n\n{ratios}\n{values}"
+        )
     }
 }
 

@@ -120,7 +120,7 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    println!("{}\n{}\n", about.date, about.parameters);
+    println!("{}, {}\n{}\n", about.date, about.commit, about.parameters);
     println!("{}", results.text());
     let (before, after) = (&about.machine.load_average, &about.load_average_after);
     println!("\nload average before {before}, after {after}; {} % of the time stolen", about.stolen_percent);

@@ -86,8 +86,8 @@ impl<'a, T: Labelled> FoundVolume<'a, T> {
             replicas: volume.replicas,
             stripes: volume.stripe_width,
             chunk_size: volume.chunk_bytes,
-            min_in_sync: 1,
-            write_cache: true,
+            min_in_sync: VolumeSpec::DEFAULT_MIN_IN_SYNC,
+            write_cache: VolumeSpec::DEFAULT_WRITE_CACHE,
             export: None,
             options: VolumeOptions {
                 encryption: encryption.clone(),
