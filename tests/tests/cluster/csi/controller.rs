@@ -7,6 +7,7 @@ use proto::cluster::{ChapIdentity, ChapSecret};
 use super::*;
 use crate::encryption::shell;
 use crate::live::browser::http;
+use crate::snapshots::snapshot_names;
 
 fn raw(name: &str, parameters: &[(&str, &str)]) -> pb::CreateVolumeRequest {
     request(name, block(Mode::SingleNodeWriter), parameters)
@@ -130,6 +131,8 @@ fn volume_grows_while_attached_and_is_deleted_after_detaching() {
     let driver = storage.controller();
     let claim =
         &driver.create(raw("growing", &[("stripes", "2"), ("snapshotEvery", "1d"), ("keepDaily", "7")])).unwrap();
+    // A scheduled snapshot must not prevent the deletion.
+    wait_for("the first scheduled snapshot", || snapshot_names(&storage.cluster, &claim.id).pop());
     driver.attach(claim, &node_id("w1")).unwrap();
     let disk = storage.disk(claim, "w1");
     disk.write(1).unwrap();

@@ -29,9 +29,9 @@ async fn gateway_offers_only_its_nvme_volumes_and_passes_commands_to_them() {
     for (lba, blocks) in [(4, 640), (1282, 257)] {
         expected[(lba - 1) * 512..][..blocks * 512].fill(0);
     }
-    let swapped = controller.compare_and_write(9, block(0), block(1)).await.unwrap();
+    let swapped = controller.compare_and_write(8, block(0), block(1)).await.unwrap();
     assert_eq!(swapped.map(|completion| completion.status.code()), [0, 0]);
-    expected[8 * 512..][..4096].fill(1);
+    expected[7 * 512..][..4096].fill(1);
     controller.flush().await.unwrap();
     assert!(controller.read(1, MAX_TRANSFER as u32 / 512).await.unwrap() == expected);
 
