@@ -40,7 +40,8 @@ impl Bench {
         self.0.submit(queue, Submission::new(Command(command), Bytes::new()), &mut out);
         if let Output::Submit { tag, .. } = out[0] {
             out.clear();
-            self.0.ended(tag, Ok(BlockOutcome::Done(Vec::new())), &mut out);
+            let data = Bytes::from(vec![0u8; Command(command).transfer_bytes()]);
+            self.0.ended(tag, Ok(BlockOutcome::Done(vec![data])), &mut out);
         }
         let Output::Complete { completion, .. } = &out[0] else { panic!("no completion: {out:?}") };
         completion.status
