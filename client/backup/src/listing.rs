@@ -140,6 +140,7 @@ impl Listing {
             let Some((found, at)) = &found else { return true };
             if damaged.volumes[position].lineage == found.volumes[*at].lineage {
                 damaged.applied(position).rank() > found.applied(*at).rank()
+                    || is_dated_later(&damaged.volumes[position], &found.volumes[*at])
             } else {
                 damaged.sequence >= found.sequence
             }
@@ -192,11 +193,20 @@ impl Listing {
     }
 }
 
+/// `volumes` is in the order of upload. A later upload loses to an earlier one only if its layer and its date are both older.
 fn newest<'a>(
     volumes: impl Iterator<Item = (&'a Arc<Backup>, usize, &'a VolumeRecord)>,
     lineage: VolumeId,
 ) -> Option<(Arc<Backup>, usize)> {
     let volumes = volumes.filter(|(_, _, record)| record.lineage == lineage);
-    let newest = volumes.max_by_key(|(backup, position, _)| backup.applied(*position).rank());
+    let newest = volumes.reduce(|earlier, later| {
+        let is_ranked_later = later.0.applied(later.1).rank() >= earlier.0.applied(earlier.1).rank();
+        if is_ranked_later || is_dated_later(later.2, earlier.2) { later } else { earlier }
+    });
     newest.map(|(backup, position, _)| (backup.clone(), position))
+}
+
+/// Compares two snapshots of one primary. Their layers do not suffice, because a recovery from stale replicas reuses layers.
+fn is_dated_later(record: &VolumeRecord, other: &VolumeRecord) -> bool {
+    (record.promotion, record.id) == (other.promotion, other.id) && record.snapshot.unix_ms > other.snapshot.unix_ms
 }

@@ -204,6 +204,18 @@ fn latest_is_the_newest_snapshot_and_not_the_newest_upload() {
 }
 
 #[test]
+fn latest_follows_a_volume_whose_layers_a_recovery_has_set_back() {
+    let (mut cluster, _) = Cluster::in_memory();
+    cluster.start(&noise(1, 300));
+    run(cluster.backup(&noise(2, 300)));
+    run(cluster.attempt(0)).unwrap();
+    let mut listing = cluster.list();
+    // The later upload has the lower layer, and the later date.
+    Arc::make_mut(&mut listing.backups[1]).volumes[0].snapshot.unix_ms = 1;
+    assert_eq!(listing.find("volume@latest").unwrap().0.id, id(0));
+}
+
+#[test]
 fn add_only_copy_restores_deleted_backups() {
     let (mut cluster, store) = Cluster::in_memory();
     cluster.repository.geometry.pack_bytes = 1 << 20;
