@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use uuid::Uuid;
 
 use crate::{BackupId, Error, VolumeRecord};
 
@@ -60,6 +61,12 @@ pub trait Coordinator: Send + Sync {
     /// The cluster's backup jobs that have not ended, including waiting ones. A job that has ended never runs again. Only
     /// pruning asks, and the cluster must run one pruning job per repository at most (B3).
     fn running(&self) -> Reply<'_, BTreeSet<BackupId>>;
+
+    /// The backups that the cluster still reads, each with its holder. Pruning lets none of these holds expire (B5).
+    #[doc(hidden)]
+    fn reader_holds(&self) -> Reply<'_, BTreeSet<(BackupId, Uuid)>> {
+        Box::pin(async { Ok(BTreeSet::new()) })
+    }
 }
 
 /// The counters of one attempt, which another task may read at any time.

@@ -214,12 +214,15 @@ impl Repository {
         let is_reminder = |name: &Name| survey.unwritten.iter().any(|&job| *name == Name::Hold(job, Holder::Job(job)));
         survey.ended_holds = ended_holds.iter().filter(|name| !is_reminder(name)).map(|it| it.path(cluster)).collect();
 
+        // A full store refuses renewals, and a clock may jump ahead.
+        let needed_holds = coordinator.reader_holds().await?;
         let mut held = BTreeSet::new();
         let mut parents = BTreeSet::new();
         for (name, object) in self.objects(HOLDS, cluster).await? {
             if let Name::Hold(id, Holder::Reader(reader)) = name
                 && old_names.contains(&Name::Tombstone(id))
                 && is_older(&object, HOLD_SECONDS)
+                && !needed_holds.contains(&(id, reader))
             {
                 tracing::warn!(backup = %id, %reader, "a reader's hold on a deleted backup has expired");
                 survey.ended_holds.push(object.path);

@@ -9,8 +9,9 @@ use client_backup::{BackupId, Coordinator, Error, Progress, Reply, Repository, c
 use proto::cluster::*;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{sleep, timeout};
+use uuid::Uuid;
 
-use super::{Repositories, follow, work};
+use super::{Repositories, decide, follow, work};
 use crate::api::Client;
 use crate::control::{ControlClient, ControlError, ViewReceiver};
 
@@ -186,6 +187,13 @@ impl Coordinator for Attempt {
             let (view, _) = self.read().await?;
             let backups = view.backups.active_jobs().filter(|job| matches!(job.work, JobWork::Backup { .. }));
             Ok(backups.map(|job| BackupId(job.id)).collect())
+        })
+    }
+
+    fn reader_holds(&self) -> Reply<'_, BTreeSet<(BackupId, Uuid)>> {
+        Box::pin(async move {
+            let (view, _) = self.read().await?;
+            Ok(decide::holds(&view).into_iter().map(|hold| (BackupId(hold.backup), hold.holder)).collect())
         })
     }
 }

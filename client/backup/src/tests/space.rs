@@ -6,9 +6,9 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use super::store::Memory;
-use super::support::{CLUSTER, Cluster, MAX_POLLS, id, noise, poll, run};
+use super::support::{Attempt, CLUSTER, Cluster, MAX_POLLS, id, noise, poll, run};
 use crate::format::names::{Holder, Name};
-use crate::{Error, Reader};
+use crate::{Error, Progress, Reader};
 
 const SIZE: usize = 12 * 256;
 const DAY_SECONDS: u64 = 24 * 3600;
@@ -130,6 +130,19 @@ fn hold_expires_30_days_after_the_deletion_and_its_reader_then_fails() {
     assert!(run(cluster.check_reader(&reader)).unwrap_err().is_damage());
     run(cluster.repository.renew(CLUSTER, id(0), READER)).unwrap();
     assert!(store.paths("holds/").is_empty());
+}
+
+#[test]
+fn hold_that_the_pruning_cluster_needs_survives_a_clock_jump() {
+    let (mut cluster, store, reader) = held();
+    run(cluster.delete(0));
+    store.state().unix_s = 100 * DAY_SECONDS;
+    run(cluster.backup(&[0; 256]));
+    let mut attempt = Attempt::pruning(&cluster.jobs);
+    attempt.needed_holds.insert((id(0), READER));
+    let pruned = run(cluster.repository.prune(CLUSTER, &attempt, &Progress::default())).unwrap();
+    assert_eq!(pruned.held_backups, [id(0)]);
+    run(cluster.check_reader(&reader)).unwrap();
 }
 
 #[test]

@@ -135,6 +135,7 @@ pub struct Attempt {
     jobs: Jobs,
     id: BackupId,
     epoch: u64,
+    pub needed_holds: BTreeSet<(BackupId, Uuid)>,
 }
 
 impl Attempt {
@@ -144,7 +145,7 @@ impl Attempt {
             job.epoch += 1;
             job.epoch
         });
-        Self { jobs: jobs.clone(), id, epoch }
+        Self { jobs: jobs.clone(), id, epoch, needed_holds: BTreeSet::new() }
     }
 
     pub fn pruning(jobs: &Jobs) -> Self {
@@ -183,6 +184,10 @@ impl Coordinator for Attempt {
             self.with_job(|_| ())?;
             Ok(self.jobs.lock().unwrap().keys().copied().collect())
         })
+    }
+
+    fn reader_holds(&self) -> Reply<'_, BTreeSet<(BackupId, Uuid)>> {
+        Box::pin(async move { Ok(self.needed_holds.clone()) })
     }
 }
 
