@@ -59,7 +59,7 @@ impl Admin {
     pub fn find_backup<'a>(&'a self, name: &'a BackupName) -> Operation<'a, ListedBackup> {
         Box::pin(async move {
             self.look_up(name).await?.backups.pop().ok_or_else(|| {
-                let error = ErrorKind::Damaged.error(format!("the marker of backup {name} is damaged"));
+                let error = ErrorKind::Damaged.error(format!("backup {name} is deleted, or its marker is damaged"));
                 error.next("choose another backup, and remove this one with `cluster delete-backup`")
             })
         })
