@@ -13,11 +13,13 @@ mod labels;
 mod library;
 mod links;
 mod membership;
+mod next_step;
 mod nvme;
 mod options;
 mod qos;
 mod reach;
 mod reason;
+mod refusal;
 mod remote;
 mod report;
 mod resize;
@@ -54,11 +56,15 @@ pub use self::library::*;
 pub use self::links::*;
 pub use self::membership::*;
 #[doc(hidden)]
+pub use self::next_step::*;
+#[doc(hidden)]
 pub use self::nvme::*;
 pub use self::options::*;
 pub use self::qos::*;
 pub use self::reach::*;
 pub use self::reason::*;
+#[doc(hidden)]
+pub use self::refusal::{CodedRefusal, RefusalCode};
 pub use self::remote::*;
 pub use self::report::*;
 pub use self::resize::*;

@@ -7,7 +7,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{ClusterStatus, MirrorInfo, Pool, Refusal, VolumeInfo};
+use crate::cluster::{ClusterStatus, CodedRefusal, MirrorInfo, NextStep, Pool, Refusal, RefusalCode, VolumeInfo};
 
 /// A set of features. Each level includes all lower levels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -92,14 +92,17 @@ impl FeatureLevel {
     /// # Errors
     /// [`Refusal::Invalid`], which names the command that raises the level.
     pub fn require(self, needed: Self, feature: &str) -> Result<(), Refusal> {
+        Ok(self.require_coded(needed, feature)?)
+    }
+
+    /// Like [`Self::require`], with the code and the next step.
+    #[doc(hidden)]
+    pub fn require_coded(self, needed: Self, feature: &str) -> Result<(), CodedRefusal> {
         if self >= needed {
             return Ok(());
         }
-        let why = format!(
-            "needs feature level {needed}, but the cluster is at level {self}; \
-             upgrade every member, then run `cluster finish-upgrade`"
-        );
-        Err(Refusal::invalid(feature, why))
+        let why = format!("needs feature level {needed}, but the cluster is at level {self}");
+        Err(CodedRefusal::needs_level(feature, why))
     }
 }
 
@@ -192,15 +195,18 @@ impl VolumeInfo {
     /// # Errors
     /// [`Refusal::Invalid`] when the volume uses a feature that the gateway lacks.
     pub fn admit_gateway(&self, gateway: &str, software: &Software) -> Result<(), Refusal> {
+        Ok(self.admit_gateway_coded(gateway, software)?)
+    }
+
+    /// Like [`Self::admit_gateway`], with the code and the next step.
+    #[doc(hidden)]
+    pub fn admit_gateway_coded(&self, gateway: &str, software: &Software) -> Result<(), CodedRefusal> {
         let needed = self.gateway_level();
         if software.level >= needed {
             return Ok(());
         }
-        let why = format!(
-            "needs feature level {needed}, but {gateway} runs {software}; \
-             upgrade {gateway}, or export the volume through another gateway"
-        );
-        Err(Refusal::invalid(format!("volume {}", self.name), why))
+        let why = format!("needs feature level {needed}, but {gateway} runs {software}");
+        Err(CodedRefusal::old_gateway(&self.name, gateway, why))
     }
 }
 
@@ -223,6 +229,15 @@ pub fn check_members<'a>(
     level: FeatureLevel,
     members: impl IntoIterator<Item = (&'a str, Option<&'a Software>)>,
 ) -> Result<(), Refusal> {
+    Ok(check_members_coded(level, members)?)
+}
+
+/// Like [`check_members`], with the code and the next step.
+#[doc(hidden)]
+pub fn check_members_coded<'a>(
+    level: FeatureLevel,
+    members: impl IntoIterator<Item = (&'a str, Option<&'a Software>)>,
+) -> Result<(), CodedRefusal> {
     let obstacle = |(name, software): (&str, Option<&Software>)| match software {
         Some(software) if software.level >= level => None,
         Some(software) => Some(format!("{name} runs {software}")),
@@ -232,7 +247,8 @@ pub fn check_members<'a>(
     if obstacles.is_empty() {
         return Ok(());
     }
-    Err(Refusal::invalid(format!("cannot raise the feature level to {level}"), obstacles.join("; ")))
+    let what = format!("cannot raise the feature level to {level}");
+    Err(CodedRefusal::new(RefusalCode::UpgradeNeeded, what, obstacles.join("; ")).next(NextStep::FinishUpgrade))
 }
 
 #[cfg(test)]

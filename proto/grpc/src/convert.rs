@@ -10,6 +10,7 @@ mod healing;
 mod membership;
 mod options;
 mod qos;
+mod refusal;
 mod report;
 mod resize;
 mod scsi;
@@ -29,6 +30,8 @@ use uuid::Uuid;
 #[doc(hidden)]
 pub use self::abridged::{abridge_view, complete_view};
 pub use self::options::{optional, unless_default};
+#[doc(hidden)]
+pub use self::refusal::{coded_status, status_to_coded};
 #[doc(hidden)]
 pub use self::snapshots::{from_document, to_document};
 use crate::pb;
@@ -350,14 +353,21 @@ impl From<Refusal> for pb::Refusal {
                 Kind::OtherCluster(wire::OtherCluster { ours: ours.into(), theirs: theirs.into() })
             }
         };
-        Self { kind: Some(kind) }
+        Self { kind: Some(kind), ..Self::default() }
     }
 }
 
 /// Converts a refusal to a gRPC status, with the structured refusal in the details and its text as the message.
 pub fn refusal_to_status(refusal: Refusal) -> tonic::Status {
+    let code = grpc_code(&refusal);
+    let message = refusal.to_string();
+    let details = prost::Message::encode_to_vec(&pb::Refusal::from(refusal));
+    tonic::Status::with_details(code, message, details.into())
+}
+
+fn grpc_code(refusal: &Refusal) -> tonic::Code {
     use tonic::Code;
-    let code = match &refusal {
+    match refusal {
         Refusal::NotLeader { .. } | Refusal::Unavailable { .. } => Code::Unavailable,
         Refusal::NotFound { .. } => Code::NotFound,
         Refusal::AlreadyExists { .. } => Code::AlreadyExists,
@@ -370,10 +380,7 @@ pub fn refusal_to_status(refusal: Refusal) -> tonic::Status {
         | Refusal::Forgotten { .. }
         | Refusal::OtherCluster { .. } => Code::FailedPrecondition,
         Refusal::Rejudge { .. } => Code::Aborted,
-    };
-    let message = refusal.to_string();
-    let details = prost::Message::encode_to_vec(&pb::Refusal::from(refusal));
-    tonic::Status::with_details(code, message, details.into())
+    }
 }
 
 /// The refusal in a gRPC status; `None` for other errors, such as transport errors.

@@ -8,14 +8,12 @@ use proto_base::id::VolumeId;
 use serde::{Deserialize, Serialize};
 
 use super::events::words;
-use super::{ClusterView, Refusal, VolumeInfo, VolumeState, is_default};
+use super::{ClusterView, VolumeInfo, VolumeState, is_default};
 
 /// Most API tokens, including revoked ones that still own volumes. A further token is refused.
 pub const MAX_API_TOKENS: usize = 256;
 /// The longest lifetime of a token that expires: 3,650 days.
 pub const MAX_API_TOKEN_TTL_MS: u64 = 3_650 * 86_400_000;
-/// The object of a [`Refusal::Invalid`] that denies a token. It is part of the wire protocol.
-const DENIAL: &str = "access denied by API token";
 
 words! {
     /// What a token may do.
@@ -163,21 +161,5 @@ impl ClusterView {
     pub fn owner_token(&self, volume: VolumeId) -> Option<&str> {
         let mut tokens = self.security.api_tokens.iter();
         tokens.find(|token| token.volumes.contains(&volume)).map(|token| token.name.as_str())
-    }
-}
-
-#[doc(hidden)]
-impl Refusal {
-    /// Refuses a request because its API token is invalid or lacks the right.
-    pub fn token_denied(why: impl ToString) -> Self {
-        Self::invalid(DENIAL, why)
-    }
-
-    /// The cause, if this is a [`Self::token_denied`].
-    pub fn token_denial(&self) -> Option<&str> {
-        match self {
-            Self::Invalid { what, why } if what == DENIAL => Some(why),
-            _ => None,
-        }
     }
 }

@@ -16,7 +16,7 @@ use uuid::Uuid;
 pub use self::jobs::*;
 pub use self::requests::*;
 pub use self::standby::*;
-use super::{ClusterView, ObjectKind, Refusal, SnapshotRef};
+use super::{ClusterView, CodedRefusal, NextStep, ObjectKind, Objects, Refusal, RefusalCode, SnapshotRef};
 
 /// Most repositories. A further one is refused.
 pub const MAX_REPOSITORIES: usize = 16;
@@ -118,15 +118,22 @@ impl Backups {
     ///
     /// # Errors
     /// The name or the location belongs to another repository, or there are too many.
-    pub fn check_repository(&self, name: &str, location: &str) -> Result<(), Refusal> {
+    pub fn check_repository(&self, name: &str, location: &str) -> Result<(), CodedRefusal> {
         match self.repositories.iter().find(|(known, it)| (*known == name) != (it.location == location)) {
             Some((known, _)) if known == name => {
-                Err(Refusal::AlreadyExists { kind: ObjectKind::Repository, name: name.into() })
+                Err(Refusal::AlreadyExists { kind: ObjectKind::Repository, name: name.into() }.into())
             }
             // Pruning under one name would not see the jobs of the other (B3).
-            Some((known, _)) => Err(Refusal::invalid(location, format!("is already repository {known}"))),
+            Some((known, _)) => {
+                Err(CodedRefusal::new(RefusalCode::InUse, location, format!("is already repository {known}")))
+            }
             None if self.repositories.len() >= MAX_REPOSITORIES && !self.repositories.contains_key(name) => {
-                Err(Refusal::invalid("repository", format!("there are {MAX_REPOSITORIES} already")))
+                Err(CodedRefusal::new(
+                    RefusalCode::LimitReached,
+                    "repository",
+                    format!("there are {MAX_REPOSITORIES} already"),
+                )
+                .next(NextStep::RemoveSome { objects: Objects::Repositories }))
             }
             None => Ok(()),
         }

@@ -9,7 +9,7 @@ use proto_base::id::VolumeId;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{Labels, OptionsChange, Refusal, is_default};
+use super::{CodedRefusal, Labels, NextStep, OptionsChange, RequestSetting, is_default};
 
 /// Most frozen layers in a cluster. A further snapshot is refused.
 pub const MAX_CLUSTER_SNAPSHOTS: usize = 32_768;
@@ -136,18 +136,24 @@ impl Schedule {
     pub const MAX_KEPT: u64 = 1_000;
 
     /// # Errors
-    /// [`Refusal::Invalid`], if the interval is out of range, or the rules keep nothing or too much.
-    pub fn check(&self) -> Result<(), Refusal> {
+    /// If the interval is out of range, or the rules keep nothing or too much.
+    pub fn check(&self) -> Result<(), CodedRefusal> {
         if !(Self::MIN_EVERY_MS..=Self::MAX_EVERY_MS).contains(&self.every_ms) {
-            return Err(Refusal::invalid("--every", "must be from 10 seconds to 366 days"));
+            return Err(CodedRefusal::bad_setting(RequestSetting::Interval, "must be from 10 seconds to 366 days"));
         }
         let rules = [self.keep_last, self.keep_hourly, self.keep_daily, self.keep_weekly];
-        let why = match rules.into_iter().map(u64::from).sum::<u64>() {
-            0 => "keeps nothing; give --keep-last, --keep-hourly, --keep-daily or --keep-weekly".to_owned(),
-            kept if kept > Self::MAX_KEPT => format!("keeps {kept} snapshots, at most {} are allowed", Self::MAX_KEPT),
-            _ => return Ok(()),
-        };
-        Err(Refusal::invalid("schedule", why))
+        let setting = RequestSetting::Retention;
+        match rules.into_iter().map(u64::from).sum::<u64>() {
+            0 => Err(CodedRefusal::bad_setting(setting, "keeps nothing").advising(
+                "give --keep-last, --keep-hourly, --keep-daily or --keep-weekly",
+                NextStep::CorrectSetting { setting },
+            )),
+            kept if kept > Self::MAX_KEPT => {
+                let why = format!("keeps {kept} snapshots, at most {} are allowed", Self::MAX_KEPT);
+                Err(CodedRefusal::bad_setting(setting, why))
+            }
+            _ => Ok(()),
+        }
     }
 }
 

@@ -1,6 +1,8 @@
 //! Decides which peers are admitted. There is no I/O.
 
-use proto_cluster::cluster::{CaRotation, ClusterView, Principal, Refusal, Revocation, TlsMode};
+use proto_cluster::cluster::{
+    CaRotation, ClusterView, CodedRefusal, NextStep, Principal, Refusal, RefusalCode, Revocation, TlsMode,
+};
 use proto_cluster::wall_clock::MAX_CLOCK_SKEW_MS;
 
 use super::{Expect, Identity, Peer, date_time};
@@ -112,6 +114,11 @@ impl Roster {
 /// # Errors
 /// [`Refusal::Invalid`] if they differ by more than [`MAX_CLOCK_SKEW_MS`].
 pub fn check_clock(host: &str, host_unix_ms: u64, node: &str, node_unix_ms: u64) -> Result<(), Refusal> {
+    Ok(check_clock_coded(host, host_unix_ms, node, node_unix_ms)?)
+}
+
+/// Like [`check_clock`], with the code and the next step.
+pub fn check_clock_coded(host: &str, host_unix_ms: u64, node: &str, node_unix_ms: u64) -> Result<(), CodedRefusal> {
     let skew_ms = host_unix_ms.abs_diff(node_unix_ms);
     if skew_ms <= MAX_CLOCK_SKEW_MS {
         return Ok(());
@@ -122,11 +129,9 @@ pub fn check_clock(host: &str, host_unix_ms: u64, node: &str, node_unix_ms: u64)
         minutes => format!("{} days", minutes / 1440),
     };
     let direction = if host_unix_ms > node_unix_ms { "ahead of" } else { "behind" };
-    let why = format!(
-        "the clock of {host} is {skew} {direction} that of {node}, and at most 5 minutes are allowed; \
-         correct the clock, for example with `timedatectl set-ntp true`"
-    );
-    Err(Refusal::invalid("clock", why))
+    let why = format!("the clock of {host} is {skew} {direction} that of {node}, and at most 5 minutes are allowed");
+    Err(CodedRefusal::new(RefusalCode::ClockSkew, "clock", why)
+        .advising("correct the clock, for example with `timedatectl set-ntp true`", NextStep::SetClock))
 }
 
 #[cfg(test)]

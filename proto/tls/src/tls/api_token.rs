@@ -8,7 +8,7 @@ use std::fmt;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use proto_cluster::cluster::{ApiToken, ApiTokenState, ClusterView, Refusal};
+use proto_cluster::cluster::{ApiToken, ApiTokenState, ClusterView, CodedRefusal};
 use tonic::metadata::{MetadataMap, MetadataValue};
 
 use super::{Hash, random, sha256};
@@ -49,8 +49,8 @@ impl ApiCredential {
     /// The valid token with this credential, in a member's own view.
     ///
     /// # Errors
-    /// [`Refusal::token_denied`].
-    pub fn authenticate<'a>(&self, view: &'a ClusterView, now_unix_ms: u64) -> Result<&'a ApiToken, Refusal> {
+    /// [`CodedRefusal::token_denied`].
+    pub fn authenticate<'a>(&self, view: &'a ClusterView, now_unix_ms: u64) -> Result<&'a ApiToken, CodedRefusal> {
         let hash = self.hash();
         let found = view.security.api_tokens.iter().find(|token| token.hash == hash);
         let why = match found.map(|token| (token, token.state(now_unix_ms))) {
@@ -59,7 +59,7 @@ impl ApiCredential {
             Some((token, ApiTokenState::Revoked)) => format!("API token {} was revoked", token.name),
             None => "the API token is unknown, or was revoked".to_owned(),
         };
-        Err(Refusal::token_denied(why))
+        Err(CodedRefusal::token_denied(why))
     }
 }
 

@@ -40,6 +40,8 @@ pub use proto_cluster::wall_clock::MAX_CLOCK_SKEW_MS;
 use proto_cluster::wall_clock::date_time;
 pub use proto_frame::tls::Stream;
 
+#[doc(hidden)]
+pub use self::admission::check_clock_coded;
 pub use self::admission::{Denied, check_clock};
 #[doc(hidden)]
 pub use self::api_token::ApiCredential;

@@ -1,5 +1,6 @@
 //! Certificates for the dashboard's HTTPS server. They name hosts and no identity, so no daemon accepts one from a peer.
 
+use proto_cluster::cluster::CodedRefusal;
 use rcgen::{ExtendedKeyUsagePurpose, IsCa, KeyUsagePurpose, SanType, SubjectPublicKeyInfo};
 use rustls::pki_types::ServerName;
 
@@ -16,25 +17,30 @@ impl Authority {
     /// # Errors
     /// What is wrong with the names or the key.
     #[doc(hidden)]
-    pub fn issue_server(&self, names: &[String], public_key: &[u8], unix_ms: u64) -> Result<Vec<u8>, String> {
+    pub fn issue_server(&self, names: &[String], public_key: &[u8], unix_ms: u64) -> Result<Vec<u8>, CodedRefusal> {
         if !(1..=MAX_NAMES).contains(&names.len()) {
-            return Err(format!("it needs 1 to {MAX_NAMES} names, not {}", names.len()));
+            return Err(invalid(format!("it needs 1 to {MAX_NAMES} names, not {}", names.len())));
         }
-        let key = SubjectPublicKeyInfo::from_der(public_key).map_err(|error| format!("invalid key: {error}"))?;
+        let key =
+            SubjectPublicKeyInfo::from_der(public_key).map_err(|error| invalid(format!("invalid key: {error}")))?;
         let mut params = parameters("md99 dashboard", unix_ms, LIFETIME_MS);
         params.subject_alt_names = names.iter().map(|name| alternative_name(name)).collect::<Result<_, _>>()?;
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         params.use_authority_key_identifier_extension = true;
-        Ok(params.signed_by(&key, &self.issuer).map_err(|error| error.to_string())?.der().to_vec())
+        Ok(params.signed_by(&key, &self.issuer).map_err(invalid)?.der().to_vec())
     }
 }
 
-fn alternative_name(name: &str) -> Result<SanType, String> {
+fn invalid(why: impl ToString) -> CodedRefusal {
+    CodedRefusal::invalid("certificate", why)
+}
+
+fn alternative_name(name: &str) -> Result<SanType, CodedRefusal> {
     let host = || ServerName::try_from(name).ok().and_then(|_| name.try_into().ok()).map(SanType::DnsName);
     let found = name.parse().ok().map(SanType::IpAddress).or_else(host);
-    found.ok_or_else(|| format!("{name:.64} is neither a host name nor an IP address"))
+    found.ok_or_else(|| invalid(format!("{name:.64} is neither a host name nor an IP address")))
 }
 
 #[cfg(test)]

@@ -5,8 +5,8 @@
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use proto_cluster::cluster::{ApiRole, ApiToken, Refusal};
-use proto_grpc::convert::refusal_to_status;
+use proto_cluster::cluster::{ApiRole, ApiToken, CodedRefusal};
+use proto_grpc::convert::coded_status;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service, http};
@@ -114,7 +114,7 @@ where
                 let method = request.uri().path().rsplit('/').next().unwrap_or_default();
                 let why =
                     format!("API token {} has the role {}, which may not call {method:.64}", token.name, token.role);
-                return Ok(refusal_to_status(Refusal::token_denied(why)).into_http());
+                return Ok(coded_status(CodedRefusal::token_denied(why)).into_http());
             }
             request.extensions_mut().insert(Arc::new(token));
             inner.call(request).await

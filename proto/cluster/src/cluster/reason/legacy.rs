@@ -1,9 +1,12 @@
-//! Recognises the sentences of md99 0.1.0 and 0.3.0, which send no codes. No other module interprets a sentence.
+//! Recognises the sentences of earlier releases, which send no codes. No other module interprets a sentence.
 //!
-//! A leader of those releases also drops the codes that it relays, and a cluster below feature level 4 stores none.
+//! Reports have codes since md99 0.4.0. A leader of 0.1.0 or 0.3.0 drops the codes that it relays, and a cluster below
+//! feature level 4 stores none. Raft never stores the code of a refusal.
 
 use super::ReasonCode::{self, *};
 use super::{NEXT, Reason};
+use crate::cluster::refusal::DENIAL;
+use crate::cluster::{CodedRefusal, NextStep, Objects, Refusal, RefusalCode as Code};
 
 /// How each known cause begins. `*` stands for any text, and the first match counts.
 const CAUSES: &[(&str, ReasonCode)] = &[
@@ -44,15 +47,72 @@ const CAUSES: &[(&str, ReasonCode)] = &[
     ("physical volume * is missing", DiskMissing),
 ];
 
+/// Makes a step from the texts that a pattern's wildcards stand for.
+type StepOf = fn(&[&str]) -> Option<NextStep>;
+
+/// How each known refusal begins, like [`CAUSES`]. If a pattern has `;` and a step, the step replaces what follows.
+const REFUSALS: &[(&str, Code, StepOf)] = &[
+    ("*feature level *; upgrade every member", Code::UpgradeNeeded, |_| Some(NextStep::FinishUpgrade)),
+    ("volume *feature level *; upgrade *, or export", Code::UpgradeNeeded, |it| {
+        Some(NextStep::UpgradeGateway { gateway: it[2].into() })
+    }),
+    ("cannot raise the feature level", Code::UpgradeNeeded, |_| Some(NextStep::FinishUpgrade)),
+    ("gateway: * is to serve volume", Code::InUse, |_| Some(NextStep::MoveExports)),
+    ("cannot remove *: it holds replicas of", Code::HoldsReplicas, |_| None),
+    ("token: this cluster does not use TLS;", Code::TlsMode, |_| Some(NextStep::EnableTls)),
+    ("token: there is no *;", Code::NotFound, |_| Some(NextStep::list(Objects::JoinTokens))),
+    ("admin *: there is no such identity;", Code::NotFound, |_| Some(NextStep::list(Objects::Admins))),
+    ("admin *: the name is taken", Code::AdminExists, |_| None),
+    ("the quota of API token * has", Code::QuotaExceeded, |it| Some(NextStep::RaiseQuota { token: it[0].into() })),
+    ("snapshot * is locked *can only be extended", Code::SnapshotLocked, |_| None),
+    ("snapshot * is locked ", Code::SnapshotLocked, |_| Some(NextStep::AwaitLock)),
+    ("volume * is already granted to", Code::AlreadyGranted, |_| None),
+    ("volume * is a standby;", Code::Standby, |it| Some(NextStep::Promote { volume: it[0].into() })),
+    ("volume *: has *; add --with-snapshots", Code::HasSnapshots, |it| {
+        Some(NextStep::DeleteWithSnapshots { volume: it[0].into() })
+    }),
+    ("mirror * of volume *: needs another running node*;", Code::NoTarget, |it| {
+        Some(NextStep::MakeRoom { volume: it[1].into() })
+    }),
+];
+
+/// The texts that the wildcards stand for, if `sentence` begins like `pattern`.
+fn wildcards<'a>(pattern: &str, sentence: &'a str) -> Option<Vec<&'a str>> {
+    let mut literals = pattern.split('*');
+    let mut rest = sentence.strip_prefix(literals.next()?)?;
+    let mut texts = Vec::new();
+    for literal in literals {
+        let (text, after) = rest.split_once(literal)?;
+        texts.push(text);
+        rest = after;
+    }
+    Some(texts)
+}
+
+impl CodedRefusal {
+    /// Reads a refusal that came without a code: from an older member, or from the replies that raft remembers.
+    pub fn recognise(refusal: Refusal) -> Self {
+        if let Refusal::Invalid { what, why } = &refusal
+            && what == DENIAL
+        {
+            return Self::token_denied(why);
+        }
+        let sentence = refusal.to_string();
+        for (pattern, code, step_of) in REFUSALS {
+            let Some(texts) = wildcards(pattern, &sentence) else { continue };
+            let step = step_of(&texts).map(Box::new);
+            let parts = sentence.split_once("; ").filter(|_| step.is_some() && pattern.contains(';'));
+            return Self { refusal, code: *code, step, bare_cause: parts.map(|(cause, _)| cause.to_owned()) };
+        }
+        refusal.into()
+    }
+}
+
 impl ReasonCode {
     /// The code of a cause that an older daemon has worded.
     #[doc(hidden)]
     pub fn recognise(cause: &str) -> Self {
-        let matches = |pattern: &str| match pattern.split_once('*') {
-            Some((start, later)) => cause.strip_prefix(start).is_some_and(|rest| rest.contains(later)),
-            None => cause.starts_with(pattern),
-        };
-        CAUSES.iter().find(|(pattern, _)| matches(pattern)).map_or(Other, |(_, code)| *code)
+        CAUSES.iter().find(|(pattern, _)| wildcards(pattern, cause).is_some()).map_or(Other, |(_, code)| *code)
     }
 }
 
@@ -97,5 +157,25 @@ mod tests {
             assert_eq!((reason.code, reason.to_string().as_str()), (code, sentence));
             assert!(!reason.cause.contains(NEXT));
         }
+    }
+
+    #[test]
+    fn refusals_without_a_code_are_recognised() {
+        let level = crate::level::FeatureLevel(1).require_coded(crate::level::FeatureLevel(3), "this request");
+        let gateway = CodedRefusal::old_gateway("db", "a", "needs feature level 4, but a runs 0.3.0");
+        for coded in [level.unwrap_err(), gateway, CodedRefusal::token_denied("it has expired")] {
+            assert_eq!(CodedRefusal::recognise(coded.refusal.clone()), coded);
+        }
+        for (what, why, code) in [
+            ("admin b", "the name is taken; choose another, or free it with `cluster revoke-admin`", Code::AdminExists),
+            ("cannot remove a", "it holds replicas of db; move them with `cluster drain-node a`", Code::HoldsReplicas),
+            ("gateway", "a is to serve volume db", Code::InUse),
+            ("size", "is 0", Code::Invalid),
+        ] {
+            let coded = CodedRefusal::recognise(Refusal::invalid(what, why));
+            assert_eq!((coded.code, coded.cause()), (code, format!("{what}: {why}")));
+        }
+        let quota = Refusal::NoSpace { place: "the quota of API token ci".into(), wanted: 2, available: 1 };
+        assert_eq!(CodedRefusal::recognise(quota).step.as_deref(), Some(&NextStep::RaiseQuota { token: "ci".into() }));
     }
 }

@@ -1,7 +1,7 @@
 //! The service through which `enable-tls` moves one daemon over. No secret passes through it.
 
-use proto_cluster::cluster::{Principal, Refusal, TlsMode};
-use proto_grpc::convert::refusal_to_status;
+use proto_cluster::cluster::{CodedRefusal, Principal, TlsMode};
+use proto_grpc::convert::coded_status;
 use proto_grpc::pb;
 use proto_grpc::pb::enrolment_server::{Enrolment, EnrolmentServer};
 use tonic::{Request, Response, Status};
@@ -45,7 +45,7 @@ impl Enrol {
 
 impl From<CredentialError> for Status {
     fn from(error: CredentialError) -> Self {
-        refusal_to_status(Refusal::invalid("credentials", error))
+        coded_status(CodedRefusal::invalid("credentials", error))
     }
 }
 
@@ -58,13 +58,13 @@ impl Enrolment for Enrol {
     async fn install(&self, request: Request<pb::Certificates>) -> Answer {
         let pb::Certificates { ca, identity } = request.into_inner();
         if Identity::of_certificate(&identity).is_none_or(|named| named.principal != self.principal) {
-            return Err(refusal_to_status(Refusal::invalid("certificate", format!("is not for {}", self.principal))));
+            return Err(coded_status(CodedRefusal::invalid("certificate", format!("is not for {}", self.principal))));
         }
         self.change(move |tls| tls.install(&ca, &identity)).await
     }
 
     async fn raise_mode(&self, request: Request<pb::RaiseModeRequest>) -> Answer {
-        let mode = TlsMode::try_from(request.into_inner().mode).map_err(|bad| refusal_to_status(bad.into()))?;
+        let mode = TlsMode::try_from(request.into_inner().mode).map_err(coded_status)?;
         self.change(move |tls| tls.raise_mode(mode)).await
     }
 }

@@ -6,8 +6,8 @@
 use std::error::Error;
 use std::task::{Context, Poll};
 
-use proto_cluster::cluster::Refusal;
-use proto_grpc::convert::refusal_to_status;
+use proto_cluster::cluster::{CodedRefusal, RefusalCode};
+use proto_grpc::convert::coded_status;
 use proto_grpc::pb::RELAY_HEADER;
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service, http};
@@ -33,12 +33,12 @@ impl From<Denied> for Status {
     fn from(denied: Denied) -> Self {
         // The connection is being closed, and the caller's next one may have a new certificate.
         if matches!(denied, Denied::OldAuthority(_)) {
-            return refusal_to_status(Refusal::unavailable(denied));
+            return coded_status(CodedRefusal::unavailable(denied));
         }
         let code =
             if matches!(denied, Denied::Forbidden { .. }) { Code::PermissionDenied } else { Code::Unauthenticated };
         // With these details, clients that predate TLS show the reason and stop retrying.
-        let refusal = refusal_to_status(Refusal::invalid("access denied", &denied));
+        let refusal = coded_status(CodedRefusal::new(RefusalCode::Denied, "access denied", &denied));
         let mut status = Self::with_details(code, denied.to_string(), refusal.details().to_vec().into());
         if matches!(denied, Denied::Removed(_)) {
             status.metadata_mut().insert(REMOVED_HEADER, MetadataValue::from_static("1"));
