@@ -6,9 +6,10 @@ use std::path::Path;
 use client::admin::Error;
 pub use client::admin::ErrorKind;
 use client::control::ControlError;
+use proto::cluster::CodedRefusal;
 
 /// Why a command failed.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Failure(Error);
 
 /// The result of a command.
@@ -45,7 +46,26 @@ impl Failure {
     /// The `error` object of `--json`.
     #[doc(hidden)]
     pub fn json(&self) -> serde_json::Value {
-        serde_json::json!({"code": self.0.kind, "message": self.0.message, "next": self.0.next})
+        let mut error = serde_json::json!({"code": self.0.kind, "message": self.0.message, "next": self.advice()});
+        if let Some(reason) = self.0.reason {
+            error["reason"] = serde_json::json!(reason);
+        }
+        if let Some(step) = &self.0.step {
+            error["step"] = serde_json::json!(step);
+        }
+        error
+    }
+
+    /// The object and the cause.
+    #[doc(hidden)]
+    pub fn cause(&self) -> &str {
+        &self.0.message
+    }
+
+    /// The next step, in commands and flags.
+    #[doc(hidden)]
+    pub fn advice(&self) -> Option<String> {
+        self.0.advice(crate::advice::words)
     }
 
     /// Sets the suggested next step.
@@ -83,6 +103,12 @@ impl From<Error> for Failure {
     }
 }
 
+impl From<CodedRefusal> for Failure {
+    fn from(refusal: CodedRefusal) -> Self {
+        Self(refusal.into())
+    }
+}
+
 impl From<client::Error> for Failure {
     fn from(error: client::Error) -> Self {
         use client::Error;
@@ -115,7 +141,7 @@ impl From<client::backup::Error> for Failure {
 
 impl From<cli_host::Failure> for Failure {
     fn from(failure: cli_host::Failure) -> Self {
-        Self(Error { kind: ErrorKind::Failed, message: failure.message, next: failure.next })
+        Self(Error { next: failure.next, ..ErrorKind::Failed.error(failure.message) })
     }
 }
 
@@ -127,7 +153,8 @@ impl From<proto::tls::CredentialError> for Failure {
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
+        f.write_str(self.cause())?;
+        self.advice().iter().try_for_each(|next| write!(f, "\n  next: {next}"))
     }
 }
 
@@ -151,5 +178,20 @@ mod tests {
         });
         let text = Failure::control("create volume tank", &error).to_string();
         assert!(text.contains("node-1/pool-1 has 1 GiB left"), "{text}");
+    }
+
+    #[test]
+    fn a_step_is_worded_as_a_command_and_also_given_as_data() {
+        let failure = Failure::from(CodedRefusal::needs_level("a label", "needs level 4"));
+        let next = "upgrade every member, then run `cluster finish-upgrade`";
+        assert_eq!(failure.to_string(), format!("a label: needs level 4\n  next: {next}"));
+        let expected = serde_json::json!({
+            "code": "needs-upgrade",
+            "reason": "upgrade-needed",
+            "message": "a label: needs level 4",
+            "next": next,
+            "step": {"action": "finish-upgrade"},
+        });
+        assert_eq!(failure.json(), expected);
     }
 }

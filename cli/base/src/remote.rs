@@ -167,7 +167,11 @@ impl OwnGateway {
             return Err(Failure::new(format!("volume {name} is exported by {other}, not by this host's gateway"))
                 .next(format!("move it here with `cluster export-volume {name} --gateway {own}`")));
         }
-        let exported = cluster.control.set_remote_export(volume.id, &gateway::choose(&status, Some(own))?, true).await;
+        let exported = cluster
+            .control
+            .with_codes()
+            .set_remote_export(volume.id, &gateway::choose(&status, Some(own))?, true)
+            .await;
         exported.map_err(|error| Failure::control(&format!("exporting volume {name}"), &error))?;
         wait_served(cluster, name, own).await
     }
@@ -182,7 +186,7 @@ impl OwnGateway {
             let status = cluster.status(false).await?;
             let Some(volume) = self.serving(&status, name) else { return Ok(()) };
             if volume.export.as_deref() == Some(self.name()) {
-                let ended = cluster.control.set_remote_export(volume.id, self.name(), false).await;
+                let ended = cluster.control.with_codes().set_remote_export(volume.id, self.name(), false).await;
                 ended.map_err(|error| Failure::control("ending its export", &error))?;
             }
             wait_closed(cluster, volume).await?;

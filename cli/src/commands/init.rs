@@ -230,7 +230,7 @@ async fn form(config: Option<&Path>, args: InitArgs) -> Outcome {
         }
     };
     if let Some(prefix) = args.iqn_prefix {
-        let set = cluster.control.set_iqn_prefix(&prefix).await;
+        let set = cluster.control.with_codes().set_iqn_prefix(&prefix).await;
         set.map_err(|error| Failure::control("setting the IQN prefix", &error))?;
         ClusterConfig { iqn_prefix: Some(prefix), ..known }.save(&path)?;
     }

@@ -3,10 +3,10 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use client::control::{JoinError, JoinPlan, Joined, MemberPlan, join};
+use client::control::{JoinError, JoinFailure, JoinPlan, Joined, MemberPlan, join_coded};
 use client::gateway::GatewayConfig;
 use node::daemon::identity;
-use proto::cluster::{MAX_NODES, Refusal};
+use proto::cluster::{MAX_NODES, Refusal, RefusalCode};
 use proto::tls::{Token, identity_in};
 
 use super::host::{Host, HostArgs, Installed, failure};
@@ -133,7 +133,7 @@ async fn enrol(
         dirs.iter().try_for_each(|dir| layout::make_dir(dir, 0o700))?;
         let admin = plan.wants_admin.then(|| (plan.name.clone(), host.layout.admin()));
         let asked = JoinPlan { host: host.args.failure_domain.clone(), admin, ..request(&plan) };
-        let error = match join(token, &asked).await {
+        let JoinFailure { error, code } = match join_coded(token, &asked).await {
             Ok(joined) => {
                 let is_taken = |dir: &&PathBuf| joined.members.iter().any(|member| dir.ends_with(&member.name));
                 let own = host.layout.state(host.daemon.file());
@@ -148,8 +148,8 @@ async fn enrol(
             }
             Err(error) => error,
         };
-        let is_taken = is_name_taken(&error, &plan.name);
-        let is_admin_taken = is_taken && !matches!(error, JoinError::Refused(Refusal::AlreadyExists { .. }));
+        let is_admin_taken = code == Some(RefusalCode::AdminExists);
+        let is_taken = is_admin_taken || is_name_taken(&error, &plan.name);
         // An earlier attempt may have succeeded, so a repetition keeps the keys unless its name is another host's.
         if is_taken || error.is_refusal() && !plan.is_resumed {
             dirs.iter().for_each(discard_keys);
@@ -199,14 +199,9 @@ fn kind_of(error: &JoinError) -> ErrorKind {
     }
 }
 
-/// Whether another host has `name`, as the name of a member, a gateway or an admin identity.
+/// Whether another host has `name`, as the name of a member or a gateway.
 fn is_name_taken(error: &JoinError, name: &str) -> bool {
-    match error {
-        JoinError::Refused(Refusal::AlreadyExists { name: taken, .. }) => taken.starts_with(name),
-        // Raft stores this refusal, so its wording cannot change.
-        JoinError::Refused(refusal) => refusal.to_string().starts_with(&format!("admin {name}: the name is taken")),
-        _ => false,
-    }
+    matches!(error, JoinError::Refused(Refusal::AlreadyExists { name: taken, .. }) if taken.starts_with(name))
 }
 
 /// Removes the unused keys in a daemon's directory, and the directory if that empties it.

@@ -8,7 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use client_backup::{Access, Error, Key, Location, Repository};
-use proto::cluster::Refusal;
+use proto::cluster::{CodedRefusal, Reason, ReasonCode};
 use proto::convert::check_name;
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
@@ -127,26 +127,23 @@ pub(crate) enum AddError {
     // Try again later.
     #[error("the gateway has not reached the cluster yet")]
     Starting,
-    #[error("{0} does not answer; next: check the endpoint and the network")]
+    #[error("{0} does not answer")]
     Timeout(Location),
 
     // Correct the request.
     #[error("the repository's name is invalid")]
     InvalidName,
     #[error("{0}")]
-    Refused(Refusal),
-    #[error("the repository has another key than before; next: remove it, and add it again")]
+    Refused(CodedRefusal),
+    #[error("the repository has another key than before")]
     OtherKey,
     #[error(transparent)]
     Repository(#[from] Error),
 
     // Correct the host.
-    #[error(
-        "{cause}; next: let the gateway's user write to {location}; the packaged unit also needs \
-         `ReadWritePaths={location}` (`systemctl edit md99-gateway`)"
-    )]
+    #[error("{cause}")]
     NotWritable { cause: String, location: Location },
-    #[error("{0} holds no repository on this host; next: mount the shared directory here")]
+    #[error("{0} holds no repository on this host")]
     NotMounted(Location),
     #[error("cannot write {}: {error}", path.display())]
     Settings { path: PathBuf, error: io::Error },
@@ -160,6 +157,23 @@ impl AddError {
             }
             (Error::NoRepository(_), Location::Directory(_)) => Self::NotMounted(location),
             (error, _) => Self::Repository(error),
+        }
+    }
+}
+
+impl From<AddError> for Reason {
+    fn from(error: AddError) -> Self {
+        let reason = Self::new(ReasonCode::Other, error.to_string());
+        match error {
+            AddError::Timeout(_) => reason.with_next("check the endpoint and the network"),
+            AddError::OtherKey => reason.with_next("remove it, and add it again"),
+            AddError::NotWritable { location, .. } => reason.with_next(format!(
+                "let the gateway's user write to {location}; the packaged unit also needs \
+                 `ReadWritePaths={location}` (`systemctl edit md99-gateway`)"
+            )),
+            AddError::NotMounted(_) => reason.with_next("mount the shared directory here"),
+            AddError::Settings { .. } => Self { code: ReasonCode::StateUnwritable, ..reason },
+            AddError::Starting | AddError::InvalidName | AddError::Refused(_) | AddError::Repository(_) => reason,
         }
     }
 }

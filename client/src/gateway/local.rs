@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use proto::cluster::KeyId;
+use proto::cluster::{KeyId, Reason, ReasonCode};
 use proto::id::{ClusterId, VolumeId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -65,10 +65,27 @@ pub struct Reply {
     pub configured: bool,
     /// Why the request failed, as `CAUSE` or `CAUSE; next: STEP`.
     pub error: Option<String>,
+    /// The same with its parts. Older gateways send none.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<Reason>,
     /// The id of the key of the repository that was added.
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub repository_key: Option<String>,
+}
+
+impl Reply {
+    /// Why the request failed.
+    #[doc(hidden)]
+    pub fn failure(&self) -> Option<Reason> {
+        self.reason.clone().or_else(|| self.error.clone().map(Reason::from))
+    }
+}
+
+/// A failure that no program tells apart from others.
+pub(super) fn failed(cause: impl ToString) -> Reason {
+    Reason::new(ReasonCode::Other, cause.to_string())
 }
 
 /// A volume key in hexadecimal.
@@ -186,7 +203,7 @@ async fn serve(shared: Arc<Shared>, mut stream: UnixStream) -> io::Result<()> {
         Request::Lock { name, force, forget } => (name, lock(&shared, name, *force, *forget).await),
         Request::AddRepository { name, settings } => {
             let added = Box::pin(backups::add_repository(&shared.backups, name, settings)).await;
-            (name, added.map(|key_id| repository_key = key_id).map_err(|error| error.to_string()))
+            (name, added.map(|key_id| repository_key = key_id).map_err(Reason::from))
         }
     };
     let (recorded, unlocked) = shared.keys.state(name);
@@ -199,20 +216,21 @@ async fn serve(shared: Arc<Shared>, mut stream: UnixStream) -> io::Result<()> {
         recorded,
         unlocked,
         configured,
-        error: done.err(),
+        error: done.as_ref().err().map(Reason::to_string),
+        reason: done.err(),
         repository_key,
     };
     drop(request);
     send(&mut stream, &reply).await
 }
 
-async fn unlock(shared: &Shared, name: &str, volume: VolumeId, key: &KeyText, is_new: bool) -> Result<(), String> {
+async fn unlock(shared: &Shared, name: &str, volume: VolumeId, key: &KeyText, is_new: bool) -> Result<(), Reason> {
     forbid_core_dumps();
-    proto::convert::check_name("name", name).map_err(|bad| bad.to_string())?;
-    shared.keys.unlock(name, volume, key.decode().ok_or("the key is invalid")?, is_new).await
+    proto::convert::check_name("name", name).map_err(failed)?;
+    shared.keys.unlock(name, volume, key.decode().ok_or_else(|| failed("the key is invalid"))?, is_new).await
 }
 
-async fn lock(shared: &Shared, name: &str, force: bool, forget: bool) -> Result<(), String> {
+async fn lock(shared: &Shared, name: &str, force: bool, forget: bool) -> Result<(), Reason> {
     let is_unlocked = shared.keys.state(name).1;
     let open =
         shared.sessions().values().find(|it| it.volume.name.eq_ignore_ascii_case(name)).map(|it| it.initiators());
@@ -220,14 +238,13 @@ async fn lock(shared: &Shared, name: &str, force: bool, forget: bool) -> Result<
         && let Some(session) = open.await.unwrap_or_default().first()
     {
         let initiator = &session.initiator;
-        return Err(format!("{initiator} is logged in; next: disconnect it, or cut it off with --force"));
+        return Err(failed(format!("{initiator} is logged in")).with_next("disconnect it, or cut it off with --force"));
     }
     let (key, deadline) = (shared.keys.lock(name, forget).await?, Instant::now() + WIPE_TIMEOUT);
     while key.strong_count() > 0 {
         if Instant::now() > deadline {
-            return Err(
-                "the volume is no longer served, but its key stays until it has closed; next: see the log".into()
-            );
+            return Err(failed("the volume is no longer served, but its key stays until it has closed")
+                .with_next("see the log"));
         }
         sleep(POLL_INTERVAL).await;
     }

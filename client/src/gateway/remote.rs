@@ -63,7 +63,7 @@ pub(super) async fn take_calls(control: &ControlClient, name: &str, portal: Sock
         let served = async {
             control.new_request().await.map_err(|error| error.to_string())?;
             // Returning to the same member leaves the metadata unchanged.
-            let mut listening = control.listen(name, last_member.take()).await?;
+            let mut listening = control.listen(name, last_member.take()).await.map_err(|error| error.to_string())?;
             let control_addr = GatewayInfo::address_via(name, &listening.member);
             let info =
                 GatewayInfo { name: name.to_owned(), control_addr, portal: portal.to_string(), nvme_portal: None };

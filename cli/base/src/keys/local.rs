@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use client::crypt::VolumeKey;
 use client::gateway::RepositorySettings;
 use client::gateway::local::{self, Reply, Request, SOCKET_FILE};
-use proto::cluster::VolumeInfo;
+use proto::cluster::{Reason, ReasonCode, VolumeInfo};
 
 use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
@@ -167,13 +167,13 @@ impl LocalGateways {
         let mut last = None;
         for (place, Reply { gateway, .. }) in &self.gateways {
             let answer = place.ask(request).await;
-            let error = answer.as_ref().map_or_else(|error| Some(error.to_string()), |reply| reply.error.clone());
-            if let Some(error) = error {
-                let failure = match error.split_once("; next: ") {
-                    Some((cause, next)) => Failure::new(cause).next(next),
+            let lost = |error: &std::io::Error| Some(Reason::new(ReasonCode::Unanswered, error.to_string()));
+            if let Some(Reason { cause, next, .. }) = answer.as_ref().map_or_else(lost, Reply::failure) {
+                let failure = match next {
+                    Some(next) => Failure::new(cause).next(next),
                     // A repository's errors end with their own advice.
-                    None if matches!(request, Request::AddRepository { .. }) => Failure::new(error),
-                    None => Failure::new(error).next(format!("see {gateway}'s log")),
+                    None if matches!(request, Request::AddRepository { .. }) => Failure::new(cause),
+                    None => Failure::new(cause).next(format!("see {gateway}'s log")),
                 };
                 return Err(failure.while_doing(&format!("{doing} {} on {gateway}", self.volume)));
             }

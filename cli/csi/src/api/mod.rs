@@ -1,5 +1,6 @@
 //! A client of md99's REST API. Every request that it makes can be repeated at another server.
 
+mod advice;
 mod http;
 mod objects;
 
@@ -206,8 +207,8 @@ impl Api {
             let exchange = address.exchange(ca_file.as_deref(), &token, method.clone(), route, body.clone());
             let answer = match timeout(limit, exchange).await {
                 Ok(Ok((status, response))) => interpret(status, response),
-                Ok(Err(error)) => Err(error.to_string()),
-                Err(_) => Err(format!("no answer within {} s", limit.as_secs())),
+                Ok(Err(error)) => Err(Outage::Unreachable(error.to_string())),
+                Err(_) => Err(Outage::Silent(limit)),
             };
             match answer {
                 Ok(answer) => {
@@ -232,16 +233,38 @@ impl Api {
     }
 }
 
+/// Why a server gave no definite answer.
+#[derive(Debug, PartialEq)]
+enum Outage {
+    Unreachable(String),
+    Silent(Duration),
+    /// The response is an error, but not a problem document.
+    NotMd99(StatusCode),
+    /// The server says that it cannot serve the request now.
+    Declared(String),
+}
+
+impl std::fmt::Display for Outage {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Unreachable(why) | Self::Declared(why) => f.write_str(why),
+            Self::Silent(limit) => write!(f, "no answer within {} s", limit.as_secs()),
+            Self::NotMd99(status) => write!(f, "HTTP status {status}"),
+        }
+    }
+}
+
 /// The server's answer, or the reason to try another server. Only a problem document counts as a refusal: a proxy's 404
 /// must not pass for a completed revocation.
-fn interpret(status: StatusCode, response: Bytes) -> Result<Answer<Bytes>, String> {
+fn interpret(status: StatusCode, response: Bytes) -> Result<Answer<Bytes>, Outage> {
     if status.is_success() {
         return Ok(Ok(response));
     }
-    let problem: Problem = serde_json::from_slice(&response).map_err(|_| format!("HTTP status {status}"))?;
-    let message = format!("{}; {}", problem.detail, problem.next);
+    let problem: Problem = serde_json::from_slice(&response).map_err(|_| Outage::NotMd99(status))?;
+    let next = serde_json::from_value(problem.step).map_or(problem.next, |step| advice::words(&step));
+    let message = format!("{}; {next}", problem.detail);
     let code = match problem.code.as_str() {
-        "unavailable" | "too-many-requests" => return Err(message),
+        "unavailable" | "too-many-requests" => return Err(Outage::Declared(message)),
         "usage" | "invalid" | "too-large" => Code::InvalidArgument,
         "unauthenticated" => Code::Unauthenticated,
         "denied" => Code::PermissionDenied,
@@ -275,5 +298,16 @@ mod tests {
         assert_eq!(code(StatusCode::GATEWAY_TIMEOUT, problem("timed-out")), Ok(Code::Unavailable));
         assert!(code(StatusCode::NOT_FOUND, Bytes::from("<html>")).is_err());
         assert!(code(StatusCode::SERVICE_UNAVAILABLE, problem("unavailable")).is_err());
+    }
+
+    #[test]
+    fn a_known_step_is_worded_for_kubernetes_and_an_unknown_one_keeps_the_servers_advice() {
+        let message = |step: Value| {
+            let problem = json!({"code": "no-space", "detail": "d", "next": "n", "step": step});
+            interpret(StatusCode::CONFLICT, problem.to_string().into()).unwrap().unwrap_err().message().to_owned()
+        };
+        let known = message(json!({"action": "add-nodes", "replicas": 2}));
+        assert_eq!(known, "d; use a class whose parameter replicas is at most 2");
+        assert_eq!(message(json!({"action": "extinguish"})), "d; n");
     }
 }

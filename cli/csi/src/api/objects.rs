@@ -17,6 +17,9 @@ pub struct Problem {
     pub code: String,
     pub detail: String,
     pub next: String,
+    /// Read separately, because a later server may send an action that this driver does not know.
+    #[serde(default)]
+    pub step: serde_json::Value,
 }
 
 #[derive(Deserialize)]

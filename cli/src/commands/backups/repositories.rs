@@ -11,7 +11,7 @@ use serde_json::json;
 use zeroize::Zeroizing;
 
 use crate::config::Cluster;
-use crate::failure::{ErrorKind, Failure, Outcome};
+use crate::failure::{Failure, Outcome};
 use crate::keys::LocalGateways;
 use crate::render;
 use crate::repository::{self, RepositoryArgs};
@@ -66,8 +66,7 @@ pub(super) async fn add(cluster: &Cluster, args: AddArgs) -> Outcome {
     let key = args.repository.key_file.as_deref().map(read_key).transpose()?;
     let (admin, place) = (cluster.admin(), location.to_string());
     let view = admin.status().await?.view;
-    let allowed = view.feature_level.require(FeatureLevel::BACKUPS, "a backup");
-    allowed.map_err(|refusal| ErrorKind::NeedsUpgrade.error(refusal.to_string()))?;
+    view.feature_level.require_coded(FeatureLevel::BACKUPS, "a backup")?;
     view.backups.check_repository(name, &place).map_err(|refusal| Error::from(&refusal))?;
 
     let local = LocalGateways::find(cluster, name).await.require(args.gateway.as_deref())?;

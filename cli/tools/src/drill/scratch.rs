@@ -126,7 +126,7 @@ impl Scratch {
     /// # Errors
     /// When the cluster refuses the volume, or the portal cannot be reached.
     pub async fn start(&self, cluster: &Cluster, may_cut_power: bool, waiter: &Waiter) -> Outcome<Load> {
-        let created = cluster.control.create_volume(self.spec.clone()).await;
+        let created = cluster.control.with_codes().create_volume(self.spec.clone()).await;
         created.map_err(|error| Failure::control("creating the scratch volume", &error))?;
         let opened = async || {
             let Ok(status) = cluster.status(false).await else { return Ok(Poll::Pending("no quorum".into())) };
@@ -176,7 +176,12 @@ impl Scratch {
             let status = cluster.status(false).await?;
             let Some(info) = self.find(&status.view) else { return Ok(()) };
             volume::close(cluster, info).await?;
-            cluster.control.delete_volume(info.id).await.map_err(|error| Failure::control("deleting it", &error))?;
+            cluster
+                .control
+                .with_codes()
+                .delete_volume(info.id)
+                .await
+                .map_err(|error| Failure::control("deleting it", &error))?;
             // The volume is deleted even if a node is slow to free its space.
             let _ = volume::wait_freed(cluster, info.id).await;
             Ok(())

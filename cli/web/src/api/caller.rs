@@ -13,7 +13,7 @@ use axum::http::{HeaderMap, header};
 use axum::middleware::Next;
 use axum::response::Response;
 use client::admin::{Admin, ErrorKind};
-use proto::cluster::{ApiRole, ApiTokenStatus};
+use proto::cluster::{ApiRole, ApiTokenStatus, NextStep, RefusalCode};
 
 use super::logins::{Hash, MAX_FAILURES};
 use super::{Answer, Api, Code, Problem};
@@ -42,7 +42,8 @@ pub(super) struct ClusterCaller(pub Admin);
 impl Caller {
     pub fn denied(&self, action: &str) -> Problem {
         Problem::new(Code::Denied, format!("the role of token {} does not allow it to {action}", self.token.name))
-            .next("use a token with another role; `cluster list-api-tokens` lists them")
+            .because(RefusalCode::TokenDenied)
+            .step(NextStep::UseOtherToken)
     }
 }
 
@@ -140,6 +141,5 @@ fn bearer(headers: &HeaderMap) -> Option<&str> {
 }
 
 fn unauthenticated(cause: &str) -> Problem {
-    Problem::new(Code::Unauthenticated, cause)
-        .next("send `Authorization: Bearer SECRET`, with a secret from `cluster create-api-token`")
+    Problem::new(Code::Unauthenticated, cause).because(RefusalCode::TokenDenied).step(NextStep::UseOtherToken)
 }

@@ -66,19 +66,21 @@ impl<T: DeserializeOwned + IntoParams, S: Send + Sync> FromRequestParts<S> for Q
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Answer<Self> {
         let pairs = extract::Query::try_from_uri(&parts.uri).map_err(|it| Problem::usage(it.body_text()))?;
         let declared: Vec<Value> = T::into_params(|| Some(ParameterIn::Query)).iter().map(|it| json!(it)).collect();
-        let fields = typed(pairs.0, &declared).map_err(Problem::usage)?;
+        let fields = typed(pairs.0, &declared)?;
         serde_json::from_value(fields).map(Self).map_err(|error| Problem::usage(format!("invalid query: {error}")))
     }
 }
 
 /// Converts each parameter to the type that the document declares for it. Only an array may be repeated.
-fn typed(pairs: Vec<(String, String)>, declared: &[Value]) -> Result<Value, String> {
+fn typed(pairs: Vec<(String, String)>, declared: &[Value]) -> Answer<Value> {
     let mut fields = Map::new();
     for (name, text) in pairs {
         let Some(parameter) = declared.iter().find(|parameter| parameter["name"] == name) else {
             let known: Vec<_> = declared.iter().filter_map(|parameter| parameter["name"].as_str()).collect();
-            return Err(format!("unknown query parameter {name:?}; this route has {}", known.join(", ")));
+            let known = known.join(", ");
+            return Err(Problem::usage(format!("unknown query parameter {name:?}; this route has {known}")));
         };
+        let must_be = |form: &str| Problem::usage(format!("{name} must be {form}"));
         let value = match parameter["schema"]["type"].as_str() {
             Some("array") => {
                 let mut items = fields.remove(&name).and_then(|it| it.as_array().cloned()).unwrap_or_default();
@@ -87,13 +89,13 @@ fn typed(pairs: Vec<(String, String)>, declared: &[Value]) -> Result<Value, Stri
             }
             Some("integer") => {
                 let number = text.parse::<i64>().ok().filter(|number| *number >= 0);
-                json!(number.ok_or_else(|| format!("{name} must be a whole number from 0 to {}", i64::MAX))?)
+                json!(number.ok_or_else(|| must_be(&format!("a whole number from 0 to {}", i64::MAX)))?)
             }
-            Some("boolean") => json!(text.parse::<bool>().map_err(|_| format!("{name} must be true or false"))?),
+            Some("boolean") => json!(text.parse::<bool>().map_err(|_| must_be("true or false"))?),
             _ => json!(text),
         };
         if fields.insert(name.clone(), value).is_some() {
-            return Err(format!("the query parameter {name} is given twice"));
+            return Err(Problem::usage(format!("the query parameter {name} is given twice")));
         }
     }
     Ok(Value::Object(fields))
@@ -111,8 +113,8 @@ mod tests {
             typed(pairs.iter().map(|(name, text)| (name.to_string(), text.to_string())).collect(), &declared)
         };
         assert_eq!(
-            read(&[("label", "a"), ("limit", "5"), ("after", "7"), ("label", "b=c"), ("all", "true")]),
-            Ok(json!({"label": ["a", "b=c"], "limit": 5, "after": "7", "all": true}))
+            read(&[("label", "a"), ("limit", "5"), ("after", "7"), ("label", "b=c"), ("all", "true")]).ok(),
+            Some(json!({"label": ["a", "b=c"], "limit": 5, "after": "7", "all": true}))
         );
         for bad in [&[("limit", "-1")][..], &[("all", "1")], &[("lable", "a")], &[("after", "a"), ("after", "b")]] {
             assert!(read(bad).is_err(), "{bad:?}");

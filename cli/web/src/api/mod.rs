@@ -11,6 +11,7 @@
 //! A doc comment on a handler or a JSON type becomes its description in the document.
 
 mod access;
+mod advice;
 mod backups;
 mod caller;
 mod cluster;

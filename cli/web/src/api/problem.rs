@@ -3,8 +3,11 @@
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use client::admin::{Error, ErrorKind};
+use proto::cluster::{NextStep, RefusalCode};
 use serde::Serialize;
 use utoipa::ToSchema;
+
+use super::advice;
 
 pub(super) const MEDIA_TYPE: &str = "application/problem+json";
 
@@ -59,11 +62,15 @@ impl Code {
     }
 
     /// The next step, unless the error has a more exact one.
-    fn advice(self) -> &'static str {
-        match self {
-            Self::Usage | Self::Invalid => "correct the request; GET /api/v1/openapi.json describes it",
-            Self::NeedsUpgrade => "upgrade every member, then run `cluster finish-upgrade`",
-            _ => "check GET /api/v1/status, then repeat the request",
+    fn usual_step(self, reason: Option<RefusalCode>) -> NextStep {
+        match (self, reason) {
+            (Self::Usage | Self::Invalid, None | Some(RefusalCode::Invalid)) => NextStep::CorrectRequest,
+            (Self::TooLarge | Self::MethodNotAllowed, _) => NextStep::CorrectRequest,
+            (Self::NeedsUpgrade, _) => NextStep::FinishUpgrade,
+            (Self::Interrupted | Self::TooManyRequests | Self::Failed | Self::Unavailable | Self::TimedOut, _) => {
+                NextStep::Retry
+            }
+            _ => NextStep::RemoveCause,
         }
     }
 }
@@ -77,23 +84,34 @@ pub(super) struct Problem {
     title: &'static str,
     status: u16,
     pub code: Code,
+    /// More exact than `code`. A later release may add reasons.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    reason: Option<RefusalCode>,
     /// The object and the cause, for people.
     detail: String,
     /// The suggested next step, for people.
     next: String,
+    /// The next step for programs: an `action` and its arguments. A later release may add actions.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Object>)]
+    step: Option<Box<NextStep>>,
     #[serde(skip)]
     retry_after_secs: Option<u64>,
 }
 
 impl Problem {
     pub fn new(code: Code, detail: impl ToString) -> Self {
+        let step = code.usual_step(None);
         Self {
             r#type: "about:blank",
             title: code.status().canonical_reason().unwrap_or_default(),
             status: code.status().as_u16(),
             code,
             detail: detail.to_string(),
-            next: code.advice().to_owned(),
+            next: advice::words(&step),
+            reason: None,
+            step: Some(Box::new(step)),
             retry_after_secs: None,
         }
     }
@@ -109,8 +127,17 @@ impl Problem {
         Self { retry_after_secs: Some(retry_after_secs), ..problem.next(format!("try again in {retry_after_secs} s")) }
     }
 
+    /// Replaces the step with a sentence.
     pub fn next(self, next: impl Into<String>) -> Self {
-        Self { next: next.into(), ..self }
+        Self { next: next.into(), step: None, ..self }
+    }
+
+    pub fn step(self, step: NextStep) -> Self {
+        Self { next: advice::words(&step), step: Some(Box::new(step)), ..self }
+    }
+
+    pub fn because(self, reason: RefusalCode) -> Self {
+        Self { reason: Some(reason), ..self }
     }
 }
 
@@ -133,7 +160,11 @@ impl From<Error> for Problem {
             ErrorKind::Damaged => Code::Damaged,
             _ => Code::Failed,
         };
-        Self::new(code, error.message).next(error.next.unwrap_or_else(|| code.advice().to_owned()))
+        let problem = Self { reason: error.reason, ..Self::new(code, &error.message) };
+        match error.advice(advice::words) {
+            Some(next) => Self { next, step: error.step.map(Box::new), ..problem },
+            None => problem.step(code.usual_step(error.reason)),
+        }
     }
 }
 
@@ -143,5 +174,31 @@ impl IntoResponse for Problem {
         let retry = self.retry_after_secs.map(|seconds| [(header::RETRY_AFTER, seconds.to_string())]);
         let media_type = [(header::CONTENT_TYPE, MEDIA_TYPE)];
         (self.code.status(), media_type, challenge, retry, axum::Json(self)).into_response()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::cluster::CodedRefusal;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn advice_names_routes_and_fields_instead_of_flags() {
+        let refusal = CodedRefusal::new(RefusalCode::NoTarget, "mirror 0", "has no node to move to")
+            .advising("use --replicas", NextStep::MakeRoom { volume: "db".into() });
+        let problem = json!(Problem::from(Error::from(refusal)));
+        assert_eq!(problem["reason"], "no-target");
+        assert_eq!(problem["step"], json!({"action": "make-room", "volume": "db"}));
+        assert!(problem["next"].as_str().unwrap().contains("PATCH /api/v1/volumes/db"));
+        assert!(!problem.to_string().contains("--"), "{problem}");
+    }
+
+    #[test]
+    fn only_a_bad_value_points_to_the_document() {
+        let step = |code| Problem::from(Error::from(CodedRefusal::new(code, "a", "b"))).step.map(|step| *step);
+        assert_eq!(step(RefusalCode::Invalid), Some(NextStep::CorrectRequest));
+        assert_eq!(step(RefusalCode::LastOne), Some(NextStep::RemoveCause));
     }
 }

@@ -29,8 +29,11 @@ impl Observed {
         self.adopt_reports();
         let mut snapshot = Snapshot { cluster: self.name.clone(), unix_ms, ..Snapshot::default() };
         if let Some(error) = &self.status_error {
-            let (cause, next) = error.split_once("\n  next: ").map_or((&**error, None), |(a, b)| (a, Some(b.into())));
-            snapshot.findings.push(Finding { health: Health::NoQuorum, cause: cause.to_owned(), next });
+            snapshot.findings.push(Finding {
+                health: Health::NoQuorum,
+                cause: error.cause().to_owned(),
+                next: error.advice(),
+            });
         }
         let Some((status, received)) = &self.status else {
             return Snapshot { stale: Some("no member has answered yet".to_owned()), ..snapshot };

@@ -9,6 +9,7 @@ use proto::id::{NodeId, VolumeId};
 use proto::stats::{GatewaySample, MemberSample, PoolSample, VolumeSample};
 
 use super::rates::{Meter, Reading};
+use crate::failure::{Failure, Outcome};
 use crate::status::Areas;
 
 /// A daemon, and the meters of its volumes or pools. A daemon that does not answer has no figures.
@@ -51,7 +52,7 @@ pub(super) struct Observed {
     /// The last status, and when it arrived.
     pub status: Option<(ClusterStatus, Instant)>,
     /// Why the last request for a status failed.
-    pub status_error: Option<String>,
+    pub status_error: Option<Failure>,
     pub members: BTreeMap<NodeId, Daemon<Pools>>,
     pub gateways: BTreeMap<String, Daemon<Volumes>>,
     /// From the members' latest answers.
@@ -63,7 +64,7 @@ pub(super) struct Observed {
 }
 
 impl Observed {
-    pub fn record_status(&mut self, now: Instant, answer: Result<ClusterStatus, String>) {
+    pub fn record_status(&mut self, now: Instant, answer: Outcome<ClusterStatus>) {
         self.status_error = answer.map(|status| self.status = Some((status, now))).err();
     }
 

@@ -9,6 +9,7 @@ use super::example::status;
 use super::observed::Observed;
 use super::snapshot::*;
 use super::tables::Kind;
+use crate::failure::{Failure, Outcome};
 use crate::status::Health;
 
 /// Three nodes and volume `tank`, on a clock that the test sets.
@@ -35,7 +36,7 @@ impl Scene {
         self
     }
 
-    fn status(&mut self, answer: Result<ClusterStatus, String>) -> &mut Self {
+    fn status(&mut self, answer: Outcome<ClusterStatus>) -> &mut Self {
         self.observed.record_status(self.now(), answer);
         self
     }
@@ -158,7 +159,7 @@ fn an_old_status_is_marked_stale() {
     let mut scene = Scene::new(status());
     assert_eq!(scene.at(2_000).snapshot().stale, None);
     assert_eq!(scene.at(3_000).snapshot().stale.as_deref(), Some("no leader has answered for 3 s"));
-    let lost = scene.at(9_000).status(Err("no member answered\n  next: check".to_owned())).snapshot();
+    let lost = scene.at(9_000).status(Err(Failure::new("no member answered").next("check"))).snapshot();
     assert_eq!((lost.health, lost.volumes[0].state), (None, VolumeState::Unknown));
     assert_eq!(lost.findings[0].next.as_deref(), Some("check"));
 }

@@ -139,7 +139,7 @@ impl Watch {
     }
 
     async fn poll_status(&self) {
-        let answer = self.fetch_status().await.map_err(|failure| failure.to_string());
+        let answer = self.fetch_status().await;
         self.observed().record_status(Instant::now(), answer);
     }
 

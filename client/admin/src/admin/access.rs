@@ -175,12 +175,12 @@ impl Admin {
             if !volume.access.restricted {
                 return Err(ErrorKind::WrongState
                     .error(format!("volume {name} has no access list, so it admits any initiator"))
-                    .next(format!("run `cluster allow-initiator {name} IQN` for each initiator that needs it")));
+                    .step(NextStep::AllowInitiator { volume: name.into() }));
             }
             if volume.access.entry(initiator).is_none() {
                 return Err(ErrorKind::NotFound
                     .error(format!("{initiator} is not on the access list of volume {name}"))
-                    .next(format!("`cluster show-volume {name}` shows the list")));
+                    .step(NextStep::list_of(Objects::Initiators, name)));
             }
             let revoked = self.control.revoke_initiator(volume.id, initiator).await;
             let revision = revoked.map_err(|error| Error::control(&format!("revoking {initiator}"), &error))?;
@@ -245,7 +245,7 @@ impl Admin {
             if ended.is_empty() {
                 return Err(ErrorKind::NotFound
                     .error(format!("{initiator} is not logged in to volume {name}"))
-                    .next(format!("`cluster list-sessions {name}` lists the sessions")));
+                    .step(NextStep::list_of(Objects::Sessions, name)));
             }
             // The sessions have ended even if the cluster cannot list that.
             let _ = self.control.note_command(name, &format!("disconnected {initiator} from volume {name}")).await;
@@ -296,7 +296,7 @@ impl Admin {
             if poller.waited() >= ENFORCE_TIMEOUT {
                 return Err(ErrorKind::TimedOut
                     .error(format!("the change to volume {name} is accepted, but not confirmed: {why}"))
-                    .next(format!("check `cluster status` and `cluster list-sessions {name}`")));
+                    .step(NextStep::list_of(Objects::Sessions, name)));
             }
         }
     }
@@ -323,13 +323,7 @@ impl Admin {
             let sealed = self.control.seal_chap(volume.id, &entry.initiator, chap).await.map_err(failed)?;
             entry.chap = Some(StoredChap { generated: grant == Grant::Generated, ..sealed });
         }
-        let stored = self.control.grant(volume.id, entry, grant == Grant::Exclusive).await.map_err(failed);
-        stored.map_err(|error| match error.kind {
-            ErrorKind::WrongState if grant == Grant::Exclusive => {
-                ErrorKind::InUse.error(error.message).next("revoke the other initiator first")
-            }
-            _ => error,
-        })
+        self.control.grant(volume.id, entry, grant == Grant::Exclusive).await.map_err(failed)
     }
 }
 
@@ -341,6 +335,11 @@ fn incomplete(errors: &[Error]) -> Option<Error> {
         return Some(Error::denied(message));
     }
     Some(
-        errors.first()?.kind.error(message).next("check `cluster list-gateways`, or repeat this on the gateway's host"),
+        errors
+            .first()?
+            .kind
+            .error(message)
+            .next("repeat this on the gateway's host")
+            .step(NextStep::list(Objects::Gateways)),
     )
 }

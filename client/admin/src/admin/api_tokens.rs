@@ -93,11 +93,7 @@ impl Admin {
             let status = self.api_token_status().await?;
             let name = token.map(|name| known_token(&status, name)).transpose()?.map(|token| token.name.clone());
             let request = ApiTokenRequest::Give { volume: state::volume(&status, volume)?.id, name };
-            let given = self.change_api_token(&format!("changing the owner of volume {volume}"), request).await;
-            given.map_err(|error| match error.kind {
-                ErrorKind::NoSpace => error.next("raise the quota with `cluster set-api-token`"),
-                _ => error,
-            })
+            self.change_api_token(&format!("changing the owner of volume {volume}"), request).await
         })
     }
 
@@ -110,7 +106,7 @@ impl Admin {
         let ApiTokenStatus { name, role, .. } = self.whoami().await?;
         if role < least {
             let why = format!("API token {name} has the role {role}, which may not {action}");
-            return Err((&Refusal::token_denied(why)).into());
+            return Err(CodedRefusal::token_denied(why).into());
         }
         Ok(())
     }
@@ -130,6 +126,6 @@ impl Admin {
 fn known_token<'a>(status: &'a ClusterStatus, name: &str) -> Result<&'a ApiToken> {
     status.view.security.api_tokens.iter().find(|token| token.name == name).ok_or_else(|| {
         let error = ErrorKind::NotFound.error(format!("there is no API token {name:.64}"));
-        error.next("`cluster list-api-tokens` lists the tokens")
+        error.step(NextStep::list(Objects::ApiTokens))
     })
 }

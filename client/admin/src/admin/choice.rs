@@ -1,14 +1,15 @@
 //! Chooses and checks the gateways that serve a volume. [`Reach`] says which initiators can reach them.
 
-use proto::cluster::{ClusterStatus, ClusterView, GatewayChoice, GatewayInfo, IpNet, Protocol, Reach, VolumeInfo};
+use proto::cluster::{
+    ClusterStatus, ClusterView, GatewayChoice, GatewayInfo, IpNet, NextStep, Objects, Protocol, Reach, RefusalCode,
+    Unreachable, VolumeInfo,
+};
 use proto::level::FeatureLevel;
 use proto::runtime::address::is_this_host;
 
 use super::error::require_level;
 use super::state::{is_up, may_be_up};
 use super::{Admin, ErrorKind, Result};
-
-const NVME_REMEDY: &str = "use gateways for which `cluster list-gateways` shows an NVMe/TCP portal";
 
 /// Which gateways are to serve a volume. The default keeps those that it has, or else chooses an owner.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -89,12 +90,13 @@ impl<'a> Chooser<'a> {
         if let Some(lacking) =
             [Some(owner), partner.or(kept)].into_iter().flatten().find(|it| !self.can_serve(&it.name))
         {
-            return Err(ErrorKind::Invalid.error(format!("{} has no NVMe/TCP portal", lacking.name)).next(NVME_REMEDY));
+            return Err(ErrorKind::Invalid
+                .error(format!("{} has no NVMe/TCP portal", lacking.name))
+                .step(NextStep::UseNvmeGateway));
         }
         // A request that leaves the portals as they are must work even if they are unusable.
         if partner.is_some() || !self.is_unchanged(owner, kept) {
-            Reach::of(owner, partner.or(kept), self.floating)
-                .map_err(|unreachable| ErrorKind::Invalid.error(unreachable.to_string()).next(unreachable.remedy()))?;
+            Reach::of(owner, partner.or(kept), self.floating).map_err(out_of_reach)?;
         }
         Ok((owner.name.clone(), partner.map(|partner| partner.name.clone())))
     }
@@ -115,7 +117,7 @@ impl<'a> Chooser<'a> {
         other.or_else(|| self.best(None)).ok_or_else(|| match self.protocol {
             Protocol::Iscsi => none_is_up(&status.view),
             Protocol::Nvme => {
-                ErrorKind::Unavailable.error("no running gateway has an NVMe/TCP portal").next(NVME_REMEDY)
+                ErrorKind::Unavailable.error("no running gateway has an NVMe/TCP portal").step(NextStep::UseNvmeGateway)
             }
         })
     }
@@ -137,8 +139,11 @@ impl<'a> Chooser<'a> {
                 kept.or_else(|| self.best(Some(owner))).map(Some).ok_or_else(|| {
                     let portal = if self.protocol == Protocol::Nvme { " with an NVMe/TCP portal" } else { "" };
                     ErrorKind::Unavailable
-                        .error(format!("--ha needs a second gateway, but only {} is up{portal}", owner.name))
-                        .next("start another one (`cluster list-gateways` shows them), or leave out --ha")
+                        .error(format!(
+                            "high availability needs a second gateway, but only {} is up{portal}",
+                            owner.name
+                        ))
+                        .step(NextStep::StartSecondGateway)
                 })
             }
         }
@@ -192,7 +197,7 @@ pub fn choose_gateway<'a>(
 
 fn named<'a>(status: &'a ClusterStatus, name: &str) -> Result<&'a GatewayInfo> {
     let gateway = status.view.gateway(name).ok_or_else(|| {
-        ErrorKind::NotFound.error(format!("there is no gateway {name}")).next("`cluster list-gateways` shows them")
+        ErrorKind::NotFound.error(format!("there is no gateway {name}")).step(NextStep::list(Objects::Gateways))
     })?;
     if !may_be_up(status, name) {
         let error = ErrorKind::Unavailable.error(format!("gateway {name} is not up"));
@@ -202,20 +207,14 @@ fn named<'a>(status: &'a ClusterStatus, name: &str) -> Result<&'a GatewayInfo> {
 }
 
 fn none_is_up(view: &ClusterView) -> super::Error {
-    let (message, next) = if view.gateways.is_empty() {
-        ("the cluster has no gateway", "start one with `cluster gateway`, or pass --no-export")
+    let (message, step) = if view.gateways.is_empty() {
+        ("the cluster has no gateway", NextStep::AddGateway)
     } else if view.gateways.iter().all(GatewayInfo::is_remote) {
-        (
-            "all gateways are remote",
-            "run the command on a remote gateway's host, name one with --gateway, or pass --no-export",
-        )
+        ("all gateways are remote", NextStep::NameGateway)
     } else {
-        (
-            "no gateway is up",
-            "start one (`cluster list-gateways` shows them), name one with --gateway, or pass --no-export",
-        )
+        ("no gateway is up", NextStep::StartGateway)
     };
-    ErrorKind::Unavailable.error(message).next(next)
+    ErrorKind::Unavailable.error(message).step(step)
 }
 
 /// An older gateway would lose the volume as soon as it has a partner or a floating address.
@@ -224,7 +223,18 @@ pub(super) fn check_level(status: &ClusterStatus, name: &str) -> Result {
     match status.gateways.iter().find(|it| it.name == name).and_then(|it| it.software.as_ref()) {
         Some(software) if software.level < FeatureLevel::VOLUME_OPTIONS => Err(ErrorKind::NeedsUpgrade
             .error(format!("gateway {name} runs {software}, which does not support this option"))
-            .next(format!("upgrade {name}, or name another gateway"))),
+            .because(RefusalCode::UpgradeNeeded)
+            .step(NextStep::UpgradeGateway { gateway: name.into() })),
         _ => Ok(()),
+    }
+}
+
+fn out_of_reach(unreachable: Unreachable) -> super::Error {
+    let error = ErrorKind::Invalid.error(unreachable.to_string());
+    match unreachable {
+        Unreachable::SeparateHosts { partner: gateway, .. } | Unreachable::LoopbackPortal { gateway, .. } => {
+            error.step(NextStep::SetPortal { gateway })
+        }
+        Unreachable::LoopbackFloating { .. } => error.next(unreachable.remedy()),
     }
 }

@@ -1,10 +1,12 @@
-//! The errors of operations. Each has a kind for programs, and names the object, the cause and the next step for people.
+//! The errors of operations. Each has a kind and a next step for programs, and names the object and the cause for people.
+//!
+//! A message names no command, flag or route. The interface that shows the error words its step.
 
 use std::fmt;
 
 use client_control::control::ControlError;
 use client_engine::crypt::KeyError;
-use proto::cluster::{ClusterView, ObjectKind, Refusal};
+use proto::cluster::{ClusterView, CodedRefusal, NextStep, Refusal, RefusalCode};
 use proto::level::FeatureLevel;
 use proto::size;
 
@@ -51,7 +53,7 @@ pub enum ErrorKind {
 impl ErrorKind {
     /// An error of this kind. `message` names the object and the cause.
     pub fn error(self, message: impl Into<String>) -> Error {
-        Error { kind: self, message: message.into(), next: None }
+        Error { kind: self, reason: None, message: message.into(), next: None, step: None }
     }
 }
 
@@ -59,17 +61,38 @@ impl ErrorKind {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Error {
     pub kind: ErrorKind,
+    /// More exact than `kind`. Every refusal by the cluster has one.
+    pub reason: Option<RefusalCode>,
     /// The object and the cause.
     pub message: String,
-    /// The suggested next step.
+    /// Advice that needs no command or route, so that it suits every reader. It comes before `step`.
     pub next: Option<String>,
+    pub step: Option<NextStep>,
 }
 
 impl Error {
-    /// Sets the suggested next step.
+    /// Replaces the advice with a sentence. Use [`Self::step`] if the interfaces would word it differently.
     #[must_use]
     pub fn next(self, next: impl Into<String>) -> Self {
-        Self { next: Some(next.into()), ..self }
+        Self { next: Some(next.into()), step: None, ..self }
+    }
+
+    /// Sets the next step.
+    #[must_use]
+    pub fn step(self, step: NextStep) -> Self {
+        Self { step: Some(step), ..self }
+    }
+
+    /// Sets the reason, for a request that the cluster would refuse with it.
+    #[must_use]
+    pub fn because(self, reason: RefusalCode) -> Self {
+        Self { reason: Some(reason), ..self }
+    }
+
+    /// All advice, with the step in the reader's `words`.
+    pub fn advice(&self, words: fn(&NextStep) -> String) -> Option<String> {
+        let parts: Vec<String> = self.next.clone().into_iter().chain(self.step.as_ref().map(words)).collect();
+        (!parts.is_empty()).then(|| parts.join("; "))
     }
 
     /// Appends to the cause.
@@ -89,14 +112,15 @@ impl Error {
         Self::of_control(error).while_doing(attempt)
     }
 
-    fn of_control(error: &ControlError) -> Self {
+    pub(super) fn of_control(error: &ControlError) -> Self {
         match error {
             ControlError::Refused(refusal) => refusal.into(),
+            ControlError::Coded(coded) => Self::from(&**coded),
             ControlError::NoAnswer { tried, waited_ms, last, in_doubt } => {
                 let doubt = if *in_doubt { "; the request may still have taken effect" } else { "" };
                 ErrorKind::Unavailable
                     .error(format!("no member answered within {waited_ms} ms ({last}){doubt}"))
-                    .next(format!("check the members and the leader with `cluster status` (tried: {tried})"))
+                    .step(NextStep::CheckQuorum { tried: Some(tried.clone()) })
             }
             ControlError::Denied { .. } => Self::denied(error.to_string()),
             ControlError::BadAnswer { .. } => {
@@ -105,90 +129,75 @@ impl Error {
         }
     }
 
-    /// Converts the control plane's error for a request about snapshots, which has no `--size` to lower.
+    /// Converts the control plane's error for a request about snapshots, which has no size to lower.
     pub(super) fn of_snapshots(error: &ControlError) -> Self {
-        let converted = Self::of_control(error);
-        match error {
-            ControlError::Refused(Refusal::NoSpace { .. }) => {
-                converted.next("delete snapshots or volumes, or add space; `cluster list-nodes` shows the pools")
-            }
-            // Repeating the request does not help against a lock or damage.
-            ControlError::Refused(Refusal::WrongState {
-                kind: ObjectKind::Snapshot | ObjectKind::Repository | ObjectKind::Job,
-                ..
-            }) => Self { next: None, ..converted },
-            _ => converted,
+        let mut converted = Self::of_control(error);
+        if let Some(NextStep::FreeSpace { can_shrink }) = &mut converted.step {
+            *can_shrink = false;
         }
+        converted
     }
 
     /// A daemon has refused the caller's identity.
     pub(super) fn denied(message: String) -> Self {
-        ErrorKind::Denied.error(message).next(
-            "run this on a host with an admin identity (`cluster create-token --admin` gives one), or check the `tls` \
-             key of the file that --config or MD99_CONFIG names",
-        )
+        ErrorKind::Denied.error(message).because(RefusalCode::Denied).step(NextStep::UseAdminIdentity)
     }
 
-    /// The members refuse for several reasons with [`Refusal::Invalid`]. If the caller's own view shows that `applies`
-    /// holds, such a refusal gets the more exact `kind`.
-    pub(super) fn narrowed(self, applies: bool, kind: ErrorKind) -> Self {
-        if applies && self.kind == ErrorKind::Invalid { Self { kind, ..self } } else { self }
+    /// The request is malformed, so it was not sent.
+    pub(super) fn usage(refusal: CodedRefusal) -> Self {
+        Self { kind: ErrorKind::Usage, ..refusal.into() }
     }
 }
 
 /// Refuses a feature that the cluster's level does not allow. An older member would ignore it, or not answer at all.
 pub(super) fn require_level(view: &ClusterView, needed: FeatureLevel, feature: &str) -> Result {
-    view.feature_level.require(needed, feature).map_err(|refusal| ErrorKind::NeedsUpgrade.error(refusal.to_string()))
+    Ok(view.feature_level.require_coded(needed, feature)?)
+}
+
+/// The kind follows from the refusal's variant, unless the code contradicts it.
+fn kind_of(coded: &CodedRefusal) -> ErrorKind {
+    match (coded.code, &coded.refusal) {
+        (RefusalCode::NotFound, _) => ErrorKind::NotFound,
+        (RefusalCode::AlreadyExists | RefusalCode::AdminExists, _) => ErrorKind::AlreadyExists,
+        (RefusalCode::InUse | RefusalCode::HoldsReplicas | RefusalCode::AlreadyGranted, _) => ErrorKind::InUse,
+        (RefusalCode::TlsMode, _) => ErrorKind::WrongState,
+        (RefusalCode::Denied | RefusalCode::TokenDenied, _) => ErrorKind::Denied,
+        (RefusalCode::UpgradeNeeded, _) => ErrorKind::NeedsUpgrade,
+        (RefusalCode::HasSnapshots, _) => ErrorKind::NeedsConfirmation,
+        (_, Refusal::NotFound { .. }) => ErrorKind::NotFound,
+        (_, Refusal::AlreadyExists { .. }) => ErrorKind::AlreadyExists,
+        (_, Refusal::InUse { .. }) => ErrorKind::InUse,
+        (_, Refusal::TooFewNodes { .. } | Refusal::NoSpace { .. }) => ErrorKind::NoSpace,
+        (_, Refusal::NotLeader { .. } | Refusal::Unavailable { .. } | Refusal::Rejudge { .. }) => {
+            ErrorKind::Unavailable
+        }
+        (_, Refusal::Superseded { .. } | Refusal::SetChanged { .. }) => ErrorKind::WrongState,
+        (_, Refusal::WrongState { .. } | Refusal::Forgotten { .. }) => ErrorKind::WrongState,
+        (_, Refusal::Invalid { .. } | Refusal::OtherCluster { .. }) => ErrorKind::Invalid,
+    }
+}
+
+impl From<&CodedRefusal> for Error {
+    fn from(coded: &CodedRefusal) -> Self {
+        let message = match &coded.refusal {
+            Refusal::NoSpace { place, wanted, available } => {
+                format!("{place} has {} left, and {} are needed there", size::show(*available), size::show(*wanted))
+            }
+            _ => coded.cause(),
+        };
+        Self { step: coded.step.as_deref().cloned(), ..kind_of(coded).error(message).because(coded.code) }
+    }
+}
+
+impl From<CodedRefusal> for Error {
+    fn from(coded: CodedRefusal) -> Self {
+        Self::from(&coded)
+    }
 }
 
 impl From<&Refusal> for Error {
     fn from(refusal: &Refusal) -> Self {
-        if let Some(why) = refusal.token_denial() {
-            return ErrorKind::Denied
-                .error(why)
-                .next("use another token; an admin makes one with `cluster create-api-token`");
-        }
-        let error = |kind: ErrorKind| kind.error(refusal.to_string());
-        match refusal {
-            Refusal::NotFound { kind, .. } => error(ErrorKind::NotFound).next(match kind {
-                ObjectKind::Volume => "`cluster list-volumes` lists the volumes",
-                ObjectKind::Gateway => "`cluster list-gateways` lists the gateways",
-                ObjectKind::Snapshot => "`cluster list-snapshots` lists the snapshots",
-                ObjectKind::Repository => "`cluster list-repositories` lists the repositories",
-                ObjectKind::Job => "`cluster list-jobs` lists the jobs",
-                _ => "`cluster status` shows what exists",
-            }),
-            Refusal::AlreadyExists { .. } => {
-                error(ErrorKind::AlreadyExists).next("choose another name, or delete the old one first")
-            }
-            Refusal::InUse { volume, gateway, .. } => {
-                error(ErrorKind::InUse).next(format!("`cluster unexport-volume {volume}` closes it on {gateway}"))
-            }
-            Refusal::TooFewNodes { available: 0, .. } => {
-                error(ErrorKind::NoSpace).next("start the storage nodes: `cluster list-nodes` shows them")
-            }
-            Refusal::TooFewNodes { available, .. } => error(ErrorKind::NoSpace)
-                .next(format!("add storage nodes, or ask for fewer copies: `--replicas {available}`")),
-            Refusal::NoSpace { place, wanted, available } => {
-                let (available, wanted) = (size::show(*available), size::show(*wanted));
-                ErrorKind::NoSpace
-                    .error(format!("{place} has {available} left, and {wanted} are needed there"))
-                    .next("choose a smaller --size, or delete volumes; `cluster list-nodes` shows the pools")
-            }
-            Refusal::NotLeader { .. } | Refusal::Unavailable { .. } | Refusal::Rejudge { .. } => {
-                error(ErrorKind::Unavailable).next("check the members and the leader with `cluster status`")
-            }
-            Refusal::OtherCluster { .. } => {
-                error(ErrorKind::Invalid).next("check the members in the file that --config or MD99_CONFIG names")
-            }
-            Refusal::Superseded { .. }
-            | Refusal::SetChanged { .. }
-            | Refusal::WrongState { .. }
-            | Refusal::Forgotten { .. } => {
-                error(ErrorKind::WrongState).next("check `cluster status`, then repeat the command")
-            }
-            Refusal::Invalid { .. } => error(ErrorKind::Invalid),
-        }
+        CodedRefusal::recognise(refusal.clone()).into()
     }
 }
 
@@ -199,6 +208,7 @@ impl From<KeyError> for Error {
     }
 }
 
+/// Leaves out the step, which only an interface can word.
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.message)?;

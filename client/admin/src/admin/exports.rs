@@ -136,7 +136,7 @@ impl Admin {
                     _ => (ErrorKind::TimedOut, state::owner_words(&status, volume)),
                 };
                 let error = kind.error(format!("volume {name} exists, but {gateway} does not serve it: {why}"));
-                return Err(error.next(format!("check `cluster status` and {gateway}'s log")));
+                return Err(error.next(format!("see {gateway}'s log")).step(NextStep::CheckStatus));
             }
             poller.progress.report_volume(name, Step::Opening { gateway: gateway.to_owned() });
             status = poller.status().await?;
@@ -195,9 +195,12 @@ impl Admin {
             let Some(session) = report else { continue };
             let failure = session.report.warning_reasons().find(|it| it.code == ReasonCode::FloatingAddressFailed);
             let Some(Reason { cause, next, .. }) = failure else { return Ok(status) };
-            let drop_it = format!("remove the cause, or run `cluster export-volume {name} --floating-ip none`");
+
             let error = ErrorKind::Unavailable.error(format!("volume {name} is exported, but {cause}"));
-            return Err(error.next(next.unwrap_or(drop_it)));
+            return Err(match next {
+                Some(next) => error.next(next),
+                None => error.step(NextStep::DropFloatingIp { volume: name.into() }),
+            });
         }
     }
 
@@ -249,8 +252,7 @@ pub(super) fn plan(
         if !request.accept_incomplete {
             let error =
                 ErrorKind::WrongState.error(format!("volume {} holds an unfinished import or restore", volume.name));
-            return Err(error
-                .next("repeat `cluster import-image`, restore the backup again, or serve it as it is with --force"));
+            return Err(error.because(RefusalCode::Incomplete).step(NextStep::CompleteVolume));
         }
     }
     let known = &volume.options.failover;
@@ -263,7 +265,8 @@ pub(super) fn plan(
             let message = format!("volume {} cannot have a floating address with NVMe/TCP", volume.name);
             return Err(ErrorKind::Invalid
                 .error(message)
-                .next("use `--floating-ip none --ha`; NVMe hosts change paths by themselves"));
+                .next("use two gateways instead, because NVMe hosts change paths by themselves")
+                .step(NextStep::DropFloatingIp { volume: volume.name.clone() }));
         }
     }
     let (owner, partner) =

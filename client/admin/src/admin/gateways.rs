@@ -6,7 +6,7 @@ use std::io;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
-use proto::cluster::{ClusterStatus, GatewayInfo, GatewayStatus, VolumeInfo};
+use proto::cluster::{ClusterStatus, GatewayInfo, GatewayStatus, NextStep, Objects, VolumeInfo};
 use proto::id::VolumeId;
 use proto::pb::gateway_client::GatewayClient;
 use proto::pb::initiators_client::InitiatorsClient;
@@ -79,7 +79,7 @@ impl Unanswered {
             NoAnswer::TooOld => ErrorKind::NeedsUpgrade,
             NoAnswer::Stopped | NoAnswer::Unreachable => ErrorKind::Unavailable,
         };
-        kind.error(format!("cannot ask {name} at {addr}: {why}")).next("check `cluster list-gateways`")
+        kind.error(format!("cannot ask {name} at {addr}: {why}")).step(NextStep::list(Objects::Gateways))
     }
 }
 
@@ -207,9 +207,9 @@ impl Admin {
                 }
                 if poller.waited() > GONE_AFTER {
                     let message = format!("volume {name} may be in use: {owner} is unreachable from this host: {why}");
-                    return Err(ErrorKind::Unavailable.error(message).next(format!(
-                        "repeat this on {owner}'s host, or disconnect all initiators first: `cluster unexport-volume {name}`"
-                    )));
+                    return Err(ErrorKind::Unavailable
+                        .error(message)
+                        .step(NextStep::ReachGateway { volume: name.clone() }));
                 }
             }
         })
@@ -224,14 +224,8 @@ impl Admin {
                 let error = ErrorKind::WrongState.error(format!("{name} is up"));
                 return Err(error.next("stop it first, or it will register again"));
             }
-            let Err(error) = self.control.remove_gateway(name).await else { return Ok(()) };
-            let serves = |volume: &VolumeInfo| volume.is_served_by(name) || volume.session.owner() == Some(name);
-            let error = Error::control(&format!("removing {name}"), &error);
-            let error = error.narrowed(status.view.volumes.iter().any(serves), ErrorKind::InUse);
-            if error.kind == ErrorKind::InUse {
-                return Err(error.next("serve its volumes elsewhere (`cluster export-volume`), or unexport them"));
-            }
-            Err(error)
+            let removed = self.control.remove_gateway(name).await;
+            removed.map(drop).map_err(|error| Error::control(&format!("removing {name}"), &error))
         })
     }
 }

@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use client_control::control::ControlError;
 use proto::cluster::*;
 use proto::id::NodeId;
-use proto::level::FeatureLevel;
 use tokio::time::Instant;
 
 use super::state::{self, Owner, is_member_up};
@@ -85,7 +83,7 @@ impl Admin {
                 return Ok(view.healing.settings);
             }
             let set = self.control.set_cluster(update).await;
-            set.map_err(|error| failed(&view, "changing the cluster's settings", &error))?;
+            set.map_err(|error| Error::control("changing the cluster's settings", &error))?;
             Ok(self.status().await?.view.healing.settings)
         })
     }
@@ -96,7 +94,7 @@ impl Admin {
             let view = self.status().await?.view;
             let Member { id, name, .. } = state::member(&view, member)?;
             let set = self.control.set_maintenance(*id, on).await;
-            set.map(drop).map_err(|error| failed(&view, &format!("switching the maintenance of {name}"), &error))
+            set.map(drop).map_err(|error| Error::control(&format!("switching the maintenance of {name}"), &error))
         })
     }
 
@@ -106,7 +104,7 @@ impl Admin {
             let status = self.status().await?;
             let jobs = request.jobs(&status)?;
             let started = self.control.start_jobs(&jobs.goals).await;
-            started.map_err(|error| failed(&status.view, &format!("starting {}", jobs.title), &error))?;
+            started.map_err(|error| Error::control(&format!("starting {}", jobs.title), &error))?;
             Ok(jobs)
         })
     }
@@ -119,7 +117,7 @@ impl Admin {
             let running = &status.view.healing.jobs;
             let was_running = running.iter().any(|job| jobs.goals.iter().any(|goal| goal.same_subject(&job.goal)));
             let cancelled = self.control.cancel_jobs(&jobs.goals).await;
-            cancelled.map_err(|error| failed(&status.view, &format!("cancelling {}", jobs.title), &error))?;
+            cancelled.map_err(|error| Error::control(&format!("cancelling {}", jobs.title), &error))?;
             Ok((jobs, was_running))
         })
     }
@@ -164,10 +162,6 @@ impl Admin {
             }
         }
     }
-}
-
-fn failed(view: &ClusterView, attempt: &str, error: &ControlError) -> Error {
-    Error::control(attempt, error).narrowed(view.feature_level < FeatureLevel::HEALING, ErrorKind::NeedsUpgrade)
 }
 
 /// Whether running nodes have freed the replicas that left, and the owners' reports have caught up with raft. A report from
@@ -260,7 +254,7 @@ fn storage_node(view: &ClusterView, name: &str) -> Result<NodeId> {
     let member = state::member(view, name)?;
     if member.role != Role::Node {
         let error = ErrorKind::Invalid.error(format!("{name} is a witness, and stores no replicas"));
-        return Err(error.next("`cluster list-nodes` lists the storage nodes"));
+        return Err(error.because(RefusalCode::NodeUnusable).step(NextStep::list(Objects::Nodes)));
     }
     Ok(member.id)
 }

@@ -85,23 +85,16 @@ pub fn removable_member<'a>(view: &'a ClusterView, name: &str) -> Result<&'a Mem
     view.members.iter().find(|member| member.name == name).ok_or_else(|| {
         let was_member = view.membership.removed.iter().any(|removed| removed.name == name);
         let what = if was_member { format!("{name} has been removed") } else { format!("there is no node {name}") };
-        ErrorKind::NotFound.error(what).next("`cluster list-nodes` shows the members")
+        ErrorKind::NotFound.error(what).step(NextStep::list(Objects::Nodes))
     })
 }
 
 /// Converts an error of `attempt`, unless its text already names what was refused.
 pub(super) fn failed(attempt: &str, error: &ControlError) -> Error {
     match error.refusal() {
-        Some(refusal @ Refusal::Invalid { .. }) => refusal.into(),
+        Some(Refusal::Invalid { .. }) => Error::of_control(error),
         _ => Error::control(attempt, error),
     }
-}
-
-/// Whether a volume that is not being deleted has a replica at the place.
-pub(super) fn holds_replicas(view: &ClusterView, place: &Place) -> bool {
-    let volumes = view.volumes.iter().filter(|volume| volume.state != VolumeState::Deleting);
-    let mut replicas = volumes.flat_map(|volume| &volume.mirrors).flat_map(MirrorInfo::kept);
-    replicas.any(|replica| place.covers(replica.node, &replica.pool))
 }
 
 impl Admin {
@@ -121,9 +114,8 @@ impl Admin {
                          loss with --yes"
                     )));
             }
-            let in_use = !force && holds_replicas(&view, &Place { node: id, pool: None });
             let removed = self.control.remove_member(id, force).await;
-            removed.map_err(|error| failed(&format!("removing {name}"), &error).narrowed(in_use, ErrorKind::InUse))?;
+            removed.map_err(|error| failed(&format!("removing {name}"), &error))?;
             self.wait_applied(Change::MemberRemoved(id)).await
         })
     }

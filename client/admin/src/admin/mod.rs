@@ -112,7 +112,14 @@ impl Admin {
     /// Administers the cluster with this id. `name` is only for messages. Events are discarded.
     pub fn new(control: ControlClient, id: ClusterId, name: &str) -> Self {
         let listener = Arc::new(drop::<Event>);
-        Self { control, cluster_id: id, cluster_name: name.to_owned(), file: None, own_gateway: None, listener }
+        Self {
+            control: control.with_codes(),
+            cluster_id: id,
+            cluster_name: name.to_owned(),
+            file: None,
+            own_gateway: None,
+            listener,
+        }
     }
 
     /// Names the file that describes the cluster, for messages.
@@ -165,7 +172,7 @@ impl Admin {
                 "{}: the file is for cluster {wanted}, but the members it lists belong to cluster {found}",
                 file.display()
             );
-            Err(ErrorKind::Invalid.error(message).next("correct the file, or name another one with --config"))
+            Err(ErrorKind::Invalid.error(message).step(proto::cluster::NextStep::CheckClusterFile))
         })
     }
 

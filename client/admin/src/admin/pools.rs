@@ -1,9 +1,9 @@
 //! Adds pools to running nodes, and removes them.
 
-use proto::cluster::{ClusterStatus, ClusterView, Place, Pool, PoolSettings, Reason, ReasonCode};
+use proto::cluster::{ClusterStatus, ClusterView, Pool, PoolSettings, Reason, ReasonCode};
 use proto::id::NodeId;
 
-use super::membership::{TIMEOUT, failed, holds_replicas, removable_member};
+use super::membership::{TIMEOUT, failed, removable_member};
 use super::{Admin, Change, Error, ErrorKind, Operation, Result, state};
 
 /// A request for a new pool.
@@ -55,9 +55,8 @@ impl Admin {
         Box::pin(async move {
             let view = self.status().await?.view;
             let id = removable_member(&view, node)?.id;
-            let in_use = holds_replicas(&view, &Place { node: id, pool: Some(pool.to_owned()) });
             let Err(error) = self.control.remove_pool(id, pool).await else { return Ok(()) };
-            Err(failed(&format!("removing pool {pool}"), &error).narrowed(in_use, ErrorKind::InUse))
+            Err(failed(&format!("removing pool {pool}"), &error))
         })
     }
 
@@ -91,7 +90,7 @@ fn unusable(node: &str, parts: &[Pool]) -> Error {
         ReasonCode::PoolShared | ReasonCode::PoolLocked => ErrorKind::InUse,
         _ => ErrorKind::Invalid,
     };
-    Error { kind, message: format!("{node} cannot use the pool, so it was not added: {cause}"), next }
+    Error { next, ..kind.error(format!("{node} cannot use the pool, so it was not added: {cause}")) }
 }
 
 fn parts(view: &ClusterView, node: NodeId, name: &str) -> Vec<Pool> {

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use proto::cluster::{ClusterStatus, MirrorReport, ReasonCode, ReplicaCondition, VolumeInfo};
+use proto::cluster::{ClusterStatus, MirrorReport, NextStep, ReasonCode, ReplicaCondition, VolumeInfo};
 use proto::limits::REGION_SIZE;
 use proto::size;
 use serde::Serialize;
@@ -76,7 +76,8 @@ impl Admin {
                 let session = state::owner_words(&status, volume);
                 return Err(ErrorKind::TimedOut
                     .error(format!("volume {name}: the recovery was requested but has not completed ({session})"))
-                    .next("the owner applies it once it has the volume open; check `cluster status`"));
+                    .next("the owner applies it once it has the volume open")
+                    .step(NextStep::CheckStatus));
             }
             poller.progress.report_volume(name, Step::Recovering);
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use proto::cluster::{ClusterStatus, VolumeInfo};
+use proto::cluster::{ClusterStatus, NextStep, VolumeInfo};
 use proto::size;
 use tokio::time::Instant;
 
@@ -77,17 +77,15 @@ impl Admin {
                     None => ErrorKind::Interrupted.error("another resize has replaced this one"),
                 };
                 let size = size::show(volume.size);
-                let next = format!("the volume still has {size}; remove the cause and repeat the command");
-                return Err(error.while_doing(&attempt).next(next));
+                let next = format!("the volume still has {size}");
+                return Err(error.while_doing(&attempt).next(next).step(NextStep::RemoveCause));
             }
             let nodes = waiting_nodes(&status, volume);
             if poller.waited() > EXTEND_TIMEOUT {
                 let message = format!("{attempt}: the storage on {} has not been extended", nodes.join(", "));
-                return Err(ErrorKind::TimedOut.error(message).next(format!(
-                    "check `cluster status`; the volume grows when they answer, unless you withdraw the request with \
-                     `cluster resize-volume {name} --size {}`",
-                    volume.size
-                )));
+                return Err(ErrorKind::TimedOut
+                    .error(message)
+                    .step(NextStep::AwaitResize { volume: name.clone(), size_bytes: volume.size }));
             }
             poller.progress.report_volume(name, Step::ExtendingStorage { nodes });
         }
@@ -108,7 +106,8 @@ impl Admin {
             if poller.waited() > SERVE_TIMEOUT {
                 return Err(ErrorKind::TimedOut
                     .error(format!("volume {name} has grown, but {} still serves the old size", owner.name))
-                    .next("check that the gateway reaches the members: `cluster status`"));
+                    .next("the gateway may not reach the members")
+                    .step(NextStep::CheckStatus));
             }
         }
     }

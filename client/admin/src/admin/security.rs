@@ -9,19 +9,20 @@ impl Admin {
     /// Creates a join token. The cluster stores only its hash, so it cannot be shown again.
     pub fn create_token(&self, spec: TokenSpec) -> Operation<'_, Token> {
         Box::pin(async move {
-            let is_secure = self.status().await?.view.security.secure;
+            // This checks that the members belong to the expected cluster.
+            self.status().await?;
             let created = self.control.create_token(&spec).await;
-            created
-                .map_err(|error| Error::control("creating a token", &error).narrowed(!is_secure, ErrorKind::WrongState))
+            created.map_err(|error| Error::control("creating a token", &error))
         })
     }
 
     /// Makes a token unusable. Hosts that have joined with it stay.
     pub fn revoke_token<'a>(&'a self, id: &'a str) -> Operation<'a> {
         Box::pin(async move {
-            let is_known = self.status().await?.view.security.tokens.iter().any(|token| token.id == id);
+            // This checks that the members belong to the expected cluster.
+            self.status().await?;
             let Err(error) = self.control.revoke_token(id).await else { return Ok(()) };
-            Err(Error::control("revoking a token", &error).narrowed(!is_known, ErrorKind::NotFound))
+            Err(Error::control("revoking a token", &error))
         })
     }
 
@@ -32,9 +33,10 @@ impl Admin {
                 let error = ErrorKind::InUse.error(format!("this command runs as admin {name}"));
                 return Err(error.next("revoke it with another identity"));
             }
-            let is_known = self.status().await?.view.security.admins.iter().any(|admin| admin == name);
+            // This checks that the members belong to the expected cluster.
+            self.status().await?;
             let Err(error) = self.control.revoke_admin(name).await else { return Ok(()) };
-            Err(Error::control("revoking an admin", &error).narrowed(!is_known, ErrorKind::NotFound))
+            Err(Error::control("revoking an admin", &error))
         })
     }
 }

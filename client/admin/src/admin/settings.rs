@@ -6,7 +6,7 @@ use proto::cluster::{ClusterStatus, OptionsChange, VolumeInfo, is_default};
 use proto::level::FeatureLevel;
 
 use super::error::require_level;
-use super::{Admin, Change, Error, ErrorKind, Event, Operation, Result, Warning, state};
+use super::{Admin, Change, Error, Event, Operation, Result, Warning, state};
 
 /// How long the owner may take to receive new options.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -51,10 +51,7 @@ impl Admin {
         Box::pin(async move {
             let status = self.status().await?;
             let set = self.control.set_redundancy(state::volume(&status, name)?.id, replicas, min_in_sync).await;
-            set.map(drop).map_err(|error| {
-                Error::control(&format!("changing volume {name}"), &error)
-                    .narrowed(status.view.feature_level < FeatureLevel::HEALING, ErrorKind::NeedsUpgrade)
-            })
+            set.map(drop).map_err(|error| Error::control(&format!("changing volume {name}"), &error))
         })
     }
 

@@ -130,19 +130,17 @@ pub(super) fn check_no_library_client(status: &ClusterStatus, volume: &VolumeInf
     if let Some(job) = status.view.backups.writer_of(volume.id) {
         let error =
             ErrorKind::InUse.error(format!("volume {} is in use by the {}", volume.name, status.view.job_title(job)));
-        return Err(
-            error.next(format!("wait for it, or run `cluster cancel-job {}`", proto::cluster::short_id(job.id)))
-        );
+        return Err(error.step(NextStep::AwaitJob { job: job.id }));
     }
     let error = ErrorKind::InUse.error(format!("volume {} is open in the program {client}", volume.name));
-    Err(error.next("wait until that program has closed it"))
+    Err(error.step(NextStep::AwaitClose))
 }
 
 /// The member with this name or id.
 pub fn member<'a>(view: &'a ClusterView, name: &str) -> Result<&'a Member> {
     let by_id = || view.member(NodeId(name.parse().ok()?));
     view.members.iter().find(|member| member.name == name).or_else(by_id).ok_or_else(|| {
-        ErrorKind::NotFound.error(format!("there is no node {name}")).next("`cluster list-nodes` lists the nodes")
+        ErrorKind::NotFound.error(format!("there is no node {name}")).step(NextStep::list(Objects::Nodes))
     })
 }
 

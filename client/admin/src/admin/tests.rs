@@ -125,7 +125,7 @@ fn portals_that_no_initiator_can_use_together_are_refused() {
     for request in [with_partner(PartnerRequest::Any), with_partner(PartnerRequest::Named("b".into())), floating] {
         let error = export(&status, "a", request).unwrap_err();
         assert_eq!(error.kind, ErrorKind::Invalid, "{error}");
-        assert!(error.next.unwrap().contains("set-portal"));
+        assert!(matches!(error.step, Some(NextStep::SetPortal { .. })));
     }
 }
 
@@ -169,8 +169,19 @@ fn a_gateway_that_refuses_the_identity_is_not_called_unreachable() {
     let error = |status| Unanswered::of_call(&status).error(gateway);
     let denied = error(tonic::Status::permission_denied("gateway b may not call this"));
     assert_eq!(denied.kind, ErrorKind::Denied);
-    assert!(denied.message.contains("may not") && denied.next.unwrap().contains("admin identity"));
+    assert!(denied.message.contains("may not") && denied.step == Some(NextStep::UseAdminIdentity));
     assert_eq!(error(tonic::Status::unavailable("reset")).kind, ErrorKind::Unavailable);
+}
+
+#[test]
+fn the_code_of_a_refusal_decides_its_kind_and_the_step_replaces_its_advice() {
+    let step = NextStep::Drain { node: "a".into(), pool: None };
+    let coded = CodedRefusal::new(RefusalCode::HoldsReplicas, "a", "is not empty").advising("drain it", step.clone());
+    let error = Error::control("removing", &ControlError::Coded(Box::new(coded)));
+    assert_eq!(
+        error,
+        ErrorKind::InUse.error("removing: a: is not empty").because(RefusalCode::HoldsReplicas).step(step)
+    );
 }
 
 #[test]

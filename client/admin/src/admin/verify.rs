@@ -51,7 +51,8 @@ impl Found {
             let count = self.skipped.len();
             return Err(ErrorKind::Unavailable
                 .error(format!("volume {name}: no differences found, but {count} replicas could not be compared"))
-                .next("bring them back in sync (`cluster status` shows the cause), then repeat the command"));
+                .next("bring them back in sync")
+                .step(NextStep::Retry));
         }
         Ok(())
     }
@@ -205,7 +206,8 @@ fn gateway_failed(gateway: &GatewayInfo, unanswered: &Unanswered) -> Error {
     }
     ErrorKind::Unavailable
         .error(format!("{} at {}: {}", gateway.name, gateway.control_addr, unanswered.why))
-        .next("check that gateway with `cluster list-gateways`, and read its log")
+        .next("read that gateway's log")
+        .step(NextStep::list(Objects::Gateways))
 }
 
 /// Why the volume does not rely on a replica that was not compared. `before` is the volume when the comparison began.

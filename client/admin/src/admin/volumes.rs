@@ -90,7 +90,8 @@ impl Admin {
 
     /// A refusal for lack of space does not say why a pool has none.
     pub(super) async fn with_closed_pools(&self, error: Error) -> Error {
-        if !matches!(error.kind, ErrorKind::NoSpace | ErrorKind::Invalid) {
+        let is_about_pools = !matches!(error.reason, Some(RefusalCode::QuotaExceeded | RefusalCode::LimitReached));
+        if !is_about_pools || !matches!(error.kind, ErrorKind::NoSpace | ErrorKind::Invalid) {
             return error;
         }
         let Ok(ClusterStatus { view, .. }) = self.status().await else { return error };
@@ -111,10 +112,12 @@ impl Admin {
                 return Ok(());
             }
             let error = ErrorKind::InUse.error(format!("volume {name} is in use: {} is logged in", users.join(", ")));
-            Err(error.next(format!(
-                "log out there first, or it will log in to the next volume named {name} and write to that; `cluster \
-                 unexport-volume {name}` disconnects it"
-            )))
+            let gateway = volume.session.owner().or(volume.export.as_deref()).unwrap_or("its gateway").to_owned();
+            Err(error
+                .next(format!(
+                    "log out there first, or it will log in to the next volume named {name} and write to that"
+                ))
+                .step(NextStep::Unexport { volume: name.clone(), gateway }))
         })
     }
 
@@ -169,9 +172,7 @@ impl Admin {
                 };
                 let (place, node) = (state::place(&status.view, stuck), state::name(&status.view, stuck.node));
                 let error = ErrorKind::TimedOut.error(format!("{place} has not deleted its replica"));
-                return Err(
-                    error.next(format!("repair that pool as `cluster show-node {node}` says; the node keeps trying"))
-                );
+                return Err(error.next("repair that pool; the node keeps trying").step(NextStep::ShowNode { node }));
             }
         }
     }
@@ -230,7 +231,8 @@ fn not_created(status: &ClusterStatus, waiting: &[&ReplicaInfo]) -> Error {
     let nodes = Vec::from_iter(waiting.iter().map(describe).collect::<BTreeSet<_>>());
     ErrorKind::Unavailable
         .error(format!("{} did not create their replicas", nodes.join(", ")))
-        .next("start them (`cluster list-nodes` shows them), then create the volume again")
+        .next("start them, then create the volume again")
+        .step(NextStep::list(Objects::Nodes))
 }
 
 /// Limits a wait for nodes to create or delete replicas.

@@ -29,7 +29,7 @@ use std::time::Duration;
 use client_block::clock::now_ms;
 use futures::future::BoxFuture;
 use proto::cluster::*;
-use proto::convert::{BadMessage, status_to_refusal};
+use proto::convert::{BadMessage, status_to_coded};
 use proto::id::*;
 use proto::level::{FeatureLevel, Software};
 use proto::pb;
@@ -114,6 +114,20 @@ pub enum ControlError {
         /// An earlier attempt may have been executed.
         in_doubt: bool,
     },
+    /// Takes the place of [`Self::Refused`], only for a client from [`ControlClient::with_codes`].
+    #[doc(hidden)]
+    #[error("{0}")]
+    Coded(Box<CodedRefusal>),
+}
+
+/// Why one member gave no answer to a request that is not repeated at another member.
+#[doc(hidden)]
+#[derive(Debug, thiserror::Error)]
+pub enum MemberError {
+    #[error("{addr}: {why}")]
+    Unreachable { addr: String, why: String },
+    #[error("{0}")]
+    Failed(String),
 }
 
 impl ControlError {
@@ -121,6 +135,7 @@ impl ControlError {
     pub fn refusal(&self) -> Option<&Refusal> {
         match self {
             Self::Refused(refusal) => Some(refusal),
+            Self::Coded(coded) => Some(&coded.refusal),
             _ => None,
         }
     }
@@ -192,6 +207,8 @@ struct Inner {
 pub struct ControlClient {
     inner: Arc<Inner>,
     token: Option<ApiCredential>,
+    /// See [`Self::with_codes`].
+    returns_codes: bool,
 }
 
 /// The result of one attempt.
@@ -222,6 +239,7 @@ impl ControlClient {
         };
         Self {
             token: None,
+            returns_codes: false,
             inner: Arc::new(Inner {
                 config,
                 known: Mutex::new(known),
@@ -230,6 +248,17 @@ impl ControlClient {
                 tried_renewal: AtomicBool::new(false),
             }),
         }
+    }
+
+    /// A client with the same connections, which returns refusals as [`ControlError::Coded`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_codes(&self) -> Self {
+        Self { returns_codes: true, ..self.clone() }
+    }
+
+    fn refused(&self, coded: CodedRefusal) -> ControlError {
+        if self.returns_codes { ControlError::Coded(Box::new(coded)) } else { ControlError::Refused(coded.refusal) }
     }
 
     fn known(&self) -> std::sync::MutexGuard<'_, Known> {
@@ -298,13 +327,15 @@ impl ControlClient {
     }
 
     /// A channel to this member, created on first use. Fails if the address is invalid.
-    pub(super) fn channel(&self, addr: &str) -> Result<Channel, String> {
+    pub(super) fn channel(&self, addr: &str) -> Result<Channel, MemberError> {
         let mut known = self.known();
         if let Some(channel) = known.channels.get(addr) {
             return Ok(channel.clone());
         }
-        let channel =
-            self.tls().channel(addr, Expect::Member(None), &DIAL).map_err(|error| format!("{addr}: {error}"))?;
+        let channel = self
+            .tls()
+            .channel(addr, Expect::Member(None), &DIAL)
+            .map_err(|error| MemberError::Unreachable { addr: addr.to_owned(), why: error.to_string() })?;
         known.channels.insert(addr.to_owned(), channel.clone());
         Ok(channel)
     }
@@ -339,7 +370,7 @@ impl ControlClient {
                         known.routes.answered(route);
                         return Ok(answer);
                     }
-                    Err(refusal) => return Err(ControlError::Refused(refusal)),
+                    Err(refusal) => return Err(self.refused(refusal)),
                     Ok(Tried::Redirected(hint, why)) => {
                         let hint = hint.filter(|hint| *hint != addr);
                         let redirected = hint.is_some() && redirects < 3;
@@ -387,7 +418,7 @@ impl ControlClient {
         route: &Route<String>,
         timeout: Duration,
         ask: &mut impl FnMut(Via) -> F,
-    ) -> Result<Tried<T>, Refusal>
+    ) -> Result<Tried<T>, CodedRefusal>
     where
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
@@ -400,24 +431,26 @@ impl ControlClient {
                 };
                 InterceptedService::new(channel, headers)
             }
-            Err(why) => return Ok(Tried::Redirected(None, why)),
+            Err(error) => return Ok(Tried::Redirected(None, error.to_string())),
         };
         let timeout = timeout.min(self.inner.config.try_timeout) + client_engine::link::congestion_delay();
         match tokio::time::timeout(timeout, ask(channel)).await {
             Err(_) => Ok(Tried::Doubt("no answer in time".into(), false)),
             Ok(Ok(answer)) => Ok(Tried::Answered(answer.into_inner())),
-            Ok(Err(status)) => match status_to_refusal(&status) {
+            Ok(Err(status)) => match status_to_coded(&status) {
                 // A denial is not a refusal, because it says nothing about earlier attempts (R2).
                 _ if proto::tls::denial(&status).is_some() => Ok(Tried::Denied(proto::tls::describe(&status))),
-                Some(Refusal::NotLeader { leader }) => {
+                Some(CodedRefusal { refusal: Refusal::NotLeader { leader }, .. }) => {
                     Ok(Tried::Redirected(leader.map(|(_, addr)| addr), "not the leader, and no leader is known".into()))
                 }
                 // Another cluster's member has taken over the address of one of ours.
-                Some(refusal @ Refusal::OtherCluster { .. }) if self.inner.cluster.get().is_some() => {
+                Some(CodedRefusal { refusal: refusal @ Refusal::OtherCluster { .. }, .. })
+                    if self.inner.cluster.get().is_some() =>
+                {
                     Ok(Tried::Redirected(None, refusal.to_string()))
                 }
                 // A leader without a quorum may still have appended the request to its log.
-                Some(refusal @ (Refusal::Unavailable { .. } | Refusal::Rejudge { .. })) => {
+                Some(CodedRefusal { refusal, .. }) if refusal.may_retry() => {
                     Ok(Tried::Doubt(refusal.to_string(), true))
                 }
                 Some(refusal) => Err(refusal),

@@ -4,8 +4,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use proto::cluster::{ClusterView, Member, Principal, Refusal};
-use proto::convert::status_to_refusal;
+use proto::cluster::{ClusterView, Member, Principal, Refusal, RefusalCode};
+use proto::convert::status_to_coded;
 use proto::id::NodeId;
 use proto::level::Software;
 use proto::pb;
@@ -103,11 +103,29 @@ impl JoinError {
     }
 }
 
+/// A [`JoinError`], with its code if it is a refusal.
+#[derive(Debug)]
+pub struct JoinFailure {
+    pub error: JoinError,
+    pub code: Option<RefusalCode>,
+}
+
+impl<E: Into<JoinError>> From<E> for JoinFailure {
+    fn from(error: E) -> Self {
+        Self { error: error.into(), code: None }
+    }
+}
+
 /// Joins the token's cluster. A storage node fetches the CA's key when it first starts.
 ///
 /// # Errors
 /// See [`JoinError`].
 pub async fn join(token: &Token, plan: &JoinPlan) -> Result<Joined, JoinError> {
+    join_coded(token, plan).await.map_err(|failure| failure.error)
+}
+
+/// Like [`join`], with the code of a refusal.
+pub async fn join_coded(token: &Token, plan: &JoinPlan) -> Result<Joined, JoinFailure> {
     let joiner = |name: &String, dir: &PathBuf| {
         let dir = CredentialDir::new(dir);
         if let Some(foreign) = identity_in(dir.path())?.filter(|found| found.cluster != token.cluster) {
@@ -136,7 +154,7 @@ pub async fn join(token: &Token, plan: &JoinPlan) -> Result<Joined, JoinError> {
         former_node: plan.former_node.unwrap_or_default().0,
         returning: Vec::new(),
     };
-    let joined = store(plan, call(token, &request).await?).map_err(JoinError::Incomplete)?;
+    let joined = store(plan, call(token, &request).await?)?;
     Ok(Joined { admin: joined.admin || has_admin, ..joined })
 }
 
@@ -151,7 +169,7 @@ pub async fn readmit(token: &Token, identities: &[(CredentialDir, Principal)]) -
         let public_key = dir.next_public_key()?;
         request.returning.push(pb::Joiner { name: principal.path(), public_key, ..Default::default() });
     }
-    let reply = call(token, &request).await?;
+    let reply = call(token, &request).await.map_err(|failure| failure.error)?;
     if reply.certificates.len() != identities.len() {
         return Err(JoinError::Incomplete("the answer lacks a certificate".into()));
     }
@@ -161,7 +179,7 @@ pub async fn readmit(token: &Token, identities: &[(CredentialDir, Principal)]) -
     Ok(())
 }
 
-async fn call(token: &Token, request: &pb::JoinRequest) -> Result<pb::JoinReply, JoinError> {
+async fn call(token: &Token, request: &pb::JoinRequest) -> Result<pb::JoinReply, JoinFailure> {
     let (tls, until) = (Tls::anonymous(token.ca), Instant::now() + DEADLINE);
     let (mut last, mut in_doubt) = (String::new(), false);
     loop {
@@ -176,7 +194,8 @@ async fn call(token: &Token, request: &pb::JoinRequest) -> Result<pb::JoinReply,
                     match TlsError::behind(&error) {
                         Some(TlsError::OtherCluster | TlsError::NotTls) => wrong = Some((addr.clone(), why)),
                         Some(TlsError::Denied(Denied::Expired { .. })) if !in_doubt => {
-                            return Err(JoinError::Refused(Refusal::invalid("clock", why)));
+                            let error = JoinError::Refused(Refusal::invalid("clock", why));
+                            return Err(JoinFailure { error, code: Some(RefusalCode::ClockSkew) });
                         }
                         _ => {}
                     }
@@ -187,8 +206,10 @@ async fn call(token: &Token, request: &pb::JoinRequest) -> Result<pb::JoinReply,
             let request = pb::JoinRequest { unix_ms: unix_ms(), ..request.clone() };
             let why = match tokio::time::timeout(TRY_TIMEOUT, node.join(request)).await {
                 Ok(Ok(reply)) => return Ok(reply.into_inner()),
-                Ok(Err(status)) => match status_to_refusal(&status) {
-                    Some(refusal) if !refusal.may_retry() => return Err(JoinError::Refused(refusal)),
+                Ok(Err(status)) => match status_to_coded(&status) {
+                    Some(coded) if !coded.refusal.may_retry() => {
+                        return Err(JoinFailure { error: JoinError::Refused(coded.refusal), code: Some(coded.code) });
+                    }
                     _ => describe(&status),
                 },
                 Err(_) => "no answer in time".into(),
@@ -196,20 +217,25 @@ async fn call(token: &Token, request: &pb::JoinRequest) -> Result<pb::JoinReply,
             (last, in_doubt) = (format!("{addr}: {why}"), true);
         }
         if let Some((addr, why)) = wrong.filter(|_| !in_doubt) {
-            return Err(JoinError::WrongCluster { addr, why });
+            return Err(JoinError::WrongCluster { addr, why }.into());
         }
         if Instant::now() >= until {
-            return Err(JoinError::NoAnswer { last, in_doubt });
+            return Err(JoinError::NoAnswer { last, in_doubt }.into());
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-fn store(plan: &JoinPlan, reply: pb::JoinReply) -> Result<Joined, String> {
-    let view = ClusterView::try_from(reply.view.unwrap_or_default()).map_err(|bad| bad.to_string())?;
+fn incomplete(why: impl ToString) -> JoinError {
+    JoinError::Incomplete(why.to_string())
+}
+
+fn store(plan: &JoinPlan, reply: pb::JoinReply) -> Result<Joined, JoinError> {
+    let view = ClusterView::try_from(reply.view.unwrap_or_default()).map_err(incomplete)?;
     let (mut members, mut admin) = (Vec::new(), false);
     for certificate in &reply.certificates {
-        let principal = Identity::of_certificate(certificate).ok_or("a certificate is invalid")?.principal;
+        let principal =
+            Identity::of_certificate(certificate).ok_or_else(|| incomplete("a certificate is invalid"))?.principal;
         let member = principal.member_id().and_then(|id| view.member(id));
         let dir = match &principal {
             Principal::Gateway(_) => plan.gateway.as_ref().map(|(_, dir)| dir),
@@ -219,8 +245,8 @@ fn store(plan: &JoinPlan, reply: pb::JoinReply) -> Result<Joined, String> {
                 planned.find(|planned| member.is_some_and(|member| member.name == planned.name)).map(|found| &found.tls)
             }
         };
-        let dir = dir.ok_or_else(|| format!("this host did not ask to be {principal}"))?;
-        CredentialDir::new(dir).install(&reply.ca, certificate).map_err(|error| error.to_string())?;
+        let dir = dir.ok_or_else(|| incomplete(format!("this host did not ask to be {principal}")))?;
+        CredentialDir::new(dir).install(&reply.ca, certificate).map_err(incomplete)?;
         members.extend(member.cloned());
         admin |= matches!(principal, Principal::Admin(_));
     }

@@ -6,6 +6,10 @@ mod join;
 pub mod route;
 mod watch;
 
+#[doc(hidden)]
+pub use client::MemberError;
 pub use client::{ControlClient, ControlConfig, ControlError};
 pub use join::{JoinError, JoinPlan, Joined, MemberPlan, join, readmit};
+#[doc(hidden)]
+pub use join::{JoinFailure, join_coded};
 pub use watch::ViewReceiver;

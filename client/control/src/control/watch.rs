@@ -93,11 +93,30 @@ async fn follow(client: ControlClient, sender: watch::Sender<Option<Arc<ClusterV
     }
 }
 
+/// Why a member's stream of views is of no further use.
+#[derive(Debug, thiserror::Error)]
+enum WatchError {
+    #[error(transparent)]
+    Member(#[from] super::MemberError),
+    #[error(transparent)]
+    Stream(#[from] tonic::Status),
+    #[error(transparent)]
+    BadView(#[from] proto::convert::BadMessage),
+    #[error("no answer")]
+    NoAnswer,
+    #[error("lags behind revision {0}")]
+    Lags(u64),
+    #[error("the address now belongs to a member of another cluster, {0}")]
+    OtherCluster(proto::id::ClusterId),
+    #[error("knows no leader")]
+    NoLeader,
+}
+
 async fn follow_one(
     client: &ControlClient,
     addr: &str,
     sender: &watch::Sender<Option<Arc<ClusterView>>>,
-) -> Result<(), String> {
+) -> Result<(), WatchError> {
     let channel = client.channel(addr)?;
     let mut control = ControlStub::new(channel).max_decoding_message_size(MAX_MESSAGE);
     let mut request = tonic::Request::new(pb::WatchRequest {});
@@ -105,7 +124,7 @@ async fn follow_one(
     let stream =
         tokio::time::timeout(client.try_timeout() + client_engine::link::congestion_delay(), control.watch(request))
             .await;
-    let mut stream = stream.map_err(|_| "no answer")?.map_err(|status| status.to_string())?.into_inner();
+    let mut stream = stream.map_err(|_| WatchError::NoAnswer)??.into_inner();
     // This stream's last view, which may be older than the newest one.
     let mut previous = Arc::<ClusterView>::default();
     loop {
@@ -114,15 +133,15 @@ async fn follow_one(
         let timeout = if sender.borrow().is_some() { LAG } else { client.deadline() / 4 };
         let Ok(message) = tokio::time::timeout(timeout, stream.message()).await else {
             if sender.borrow().as_ref().is_none_or(|newest| newest.revision < known_revision) {
-                return Err(format!("lags behind revision {known_revision}"));
+                return Err(WatchError::Lags(known_revision));
             }
             continue;
         };
-        let Some(view) = message.map_err(|status| status.to_string())? else { return Ok(()) };
-        let view = Arc::new(complete_view(view, &previous).map_err(|bad| bad.to_string())?);
+        let Some(view) = message? else { return Ok(()) };
+        let view = Arc::new(complete_view(view, &previous)?);
         previous = view.clone();
         if !client.saw_view(&view) {
-            return Err(format!("the address now belongs to a member of another cluster, {}", view.id));
+            return Err(WatchError::OtherCluster(view.id));
         }
         let stale = view.stale;
         sender.send_if_modified(|newest| {
@@ -135,7 +154,7 @@ async fn follow_one(
             newer
         });
         if stale {
-            return Err("knows no leader".into());
+            return Err(WatchError::NoLeader);
         }
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use serde::Deserialize;
 
+use super::error::FloatingError;
 use super::program::run;
 
 const IP: &str = "ip";
@@ -39,7 +40,7 @@ struct Address {
 
 impl Interface {
     /// The interface whose network contains `floating`.
-    pub async fn for_address(floating: IpNet) -> Result<Option<Self>, String> {
+    pub async fn for_address(floating: IpNet) -> Result<Option<Self>, FloatingError> {
         choose(&run(Path::new(IP), &["-json", "address", "show"], &[]).await?, floating)
     }
 
@@ -49,29 +50,32 @@ impl Interface {
     }
 
     /// Adds the address, or extends its life. It is deprecated, so the host does not choose it for its own connections.
-    pub async fn add(&self, address: IpNet, lifetime: Duration) -> Result<(), String> {
+    pub async fn add(&self, address: IpNet, lifetime: Duration) -> Result<(), FloatingError> {
         let (text, seconds) = (address.to_string(), lifetime.as_secs().to_string());
         let mut args = vec!["address", "replace", &text, "dev", &self.name, "noprefixroute"];
         args.extend(["valid_lft", &seconds, "preferred_lft", "0"]);
         args.extend(address.addr().is_ipv6().then_some("nodad"));
-        run(Path::new(IP), &args, &[]).await.map(drop).map_err(|why| match why.contains("not permitted") {
-            true => "it lacks CAP_NET_ADMIN; install the drop-in floating-ip.conf, as the manual describes".into(),
-            false => why,
+        run(Path::new(IP), &args, &[]).await.map(drop).map_err(|error| match error {
+            // `ip` has one exit status for all errors of the kernel.
+            FloatingError::ProgramFailed { errors, .. } if errors.contains("not permitted") => {
+                FloatingError::NotPermitted
+            }
+            other => other,
         })
     }
 
-    pub async fn remove(&self, address: IpNet) -> Result<(), String> {
+    pub async fn remove(&self, address: IpNet) -> Result<(), FloatingError> {
         run(Path::new(IP), &["address", "delete", &address.to_string(), "dev", &self.name], &[]).await.map(drop)
     }
 }
 
-fn choose(listing: &str, floating: IpNet) -> Result<Option<Interface>, String> {
-    let all: Vec<Interface> = serde_json::from_str(listing).map_err(|error| format!("`ip -json address`: {error}"))?;
+fn choose(listing: &str, floating: IpNet) -> Result<Option<Interface>, FloatingError> {
+    let all: Vec<Interface> = serde_json::from_str(listing)?;
     let ip = floating.addr();
     // Taking one of the host's own addresses would give it a lifetime, and remove it at the next failover.
     let is_own = |known: &Address| known.local == ip && !(known.dynamic && known.noprefixroute);
     if let Some(owner) = all.iter().find(|interface| interface.addr_info.iter().any(is_own)) {
-        return Err(format!("it is the host's own address on {}; choose an unused one", owner.name));
+        return Err(FloatingError::OwnAddress { interface: owner.name.clone() });
     }
     let is_near = |known: &Address| {
         known.local != ip && IpNet::new(known.local, known.prefixlen).is_ok_and(|net| net.contains(&ip))
@@ -99,6 +103,6 @@ mod tests {
         }
         assert_eq!(chosen("127.0.0.9/8").unwrap().unwrap().mac(), None);
         assert!(chosen("192.0.2.1/24").unwrap().is_none());
-        assert!(chosen("10.0.0.4/24").unwrap_err().contains("own address"));
+        assert!(matches!(chosen("10.0.0.4/24"), Err(FloatingError::OwnAddress { .. })));
     }
 }

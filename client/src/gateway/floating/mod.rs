@@ -3,6 +3,7 @@
 //! The address only leads initiators to the owner. Fencing does not depend on it (R1).
 
 mod announce;
+mod error;
 mod interface;
 mod nat;
 mod program;
@@ -20,6 +21,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
+use self::error::FloatingError;
 use self::interface::Interface;
 use self::nat::Nat;
 use super::Shared;
@@ -140,7 +142,7 @@ async fn hold(
             tracing::warn!(volume = floating.name, "{why}");
         }
     };
-    let not_taken = |why: String| {
+    let not_taken = |why: FloatingError| {
         Reason::new(
             ReasonCode::FloatingAddressFailed,
             format!("{gateway} cannot take the floating address {address}: {why}"),
@@ -188,7 +190,7 @@ async fn hold(
 }
 
 /// Runs `floating_ip_command`.
-async fn move_here(program: &Path, floating: &Floating, nat: &Nat) -> Result<(), String> {
+async fn move_here(program: &Path, floating: &Floating, nat: &Nat) -> Result<(), FloatingError> {
     let interface = Interface::for_address(floating.address).await.ok().flatten();
     let interface = interface.as_ref().map_or("", |interface| &interface.name);
     program::run(program, &[&floating.address.addr().to_string(), &floating.name, interface], &nat.variables())
@@ -207,10 +209,10 @@ struct Local<'a> {
 }
 
 impl Local<'_> {
-    async fn renew(&mut self, announce: bool) -> Result<(), String> {
+    async fn renew(&mut self, announce: bool) -> Result<(), FloatingError> {
         // A gateway that serves only its own host must stay that way, whatever the cluster says.
         if self.portal.ip().is_loopback() && !self.address.addr().is_loopback() {
-            return Err("its portal is on loopback; give `portal` a network address".into());
+            return Err(FloatingError::LoopbackPortal);
         }
         if self.interface.is_none() {
             self.interface = Interface::for_address(self.address).await?;
@@ -219,7 +221,7 @@ impl Local<'_> {
             Some(interface) => interface,
             // The cloud translates such an address, and only the command moves it.
             None if self.shared.config.floating_ip_command.is_some() => return self.nat.listen(),
-            None => return Err("no interface is on its network; choose another address".into()),
+            None => return Err(FloatingError::NoInterface),
         };
         if let Err(why) = interface.add(self.address, LIFETIME).await {
             // The interface may have been replaced.
@@ -230,12 +232,12 @@ impl Local<'_> {
         if self.listener.is_none() && !covers(self.portal, ip) {
             let addr = SocketAddr::new(ip, self.portal.port());
             let portal = Portal::bind(addr, self.shared.registry.clone());
-            let portal = portal.map_err(|error| format!("cannot listen on {addr}: {error}"))?;
+            let portal = portal.map_err(|error| FloatingError::Listen { addr, why: error.to_string() })?;
             self.listener = Some(tokio::spawn(portal.run(std::future::pending())));
             tracing::info!(%addr, interface = interface.name, "floating address taken");
         }
         match announce {
-            true => announce::announce(interface, ip).map_err(|error| format!("cannot announce it: {error}")),
+            true => announce::announce(interface, ip).map_err(FloatingError::Announce),
             false => Ok(()),
         }
     }

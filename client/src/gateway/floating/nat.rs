@@ -12,6 +12,7 @@ use proto::cluster::{FLOATING_TAG, VolumeInfo};
 use tokio::task::JoinSet;
 
 use super::covers;
+use super::error::FloatingError;
 use crate::iscsi::server::{Portal, Registry};
 
 /// The gateway's `floating_nat_addresses`. Dropping it closes their listeners.
@@ -30,7 +31,7 @@ impl Nat {
     }
 
     /// Listens on the addresses that the gateway's own portal does not cover. Repeat the call after a failure.
-    pub(super) fn listen(&self) -> Result<(), String> {
+    pub(super) fn listen(&self) -> Result<(), FloatingError> {
         let (listening, tasks) = &mut *self.listeners.lock().unwrap_or_else(PoisonError::into_inner);
         let mut result = Ok(());
         for &ip in &self.addresses {
@@ -49,11 +50,7 @@ impl Nat {
             };
             match bound {
                 Ok(()) => drop(listening.insert(ip)),
-                Err(why) => {
-                    result = Err(format!(
-                        "cannot listen on {ip}: {why}; floating_nat_addresses must list secondary addresses of this host"
-                    ));
-                }
+                Err(why) => result = Err(FloatingError::NatAddress { ip, why }),
             }
         }
         result

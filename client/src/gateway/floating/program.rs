@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
 
+use super::error::FloatingError;
+
 /// A program that runs longer is killed.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Characters of a program's error output that are reported.
@@ -25,8 +27,8 @@ impl Drop for Group {
 
 /// Runs a program without a shell, with `variables` added to its environment, and returns its output. A timeout or
 /// dropping the future kills the program and its children.
-pub(super) async fn run(program: &Path, args: &[&str], variables: &[(&str, String)]) -> Result<String, String> {
-    let failed = |why: String| format!("{} {why}", program.display());
+pub(super) async fn run(program: &Path, args: &[&str], variables: &[(&str, String)]) -> Result<String, FloatingError> {
+    let failed = |why: String| FloatingError::ProgramNotRun { program: program.display().to_string(), why };
     let mut command = tokio::process::Command::new(program);
     command.args(args).env("LC_ALL", "C").envs(variables.iter().cloned()).process_group(0).kill_on_drop(true);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -40,8 +42,8 @@ pub(super) async fn run(program: &Path, args: &[&str], variables: &[(&str, Strin
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
-    let said: String = String::from_utf8_lossy(&output.stderr).trim().chars().take(MAX_ERROR).collect();
-    Err(failed(format!("failed ({}): {said}", output.status)))
+    let errors: String = String::from_utf8_lossy(&output.stderr).trim().chars().take(MAX_ERROR).collect();
+    Err(FloatingError::ProgramFailed { program: program.display().to_string(), status: output.status, errors })
 }
 
 #[cfg(test)]

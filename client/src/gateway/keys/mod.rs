@@ -115,10 +115,10 @@ impl Keys {
     }
 
     /// Records the volume durably, and then takes its key.
-    pub(super) async fn unlock(&self, name: &str, id: VolumeId, key: VolumeKey, is_new: bool) -> Result<(), String> {
+    pub(super) async fn unlock(&self, name: &str, id: VolumeId, key: VolumeKey, is_new: bool) -> Result<(), Reason> {
         let _one = self.changing.lock().await;
         let record = self.ring().recorded(name, Known { volume: id, key_id: key.id() }, is_new);
-        let record = record.ok_or_else(|| self.disagreement(name).to_string())?;
+        let record = record.ok_or_else(|| self.disagreement(name))?;
         self.store(&record).await?;
         {
             let mut ring = self.ring();
@@ -133,7 +133,7 @@ impl Keys {
 
     /// Drops the volume's key, and with `forget` its entry in the record. The result lives until the last session that
     /// uses the key has ended.
-    pub(super) async fn lock(&self, name: &str, forget: bool) -> Result<Weak<VolumeKey>, String> {
+    pub(super) async fn lock(&self, name: &str, forget: bool) -> Result<Weak<VolumeKey>, Reason> {
         let _one = self.changing.lock().await;
         let mut record = self.ring().record.clone();
         record.retain(|known, _| !(forget && known.eq_ignore_ascii_case(name)));
@@ -145,13 +145,14 @@ impl Keys {
         Ok(key.as_ref().map(Arc::downgrade).unwrap_or_default())
     }
 
-    async fn store(&self, record: &Record) -> Result<(), String> {
+    async fn store(&self, record: &Record) -> Result<(), Reason> {
         let Some(path) = self.path.clone().filter(|_| self.ring().record != *record) else { return Ok(()) };
         let text = serde_json::to_vec_pretty(record).expect("plain values");
         let write = move || {
-            proto::file::replace(&path, &text, 0o600)
-                .map_err(|error| format!("cannot write {}: {error}", path.display()))
+            proto::file::replace(&path, &text, 0o600).map_err(|error| {
+                Reason::new(ReasonCode::StateUnwritable, format!("cannot write {}: {error}", path.display()))
+            })
         };
-        tokio::task::spawn_blocking(write).await.map_err(|error| error.to_string())?
+        tokio::task::spawn_blocking(write).await.map_err(super::local::failed)?
     }
 }

@@ -4,12 +4,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use proto::cluster::VolumeInfo;
+use proto::cluster::{Reason, ReasonCode, VolumeInfo};
 use serde::{Deserialize, Serialize};
 use tokio::task::{JoinSet, spawn_blocking};
 
 use crate::control::ViewReceiver;
 use crate::crypt::{Secret, VolumeKey, forbid_core_dumps};
+use crate::gateway::local::failed;
 use crate::gateway::{GatewayConfig, GatewayError, Shared};
 
 /// The shortest and longest pause after a failed attempt. It doubles each time.
@@ -76,7 +77,7 @@ async fn wipe_deleted(shared: Arc<Shared>, mut views: ViewReceiver) {
 
 /// Unlocks each volume of the entry's name once, so that `lock-volume` holds until the gateway restarts.
 async fn follow(shared: Arc<Shared>, entry: UnlockConfig, mut views: ViewReceiver) {
-    let (mut unlocked, mut pause, mut last_error) = (None, RETRY.0, String::new());
+    let (mut unlocked, mut pause, mut last_error) = (None, RETRY.0, None);
     loop {
         let volume = views.borrow_and_update().volume_named(&entry.volume).cloned();
         let key_id = |volume: &VolumeInfo| volume.options.encryption.key_id;
@@ -89,9 +90,9 @@ async fn follow(shared: Arc<Shared>, entry: UnlockConfig, mut views: ViewReceive
             Ok(()) => (unlocked, pause) = (key_id(&volume), RETRY.0),
             Err(error) => {
                 shared.keys.failing().insert(volume.id);
-                if error != last_error {
+                if Some(&error) != last_error.as_ref() {
                     tracing::error!(volume = %volume.name, %error, "cannot unlock; retrying");
-                    last_error = error;
+                    last_error = Some(error);
                 }
                 tokio::time::sleep(pause).await;
                 pause = (pause * 2).min(RETRY.1);
@@ -100,7 +101,7 @@ async fn follow(shared: Arc<Shared>, entry: UnlockConfig, mut views: ViewReceive
     }
 }
 
-async fn attempt(shared: &Shared, entry: &UnlockConfig, volume: &VolumeInfo) -> Result<(), String> {
+async fn attempt(shared: &Shared, entry: &UnlockConfig, volume: &VolumeInfo) -> Result<(), Reason> {
     forbid_core_dumps();
     let printed = match &entry.key_command {
         Some(command) => Some(Secret::from_command(command, &entry.volume).await),
@@ -108,6 +109,9 @@ async fn attempt(shared: &Shared, entry: &UnlockConfig, volume: &VolumeInfo) -> 
     };
     let (path, keys) = (entry.key_file.clone().unwrap_or_default(), volume.options.encryption.clone());
     let recover = move || VolumeKey::recover(&keys, &printed.unwrap_or_else(|| Secret::from_file(&path))?);
-    let key = spawn_blocking(recover).await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+    let key = spawn_blocking(recover)
+        .await
+        .map_err(failed)?
+        .map_err(|error| Reason::new(ReasonCode::KeyRejected, error.to_string()))?;
     shared.keys.unlock(&entry.volume, volume.id, key, false).await
 }

@@ -6,7 +6,7 @@ mod view;
 
 use axum::Json;
 use axum::http::StatusCode;
-use client::admin::{Admin, Change, ErrorKind, NewSize, SnapshotName, state};
+use client::admin::{Admin, Change, NewSize, SnapshotName, state};
 use proto::cluster::{LabelFilter, is_default};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
@@ -152,10 +152,7 @@ async fn delete_volume(
     if query.with_snapshots == Some(true) {
         admin.delete_volume_and_snapshots(&volume).await?;
     } else {
-        admin.delete_volume(&volume).await.map_err(|error| match error.kind {
-            ErrorKind::NeedsConfirmation => error.next("add ?with_snapshots=true to delete them too"),
-            _ => error,
-        })?;
+        admin.delete_volume(&volume).await?;
     }
     // The nodes free the space even if this wait fails.
     _ = admin.wait_applied(Change::Deleted(volume.id)).await;

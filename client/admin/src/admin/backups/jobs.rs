@@ -38,7 +38,8 @@ pub fn find_job<'a>(view: &'a ClusterView, id: &str) -> Result<&'a BackupJob> {
 /// Refuses a limit before anything has been done for its job.
 pub(super) fn check_limit(limit: Option<u64>) -> Result {
     if limit.is_some_and(|limit| limit < MIN_JOB_LIMIT) {
-        return Err(ErrorKind::Usage.error(format!("--limit must be at least {} KiB a second", MIN_JOB_LIMIT >> 10)));
+        let why = format!("must be at least {} KiB a second", MIN_JOB_LIMIT >> 10);
+        return Err(Error::usage(CodedRefusal::bad_setting(RequestSetting::JobLimit, why)));
     }
     Ok(())
 }
@@ -76,7 +77,7 @@ impl Admin {
         let volumes = group(&status, &request.volumes)?;
         if let Some(standby) = volumes.iter().find(|it| !is_final && status.view.backups.standby_of(it.id).is_some()) {
             let error = ErrorKind::WrongState.error(format!("volume {} is a standby", standby.name));
-            return Err(error.next("back up its primary, or promote it first"));
+            return Err(error.because(RefusalCode::Standby).next("back up its primary, or promote it first"));
         }
         let name = match &request.snapshot {
             Some(name) => name.clone(),
@@ -183,7 +184,7 @@ impl Admin {
     ) -> Operation<'a> {
         Box::pin(async move {
             let Some(plan) = schedule else { return self.set_schedule(names, None).await };
-            plan.check().map_err(|refusal| ErrorKind::Usage.error(refusal.to_string()))?;
+            plan.check().map_err(Error::usage)?;
             check_limit(limit)?;
             let status = self.status().await?;
             to.map(|name| repository(&status, name)).transpose()?;

@@ -16,7 +16,9 @@ mod restore;
 mod standby;
 
 use client_backup::convert;
-use proto::cluster::{BackupRequest, ClusterStatus, FailureKind, JobFailure, ObjectKind, Refusal, RepositoryInfo};
+use proto::cluster::{
+    BackupRequest, ClusterStatus, FailureKind, JobFailure, NextStep, ObjectKind, Refusal, RepositoryInfo,
+};
 use proto::level::FeatureLevel;
 
 pub use self::jobs::{BackupVolumes, find_job};
@@ -55,8 +57,7 @@ fn able_gateways(status: &ClusterStatus, name: &str) -> Result<Vec<String>> {
         return Ok(up);
     }
     let error = ErrorKind::Unavailable.error(format!("no gateway that has repository {name} is up"));
-    let start = all.first().map(|gateway| format!("start {gateway}, or ")).unwrap_or_default();
-    Err(error.next(format!("{start}repeat `cluster add-repository` on the host of another gateway")))
+    Err(error.step(NextStep::AddRepository { gateway: all.first().cloned() }))
 }
 
 impl From<JobFailure> for Error {

@@ -72,7 +72,7 @@ impl Admin {
                 backups.lineage(id).promotion
             } else if standby.is_demoting {
                 let error = ErrorKind::NeedsConfirmation.error("its demotion is unfinished");
-                return Err(error.next("repeat `cluster demote-volume`, or cancel the demotion with --force"));
+                return Err(error.step(NextStep::FinishDemotion { volume: request.volume.clone() }));
             } else {
                 must_be_current &= backups.writer_of(id).is_some();
                 let lineages = convert::lineages(backups, standby);
@@ -140,7 +140,7 @@ impl Admin {
                 return Ok(());
             };
             let Some(job) = backups.writer_of(volume) else {
-                return Err(ErrorKind::WrongState.error("it is not being updated; repeat `cluster follow-volume`"));
+                return Err(ErrorKind::WrongState.error("it is not being updated; follow its primary again"));
             };
             let health =
                 able_gateways(&status, &job.repository).and(job.failure.clone().map_or(Ok(()), |it| Err(it.into())));

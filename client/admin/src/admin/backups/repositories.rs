@@ -60,7 +60,7 @@ impl Admin {
         Box::pin(async move {
             self.look_up(name).await?.backups.pop().ok_or_else(|| {
                 let error = ErrorKind::Damaged.error(format!("backup {name} is deleted, or its marker is damaged"));
-                error.next("choose another backup, and remove this one with `cluster delete-backup`")
+                error.step(NextStep::DeleteBackup)
             })
         })
     }

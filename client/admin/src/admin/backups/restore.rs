@@ -65,7 +65,7 @@ impl Admin {
             let able = &repository(&status, &source.repository)?.gateways;
             if let Some(gateway) = owner.iter().chain(&spec.options.failover.partner).find(|it| !able.contains(*it)) {
                 let error = ErrorKind::Invalid.error(format!("{gateway} lacks repository {}", source.repository));
-                return Err(error.next("run `cluster add-repository` on its host, or name another gateway"));
+                return Err(error.step(NextStep::AddRepository { gateway: None }));
             }
             let BackupRef { cluster, id, index, name } = backup.backup.clone();
             let (repository, position) = (source.repository, index as u32);

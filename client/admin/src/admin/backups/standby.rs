@@ -50,16 +50,16 @@ fn check_follower(backups: &Backups, volume: &VolumeInfo, primary: &ListedBackup
         return Ok(false);
     }
     let is_superseded = (primary.lineage.promotion, primary.volume) > (lineage.promotion, volume.id);
-    let (cause, next) = match lineage.first == primary.lineage.first {
-        true if is_superseded => return Ok(true),
-        true => ("is the primary", "run `cluster demote-volume` first, or wait for the promoted copy's first backup"),
-        false => ("exists, and is no copy of that volume", "choose another name"),
-    };
+    let is_primary = lineage.first == primary.lineage.first;
+    if is_primary && is_superseded {
+        return Ok(true);
+    }
+    let cause = if is_primary { "is the primary" } else { "exists, and is no copy of that volume" };
     if force {
         return Ok(!volume.is_incomplete());
     }
     let error = ErrorKind::NeedsConfirmation.error(format!("volume {name} {cause}"));
-    Err(error.next(format!("{next}; --force snapshots and then overwrites it")))
+    Err(error.step(NextStep::ConfirmOverwrite { is_primary }))
 }
 
 /// The repository that the volumes are backed up to, if there is only one.
@@ -72,7 +72,7 @@ fn usual_repository(backups: &Backups, volume: &VolumeInfo) -> Result<String> {
         (Some(record), _) | (None, [record]) => Ok(record.repository.clone()),
         _ => {
             let error = format!("volume {} is not backed up to exactly one repository", volume.name);
-            Err(ErrorKind::Usage.error(error).next("name the one that its standby follows with --to"))
+            Err(ErrorKind::Usage.error(error).step(NextStep::NameRepository))
         }
     }
 }
@@ -144,7 +144,7 @@ impl Admin {
             let primary = self.find_backup(source).await?;
             if primaries.first().is_some_and(|first| first.backup.id != primary.backup.id) {
                 let error = ErrorKind::Invalid.error("the volumes' latest backups were not made together");
-                return Err(error.next("back them up with one command or one schedule, or follow each by itself"));
+                return Err(error.next("back them up together, or with one schedule, or follow each by itself"));
             }
             primaries.push(primary);
         }
@@ -160,9 +160,7 @@ impl Admin {
             if !users.is_empty() {
                 let error =
                     ErrorKind::InUse.error(format!("volume {name} is in use: {} is logged in", users.join(", ")));
-                return Err(
-                    error.next(format!("unmount it there, and log out with `cluster disconnect-volume {name}`"))
-                );
+                return Err(error.step(NextStep::LogOut { volume: name.clone() }));
             }
         }
         for volume in volumes {
@@ -243,7 +241,6 @@ impl Admin {
         self.change_backups(BackupRequest::Demote { volumes: ids, repository: repository.clone() }).await?;
         let request = BackupVolumes { volumes: names.to_vec(), repository, snapshot: None, limit };
         let started = self.start_backup(&request, true).await;
-        started
-            .map_err(|error| error.next("repeat the command, or resume service with `cluster promote-volume --force`"))
+        started.map_err(|error| error.step(NextStep::FinishDemotion { volume: names[0].clone() }))
     }
 }

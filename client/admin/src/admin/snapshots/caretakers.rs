@@ -9,7 +9,7 @@ use std::time::Duration;
 use client_control::control::ControlError;
 use client_session::api::{self, Client, VolumeHandle};
 use futures::future::BoxFuture;
-use proto::cluster::{ClusterStatus, GatewayStatus, PENDING_TIMEOUT_MS, Refusal, VolumeInfo};
+use proto::cluster::{ClusterStatus, GatewayStatus, NextStep, PENDING_TIMEOUT_MS, Refusal, VolumeInfo};
 use proto::id::VolumeId;
 use proto::level::FeatureLevel;
 
@@ -49,7 +49,7 @@ impl<'a> Caretakers<'a> {
         for _ in 0..MAX_RETRIES {
             self.wait_idle().await?;
             let answer = request().await;
-            if !matches!(answer, Err(ControlError::Refused(Refusal::WrongState { .. }))) {
+            if !answer.as_ref().is_err_and(|error| matches!(error.refusal(), Some(Refusal::WrongState { .. }))) {
                 return Ok(answer);
             }
         }
@@ -91,7 +91,7 @@ impl<'a> Caretakers<'a> {
             if poller.waited() > timeout {
                 let (name, session) = (&first.name, state::owner_words(&status, first));
                 let error = ErrorKind::TimedOut.error(format!("volume {name} is {session}, and still {step}"));
-                return Err(error.next("`cluster status` says what its I/O waits for"));
+                return Err(error.step(NextStep::CheckStatus));
             }
             if poller.waited() > QUIET_TIME {
                 poller.progress.report_volume(&first.name, step.clone());
@@ -118,7 +118,7 @@ impl<'a> Caretakers<'a> {
             Err(api::Error::InUse { .. }) => {}
             Err(error) => {
                 let error = ErrorKind::Unavailable.error(format!("cannot open volume {}: {error}", volume.name));
-                return Err(error.next("start a gateway, or check `cluster status`"));
+                return Err(error.next("start a gateway").step(NextStep::CheckStatus));
             }
         }
         Ok(())
@@ -158,5 +158,5 @@ pub(super) fn check_owner(status: &ClusterStatus, volume: &VolumeInfo) -> Result
     }
     let name = &volume.name;
     let error = ErrorKind::Unavailable.error(format!("volume {name} is open on {owner}, which is down"));
-    Err(error.next(format!("start {owner}, or close the volume with `cluster unexport-volume {name}`")))
+    Err(error.step(NextStep::StartOwner { volume: name.clone(), gateway: owner.into() }))
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use proto::cluster::{CloneSpec, ClusterStatus, OptionsChange, SnapshotRef, VolumeInfo};
+use proto::cluster::{CloneSpec, ClusterStatus, NextStep, OptionsChange, SnapshotRef, VolumeInfo};
 use proto::size;
 
 use super::SnapshotName;
@@ -43,7 +43,7 @@ impl Admin {
                 let (size, least) = (size::show_exactly(size), size::show_exactly(found.snapshot.size));
                 let error =
                     ErrorKind::Invalid.error(format!("{attempt}: {size} is smaller than the snapshot's {least}"));
-                return Err(error.next("give a larger --size, or none"));
+                return Err(error.step(NextStep::UseLargerSize));
             }
             let mut owner = None;
             if let Some(gateways) = gateways {

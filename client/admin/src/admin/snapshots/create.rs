@@ -1,7 +1,7 @@
 //! Takes snapshots.
 
 use proto::catalogue::{Failure, Snapshot};
-use proto::cluster::{ClusterStatus, DEFAULT_HOLD_MS, Labels, SnapshotSpec, VolumeInfo};
+use proto::cluster::{ClusterStatus, DEFAULT_HOLD_MS, Labels, NextStep, SnapshotSpec, VolumeInfo};
 
 use super::caretakers::{Caretakers, check_owner};
 use super::layouts::old_layout;
@@ -106,14 +106,10 @@ fn cancelled(volume: &str, cause: Failure) -> Error {
     let error = |kind: ErrorKind| kind.error(format!("the snapshot of volume {volume} was cancelled: {cause}"));
     match cause {
         Failure::OldLayout => old_layout(volume),
-        Failure::NoSpace => {
-            error(ErrorKind::NoSpace).next("delete snapshots or add space; `cluster list-nodes` shows the pools")
-        }
-        Failure::CacheLost => {
-            error(ErrorKind::Interrupted).next("check the volume's file system, then repeat the command")
-        }
+        Failure::NoSpace => error(ErrorKind::NoSpace).step(NextStep::FreeSpace { can_shrink: false }),
+        Failure::CacheLost => error(ErrorKind::Interrupted).next("check the volume's file system, then try again"),
         Failure::SessionEnded | Failure::GroupTimedOut | Failure::TimedOut => {
-            error(ErrorKind::Unavailable).next("check `cluster status`, then repeat the command")
+            error(ErrorKind::Unavailable).step(NextStep::Retry)
         }
     }
 }

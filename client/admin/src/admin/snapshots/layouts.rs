@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use client_control::stats::Sampler;
-use proto::cluster::{ClusterStatus, ClusterView, Goal, Place, ReplicaInfo, VolumeInfo};
+use proto::cluster::{ClusterStatus, ClusterView, Goal, NextStep, Place, ReplicaInfo, VolumeInfo};
 use proto::id::ReplicaId;
 
 use crate::admin::state::{self, is_member_up};
@@ -32,9 +32,11 @@ impl Admin {
                     None => {
                         let place = state::place(&status.view, replica);
                         let message = format!("the layout of volume {name}'s replica in {place} is unknown");
-                        let next =
-                            "bring that replica back (`cluster status` shows the cause), then repeat the command";
-                        return Err(ErrorKind::Unavailable.error(message).next(next));
+
+                        return Err(ErrorKind::Unavailable
+                            .error(message)
+                            .next("bring that replica back")
+                            .step(NextStep::Retry));
                     }
                 }
             }
@@ -78,5 +80,5 @@ fn replicas(volume: &VolumeInfo) -> impl Iterator<Item = &ReplicaInfo> {
 pub(super) fn old_layout(volume: &str) -> Error {
     ErrorKind::NeedsUpgrade
         .error(format!("volume {volume} has replicas of layout {OLD_LAYOUT}, which cannot hold snapshots"))
-        .next(format!("`cluster upgrade-volume {volume}` recreates them while the volume stays in use"))
+        .step(NextStep::UpgradeVolume { volume: volume.into() })
 }

@@ -22,7 +22,7 @@ mod rollback;
 use std::collections::BTreeSet;
 
 use proto::catalogue::{Catalogue, Layer, Snapshot};
-use proto::cluster::{ClusterStatus, SnapshotRef, VolumeInfo};
+use proto::cluster::{ClusterStatus, NextStep, Objects, SnapshotRef, VolumeInfo};
 use proto::level::FeatureLevel;
 
 pub use self::clones::{CloneVolume, PlannedClone};
@@ -69,7 +69,7 @@ impl Admin {
         let catalogue = self.catalogue(&volume).await?;
         let Some((layer, snapshot)) = catalogue.named(&name.name) else {
             let error = ErrorKind::NotFound.error(format!("there is no snapshot {name}"));
-            return Err(error.next(format!("`cluster list-snapshots {}` lists the snapshots", name.volume)));
+            return Err(error.step(NextStep::list_of(Objects::Snapshots, &name.volume)));
         };
         let (layer, snapshot) = (layer.clone(), snapshot.clone());
         Ok(Located { status, volume, catalogue, layer, snapshot })

@@ -1,8 +1,7 @@
 //! Deletes snapshots, locks them against that, and sets the schedules that take and delete them.
 
-use client_control::control::ControlError;
 use proto::catalogue::Snapshot;
-use proto::cluster::{ClusterStatus, Refusal, Schedule, VolumeInfo};
+use proto::cluster::{ClusterStatus, NextStep, Refusal, RefusalCode, Schedule, VolumeInfo};
 use proto::wall_clock::utc;
 
 use super::caretakers::{Caretakers, check_owner};
@@ -48,7 +47,7 @@ impl Admin {
     pub fn set_schedule<'a>(&'a self, names: &'a [String], schedule: Option<Schedule>) -> Operation<'a> {
         Box::pin(async move {
             if let Some(Err(refusal)) = schedule.as_ref().map(Schedule::check) {
-                return Err(ErrorKind::Usage.error(refusal.to_string()));
+                return Err(Error::usage(refusal));
             }
             let status = self.snapshot_status().await?;
             let volumes = group(&status, names)?;
@@ -76,8 +75,7 @@ impl Admin {
             }
             let (count, plural) = (snapshots.len(), if snapshots.len() == 1 { "" } else { "s" });
             let error = ErrorKind::NeedsConfirmation.error(format!("volume {name} has {count} snapshot{plural}"));
-            Err(error
-                .next(format!("`cluster list-snapshots {name}` lists them, and --with-snapshots deletes them too")))
+            Err(error.because(RefusalCode::HasSnapshots).step(NextStep::DeleteWithSnapshots { volume: name.clone() }))
         })
     }
 
@@ -91,7 +89,7 @@ impl Admin {
             self.check_deletable(volume).await?;
             // The leader checks the locks first, so a lock that has outlasted its time leaves the volume exported.
             let mut deleted = self.control.delete_volume_and_snapshots(volume.id).await;
-            if let Err(ControlError::Refused(Refusal::InUse { .. })) = deleted {
+            if deleted.as_ref().is_err_and(|error| matches!(error.refusal(), Some(Refusal::InUse { .. }))) {
                 self.unexport_volume(volume).await?;
                 deleted = self.control.delete_volume_and_snapshots(volume.id).await;
             }
@@ -103,5 +101,7 @@ impl Admin {
 
 fn check_unlocked(status: &ClusterStatus, volume: &str, snapshot: &Snapshot) -> Result {
     let Some(until) = snapshot.keep_until_unix_ms.filter(|until| *until > status.now_unix_ms) else { return Ok(()) };
-    Err(ErrorKind::WrongState.error(format!("snapshot {volume}@{} is locked until {}", snapshot.name, utc(until))))
+    let error =
+        ErrorKind::WrongState.error(format!("snapshot {volume}@{} is locked until {}", snapshot.name, utc(until)));
+    Err(error.because(RefusalCode::SnapshotLocked).step(NextStep::AwaitLock))
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use client_control::control::ControlError;
 use client_session::client_name;
 use futures::future::BoxFuture;
-use proto::cluster::{ClusterStatus, Refusal, VolumeInfo};
+use proto::cluster::{ClusterStatus, NextStep, Refusal, VolumeInfo};
 
 use super::caretakers::{Caretakers, check_owner};
 use super::{Located, NewName, SnapshotName};
@@ -83,11 +83,11 @@ impl Admin {
         if let Some(listed) = list.sessions.iter().find(|listed| !is_probe(&listed.session.initiator)) {
             let initiator = proto::text::escape_invisible(&listed.session.initiator);
             let error = ErrorKind::InUse.error(format!("volume {name} is in use: {initiator} is logged in"));
-            return Err(error.next(format!("unmount it there, and log out with `cluster disconnect-volume {name}`")));
+            return Err(error.step(NextStep::LogOut { volume: name.clone() }));
         }
         let unknown = |error: Error| {
-            let next = format!("repeat this on the gateway's host, or run `cluster unexport-volume {name}` first");
-            error.while_doing(&format!("volume {name} may be in use")).next(next)
+            let error = Error { next: None, ..error.while_doing(&format!("volume {name} may be in use")) };
+            error.step(NextStep::ReachGateway { volume: name.clone() })
         };
         list.incomplete.map(unknown).map_or(Ok(()), Err)
     }
@@ -109,7 +109,7 @@ impl Admin {
                 let session = state::owner_words(&status, volume);
                 let error =
                     ErrorKind::TimedOut.error(format!("volume {name} is unchanged, because it is still {session}"));
-                return Err(error.next("check `cluster status`, then repeat the command"));
+                return Err(error.step(NextStep::Retry));
             }
             if let Some(owner) = owner {
                 if poller.waited() > GONE_AFTER && matches!(state::owner(&status, volume), Owner::Silent(_)) {
@@ -122,7 +122,7 @@ impl Admin {
             match request().await {
                 Ok(_) => return Ok(()),
                 // A gateway opened the volume just before the claim, or a superseded one may still have its lease (S10).
-                Err(ControlError::Refused(Refusal::InUse { .. })) => {}
+                Err(error) if matches!(error.refusal(), Some(Refusal::InUse { .. })) => {}
                 Err(error) => return Err(Error::of_snapshots(&error)),
             }
         }

@@ -1,6 +1,6 @@
 //! Requests to the `ApiTokens` service, and clients that present a token.
 
-use proto::convert::{from_document, refusal_to_status, to_document};
+use proto::convert::{coded_status, from_document, to_document};
 use proto::pb::api_tokens_client::ApiTokensClient;
 
 use super::events::QUORUM_TIMEOUT;
@@ -9,14 +9,14 @@ use super::*;
 /// A member without this service is below level 4, so its cluster has no tokens.
 fn refuse_if_unimplemented(status: tonic::Status) -> tonic::Status {
     let why = "API tokens need feature level 4; upgrade every member, then run `cluster finish-upgrade`";
-    if status.code() == tonic::Code::Unimplemented { refusal_to_status(Refusal::token_denied(why)) } else { status }
+    if status.code() == tonic::Code::Unimplemented { coded_status(CodedRefusal::token_denied(why)) } else { status }
 }
 
 impl ControlClient {
     /// A client with the same connections, whose requests carry this token or none. [`Self::watch`] never carries one.
     #[doc(hidden)]
     pub fn with_token(&self, token: Option<ApiCredential>) -> Self {
-        Self { inner: self.inner.clone(), token }
+        Self { token, ..self.clone() }
     }
 
     #[doc(hidden)]

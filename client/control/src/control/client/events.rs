@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use proto::convert::refusal_to_status;
+use proto::convert::coded_status;
 use proto::pb::events_client::EventsClient;
 use tonic::metadata::Ascii;
 
@@ -20,9 +20,10 @@ pub(super) static USER: LazyLock<Option<MetadataValue<Ascii>>> = LazyLock::new(|
 
 /// Makes the answer of a member without this service final.
 fn refuse_if_unknown(status: tonic::Status) -> tonic::Status {
-    let why = "needs a newer md99; upgrade every member, then run `cluster finish-upgrade`";
     match status.code() {
-        tonic::Code::Unimplemented => refusal_to_status(Refusal::invalid("the list of events", why)),
+        tonic::Code::Unimplemented => {
+            coded_status(CodedRefusal::needs_level("the list of events", "needs a newer md99"))
+        }
         _ => status,
     }
 }

@@ -1,6 +1,6 @@
 //! Requests to the `Hosts` service.
 
-use proto::convert::refusal_to_status;
+use proto::convert::coded_status;
 use proto::host_check;
 use proto::pb::hosts_client::HostsClient;
 
@@ -9,7 +9,9 @@ use super::*;
 /// Makes the answer of a member without this service final.
 fn refuse_if_unknown(status: tonic::Status) -> tonic::Status {
     match status.code() {
-        tonic::Code::Unimplemented => refusal_to_status(Refusal::invalid("host report", "needs a newer md99")),
+        tonic::Code::Unimplemented => {
+            coded_status(CodedRefusal::new(RefusalCode::UpgradeNeeded, "host report", "needs a newer md99"))
+        }
         _ => status,
     }
 }

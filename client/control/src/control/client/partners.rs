@@ -44,12 +44,12 @@ impl ControlClient {
     /// # Errors
     /// Why the node did not answer.
     pub async fn last_heard(&self, addr: &str, volume: VolumeId, gateway: &str) -> Result<Option<u64>, String> {
-        Ok(self.ask_last_heard(addr, volume, gateway, &[]).await?.silent_ms)
+        Ok(self.ask_last_heard(addr, volume, gateway, &[]).await.map_err(|error| error.to_string())?.silent_ms)
     }
 
     /// Like [`Self::last_heard`], with the node's intact replicas.
     #[doc(hidden)]
-    pub async fn observe(&self, node: &Member, volume: &VolumeInfo, gateway: &str) -> Result<Observation, String> {
+    pub async fn observe(&self, node: &Member, volume: &VolumeInfo, gateway: &str) -> Result<Observation, MemberError> {
         let replicas = volume.mirrors.iter().flat_map(|mirror| &mirror.replicas);
         let replicas: Vec<ReplicaId> = replicas.filter(|it| it.node == node.id).map(|it| it.id).collect();
         let (mut silent_ms, mut intact) = (None, Vec::new());
@@ -68,12 +68,12 @@ impl ControlClient {
         volume: VolumeId,
         gateway: &str,
         replicas: &[ReplicaId],
-    ) -> Result<pb::LastHeardReply, String> {
+    ) -> Result<pb::LastHeardReply, MemberError> {
         let headers = RoutingHeaders { cluster: self.inner.cluster.get().copied(), relayed: false, token: self.token };
         let mut node = PartnersClient::new(InterceptedService::new(self.channel(addr)?, headers));
         let replicas = replicas.iter().map(|id| (*id).into()).collect();
         let reply =
             node.last_heard(pb::LastHeardRequest { volume: volume.into(), gateway: gateway.into(), replicas }).await;
-        reply.map(tonic::Response::into_inner).map_err(|status| transport_error(&status))
+        reply.map(tonic::Response::into_inner).map_err(|status| MemberError::Failed(transport_error(&status)))
     }
 }

@@ -32,15 +32,15 @@ impl ControlClient {
 
     /// Listens for calls to `gateway` at `member`, or else at the next member.
     #[doc(hidden)]
-    pub async fn listen(&self, gateway: &str, member: Option<String>) -> Result<Listening, String> {
+    pub async fn listen(&self, gateway: &str, member: Option<String>) -> Result<Listening, MemberError> {
         let member = member.unwrap_or_else(|| self.next_member());
         let channel = self.channel(&member)?;
         let mut remote = RemoteClient::new(channel.clone());
         let request = remote.listen(pb::ListenRequest { gateway: gateway.into() });
         match tokio::time::timeout(self.try_timeout() + client_engine::link::congestion_delay(), request).await {
             Ok(Ok(calls)) => Ok(Listening { member, channel, calls: calls.into_inner() }),
-            Ok(Err(status)) => Err(format!("{member}: {}", proto::tls::describe(&status))),
-            Err(_) => Err(format!("{member}: no answer in time")),
+            Ok(Err(status)) => Err(MemberError::Unreachable { addr: member, why: proto::tls::describe(&status) }),
+            Err(_) => Err(MemberError::Unreachable { addr: member, why: "no answer in time".into() }),
         }
     }
 }

@@ -36,7 +36,7 @@ impl ControlClient {
             for addr in &addrs {
                 match self.try_once(&Route::to(addr.clone()), self.try_timeout(), &mut ask).await {
                     Ok(Tried::Answered(answer)) => return Ok(answer),
-                    Err(refusal) => return Err(ControlError::Refused(refusal)),
+                    Err(refusal) => return Err(self.refused(refusal)),
                     Ok(Tried::Redirected(_, why)) => last = format!("{addr}: {why}"),
                     Ok(Tried::Doubt(why, _)) => (in_doubt, last) = (true, format!("{addr}: {why}")),
                     Ok(Tried::Denied(why)) => denial = Some((addr.clone(), why)),

@@ -14,7 +14,8 @@ impl ControlClient {
         Box::pin(async move {
             let message = pb::CertifyServerRequest { names: names.to_vec(), public_key: public_key.to_vec() };
             let too_old = |status: tonic::Status| match status.code() {
-                tonic::Code::Unimplemented => proto::convert::refusal_to_status(Refusal::invalid(
+                tonic::Code::Unimplemented => proto::convert::coded_status(CodedRefusal::new(
+                    RefusalCode::UpgradeNeeded,
                     "certificate",
                     "the storage nodes need a newer md99",
                 )),

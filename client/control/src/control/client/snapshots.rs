@@ -136,6 +136,5 @@ fn refuse_if_unimplemented(status: tonic::Status) -> tonic::Status {
     if status.code() != tonic::Code::Unimplemented {
         return status;
     }
-    let why = "need feature level 4; upgrade every member, then run `cluster finish-upgrade`";
-    proto::convert::refusal_to_status(Refusal::invalid("snapshots", why))
+    proto::convert::coded_status(CodedRefusal::needs_level("snapshots", "need feature level 4"))
 }
