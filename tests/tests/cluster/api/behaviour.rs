@@ -44,6 +44,28 @@ fn creation_can_be_repeated_at_another_server() {
 }
 
 #[test]
+fn advice_fits_the_cause() {
+    let (_cluster, _server, client) = provisioner();
+    client.expect(201, "POST", "/volumes", volume("a", json!({})));
+    client.expect(201, "POST", "/volumes/a/snapshots", json!({"name": "s"}));
+    let volume_with = |field: &str, value: u64| {
+        let mut request = volume("x", json!({}));
+        request[field] = json!(value);
+        request
+    };
+    for (method, path, body, reason, action, advice) in [
+        ("POST", "/volumes", volume_with("size_bytes", 4 * MIB), "quota-exceeded", "raise-quota", "token csi"),
+        ("POST", "/volumes", volume_with("replicas", 2), "too-few-nodes", "add-nodes", "set replicas to 1"),
+        ("DELETE", "/volumes/a", Value::Null, "has-snapshots", "delete-with-snapshots", "with_snapshots=true"),
+    ] {
+        let problem = client.expect(409, method, path, body);
+        assert_eq!((&problem["reason"], &problem["step"]["action"]), (&json!(reason), &json!(action)), "{problem}");
+        assert!(problem["next"].as_str().unwrap().contains(advice), "{problem}");
+        assert!(!problem.to_string().contains("`cluster") && !problem.to_string().contains("--"), "{problem}");
+    }
+}
+
+#[test]
 fn lists_are_paged_and_filtered() {
     let (_cluster, _server, client) = provisioner();
     client.expect(201, "POST", "/volumes", volume("a", json!({"team": "db", "note": "first"})));
