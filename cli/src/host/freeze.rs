@@ -79,7 +79,7 @@ impl Freeze {
 struct FrozenSystem(File, PathBuf);
 
 impl FrozenSystem {
-    fn freeze(path: &Path) -> Result<Self, String> {
+    fn freeze(path: &Path) -> Outcome<Self> {
         let frozen = File::open(path).and_then(|file| ioctl(&file, FIFREEZE).map(|()| Self(file, path.to_owned())));
         frozen.map_err(|error| {
             let cause = match error.raw_os_error() {
@@ -88,7 +88,7 @@ impl FrozenSystem {
                 Some(libc::EOPNOTSUPP) => "its file system does not support that".to_owned(),
                 _ => error.to_string(),
             };
-            format!("cannot freeze {}: {cause}", path.display())
+            Failure::new(format!("cannot freeze {}: {cause}", path.display()))
         })
     }
 
@@ -134,11 +134,11 @@ pub async fn guard(mount_points: Vec<PathBuf>) -> Outcome {
     for path in mount_points {
         let mut freezing = spawn_blocking(move || FrozenSystem::freeze(&path));
         tokio::select! {
-            result = &mut freezing => match result.unwrap_or_else(|error| Err(error.to_string())) {
+            result = &mut freezing => match result.unwrap_or_else(|error| Err(Failure::new(error.to_string()))) {
                 Ok(system) => frozen.push(system),
-                Err(cause) => {
+                Err(failure) => {
                     thaw_all(frozen);
-                    tell(&cause);
+                    tell(failure.cause());
                     return Ok(());
                 }
             },

@@ -133,7 +133,7 @@ impl Input {
 
     fn take_luks_header(&mut self) -> Outcome<LuksHeader> {
         let name = self.name.clone();
-        let refused = |why: String| {
+        let refused = |why: super::luks::BadHeader| {
             Failure::new(format!("{name} is a LUKS image that md99 cannot open: {why}"))
                 .of_kind(ErrorKind::Invalid)
                 .next("import the device that `cryptsetup open` makes of it, or copy its bytes as they are with --raw")

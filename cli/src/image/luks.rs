@@ -22,6 +22,7 @@ use client::crypt::{KEY_BYTES, Secret, VolumeKey, Xts, randomise};
 use proto::cluster::EncryptionOptions;
 use zeroize::Zeroizing;
 
+pub(super) use self::unlock::BadHeader;
 pub use self::unlock::{LuksHeader, LuksSecretArgs};
 use crate::failure::Outcome;
 use crate::keys::{self, Opened, SecretArgs};

@@ -154,7 +154,7 @@ async fn half_imported_volume_is_not_served_until_it_is_completed_or_accepted() 
     let script = r#"
         refused 'unfinished import' cluster export-image tank out
         cluster list-jobs >jobs; grep -q 'import:tank .* waiting' jobs
-        refused 'export-volume tank --force' cluster cancel-job import:tank
+        refused 'export-volume --force' cluster cancel-job import:tank
         printf whole | cluster import-image - tank --yes"#;
     shell(&cluster, script);
     assert!(!cluster.ok(&["list-jobs"]).contains("import:tank"));

@@ -33,41 +33,32 @@ enum Path {
 }
 
 impl Reader {
-    async fn iscsi(
-        addr: SocketAddr,
-        view: &ClusterView,
-        volume: &VolumeInfo,
-        entry: Option<Entry>,
-    ) -> Result<Self, String> {
+    async fn iscsi(addr: SocketAddr, view: &ClusterView, volume: &VolumeInfo, entry: Option<Entry>) -> Outcome<Self> {
         let mut options = Options::new(view.iqn(&volume.name));
         options.initiator = format!("iqn.2026-11.io.md99:export-image:{}", std::process::id());
         if let Some(Entry { initiator, chap }) = entry {
             (options.initiator, options.chap) = (initiator, Some(chap));
         }
-        let session = Session::connect(addr, &options).await.map_err(|error| error.to_string())?;
-        let serial = session.inquiry(Some(0x80)).await.map_err(|error| error.to_string())?;
+        let session = Session::connect(addr, &options).await.map_err(|error| Failure::new(error.to_string()))?;
+        let serial = session.inquiry(Some(0x80)).await.map_err(|error| Failure::new(error.to_string()))?;
         if !serial.ends_with(volume.id.0.simple().to_string().as_bytes()) {
-            return Err(OTHER_VOLUME.into());
+            return Err(Failure::new(OTHER_VOLUME));
         }
-        let capacity = session.read_capacity16().await.map_err(|error| error.to_string())?;
+        let capacity = session.read_capacity16().await.map_err(|error| Failure::new(error.to_string()))?;
         Ok(Self { path: Path::Iscsi(session), block_bytes: capacity.block_len.max(512).into() })
     }
 
-    async fn nvme(
-        addr: SocketAddr,
-        view: &ClusterView,
-        volume: &VolumeInfo,
-        entry: Option<Entry>,
-    ) -> Result<Self, String> {
+    async fn nvme(addr: SocketAddr, view: &ClusterView, volume: &VolumeInfo, entry: Option<Entry>) -> Outcome<Self> {
         let mut options = nvme::Options { keep_alive: KEEP_ALIVE, ..nvme::Options::new(view.nqn(&volume.name)) };
         options.host_nqn = format!("nqn.2026-11.io.md99:export-image:{}", std::process::id());
         if let Some(Entry { initiator, chap }) = entry {
             (options.host_nqn, options.chap) = (initiator, Some(chap));
         }
-        let controller = nvme::Controller::connect(addr, &options).await.map_err(|error| error.to_string())?;
+        let controller =
+            nvme::Controller::connect(addr, &options).await.map_err(|error| Failure::new(error.to_string()))?;
         let namespace = controller.namespace();
         if namespace.nguid != volume.nguid() {
-            return Err(OTHER_VOLUME.into());
+            return Err(Failure::new(OTHER_VOLUME));
         }
         Ok(Self { path: Path::Nvme(controller), block_bytes: namespace.block_len.max(512).into() })
     }
@@ -133,7 +124,7 @@ pub(super) async fn with_reader<T>(
             Protocol::Iscsi => Reader::iscsi(addr, view, volume, entry.clone()).await,
             Protocol::Nvme => Reader::nvme(addr, view, volume, entry.clone()).await,
         };
-        let reader = reader.map_err(failed)?;
+        let reader = reader.map_err(|failure| failed(failure.to_string()))?;
         let result = work(&reader).await;
         reader.close().await;
         result

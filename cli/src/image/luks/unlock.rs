@@ -82,55 +82,82 @@ fn text(bytes: &[u8], at: usize) -> &[u8] {
     bytes[at..at + 32].split(|byte| *byte == 0).next().unwrap_or_default()
 }
 
-fn iterations(bytes: &[u8], at: usize) -> Result<NonZeroU32, String> {
+/// Why md99 cannot read a LUKS header.
+#[derive(Debug)]
+pub(in crate::image) enum BadHeader {
+    Truncated,
+    Version(u16),
+    DataOffset(usize),
+    Cipher { name: String, key_bits: usize },
+    Hash(String),
+    Iterations(u32),
+    InvalidSlot,
+    NoSlot,
+}
+
+impl std::fmt::Display for BadHeader {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Truncated => f.write_str("its header is cut short"),
+            Self::Version(version) => write!(f, "it is LUKS{version}, and md99 reads only LUKS1"),
+            Self::DataOffset(byte) => write!(f, "its header says that the data begins at byte {byte}"),
+            Self::Cipher { name, key_bits } => write!(
+                f,
+                "its cipher is {name} with a key of {key_bits} bits, and md99 reads only aes-xts-plain64 with 512"
+            ),
+            Self::Hash(name) => write!(f, "its hash {name} is not sha1, sha256 or sha512"),
+            Self::Iterations(count) => write!(f, "it asks for {count} iterations"),
+            Self::InvalidSlot => f.write_str("one of its key slots is invalid"),
+            Self::NoSlot => f.write_str("it has no key slot"),
+        }
+    }
+}
+
+fn iterations(bytes: &[u8], at: usize) -> Result<NonZeroU32, BadHeader> {
     let count = number(bytes, at);
-    NonZeroU32::new(count).filter(|_| count <= MAX_ITERATIONS).ok_or(format!("it asks for {count} iterations"))
+    NonZeroU32::new(count).filter(|_| count <= MAX_ITERATIONS).ok_or(BadHeader::Iterations(count))
 }
 
 impl LuksHeader {
     /// The length of the header that begins with `start`, or why it cannot be read.
-    pub(in crate::image) fn length(start: &[u8]) -> Result<usize, String> {
-        let fields = start.get(..FIELDS_BYTES).ok_or("its header is cut short")?;
+    pub(in crate::image) fn length(start: &[u8]) -> Result<usize, BadHeader> {
+        let fields = start.get(..FIELDS_BYTES).ok_or(BadHeader::Truncated)?;
         match u16::from_be_bytes([fields[6], fields[7]]) {
             1 => {}
-            version => return Err(format!("it is LUKS{version}, and md99 reads only LUKS1")),
+            version => return Err(BadHeader::Version(version)),
         }
         match number(fields, 104) as usize * SECTOR {
             len @ FIELDS_BYTES..=MAX_HEADER_BYTES => Ok(len),
-            len => Err(format!("its header says that the data begins at byte {len}")),
+            len => Err(BadHeader::DataOffset(len)),
         }
     }
 
     /// Validates the whole header.
-    pub(in crate::image) fn parse(bytes: Vec<u8>) -> Result<Self, String> {
+    pub(in crate::image) fn parse(bytes: Vec<u8>) -> Result<Self, BadHeader> {
         if bytes.len() != Self::length(&bytes)? {
-            return Err("its header is cut short".into());
+            return Err(BadHeader::Truncated);
         }
         let (cipher, mode, key_bytes) = (text(&bytes, 8), text(&bytes, 40), number(&bytes, 108) as usize);
         if cipher != b"aes" || mode != b"xts-plain64" || key_bytes != KEY_BYTES {
-            return Err(format!(
-                "its cipher is {}-{} with a key of {} bits, and md99 reads only aes-xts-plain64 with 512",
-                cipher.escape_ascii(),
-                mode.escape_ascii(),
-                8 * key_bytes
-            ));
+            let name = format!("{}-{}", cipher.escape_ascii(), mode.escape_ascii());
+            return Err(BadHeader::Cipher { name, key_bits: 8 * key_bytes });
         }
         let (hash, kdf) = match text(&bytes, 72) {
             b"sha1" => (&digest::SHA1_FOR_LEGACY_USE_ONLY, pbkdf2::PBKDF2_HMAC_SHA1),
             b"sha256" => (&digest::SHA256, pbkdf2::PBKDF2_HMAC_SHA256),
             b"sha512" => (&digest::SHA512, pbkdf2::PBKDF2_HMAC_SHA512),
-            other => return Err(format!("its hash {} is not sha1, sha256 or sha512", other.escape_ascii())),
+            other => return Err(BadHeader::Hash(other.escape_ascii().to_string())),
         };
         let mut slots = Vec::new();
         for at in (0..SLOTS).map(|slot| 208 + 48 * slot).filter(|at| number(&bytes, *at) == ACTIVE) {
             let material_at = number(&bytes, at + 40) as usize * SECTOR;
             if number(&bytes, at + 44) as usize != STRIPES || material_at + MATERIAL_BYTES > bytes.len() {
-                return Err("one of its key slots is invalid".into());
+                return Err(BadHeader::InvalidSlot);
             }
             slots.push(Slot { iterations: iterations(&bytes, at + 4)?, salt_at: at + 8, material_at });
         }
         if slots.is_empty() {
-            return Err("it has no key slot".into());
+            return Err(BadHeader::NoSlot);
         }
         Ok(Self { digest_iterations: iterations(&bytes, 164)?, bytes, hash, kdf, slots })
     }
@@ -215,7 +242,7 @@ mod tests {
         ] {
             let mut header = valid.clone();
             header[at..at + bytes.len()].copy_from_slice(bytes);
-            assert!(LuksHeader::parse(header).err().is_some_and(|error| error.contains(why)), "{why}");
+            assert!(LuksHeader::parse(header).err().is_some_and(|error| error.to_string().contains(why)), "{why}");
         }
         assert!(LuksHeader::parse(valid[..100].to_vec()).is_err());
     }

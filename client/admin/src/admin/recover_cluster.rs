@@ -189,7 +189,7 @@ impl Admin {
                         }
                         reached.entry(member.id).or_insert((address, report));
                     }
-                    Err(cause) => self.emit(Event::Warning(Warning::NotSurviving { address, cause })),
+                    Err(error) => self.emit(Event::Warning(Warning::NotSurviving { address, cause: error.message })),
                 }
             }
             tried.extend(round);
@@ -202,36 +202,39 @@ impl Admin {
         Ok(reached)
     }
 
-    async fn recovery_service(&self, address: &str) -> std::result::Result<RecoveryClient<Channel>, String> {
+    async fn recovery_service(&self, address: &str) -> Result<RecoveryClient<Channel>> {
         let dial = Dial::new(Duration::from_secs(3), Duration::from_secs(3));
         let channel = self.control.tls().connect_channel(address, Expect::Member(None), &dial).await;
-        Ok(RecoveryClient::new(channel.map_err(|error| error.to_string())?).max_decoding_message_size(MAX_REPORT_BYTES))
+        Ok(RecoveryClient::new(channel.map_err(|error| ErrorKind::Unavailable.error(error.to_string()))?)
+            .max_decoding_message_size(MAX_REPORT_BYTES))
     }
 
-    async fn inspect<P: RecoveryPlanner>(
-        &self,
-        address: &str,
-        replicas: bool,
-    ) -> std::result::Result<P::Report, String> {
+    async fn inspect<P: RecoveryPlanner>(&self, address: &str, replicas: bool) -> Result<P::Report> {
         let ask = async {
             let request = InspectRequest { cluster: self.cluster_id.to_bytes().to_vec(), replicas };
             let reply = self.recovery_service(address).await?.inspect(request).await;
             let reply = reply.map_err(|status| match status.code() {
                 tonic::Code::Unimplemented => {
-                    "its version of md99 cannot take part in a recovery; upgrade it".to_owned()
+                    ErrorKind::NeedsUpgrade.error("its version of md99 cannot take part in a recovery; upgrade it")
                 }
-                _ => status.message().to_owned(),
+                _ => ErrorKind::Failed.error(status.message()),
             })?;
-            P::Report::try_from(reply.into_inner()).map_err(|refusal| refusal.to_string())
+            P::Report::try_from(reply.into_inner()).map_err(|refusal| ErrorKind::Failed.error(refusal.to_string()))
         };
-        tokio::time::timeout(MEMBER_TIMEOUT, ask).await.map_err(|_| "timed out".to_owned())?
+        tokio::time::timeout(MEMBER_TIMEOUT, ask).await.map_err(|_| ErrorKind::TimedOut.error("timed out"))?
     }
 
     async fn reseed(&self, address: &str, request: ReseedRequest) -> Result {
         let ask = async {
-            self.recovery_service(address).await?.reseed(request).await.map_err(|status| status.message().to_owned())
+            self.recovery_service(address)
+                .await?
+                .reseed(request)
+                .await
+                .map_err(|status| ErrorKind::Failed.error(status.message()))
         };
-        let answer = tokio::time::timeout(MEMBER_TIMEOUT, ask).await.unwrap_or_else(|_| Err("timed out".into()));
+        let answer = tokio::time::timeout(MEMBER_TIMEOUT, ask)
+            .await
+            .unwrap_or_else(|_| Err(ErrorKind::TimedOut.error("timed out")));
         let refused = |why| ErrorKind::Failed.error(format!("{address} has not taken the plan: {why}"));
         answer.map(drop).map_err(|why| refused(why).next("repeat the command"))
     }

@@ -13,7 +13,7 @@ mod view;
 #[cfg(test)]
 mod tests;
 
-use proto::cluster::{BackupJob, ClusterStatus, ObjectKind, Refusal};
+use proto::cluster::{BackupJob, ClusterStatus, NextStep, ObjectKind, Refusal};
 use proto::text::printable;
 
 pub use self::id::JobId;
@@ -52,7 +52,7 @@ enum Cancellation {
 }
 
 fn plan(status: &ClusterStatus, id: &JobId, if_ended: IfEnded) -> Result<Cancellation> {
-    let refused = |next: String| Err(ErrorKind::WrongState.error(format!("job {id} cannot be cancelled")).next(next));
+    let refused = || ErrorKind::WrongState.error(format!("job {id} cannot be cancelled"));
     let request = match id.clone() {
         JobId::Repository(id) => {
             // The members refuse to cancel a job that has ended, and say how it ended.
@@ -69,24 +69,16 @@ fn plan(status: &ClusterStatus, id: &JobId, if_ended: IfEnded) -> Result<Cancell
         JobId::Drain { node, pool: Some(pool) } => JobRequest::DrainPool { node, pool },
         JobId::Rebalance => JobRequest::Rebalance,
         JobId::Move(volume) => JobRequest::MoveReplicas { volume, from: None, to: None, mirror: None },
-        JobId::Replicas(volume) => {
-            return refused(format!(
-                "wait for its end, or set another count with `cluster set-volume {volume} --replicas N`"
-            ));
-        }
-        JobId::Flatten(volume) => {
-            return refused(format!("wait for its end, or discard the volume with `cluster delete-volume {volume}`"));
-        }
+        JobId::Replicas(_) => return Err(refused().next("wait for its end, or set another number of replicas")),
+        JobId::Flatten(_) => return Err(refused().next("wait for its end, or delete the volume")),
         JobId::Import(name) => {
-            return refused(match status.view.volume_named(&name).and_then(|volume| volume.borrower()) {
-                Some(client) => format!("interrupt `cluster import-image`, which runs as {client}"),
-                None => view::after_unfinished_import(&name),
+            return Err(match status.view.volume_named(&name).and_then(|volume| volume.borrower()) {
+                Some(client) => refused().next(format!("interrupt the import, which runs as {client}")),
+                None => refused().step(NextStep::CompleteVolume),
             });
         }
         JobId::EnableTls => {
-            return refused(
-                "a cluster never returns to plaintext; finish the switch with `cluster enable-tls`".to_owned(),
-            );
+            return Err(refused().next("a cluster never returns to plaintext").step(NextStep::EnableTls));
         }
     };
     Ok(Cancellation::Scheduler(request))

@@ -4,7 +4,7 @@ use uuid::Uuid;
 
 use super::{Cancellation, IfEnded, JobId, ListedJob, plan};
 use crate::admin::tests::cluster;
-use crate::admin::{ErrorKind, Estimator, JobRequest, Remaining};
+use crate::admin::{Error, ErrorKind, Estimator, JobRequest, Remaining};
 
 /// Finds one replica left for each goal.
 struct OneEach;
@@ -62,10 +62,10 @@ fn prune() -> JobWork {
 }
 
 /// The advice with which the cancellation is refused.
-fn refusal(status: &ClusterStatus, text: &str) -> String {
+fn refusal(status: &ClusterStatus, text: &str) -> Error {
     let error = plan(status, &id(text), IfEnded::Refuse).unwrap_err();
     assert_eq!(error.kind, ErrorKind::WrongState);
-    error.to_string()
+    error
 }
 
 #[test]
@@ -127,7 +127,7 @@ fn change_of_the_replica_count_names_the_command_that_reverses_it() {
     let mut status = cluster(&[]);
     status.view.volumes[0].replicas = 2;
     assert_eq!(listed(&status), ["replicas:tank running"]);
-    assert!(refusal(&status, "replicas:tank").contains("set-volume tank --replicas"));
+    assert!(refusal(&status, "replicas:tank").next.unwrap().contains("number of replicas"));
 }
 
 #[test]
@@ -137,10 +137,10 @@ fn import_runs_while_it_borrows_its_volume_and_waits_afterwards() {
     assert!(listed(&status).is_empty(), "a program that only reads is no import");
     status.view.volumes[0].healing.incomplete = true;
     assert_eq!(listed(&status), ["import:tank running"]);
-    assert!(refusal(&status, "import:tank").contains("cluster.7@host"));
+    assert!(refusal(&status, "import:tank").next.unwrap().contains("cluster.7@host"));
     status.view.volumes[0].healing.claim = None;
     assert_eq!(listed(&status), ["import:tank waiting"]);
-    assert!(refusal(&status, "import:tank").contains("export-volume tank --force"));
+    assert_eq!(refusal(&status, "import:tank").step, Some(NextStep::CompleteVolume));
 }
 
 #[test]
@@ -160,7 +160,7 @@ fn switch_to_tls_is_a_job_until_the_cluster_requires_tls() {
     assert_eq!(ListedJob::of(&status, &JobId::EnableTls, &OneEach), None);
     status.view.security.admins.push("host-1".into());
     assert_eq!(listed(&status), ["enable-tls waiting"]);
-    assert!(refusal(&status, "enable-tls").contains("`cluster enable-tls`"));
+    assert_eq!(refusal(&status, "enable-tls").step, Some(NextStep::EnableTls));
     status.view.security.secure = true;
     assert!(listed(&status).is_empty());
     assert_eq!(ListedJob::of(&status, &JobId::EnableTls, &OneEach).unwrap().state, JobState::Done);

@@ -161,7 +161,7 @@ impl ListedJob {
     }
 }
 
-pub(super) fn after_unfinished_import(volume: &str) -> String {
+fn after_unfinished_import(volume: &str) -> String {
     format!(
         "repeat `cluster import-image FILE {volume}`, or run `cluster delete-volume {volume}` or `cluster export-volume \
          {volume} --force`"
