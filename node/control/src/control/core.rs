@@ -6,6 +6,7 @@
 
 mod backups;
 mod members;
+mod refusals;
 mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +25,7 @@ use self::snapshots::SnapshotLeader;
 use super::lease::{BootMs, Borrowers, LeaseTable};
 use super::upgrade::{Versions, init_request};
 use crate::metadata::command::{LeaseVerdict, PlannedMirror, PlannedReplica};
-use crate::metadata::placement::{Rooms, place_in_zones};
+use crate::metadata::placement::{Rooms, place_in_zones_coded};
 use crate::metadata::state::LibraryCommand;
 use crate::metadata::state::api_tokens::ApiTokenCommand;
 use crate::metadata::{Answer, Command, Metadata, Proposal};
@@ -242,6 +243,7 @@ pub struct ControlCore {
     machine: Metadata,
     leases: LeaseTable,
     borrowers: Borrowers,
+    refusals: refusals::RecentRefusals,
     snapshots: SnapshotLeader,
     waiting: BTreeMap<Ticket, (BootMs, Waiting)>,
     by_request: BTreeMap<Uuid, BTreeSet<Ticket>>,
@@ -287,6 +289,7 @@ impl ControlCore {
             machine,
             leases: LeaseTable::default(),
             borrowers: Borrowers::default(),
+            refusals: refusals::RecentRefusals::default(),
             snapshots: SnapshotLeader::default(),
             waiting: BTreeMap::new(),
             by_request: BTreeMap::new(),
@@ -391,7 +394,7 @@ impl ControlCore {
                 Some(_) => "no quorum confirmed the request in time",
                 None => "there is no leader",
             };
-            self.answer(ticket, Err(Refusal::unavailable(why)), out);
+            self.answer(ticket, Err(CodedRefusal::unavailable(why)), out);
         }
         self.retry_rounds(now);
         self.propose_reconfiguration(now);
@@ -462,7 +465,7 @@ impl ControlCore {
     fn request(&mut self, now: Now, ticket: Ticket, request: Request, out: &mut Vec<Output>) {
         if self.waiting.len() >= MAX_WAITING {
             let why = format!("this member already has {MAX_WAITING} pending requests");
-            return out.push(Output::Answer(ticket, Err(Refusal::unavailable(why))));
+            return self.answer(ticket, Err(CodedRefusal::unavailable(why)), out);
         }
         let (software, request) = match request {
             Request::FromGateway(software, request) => (software, *request),
@@ -489,16 +492,16 @@ impl ControlCore {
             let reply = self.reply(now, answer);
             // Only this process forwards requests, so the command was applied after the process started.
             self.is_confirmed |= matches!(request, Request::Forward(..));
-            return out.push(Output::Answer(ticket, reply));
+            return self.answer(ticket, reply, out);
         }
         if !matches!(request, Request::Forward(..)) {
             if !self.raft.leads() {
                 let leader = self.leader().filter(|(id, _)| *id != self.id);
-                return out.push(Output::Answer(ticket, Err(Refusal::NotLeader { leader })));
+                return self.answer(ticket, Err(Refusal::NotLeader { leader }.into()), out);
             }
             // Until it has applied an entry of its own term, a leader may lack committed state.
             if self.leases.leading_since().is_none() {
-                return out.push(Output::Answer(ticket, Err(Refusal::unavailable("the leader has just been elected"))));
+                return self.answer(ticket, Err(CodedRefusal::unavailable("the leader has just been elected")), out);
             }
         }
         if let Request::Lead(_, Command::Library(LibraryCommand::Claim { client, .. })) = &request {
@@ -518,7 +521,7 @@ impl ControlCore {
             Request::Open { request, volume, gateway, take_over } => {
                 self.borrowers.heard(&gateway);
                 let known = self.machine.volumes().get(&volume);
-                let admitted = known.map_or(Ok(()), |known| known.admit_gateway(&gateway, &software));
+                let admitted = known.map_or(Ok(()), |known| known.admit_gateway_coded(&gateway, &software));
                 self.versions.gateway_reported(&self.machine, &gateway, software);
                 admitted.and_then(|()| self.open(now, ticket, request, volume, gateway, take_over))
             }
@@ -558,26 +561,26 @@ impl ControlCore {
                 self.report(now, ticket, request, (volume, epoch), report)
             }
             Request::StaleStatus => unreachable!("answered above"),
-            Request::FromProvisioner(..) => Err(Refusal::invalid("request", "names its API token twice")),
-            Request::FromGateway(..) => Err(Refusal::invalid("request", "states its software twice")),
+            Request::FromProvisioner(..) => Err(CodedRefusal::invalid("request", "names its API token twice")),
+            Request::FromGateway(..) => Err(CodedRefusal::invalid("request", "states its software twice")),
         };
         if let Err(refusal) = outcome {
-            out.push(Output::Answer(ticket, Err(refusal)));
+            self.answer(ticket, Err(refusal), out);
         }
     }
 
-    fn propose(&mut self, now: Now, ticket: Ticket, request: RequestId, command: Command) -> Result<(), Refusal> {
+    fn propose(&mut self, now: Now, ticket: Ticket, request: RequestId, command: Command) -> Result<(), CodedRefusal> {
         if let Command::RaiseFeatureLevel { level } = command {
             self.versions.check_raise(&self.machine, level, |id| self.is_up(id))?;
         }
-        self.machine.admit(&command)?;
+        self.machine.admit_coded(&command)?;
         if is_reconfiguration(&command) {
-            return Err(Refusal::invalid("request", "only the leader changes the voters"));
+            return Err(CodedRefusal::invalid("request", "only the leader changes the voters"));
         }
         self.form_first();
         let proposal = Proposal { request, command };
-        let bytes = proposal.encode().map_err(|bad| Refusal::invalid("request", bad))?;
-        self.raft.propose(bytes).map_err(Refusal::unavailable)?;
+        let bytes = proposal.encode().map_err(|bad| CodedRefusal::invalid("request", bad))?;
+        self.raft.propose(bytes).map_err(CodedRefusal::unavailable)?;
         self.waiting.insert(ticket, (now.boot_ms + REQUEST_MS, Waiting::Applied(request.id)));
         self.by_request.entry(request.id).or_default().insert(ticket);
         Ok(())
@@ -588,7 +591,7 @@ impl ControlCore {
         self.heard.get(&id.0).is_some_and(|heard| heard.up)
     }
 
-    fn plan(&self, now: Now, request: RequestId, spec: VolumeSpec) -> Result<Command, Refusal> {
+    fn plan(&self, now: Now, request: RequestId, spec: VolumeSpec) -> Result<Command, CodedRefusal> {
         let (volume, mirrors) = self.place(request, &spec, &self.machine.rooms())?;
         Ok(Command::CreateVolume { volume, mirrors, spec, unix_ms: now.unix_ms })
     }
@@ -600,19 +603,20 @@ impl ControlCore {
         request: RequestId,
         spec: &VolumeSpec,
         all: &Rooms,
-    ) -> Result<(VolumeId, Vec<PlannedMirror>), Refusal> {
+    ) -> Result<(VolumeId, Vec<PlannedMirror>), CodedRefusal> {
         let id = |kind: &str, a: usize, b: usize| Uuid::new_v5(&request.id, format!("{kind} {a} {b}").as_bytes());
         // iSCSI target names are case-insensitive, so initiators of one volume would write to the other. The state
         // machine cannot enforce this, because existing logs may hold such volumes.
         let same = |v: &&VolumeInfo| v.name != spec.name && v.name.eq_ignore_ascii_case(&spec.name) && !v.is_deleted();
         if let Some(other) = self.machine.volumes().values().find(same) {
-            return Err(Refusal::AlreadyExists { kind: ObjectKind::Volume, name: other.name.clone() });
+            return Err(Refusal::AlreadyExists { kind: ObjectKind::Volume, name: other.name.clone() }.into());
         }
         // Use nodes that are down only if the others are too few or too full.
         let view = self.machine.view_with(false, Vec::new());
         let mut up = all.clone();
         up.retain(|node, _| *node == self.id || self.is_up(*node));
-        let plans = place_in_zones(spec, &up, &view.healing).or_else(|_| place_in_zones(spec, all, &view.healing))?;
+        let plans = place_in_zones_coded(spec, &up, &view.healing)
+            .or_else(|_| place_in_zones_coded(spec, all, &view.healing))?;
         let mirrors = plans.into_iter().enumerate().map(|(m, plan)| PlannedMirror {
             id: MirrorId(id("mirror", m, 0)),
             size: plan.size,
@@ -635,9 +639,9 @@ impl ControlCore {
         volume: VolumeId,
         gateway: String,
         take_over: bool,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         let known = self.machine.volumes().get(&volume);
-        let session = &known.ok_or_else(|| Refusal::not_found(ObjectKind::Volume, volume))?.session;
+        let session = &known.ok_or_else(|| CodedRefusal::not_found(ObjectKind::Volume, volume))?.session;
         let epoch = session.epoch;
         let ended = self.leases.ended(volume, session, now.boot_ms);
         let verdict = LeaseVerdict { term: self.raft.term(), epoch, ended };
@@ -704,7 +708,7 @@ impl ControlCore {
         }
     }
 
-    fn answer(&mut self, ticket: Ticket, answer: Result<Reply, Refusal>, out: &mut Vec<Output>) {
+    fn answer(&mut self, ticket: Ticket, answer: Result<Reply, CodedRefusal>, out: &mut Vec<Output>) {
         if let Some((_, Waiting::Applied(request))) = self.waiting.remove(&ticket)
             && let Some(tickets) = self.by_request.get_mut(&request)
         {
@@ -713,7 +717,7 @@ impl ControlCore {
                 self.by_request.remove(&request);
             }
         }
-        out.push(Output::Answer(ticket, answer));
+        out.push(Output::Answer(ticket, answer.map_err(|coded| self.refusals.note(coded))));
     }
 
     /// Handles raft's outputs until there are none left.
@@ -778,7 +782,7 @@ impl ControlCore {
             let rounds: Vec<Ticket> = rounds.map(|(ticket, _)| *ticket).collect();
             for ticket in rounds {
                 let leader = self.leader().filter(|(id, _)| *id != self.id);
-                self.answer(ticket, Err(Refusal::NotLeader { leader }), out);
+                self.answer(ticket, Err(Refusal::NotLeader { leader }.into()), out);
             }
             return;
         }
@@ -847,7 +851,10 @@ impl ControlCore {
             _ => (None, None),
         };
         let is_membership = matches!(proposal.command, Command::Membership(_));
-        let answer = self.machine.apply(index, term, proposal);
+        let (answer, coded) = self.machine.apply_coded(index, term, proposal);
+        if let Some(coded) = coded {
+            self.refusals.note(coded);
+        }
         self.is_snapshot_outdated |= self.follow_roster()? || is_membership && answer == Answer::Done;
         if let Some((volume, judged)) = opening {
             self.leases.opened(volume, request, judged);
@@ -866,12 +873,17 @@ impl ControlCore {
         Ok(())
     }
 
+    /// The code and the next step of a refusal in an [`Output::Answer`].
+    pub(super) fn explain(&self, refusal: Refusal) -> CodedRefusal {
+        self.refusals.explain(refusal)
+    }
+
     /// Builds the reply to a remembered answer from the current state.
-    fn reply(&self, now: Now, answer: Answer) -> Result<Reply, Refusal> {
+    fn reply(&self, now: Now, answer: Answer) -> Result<Reply, CodedRefusal> {
         let revision = self.machine.revision();
         let volume = |id: VolumeId| {
             let found = self.machine.volumes().get(&id).cloned();
-            found.ok_or_else(|| Refusal::not_found(ObjectKind::Volume, id))
+            found.ok_or_else(|| CodedRefusal::not_found(ObjectKind::Volume, id))
         };
         match answer {
             Answer::Done => Ok(Reply::Done(revision)),
@@ -886,11 +898,13 @@ impl ControlCore {
                 // The request was retried after its session ended, so the volume is no longer as it was opened.
                 if volume.session.epoch != epoch || volume.session.owner().is_none() {
                     let gateway = volume.session.owner().unwrap_or_default().to_owned();
-                    return Err(Refusal::Superseded { volume: volume.name, gateway, epoch: volume.session.epoch });
+                    return Err(
+                        Refusal::Superseded { volume: volume.name, gateway, epoch: volume.session.epoch }.into()
+                    );
                 }
                 Ok(Reply::Opened(OpenedSession { epoch, volume, old_lease_ms, previous, revision }))
             }
-            Answer::Refused(refusal) => Err(refusal),
+            Answer::Refused(refusal) => Err(self.explain(refusal)),
         }
     }
 
@@ -912,7 +926,7 @@ impl ControlCore {
             let reply = match then {
                 // `init` and `dev up` wait for a status, and must not return before the level is set.
                 AfterRound::Status { .. } if is_settling => {
-                    self.answer(ticket, Err(Refusal::unavailable("the cluster is being formed")), out);
+                    self.answer(ticket, Err(CodedRefusal::unavailable("the cluster is being formed")), out);
                     continue;
                 }
                 AfterRound::Catalogue(volume, epoch) => {

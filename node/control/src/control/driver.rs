@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use proto::cluster::{ClusterEvent, ClusterStatus, ClusterView, EventQuery, Refusal, RequestId};
+use proto::cluster::{ClusterEvent, ClusterStatus, ClusterView, CodedRefusal, EventQuery, Refusal, RequestId};
 use proto::id::NodeId;
 use proto::level::Software;
 use proto::tls::Tls;
@@ -51,7 +51,7 @@ pub enum DriverError {
 #[allow(clippy::large_enum_variant, reason = "control requests are rare")]
 enum Event {
     Messages(Vec<Message>),
-    Request(Request, oneshot::Sender<Result<Reply, Refusal>>),
+    Request(Request, oneshot::Sender<Result<Reply, CodedRefusal>>),
     Software(u64, Software),
     Disconnected(u64),
     Delivery(Delivery),
@@ -88,8 +88,13 @@ impl ControlHandle {
     /// # Errors
     /// The refusal; [`Refusal::Unavailable`] when the member is shutting down.
     pub async fn ask(&self, request: Request) -> Result<Reply, Refusal> {
+        Ok(self.ask_coded(request).await?)
+    }
+
+    /// Like [`Self::ask`], with the code and the next step of a refusal.
+    pub(crate) async fn ask_coded(&self, request: Request) -> Result<Reply, CodedRefusal> {
         let (sender, answer) = oneshot::channel();
-        let down = || Refusal::unavailable("the member is shutting down");
+        let down = || CodedRefusal::unavailable("the member is shutting down");
         self.events.send(Event::Request(request, sender)).await.map_err(|_| down())?;
         answer.await.map_err(|_| down())?
     }
@@ -319,7 +324,7 @@ struct Driver {
     publication: Publication,
     /// The answers that wait for the next view, because a requester expects to find its command there.
     held: Vec<(Ticket, Result<Reply, Refusal>)>,
-    answers: BTreeMap<Ticket, oneshot::Sender<Result<Reply, Refusal>>>,
+    answers: BTreeMap<Ticket, oneshot::Sender<Result<Reply, CodedRefusal>>>,
     last_ticket: Ticket,
     outputs: Vec<Output>,
 }
@@ -496,7 +501,7 @@ impl Driver {
     fn answer(&mut self, ticket: Ticket, answer: Result<Reply, Refusal>) {
         // The requester may be gone.
         if let Some(sender) = self.answers.remove(&ticket) {
-            let _ = sender.send(answer);
+            let _ = sender.send(answer.map_err(|refusal| self.core.explain(refusal)));
         }
     }
 

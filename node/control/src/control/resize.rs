@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use node_store::pool::footprint::container_bytes;
-use proto::cluster::{ClusterStatus, ClusterView, Refusal, VolumeInfo, VolumeResize};
+use proto::cluster::{ClusterStatus, ClusterView, CodedRefusal, Refusal, VolumeInfo, VolumeResize};
 use proto::id::{NodeId, VolumeId};
 use proto::level::FeatureLevel;
 use proto::limits::BLOCK_SIZE;
@@ -18,14 +18,19 @@ use crate::metadata::state::resize::{ResizeCommand, check_size};
 /// # Errors
 /// The size is invalid, a pool lacks room, or the cluster or the volume's gateway is too old.
 pub fn request(status: &ClusterStatus, volume: VolumeId, size: u64) -> Result<Command, Refusal> {
-    status.view.feature_level.require(FeatureLevel::HEALING, "resizing a volume")?;
+    Ok(request_coded(status, volume, size)?)
+}
+
+/// Like [`request`], with the code and the next step of a refusal.
+pub(crate) fn request_coded(status: &ClusterStatus, volume: VolumeId, size: u64) -> Result<Command, CodedRefusal> {
+    status.view.feature_level.require_coded(FeatureLevel::HEALING, "resizing a volume")?;
     if let Some(volume) = status.view.volume(volume).filter(|volume| volume.resize.target != Some(size)) {
         check_size(volume, size)?;
         check_room(&status.view, volume, size)?;
         let grown = VolumeInfo { resize: VolumeResize { grown: true, ..Default::default() }, ..volume.clone() };
         let serves = |name: &str| [volume.export.as_deref(), volume.session.owner()].contains(&Some(name));
         for gateway in status.gateways.iter().filter(|gateway| serves(&gateway.name)) {
-            gateway.software.iter().try_for_each(|software| grown.admit_gateway(&gateway.name, software))?;
+            gateway.software.iter().try_for_each(|software| grown.admit_gateway_coded(&gateway.name, software))?;
         }
     }
     let absent = status.members.iter().filter(|member| !member.up).map(|member| member.id).collect();
@@ -33,7 +38,7 @@ pub fn request(status: &ClusterStatus, volume: VolumeId, size: u64) -> Result<Co
 }
 
 /// A failed pool has no room, but does not hold up the resize unless it has an in-sync replica.
-fn check_room(view: &ClusterView, volume: &VolumeInfo, size: u64) -> Result<(), Refusal> {
+fn check_room(view: &ClusterView, volume: &VolumeInfo, size: u64) -> Result<(), CodedRefusal> {
     let (rooms, mut needs) = (rooms(view), BTreeMap::new());
     for (mirror, new) in volume.mirrors_at(size) {
         for replica in &mirror.replicas {
@@ -59,7 +64,7 @@ fn check_room(view: &ClusterView, volume: &VolumeInfo, size: u64) -> Result<(), 
         let available = rooms.get(&node).and_then(|pools| pools.get(pool)).map_or(0, |room| room.bytes);
         if wanted > available {
             let node = view.member(node).map_or_else(|| node.to_string(), |member| member.name.clone());
-            return Err(Refusal::NoSpace { place: format!("pool {pool} of {node}"), wanted, available });
+            return Err(Refusal::NoSpace { place: format!("pool {pool} of {node}"), wanted, available }.into());
         }
     }
     Ok(())

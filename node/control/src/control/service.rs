@@ -20,7 +20,7 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 
 use proto::cluster::*;
-use proto::convert::{self, BadMessage, refusal_to_status};
+use proto::convert::{self, BadMessage, coded_status};
 use proto::id::*;
 use proto::level::{FeatureLevel, Software};
 use proto::pb;
@@ -115,9 +115,9 @@ impl Services {
         let Some(named) = request.metadata().get(pb::CLUSTER_HEADER) else { return Ok(request) };
         let named = named.to_str().ok().and_then(|id| id.parse().ok());
         let theirs: ClusterId = named
-            .ok_or_else(|| refusal_to_status(Refusal::invalid(pb::CLUSTER_HEADER, "is not the UUID of a cluster")))?;
+            .ok_or_else(|| coded_status(CodedRefusal::invalid(pb::CLUSTER_HEADER, "is not the UUID of a cluster")))?;
         match self.formed.get() {
-            Some((ours, _)) if *ours != theirs => Err(refusal_to_status(Refusal::OtherCluster { ours: *ours, theirs })),
+            Some((ours, _)) if *ours != theirs => Err(coded_status(Refusal::OtherCluster { ours: *ours, theirs })),
             _ => Ok(request),
         }
     }
@@ -128,11 +128,11 @@ impl Services {
 
     fn of_cluster(&self) -> Result<&(ClusterId, ControlHandle), Status> {
         let why = "this member has no cluster yet: form one with `cluster init`";
-        self.formed.get().ok_or_else(|| refusal_to_status(Refusal::unavailable(why)))
+        self.formed.get().ok_or_else(|| coded_status(CodedRefusal::unavailable(why)))
     }
 
     async fn ask(&self, request: Request) -> Result<Reply, Status> {
-        events::ask_and_record(self.handle()?, request).await.map_err(refusal_to_status)
+        events::ask_and_record(self.handle()?, request).await.map_err(coded_status)
     }
 
     async fn done(&self, request: RequestId, command: Command) -> Answer<pb::Done> {
@@ -155,11 +155,11 @@ impl Services {
 /// The error for a request id that was used for two different requests.
 fn unexpected(reply: &Reply) -> Status {
     tracing::warn!(?reply, "a request id was used twice");
-    refusal_to_status(Refusal::invalid("request id", "was already used for another request"))
+    coded_status(CodedRefusal::invalid("request id", "was already used for another request"))
 }
 
 fn bad(bad: BadMessage) -> Status {
-    refusal_to_status(bad.into())
+    coded_status(bad)
 }
 
 fn filled(text: String) -> Option<String> {
@@ -178,7 +178,7 @@ fn gateway_name(name: String) -> Result<Option<String>, Status> {
 fn check_new_name(volume: &str) -> Result<(), Status> {
     if volume.contains('_') {
         let why = "contains '_', which iSCSI names do not allow; use '-' instead";
-        return Err(refusal_to_status(Refusal::invalid("volume name", why)));
+        return Err(coded_status(CodedRefusal::invalid("volume name", why)));
     }
     Ok(())
 }
@@ -233,7 +233,7 @@ impl Control for Services {
         self.bind_gateway(&rpc, rpc.get_ref().gateway.as_ref().map_or("", |gateway| &gateway.name))?;
         let message = rpc.into_inner();
         let request = RequestId::try_from(message.request).map_err(bad)?;
-        let gateway = message.gateway.ok_or_else(|| refusal_to_status(Refusal::invalid("gateway", "is missing")))?;
+        let gateway = message.gateway.ok_or_else(|| coded_status(CodedRefusal::invalid("gateway", "is missing")))?;
         self.done(request, Command::RegisterGateway { gateway: gateway.try_into().map_err(bad)? }).await
     }
 
@@ -269,7 +269,7 @@ impl Control for Services {
         let message = rpc.into_inner();
         if message.sessions.len() > MAX_RENEWALS {
             let why = format!("{} of them, at most {MAX_RENEWALS} are allowed", message.sessions.len());
-            return Err(refusal_to_status(Refusal::invalid("sessions", why)));
+            return Err(coded_status(CodedRefusal::invalid("sessions", why)));
         }
         let sessions = message.sessions.into_iter().map(SessionRenewal::try_from).collect::<Result<_, _>>();
         let renew = Request::Renew { gateway: message.gateway, sessions: sessions.map_err(bad)? };
@@ -358,14 +358,14 @@ impl Admin for Services {
     }
 
     async fn init(&self, rpc: Rpc<pb::InitRequest>) -> Answer<pb::InitReply> {
-        let missing = || refusal_to_status(Refusal::invalid("definition", "is missing"));
+        let missing = || coded_status(CodedRefusal::invalid("definition", "is missing"));
         let definition = rpc.into_inner().definition.ok_or_else(missing)?;
         let definition = ClusterDefinition::try_from(definition).map_err(bad)?;
-        let down = |_| refusal_to_status(Refusal::unavailable("the member is shutting down"));
+        let down = |_| coded_status(CodedRefusal::unavailable("the member is shutting down"));
         if let Some((ours, _)) = self.formed.get() {
             return match *ours == definition.id {
                 true => Ok(Response::new(pb::InitReply {})),
-                false => Err(refusal_to_status(Refusal::OtherCluster { ours: *ours, theirs: definition.id })),
+                false => Err(coded_status(Refusal::OtherCluster { ours: *ours, theirs: definition.id })),
             };
         }
         let (sender, done) = oneshot::channel();
@@ -373,8 +373,8 @@ impl Admin for Services {
             .send((definition, sender))
             .await
             .map_err(|error| error.0.1)
-            .map_err(|_| refusal_to_status(Refusal::unavailable("the member is shutting down")))?;
-        done.await.map_err(down)?.map_err(refusal_to_status)?;
+            .map_err(|_| coded_status(CodedRefusal::unavailable("the member is shutting down")))?;
+        done.await.map_err(down)?.map_err(coded_status)?;
         Ok(Response::new(pb::InitReply {}))
     }
 
@@ -422,7 +422,7 @@ impl Admin for Services {
         let message = rpc.into_inner();
         let level = FeatureLevel::from_wire(message.level);
         if level == FeatureLevel::BASE {
-            return Err(refusal_to_status(Refusal::invalid("level", "must be 2 or higher")));
+            return Err(coded_status(CodedRefusal::invalid("level", "must be 2 or higher")));
         }
         self.done(message.request.try_into().map_err(bad)?, Command::RaiseFeatureLevel { level }).await
     }
@@ -430,7 +430,7 @@ impl Admin for Services {
     async fn set_iqn_prefix(&self, rpc: Rpc<pb::SetIqnPrefixRequest>) -> Answer<pb::Done> {
         let message = rpc.into_inner();
         let prefix =
-            message.prefix.parse().map_err(|why: String| refusal_to_status(Refusal::invalid("prefix", why)))?;
+            message.prefix.parse().map_err(|why: String| coded_status(CodedRefusal::invalid("prefix", why)))?;
         self.done(message.request.try_into().map_err(bad)?, Command::SetIqnPrefix { prefix }).await
     }
 
@@ -460,7 +460,7 @@ impl Admin for Services {
         let volume = convert::volume_id("volume", &message.volume).map_err(bad)?;
         let command = match self.ask(Request::Status).await? {
             Reply::Status(status) => {
-                super::resize::request(&status, volume, message.size).map_err(refusal_to_status)?
+                super::resize::request_coded(&status, volume, message.size).map_err(coded_status)?
             }
             other => return Err(unexpected(&other)),
         };

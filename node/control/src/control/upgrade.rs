@@ -7,9 +7,9 @@
 
 use std::collections::BTreeMap;
 
-use proto::cluster::{ClusterDefinition, Refusal, RequestId};
+use proto::cluster::{ClusterDefinition, CodedRefusal, RequestId};
 use proto::id::{ClusterId, NodeId};
-use proto::level::{FeatureLevel, Software, check_members};
+use proto::level::{FeatureLevel, Software, check_members_coded};
 use uuid::Uuid;
 
 use crate::metadata::{Command, Metadata, Proposal};
@@ -82,12 +82,12 @@ impl Versions {
         machine: &Metadata,
         level: FeatureLevel,
         is_up: impl Fn(NodeId) -> bool,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         if machine.members().is_empty() {
-            return Err(Refusal::unavailable("the cluster is being formed"));
+            return Err(CodedRefusal::unavailable("the cluster is being formed"));
         }
         let members = machine.members().values();
-        check_members(level, members.map(|member| (member.name.as_str(), self.confirmed(member.id, &is_up))))
+        check_members_coded(level, members.map(|member| (member.name.as_str(), self.confirmed(member.id, &is_up))))
     }
 
     /// Whether the cluster is new and its level has not been settled.

@@ -31,6 +31,11 @@ pub(super) fn is_subject(goal: &Goal, replica: &ReplicaInfo) -> bool {
 /// # Errors
 /// A refusal that names the first replica or node in the way.
 pub fn accept(cluster: &ObservedCluster, goals: Vec<Goal>) -> Result<Vec<Job>, Refusal> {
+    Ok(accept_coded(cluster, goals)?)
+}
+
+/// Like [`accept`], with the code and the next step of a refusal.
+pub(crate) fn accept_coded(cluster: &ObservedCluster, goals: Vec<Goal>) -> Result<Vec<Job>, CodedRefusal> {
     let job = |goal| Job { goal, started_unix_ms: cluster.unix_ms, total_bytes: 0 };
     let mut jobs: Vec<Job> = goals.into_iter().map(job).collect();
     let mut view = cluster.view.clone();
@@ -42,7 +47,6 @@ pub fn accept(cluster: &ObservedCluster, goals: Vec<Goal>) -> Result<Vec<Job>, R
             job.total_bytes = rebalance::plan(cluster.view, MAX_ESTIMATED_MOVES).iter().map(|it| it.size).sum();
         }
         for (volume, mirror, replica) in subjects(cluster.view, &job.goal) {
-            let refuse = |why: String| Err(refusal(volume, mirror, why));
             let after = projected(mirror);
             job.total_bytes += mirror.size;
             let is_surplus = after.replicas.len() > volume.replicas as usize && matches!(job.goal, Goal::Drain { .. });
@@ -50,25 +54,24 @@ pub fn accept(cluster: &ObservedCluster, goals: Vec<Goal>) -> Result<Vec<Job>, R
                 continue;
             }
             if after.replicas.len() == MAX_REPLICAS && cluster.presence(volume, mirror, replica) != Presence::Absent {
-                return refuse(format!(
-                    "has {MAX_REPLICAS} replicas, so none can be added before one leaves; \
-                     run `cluster set-volume {} --replicas {}` first",
-                    volume.name,
-                    MAX_REPLICAS - 1
-                ));
+                let (name, replicas) = (volume.name.clone(), MAX_REPLICAS as u32 - 1);
+                let why = format!("has {MAX_REPLICAS} replicas, so none can be added before one leaves");
+                let advice = format!("run `cluster set-volume {name} --replicas {replicas}` first");
+                let refusal = refusal(volume, mirror, why).because(RefusalCode::LimitReached);
+                return Err(refusal.advising(advice, NextStep::LowerReplicas { volume: name, replicas }));
             }
             match layout.target_for(&job.goal, &after, replica) {
                 Some(spot) => layout.take(&spot, mirror, Some(replica)),
-                None => return refuse(no_target(cluster, &job.goal, volume, &after, replica)),
+                None => return Err(no_target(cluster, &job.goal, volume, &after, replica)),
             }
         }
     }
     Ok(jobs)
 }
 
-fn refusal(volume: &VolumeInfo, mirror: &MirrorInfo, why: String) -> Refusal {
+fn refusal(volume: &VolumeInfo, mirror: &MirrorInfo, why: String) -> CodedRefusal {
     let index = volume.mirrors.iter().position(|it| it.id == mirror.id).unwrap_or_default();
-    Refusal::invalid(format!("mirror {index} of volume {}", volume.name), why)
+    CodedRefusal::new(RefusalCode::NoTarget, format!("mirror {index} of volume {}", volume.name), why)
 }
 
 /// The member's name, or its id if it has been removed.
@@ -83,7 +86,8 @@ fn no_target(
     volume: &VolumeInfo,
     mirror: &MirrorInfo,
     leaving: &ReplicaInfo,
-) -> String {
+) -> CodedRefusal {
+    let refuse = |why: String| refusal(volume, mirror, why);
     let size = format!("{} MiB", mirror.size.div_ceil(1 << 20));
     let chosen = match goal {
         Goal::Move { to, .. } => Some(to.node),
@@ -92,46 +96,48 @@ fn no_target(
         Goal::Rebalance => None,
     };
     let Some(node) = chosen else {
-        return format!(
-            "needs another running node with {size} unassigned and no replica of this mirror; \
-             add a node, or lower the count with `cluster set-volume {} --replicas N`",
-            volume.name
-        );
+        let advice = format!("add a node, or lower the count with `cluster set-volume {} --replicas N`", volume.name);
+        return refuse(format!("needs another running node with {size} unassigned and no replica of this mirror"))
+            .advising(advice, NextStep::MakeRoom { volume: volume.name.clone() });
     };
     let name = name(cluster.view, node);
     let is_own_pool = matches!(goal, Goal::Move { to, .. } if to.pool.as_ref() == Some(&leaving.pool));
     match mirror.replicas.iter().find(|replica| replica.node == node) {
-        Some(other) if other != leaving => format!("already has a replica on {name}; choose another node"),
+        Some(other) if other != leaving => refuse(format!("already has a replica on {name}; choose another node")),
         Some(_) if cluster.view.feature_level >= FeatureLevel::SNAPSHOTS && is_own_pool => {
-            format!("needs {size} unassigned in pool {} of {name} while it is recreated there", leaving.pool)
+            refuse(format!("needs {size} unassigned in pool {} of {name} while it is recreated there", leaving.pool))
         }
-        Some(_) => format!("is in pool {} of {name}; choose another pool with {size} unassigned", leaving.pool),
-        None => format!("needs {size}, and {name} has no such room in a usable pool; see `cluster show-node {name}`"),
+        Some(_) => refuse(format!("is in pool {} of {name}; choose another pool with {size} unassigned", leaving.pool)),
+        None => refuse(format!("needs {size}, and {name} has no such room in a usable pool"))
+            .advising(format!("see `cluster show-node {name}`"), NextStep::ShowNode { node: name }),
     }
 }
 
 /// Checks that the goal's places and replica exist, and that its targets take replicas.
-fn check_places(cluster: &ObservedCluster, goal: &Goal) -> Result<(), Refusal> {
+fn check_places(cluster: &ObservedCluster, goal: &Goal) -> Result<(), CodedRefusal> {
     let view = cluster.view;
     let has_pool = |place: &Place| view.pools.iter().any(|pool| place.covers(pool.node, &pool.name));
     let check_node = |node: NodeId| match view.member(node) {
-        None => Err(Refusal::not_found(ObjectKind::Member, node)),
-        Some(member) if member.role != Role::Node => Err(Refusal::invalid(&member.name, "is a witness, without pools")),
+        None => Err(CodedRefusal::not_found(ObjectKind::Member, node)),
+        Some(member) if member.role != Role::Node => {
+            Err(CodedRefusal::new(RefusalCode::NodeUnusable, &member.name, "is a witness, without pools")
+                .next(NextStep::list(Objects::Nodes)))
+        }
         Some(_) => Ok(()),
     };
     goal.nodes().try_for_each(check_node)?;
     let unknown_pool = |place: &Place| {
         let pool = place.pool.as_deref().unwrap_or_default();
-        Err(Refusal::not_found(ObjectKind::Pool, format!("{pool} on {}", name(view, place.node))))
+        Err(CodedRefusal::not_found(ObjectKind::Pool, format!("{pool} on {}", name(view, place.node))))
     };
     let is_empty = subjects(view, goal).is_empty();
     let targets = match goal {
         Goal::Drain { from, .. } if from.pool.is_some() && !has_pool(from) && is_empty => return unknown_pool(from),
         Goal::Drain { from, to } if *to == Some(from.node) => {
-            return Err(Refusal::invalid(name(view, from.node), "cannot replace itself"));
+            return Err(CodedRefusal::invalid(name(view, from.node), "cannot replace itself"));
         }
         Goal::Drain { to, .. } => Vec::from_iter(*to),
-        Goal::Move { replica, .. } if is_empty => return Err(Refusal::not_found(ObjectKind::Replica, replica)),
+        Goal::Move { replica, .. } if is_empty => return Err(CodedRefusal::not_found(ObjectKind::Replica, replica)),
         Goal::Move { to, .. } if to.pool.is_some() && !has_pool(to) => return unknown_pool(to),
         Goal::Move { to, .. } => vec![to.node],
         Goal::Rebalance => {
@@ -141,9 +147,13 @@ fn check_places(cluster: &ObservedCluster, goal: &Goal) -> Result<(), Refusal> {
     };
     match targets.into_iter().find(|node| !cluster.takes_replicas(*node)).map(|node| (node, name(view, node))) {
         Some((node, name)) if cluster.up.contains(&node) => {
-            Err(Refusal::invalid(&name, format!("is in maintenance; run `cluster maintenance {name} off` first")))
+            Err(CodedRefusal::new(RefusalCode::NodeUnusable, &name, "is in maintenance").advising(
+                format!("run `cluster maintenance {name} off` first"),
+                NextStep::EndMaintenance { node: name.clone() },
+            ))
         }
-        Some((_, name)) => Err(Refusal::invalid(name, "is down; start it first")),
+        Some((_, name)) => Err(CodedRefusal::new(RefusalCode::NodeUnusable, &name, "is down")
+            .advising("start it first", NextStep::StartNode { node: name })),
         None => Ok(()),
     }
 }
@@ -153,9 +163,23 @@ fn check_places(cluster: &ObservedCluster, goal: &Goal) -> Result<(), Refusal> {
 /// # Errors
 /// A refusal that names the gateway or the first mirror without room.
 pub fn check_redundancy(cluster: &ObservedCluster, volume: VolumeId, replicas: Option<u32>) -> Result<(), Refusal> {
-    let volume = cluster.view.volume(volume).ok_or(Refusal::not_found(ObjectKind::Volume, volume))?;
+    Ok(check_redundancy_coded(cluster, volume, replicas)?)
+}
+
+/// Like [`check_redundancy`], with the code and the next step of a refusal.
+pub(crate) fn check_redundancy_coded(
+    cluster: &ObservedCluster,
+    volume: VolumeId,
+    replicas: Option<u32>,
+) -> Result<(), CodedRefusal> {
+    let volume = cluster.view.volume(volume).ok_or(CodedRefusal::not_found(ObjectKind::Volume, volume))?;
     if let Some(old) = volume.session.owner().filter(|owner| cluster.gateways.get(*owner) == Some(&false)) {
-        return Err(Refusal::invalid(format!("volume {}", volume.name), format!("upgrade gateway {old} first")));
+        return Err(CodedRefusal::new(
+            RefusalCode::UpgradeNeeded,
+            format!("volume {}", volume.name),
+            format!("upgrade gateway {old} first"),
+        )
+        .next(NextStep::UpgradeGateway { gateway: old.into() }));
     }
     // The state machine refuses a count out of range.
     let Some(wanted) = replicas.filter(|n| *n > volume.replicas && *n as usize <= MAX_REPLICAS) else { return Ok(()) };
@@ -164,11 +188,11 @@ pub fn check_redundancy(cluster: &ObservedCluster, volume: VolumeId, replicas: O
         while mirror.replicas.len() < wanted as usize {
             let Some(spot) = layout.target(&mirror, None, |_, _| true) else {
                 let why = format!(
-                    "{wanted} replicas need as many nodes, each with {} MiB unassigned, and only {} qualify; add a node",
+                    "{wanted} replicas need as many nodes, each with {} MiB unassigned, and only {} qualify",
                     mirror.size.div_ceil(1 << 20),
                     mirror.replicas.len()
                 );
-                return Err(refusal(volume, &mirror, why));
+                return Err(refusal(volume, &mirror, why).advising("add a node", NextStep::AddNodes { replicas: None }));
             };
             layout.take(&spot, &mirror, None);
             let (node, pool) = spot;

@@ -1,6 +1,6 @@
 //! The feature level that each command needs, and the rule that admits a command at the cluster's level.
 
-use proto::cluster::{Pool, Refusal, is_library_client};
+use proto::cluster::{CodedRefusal, Pool, Refusal, is_library_client};
 use proto::level::FeatureLevel;
 
 use super::state::security::SecurityCommand;
@@ -61,11 +61,16 @@ impl Metadata {
     /// # Errors
     /// [`Refusal::Invalid`], which names the level that is needed.
     pub fn admit(&self, command: &Command) -> Result<(), Refusal> {
+        Ok(self.admit_coded(command)?)
+    }
+
+    /// Like [`Self::admit`], with the code and the next step of a refusal.
+    pub(crate) fn admit_coded(&self, command: &Command) -> Result<(), CodedRefusal> {
         let needed = command.needed_level();
         match command {
             Command::RaiseFeatureLevel { .. } if needed.is_supported() => Ok(()),
-            Command::ReportPools { .. } => self.feature_level().require(needed, "this pool report"),
-            _ => self.feature_level().require(needed, "this request"),
+            Command::ReportPools { .. } => self.feature_level().require_coded(needed, "this pool report"),
+            _ => self.feature_level().require_coded(needed, "this request"),
         }
     }
 }

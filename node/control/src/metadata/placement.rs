@@ -13,7 +13,9 @@ mod areas;
 use std::collections::BTreeMap;
 
 use node_store::pool::footprint::container_bytes;
-use proto::cluster::{ClusterView, HealingView, Pool, Refusal, ReplicaInfo, VolumeInfo, VolumeSpec};
+use proto::cluster::{
+    ClusterView, CodedRefusal, HealingView, NextStep, Pool, Refusal, ReplicaInfo, VolumeInfo, VolumeSpec,
+};
 use proto::convert::check_name;
 use proto::id::NodeId;
 use proto::limits::{BLOCK_SIZE, MAX_MIRROR_SIZE, MAX_MIRRORS, MAX_REPLICAS};
@@ -83,17 +85,17 @@ pub(super) fn rooms_beside<'a>(view: &ClusterView, volumes: impl Iterator<Item =
 }
 
 /// Removes the directory pools if the volume's replicas are too large for files.
-fn pools_for_size(spec: &VolumeSpec, rooms: &Rooms) -> Result<Rooms, Refusal> {
+fn pools_for_size(spec: &VolumeSpec, rooms: &Rooms) -> Result<Rooms, CodedRefusal> {
     let (size, mut rooms) = (mirror_size(spec, 0), rooms.clone());
     if size > MAX_FILE_MIRROR_SIZE {
         rooms.values_mut().for_each(|pools| pools.retain(|_, room| room.extent_bytes > 0));
         if rooms.values().filter(|pools| !pools.is_empty()).count() < spec.replicas as usize {
             let why = format!(
-                "a mirror would have {} GiB, but at most {} GiB fit in a directory pool; use more --stripes",
+                "a mirror would have {} GiB, but at most {} GiB fit in a directory pool",
                 size.div_ceil(1 << 30),
                 MAX_FILE_MIRROR_SIZE >> 30
             );
-            return Err(Refusal::invalid("size", why));
+            return Err(CodedRefusal::invalid("size", why).advising("use more --stripes", NextStep::UseMoreStripes));
         }
     }
     Ok(rooms)
@@ -174,6 +176,15 @@ pub fn place_in(spec: &VolumeSpec, rooms: &Rooms) -> Result<Vec<MirrorPlan>, Ref
 /// # Errors
 /// As [`place_in`].
 pub fn place_in_zones(spec: &VolumeSpec, rooms: &Rooms, healing: &HealingView) -> Result<Vec<MirrorPlan>, Refusal> {
+    Ok(place_in_zones_coded(spec, rooms, healing)?)
+}
+
+/// Like [`place_in_zones`], with the code and the next step of a refusal.
+pub(crate) fn place_in_zones_coded(
+    spec: &VolumeSpec,
+    rooms: &Rooms,
+    healing: &HealingView,
+) -> Result<Vec<MirrorPlan>, CodedRefusal> {
     check_spec(spec)?;
     let rooms = pools_for_size(spec, rooms)?;
     let mut left: Vec<(NodeId, BTreeMap<String, Room>)> =
@@ -181,7 +192,7 @@ pub fn place_in_zones(spec: &VolumeSpec, rooms: &Rooms, healing: &HealingView) -
     left.sort_by_key(|(_, pools)| std::cmp::Reverse(pools.values().map(|room| room.bytes).max()));
     let wanted = spec.replicas as usize;
     if left.len() < wanted {
-        return Err(Refusal::TooFewNodes { wanted: spec.replicas, available: left.len() as u32 });
+        return Err(Refusal::TooFewNodes { wanted: spec.replicas, available: left.len() as u32 }.into());
     }
     let mut plans: Vec<MirrorPlan> = Vec::new();
     for index in 0..spec.stripes {
@@ -226,7 +237,8 @@ pub fn place_in_zones(spec: &VolumeSpec, rooms: &Rooms, healing: &HealingView) -
                 ),
                 wanted: roomiest.cost(size),
                 available: roomiest.bytes,
-            });
+            }
+            .into());
         }
         plans.push(MirrorPlan { size, places });
     }

@@ -1,7 +1,8 @@
 //! The replicated state, and the dispatch of commands to the submodules that apply them.
 //!
 //! Refusals are stored among the remembered answers, so their text is part of the state. Members of different versions
-//! must hold identical state: do not reword a refusal that [`Metadata::apply`] can return.
+//! must hold identical state: do not reword a refusal that [`Metadata::apply`] can return, including the text that
+//! [`CodedRefusal::advising`] appends. Its code and its next step are not stored, and may change.
 
 pub mod access;
 #[doc(hidden)]
@@ -164,6 +165,11 @@ impl Metadata {
     /// # Panics
     /// When an index is skipped or repeated.
     pub fn apply(&mut self, index: u64, term: u64, proposal: Proposal) -> Answer {
+        self.apply_coded(index, term, proposal).0
+    }
+
+    /// Like [`Self::apply`]. A new refusal also comes with its code and its next step, which are not part of the state.
+    pub(crate) fn apply_coded(&mut self, index: u64, term: u64, proposal: Proposal) -> (Answer, Option<CodedRefusal>) {
         self.advance(index);
         // Clients base requests on a revision (`since`). If a long run of commands changes nothing, the revision must
         // still stay ahead of the forgotten answers, or every new request would be refused.
@@ -172,20 +178,23 @@ impl Metadata {
         }
         let Proposal { request, command } = proposal;
         if let Some(answer) = self.answers.recall(request) {
-            return answer;
+            return (answer, None);
         }
         let mut change = Change(false);
-        let answer = self.execute(term, command, &mut change).unwrap_or_else(Answer::Refused);
+        let (answer, coded) = match self.execute(term, command, &mut change) {
+            Ok(answer) => (answer, None),
+            Err(coded) => (Answer::Refused(coded.refusal.clone()), Some(coded)),
+        };
         if change.0 {
             self.tidy_backups(&mut change);
             self.revision = index;
         }
         self.answers.remember(request, index, &answer);
-        answer
+        (answer, coded)
     }
 
-    fn execute(&mut self, term: u64, command: Command, change: &mut Change) -> Result<Answer, Refusal> {
-        self.admit(&command)?;
+    fn execute(&mut self, term: u64, command: Command, change: &mut Change) -> Result<Answer, CodedRefusal> {
+        self.admit_coded(&command)?;
         self.guard_backups(&command)?;
         let done = |()| Answer::Done;
         match command {

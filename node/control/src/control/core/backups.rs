@@ -5,8 +5,13 @@ use crate::metadata::placement::check_spec;
 use crate::metadata::state::backups::BackupCommand;
 
 impl ControlCore {
-    pub(super) fn plan_backups(&self, now: Now, id: RequestId, request: BackupRequest) -> Result<Command, Refusal> {
-        self.machine.feature_level().require(FeatureLevel::BACKUPS, "a backup")?;
+    pub(super) fn plan_backups(
+        &self,
+        now: Now,
+        id: RequestId,
+        request: BackupRequest,
+    ) -> Result<Command, CodedRefusal> {
+        self.machine.feature_level().require_coded(FeatureLevel::BACKUPS, "a backup")?;
         let mut placed = None;
         if let BackupRequest::Submit { task: JobTask::Restore { spec, .. }, .. } = &request {
             check_spec(spec)?;

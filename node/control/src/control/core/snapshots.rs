@@ -40,7 +40,7 @@ struct Gathering {
 }
 
 impl Admission for ControlCore {
-    fn admit(&self, volumes: &[VolumeId]) -> Result<(), Refusal> {
+    fn admit(&self, volumes: &[VolumeId]) -> Result<(), CodedRefusal> {
         self.check_gateways(volumes)?;
         self.machine.check_areas(volumes, |node| node == self.id || self.is_up(node))
     }
@@ -67,8 +67,13 @@ impl ControlCore {
     }
 
     /// The command for an administrative request, if the pools and the gateways allow it.
-    pub(super) fn plan_snapshots(&self, now: Now, id: RequestId, request: SnapshotRequest) -> Result<Command, Refusal> {
-        self.machine.feature_level().require(FeatureLevel::SNAPSHOTS, "a snapshot")?;
+    pub(super) fn plan_snapshots(
+        &self,
+        now: Now,
+        id: RequestId,
+        request: SnapshotRequest,
+    ) -> Result<Command, CodedRefusal> {
+        self.machine.feature_level().require_coded(FeatureLevel::SNAPSHOTS, "a snapshot")?;
         match &request {
             SnapshotRequest::Create(spec) => self.admit(&spec.volumes)?,
             // A rollback must work in a full pool: it adds no version, and its volume already has areas.
@@ -87,7 +92,7 @@ impl ControlCore {
 
     /// S10: refuses while any gateway may serve hosts. A superseded gateway does so until its lease ends, even if the session
     /// that took over has closed.
-    fn check_unserved(&self, now: Now, volume: VolumeId) -> Result<(), Refusal> {
+    fn check_unserved(&self, now: Now, volume: VolumeId) -> Result<(), CodedRefusal> {
         let Some(known) = self.machine.volumes().get(&volume) else { return Ok(()) };
         let session = &known.session;
         let (SessionState::Open { gateway } | SessionState::Closed { gateway, .. }) = &session.state else {
@@ -97,12 +102,20 @@ impl ControlCore {
         let is_open = session.owner().is_some() && !known.is_in_maintenance();
         let older_lease_ms = self.leases.older_lease_ms(volume, session.epoch, session.settled, now.boot_ms);
         if is_open || older_lease_ms > 0 && !mutant::is(Mutant::RollbackInLease) {
-            return Err(Refusal::InUse { volume: known.name.clone(), gateway: gateway.clone(), epoch: session.epoch });
+            return Err(
+                Refusal::InUse { volume: known.name.clone(), gateway: gateway.clone(), epoch: session.epoch }.into()
+            );
         }
         Ok(())
     }
 
-    fn plan_clone(&self, now: Now, id: RequestId, origin: &SnapshotRef, spec: CloneSpec) -> Result<Command, Refusal> {
+    fn plan_clone(
+        &self,
+        now: Now,
+        id: RequestId,
+        origin: &SnapshotRef,
+        spec: CloneSpec,
+    ) -> Result<Command, CodedRefusal> {
         let options = spec.options.clone();
         let spec = self.machine.clone_spec(origin, spec)?;
         check_spec(&spec)?;
@@ -121,7 +134,7 @@ impl ControlCore {
         id: RequestId,
         backup: &BackupOrigin,
         spec: &VolumeSpec,
-    ) -> Result<Command, Refusal> {
+    ) -> Result<Command, CodedRefusal> {
         check_spec(spec)?;
         let mut gateways = spec.export.iter().chain(&spec.options.failover.partner);
         gateways.try_for_each(|gateway| self.check_gateway(&spec.name, gateway))?;
@@ -131,7 +144,7 @@ impl ControlCore {
     }
 
     /// A gateway below level 4 would lose its lease when the volume gets its first catalogue.
-    fn check_gateways(&self, volumes: &[VolumeId]) -> Result<(), Refusal> {
+    fn check_gateways(&self, volumes: &[VolumeId]) -> Result<(), CodedRefusal> {
         let known = volumes.iter().filter_map(|volume| self.machine.volumes().get(volume));
         for volume in known.filter(|volume| volume.snapshots.catalogue == 0) {
             // A library client below level 4 uses a gateway's name.
@@ -139,27 +152,24 @@ impl ControlCore {
             if let Some(owner) = owner.filter(|owner| self.versions.gateway(owner).is_none()) {
                 let why =
                     format!("gateway {owner}, which has volume {} open, has not reported its version", volume.name);
-                return Err(Refusal::unavailable(why));
+                return Err(CodedRefusal::unavailable(why));
             }
             volume.gateways().chain(owner).try_for_each(|gateway| self.check_gateway(&volume.name, gateway))?;
         }
         Ok(())
     }
 
-    fn check_gateway(&self, volume: &str, gateway: &str) -> Result<(), Refusal> {
+    fn check_gateway(&self, volume: &str, gateway: &str) -> Result<(), CodedRefusal> {
         let Some(old) = self.versions.gateway(gateway).filter(|it| it.level < FeatureLevel::SNAPSHOTS) else {
             return Ok(());
         };
-        let why = format!(
-            "snapshots and clones need feature level {}, but {gateway} runs {old}; \
-             upgrade {gateway}, or export the volume through another gateway",
-            FeatureLevel::SNAPSHOTS
-        );
-        Err(Refusal::invalid(format!("volume {volume}"), why))
+        let why =
+            format!("snapshots and clones need feature level {}, but {gateway} runs {old}", FeatureLevel::SNAPSHOTS);
+        Err(CodedRefusal::old_gateway(volume, gateway, why))
     }
 
-    pub(super) fn catalogue_reply(&self, volume: VolumeId, epoch: Option<Epoch>) -> Result<Reply, Refusal> {
-        let known = self.machine.volumes().get(&volume).ok_or(Refusal::not_found(ObjectKind::Volume, volume))?;
+    pub(super) fn catalogue_reply(&self, volume: VolumeId, epoch: Option<Epoch>) -> Result<Reply, CodedRefusal> {
+        let known = self.machine.volumes().get(&volume).ok_or(CodedRefusal::not_found(ObjectKind::Volume, volume))?;
         epoch.map_or(Ok(()), |epoch| check_owner(known, epoch))?;
         Ok(Reply::Catalogue(self.machine.catalogue(volume).cloned().unwrap_or_default(), self.machine.revision()))
     }
@@ -172,7 +182,7 @@ impl ControlCore {
         request: RequestId,
         (volume, epoch): (VolumeId, Epoch),
         report: Report,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         let (version, stage) = match report {
             Report::Ready { version } => (version, Stage::Ready),
             Report::Switched { version } => (version, Stage::Switched),
@@ -181,10 +191,10 @@ impl ControlCore {
                 return self.propose(now, ticket, request, command);
             }
         };
-        let known = self.machine.volumes().get(&volume).ok_or(Refusal::not_found(ObjectKind::Volume, volume))?;
+        let known = self.machine.volumes().get(&volume).ok_or(CodedRefusal::not_found(ObjectKind::Volume, volume))?;
         // A deposed leader may not have applied the change yet, and must not refuse it for good.
         if known.snapshots.catalogue < version || known.session.epoch < epoch {
-            return Err(Refusal::unavailable("this member has not applied the snapshot yet"));
+            return Err(CodedRefusal::unavailable("this member has not applied the snapshot yet"));
         }
         check_owner(known, epoch)?;
         if let Some(group) = self.pending_group(volume, version)? {
@@ -196,11 +206,11 @@ impl ControlCore {
     }
 
     /// The group of the change that began with `version`, if it has one.
-    fn pending_group(&self, volume: VolumeId, version: u64) -> Result<Option<Uuid>, Refusal> {
-        let known = self.machine.volumes().get(&volume).ok_or(Refusal::not_found(ObjectKind::Volume, volume))?;
+    fn pending_group(&self, volume: VolumeId, version: u64) -> Result<Option<Uuid>, CodedRefusal> {
+        let known = self.machine.volumes().get(&volume).ok_or(CodedRefusal::not_found(ObjectKind::Volume, volume))?;
         let Some(pending) = known.snapshots.pending.filter(|pending| pending.version == version) else {
             let state = "no longer taking that snapshot".to_owned();
-            return Err(Refusal::WrongState { kind: ObjectKind::Volume, name: known.name.clone(), state });
+            return Err(CodedRefusal::state(RefusalCode::Outdated, ObjectKind::Volume, &known.name, state));
         };
         Ok(pending.group().map(|group| group.id))
     }
@@ -264,11 +274,11 @@ impl ControlCore {
 }
 
 /// Checks that `epoch` is the volume's open session.
-fn check_owner(volume: &VolumeInfo, epoch: Epoch) -> Result<(), Refusal> {
+fn check_owner(volume: &VolumeInfo, epoch: Epoch) -> Result<(), CodedRefusal> {
     let session = &volume.session;
     if session.epoch == epoch && session.owner().is_some() {
         return Ok(());
     }
     let gateway = session.owner().unwrap_or_default().to_owned();
-    Err(Refusal::Superseded { volume: volume.name.clone(), gateway, epoch: session.epoch })
+    Err(Refusal::Superseded { volume: volume.name.clone(), gateway, epoch: session.epoch }.into())
 }

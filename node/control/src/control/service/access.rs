@@ -20,7 +20,7 @@ fn context(volume: VolumeId, initiator: &str) -> Vec<u8> {
 }
 
 fn checked_initiator(name: &str) -> Result<String, Status> {
-    initiator_name(name).map_err(|why| refusal_to_status(Refusal::invalid("initiator", why)))
+    initiator_name(name).map_err(|why| coded_status(CodedRefusal::invalid("initiator", why)))
 }
 
 /// The initiator's secret, a newline, the mutual secret if there is one, and newlines as padding.
@@ -43,12 +43,12 @@ impl Services {
     async fn check_gateways_enforce(&self, volume: VolumeId) -> Result<(), Status> {
         let Reply::Status(status) = self.ask(Request::Status).await? else { return Ok(()) };
         let Some(mut volume) = status.view.volume(volume).cloned() else { return Ok(()) };
-        status.view.feature_level.require(FeatureLevel::ACCESS_LISTS, "an access list").map_err(refusal_to_status)?;
+        status.view.feature_level.require_coded(FeatureLevel::ACCESS_LISTS, "an access list").map_err(coded_status)?;
         volume.access.restricted = true;
         let serving = [volume.export.as_deref(), volume.session.owner()];
         for gateway in status.gateways.iter().filter(|gateway| serving.contains(&Some(gateway.name.as_str()))) {
             if let Some(software) = &gateway.software {
-                volume.admit_gateway(&gateway.name, software).map_err(refusal_to_status)?;
+                volume.admit_gateway_coded(&gateway.name, software).map_err(coded_status)?;
             }
         }
         Ok(())
@@ -91,7 +91,7 @@ impl Access for Services {
         let view = self.handle()?.shown().borrow().view.clone();
         // A node without a leader may not know that a volume has moved to another gateway.
         if view.stale || view.revision < message.revision {
-            return Err(refusal_to_status(Refusal::unavailable("this node's metadata is not current")));
+            return Err(coded_status(CodedRefusal::unavailable("this node's metadata is not current")));
         }
         let (mut secrets, mut failure) = (HashMap::new(), None);
         for volume in view.volumes.iter().filter(|volume| volume.is_served_by(&message.gateway)) {

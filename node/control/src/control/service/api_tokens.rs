@@ -29,7 +29,7 @@ impl Services {
         }
         // This member may not have applied a new token yet, so only a confirmed leader refuses one.
         let status = self.read_status(false).await?;
-        credential.authenticate(&status.view, status.now_unix_ms).cloned().map_err(refusal_to_status)
+        credential.authenticate(&status.view, status.now_unix_ms).cloned().map_err(coded_status)
     }
 
     /// Refuses unless the provisioner, if there is one, owns a volume that `is_wanted`.
@@ -43,7 +43,7 @@ impl Services {
         let status = self.read_status(false).await?;
         let token = confirmed(&token, &status.view)?;
         let is_owned = status.view.volumes.iter().any(|volume| token.sees(volume.id) && is_wanted(volume));
-        is_owned.then_some(()).ok_or_else(|| refusal_to_status(Refusal::not_found(ObjectKind::Volume, name)))
+        is_owned.then_some(()).ok_or_else(|| coded_status(CodedRefusal::not_found(ObjectKind::Volume, name)))
     }
 
     pub(super) async fn read_status(&self, stale: bool) -> Result<Box<ClusterStatus>, Status> {
@@ -66,7 +66,7 @@ impl Services {
 /// The token as `view` has it. A member that has just become the leader may have authenticated a revoked token.
 pub(super) fn confirmed<'a>(token: &ApiToken, view: &'a ClusterView) -> Result<&'a ApiToken, Status> {
     let found = view.security.api_tokens.iter().find(|known| known.hash == token.hash && !known.revoked);
-    found.ok_or_else(|| refusal_to_status(Refusal::token_denied(format!("API token {} was revoked", token.name))))
+    found.ok_or_else(|| coded_status(CodedRefusal::token_denied(format!("API token {} was revoked", token.name))))
 }
 
 #[tonic::async_trait]
@@ -79,7 +79,7 @@ impl ApiTokens for Services {
     }
 
     async fn who_am_i(&self, rpc: Rpc<pb::WhoAmIRequest>) -> Answer<pb::WhoAmIReply> {
-        let missing = || refusal_to_status(Refusal::token_denied("the request has no API token"));
+        let missing = || coded_status(CodedRefusal::token_denied("the request has no API token"));
         let token = token_in(rpc.extensions()).ok_or_else(missing)?;
         if !rpc.get_ref().stale {
             confirmed(&token, &self.confirm_leadership().await?.view)?;

@@ -36,9 +36,9 @@ impl Services {
         };
         let is_own = |job: &BackupJob| job.id == report.job && job.gateway.as_ref() == Some(&report.gateway);
         if !status.view.backups.writer_of(volume).is_some_and(is_own) {
-            return Err(refusal_to_status(Refusal::invalid("report", "is about a volume that the job does not write")));
+            return Err(coded_status(CodedRefusal::invalid("report", "is about a volume that the job does not write")));
         }
-        crate::control::resize::request(&status, volume, size).map_err(refusal_to_status)
+        crate::control::resize::request_coded(&status, volume, size).map_err(coded_status)
     }
 }
 

@@ -13,7 +13,7 @@ fn record(event: ClusterEvent) -> Command {
 
 /// Asks the core. If an admin's command takes effect, it is recorded before the admin gets the reply. The record's id
 /// derives from the request's, so a retry at another leader records the command once.
-pub(super) async fn ask_and_record(handle: &ControlHandle, request: Request) -> Result<Reply, Refusal> {
+pub(super) async fn ask_and_record(handle: &ControlHandle, request: Request) -> Result<Reply, CodedRefusal> {
     let view = || handle.shown().borrow().view.clone();
     let call = audit::Call::current();
     let token = call.as_ref().and_then(|call| call.token.clone()).filter(|token| token.role == ApiRole::Provisioner);
@@ -22,11 +22,11 @@ pub(super) async fn ask_and_record(handle: &ControlHandle, request: Request) -> 
         Some(token) => Request::FromProvisioner(token.hash.clone(), Box::new(request)),
         None => request,
     };
-    let Some((asked, event)) = described else { return handle.ask(request).await };
+    let Some((asked, event)) = described else { return handle.ask_coded(request).await };
     let (handle, event) = (handle.clone(), ClusterEvent { unix_ms: unix_ms(), ..event });
     // A task of its own, so that the admin cannot avoid the record by disconnecting.
     let task = tokio::spawn(async move {
-        let reply = handle.ask(request).await?;
+        let reply = handle.ask_coded(request).await?;
         let id = RequestId { id: uuid::Uuid::new_v5(&asked.id, b"event"), ..asked };
         if handle.shown().borrow().view.feature_level >= FeatureLevel::EVENTS {
             let recording = tokio::spawn(async move { handle.carry_out_as(id, record(event)).await });
@@ -34,7 +34,7 @@ pub(super) async fn ask_and_record(handle: &ControlHandle, request: Request) -> 
         }
         Ok(reply)
     });
-    task.await.unwrap_or_else(|_| Err(Refusal::unavailable("the member is shutting down")))
+    task.await.unwrap_or_else(|_| Err(CodedRefusal::unavailable("the member is shutting down")))
 }
 
 #[tonic::async_trait]
@@ -47,9 +47,9 @@ impl Events for Services {
         }
         let handle = self.handle()?;
         let view = handle.shown().borrow().view.clone();
-        view.feature_level.require(FeatureLevel::EVENTS, "the list of events").map_err(refusal_to_status)?;
+        view.feature_level.require_coded(FeatureLevel::EVENTS, "the list of events").map_err(coded_status)?;
         let query = EventQuery { after, limit: if provisioner.is_some() { u64::MAX } else { limit } };
-        let (mut events, _) = handle.events(query).await.map_err(refusal_to_status)?;
+        let (mut events, _) = handle.events(query).await.map_err(coded_status)?;
         if let Some(token) = provisioner {
             // The published view may lack the volumes of the newest events.
             events = provisioner_events(events, limit, &self.read_status(true).await?.view, &token);

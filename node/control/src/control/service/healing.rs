@@ -16,23 +16,23 @@ impl Services {
     }
 
     /// Checks a request against the leader's status, before anything is proposed.
-    async fn judge<T>(&self, check: impl FnOnce(&ObservedCluster) -> Result<T, Refusal>) -> Result<T, Status> {
+    async fn judge<T>(&self, check: impl FnOnce(&ObservedCluster) -> Result<T, CodedRefusal>) -> Result<T, Status> {
         let status = match self.ask(Request::Status).await? {
             Reply::Status(status) => status,
             other => return Err(unexpected(&other)),
         };
         if status.is_leader_new() && status.members.iter().any(|member| !member.up) {
             // The client repeats the request, which would otherwise be refused because of a node that is running.
-            return Err(refusal_to_status(Refusal::unavailable("the new leader has not heard from every member yet")));
+            return Err(coded_status(CodedRefusal::unavailable("the new leader has not heard from every member yet")));
         }
-        let allowed = status.view.feature_level.require(FeatureLevel::HEALING, "this request");
-        allowed.and_then(|()| check(&ObservedCluster::of(&status))).map_err(refusal_to_status)
+        let allowed = status.view.feature_level.require_coded(FeatureLevel::HEALING, "this request");
+        allowed.and_then(|()| check(&ObservedCluster::of(&status))).map_err(coded_status)
     }
 }
 
 fn goals(goals: Vec<pb::Goal>) -> Result<Vec<Goal>, Status> {
     if goals.len() > MAX_JOBS {
-        return Err(refusal_to_status(Refusal::invalid("jobs", format!("at most {MAX_JOBS} are allowed"))));
+        return Err(coded_status(CodedRefusal::invalid("jobs", format!("at most {MAX_JOBS} are allowed"))));
     }
     goals.into_iter().map(Goal::try_from).collect::<Result<_, _>>().map_err(bad)
 }
@@ -52,14 +52,14 @@ impl Healing for Services {
     async fn set_redundancy(&self, rpc: Rpc<pb::SetRedundancyRequest>) -> Answer<pb::Done> {
         let pb::SetRedundancyRequest { request, volume, replicas, min_in_sync } = rpc.into_inner();
         let volume = convert::volume_id("volume", &volume).map_err(bad)?;
-        self.judge(|cluster| jobs::check_redundancy(cluster, volume, replicas)).await?;
+        self.judge(|cluster| jobs::check_redundancy_coded(cluster, volume, replicas)).await?;
         self.heal(request, HealingCommand::SetRedundancy { volume, replicas, min_in_sync }).await
     }
 
     async fn start_jobs(&self, rpc: Rpc<pb::JobsRequest>) -> Answer<pb::Done> {
         let message = rpc.into_inner();
         let goals = goals(message.goals)?;
-        let jobs = self.judge(|cluster| jobs::accept(cluster, goals)).await?;
+        let jobs = self.judge(|cluster| jobs::accept_coded(cluster, goals)).await?;
         self.heal(message.request, HealingCommand::StartJobs(jobs)).await
     }
 

@@ -83,7 +83,7 @@ impl Hosts for Services {
         }
         let shown = self.handle()?.shown().borrow().clone();
         if shown.leader.as_ref().is_none_or(|(leader, _)| *leader != self.config.id) {
-            return Err(refusal_to_status(Refusal::NotLeader { leader: shown.leader }));
+            return Err(coded_status(Refusal::NotLeader { leader: shown.leader }));
         }
         // This bounds the table. A gateway may report before it has registered.
         if is_listed(&shown.view, &report.daemon) {

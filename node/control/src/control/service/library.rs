@@ -34,7 +34,7 @@ impl Library for Services {
         let volume = convert::volume_id("volume", &volume).map_err(bad)?;
         let command = match epoch {
             Some(epoch) => LibraryCommand::SetIncomplete { volume, epoch: Epoch(epoch), incomplete },
-            None if incomplete => return Err(refusal_to_status(Refusal::invalid("epoch", "is missing"))),
+            None if incomplete => return Err(coded_status(CodedRefusal::invalid("epoch", "is missing"))),
             None => LibraryCommand::AcceptIncomplete { volume },
         };
         self.done(request.try_into().map_err(bad)?, Command::Library(command)).await

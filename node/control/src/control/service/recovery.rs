@@ -14,8 +14,8 @@ impl Services {
     async fn own_state(&self, cluster: ClusterId) -> Result<(Metadata, u64), Status> {
         match self.formed.get() {
             None => Ok(Default::default()),
-            Some((ours, handle)) if *ours == cluster => handle.state().await.map_err(refusal_to_status),
-            Some((ours, _)) => Err(refusal_to_status(Refusal::OtherCluster { ours: *ours, theirs: cluster })),
+            Some((ours, handle)) if *ours == cluster => handle.state().await.map_err(coded_status),
+            Some((ours, _)) => Err(coded_status(Refusal::OtherCluster { ours: *ours, theirs: cluster })),
         }
     }
 }
@@ -48,7 +48,7 @@ impl Recovery for Services {
 
     async fn reseed(&self, rpc: Rpc<pb::ReseedRequest>) -> Answer<pb::Done> {
         let (message, config) = (rpc.into_inner(), self.config.clone());
-        let invalid = |why: String| refusal_to_status(Refusal::invalid("recovered metadata", why));
+        let invalid = |why: String| coded_status(CodedRefusal::invalid("recovered metadata", why));
         let metadata = Metadata::decode(&message.metadata).map_err(|bad| invalid(bad.to_string()))?;
         let is_listed =
             metadata.members().get(&config.id).is_some_and(|it| (&it.name, it.role) == (&config.name, config.role));

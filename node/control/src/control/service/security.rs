@@ -7,7 +7,7 @@ mod sealing;
 use std::time::Duration;
 
 use proto::pb::credentials_server::Credentials;
-use proto::tls::{Authority, CredentialDir, CredentialError, Keyring, Peer, check_clock};
+use proto::tls::{Authority, CredentialDir, CredentialError, Keyring, Peer, check_clock_coded};
 
 use super::*;
 use crate::metadata::state::security::SecurityCommand;
@@ -69,16 +69,16 @@ impl Services {
     }
 
     fn check_clock(&self, host: &str, host_unix_ms: u64) -> Result<(), Status> {
-        check_clock(host, host_unix_ms, &self.config.name, unix_ms()).map_err(refusal_to_status)
+        check_clock_coded(host, host_unix_ms, &self.config.name, unix_ms()).map_err(coded_status)
     }
 }
 
 fn unavailable(why: impl ToString) -> Status {
-    refusal_to_status(Refusal::unavailable(why))
+    coded_status(CodedRefusal::unavailable(why))
 }
 
 fn invalid(what: &str, why: impl ToString) -> Status {
-    refusal_to_status(Refusal::invalid(what, why))
+    coded_status(CodedRefusal::invalid(what, why))
 }
 
 /// The identity of a caller that must have used TLS, even while plaintext is still admitted.
@@ -99,12 +99,15 @@ fn issue(authority: &Authority, principal: &Principal, since: u64, public_key: &
 impl Credentials for Services {
     async fn create_token(&self, rpc: Rpc<pb::CreateTokenRequest>) -> Answer<pb::Done> {
         if self.tls().mode() != TlsMode::Required {
-            return Err(invalid("token", "this cluster does not use TLS; turn it on with `cluster enable-tls`"));
+            return Err(coded_status(
+                CodedRefusal::new(RefusalCode::TlsMode, "token", "this cluster does not use TLS")
+                    .advising("turn it on with `cluster enable-tls`", NextStep::EnableTls),
+            ));
         }
         let pb::CreateTokenRequest { request, hash, role, admin, vote, uses, ttl_ms } = rpc.into_inner();
         let spec =
             TokenSpec { role: role.try_into().map_err(bad)?, uses, admin, vote, ttl: Duration::from_millis(ttl_ms) };
-        spec.check().map_err(refusal_to_status)?;
+        spec.check().map_err(coded_status)?;
         let hash = hash.try_into().map_err(|_| invalid("hash", "must have 32 bytes"))?;
         let unix_ms = unix_ms();
         let command = SecurityCommand::CreateToken { token: TokenRecord::new(&hash, &spec, unix_ms), unix_ms };
@@ -140,7 +143,7 @@ impl Credentials for Services {
         let (admin, message) = (authenticated(&rpc)?.principal, rpc.into_inner());
         let authority = self.authority().await?;
         let issued = authority.issue_server(&message.names, &message.public_key, unix_ms());
-        let identity = issued.map_err(|why| invalid("certificate", why))?;
+        let identity = issued.map_err(coded_status)?;
         tracing::info!(%admin, names = ?message.names, "signed a dashboard's certificate");
         Ok(Response::new(pb::Certificates { ca: authority.certificate().to_vec(), identity }))
     }
@@ -148,9 +151,16 @@ impl Credentials for Services {
     async fn certify(&self, rpc: Rpc<pb::CertifyRequest>) -> Answer<pb::Certificates> {
         let (message, view) = (rpc.into_inner(), self.local_view()?);
         if self.tls().mode() > TlsMode::Accept || view.security.secure {
-            return Err(invalid("certificate", "the cluster already uses TLS, so a host needs a token to get one"));
+            return Err(coded_status(
+                CodedRefusal::new(
+                    RefusalCode::TlsMode,
+                    "certificate",
+                    "the cluster already uses TLS, so a host needs a token to get one",
+                )
+                .next(NextStep::GetJoinToken),
+            ));
         }
-        view.feature_level.require(FeatureLevel::TLS, "TLS").map_err(refusal_to_status)?;
+        view.feature_level.require_coded(FeatureLevel::TLS, "TLS").map_err(coded_status)?;
         let principal: Principal = message.principal.parse().map_err(|why: String| invalid("principal", why))?;
         self.check_clock(&principal.to_string(), message.unix_ms)?;
         let is_known = match &principal {

@@ -20,8 +20,8 @@ struct Pools {
 }
 
 impl Admission for Pools {
-    fn admit(&self, _: &[VolumeId]) -> Result<(), Refusal> {
-        if self.are_full { Err(Refusal::invalid("pool", "is full")) } else { Ok(()) }
+    fn admit(&self, _: &[VolumeId]) -> Result<(), CodedRefusal> {
+        if self.are_full { Err(CodedRefusal::invalid("pool", "is full")) } else { Ok(()) }
     }
 
     fn cramped(&self, volumes: &[VolumeId]) -> Vec<VolumeId> {

@@ -28,7 +28,7 @@ impl ApiTokens {
         unix_ms: u64,
         volumes: &Volumes,
         change: &mut Change,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         self.prune(volumes, change);
         match request {
             ApiTokenRequest::Create { spec, hash } => self.create(spec, hash, unix_ms, change)?,
@@ -60,25 +60,37 @@ impl ApiTokens {
         is_valid.then_some(()).ok_or_else(|| "the API tokens are invalid".into())
     }
 
-    fn named(&self, name: &str) -> Result<&ApiToken, Refusal> {
-        self.by_name.get(name).ok_or_else(|| invalid(name, "does not exist"))
+    fn named(&self, name: &str) -> Result<&ApiToken, CodedRefusal> {
+        self.by_name.get(name).ok_or_else(|| {
+            invalid(name, "does not exist").because(RefusalCode::NotFound).next(NextStep::list(Objects::ApiTokens))
+        })
     }
 
-    fn store(&mut self, token: ApiToken, change: &mut Change) -> Result<(), Refusal> {
+    fn store(&mut self, token: ApiToken, change: &mut Change) -> Result<(), CodedRefusal> {
         check_token(&token)?;
         change.0 |= self.by_name.get(&token.name) != Some(&token);
         self.by_name.insert(token.name.clone(), token);
         Ok(())
     }
 
-    fn create(&mut self, spec: ApiTokenSpec, hash: String, unix_ms: u64, change: &mut Change) -> Result<(), Refusal> {
+    fn create(
+        &mut self,
+        spec: ApiTokenSpec,
+        hash: String,
+        unix_ms: u64,
+        change: &mut Change,
+    ) -> Result<(), CodedRefusal> {
         let ApiTokenSpec { name, role, quota_bytes, ttl_ms, replace } = spec;
         let old = self.by_name.get(&name);
         if old.is_some() && !replace {
-            return Err(invalid(&name, "already exists"));
+            return Err(invalid(&name, "already exists")
+                .because(RefusalCode::AlreadyExists)
+                .next(NextStep::ChooseName));
         }
         if old.is_none() && self.by_name.len() >= MAX_API_TOKENS {
-            return Err(invalid(&name, format!("there are {MAX_API_TOKENS} tokens already; revoke one first")));
+            return Err(invalid(&name, format!("there are {MAX_API_TOKENS} tokens already"))
+                .because(RefusalCode::LimitReached)
+                .advising("revoke one first", NextStep::RemoveSome { objects: Objects::ApiTokens }));
         }
         if self.by_name.values().any(|token| token.hash == hash) {
             return Err(invalid(&name, "its secret is already in use"));
@@ -107,7 +119,7 @@ impl ApiTokens {
         name: Option<&str>,
         volumes: &Volumes,
         change: &mut Change,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         let bytes = volumes.live(volume)?.quota_bytes();
         if let Some(name) = name {
             let token = self.named(name)?;
@@ -143,16 +155,20 @@ impl ApiTokens {
 }
 
 /// Checks that the token's quota has `wanted` bytes left.
-pub(crate) fn check_quota(token: &ApiToken, wanted: u64, volumes: &Volumes) -> Result<(), Refusal> {
+pub(crate) fn check_quota(token: &ApiToken, wanted: u64, volumes: &Volumes) -> Result<(), CodedRefusal> {
     let Some(quota) = token.quota_bytes else { return Ok(()) };
     let available = quota.saturating_sub(token.used_bytes(volumes.iter()));
     if wanted > available {
-        return Err(Refusal::NoSpace { place: format!("the quota of API token {}", token.name), wanted, available });
+        let place = format!("the quota of API token {}", token.name);
+        let refusal = CodedRefusal::from(Refusal::NoSpace { place, wanted, available });
+        return Err(refusal
+            .because(RefusalCode::QuotaExceeded)
+            .next(NextStep::RaiseQuota { token: token.name.clone() }));
     }
     Ok(())
 }
 
-fn check_token(token: &ApiToken) -> Result<(), Refusal> {
+fn check_token(token: &ApiToken) -> Result<(), CodedRefusal> {
     check_name("API token", &token.name)?;
     let why = if token.hash.len() != 64 || !token.hash.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         "its hash is malformed"
@@ -166,6 +182,6 @@ fn check_token(token: &ApiToken) -> Result<(), Refusal> {
     Err(invalid(&token.name, why))
 }
 
-fn invalid(name: &str, why: impl ToString) -> Refusal {
-    Refusal::invalid(format!("API token {name:.64}"), why)
+fn invalid(name: &str, why: impl ToString) -> CodedRefusal {
+    CodedRefusal::invalid(format!("API token {name:.64}"), why)
 }

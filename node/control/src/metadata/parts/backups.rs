@@ -32,9 +32,9 @@ impl BackupState {
         Self { state }
     }
 
-    pub(crate) fn repository(&self, name: &str) -> Result<&RepositoryInfo, Refusal> {
+    pub(crate) fn repository(&self, name: &str) -> Result<&RepositoryInfo, CodedRefusal> {
         check_name("repository name", name)?;
-        self.state.repositories.get(name).ok_or_else(|| Refusal::not_found(ObjectKind::Repository, name))
+        self.state.repositories.get(name).ok_or_else(|| CodedRefusal::not_found(ObjectKind::Repository, name))
     }
 
     pub(crate) fn add_repository(
@@ -44,7 +44,7 @@ impl BackupState {
         key_id: Option<String>,
         gateways: BTreeSet<String>,
         registered: &Gateways,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         check_name("repository name", &name)?;
         check_text("location", &location)?;
         key_id.iter().try_for_each(|id| check_text("key id", id))?;
@@ -54,31 +54,36 @@ impl BackupState {
         let repository = self.state.repositories.entry(name.clone()).or_insert(new);
         if repository.key_id != key_id {
             let why = "has another key than before; remove it with `cluster remove-repository`, and add it again";
-            return Err(Refusal::invalid(format!("repository {name}"), why));
+            return Err(CodedRefusal::new(RefusalCode::WrongState, format!("repository {name}"), why));
         }
         repository.gateways.extend(gateways);
         Ok(())
     }
 
     /// Removes a repository that nothing uses. Returns the snapshots that its records held.
-    pub(crate) fn remove_repository(&mut self, name: &str, volumes: &Volumes) -> Result<Vec<HeldSnapshot>, Refusal> {
+    pub(crate) fn remove_repository(
+        &mut self,
+        name: &str,
+        volumes: &Volumes,
+    ) -> Result<Vec<HeldSnapshot>, CodedRefusal> {
         self.repository(name)?;
-        let in_use = |state| Err(Refusal::WrongState { kind: ObjectKind::Repository, name: name.into(), state });
+        let needed = |state: String| CodedRefusal::state(RefusalCode::StillNeeded, ObjectKind::Repository, name, state);
         if let Some(job) = self.state.active_jobs().find(|job| job.repository == name) {
-            return in_use(format!("in use by job {}; wait for it, or run `cluster cancel-job`", short_id(job.id)));
+            return Err(needed(format!("in use by job {}", short_id(job.id)))
+                .advising("wait for it, or run `cluster cancel-job`", NextStep::AwaitJob { job: job.id }));
         }
         let needs_it = |volume: &&VolumeInfo| {
             self.state.standby_of(volume.id).is_some_and(|standby| standby.repository == name)
                 || volume.snapshots.restore.as_ref().is_some_and(|restore| restore.backup.repository == name)
         };
         if let Some(volume) = volumes.iter().find(needs_it) {
-            return in_use(format!("the source of volume {}", volume.name));
+            return Err(needed(format!("the source of volume {}", volume.name)));
         }
         let (own, others): (Vec<_>, Vec<_>) = self.state.records.iter().cloned().partition(|it| it.repository == name);
         if let Some(volume) = own.iter().find(|it| it.schedule.is_some()).and_then(|it| volumes.get(&it.volume)) {
-            return in_use(format!(
-                "in the schedule of volume {}; change that with `cluster set-schedule`",
-                volume.name
+            return Err(needed(format!("in the schedule of volume {}", volume.name)).advising(
+                "change that with `cluster set-schedule`",
+                NextStep::ChangeSchedule { volume: volume.name.clone() },
             ));
         }
         self.state.repositories.remove(name);
@@ -184,9 +189,9 @@ impl BackupState {
     }
 }
 
-pub(crate) fn check_text(what: &str, text: &str) -> Result<(), Refusal> {
+pub(crate) fn check_text(what: &str, text: &str) -> Result<(), CodedRefusal> {
     if text.is_empty() || text.len() > MAX_BACKUP_TEXT || text.chars().any(char::is_control) {
-        return Err(Refusal::invalid(
+        return Err(CodedRefusal::invalid(
             what,
             format!("must have 1 to {MAX_BACKUP_TEXT} bytes, and no control character"),
         ));
@@ -194,9 +199,12 @@ pub(crate) fn check_text(what: &str, text: &str) -> Result<(), Refusal> {
     Ok(())
 }
 
-pub(crate) fn check_limit(limit: Option<u64>) -> Result<(), Refusal> {
+pub(crate) fn check_limit(limit: Option<u64>) -> Result<(), CodedRefusal> {
     if limit.is_some_and(|limit| limit < MIN_JOB_LIMIT) {
-        return Err(Refusal::invalid("--limit", format!("is less than {} KiB a second", MIN_JOB_LIMIT >> 10)));
+        return Err(CodedRefusal::bad_setting(
+            RequestSetting::JobLimit,
+            format!("is less than {} KiB a second", MIN_JOB_LIMIT >> 10),
+        ));
     }
     Ok(())
 }

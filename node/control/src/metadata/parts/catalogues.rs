@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use proto::catalogue::Catalogue;
-use proto::cluster::{Refusal, VolumeState};
+use proto::cluster::{CodedRefusal, VolumeState};
 use proto::id::{Generation, VolumeId};
 use serde::{Deserialize, Serialize};
 
@@ -160,9 +160,13 @@ impl Catalogues {
     }
 
     /// Takes the `found` catalogues that are newer than the known ones, and drops those whose volume is gone.
-    pub(crate) fn recover(&mut self, found: BTreeMap<VolumeId, Catalogue>, volumes: &Volumes) -> Result<(), Refusal> {
+    pub(crate) fn recover(
+        &mut self,
+        found: BTreeMap<VolumeId, Catalogue>,
+        volumes: &Volumes,
+    ) -> Result<(), CodedRefusal> {
         for (id, catalogue) in found.into_iter().filter(|(_, catalogue)| catalogue.version > 0) {
-            catalogue.check().map_err(|bad| Refusal::invalid(format!("volume {id}"), bad))?;
+            catalogue.check().map_err(|bad| CodedRefusal::invalid(format!("volume {id}"), bad))?;
             let history = self.histories.entry(id).or_default();
             if history.catalogue.version < catalogue.version {
                 history.catalogue = Arc::new(catalogue);

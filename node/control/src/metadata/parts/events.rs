@@ -38,9 +38,9 @@ impl EventLog {
     }
 
     /// Numbers and appends events. With these, every change up to the revision `through` has been recorded.
-    pub(crate) fn record(&mut self, events: Vec<ClusterEvent>, through: u64) -> Result<(), Refusal> {
+    pub(crate) fn record(&mut self, events: Vec<ClusterEvent>, through: u64) -> Result<(), CodedRefusal> {
         if events.len() > MAX_BATCH || !events.iter().all(ClusterEvent::is_valid) {
-            return Err(Refusal::invalid("events", "are too many, or one has an invalid text"));
+            return Err(CodedRefusal::invalid("events", "are too many, or one has an invalid text"));
         }
         events.into_iter().for_each(|event| self.append(event));
         self.through = self.through.max(through);

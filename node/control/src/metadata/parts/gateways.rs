@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use proto::cluster::{GatewayInfo, ObjectKind, Refusal};
+use proto::cluster::{CodedRefusal, GatewayInfo, NextStep, ObjectKind, Objects, RefusalCode};
 
 use super::Change;
 
@@ -28,16 +28,21 @@ impl Gateways {
     }
 
     /// Refuses the first of these names that is not registered.
-    pub(crate) fn require<'a>(&self, names: impl IntoIterator<Item = &'a String>) -> Result<(), Refusal> {
+    pub(crate) fn require<'a>(&self, names: impl IntoIterator<Item = &'a String>) -> Result<(), CodedRefusal> {
         match names.into_iter().find(|name| !self.contains(name)) {
-            Some(unknown) => Err(Refusal::not_found(ObjectKind::Gateway, unknown)),
+            Some(unknown) => Err(CodedRefusal::not_found(ObjectKind::Gateway, unknown)),
             None => Ok(()),
         }
     }
 
-    pub(crate) fn register(&mut self, gateway: GatewayInfo, change: &mut Change) -> Result<(), Refusal> {
+    pub(crate) fn register(&mut self, gateway: GatewayInfo, change: &mut Change) -> Result<(), CodedRefusal> {
         if !self.by_name.contains_key(&gateway.name) && self.by_name.len() >= MAX_GATEWAYS {
-            return Err(Refusal::invalid("gateway", format!("there are {MAX_GATEWAYS} already")));
+            return Err(CodedRefusal::new(
+                RefusalCode::LimitReached,
+                "gateway",
+                format!("there are {MAX_GATEWAYS} already"),
+            )
+            .next(NextStep::RemoveSome { objects: Objects::Gateways }));
         }
         let known = self.by_name.insert(gateway.name.clone(), gateway.clone());
         change.0 |= known != Some(gateway);

@@ -27,7 +27,7 @@ impl Healing {
         &self.state
     }
 
-    pub(crate) fn configure(&mut self, update: SettingsUpdate) -> Result<(), Refusal> {
+    pub(crate) fn configure(&mut self, update: SettingsUpdate) -> Result<(), CodedRefusal> {
         let merge = |new: Option<u64>, old| new.map_or(old, |new| Some(new).filter(|new| *new > 0));
         let old = self.state.settings;
         let new = HealingSettings {
@@ -40,7 +40,12 @@ impl Healing {
         Ok(())
     }
 
-    pub(crate) fn set_zone(&mut self, node: NodeId, zone: Option<String>, members: &Members) -> Result<(), Refusal> {
+    pub(crate) fn set_zone(
+        &mut self,
+        node: NodeId,
+        zone: Option<String>,
+        members: &Members,
+    ) -> Result<(), CodedRefusal> {
         if let Some(zone) = zone {
             check_name("zone", &zone)?;
             members.require(node)?;
@@ -51,7 +56,7 @@ impl Healing {
         Ok(())
     }
 
-    pub(crate) fn set_maintenance(&mut self, node: NodeId, on: bool, members: &Members) -> Result<(), Refusal> {
+    pub(crate) fn set_maintenance(&mut self, node: NodeId, on: bool, members: &Members) -> Result<(), CodedRefusal> {
         if on {
             members.require(node)?;
             self.state.maintenance.insert(node);
@@ -62,7 +67,7 @@ impl Healing {
     }
 
     /// A subject has at most one job, so a new goal replaces the old one.
-    pub(crate) fn start_jobs(&mut self, new: Vec<Job>) -> Result<(), Refusal> {
+    pub(crate) fn start_jobs(&mut self, new: Vec<Job>) -> Result<(), CodedRefusal> {
         let mut jobs = self.state.jobs.clone();
         for job in new {
             if !jobs.iter().any(|known| known.goal == job.goal) {
@@ -71,7 +76,12 @@ impl Healing {
             }
         }
         if jobs.len() > MAX_JOBS {
-            return Err(Refusal::invalid("jobs", format!("at most {MAX_JOBS} are allowed; wait for some to finish")));
+            return Err(CodedRefusal::new(
+                RefusalCode::LimitReached,
+                "jobs",
+                format!("at most {MAX_JOBS} are allowed"),
+            )
+            .advising("wait for some to finish", NextStep::RemoveSome { objects: Objects::Jobs }));
         }
         self.state.jobs = jobs;
         Ok(())
@@ -97,14 +107,17 @@ impl Healing {
     }
 }
 
-fn check_settings(settings: &HealingSettings) -> Result<(), Refusal> {
+fn check_settings(settings: &HealingSettings) -> Result<(), CodedRefusal> {
     for (name, time) in [("rebuild-after", settings.rebuild_after_ms), ("scrub-every", settings.scrub_every_ms)] {
         if time.is_some_and(|time| !TIMES_MS.contains(&time)) {
-            return Err(Refusal::invalid(name, "must be from 1 second to 10 years"));
+            return Err(CodedRefusal::invalid(name, "must be from 1 second to 10 years"));
         }
     }
     if settings.rebuild_limit.is_some_and(|limit| limit < MIN_RESYNC_LIMIT) {
-        return Err(Refusal::invalid("rebuild-limit", format!("must be at least {} KiB/s", MIN_RESYNC_LIMIT >> 10)));
+        return Err(CodedRefusal::invalid(
+            "rebuild-limit",
+            format!("must be at least {} KiB/s", MIN_RESYNC_LIMIT >> 10),
+        ));
     }
     Ok(())
 }

@@ -60,8 +60,8 @@ impl Members {
         self.by_id.get(&id)
     }
 
-    pub(crate) fn require(&self, id: NodeId) -> Result<&Member, Refusal> {
-        self.by_id.get(&id).ok_or_else(|| Refusal::not_found(ObjectKind::Member, id))
+    pub(crate) fn require(&self, id: NodeId) -> Result<&Member, CodedRefusal> {
+        self.by_id.get(&id).ok_or_else(|| CodedRefusal::not_found(ObjectKind::Member, id))
     }
 
     pub(crate) fn is_leaving(&self, id: NodeId) -> bool {
@@ -84,8 +84,8 @@ impl Members {
         control_addr: String,
         data_addr: String,
         change: &mut Change,
-    ) -> Result<(), Refusal> {
-        let member = self.by_id.get_mut(&node).ok_or(Refusal::not_found(ObjectKind::Member, node))?;
+    ) -> Result<(), CodedRefusal> {
+        let member = self.by_id.get_mut(&node).ok_or(CodedRefusal::not_found(ObjectKind::Member, node))?;
         change.set(&mut member.control_addr, control_addr);
         change.set(&mut member.data_addr, data_addr);
         Ok(())
@@ -97,7 +97,7 @@ impl Members {
         node: NodeId,
         host: Option<String>,
         change: &mut Change,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         self.require(node)?;
         self.changeable()?;
         self.begin_change(change);
@@ -107,7 +107,7 @@ impl Members {
     }
 
     /// Adds all of the applicant's members that the cluster needs, or none. A known key returns its earlier result.
-    pub(crate) fn add(&mut self, applicant: Applicant, change: &mut Change) -> Result<Vec<NodeId>, Refusal> {
+    pub(crate) fn add(&mut self, applicant: Applicant, change: &mut Change) -> Result<Vec<NodeId>, CodedRefusal> {
         applicant.check()?;
         let Applicant { key, host, members: mut new } = applicant;
         let known = self.joined(&key);
@@ -119,8 +119,9 @@ impl Members {
         }
         let most = if role == Role::Node { MAX_NODES } else { MAX_WITNESSES };
         if self.by_id.values().filter(|member| member.role == role).count() + new.len() > most {
-            let why = format!("a cluster has at most {most} of them; remove one with `cluster remove-node`");
-            return Err(Refusal::invalid(format!("cannot add a {role}"), why));
+            let why = format!("a cluster has at most {most} of them");
+            return Err(CodedRefusal::new(RefusalCode::LimitReached, format!("cannot add a {role}"), why)
+                .advising("remove one with `cluster remove-node`", NextStep::RemoveSome { objects: Objects::Nodes }));
         }
         let mut id = self.changeable()?;
         let mut added: Vec<Member> = Vec::new();
@@ -150,13 +151,13 @@ impl Members {
         observer: NodeId,
         found: Vec<DuplicateMember>,
         change: &mut Change,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         self.require(observer)?;
         let is_valid = |report: &DuplicateMember| {
             report.observer == observer && report.addrs.iter().all(|addr| addr.len() <= DuplicateMember::MAX_ADDR_BYTES)
         };
         if !found.iter().all(is_valid) || !self.are_members(&Vec::from_iter(found.iter().map(|report| report.node))) {
-            return Err(Refusal::invalid("duplicates", "must be the observer's own report of distinct members"));
+            return Err(CodedRefusal::invalid("duplicates", "must be the observer's own report of distinct members"));
         }
         let others = self.state.duplicates.iter().filter(|known| known.observer != observer);
         let mut all: Vec<DuplicateMember> = others.cloned().chain(found).collect();
@@ -171,7 +172,7 @@ impl Members {
     }
 
     /// Takes the first step of a removal.
-    pub(crate) fn mark_leaving(&mut self, node: NodeId, change: &mut Change) -> Result<(), Refusal> {
+    pub(crate) fn mark_leaving(&mut self, node: NodeId, change: &mut Change) -> Result<(), CodedRefusal> {
         self.changeable()?;
         self.begin_change(change);
         self.state.leaving.push(node);
@@ -191,11 +192,11 @@ impl Members {
     }
 
     /// Checks that the members can form a raft configuration, and returns the highest id that was ever assigned.
-    fn changeable(&self) -> Result<NodeId, Refusal> {
+    fn changeable(&self) -> Result<NodeId, CodedRefusal> {
         let retired = if mutant::is(Mutant::IdReused) { NodeId(0) } else { self.state.last_id };
         match self.by_id.keys().next_back().map(|last| retired.max(*last)) {
             Some(last) if last.0 < MAX_ID - 2 && !self.by_id.contains_key(&NodeId(0)) => Ok(last),
-            _ => Err(Refusal::invalid("members", "the cluster has none, or their ids are out of range")),
+            _ => Err(CodedRefusal::invalid("members", "the cluster has none, or their ids are out of range")),
         }
     }
 
@@ -239,16 +240,16 @@ impl Members {
 }
 
 /// Refuses a new member that has the name or an address of `other`.
-fn check_distinct(new: &Member, other: &Member) -> Result<(), Refusal> {
+fn check_distinct(new: &Member, other: &Member) -> Result<(), CodedRefusal> {
     if new.name == other.name {
-        return Err(Refusal::AlreadyExists { kind: ObjectKind::Member, name: new.name.clone() });
+        return Err(Refusal::AlreadyExists { kind: ObjectKind::Member, name: new.name.clone() }.into());
     }
     let is_taken = |addr: &&String| !addr.is_empty() && [&other.control_addr, &other.data_addr].contains(addr);
     match [&new.control_addr, &new.data_addr].into_iter().find(is_taken) {
         Some(addr) => {
             let name = &other.name;
             let why = format!("belongs to {name}; use another one, or run `cluster remove-node {name}` first");
-            Err(Refusal::invalid(format!("address {addr}"), why))
+            Err(CodedRefusal::new(RefusalCode::InUse, format!("address {addr}"), why))
         }
         None => Ok(()),
     }

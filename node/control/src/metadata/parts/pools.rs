@@ -37,16 +37,24 @@ impl Pools {
         pools: Vec<Pool>,
         members: &Members,
         change: &mut Change,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         let member = members.require(node)?;
         if member.role != Role::Node {
-            return Err(Refusal::invalid("pools", format!("{} is a witness and has none", member.name)));
+            return Err(CodedRefusal::new(
+                RefusalCode::NodeUnusable,
+                "pools",
+                format!("{} is a witness and has none", member.name),
+            ));
         }
         if pools.len() > MAX_POOLS {
-            return Err(Refusal::invalid("pools", format!("{} of them, at most {MAX_POOLS} are allowed", pools.len())));
+            return Err(CodedRefusal::new(
+                RefusalCode::LimitReached,
+                "pools",
+                format!("{} of them, at most {MAX_POOLS} are allowed", pools.len()),
+            ));
         }
         if let Some(other) = pools.iter().find(|pool| pool.node != node) {
-            return Err(Refusal::invalid("pool", format!("{} is reported by another node", other.name)));
+            return Err(CodedRefusal::invalid("pool", format!("{} is reported by another node", other.name)));
         }
         let pools = pools.into_iter().filter(|pool| !members.is_pool_removed(pool));
         let new: BTreeMap<_, _> = pools.map(|pool| ((node, pool.name.clone()), pool)).collect();

@@ -65,14 +65,17 @@ impl SecurityState {
         }
     }
 
-    pub(crate) fn revoke_token(&mut self, id: &str) -> Result<(), Refusal> {
-        let missing = || Refusal::invalid("token", format!("there is no {id}; `cluster list-tokens` lists them"));
+    pub(crate) fn revoke_token(&mut self, id: &str) -> Result<(), CodedRefusal> {
+        let missing = || {
+            CodedRefusal::new(RefusalCode::NotFound, "token", format!("there is no {id}"))
+                .advising("`cluster list-tokens` lists them", NextStep::list(Objects::JoinTokens))
+        };
         self.tokens.get_mut(id).ok_or_else(missing)?.info.revoked = true;
         Ok(())
     }
 
     /// Lists an admin identity that was issued without a join, unless it has been revoked.
-    pub(crate) fn add_admin(&mut self, name: String) -> Result<(), Refusal> {
+    pub(crate) fn add_admin(&mut self, name: String) -> Result<(), CodedRefusal> {
         let admin = Principal::Admin(name);
         if !self.holders.contains(&admin) && self.revoked_at(&admin).is_none() {
             self.check_room_for_admin()?;
@@ -81,19 +84,21 @@ impl SecurityState {
         Ok(())
     }
 
-    pub(crate) fn revoke_admin(&mut self, name: String, index: u64) -> Result<(), Refusal> {
+    pub(crate) fn revoke_admin(&mut self, name: String, index: u64) -> Result<(), CodedRefusal> {
         let admin = Principal::Admin(name);
         if !self.holders.contains(&admin) {
-            return Err(Refusal::invalid(admin, "there is no such identity; `cluster list-admins` lists them"));
+            return Err(CodedRefusal::new(RefusalCode::NotFound, admin, "there is no such identity")
+                .advising("`cluster list-admins` lists them", NextStep::list(Objects::Admins)));
         }
         if self.admins().count() == 1 {
-            return Err(Refusal::invalid(admin, "it is the last one; add another with `cluster create-admin`"));
+            return Err(CodedRefusal::new(RefusalCode::LastOne, admin, "it is the last one")
+                .advising("add another with `cluster create-admin`", NextStep::AddAdmin));
         }
         self.revoke(admin, index)
     }
 
     /// Revokes the certificates of a gateway that is being removed. Returns whether it had any.
-    pub(crate) fn revoke_gateway(&mut self, name: &str, gateways: &Gateways, index: u64) -> Result<bool, Refusal> {
+    pub(crate) fn revoke_gateway(&mut self, name: &str, gateways: &Gateways, index: u64) -> Result<bool, CodedRefusal> {
         let gateway = Principal::Gateway(name.to_owned());
         let is_known = gateways.contains(name) || self.holders.contains(&gateway);
         if !self.secure || !is_known {
@@ -128,22 +133,25 @@ impl SecurityState {
     }
 
     /// The token with this hash, if it can be used.
-    fn usable_token(&self, hash: &str, unix_ms: u64) -> Result<&TokenInfo, Refusal> {
-        let token = &self.tokens.values().find(|known| known.hash == hash).ok_or_else(unknown_token)?.info;
+    fn usable_token(&self, hash: &str, unix_ms: u64) -> Result<&TokenInfo, CodedRefusal> {
+        let token = &self.tokens.values().find(|known| known.hash == hash).ok_or_else(unknown_token_coded)?.info;
         match token.obstacle(unix_ms) {
             Some(why) => Err(refuse_token(&format!("is {why}"))),
             None => Ok(token),
         }
     }
 
-    pub(crate) fn create_token(&mut self, token: TokenRecord, unix_ms: u64) -> Result<(), Refusal> {
+    pub(crate) fn create_token(&mut self, token: TokenRecord, unix_ms: u64) -> Result<(), CodedRefusal> {
         if self.tokens.contains_key(&token.info.id) {
             return Ok(());
         }
         let is_usable = |known: &TokenRecord| known.info.obstacle(unix_ms).is_none();
         if self.tokens.values().filter(|known| is_usable(known)).count() >= MAX_TOKENS {
-            let why = format!("there are {MAX_TOKENS} already; revoke some with `cluster revoke-token`");
-            return Err(Refusal::invalid("token", why));
+            let why = format!("there are {MAX_TOKENS} already");
+            return Err(CodedRefusal::new(RefusalCode::LimitReached, "token", why).advising(
+                "revoke some with `cluster revoke-token`",
+                NextStep::RemoveSome { objects: Objects::JoinTokens },
+            ));
         }
         let is_crowded = self.tokens.len() >= 2 * MAX_TOKENS;
         self.tokens.retain(|_, known| {
@@ -154,19 +162,21 @@ impl SecurityState {
         Ok(())
     }
 
-    fn check_room_for_admin(&self) -> Result<(), Refusal> {
+    fn check_room_for_admin(&self) -> Result<(), CodedRefusal> {
         if self.admins().count() < MAX_ADMINS {
             return Ok(());
         }
-        Err(Refusal::invalid(
-            "admin",
-            format!("there are {MAX_ADMINS} already; revoke some with `cluster revoke-admin`"),
-        ))
+        Err(CodedRefusal::new(RefusalCode::LimitReached, "admin", format!("there are {MAX_ADMINS} already"))
+            .advising("revoke some with `cluster revoke-admin`", NextStep::RemoveSome { objects: Objects::Admins }))
     }
 
-    fn revoke(&mut self, principal: Principal, revision: u64) -> Result<(), Refusal> {
+    fn revoke(&mut self, principal: Principal, revision: u64) -> Result<(), CodedRefusal> {
         if self.revoked.len() >= MAX_REVOKED && self.revoked_at(&principal).is_none() {
-            return Err(Refusal::invalid(principal, format!("{MAX_REVOKED} names are revoked already")));
+            return Err(CodedRefusal::new(
+                RefusalCode::LimitReached,
+                principal,
+                format!("{MAX_REVOKED} names are revoked already"),
+            ));
         }
         self.holders.remove(&principal);
         self.revoked.retain(|revoked| revoked.principal != principal);
@@ -177,9 +187,14 @@ impl SecurityState {
 
 /// The refusal of a secret that matches no token.
 pub fn unknown_token() -> Refusal {
+    unknown_token_coded().refusal
+}
+
+pub(crate) fn unknown_token_coded() -> CodedRefusal {
     refuse_token("is unknown to this cluster, or expired long ago")
 }
 
-fn refuse_token(why: &str) -> Refusal {
-    Refusal::invalid("token", format!("it {why}; get a new one with `cluster create-token`"))
+fn refuse_token(why: &str) -> CodedRefusal {
+    CodedRefusal::new(RefusalCode::JoinTokenRejected, "token", format!("it {why}"))
+        .advising("get a new one with `cluster create-token`", NextStep::GetJoinToken)
 }

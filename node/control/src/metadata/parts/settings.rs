@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use proto::cluster::{IqnPrefix, Refusal};
+use proto::cluster::{CodedRefusal, IqnPrefix, RefusalCode};
 
 use super::Change;
 
@@ -24,9 +24,13 @@ impl Settings {
         self.by_key.clone().into_iter().collect()
     }
 
-    pub(crate) fn set(&mut self, key: String, value: Option<String>, change: &mut Change) -> Result<(), Refusal> {
+    pub(crate) fn set(&mut self, key: String, value: Option<String>, change: &mut Change) -> Result<(), CodedRefusal> {
         if !self.by_key.contains_key(&key) && self.by_key.len() >= MAX_SETTINGS {
-            return Err(Refusal::invalid("setting", format!("there are {MAX_SETTINGS} already")));
+            return Err(CodedRefusal::new(
+                RefusalCode::LimitReached,
+                "setting",
+                format!("there are {MAX_SETTINGS} already"),
+            ));
         }
         let before = match value.clone() {
             Some(value) => self.by_key.insert(key, value),
@@ -45,10 +49,14 @@ impl Settings {
         prefix: IqnPrefix,
         has_volumes: bool,
         change: &mut Change,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         let current = self.iqn_prefix();
         if prefix != current && has_volumes {
-            return Err(Refusal::invalid("IQN prefix", format!("is {current}, and cannot change while volumes exist")));
+            return Err(CodedRefusal::new(
+                RefusalCode::WrongState,
+                "IQN prefix",
+                format!("is {current}, and cannot change while volumes exist"),
+            ));
         }
         self.set(IQN_PREFIX.into(), Some(prefix.to_string()), change)
     }

@@ -71,47 +71,50 @@ impl Volumes {
     }
 
     /// The volume, unless its user has deleted it.
-    pub(crate) fn live(&self, id: VolumeId) -> Result<&VolumeInfo, Refusal> {
+    pub(crate) fn live(&self, id: VolumeId) -> Result<&VolumeInfo, CodedRefusal> {
         let volume = self.kept(id)?;
         if volume.snapshots.hidden {
             let state = "deleted, and stays only for its clones".into();
-            return Err(Refusal::WrongState { kind: ObjectKind::Volume, name: volume.name.clone(), state });
+            return Err(Refusal::WrongState { kind: ObjectKind::Volume, name: volume.name.clone(), state }.into());
         }
         Ok(volume)
     }
 
     /// The volume, unless it is a tombstone. A hidden volume is still repaired and moved.
-    pub(crate) fn kept(&self, id: VolumeId) -> Result<&VolumeInfo, Refusal> {
-        let volume = self.by_id.get(&id).ok_or(Refusal::not_found(ObjectKind::Volume, id))?;
+    pub(crate) fn kept(&self, id: VolumeId) -> Result<&VolumeInfo, CodedRefusal> {
+        let volume = self.by_id.get(&id).ok_or(CodedRefusal::not_found(ObjectKind::Volume, id))?;
         if volume.state == VolumeState::Deleting {
             return Err(Refusal::WrongState {
                 kind: ObjectKind::Volume,
                 name: volume.name.clone(),
                 state: volume.state.to_string(),
-            });
+            }
+            .into());
         }
         Ok(volume)
     }
 
     /// The volume in any state.
-    pub(crate) fn get_mut(&mut self, id: VolumeId) -> Result<&mut VolumeInfo, Refusal> {
-        self.by_id.get_mut(&id).ok_or(Refusal::not_found(ObjectKind::Volume, id))
+    pub(crate) fn get_mut(&mut self, id: VolumeId) -> Result<&mut VolumeInfo, CodedRefusal> {
+        self.by_id.get_mut(&id).ok_or(CodedRefusal::not_found(ObjectKind::Volume, id))
     }
 
-    pub(crate) fn kept_mut(&mut self, volume: VolumeId) -> Result<&mut VolumeInfo, Refusal> {
+    pub(crate) fn kept_mut(&mut self, volume: VolumeId) -> Result<&mut VolumeInfo, CodedRefusal> {
         self.kept(volume)?;
         self.get_mut(volume)
     }
 
     /// The volume, if `epoch` is its open session.
-    pub(crate) fn owned(&mut self, id: VolumeId, epoch: Epoch) -> Result<&mut VolumeInfo, Refusal> {
+    pub(crate) fn owned(&mut self, id: VolumeId, epoch: Epoch) -> Result<&mut VolumeInfo, CodedRefusal> {
         let volume = self.get_mut(id)?;
         if volume.session.epoch != epoch || volume.session.owner().is_none() {
             let gateway = match &volume.session.state {
                 SessionState::Never => String::new(),
                 SessionState::Open { gateway } | SessionState::Closed { gateway, .. } => gateway.clone(),
             };
-            return Err(Refusal::Superseded { volume: volume.name.clone(), gateway, epoch: volume.session.epoch });
+            return Err(
+                Refusal::Superseded { volume: volume.name.clone(), gateway, epoch: volume.session.epoch }.into()
+            );
         }
         Ok(volume)
     }
@@ -123,20 +126,20 @@ impl Volumes {
         mirror: MirrorId,
         epoch: Epoch,
         expected: SetVersion,
-    ) -> Result<&mut MirrorInfo, Refusal> {
+    ) -> Result<&mut MirrorInfo, CodedRefusal> {
         let unchecked = mutant::is(Mutant::StaleSetChange);
         let volume = if unchecked { self.get_mut(volume)? } else { self.owned(volume, epoch)? };
         let found = volume.mirrors.iter_mut().find(|found| found.id == mirror);
-        let found = found.ok_or(Refusal::not_found(ObjectKind::Mirror, mirror))?;
+        let found = found.ok_or(CodedRefusal::not_found(ObjectKind::Mirror, mirror))?;
         if found.in_sync.version != expected && !unchecked {
-            return Err(Refusal::SetChanged { mirror, current: found.in_sync.clone() });
+            return Err(Refusal::SetChanged { mirror, current: found.in_sync.clone() }.into());
         }
         Ok(found)
     }
 
-    pub(crate) fn mirror_mut(&mut self, volume: VolumeId, mirror: MirrorId) -> Result<&mut MirrorInfo, Refusal> {
+    pub(crate) fn mirror_mut(&mut self, volume: VolumeId, mirror: MirrorId) -> Result<&mut MirrorInfo, CodedRefusal> {
         let found = self.get_mut(volume)?.mirrors.iter_mut().find(|found| found.id == mirror);
-        found.ok_or(Refusal::not_found(ObjectKind::Mirror, mirror))
+        found.ok_or(CodedRefusal::not_found(ObjectKind::Mirror, mirror))
     }
 
     pub(crate) fn summary_mut(&mut self, volume: VolumeId) -> &mut VolumeSnapshots {
@@ -144,8 +147,8 @@ impl Volumes {
     }
 
     /// Checks that a new volume's name and id are free, and that the cluster has room for it.
-    pub(crate) fn check_new(&self, id: VolumeId, spec: &VolumeSpec, level: FeatureLevel) -> Result<(), Refusal> {
-        let exists = |name: String| Refusal::AlreadyExists { kind: ObjectKind::Volume, name };
+    pub(crate) fn check_new(&self, id: VolumeId, spec: &VolumeSpec, level: FeatureLevel) -> Result<(), CodedRefusal> {
+        let exists = |name: String| CodedRefusal::from(Refusal::AlreadyExists { kind: ObjectKind::Volume, name });
         if self.has_name(&spec.name) {
             return Err(exists(spec.name.clone()));
         }
@@ -154,12 +157,14 @@ impl Volumes {
         }
         let most = max_volumes(level);
         if self.by_id.len() >= most {
-            return Err(Refusal::invalid("volume", format!("there are {most} already")));
+            return Err(CodedRefusal::new(RefusalCode::LimitReached, "volume", format!("there are {most} already"))
+                .next(NextStep::RemoveSome { objects: Objects::Volumes }));
         }
         let all_mirrors: usize = self.iter().map(VolumeInfo::stripes).sum();
         if all_mirrors + spec.stripes as usize > MAX_ALL_MIRRORS {
-            let why = format!("the cluster has {all_mirrors} of at most {MAX_ALL_MIRRORS} mirrors; use fewer stripes");
-            return Err(Refusal::invalid("volume", why));
+            let why = format!("the cluster has {all_mirrors} of at most {MAX_ALL_MIRRORS} mirrors");
+            return Err(CodedRefusal::new(RefusalCode::LimitReached, "volume", why)
+                .advising("use fewer stripes", NextStep::UseFewerStripes));
         }
         Ok(())
     }

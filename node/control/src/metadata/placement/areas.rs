@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use proto::cluster::{ClusterView, Pool, Refusal, VolumeInfo, VolumeSpec};
+use proto::cluster::{ClusterView, CodedRefusal, NextStep, Pool, Refusal, VolumeInfo, VolumeSpec};
 use proto::id::{NodeId, VolumeId};
 use proto::size::show;
 
@@ -64,7 +64,7 @@ pub(crate) fn rooms_for_clone(view: &ClusterView, spec: &VolumeSpec) -> Rooms {
 }
 
 /// Checks that a clone's pools can be charged its full size.
-pub(crate) fn check_flatten(view: &ClusterView, volume: &VolumeInfo) -> Result<(), Refusal> {
+pub(crate) fn check_flatten(view: &ClusterView, volume: &VolumeInfo) -> Result<(), CodedRefusal> {
     let (rooms, mut needs) = (rooms(view), BTreeMap::new());
     for mirror in &volume.mirrors {
         // A failed pool has no room, but its replica is going to be rebuilt elsewhere.
@@ -78,7 +78,7 @@ pub(crate) fn check_flatten(view: &ClusterView, volume: &VolumeInfo) -> Result<(
         return Ok(());
     };
     let node = view.member(node).map_or_else(|| node.to_string(), |member| member.name.clone());
-    Err(Refusal::NoSpace { place: format!("pool {pool} of {node}"), wanted, available })
+    Err(Refusal::NoSpace { place: format!("pool {pool} of {node}"), wanted, available }.into())
 }
 
 impl Metadata {
@@ -102,13 +102,14 @@ impl Metadata {
     }
 
     /// Checks that a snapshot of the volumes has room to grow.
-    pub(crate) fn check_areas(&self, volumes: &[VolumeId], is_up: impl Fn(NodeId) -> bool) -> Result<(), Refusal> {
+    pub(crate) fn check_areas(&self, volumes: &[VolumeId], is_up: impl Fn(NodeId) -> bool) -> Result<(), CodedRefusal> {
         let lacking = self.area_needs(volumes, &is_up).into_iter().find(|(pool, wanted)| pool.free < *wanted);
         let Some((pool, wanted)) = lacking else { return Ok(()) };
         let node = self.members().get(&pool.node).map_or_else(|| pool.node.to_string(), |member| member.name.clone());
         let place =
             format!("a snapshot needs {} of free space to grow into: pool {} of {node}", show(wanted), pool.name);
-        Err(Refusal::NoSpace { place, wanted, available: pool.free })
+        Err(CodedRefusal::from(Refusal::NoSpace { place, wanted, available: pool.free })
+            .next(NextStep::FreeSpace { can_shrink: false }))
     }
 
     /// The volumes whose areas can hardly grow any more, if all of them are to be snapshotted.

@@ -47,18 +47,19 @@ fn entry_level(entry: &AccessEntry) -> FeatureLevel {
 }
 
 impl Metadata {
-    pub(super) fn apply_access(&mut self, command: AccessCommand, change: &mut Change) -> Result<Answer, Refusal> {
+    pub(super) fn apply_access(&mut self, command: AccessCommand, change: &mut Change) -> Result<Answer, CodedRefusal> {
         let id = command.volume();
         let volume = self.volumes.live(id)?;
         if let AccessCommand::AllowSole { entry, .. } = &command
             && let Some(other) = volume.access.entries.iter().find(|other| other.initiator != entry.initiator)
         {
             let (name, state) = (volume.name.clone(), format!("already granted to {}", other.initiator));
-            return Err(Refusal::WrongState { kind: ObjectKind::Volume, name, state });
+            return Err(CodedRefusal::state(RefusalCode::AlreadyGranted, ObjectKind::Volume, name, state)
+                .next(NextStep::RevokeInitiator { initiator: other.initiator.clone() }));
         }
         let most = if self.feature_level >= FeatureLevel::MANY_VOLUMES { MAX_ALL_ENTRIES } else { OLD_MAX_ALL_ENTRIES };
         let mut entries = volume.access.entries.clone();
-        let refuse = |why: String| Refusal::invalid(format!("access list of volume {}", volume.name), why);
+        let refuse = |why: String| CodedRefusal::invalid(format!("access list of volume {}", volume.name), why);
         let find = |name: &String| volume.access.entries.binary_search_by(|entry| entry.initiator.cmp(name));
         match command {
             AccessCommand::Allow { entry, .. } | AccessCommand::AllowSole { entry, .. } => {
@@ -66,16 +67,24 @@ impl Metadata {
                 match find(&entry.initiator) {
                     Ok(at) => entries[at] = entry,
                     Err(_) if entries.len() >= MAX_ACCESS_ENTRIES => {
-                        return Err(refuse(format!("has {MAX_ACCESS_ENTRIES} entries already; revoke one first")));
+                        return Err(refuse(format!("has {MAX_ACCESS_ENTRIES} entries already"))
+                            .because(RefusalCode::LimitReached)
+                            .advising("revoke one first", NextStep::RemoveSome { objects: Objects::Initiators }));
                     }
                     Err(_) if self.access_entries() >= most => {
-                        return Err(refuse(format!("the cluster has {most} entries; revoke one first")));
+                        return Err(refuse(format!("the cluster has {most} entries"))
+                            .because(RefusalCode::LimitReached)
+                            .advising("revoke one first", NextStep::RemoveSome { objects: Objects::Initiators }));
                     }
                     Err(at) => entries.insert(at, entry),
                 }
             }
             AccessCommand::Revoke { initiator, .. } => {
-                entries.remove(find(&initiator).map_err(|_| refuse("has no such entry".into()))?);
+                entries.remove(find(&initiator).map_err(|_| {
+                    refuse("has no such entry".into())
+                        .because(RefusalCode::NotFound)
+                        .next(NextStep::list_of(Objects::Initiators, &volume.name))
+                })?);
             }
         }
         change.set(&mut self.volumes.get_mut(id)?.access, VolumeAccess { restricted: true, entries });

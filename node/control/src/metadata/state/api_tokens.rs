@@ -39,7 +39,7 @@ impl Metadata {
         term: u64,
         command: ApiTokenCommand,
         change: &mut Change,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<Answer, CodedRefusal> {
         let (request, unix_ms) = match command {
             ApiTokenCommand::Provision { hash, command } => return self.provision(term, &hash, *command, change),
             ApiTokenCommand::Change { request, unix_ms } => (request, unix_ms),
@@ -48,14 +48,20 @@ impl Metadata {
         Ok(Answer::Done)
     }
 
-    fn provision(&mut self, term: u64, hash: &str, command: Command, change: &mut Change) -> Result<Answer, Refusal> {
+    fn provision(
+        &mut self,
+        term: u64,
+        hash: &str,
+        command: Command,
+        change: &mut Change,
+    ) -> Result<Answer, CodedRefusal> {
         let token = self.api_tokens.iter().find(|token| token.hash == hash && !token.revoked);
-        let token = token.ok_or_else(|| Refusal::token_denied("the API token was revoked"))?;
+        let token = token.ok_or_else(|| CodedRefusal::token_denied("the API token was revoked"))?;
         let scope = self.scope_of(&command).map_err(|action| {
-            Refusal::token_denied(format!("API token {} is a provisioner, which may not {action}", token.name))
+            CodedRefusal::token_denied(format!("API token {} is a provisioner, which may not {action}", token.name))
         })?;
         if let Some(foreign) = scope.volumes.iter().find(|volume| !token.volumes.contains(volume)) {
-            return Err(Refusal::not_found(ObjectKind::Volume, foreign));
+            return Err(CodedRefusal::not_found(ObjectKind::Volume, foreign));
         }
         check_quota(token, scope.added_bytes, &self.volumes)?;
         let name = token.name.clone();

@@ -43,7 +43,11 @@ impl Metadata {
         &self.backups
     }
 
-    pub(super) fn apply_backups(&mut self, command: BackupCommand, change: &mut Change) -> Result<Answer, Refusal> {
+    pub(super) fn apply_backups(
+        &mut self,
+        command: BackupCommand,
+        change: &mut Change,
+    ) -> Result<Answer, CodedRefusal> {
         let before = self.backups.clone();
         match command {
             BackupCommand::Report { report, now } => self.apply_job_report(report, now, change)?,
@@ -80,7 +84,7 @@ impl Metadata {
         repository: Option<&str>,
         limit: Option<u64>,
         now: Stamp,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         check_group(volumes)?;
         check_limit(limit)?;
         repository.map(|name| self.backups.repository(name)).transpose()?;

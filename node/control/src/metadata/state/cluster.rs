@@ -5,10 +5,10 @@ use proto::cluster::*;
 use super::{Answer, Change, Metadata};
 
 impl Metadata {
-    pub(super) fn init(&mut self, definition: ClusterDefinition, change: &mut Change) -> Result<Answer, Refusal> {
+    pub(super) fn init(&mut self, definition: ClusterDefinition, change: &mut Change) -> Result<Answer, CodedRefusal> {
         match self.cluster() {
             Some(ours) if ours != definition.id => {
-                return Err(Refusal::OtherCluster { ours, theirs: definition.id });
+                return Err(Refusal::OtherCluster { ours, theirs: definition.id }.into());
             }
             Some(_) => return Ok(Answer::Done),
             None => {}
@@ -19,14 +19,19 @@ impl Metadata {
         Ok(Answer::Done)
     }
 
-    pub(super) fn remove_gateway(&mut self, name: String, change: &mut Change) -> Result<Answer, Refusal> {
+    pub(super) fn remove_gateway(&mut self, name: String, change: &mut Change) -> Result<Answer, CodedRefusal> {
         let serves = |v: &&VolumeInfo| v.is_served_by(&name) || v.session.owner() == Some(name.as_str());
         if let Some(volume) = self.volumes.iter().find(serves) {
-            return Err(Refusal::invalid("gateway", format!("{name} is to serve volume {}", volume.name)));
+            return Err(CodedRefusal::new(
+                RefusalCode::InUse,
+                "gateway",
+                format!("{name} is to serve volume {}", volume.name),
+            )
+            .next(NextStep::MoveExports));
         }
         let had_certificate = self.security.revoke_gateway(&name, &self.gateways, self.applied)?;
         if !self.gateways.remove(&name) && !had_certificate {
-            return Err(Refusal::not_found(ObjectKind::Gateway, name));
+            return Err(CodedRefusal::not_found(ObjectKind::Gateway, name));
         }
         self.volumes.forget_partner(&name);
         change.0 = true;

@@ -32,7 +32,7 @@ impl Metadata {
         &self.events
     }
 
-    pub(super) fn apply_events(&mut self, command: EventsCommand, _: &mut Change) -> Result<Answer, Refusal> {
+    pub(super) fn apply_events(&mut self, command: EventsCommand, _: &mut Change) -> Result<Answer, CodedRefusal> {
         let EventsCommand::Record { events, through } = command;
         self.events.record(events, through.min(self.revision))?;
         Ok(Answer::Done)

@@ -57,7 +57,11 @@ pub enum HealingCommand {
 }
 
 impl Metadata {
-    pub(super) fn apply_healing(&mut self, command: HealingCommand, change: &mut Change) -> Result<Answer, Refusal> {
+    pub(super) fn apply_healing(
+        &mut self,
+        command: HealingCommand,
+        change: &mut Change,
+    ) -> Result<Answer, CodedRefusal> {
         use HealingCommand::*;
         let before = self.healing.clone();
         match command {
@@ -114,15 +118,15 @@ impl Metadata {
         replicas: Option<u32>,
         min_in_sync: Option<u32>,
         change: &mut Change,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         let volume = self.volumes.kept_mut(volume)?;
         let (replicas, minimum) = (replicas.unwrap_or(volume.replicas), min_in_sync.unwrap_or(volume.min_in_sync));
         if replicas == 0 || replicas as usize > MAX_REPLICAS {
-            return Err(Refusal::invalid("replicas", format!("{replicas} is not from 1 to {MAX_REPLICAS}")));
+            return Err(CodedRefusal::invalid("replicas", format!("{replicas} is not from 1 to {MAX_REPLICAS}")));
         }
         if minimum == 0 || minimum > replicas {
             let why = format!("{minimum} is not from 1 to the number of replicas, {replicas}");
-            return Err(Refusal::invalid("min-in-sync", why));
+            return Err(CodedRefusal::invalid("min-in-sync", why));
         }
         let fewest = volume.mirrors.iter().map(|mirror| mirror.in_sync.members.len()).min().unwrap_or(0);
         if minimum > volume.min_in_sync && minimum as usize > fewest {
@@ -130,7 +134,7 @@ impl Metadata {
                 "{minimum} would stop writes, because a mirror has only {fewest} in sync; \
                  raise it once enough replicas are in sync"
             );
-            return Err(Refusal::invalid("min-in-sync", why));
+            return Err(CodedRefusal::new(RefusalCode::Busy, "min-in-sync", why).next(NextStep::Retry));
         }
         change.set(&mut volume.replicas, replicas);
         change.set(&mut volume.min_in_sync, minimum);
@@ -138,11 +142,16 @@ impl Metadata {
     }
 
     /// The assignment names the epoch that it replaces, so this never supersedes a session that opened since.
-    fn open_for_maintenance(&mut self, id: VolumeId, gateway: String, change: &mut Change) -> Result<Answer, Refusal> {
+    fn open_for_maintenance(
+        &mut self,
+        id: VolumeId,
+        gateway: String,
+        change: &mut Change,
+    ) -> Result<Answer, CodedRefusal> {
         let volume = self.volumes.kept(id)?;
         if volume.caretaker() != Some(&gateway) {
             let state = format!("not assigned to {gateway} for maintenance");
-            return Err(Refusal::WrongState { kind: ObjectKind::Volume, name: volume.name.clone(), state });
+            return Err(Refusal::WrongState { kind: ObjectKind::Volume, name: volume.name.clone(), state }.into());
         }
         // No lease is judged to have ended, so the new owner fences the old one or waits for it (R3).
         let verdict = LeaseVerdict { term: 0, epoch: volume.session.epoch, ended: false };
@@ -153,9 +162,13 @@ impl Metadata {
         Ok(answer)
     }
 
-    fn forget_node(&mut self, node: NodeId, change: &mut Change) -> Result<(), Refusal> {
+    fn forget_node(&mut self, node: NodeId, change: &mut Change) -> Result<(), CodedRefusal> {
         if let Some(member) = self.members.get(node) {
-            return Err(Refusal::invalid("node", format!("{} is still a member", member.name)));
+            return Err(CodedRefusal::new(
+                RefusalCode::WrongState,
+                "node",
+                format!("{} is still a member", member.name),
+            ));
         }
         self.healing.forget_node(node);
         self.volumes.drop_tombstones(|replica| replica.node == node, change);

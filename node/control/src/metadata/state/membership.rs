@@ -92,7 +92,7 @@ impl Metadata {
         &mut self,
         command: MembershipCommand,
         change: &mut Change,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<Answer, CodedRefusal> {
         match command {
             MembershipCommand::Found { node, host } => {
                 self.members.record_founder(node, host, change)?;
@@ -115,17 +115,18 @@ impl Metadata {
     }
 
     /// Marks a member as leaving, and drops its pools so that no replica is placed there.
-    fn remove_member(&mut self, node: NodeId, force: bool, change: &mut Change) -> Result<(), Refusal> {
+    fn remove_member(&mut self, node: NodeId, force: bool, change: &mut Change) -> Result<(), CodedRefusal> {
         if self.is_removed(node) || self.members.is_leaving(node) {
             return Ok(());
         }
         let member = self.members.require(node)?;
         let what = format!("cannot remove {}", member.name);
         if !self.members.keeps_a_node_without(node) {
-            return Err(Refusal::invalid(what, "it is the last storage node; join another one first"));
+            return Err(CodedRefusal::new(RefusalCode::LastOne, what, "it is the last storage node")
+                .advising("join another one first", NextStep::AddNodes { replicas: None }));
         }
         if !force && !mutant::is(Mutant::RemovedWithReplicas) {
-            self.volumes.check_vacant(&what, &format!("drain-node {}", member.name), |replica| replica.node == node)?;
+            self.volumes.check_vacant(&what, &member.name, None, |replica| replica.node == node)?;
         }
         self.members.mark_leaving(node, change)?;
         self.pools.remove(node, |_| true);

@@ -12,15 +12,15 @@ use proto::id::VolumeId;
 use super::{Answer, Change, Metadata};
 
 /// Validates the options of a volume against each other and against the volume.
-pub(super) fn check(volume: &VolumeInfo) -> Result<(), Refusal> {
+pub(super) fn check(volume: &VolumeInfo) -> Result<(), CodedRefusal> {
     [qos::check, scsi::check, failover::check, encryption::check, protocol::check]
         .iter()
         .try_for_each(|check| check(volume))?;
     if !NODE_TIMEOUTS_MS.contains(&volume.options.links.node_timeout()) {
         let (least, most) = NODE_TIMEOUTS_MS.into_inner();
-        return Err(Refusal::invalid("node timeout", format!("must be {least} to {most} ms")));
+        return Err(CodedRefusal::invalid("node timeout", format!("must be {least} to {most} ms")));
     }
-    check_labels(volume.labels())
+    Ok(check_labels(volume.labels())?)
 }
 
 impl Metadata {
@@ -29,7 +29,7 @@ impl Metadata {
         id: VolumeId,
         asked: OptionsChange,
         change: &mut Change,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<Answer, CodedRefusal> {
         let mut volume = self.volumes.live(id)?.clone();
         let has_new_protocol = protocol::change(&mut volume, asked.protocol)?;
         failover::change(self, &mut volume, asked.failover.clone())?;
@@ -49,7 +49,7 @@ impl Metadata {
     /// Checks the options in a decoded snapshot.
     pub(in crate::metadata) fn check_options(&self) -> Result<(), String> {
         self.volumes.iter().filter(|volume| !is_default(&volume.options)).try_for_each(|volume| {
-            let allowed = self.feature_level.require(volume.options.needed_level(), "an option");
+            let allowed = self.feature_level.require_coded(volume.options.needed_level(), "an option");
             allowed.and_then(|()| check(volume)).map_err(|refusal| format!("volume {}: {refusal}", volume.id))
         })
     }

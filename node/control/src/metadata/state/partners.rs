@@ -45,22 +45,26 @@ pub(super) fn assign(volume: &mut VolumeInfo, owner: Option<String>, partner: Op
 }
 
 impl Metadata {
-    pub(super) fn apply_partners(&mut self, command: PartnersCommand, change: &mut Change) -> Result<Answer, Refusal> {
+    pub(super) fn apply_partners(
+        &mut self,
+        command: PartnersCommand,
+        change: &mut Change,
+    ) -> Result<Answer, CodedRefusal> {
         let PartnersCommand::TakeOver { volume, gateway, from, replaces } = command;
         let id = self.volumes.live(volume)?.id;
         let volume = self.volumes.get_mut(id)?;
         let epoch = volume.session.epoch;
         if epoch != replaces {
             let gateway = volume.session.owner().unwrap_or_default().to_owned();
-            return Err(Refusal::Superseded { volume: volume.name.clone(), gateway, epoch });
+            return Err(Refusal::Superseded { volume: volume.name.clone(), gateway, epoch }.into());
         }
         if !volume.gateways().eq([from.as_str(), gateway.as_str()]) {
             let why = format!("{gateway} is not the partner of {from} for volume {}", volume.name);
-            return Err(Refusal::invalid("gateway", why));
+            return Err(CodedRefusal::new(RefusalCode::Outdated, "gateway", why));
         }
         // The owner has closed the volume for a library client, which is no failure.
         if let Some(borrower) = volume.borrower() {
-            return Err(Refusal::InUse { volume: volume.name.clone(), gateway: borrower.to_owned(), epoch });
+            return Err(Refusal::InUse { volume: volume.name.clone(), gateway: borrower.to_owned(), epoch }.into());
         }
         assign(volume, Some(gateway), Some(from));
         volume.options.failover.replaces = Some(epoch);

@@ -15,14 +15,24 @@ pub enum RemoteCommand {
 }
 
 impl Metadata {
-    pub(super) fn apply_remote(&mut self, command: RemoteCommand, change: &mut Change) -> Result<Answer, Refusal> {
+    pub(super) fn apply_remote(&mut self, command: RemoteCommand, change: &mut Change) -> Result<Answer, CodedRefusal> {
         let RemoteCommand::SetExport { volume, gateway, exported } = command;
         if self.remote_lease_ms(&gateway).is_none() {
-            return Err(Refusal::invalid("gateway", format!("{gateway} is not a registered remote gateway")));
+            return Err(CodedRefusal::new(
+                RefusalCode::NotFound,
+                "gateway",
+                format!("{gateway} is not a registered remote gateway"),
+            )
+            .next(NextStep::list(Objects::Gateways)));
         }
         let known = self.volumes.live(volume)?;
         if let Some(other) = known.export.as_ref().filter(|other| **other != gateway) {
-            return Err(Refusal::invalid("volume", format!("{} is exported by {other}", known.name)));
+            return Err(CodedRefusal::new(
+                RefusalCode::InUse,
+                "volume",
+                format!("{} is exported by {other}", known.name),
+            )
+            .next(NextStep::Unexport { volume: known.name.clone(), gateway: other.clone() }));
         }
         self.export_volume(volume, exported.then_some(gateway), change).map(|_| Answer::Done)
     }

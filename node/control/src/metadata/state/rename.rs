@@ -8,7 +8,12 @@ use super::{Answer, Change, Metadata};
 
 impl Metadata {
     /// A session keeps the target name that it opened with, so no session may outlast the old name.
-    pub(super) fn rename_volume(&mut self, id: VolumeId, name: String, change: &mut Change) -> Result<Answer, Refusal> {
+    pub(super) fn rename_volume(
+        &mut self,
+        id: VolumeId,
+        name: String,
+        change: &mut Change,
+    ) -> Result<Answer, CodedRefusal> {
         check_name("volume name", &name)?;
         let volume = self.volumes.live(id)?;
         if volume.name == name {
@@ -17,15 +22,15 @@ impl Metadata {
         // Target names are case-insensitive.
         let has_name = |other: &&VolumeInfo| other.id != id && other.name.eq_ignore_ascii_case(&name);
         if let Some(other) = self.volumes.iter().filter(|other| !other.is_deleted()).find(has_name) {
-            return Err(Refusal::AlreadyExists { kind: ObjectKind::Volume, name: other.name.clone() });
+            return Err(Refusal::AlreadyExists { kind: ObjectKind::Volume, name: other.name.clone() }.into());
         }
         if volume.state != VolumeState::Ready {
             let (name, state) = (volume.name.clone(), volume.state.to_string());
-            return Err(Refusal::WrongState { kind: ObjectKind::Volume, name, state });
+            return Err(Refusal::WrongState { kind: ObjectKind::Volume, name, state }.into());
         }
         if let Some(owner) = volume.session.owner().filter(|_| !volume.is_in_maintenance()) {
             let (gateway, epoch) = (owner.to_owned(), volume.session.epoch);
-            return Err(Refusal::InUse { volume: volume.name.clone(), gateway, epoch });
+            return Err(Refusal::InUse { volume: volume.name.clone(), gateway, epoch }.into());
         }
         // A maintenance session would serve hosts once the volume is exported.
         self.volumes.end_session(id);

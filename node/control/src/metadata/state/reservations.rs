@@ -19,14 +19,14 @@ impl Metadata {
         &mut self,
         command: ReservationsCommand,
         change: &mut Change,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<Answer, CodedRefusal> {
         let ReservationsCommand::Store { volume, epoch, record } = command;
-        record.reservations.check().map_err(|why| Refusal::invalid("reservation table", why))?;
+        record.reservations.check().map_err(|why| CodedRefusal::invalid("reservation table", why))?;
         let unchecked = mutant::is(Mutant::StaleReservation);
         let volume = if unchecked { self.volumes.get_mut(volume)? } else { self.volumes.owned(volume, epoch)? };
         let current = &mut volume.options.scsi.record;
         if record != *current && current.version.checked_add(1) != Some(record.version) {
-            return Err(Refusal::invalid("record version", "does not follow the stored one"));
+            return Err(CodedRefusal::new(RefusalCode::Outdated, "record version", "does not follow the stored one"));
         }
         change.set(current, record);
         Ok(Answer::Done)

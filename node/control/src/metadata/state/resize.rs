@@ -18,7 +18,7 @@ pub enum ResizeCommand {
 }
 
 impl Metadata {
-    pub(super) fn apply_resize(&mut self, command: ResizeCommand, change: &mut Change) -> Result<Answer, Refusal> {
+    pub(super) fn apply_resize(&mut self, command: ResizeCommand, change: &mut Change) -> Result<Answer, CodedRefusal> {
         let (ResizeCommand::Request { volume: id, .. } | ResizeCommand::Extended { volume: id, .. }) = command;
         let mut volume = self.volumes.live(id)?.clone();
         match command {
@@ -76,10 +76,10 @@ pub fn check_size(volume: &VolumeInfo, size: u64) -> Result<(), Refusal> {
     Err(Refusal::invalid("size", why))
 }
 
-fn request(volume: &mut VolumeInfo, size: u64, absent: Vec<NodeId>) -> Result<(), Refusal> {
+fn request(volume: &mut VolumeInfo, size: u64, absent: Vec<NodeId>) -> Result<(), CodedRefusal> {
     if volume.state != VolumeState::Ready {
         let (name, state) = (volume.name.clone(), volume.state.to_string());
-        return Err(Refusal::WrongState { kind: ObjectKind::Volume, name, state });
+        return Err(Refusal::WrongState { kind: ObjectKind::Volume, name, state }.into());
     }
     check_size(volume, size)?;
     if volume.resize.target != Some(size) && size != volume.size {

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Answer, Change, Metadata};
 use crate::metadata::parts::security::Join;
+pub(crate) use crate::metadata::parts::security::unknown_token_coded;
 pub use crate::metadata::parts::security::{MAX_ADMINS, MAX_TOKENS, RotationCommand, SecurityState, unknown_token};
 
 /// A change of this part of the metadata.
@@ -46,7 +47,11 @@ pub enum SecurityCommand {
 }
 
 impl Metadata {
-    pub(super) fn apply_security(&mut self, command: SecurityCommand, change: &mut Change) -> Result<Answer, Refusal> {
+    pub(super) fn apply_security(
+        &mut self,
+        command: SecurityCommand,
+        change: &mut Change,
+    ) -> Result<Answer, CodedRefusal> {
         let before = self.security.clone();
         let Self { security, members, gateways, applied, .. } = self;
         match command {

@@ -20,9 +20,9 @@ impl Metadata {
         take_over: bool,
         verdict: LeaseVerdict,
         change: &mut Change,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<Answer, CodedRefusal> {
         if !self.gateways.contains(&gateway) && !is_library_client(&gateway) {
-            return Err(Refusal::not_found(ObjectKind::Gateway, gateway));
+            return Err(CodedRefusal::not_found(ObjectKind::Gateway, gateway));
         }
         if self.volumes.kept(volume)?.caretaker() != Some(&gateway) {
             self.volumes.live(volume)?;
@@ -34,14 +34,15 @@ impl Metadata {
                 kind: ObjectKind::Volume,
                 name: volume.name.clone(),
                 state: volume.state.to_string(),
-            });
+            }
+            .into());
         }
         if is_library_client(&gateway) {
             super::snapshots::check_restored(volume)?;
         }
         let session = &volume.session;
         if verdict.term != term || verdict.epoch != session.epoch {
-            return Err(Refusal::Rejudge { epoch: session.epoch });
+            return Err(Refusal::Rejudge { epoch: session.epoch }.into());
         }
         if let Some(client) = volume.healing.claim.as_ref().filter(|client| **client != gateway) {
             return Err(in_use(volume, client));
@@ -87,7 +88,7 @@ impl Metadata {
         epoch: Epoch,
         clean: bool,
         change: &mut Change,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<Answer, CodedRefusal> {
         let volume = self.volumes.owned(volume, epoch)?;
         let id = volume.id;
         let gateway = volume.session.owner().unwrap_or_default().to_owned();
@@ -102,7 +103,7 @@ impl Metadata {
         volume: VolumeId,
         unix_ms: u64,
         change: &mut Change,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<Answer, CodedRefusal> {
         let volume = self.volumes.kept(volume)?;
         let id = volume.id;
         // A forced recovery applies to the regions that are waiting now, and only an open session knows them.
@@ -111,7 +112,8 @@ impl Metadata {
                 kind: ObjectKind::Volume,
                 name: volume.name.clone(),
                 state: "not open at any gateway, so that nothing waits".into(),
-            });
+            }
+            .into());
         }
         change.set(&mut self.volumes.get_mut(id)?.recover_unix_ms, Some(unix_ms));
         Ok(Answer::Volume(id))
@@ -122,7 +124,7 @@ impl Metadata {
         volume: VolumeId,
         epoch: Epoch,
         change: &mut Change,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<Answer, CodedRefusal> {
         change.set(&mut self.volumes.owned(volume, epoch)?.recover_unix_ms, None);
         Ok(Answer::Done)
     }
@@ -135,19 +137,19 @@ pub(super) fn change_set(
     members: Vec<ReplicaId>,
     awaited: Vec<ReplicaId>,
     change: &mut Change,
-) -> Result<InSyncSet, Refusal> {
+) -> Result<InSyncSet, CodedRefusal> {
     if members.is_empty() {
-        return Err(Refusal::invalid("set members", "the last one is never removed"));
+        return Err(CodedRefusal::invalid("set members", "the last one is never removed"));
     }
     if !members.is_sorted_by(|a, b| a < b) || !awaited.is_sorted_by(|a, b| a < b) {
-        return Err(Refusal::invalid("set members", "are not sorted, or not distinct"));
+        return Err(CodedRefusal::invalid("set members", "are not sorted, or not distinct"));
     }
     if awaited.iter().any(|replica| members.contains(replica)) {
-        return Err(Refusal::invalid("set members", "are awaited too"));
+        return Err(CodedRefusal::invalid("set members", "are awaited too"));
     }
     let defined = |id: &&ReplicaId| !mirror.replicas.iter().any(|replica| replica.id == **id);
     if let Some(unknown) = members.iter().chain(&awaited).find(defined) {
-        return Err(Refusal::not_found(ObjectKind::Replica, unknown));
+        return Err(CodedRefusal::not_found(ObjectKind::Replica, unknown));
     }
     let version = if mutant::is(Mutant::SetKeepsVersion) { expected } else { expected.next() };
     mirror.in_sync = InSyncSet { version, members, awaited };

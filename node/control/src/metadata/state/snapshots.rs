@@ -96,7 +96,11 @@ impl Metadata {
         self.volumes.iter().any(|volume| volume.snapshots.schedule.is_some()) || self.catalogues.has_running_lock()
     }
 
-    pub(super) fn apply_snapshots(&mut self, command: SnapshotCommand, change: &mut Change) -> Result<Answer, Refusal> {
+    pub(super) fn apply_snapshots(
+        &mut self,
+        command: SnapshotCommand,
+        change: &mut Change,
+    ) -> Result<Answer, CodedRefusal> {
         let (answer, now) = match command {
             SnapshotCommand::Change { request, id, now } => (self.apply_request(request, id, now, change)?, now),
             SnapshotCommand::Clone { origin, volume, spec, mirrors, unix_ms, options } => {
@@ -131,7 +135,7 @@ impl Metadata {
         id: Uuid,
         now: Stamp,
         change: &mut Change,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<Answer, CodedRefusal> {
         match request {
             SnapshotRequest::Create(spec) => self.begin_snapshot(&spec, false, id, now, change)?,
             SnapshotRequest::Delete(snapshots) => self.delete_snapshots(&snapshots, now, change)?,
@@ -142,8 +146,8 @@ impl Metadata {
                 self.roll_back(&target, keep_as, now, change)?;
                 return Ok(Answer::Volume(target.volume));
             }
-            SnapshotRequest::Clone { .. } => return Err(Refusal::invalid("clone", "has no placement")),
-            SnapshotRequest::Restore { .. } => return Err(Refusal::invalid("restore", "has no placement")),
+            SnapshotRequest::Clone { .. } => return Err(CodedRefusal::invalid("clone", "has no placement")),
+            SnapshotRequest::Restore { .. } => return Err(CodedRefusal::invalid("restore", "has no placement")),
             SnapshotRequest::Flatten { volume } => {
                 self.flatten(volume, change)?;
                 return Ok(Answer::Volume(volume));
@@ -195,23 +199,29 @@ impl Metadata {
     }
 
     /// A complete snapshot of a volume that has not been deleted.
-    pub(super) fn snapshot(&self, wanted: &SnapshotRef) -> Result<(&Layer, &Snapshot), Refusal> {
+    pub(super) fn snapshot(&self, wanted: &SnapshotRef) -> Result<(&Layer, &Snapshot), CodedRefusal> {
         self.volumes.live(wanted.volume)?;
         check_name("snapshot name", &wanted.name)?;
-        let missing = || Refusal::not_found(ObjectKind::Snapshot, self.full_name(wanted.volume, &wanted.name));
+        let missing = || CodedRefusal::not_found(ObjectKind::Snapshot, self.full_name(wanted.volume, &wanted.name));
         let catalogue = self.catalogue(wanted.volume).ok_or_else(missing)?;
         let (layer, snapshot) = catalogue.named(&wanted.name).ok_or_else(missing)?;
         if catalogue.is_pending(layer.id()) {
-            return Err(self.snapshot_is(wanted, "still being taken; try again when it is complete"));
+            return Err(self
+                .snapshot_is(wanted, "still being taken")
+                .because(RefusalCode::Busy)
+                .advising("try again when it is complete", NextStep::Retry));
         }
         Ok((layer, snapshot))
     }
 
     /// Like [`Self::snapshot`], for a snapshot whose contents are needed.
-    pub(super) fn intact_snapshot(&self, wanted: &SnapshotRef) -> Result<(&Layer, &Snapshot), Refusal> {
+    pub(super) fn intact_snapshot(&self, wanted: &SnapshotRef) -> Result<(&Layer, &Snapshot), CodedRefusal> {
         let found = self.snapshot(wanted)?;
         if found.0.damaged {
-            return Err(self.snapshot_is(wanted, "damaged by a forced recovery; choose another snapshot"));
+            return Err(self
+                .snapshot_is(wanted, "damaged by a forced recovery")
+                .because(RefusalCode::SnapshotDamaged)
+                .advising("choose another snapshot", NextStep::ChooseSnapshot));
         }
         Ok(found)
     }
@@ -220,32 +230,36 @@ impl Metadata {
         format!("{}@{snapshot}", self.volumes[&volume].name)
     }
 
-    fn snapshot_is(&self, snapshot: &SnapshotRef, state: impl ToString) -> Refusal {
+    fn snapshot_is(&self, snapshot: &SnapshotRef, state: impl ToString) -> CodedRefusal {
         let name = self.full_name(snapshot.volume, &snapshot.name);
-        Refusal::WrongState { kind: ObjectKind::Snapshot, name, state: state.to_string() }
+        Refusal::WrongState { kind: ObjectKind::Snapshot, name, state: state.to_string() }.into()
     }
 }
 
-fn volume_is(volume: &VolumeInfo, state: impl ToString) -> Refusal {
-    Refusal::WrongState { kind: ObjectKind::Volume, name: volume.name.clone(), state: state.to_string() }
+fn volume_is(volume: &VolumeInfo, state: impl ToString) -> CodedRefusal {
+    Refusal::WrongState { kind: ObjectKind::Volume, name: volume.name.clone(), state: state.to_string() }.into()
 }
 
 /// Checks that a catalogue that has grown still fits its replicas. The reserve makes every later deletion fit too.
-fn check_size(volume: &VolumeInfo, catalogue: &Catalogue) -> Result<(), Refusal> {
+fn check_size(volume: &VolumeInfo, catalogue: &Catalogue) -> Result<(), CodedRefusal> {
     if catalogue.encode().len() + RESERVE + RESERVE_PER_LAYER * catalogue.layers.len() <= MAX_CATALOGUE_BYTES {
         return Ok(());
     }
-    let why = format!("its catalogue would exceed {} KiB; delete some of its snapshots", MAX_CATALOGUE_BYTES >> 10);
-    Err(Refusal::invalid(format!("volume {}", volume.name), why))
+    let why = format!("its catalogue would exceed {} KiB", MAX_CATALOGUE_BYTES >> 10);
+    Err(CodedRefusal::new(RefusalCode::LimitReached, format!("volume {}", volume.name), why)
+        .advising("delete some of its snapshots", NextStep::RemoveSome { objects: Objects::Snapshots }))
 }
 
 /// Checks the list of a group's volumes.
-pub(super) fn check_group(volumes: &[VolumeId]) -> Result<(), Refusal> {
+pub(super) fn check_group(volumes: &[VolumeId]) -> Result<(), CodedRefusal> {
     if !(1..=MAX_GROUP_VOLUMES).contains(&volumes.len()) {
-        return Err(Refusal::invalid("volumes", format!("{} is not from 1 to {MAX_GROUP_VOLUMES}", volumes.len())));
+        return Err(CodedRefusal::invalid(
+            "volumes",
+            format!("{} is not from 1 to {MAX_GROUP_VOLUMES}", volumes.len()),
+        ));
     }
     if volumes.iter().enumerate().any(|(at, volume)| volumes[..at].contains(volume)) {
-        return Err(Refusal::invalid("volumes", "a volume is named twice"));
+        return Err(CodedRefusal::invalid("volumes", "a volume is named twice"));
     }
     Ok(())
 }

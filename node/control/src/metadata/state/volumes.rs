@@ -30,7 +30,7 @@ impl Metadata {
         snapshots: VolumeSnapshots,
         unix_ms: u64,
         change: &mut Change,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<Answer, CodedRefusal> {
         check_spec(&spec)?;
         self.volumes.check_new(id, &spec, self.feature_level)?;
         self.gateways.require(spec.export.iter().chain(&spec.options.failover.partner))?;
@@ -82,28 +82,34 @@ impl Metadata {
     }
 
     /// Revalidates the leader's plan: commands committed since it was made may have used the space.
-    fn check_plan(&self, spec: &VolumeSpec, mirrors: &[PlannedMirror], is_sparse: bool) -> Result<(), Refusal> {
+    fn check_plan(&self, spec: &VolumeSpec, mirrors: &[PlannedMirror], is_sparse: bool) -> Result<(), CodedRefusal> {
         if mirrors.len() != spec.stripes as usize {
-            return Err(Refusal::invalid("plan", format!("{} mirrors for {} stripes", mirrors.len(), spec.stripes)));
+            return Err(CodedRefusal::invalid(
+                "plan",
+                format!("{} mirrors for {} stripes", mirrors.len(), spec.stripes),
+            ));
         }
         let mut space = self.space();
         let mut ids = BTreeSet::new();
         for (index, mirror) in (0..).zip(mirrors) {
             let size = mirror_size(spec, index);
             if mirror.size != size {
-                return Err(Refusal::invalid("plan", format!("mirror {index} has {} of {size} bytes", mirror.size)));
+                return Err(CodedRefusal::invalid(
+                    "plan",
+                    format!("mirror {index} has {} of {size} bytes", mirror.size),
+                ));
             }
             let nodes: BTreeSet<_> = mirror.replicas.iter().map(|replica| replica.node).collect();
             if nodes.len() != spec.replicas as usize || mirror.replicas.len() > MAX_REPLICAS.min(nodes.len()) {
-                return Err(Refusal::TooFewNodes { wanted: spec.replicas, available: nodes.len() as u32 });
+                return Err(Refusal::TooFewNodes { wanted: spec.replicas, available: nodes.len() as u32 }.into());
             }
             for replica in &mirror.replicas {
                 if !ids.insert(replica.id) {
-                    return Err(Refusal::invalid("plan", format!("replica {} twice", replica.id)));
+                    return Err(CodedRefusal::invalid("plan", format!("replica {} twice", replica.id)));
                 }
                 let place = format!("{}/{}", replica.node, replica.pool);
                 let left = space.get_mut(&replica.node).and_then(|pools| pools.get_mut(&replica.pool));
-                let left = left.ok_or(Refusal::not_found(ObjectKind::Pool, &place))?;
+                let left = left.ok_or(CodedRefusal::not_found(ObjectKind::Pool, &place))?;
                 if is_sparse && !self.pools.get(replica.node, &replica.pool).is_some_and(is_thick) {
                     continue;
                 }
@@ -112,7 +118,8 @@ impl Metadata {
                         place: format!("pool {} of node {}", replica.pool, replica.node),
                         wanted: size,
                         available: *left,
-                    });
+                    }
+                    .into());
                 }
                 *left -= size;
             }
@@ -125,7 +132,7 @@ impl Metadata {
         volume: VolumeId,
         gateway: Option<String>,
         change: &mut Change,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<Answer, CodedRefusal> {
         let id = self.volumes.live(volume)?.id;
         self.gateways.require(&gateway)?;
         let volume = self.volumes.get_mut(id)?;
@@ -141,11 +148,11 @@ impl Metadata {
         volume: VolumeId,
         resync_limit: Option<u64>,
         change: &mut Change,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<Answer, CodedRefusal> {
         let id = self.volumes.live(volume)?.id;
         if resync_limit.is_some_and(|limit| limit < MIN_RESYNC_LIMIT) {
             let least = format!("less than {} KiB a second", MIN_RESYNC_LIMIT >> 10);
-            return Err(Refusal::invalid("resync-limit", least));
+            return Err(CodedRefusal::invalid("resync-limit", least));
         }
         change.set(&mut self.volumes.get_mut(id)?.resync_limit, resync_limit);
         Ok(Answer::Volume(id))

@@ -4,7 +4,7 @@ use proto::tls::{Dial, Expect, Pending, sha256};
 
 use super::*;
 use crate::metadata::state::membership::MembershipCommand;
-use crate::metadata::state::security::unknown_token;
+use crate::metadata::state::security::unknown_token_coded;
 
 /// How long this node's view may lag behind a token's creation or a join.
 const CATCH_UP: Duration = Duration::from_secs(2);
@@ -33,10 +33,11 @@ impl Services {
         }
         let (needed, software) = (self.local_view()?.feature_level, convert::sender_software(message.software.take()));
         if software.level < needed {
-            return Err(invalid(
+            return Err(coded_status(CodedRefusal::new(
+                RefusalCode::UpgradeNeeded,
                 "version",
                 format!("the cluster needs feature level {needed}; upgrade from {software}"),
-            ));
+            )));
         }
         // A host asks for everything that it could use, and gets what the token grants.
         message.admin.take_if(|_| !token.admin);
@@ -102,7 +103,7 @@ impl Services {
             let handshake = self.tls().connect_channel(control_addr, Expect::Node(former), &PROBE);
             if tokio::time::timeout(PROBE_TIMEOUT, handshake).await.is_ok_and(|connected| connected.is_ok()) {
                 let why = format!("it belongs to {name}, which is running at {control_addr}; choose another pool");
-                return Err(invalid("pool", why));
+                return Err(coded_status(CodedRefusal::new(RefusalCode::PoolOwned, "pool", why)));
             }
         }
         if view.feature_level >= FeatureLevel::POOL_ADOPTION {
@@ -119,7 +120,7 @@ impl Services {
             FeatureLevel::POOL_ADOPTION,
             remove.unwrap_or_default()
         );
-        Err(invalid("pool", why))
+        Err(coded_status(CodedRefusal::new(RefusalCode::UpgradeNeeded, "pool", why).next(NextStep::FinishUpgrade)))
     }
 
     /// Looks the token up locally, so that a caller without one cannot add to the raft log.
@@ -130,7 +131,7 @@ impl Services {
         match find(&view) {
             Some(token) => Ok(token),
             None if view.stale || is_starting => Err(unavailable(format!("{} knows no leader", self.config.name))),
-            None => Err(refusal_to_status(unknown_token())),
+            None => Err(coded_status(unknown_token_coded())),
         }
     }
 

@@ -48,7 +48,7 @@ impl Rotation for Services {
     async fn begin_rotation(&self, rpc: Rpc<pb::RotationRequest>) -> Answer<pb::Done> {
         authenticated(&rpc)?;
         let (seen, creator, view) = (rpc.into_inner().generation, self.config.id, self.local_view()?);
-        view.feature_level.require(FeatureLevel::CA_ROTATION, "replacing the CA").map_err(refusal_to_status)?;
+        view.feature_level.require_coded(FeatureLevel::CA_ROTATION, "replacing the CA").map_err(coded_status)?;
         let rotation = view.security.rotation.clone().unwrap_or_default();
         if seen > rotation.generation {
             return Err(unavailable(format!("{} has not learned of the last rotation yet", self.config.name)));

@@ -5,17 +5,19 @@ use uuid::Uuid;
 use super::*;
 
 impl BackupState {
-    pub(crate) fn check_new_job(&self, id: Uuid, repository: &str, limit: Option<u64>) -> Result<(), Refusal> {
+    pub(crate) fn check_new_job(&self, id: Uuid, repository: &str, limit: Option<u64>) -> Result<(), CodedRefusal> {
         self.repository(repository)?;
         check_limit(limit)?;
         if self.state.job(id).is_some() {
-            return Err(Refusal::AlreadyExists { kind: ObjectKind::Job, name: short_id(id) });
+            return Err(Refusal::AlreadyExists { kind: ObjectKind::Job, name: short_id(id) }.into());
         }
         if self.state.active_jobs().count() >= MAX_ACTIVE_JOBS {
-            return Err(Refusal::invalid(
+            return Err(CodedRefusal::new(
+                RefusalCode::LimitReached,
                 "job",
-                format!("{MAX_ACTIVE_JOBS} jobs have not ended; wait, or cancel some"),
-            ));
+                format!("{MAX_ACTIVE_JOBS} jobs have not ended"),
+            )
+            .advising("wait, or cancel some", NextStep::RemoveSome { objects: Objects::Jobs }));
         }
         Ok(())
     }
@@ -49,9 +51,9 @@ impl BackupState {
     }
 
     /// The job, unless it has ended.
-    pub(crate) fn job_mut(&mut self, id: Uuid) -> Result<&mut BackupJob, Refusal> {
+    pub(crate) fn job_mut(&mut self, id: Uuid) -> Result<&mut BackupJob, CodedRefusal> {
         let found = self.state.jobs.iter_mut().find(|job| job.id == id);
-        let job = found.ok_or_else(|| Refusal::not_found(ObjectKind::Job, short_id(id)))?;
+        let job = found.ok_or_else(|| CodedRefusal::not_found(ObjectKind::Job, short_id(id)))?;
         if job.state.is_active() { Ok(job) } else { Err(job_is(id, format!("already {}", job.state.word()))) }
     }
 
@@ -100,6 +102,6 @@ impl BackupState {
     }
 }
 
-pub(crate) fn job_is(id: Uuid, state: impl ToString) -> Refusal {
-    Refusal::WrongState { kind: ObjectKind::Job, name: short_id(id), state: state.to_string() }
+pub(crate) fn job_is(id: Uuid, state: impl ToString) -> CodedRefusal {
+    Refusal::WrongState { kind: ObjectKind::Job, name: short_id(id), state: state.to_string() }.into()
 }

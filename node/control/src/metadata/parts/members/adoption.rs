@@ -10,7 +10,7 @@ impl Members {
         new: &NewMember,
         applicant: &Applicant,
         index: u64,
-    ) -> Result<Member, Refusal> {
+    ) -> Result<Member, CodedRefusal> {
         let member = self.successor(former, new)?;
         self.changeable()?;
         let old = self.state.enrolments.extract_if(.., |known| known.id == former).next();
@@ -27,8 +27,8 @@ impl Members {
     }
 
     /// The member `former` at the addresses of the host that takes its place.
-    fn successor(&self, former: NodeId, new: &NewMember) -> Result<Member, Refusal> {
-        let refuse = |why: String| Err(Refusal::invalid("pool", why));
+    fn successor(&self, former: NodeId, new: &NewMember) -> Result<Member, CodedRefusal> {
+        let refuse = |why: String| Err(CodedRefusal::new(RefusalCode::PoolOwned, "pool", why));
         let Some(old) = self.by_id.get(&former).filter(|old| old.role == Role::Node) else {
             return refuse(format!(
                 "it belongs to node {former}, which this cluster does not know; \

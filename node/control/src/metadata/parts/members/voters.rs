@@ -45,7 +45,7 @@ impl Members {
         &mut self,
         step: Reconfiguration,
         change: &mut Change,
-    ) -> Result<Option<NodeId>, Refusal> {
+    ) -> Result<Option<NodeId>, CodedRefusal> {
         self.changeable()?;
         let state = &self.state;
         let is_joint = !state.outgoing.is_empty();
@@ -65,15 +65,22 @@ impl Members {
                 self.delete(node);
                 return Ok(Some(node));
             }
-            _ => return Err(Refusal::invalid("change of voters", "does not fit the current voters")),
+            _ => {
+                return Err(CodedRefusal::new(
+                    RefusalCode::Outdated,
+                    "change of voters",
+                    "does not fit the current voters",
+                )
+                .next(NextStep::Retry));
+            }
         }
         Ok(None)
     }
 
     /// Makes these members the voters without a quorum. Deletes the other voters, and returns them.
-    pub(crate) fn force_voters(&mut self, voters: &[NodeId]) -> Result<Vec<NodeId>, Refusal> {
+    pub(crate) fn force_voters(&mut self, voters: &[NodeId]) -> Result<Vec<NodeId>, CodedRefusal> {
         if !(1..=MAX_VOTERS).contains(&voters.len()) || !self.are_members(voters) {
-            return Err(Refusal::invalid("voters", format!("must be 1 to {MAX_VOTERS} members")));
+            return Err(CodedRefusal::invalid("voters", format!("must be 1 to {MAX_VOTERS} members")));
         }
         self.changeable()?;
         self.begin_change(&mut Change(false));
@@ -93,7 +100,7 @@ impl Members {
         retired_ids: u64,
         voters: &[NodeId],
         lost: Vec<NodeId>,
-    ) -> Result<Vec<NodeId>, Refusal> {
+    ) -> Result<Vec<NodeId>, CodedRefusal> {
         for member in found {
             self.by_id.entry(member.id).or_insert(member);
         }

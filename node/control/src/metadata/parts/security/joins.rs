@@ -39,7 +39,7 @@ impl SecurityState {
         gateways: &Gateways,
         index: u64,
         change: &mut Change,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         let Join { token_hash, unix_ms, applicant, gateway, admin } = join;
         let (admin, admin_key) = admin.unzip();
         let (has_gateway, has_admin) = (gateway.is_some(), admin.is_some());
@@ -49,7 +49,11 @@ impl SecurityState {
                 self.usable_token(&token_hash, unix_ms)?;
             }
             if has_admin && earlier.admin_key != admin_key {
-                return Err(Refusal::invalid("admin", "this host has already joined without that identity"));
+                return Err(CodedRefusal::new(
+                    RefusalCode::WrongState,
+                    "admin",
+                    "this host has already joined without that identity",
+                ));
             }
             return self.check_still_joined(earlier, &holders, members);
         }
@@ -73,11 +77,11 @@ impl SecurityState {
         key: String,
         principals: &[Principal],
         index: u64,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         if let Some(other) = principals.iter().find(|principal| !rotation.pending.contains(principal)) {
             let why = "it was removed, or has a certificate from the newest CA; `cluster status` names the identities \
                        that missed a rotation";
-            return Err(Refusal::invalid(other, why));
+            return Err(CodedRefusal::new(RefusalCode::Removed, other, why).next(NextStep::CheckStatus));
         }
         let is_revoked = self.tokens.values().any(|token| token.hash == token_hash && token.info.revoked);
         if !is_revoked && self.joins.iter().any(|join| join.key == key && join.token_hash == token_hash) {
@@ -92,8 +96,9 @@ impl SecurityState {
                 Principal::Admin(_) => (token.admin, " --admin"),
             };
             if !is_allowed {
-                let why = format!("it does not admit {principal}; get one with `cluster create-token{options}`");
-                return Err(Refusal::invalid("token", why));
+                let why = format!("it does not admit {principal}");
+                return Err(CodedRefusal::new(RefusalCode::JoinTokenRejected, "token", why)
+                    .advising(format!("get one with `cluster create-token{options}`"), NextStep::GetJoinToken));
             }
         }
         let record = JoinRecord { key, token_hash, admin_key: None, members: Vec::new(), revision: index };
@@ -111,40 +116,46 @@ impl SecurityState {
     }
 
     /// A repeated join must not bring back an identity that was removed.
-    fn check_still_joined(&self, join: &JoinRecord, holders: &[Principal], members: &Members) -> Result<(), Refusal> {
+    fn check_still_joined(
+        &self,
+        join: &JoinRecord,
+        holders: &[Principal],
+        members: &Members,
+    ) -> Result<(), CodedRefusal> {
         let member = join.members.iter().find(|id| members.get(**id).is_none()).map(|id| format!("member {id}"));
         let holder = holders.iter().find(|holder| self.revoked_at(holder) > Some(join.revision));
         let Some(removed) = member.or(holder.map(Principal::to_string)) else { return Ok(()) };
-        Err(Refusal::invalid(
-            removed,
-            "it was removed from the cluster; empty its directory, then join with a new token",
-        ))
+        Err(CodedRefusal::new(RefusalCode::Removed, removed, "it was removed from the cluster")
+            .advising("empty its directory, then join with a new token", NextStep::Rejoin))
     }
 
-    fn check_new_holder(&self, holder: &Principal, gateways: &Gateways) -> Result<(), Refusal> {
+    fn check_new_holder(&self, holder: &Principal, gateways: &Gateways) -> Result<(), CodedRefusal> {
         let is_taken = self.holders.contains(holder);
         match holder {
             Principal::Gateway(name) if is_taken || gateways.contains(name) => {
-                Err(Refusal::AlreadyExists { kind: ObjectKind::Gateway, name: name.clone() })
+                Err(Refusal::AlreadyExists { kind: ObjectKind::Gateway, name: name.clone() }.into())
             }
             Principal::Gateway(_) => {
                 let joined = self.holders.len() - self.admins().count();
                 match joined.max(gateways.by_name().len()) < MAX_GATEWAYS {
                     true => Ok(()),
-                    false => Err(Refusal::invalid("gateway", format!("there are {MAX_GATEWAYS} already"))),
+                    false => Err(CodedRefusal::new(
+                        RefusalCode::LimitReached,
+                        "gateway",
+                        format!("there are {MAX_GATEWAYS} already"),
+                    )
+                    .next(NextStep::RemoveSome { objects: Objects::Gateways })),
                 }
             }
-            _ if is_taken => Err(Refusal::invalid(
-                holder,
-                "the name is taken; choose another, or free it with `cluster revoke-admin`",
-            )),
+            _ if is_taken => Err(CodedRefusal::new(RefusalCode::AdminExists, holder, "the name is taken")
+                .advising("choose another, or free it with `cluster revoke-admin`", NextStep::ChooseName)),
             _ => self.check_room_for_admin(),
         }
     }
 }
 
 /// Checks that a token allows a host to join with these identities.
-fn check_rights(token: &TokenInfo, members: &[NewMember], gateway: bool, admin: bool) -> Result<(), Refusal> {
+fn check_rights(token: &TokenInfo, members: &[NewMember], gateway: bool, admin: bool) -> Result<(), CodedRefusal> {
     let has = |role| members.iter().any(|member| member.role == role);
     let why = match token.role {
         TokenRole::Node if gateway || has(Role::Witness) => {
@@ -159,5 +170,5 @@ fn check_rights(token: &TokenInfo, members: &[NewMember], gateway: bool, admin: 
         }
         _ => return Ok(()),
     };
-    Err(Refusal::invalid("token", why))
+    Err(CodedRefusal::new(RefusalCode::JoinTokenRejected, "token", why).next(NextStep::GetJoinToken))
 }

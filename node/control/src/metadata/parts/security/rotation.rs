@@ -45,7 +45,7 @@ impl SecurityState {
         members: &Members,
         gateways: &Gateways,
         index: u64,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         let mut rotation = self.rotation(members, gateways).unwrap_or_default();
         match command {
             RotationCommand::Begin { generation, successor } => {
@@ -106,7 +106,7 @@ fn key_is_lost(rotation: &CaRotation, members: &Members) -> bool {
 }
 
 /// The identities that remain must have a quorum and the CA's key.
-fn check_ready_to_finish(rotation: &CaRotation, members: &Members) -> Result<(), Refusal> {
+fn check_ready_to_finish(rotation: &CaRotation, members: &Members) -> Result<(), CodedRefusal> {
     let has_confirmed = |id| rotation.pending.iter().all(|pending| pending.member_id() != Some(id));
     let missing = if !members.is_quorum(has_confirmed) {
         "a majority of the voters"
@@ -115,7 +115,12 @@ fn check_ready_to_finish(rotation: &CaRotation, members: &Members) -> Result<(),
     } else {
         return Ok(());
     };
-    Err(Refusal::invalid("CA", format!("{missing} must have switched to the new CA before the old one is dropped")))
+    Err(CodedRefusal::new(
+        RefusalCode::Busy,
+        "CA",
+        format!("{missing} must have switched to the new CA before the old one is dropped"),
+    )
+    .next(NextStep::CheckStatus))
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ impl Volumes {
         node: NodeId,
         replica: ReplicaId,
         change: &mut Change,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         let (id, found) = self.replica_of(node, replica)?;
         change.set(&mut found.ready, true);
         change.set(&mut found.failure, None);
@@ -34,7 +34,7 @@ impl Volumes {
         replica: ReplicaId,
         mut reason: String,
         change: &mut Change,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         let mut end = reason.len().min(MAX_REASON);
         while !reason.is_char_boundary(end) {
             end -= 1;
@@ -52,7 +52,7 @@ impl Volumes {
         node: NodeId,
         replica: ReplicaId,
         change: &mut Change,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         let (id, _) = self.replica_of(node, replica)?;
         let volume = self.get_mut(id)?;
         let is_retired = volume.mirrors.iter().flat_map(|m| &m.healing.retired).any(|found| found.id == replica);
@@ -61,13 +61,14 @@ impl Volumes {
                 kind: ObjectKind::Volume,
                 name: volume.name.clone(),
                 state: volume.state.to_string(),
-            });
+            }
+            .into());
         }
         self.drop_tombstones(|found| found.id == replica, change);
         Ok(())
     }
 
-    fn replica_of(&mut self, node: NodeId, replica: ReplicaId) -> Result<(VolumeId, &mut ReplicaInfo), Refusal> {
+    fn replica_of(&mut self, node: NodeId, replica: ReplicaId) -> Result<(VolumeId, &mut ReplicaInfo), CodedRefusal> {
         let volumes = self.by_id.values_mut();
         volumes
             .flat_map(|volume| volume.mirrors.iter_mut().map(|mirror| (volume.id, mirror)))
@@ -76,7 +77,7 @@ impl Volumes {
                 placed.map(move |replica| (id, replica))
             })
             .find(|(_, found)| found.id == replica && found.node == node)
-            .ok_or(Refusal::not_found(ObjectKind::Replica, replica))
+            .ok_or(CodedRefusal::not_found(ObjectKind::Replica, replica))
     }
 
     /// Forgets the tombstones that `is_gone` selects, and any deleted volume that has no replica left.
@@ -95,13 +96,14 @@ impl Volumes {
         });
     }
 
-    /// Refuses if a replica of a living volume satisfies `is_here`. `drain` is the command that moves such replicas.
+    /// Refuses if a replica of a living volume satisfies `is_here`. They are on `node`, or in its `pool`.
     pub(crate) fn check_vacant(
         &self,
         what: &str,
-        drain: &str,
+        node: &str,
+        pool: Option<&str>,
         is_here: impl Fn(&ReplicaInfo) -> bool,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         const NAMED: usize = 5;
         let holds = |volume: &&VolumeInfo| {
             volume.state != VolumeState::Deleting && volume.mirrors.iter().flat_map(|m| m.kept()).any(&is_here)
@@ -113,7 +115,12 @@ impl Volumes {
         names.sort_unstable();
         let more = if names.len() > NAMED { format!(" and {} more", names.len() - NAMED) } else { String::new() };
         let names = names[..names.len().min(NAMED)].join(", ");
-        Err(Refusal::invalid(what, format!("it holds replicas of {names}{more}; move them with `cluster {drain}`")))
+        let drain = pool.map_or_else(|| format!("drain-node {node}"), |pool| format!("drain-pool {node} {pool}"));
+        Err(CodedRefusal::new(RefusalCode::HoldsReplicas, what, format!("it holds replicas of {names}{more}"))
+            .advising(
+                format!("move them with `cluster {drain}`"),
+                NextStep::Drain { node: node.into(), pool: pool.map(Into::into) },
+            ))
     }
 
     /// Moves the replicas of a removed node that are in sync or awaited to its heir.

@@ -45,6 +45,10 @@ fn bench() -> Bench {
     bench
 }
 
+fn is_denial(refusal: Refusal) -> bool {
+    proto::cluster::CodedRefusal::recognise(refusal).code == proto::cluster::RefusalCode::TokenDenied
+}
+
 #[test]
 fn a_provisioner_changes_only_the_volumes_that_it_owns() {
     let mut bench = bench();
@@ -69,7 +73,7 @@ fn a_provisioner_cannot_change_the_cluster_or_a_network() {
         Command::ChangeOptions { volume: OWN, change },
         by('a', unexport(OWN)),
     ] {
-        assert!(bench.refused(by('a', command.clone())).token_denial().is_some(), "{command:?}");
+        assert!(is_denial(bench.refused(by('a', command.clone()))), "{command:?}");
     }
 }
 
@@ -91,12 +95,12 @@ fn a_requested_size_counts_against_the_quota_until_the_volume_is_deleted() {
 fn a_replacement_inherits_the_volumes_of_a_revoked_token() {
     let mut bench = bench();
     bench.ok(admin(ApiTokenRequest::Revoke { name: "ci".into() }));
-    assert!(bench.refused(by('a', unexport(OWN))).token_denial().is_some());
+    assert!(is_denial(bench.refused(by('a', unexport(OWN)))));
     bench.refused(create('b', ApiRole::Provisioner, false));
     bench.refused(create('b', ApiRole::Viewer, true));
     bench.ok(create('b', ApiRole::Provisioner, true));
     bench.ok(by('b', unexport(OWN)));
-    assert!(bench.refused(by('a', unexport(OWN))).token_denial().is_some());
+    assert!(is_denial(bench.refused(by('a', unexport(OWN)))));
 
     bench.ok(admin(ApiTokenRequest::Revoke { name: "ci".into() }));
     bench.ok(admin(ApiTokenRequest::Give { volume: OWN, name: None }));

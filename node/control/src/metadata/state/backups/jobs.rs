@@ -19,7 +19,7 @@ impl Metadata {
         placed: Option<(VolumeId, Vec<PlannedMirror>)>,
         now: Stamp,
         change: &mut Change,
-    ) -> Result<JobWork, Refusal> {
+    ) -> Result<JobWork, CodedRefusal> {
         let check = |backup: BackupRef| check_text("backup name", &backup.name).map(|()| backup);
         Ok(match task {
             JobTask::Backup { snapshots, is_temporary, is_final } => {
@@ -34,7 +34,7 @@ impl Metadata {
                 let gateways: Vec<String> =
                     spec.export.take().into_iter().chain(spec.options.failover.partner.take()).collect();
                 self.gateways.require(&gateways)?;
-                let (volume, mirrors) = placed.ok_or_else(|| Refusal::invalid("restore", "has no placement"))?;
+                let (volume, mirrors) = placed.ok_or_else(|| CodedRefusal::invalid("restore", "has no placement"))?;
                 self.create_volume(volume, *spec, mirrors, VolumeSnapshots::default(), now.unix_ms, change)?;
                 self.volumes.get_mut(volume)?.healing.incomplete = true;
                 JobWork::Restore { backup, volume, gateways }
@@ -47,7 +47,7 @@ impl Metadata {
         })
     }
 
-    pub(super) fn hold(&self, wanted: &SnapshotRef, is_temporary: bool) -> Result<HeldSnapshot, Refusal> {
+    pub(super) fn hold(&self, wanted: &SnapshotRef, is_temporary: bool) -> Result<HeldSnapshot, CodedRefusal> {
         let (layer, snapshot) = self.intact_snapshot(wanted)?;
         let (volume, name, layer) = (wanted.volume, wanted.name.clone(), layer.id());
         Ok(HeldSnapshot { volume, name, layer, size: snapshot.size, unix_ms: snapshot.unix_ms, is_temporary })
@@ -81,7 +81,7 @@ impl Metadata {
         }
     }
 
-    pub(super) fn cancel_job(&mut self, id: Uuid, now: Stamp, change: &mut Change) -> Result<(), Refusal> {
+    pub(super) fn cancel_job(&mut self, id: Uuid, now: Stamp, change: &mut Change) -> Result<(), CodedRefusal> {
         self.backups.job_mut(id)?;
         self.end_job(id, JobState::Cancelled, now, change);
         Ok(())
@@ -92,11 +92,11 @@ impl Metadata {
         report: JobReport,
         now: Stamp,
         change: &mut Change,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         let JobReport { job: id, gateway, epoch, step } = report;
         let known = self.backups.job_mut(id)?.clone();
         if known.epoch != epoch || step != JobStep::Start && known.gateway.as_ref() != Some(&gateway) {
-            return Err(job_is(id, format!("at epoch {}", known.epoch)));
+            return Err(job_is(id, format!("at epoch {}", known.epoch)).because(RefusalCode::Outdated));
         }
         match step {
             JobStep::Start => {
@@ -104,7 +104,9 @@ impl Metadata {
                     return Err(job_is(id, "for a repository that this gateway does not have"));
                 }
                 if let Some(earlier) = self.backups.predecessor(&known) {
-                    return Err(job_is(id, format!("waiting for job {}", short_id(earlier.id))));
+                    return Err(job_is(id, format!("waiting for job {}", short_id(earlier.id)))
+                        .because(RefusalCode::Busy)
+                        .next(NextStep::Retry));
                 }
                 self.end_sessions_of(&known, change);
                 let job = self.backups.job_mut(id)?;
@@ -121,7 +123,7 @@ impl Metadata {
             JobStep::Checkpoint { previous, next } => {
                 check_text("checkpoint", &next)?;
                 if known.checkpoint != previous && known.checkpoint.as_ref() != Some(&next) {
-                    return Err(job_is(id, "at another checkpoint"));
+                    return Err(job_is(id, "at another checkpoint").because(RefusalCode::Outdated));
                 }
                 self.backups.job_mut(id)?.checkpoint = Some(next);
             }
@@ -130,7 +132,7 @@ impl Metadata {
                     self.backups.job_mut(id)?.checkpoint = None;
                 }
             }
-            JobStep::Grow { .. } => return Err(Refusal::invalid("report", "is for the leader, not for the log")),
+            JobStep::Grow { .. } => return Err(CodedRefusal::invalid("report", "is for the leader, not for the log")),
             JobStep::Snapshot => self.snapshot_update(&known, now, change)?,
             JobStep::Applied(backups) => {
                 self.complete_update(&known, backups, now, change)?;

@@ -6,18 +6,23 @@ use super::*;
 use crate::metadata::state::snapshots::SnapshotCommand;
 
 impl Metadata {
-    fn standby_mut(&mut self, volume: VolumeId) -> Result<&mut Standby, Refusal> {
+    fn standby_mut(&mut self, volume: VolumeId) -> Result<&mut Standby, CodedRefusal> {
         let refusal = self.volume_is(volume, "not a standby");
         self.backups.standby_mut(volume).ok_or(refusal)
     }
 
-    fn change_snapshots(&mut self, request: SnapshotRequest, now: Stamp, change: &mut Change) -> Result<(), Refusal> {
+    fn change_snapshots(
+        &mut self,
+        request: SnapshotRequest,
+        now: Stamp,
+        change: &mut Change,
+    ) -> Result<(), CodedRefusal> {
         let id = self.derived_id("standby", now.unix_ms);
         self.apply_snapshots(SnapshotCommand::Change { request, id, now }, change).map(drop)
     }
 
     /// The group of exactly these volumes, or `None` if all of them are free to form one.
-    fn existing_group(&self, volumes: &[VolumeId], repository: &str) -> Result<Option<&Standby>, Refusal> {
+    fn existing_group(&self, volumes: &[VolumeId], repository: &str) -> Result<Option<&Standby>, CodedRefusal> {
         check_group(volumes)?;
         self.backups.repository(repository)?;
         if let Some(standby) = volumes.iter().find_map(|volume| self.backups.standby_of(*volume)) {
@@ -28,7 +33,7 @@ impl Metadata {
             }
             let names = self.view(false).volume_names(&standby.volumes());
             let state = format!("in the standby group {names} of repository {}; name that group", standby.repository);
-            return Err(self.volume_is(standby.members[0].volume, state));
+            return Err(self.volume_is(standby.members[0].volume, state).because(RefusalCode::Standby));
         }
         for &id in volumes {
             let volume = self.volumes.live(id)?;
@@ -37,7 +42,7 @@ impl Metadata {
             let owner = volume.session.owner().filter(|_| !volume.is_in_maintenance());
             if let Some(user) = volume.export.as_deref().or(volume.borrower()).or(owner) {
                 let (gateway, epoch) = (user.to_owned(), volume.session.epoch);
-                return Err(Refusal::InUse { volume: volume.name.clone(), gateway, epoch });
+                return Err(Refusal::InUse { volume: volume.name.clone(), gateway, epoch }.into());
             }
         }
         Ok(None)
@@ -51,7 +56,7 @@ impl Metadata {
         base: StandbyBase,
         now: Stamp,
         change: &mut Change,
-    ) -> Result<&mut Standby, Refusal> {
+    ) -> Result<&mut Standby, CodedRefusal> {
         let volumes: Vec<VolumeId> = sources.iter().map(|(volume, _)| *volume).collect();
         let schedule = volumes.iter().find_map(|id| Some(self.volumes.get(id)?.snapshots.schedule.as_ref()?.plan));
         let schedule_limit = self.backups.records_of(volumes[0]).find_map(|record| record.schedule?.limit);
@@ -68,10 +73,10 @@ impl Metadata {
         repository: &str,
         now: Stamp,
         change: &mut Change,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         match self.existing_group(volumes, repository)? {
             Some(standby) if standby.is_demoting => Ok(()),
-            Some(_) => Err(self.volume_is(volumes[0], "already a standby")),
+            Some(_) => Err(self.volume_is(volumes[0], "already a standby").because(RefusalCode::Standby)),
             None => {
                 let sources = volumes.iter().map(|id| (*id, self.volumes[id].name.clone())).collect();
                 self.form_group(sources, repository, StandbyBase::Unknown, now, change)?.is_demoting = true;
@@ -86,7 +91,7 @@ impl Metadata {
         volumes: &[VolumeId],
         repository: &str,
         is_final: bool,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         if !is_final {
             return volumes.iter().try_for_each(|volume| self.check_not_managed(*volume));
         }
@@ -129,16 +134,21 @@ impl Metadata {
         repository: &str,
         now: Stamp,
         change: &mut Change,
-    ) -> Result<JobWork, Refusal> {
+    ) -> Result<JobWork, CodedRefusal> {
         sources.iter().try_for_each(|it| check_name("volume name", &it.source))?;
         let volumes: Vec<VolumeId> = sources.iter().map(|it| it.volume).collect();
         if let Some(standby) = self.existing_group(&volumes, repository)? {
             let volumes = standby.volumes();
             if let Some(job) = self.backups.active_jobs().find(|job| job.work.volumes().contains(&volumes[0])) {
-                return Err(self.volume_is(volumes[0], format!("in use by job {}", short_id(job.id))));
+                return Err(self
+                    .volume_is(volumes[0], format!("in use by job {}", short_id(job.id)))
+                    .because(RefusalCode::StillNeeded)
+                    .next(NextStep::AwaitJob { job: job.id }));
             }
             if let Some(other) = sources.iter().find(|it| self.backups.lineage(it.volume).first != it.lineage) {
-                return Err(self.volume_is(other.volume, "the standby of another volume"));
+                return Err(self
+                    .volume_is(other.volume, "the standby of another volume")
+                    .because(RefusalCode::Standby));
             }
             self.standby_mut(volumes[0])?.is_demoting = false;
             return Ok(JobWork::Follow { volumes });
@@ -160,12 +170,12 @@ impl Metadata {
     }
 
     /// The group that a job follows, and whether `count` is its size.
-    fn followed(&mut self, job: &BackupJob, count: Option<usize>) -> Result<&mut Standby, Refusal> {
+    fn followed(&mut self, job: &BackupJob, count: Option<usize>) -> Result<&mut Standby, CodedRefusal> {
         match &job.work {
             JobWork::Follow { volumes } if count.is_none_or(|count| count == volumes.len()) => {
                 self.standby_mut(volumes[0])
             }
-            _ => Err(Refusal::invalid("report", "does not fit the job")),
+            _ => Err(CodedRefusal::invalid("report", "does not fit the job")),
         }
     }
 
@@ -176,7 +186,7 @@ impl Metadata {
         targets: Vec<BackupRef>,
         now: Stamp,
         change: &mut Change,
-    ) -> Result<bool, Refusal> {
+    ) -> Result<bool, CodedRefusal> {
         targets.iter().try_for_each(|target| check_text("backup name", &target.name))?;
         let known = self.followed(job, Some(targets.len()))?.clone();
         if known.target() == targets.first() {
@@ -203,9 +213,14 @@ impl Metadata {
         self.release_snapshots(taken, now, change);
     }
 
-    pub(super) fn snapshot_update(&mut self, job: &BackupJob, now: Stamp, change: &mut Change) -> Result<(), Refusal> {
+    pub(super) fn snapshot_update(
+        &mut self,
+        job: &BackupJob,
+        now: Stamp,
+        change: &mut Change,
+    ) -> Result<(), CodedRefusal> {
         let standby = self.followed(job, None)?.clone();
-        let name = standby.target_snapshot().ok_or_else(|| Refusal::invalid("report", "follows no update"))?;
+        let name = standby.target_snapshot().ok_or_else(|| CodedRefusal::invalid("report", "follows no update"))?;
         self.delete_unapplied(&standby, now, change);
         // No host waits for these volumes.
         let spec = SnapshotSpec { hold_ms: MAX_HOLD_MS, ..SnapshotSpec::new(standby.volumes(), name) };
@@ -219,14 +234,15 @@ impl Metadata {
         backups: Vec<ListedBackup>,
         now: Stamp,
         change: &mut Change,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         let mut standby = self.followed(job, Some(backups.len()))?.clone();
         let name = standby.target_snapshot().unwrap_or_default();
         let mut replaced = Vec::new();
         let mut updated = Vec::new();
         for (member, listed) in standby.members.iter_mut().zip(backups) {
             let target = member.target.take().filter(|target| target.id == listed.backup.id);
-            let backup = target.ok_or_else(|| Refusal::invalid("report", "is about another update"))?;
+            let backup =
+                target.ok_or_else(|| CodedRefusal::new(RefusalCode::Outdated, "report", "is about another update"))?;
             let snapshot = self.hold(&SnapshotRef { volume: member.volume, name: name.clone() }, true)?;
             // The primary's key slots may have changed. Its key cannot.
             let mut volume = self.volumes.live(member.volume)?.clone();
@@ -259,10 +275,12 @@ impl Metadata {
         job: Uuid,
         now: Stamp,
         change: &mut Change,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         let standby = self.standby_mut(volume)?.clone();
         if standby.applied().map(|it| it.backup.id) != applied || applied.is_none() && !standby.is_demoting {
-            return Err(self.volume_is(volume, "at another backup than the promotion expects"));
+            return Err(self
+                .volume_is(volume, "at another backup than the promotion expects")
+                .because(RefusalCode::Outdated));
         }
         let (volumes, repository) = (standby.volumes(), standby.repository.clone());
         let snapshots: Vec<HeldSnapshot> =
@@ -305,12 +323,15 @@ impl Metadata {
     }
 
     /// Checks that a member of a group of `count` can be rolled back once its follower has been cancelled.
-    fn check_rollback(&self, id: VolumeId, count: usize) -> Result<(), Refusal> {
+    fn check_rollback(&self, id: VolumeId, count: usize) -> Result<(), CodedRefusal> {
         let volume = self.volumes.live(id)?;
         let is_open =
             volume.session.owner().is_some_and(|owner| !is_library_client(owner)) && !volume.is_in_maintenance();
         if is_open || volume.snapshots.pending.is_some() {
-            return Err(self.volume_is(id, "busy with a snapshot or a verify; try again shortly"));
+            return Err(self
+                .volume_is(id, "busy with a snapshot or a verify")
+                .because(RefusalCode::Busy)
+                .advising("try again shortly", NextStep::Retry));
         }
         self.check_snapshot_limits(volume, count)
     }

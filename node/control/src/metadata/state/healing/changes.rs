@@ -30,22 +30,27 @@ impl Metadata {
         add: Option<PlannedReplica>,
         remove: Option<ReplicaId>,
         cause: Cause,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         let known = self.volumes.kept(volume)?;
-        let found = known.mirror(mirror).ok_or(Refusal::not_found(ObjectKind::Mirror, mirror))?;
+        let found = known.mirror(mirror).ok_or(CodedRefusal::not_found(ObjectKind::Mirror, mirror))?;
         if found.in_sync.version != expected || found.in_sync.members.is_empty() || found.healing.change.is_some() {
-            return Err(Refusal::SetChanged { mirror, current: found.in_sync.clone() });
+            return Err(Refusal::SetChanged { mirror, current: found.in_sync.clone() }.into());
         }
         if let Some(unknown) = remove.filter(|id| found.replica(*id).is_none()) {
-            return Err(Refusal::not_found(ObjectKind::Replica, unknown));
+            return Err(CodedRefusal::not_found(ObjectKind::Replica, unknown));
         }
         if found.healing.retired.len() >= MAX_RETIRED {
-            return Err(Refusal::invalid("plan", format!("{MAX_RETIRED} replicas of the mirror await deletion")));
+            return Err(CodedRefusal::new(
+                RefusalCode::Busy,
+                "plan",
+                format!("{MAX_RETIRED} replicas of the mirror await deletion"),
+            )
+            .next(NextStep::Retry));
         }
         match &add {
             Some(add) => self.check_addition(known, found, add, remove)?,
             None if remove.is_none() || found.replicas.len() == 1 => {
-                return Err(Refusal::invalid("plan", "changes nothing, or leaves no replica"));
+                return Err(CodedRefusal::invalid("plan", "changes nothing, or leaves no replica"));
             }
             None => {}
         }
@@ -63,29 +68,38 @@ impl Metadata {
         to: &MirrorInfo,
         add: &PlannedReplica,
         remove: Option<ReplicaId>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         let needs_other_pool = self.feature_level < FeatureLevel::SNAPSHOTS;
         let is_replaced = |r: &ReplicaInfo| Some(r.id) == remove && !(needs_other_pool && r.pool == add.pool);
         let clashes = |r: &ReplicaInfo| r.node == add.node && !is_replaced(r);
         if to.replicas.len() >= MAX_REPLICAS || to.replicas.iter().any(clashes) {
-            return Err(Refusal::invalid("plan", format!("the mirror cannot take a replica on node {}", add.node)));
+            return Err(CodedRefusal::new(
+                RefusalCode::NoTarget,
+                "plan",
+                format!("the mirror cannot take a replica on node {}", add.node),
+            ));
         }
         let mirrors = self.volumes.iter().flat_map(|volume| &volume.mirrors);
         if mirrors.flat_map(MirrorInfo::placed).any(|replica| replica.id == add.id) {
-            return Err(Refusal::AlreadyExists { kind: ObjectKind::Replica, name: add.id.to_string() });
+            return Err(Refusal::AlreadyExists { kind: ObjectKind::Replica, name: add.id.to_string() }.into());
         }
         let place = format!("pool {} of node {}", add.pool, add.node);
         match self.space().get(&add.node).and_then(|pools| pools.get(&add.pool)) {
-            None => Err(Refusal::not_found(ObjectKind::Pool, format!("{}/{}", add.node, add.pool))),
+            None => Err(CodedRefusal::not_found(ObjectKind::Pool, format!("{}/{}", add.node, add.pool))),
             Some(&available) if available < to.size && self.pools.is_charged(volume, add.node, &add.pool) => {
-                Err(Refusal::NoSpace { place, wanted: to.size, available })
+                Err(Refusal::NoSpace { place, wanted: to.size, available }.into())
             }
             Some(_) => Ok(()),
         }
     }
 
     /// Returns whether `change` was in progress.
-    pub(super) fn end_change(&mut self, id: VolumeId, mirror: MirrorId, change: MirrorChange) -> Result<bool, Refusal> {
+    pub(super) fn end_change(
+        &mut self,
+        id: VolumeId,
+        mirror: MirrorId,
+        change: MirrorChange,
+    ) -> Result<bool, CodedRefusal> {
         let mirror = self.volumes.mirror_mut(id, mirror)?;
         let in_progress = mirror.healing.change == Some(change);
         if in_progress {
@@ -99,8 +113,8 @@ impl Metadata {
 
 /// Applies a step of the planned change, and gives the in-sync set its next version. A step that the plan does not
 /// allow gets the answer for an outdated version, because the owner has only acted on an old view.
-pub(super) fn redefine(mirror: &mut MirrorInfo, step: Redefinition) -> Result<InSyncSet, Refusal> {
-    let outdated = Refusal::SetChanged { mirror: mirror.id, current: mirror.in_sync.clone() };
+pub(super) fn redefine(mirror: &mut MirrorInfo, step: Redefinition) -> Result<InSyncSet, CodedRefusal> {
+    let outdated = CodedRefusal::from(Refusal::SetChanged { mirror: mirror.id, current: mirror.in_sync.clone() });
     match step {
         Redefinition::Add(id) => {
             let incoming = mirror.healing.incoming.take_if(|incoming| incoming.id == id && incoming.ready);

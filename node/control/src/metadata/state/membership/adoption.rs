@@ -15,8 +15,13 @@ use crate::metadata::state::{Change, Metadata};
 
 impl Metadata {
     /// Applies `join`, which uses the token and is idempotent, for a host that has the pools of `former`.
-    pub(super) fn adopt(&mut self, former: NodeId, join: SecurityCommand, change: &mut Change) -> Result<(), Refusal> {
-        let not_a_node = || Refusal::invalid("join", "only a storage node can adopt pools");
+    pub(super) fn adopt(
+        &mut self,
+        former: NodeId,
+        join: SecurityCommand,
+        change: &mut Change,
+    ) -> Result<(), CodedRefusal> {
+        let not_a_node = || CodedRefusal::invalid("join", "only a storage node can adopt pools");
         let SecurityCommand::Join { applicant, .. } = &join else { return Err(not_a_node()) };
         let applicant = applicant.clone();
         applicant.check()?;
@@ -26,8 +31,9 @@ impl Metadata {
         }
         // `join` would take this for a repetition, and would not check the token.
         if self.security.has_join(&applicant.key) {
-            let why = "this installation was replaced or removed; empty its directory, then join with a new token";
-            return Err(Refusal::invalid("join", why));
+            let why = "this installation was replaced or removed";
+            return Err(CodedRefusal::new(RefusalCode::Removed, "join", why)
+                .advising("empty its directory, then join with a new token", NextStep::Rejoin));
         }
         if self.is_removed(former) {
             self.apply_security(join, change)?;

@@ -20,12 +20,13 @@ impl Metadata {
         name: String,
         settings: PoolSettings,
         change: &mut Change,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         check_pool(&name, &settings)?;
         let member = self.members.require(node)?;
-        let refuse = |why: String| Err(Refusal::invalid(format!("cannot add pool {name} to {}", member.name), why));
+        let refuse =
+            |code, why: String| Err(CodedRefusal::new(code, format!("cannot add pool {name} to {}", member.name), why));
         if member.role != Role::Node || self.members.is_leaving(node) {
-            return refuse("it is a witness, or is being removed".into());
+            return refuse(RefusalCode::NodeUnusable, "it is a witness, or is being removed".into());
         }
         let changes = || self.members.pool_changes(node);
         if changes().any(|known| known.name == name && known.added.as_ref() == Some(&settings)) {
@@ -38,31 +39,34 @@ impl Metadata {
         });
         for (other, location) in added.chain(reported) {
             if other == name {
-                return refuse("the node has a pool of that name; choose another with --name".into());
+                return refuse(
+                    RefusalCode::AlreadyExists,
+                    "the node has a pool of that name; choose another with --name".into(),
+                );
             }
             if Path::new(location) == Path::new(&settings.location) {
-                return refuse(format!("pool {other} already uses {location}"));
+                return refuse(RefusalCode::InUse, format!("pool {other} already uses {location}"));
             }
         }
         if self.pools_of(node).count().max(changes().filter(|known| known.name != name).count()) >= MAX_POOLS {
-            return refuse(format!("a node has at most {MAX_POOLS} pools and disks"));
+            return refuse(RefusalCode::LimitReached, format!("a node has at most {MAX_POOLS} pools and disks"));
         }
         self.members.set_pool_change(PoolChange { node, name, added: Some(settings) }, change);
         Ok(())
     }
 
-    pub(super) fn remove_pool(&mut self, node: NodeId, name: String, change: &mut Change) -> Result<(), Refusal> {
+    pub(super) fn remove_pool(&mut self, node: NodeId, name: String, change: &mut Change) -> Result<(), CodedRefusal> {
         let owner = &self.members.require(node)?.name;
         let what = format!("cannot remove pool {name} of {owner}");
         let parts: Vec<String> =
             self.pools_of(node).filter(|pool| pool.configured_name() == name).map(|pool| pool.name.clone()).collect();
         if parts.is_empty() && self.members.pool_change(node, &name).is_none_or(|known| known.added.is_none()) {
             let Some(disk) = self.pools.get(node, &name) else {
-                return Err(Refusal::not_found(ObjectKind::Pool, format!("{name} on {owner}")));
+                return Err(CodedRefusal::not_found(ObjectKind::Pool, format!("{name} on {owner}")));
             };
             let pool = disk.configured_name();
             let why = format!("it is one disk of pool {pool}; remove that pool, or remove the disk with `vgreduce`");
-            return Err(Refusal::invalid(what, why));
+            return Err(CodedRefusal::invalid(what, why));
         }
         // A volume group that the node cannot read is reported without its disks.
         let listed: Vec<String> = self.pools_of(node).map(|pool| pool.name.clone()).collect();
@@ -71,7 +75,7 @@ impl Metadata {
             replica.node == node
                 && (replica.pool == name || parts.contains(&replica.pool) || is_unlisted_disk(&replica.pool))
         };
-        self.volumes.check_vacant(&what, &format!("drain-pool {owner} {name}"), is_here)?;
+        self.volumes.check_vacant(&what, &owner, Some(&name), is_here)?;
         self.volumes.drop_tombstones(is_here, change);
         self.pools.remove(node, |pool| parts.contains(&pool.name));
         self.members.set_pool_change(PoolChange { node, name, added: None }, change);
@@ -79,19 +83,22 @@ impl Metadata {
     }
 }
 
-fn check_pool(name: &str, settings: &PoolSettings) -> Result<(), Refusal> {
+fn check_pool(name: &str, settings: &PoolSettings) -> Result<(), CodedRefusal> {
     check_name("pool name", name)?;
     if name.len() > MAX_POOL_NAME || name.rsplit_once('.').is_some_and(|(_, end)| end.parse::<u32>().is_ok()) {
         let why = format!("may have at most {MAX_POOL_NAME} characters, and may not end like a disk's name, `.N`");
-        return Err(Refusal::invalid("pool name", why));
+        return Err(CodedRefusal::invalid("pool name", why));
     }
     let PoolSettings { location, lvm, capacity, .. } = settings;
     if *lvm {
         let target: Target = location.parse().map_err(|_| {
-            Refusal::invalid("pool", format!("{location:?} is not VG or VG/THINPOOL, as `vgs` and `lvs` print them"))
+            CodedRefusal::invalid(
+                "pool",
+                format!("{location:?} is not VG or VG/THINPOOL, as `vgs` and `lvs` print them"),
+            )
         })?;
         if capacity.is_some() && target.thin_pool().is_none() {
-            return Err(Refusal::invalid("capacity", "a volume group's capacity is that of its disks"));
+            return Err(CodedRefusal::invalid("capacity", "a volume group's capacity is that of its disks"));
         }
         return Ok(());
     }
@@ -99,6 +106,6 @@ fn check_pool(name: &str, settings: &PoolSettings) -> Result<(), Refusal> {
     let is_plain = !path.components().any(|part| part == Component::ParentDir) && !location.contains(char::is_control);
     match path.is_absolute() && path.parent().is_some() && is_plain {
         true => Ok(()),
-        false => Err(Refusal::invalid("pool", format!("{location:?} is not an absolute directory below /"))),
+        false => Err(CodedRefusal::invalid("pool", format!("{location:?} is not an absolute directory below /"))),
     }
 }

@@ -5,20 +5,23 @@ use proto::cluster::*;
 use super::Metadata;
 
 /// Applies `change` to a copy of a volume, which [`check`] then validates.
-pub(super) fn change(_: &Metadata, volume: &mut VolumeInfo, change: EncryptionChange) -> Result<(), Refusal> {
+pub(super) fn change(_: &Metadata, volume: &mut VolumeInfo, change: EncryptionChange) -> Result<(), CodedRefusal> {
     let keys = &mut volume.options.encryption;
     if change.add.is_none() && change.remove.is_none() {
         return Ok(());
     }
     if !keys.is_encrypted() {
-        return Err(Refusal::invalid("key slots", "the volume is not encrypted"));
+        return Err(CodedRefusal::invalid("key slots", "the volume is not encrypted"));
     }
     if change.generation != keys.generation {
-        return Err(Refusal::invalid("key slots", "another command has just changed them; repeat this one"));
+        return Err(CodedRefusal::new(RefusalCode::Outdated, "key slots", "another command has just changed them")
+            .advising("repeat this one", NextStep::Retry));
     }
     if let Some(number) = change.remove {
         let found = keys.slots.iter().position(|slot| slot.number == number);
-        keys.slots.remove(found.ok_or_else(|| Refusal::invalid("key slots", format!("there is no slot {number}")))?);
+        keys.slots.remove(found.ok_or_else(|| {
+            CodedRefusal::new(RefusalCode::NotFound, "key slots", format!("there is no slot {number}"))
+        })?);
     }
     keys.slots.extend(change.add);
     keys.slots.sort_by_key(|slot| slot.number);
@@ -27,7 +30,7 @@ pub(super) fn change(_: &Metadata, volume: &mut VolumeInfo, change: EncryptionCh
 }
 
 /// Validates a volume that is new, changed, or decoded from a snapshot.
-pub(super) fn check(volume: &VolumeInfo) -> Result<(), Refusal> {
+pub(super) fn check(volume: &VolumeInfo) -> Result<(), CodedRefusal> {
     let keys = &volume.options.encryption;
     let why = if !keys.is_encrypted() && !is_default(keys) {
         "the volume is not encrypted"
@@ -38,7 +41,7 @@ pub(super) fn check(volume: &VolumeInfo) -> Result<(), Refusal> {
     } else {
         return Ok(());
     };
-    Err(Refusal::invalid("key slots", why))
+    Err(CodedRefusal::invalid("key slots", why))
 }
 
 fn is_out_of_range(slot: &KeySlot) -> bool {

@@ -7,7 +7,7 @@ use super::Metadata;
 
 /// Assigns the gateways to a copy of a volume, and refuses a floating address that is taken. [`VolumeOptions::changed`]
 /// applies the rest of `change`.
-pub(super) fn change(metadata: &Metadata, volume: &mut VolumeInfo, change: FailoverChange) -> Result<(), Refusal> {
+pub(super) fn change(metadata: &Metadata, volume: &mut VolumeInfo, change: FailoverChange) -> Result<(), CodedRefusal> {
     metadata.gateways.require(change.owner.iter().chain(&change.partner))?;
     if change.owner.is_some() || change.partner.is_some() || change.no_partner {
         let owner = change.owner.or_else(|| volume.export.clone());
@@ -21,24 +21,24 @@ pub(super) fn change(metadata: &Metadata, volume: &mut VolumeInfo, change: Failo
         };
         if let Some(other) = metadata.volumes.iter().find(holds) {
             let why = format!("{} belongs to volume {}; each volume needs its own address", ip.addr(), other.name);
-            return Err(Refusal::invalid("floating-ip", why));
+            return Err(CodedRefusal::new(RefusalCode::InUse, "floating-ip", why));
         }
     }
     Ok(())
 }
 
 /// Validates a volume that is new, changed, or decoded from a snapshot.
-pub(super) fn check(volume: &VolumeInfo) -> Result<(), Refusal> {
+pub(super) fn check(volume: &VolumeInfo) -> Result<(), CodedRefusal> {
     let failover = &volume.options.failover;
     if failover.partner.is_some() && failover.partner == volume.export {
-        return Err(Refusal::invalid("partner", "is also the owner; name two different gateways"));
+        return Err(CodedRefusal::invalid("partner", "is also the owner; name two different gateways"));
     }
     if failover.initiator_timeout_secs.is_some_and(|secs| !INITIATOR_TIMEOUTS_SECS.contains(&secs)) {
         let (least, most) = INITIATOR_TIMEOUTS_SECS.into_inner();
-        return Err(Refusal::invalid("initiator-timeout", format!("must be from {least} to {most} seconds")));
+        return Err(CodedRefusal::invalid("initiator-timeout", format!("must be from {least} to {most} seconds")));
     }
     if failover.floating_ip.is_some_and(|ip| ip.addr().is_unspecified() || ip.addr().is_multicast()) {
-        return Err(Refusal::invalid("floating-ip", "is not the address of a single host"));
+        return Err(CodedRefusal::invalid("floating-ip", "is not the address of a single host"));
     }
     Ok(())
 }

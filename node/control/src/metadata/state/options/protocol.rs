@@ -3,12 +3,12 @@
 use proto::cluster::*;
 
 /// Applies a protocol to a copy of a volume, which [`check`] then validates. Returns true if the protocol is new.
-pub(super) fn change(volume: &mut VolumeInfo, protocol: Option<Protocol>) -> Result<bool, Refusal> {
+pub(super) fn change(volume: &mut VolumeInfo, protocol: Option<Protocol>) -> Result<bool, CodedRefusal> {
     let Some(protocol) = protocol.filter(|protocol| *protocol != volume.protocol()) else { return Ok(false) };
     // A session keeps the protocol that it opened with.
     if let Some(owner) = volume.session.owner().filter(|_| !volume.is_in_maintenance()) {
         let (gateway, epoch) = (owner.to_owned(), volume.session.epoch);
-        return Err(Refusal::InUse { volume: volume.name.clone(), gateway, epoch });
+        return Err(Refusal::InUse { volume: volume.name.clone(), gateway, epoch }.into());
     }
     volume.options.protocol = protocol;
     // No host of the new protocol could use or release the state that the old one has set. An unfinished sanitize
@@ -16,7 +16,7 @@ pub(super) fn change(volume: &mut VolumeInfo, protocol: Option<Protocol>) -> Res
     let record = &mut volume.options.scsi.record;
     if record.sanitizing {
         let (name, state) = (volume.name.clone(), "in a sanitize operation that has not succeeded".into());
-        return Err(Refusal::WrongState { kind: ObjectKind::Volume, name, state });
+        return Err(Refusal::WrongState { kind: ObjectKind::Volume, name, state }.into());
     }
     if !is_default(record) {
         *record = UnitRecord { version: record.version.saturating_add(1), ..UnitRecord::default() };
@@ -25,10 +25,12 @@ pub(super) fn change(volume: &mut VolumeInfo, protocol: Option<Protocol>) -> Res
 }
 
 /// Validates a volume that is new, changed, or decoded from a snapshot.
-pub(super) fn check(volume: &VolumeInfo) -> Result<(), Refusal> {
+pub(super) fn check(volume: &VolumeInfo) -> Result<(), CodedRefusal> {
     if volume.protocol() == Protocol::Nvme && volume.options.failover.floating_ip.is_some() {
         let why = "is only for iSCSI, because NVMe hosts change paths by themselves; use a second gateway instead";
-        return Err(Refusal::invalid("floating-ip", why));
+        return Err(
+            CodedRefusal::invalid("floating-ip", why).next(NextStep::DropFloatingIp { volume: volume.name.clone() })
+        );
     }
     Ok(())
 }

@@ -19,8 +19,8 @@ pub enum LibraryCommand {
     AcceptIncomplete { volume: VolumeId },
 }
 
-pub(super) fn in_use(volume: &VolumeInfo, owner: &str) -> Refusal {
-    Refusal::InUse { volume: volume.name.clone(), gateway: owner.to_owned(), epoch: volume.session.epoch }
+pub(super) fn in_use(volume: &VolumeInfo, owner: &str) -> CodedRefusal {
+    Refusal::InUse { volume: volume.name.clone(), gateway: owner.to_owned(), epoch: volume.session.epoch }.into()
 }
 
 impl Metadata {
@@ -28,7 +28,7 @@ impl Metadata {
         &mut self,
         command: LibraryCommand,
         change: &mut Change,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<Answer, CodedRefusal> {
         match command {
             LibraryCommand::Claim { volume, client } => {
                 let volume = self.volumes.get_mut(self.volumes.live(volume)?.id)?;

@@ -11,7 +11,7 @@ use crate::metadata::placement::MAX_FILE_MIRROR_SIZE;
 
 impl Metadata {
     /// The parameters of a clone, for the leader to place.
-    pub(crate) fn clone_spec(&self, origin: &SnapshotRef, asked: CloneSpec) -> Result<VolumeSpec, Refusal> {
+    pub(crate) fn clone_spec(&self, origin: &SnapshotRef, asked: CloneSpec) -> Result<VolumeSpec, CodedRefusal> {
         let size = self.origin(origin, asked.size)?.size;
         let (size, from) = (asked.size.unwrap_or(size), &self.volumes[&origin.volume]);
         let CloneSpec { name, size: _, replicas, stripes, chunk_size, min_in_sync, write_cache, export, options: _ } =
@@ -32,20 +32,22 @@ impl Metadata {
     }
 
     /// The snapshot as the origin of a new clone, which has `size` bytes if that is given.
-    fn origin(&self, wanted: &SnapshotRef, size: Option<u64>) -> Result<Origin, Refusal> {
+    fn origin(&self, wanted: &SnapshotRef, size: Option<u64>) -> Result<Origin, CodedRefusal> {
         let (layer, snapshot) = self.intact_snapshot(wanted)?;
         let name = self.full_name(wanted.volume, &wanted.name);
         if let Some(size) = size.filter(|size| *size < snapshot.size) {
             let (size, least) = (show_exactly(size), show_exactly(snapshot.size));
-            return Err(Refusal::invalid("size", format!("{size} is smaller than {name}, which has {least}")));
+            return Err(CodedRefusal::invalid("size", format!("{size} is smaller than {name}, which has {least}"))
+                .next(NextStep::UseLargerSize));
         }
         let deeper = |volume: &VolumeId| Some(self.volumes.get(volume)?.snapshots.origin?.volume);
         if std::iter::successors(Some(wanted.volume), deeper).nth(MAX_ORIGINS).is_some() {
-            let why = format!(
-                "a clone would exceed the limit of {MAX_ORIGINS} nested origins; run `cluster flatten-volume {}` first",
-                self.volumes[&wanted.volume].name
-            );
-            return Err(Refusal::invalid(name, why));
+            let volume = &self.volumes[&wanted.volume].name;
+            let why = format!("a clone would exceed the limit of {MAX_ORIGINS} nested origins");
+            return Err(CodedRefusal::new(RefusalCode::LimitReached, name, why).advising(
+                format!("run `cluster flatten-volume {volume}` first"),
+                NextStep::Flatten { volume: volume.clone() },
+            ));
         }
         Ok(Origin { volume: wanted.volume, layer: layer.id(), size: snapshot.size, flatten: false })
     }
@@ -58,7 +60,7 @@ impl Metadata {
         mirrors: Vec<PlannedMirror>,
         unix_ms: u64,
         change: &mut Change,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<Answer, CodedRefusal> {
         let origin = self.origin(wanted, Some(spec.size))?;
         // A key may have been removed since the leader planned the clone.
         spec.options.encryption = self.volumes[&origin.volume].options.encryption.clone();
@@ -77,11 +79,12 @@ impl Metadata {
     }
 
     /// From now on, placement charges the clone's full size. The leader has checked that it fits.
-    pub(super) fn flatten(&mut self, id: VolumeId, change: &mut Change) -> Result<(), Refusal> {
+    pub(super) fn flatten(&mut self, id: VolumeId, change: &mut Change) -> Result<(), CodedRefusal> {
         let volume = self.volumes.live(id)?;
         let Some(origin) = volume.snapshots.origin else { return Err(volume_is(volume, "not a clone")) };
         if volume.snapshots.origin_damaged {
-            return Err(volume_is(volume, "a clone of a damaged snapshot, whose blocks cannot be copied"));
+            return Err(volume_is(volume, "a clone of a damaged snapshot, whose blocks cannot be copied")
+                .because(RefusalCode::SnapshotDamaged));
         }
         if !origin.flatten {
             self.edit(id, change, |catalogue| {
@@ -98,12 +101,16 @@ impl Metadata {
         id: VolumeId,
         epoch: Epoch,
         change: &mut Change,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         let volume = &self.volumes[&id];
         match volume.snapshots.pending.map(|pending| pending.work) {
             _ if !volume.snapshots.is_flattening() => {}
             Some(Work::Flatten { .. }) => {}
-            Some(_) => return Err(volume_is(volume, "busy with a snapshot or a rollback")),
+            Some(_) => {
+                return Err(volume_is(volume, "busy with a snapshot or a rollback")
+                    .because(RefusalCode::Busy)
+                    .next(NextStep::Retry));
+            }
             None => {
                 self.volumes.summary_mut(id).failure = None;
                 self.edit(id, change, |catalogue| catalogue.begin_dropping_origin(epoch));
@@ -129,13 +136,16 @@ impl Metadata {
         &mut self,
         id: VolumeId,
         change: &mut Change,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<Answer, CodedRefusal> {
         let count = self.catalogue(id).map_or(0, |catalogue| catalogue.snapshots().count());
         let volume = self.volumes.get_mut(id)?;
         if count > 0 && !volume.snapshots.hidden {
             let snapshots = if count == 1 { "1 snapshot".to_owned() } else { format!("{count} snapshots") };
-            let why = format!("has {snapshots}; add --with-snapshots to delete the volume with all of its snapshots");
-            return Err(Refusal::invalid(format!("volume {}", volume.name), why));
+            let why = format!("has {snapshots}");
+            return Err(CodedRefusal::new(RefusalCode::HasSnapshots, format!("volume {}", volume.name), why).advising(
+                "add --with-snapshots to delete the volume with all of its snapshots",
+                NextStep::DeleteWithSnapshots { volume: volume.name.clone() },
+            ));
         }
         self.remove_volume(id, change).map(|()| Answer::Done)
     }
@@ -145,13 +155,13 @@ impl Metadata {
         id: VolumeId,
         now: Stamp,
         change: &mut Change,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         let mut layers = self.catalogue(id).into_iter().flat_map(|catalogue| &catalogue.layers);
         layers.try_for_each(|layer| self.check_unlocked(id, layer, now))?;
         self.remove_volume(id, change)
     }
 
-    fn remove_volume(&mut self, id: VolumeId, change: &mut Change) -> Result<(), Refusal> {
+    fn remove_volume(&mut self, id: VolumeId, change: &mut Change) -> Result<(), CodedRefusal> {
         let volume = self.volumes.get_mut(id)?;
         if volume.snapshots.hidden {
             return Ok(());

@@ -19,13 +19,13 @@ impl Metadata {
         mirrors: Vec<PlannedMirror>,
         unix_ms: u64,
         change: &mut Change,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<Answer, CodedRefusal> {
         check_name("repository name", &backup.repository)?;
         if backup.name.len() > MAX_BACKUP_NAME {
-            return Err(Refusal::invalid("backup name", format!("is longer than {MAX_BACKUP_NAME} bytes")));
+            return Err(CodedRefusal::invalid("backup name", format!("is longer than {MAX_BACKUP_NAME} bytes")));
         }
         if backup.bytes_per_second.is_some_and(|rate| rate < MIN_RATE) {
-            return Err(Refusal::invalid("bandwidth limit", format!("must be at least {} KiB/s", MIN_RATE >> 10)));
+            return Err(CodedRefusal::invalid("bandwidth limit", format!("must be at least {} KiB/s", MIN_RATE >> 10)));
         }
         let catalogue = Catalogue::of_restore(backup, spec.size);
         let summary = self.summary(&VolumeSnapshots::default(), &catalogue);
@@ -57,8 +57,10 @@ pub(super) fn record_progress(
 
 /// Refuses while the volume depends on its backup. Only a gateway has the repository's key, so neither a library client nor a
 /// snapshot's reader could read the missing blocks (B7).
-pub(in crate::metadata::state) fn check_restored(volume: &VolumeInfo) -> Result<(), Refusal> {
+pub(in crate::metadata::state) fn check_restored(volume: &VolumeInfo) -> Result<(), CodedRefusal> {
     let Some(restore) = &volume.snapshots.restore else { return Ok(()) };
     let backup = &restore.backup;
-    Err(volume_is(volume, format!("still being restored from {backup}; `cluster flatten-volume` waits for the end")))
+    Err(volume_is(volume, format!("still being restored from {backup}"))
+        .because(RefusalCode::Incomplete)
+        .advising("`cluster flatten-volume` waits for the end", NextStep::AwaitRestore { volume: volume.name.clone() }))
 }

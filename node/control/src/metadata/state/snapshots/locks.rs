@@ -11,17 +11,17 @@ use super::*;
 /// The longest lock: 100 years. A lock cannot be undone, so a longer one is taken for a mistake.
 const MAX_LOCK_MS: u64 = 36_525 * 24 * 3_600_000;
 
-pub(super) fn check_lock_time(until_unix_ms: u64, now: Stamp) -> Result<(), Refusal> {
+pub(super) fn check_lock_time(until_unix_ms: u64, now: Stamp) -> Result<(), CodedRefusal> {
     if (1..=MAX_LOCK_MS).contains(&until_unix_ms.saturating_sub(now.unix_ms)) {
         return Ok(());
     }
     let why = format!("must be within the next 100 years, and the leader's clock shows {}", utc(now.unix_ms));
-    Err(Refusal::invalid("--keep-until", why))
+    Err(CodedRefusal::bad_setting(RequestSetting::LockEnd, why))
 }
 
 impl Metadata {
     /// Checks that a layer's snapshot has no lock that still holds.
-    pub(crate) fn check_unlocked(&self, volume: VolumeId, layer: &Layer, now: Stamp) -> Result<(), Refusal> {
+    pub(crate) fn check_unlocked(&self, volume: VolumeId, layer: &Layer, now: Stamp) -> Result<(), CodedRefusal> {
         let Some(Snapshot { name, keep_until_unix_ms: Some(until_unix_ms), .. }) = &layer.snapshot else {
             return Ok(());
         };
@@ -37,7 +37,10 @@ impl Metadata {
         } else {
             return Ok(());
         };
-        Err(self.snapshot_is(&SnapshotRef { volume, name: name.clone() }, state))
+        Err(self
+            .snapshot_is(&SnapshotRef { volume, name: name.clone() }, state)
+            .because(RefusalCode::SnapshotLocked)
+            .next(NextStep::AwaitLock))
     }
 
     pub(super) fn lock_snapshot(
@@ -46,14 +49,17 @@ impl Metadata {
         until_unix_ms: u64,
         now: Stamp,
         change: &mut Change,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         let (layer, snapshot) = self.snapshot(wanted)?;
         check_lock_time(until_unix_ms, now)?;
         match snapshot.keep_until_unix_ms {
             Some(known) if known == until_unix_ms => return Ok(()),
             Some(known) if known > until_unix_ms => {
                 let state = format!("locked until {}, and a lock can only be extended", utc(known));
-                return Err(self.snapshot_is(wanted, state));
+                return Err(self
+                    .snapshot_is(wanted, state)
+                    .because(RefusalCode::SnapshotLocked)
+                    .next(NextStep::CorrectSetting { setting: RequestSetting::LockEnd }));
             }
             _ => {}
         }
@@ -72,20 +78,29 @@ impl Metadata {
         snapshots: &[SnapshotRef],
         now: Stamp,
         change: &mut Change,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         if !(1..=MAX_SNAPSHOTS).contains(&snapshots.len()) {
-            return Err(Refusal::invalid("snapshots", format!("{} is not from 1 to {MAX_SNAPSHOTS}", snapshots.len())));
+            return Err(CodedRefusal::invalid(
+                "snapshots",
+                format!("{} is not from 1 to {MAX_SNAPSHOTS}", snapshots.len()),
+            ));
         }
         let mut layers: BTreeMap<VolumeId, Vec<Generation>> = BTreeMap::new();
         for wanted in snapshots {
             let (layer, _) = self.snapshot(wanted)?;
             self.check_unlocked(wanted.volume, layer, now)?;
             if let Some(job) = self.backups.reader_of(wanted.volume, layer.id()) {
-                let state = format!("being backed up; wait, or run `cluster cancel-job {}`", short_id(job.id));
-                return Err(self.snapshot_is(wanted, state));
+                let id = short_id(job.id);
+                let state = "being backed up";
+                return Err(self
+                    .snapshot_is(wanted, state)
+                    .because(RefusalCode::StillNeeded)
+                    .advising(format!("wait, or run `cluster cancel-job {id}`"), NextStep::AwaitJob { job: job.id }));
             }
             if self.backups.is_applied(wanted.volume, layer.id()) {
-                return Err(self.snapshot_is(wanted, "what a promotion of the standby returns to"));
+                return Err(self
+                    .snapshot_is(wanted, "what a promotion of the standby returns to")
+                    .because(RefusalCode::StillNeeded));
             }
             layers.entry(wanted.volume).or_default().push(layer.id());
         }

@@ -22,10 +22,10 @@ impl Metadata {
         id: Uuid,
         now: Stamp,
         change: &mut Change,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         check_group(&spec.volumes)?;
         if !(1..=MAX_HOLD_MS).contains(&spec.hold_ms) {
-            return Err(Refusal::invalid("hold time", format!("must be from 1 to {MAX_HOLD_MS} ms")));
+            return Err(CodedRefusal::invalid("hold time", format!("must be from 1 to {MAX_HOLD_MS} ms")));
         }
         spec.keep_until_unix_ms.map_or(Ok(()), |until_unix_ms| check_lock_time(until_unix_ms, now))?;
         self.check_snapshot_labels(spec)?;
@@ -34,7 +34,9 @@ impl Metadata {
         for &volume in &spec.volumes {
             let volume = self.volumes.live(volume)?;
             if volume.is_incomplete() {
-                return Err(volume_is(volume, "incomplete, because an import has not finished; finish or repeat it"));
+                return Err(volume_is(volume, "incomplete, because an import has not finished")
+                    .because(RefusalCode::Incomplete)
+                    .advising("finish or repeat it", NextStep::CompleteVolume));
             }
             let mut catalogue = self.draft_to_freeze(volume, &spec.name, spec.volumes.len())?;
             // A maintenance session that has lost its assignment is about to close, which would cancel the snapshot.
@@ -59,7 +61,7 @@ impl Metadata {
         Ok(())
     }
 
-    fn check_snapshot_labels(&self, spec: &SnapshotSpec) -> Result<(), Refusal> {
+    fn check_snapshot_labels(&self, spec: &SnapshotSpec) -> Result<(), CodedRefusal> {
         if spec.labels.is_empty() {
             return Ok(());
         }
@@ -68,8 +70,11 @@ impl Metadata {
         let used: usize = snapshots.map(|(_, snapshot)| label_bytes(&snapshot.labels)).sum();
         if used + spec.volumes.len() * label_bytes(&spec.labels) > MAX_CLUSTER_SNAPSHOT_LABEL_BYTES {
             let most = MAX_CLUSTER_SNAPSHOT_LABEL_BYTES >> 20;
-            let why = format!("those of all snapshots would exceed {most} MiB; delete some labelled snapshots first");
-            return Err(Refusal::invalid("labels", why));
+            let why = format!("those of all snapshots would exceed {most} MiB");
+            return Err(CodedRefusal::new(RefusalCode::LimitReached, "labels", why).advising(
+                "delete some labelled snapshots first",
+                NextStep::RemoveSome { objects: Objects::Snapshots },
+            ));
         }
         Ok(())
     }
@@ -81,7 +86,7 @@ impl Metadata {
         keep_as: String,
         now: Stamp,
         change: &mut Change,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         let layer = self.intact_snapshot(target)?.0.id();
         let volume = self.volumes.live(target.volume)?;
         volume_is_unused(volume)?;
@@ -99,7 +104,7 @@ impl Metadata {
     }
 
     /// The volume's catalogue, if its head may be frozen under `name`. The request freezes `heads` layers in all.
-    fn draft_to_freeze(&self, volume: &VolumeInfo, name: &str, heads: usize) -> Result<Catalogue, Refusal> {
+    fn draft_to_freeze(&self, volume: &VolumeInfo, name: &str, heads: usize) -> Result<Catalogue, CodedRefusal> {
         check_name("snapshot name", name)?;
         if volume.state != VolumeState::Ready {
             return Err(volume_is(volume, volume.state));
@@ -107,28 +112,35 @@ impl Metadata {
         check_restored(volume)?;
         let catalogue = self.draft(volume.id);
         if catalogue.pending.is_some() {
-            return Err(volume_is(volume, "busy with a snapshot, a rollback or a flattening; try again shortly"));
+            return Err(volume_is(volume, "busy with a snapshot, a rollback or a flattening")
+                .because(RefusalCode::Busy)
+                .advising("try again shortly", NextStep::Retry));
         }
         if catalogue.named(name).is_some() {
-            return Err(Refusal::AlreadyExists { kind: ObjectKind::Snapshot, name: self.full_name(volume.id, name) });
+            return Err(
+                Refusal::AlreadyExists { kind: ObjectKind::Snapshot, name: self.full_name(volume.id, name) }.into()
+            );
         }
         self.check_snapshot_limits(volume, heads)?;
         if catalogue.head().id().0 >= MAX_GENERATION {
-            return Err(volume_is(volume, "out of generation numbers; clone a snapshot, and flatten the clone"));
+            return Err(volume_is(volume, "out of generation numbers; clone a snapshot, and flatten the clone")
+                .because(RefusalCode::LimitReached));
         }
         Ok(catalogue)
     }
 
     /// Checks that the volume may have one more snapshot, and the cluster `more` of them.
-    pub(crate) fn check_snapshot_limits(&self, volume: &VolumeInfo, more: usize) -> Result<(), Refusal> {
-        let advice = "counting deleted ones that clones or rollbacks still need; delete some first";
+    pub(crate) fn check_snapshot_limits(&self, volume: &VolumeInfo, more: usize) -> Result<(), CodedRefusal> {
+        let counted = "counting deleted ones that clones or rollbacks still need";
         if volume.snapshots.layers as usize >= MAX_SNAPSHOTS {
-            let why = format!("has reached the limit of {MAX_SNAPSHOTS} snapshots, {advice}");
-            return Err(Refusal::invalid(format!("volume {}", volume.name), why));
+            let why = format!("has reached the limit of {MAX_SNAPSHOTS} snapshots, {counted}");
+            return Err(CodedRefusal::new(RefusalCode::LimitReached, format!("volume {}", volume.name), why)
+                .advising("delete some first", NextStep::RemoveSome { objects: Objects::Snapshots }));
         }
         if self.volumes.frozen_layers() + more > MAX_CLUSTER_SNAPSHOTS {
-            let why = format!("would exceed the limit of {MAX_CLUSTER_SNAPSHOTS} snapshots, {advice}");
-            return Err(Refusal::invalid("the cluster", why));
+            let why = format!("would exceed the limit of {MAX_CLUSTER_SNAPSHOTS} snapshots, {counted}");
+            return Err(CodedRefusal::new(RefusalCode::LimitReached, "the cluster", why)
+                .advising("delete some first", NextStep::RemoveSome { objects: Objects::Snapshots }));
         }
         Ok(())
     }
@@ -140,19 +152,19 @@ impl Metadata {
         epoch: Epoch,
         report: Report,
         change: &mut Change,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         let summary = &mut self.volumes.owned(volume, epoch)?.snapshots;
         let pending = summary.pending.map(|pending| pending.version);
         match report {
             Report::Stored { version } if version > summary.catalogue => {
-                return Err(Refusal::invalid("report", format!("there is no catalogue version {version}")));
+                return Err(CodedRefusal::invalid("report", format!("there is no catalogue version {version}")));
             }
             Report::Stored { version } => {
                 let newest = summary.stored.max(version);
                 change.set(&mut summary.stored, newest);
             }
             Report::Ready { .. } | Report::Switched { .. } => {
-                return Err(Refusal::invalid("report", "is for the leader, not for the log"));
+                return Err(CodedRefusal::invalid("report", "is for the leader, not for the log"));
             }
             Report::Sealed { version } if pending == Some(version) => self.seal(volume, change),
             Report::Failed { version, cause } if pending == Some(version) => self.cancel(volume, cause, change),
@@ -241,10 +253,11 @@ pub(super) fn scheduled_time(catalogue: &Catalogue) -> Option<u64> {
 }
 
 /// Checks that the volume is closed, or open only for maintenance.
-pub(super) fn volume_is_unused(volume: &VolumeInfo) -> Result<(), Refusal> {
+pub(super) fn volume_is_unused(volume: &VolumeInfo) -> Result<(), CodedRefusal> {
     match volume.session.owner().filter(|_| !volume.is_in_maintenance()) {
         Some(owner) => {
-            Err(Refusal::InUse { volume: volume.name.clone(), gateway: owner.to_owned(), epoch: volume.session.epoch })
+            Err(Refusal::InUse { volume: volume.name.clone(), gateway: owner.to_owned(), epoch: volume.session.epoch }
+                .into())
         }
         None => Ok(()),
     }

@@ -34,7 +34,7 @@ impl Metadata {
         &mut self,
         found: BTreeMap<VolumeId, Catalogue>,
         watermarks: &BTreeMap<VolumeId, u64>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         self.catalogues.recover(found, &self.volumes)?;
         let (clones, mut change) = (self.catalogues.clone_counts(), Change(false));
         let ids: Vec<VolumeId> = self.catalogues.iter().map(|(id, _)| id).collect();

@@ -38,7 +38,7 @@ impl Metadata {
         id: Uuid,
         now: Stamp,
         change: &mut Change,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CodedRefusal> {
         check_group(volumes)?;
         plan.as_ref().map_or(Ok(()), Schedule::check)?;
         volumes.iter().try_for_each(|volume| self.volumes.live(*volume).map(drop))?;
@@ -69,8 +69,8 @@ impl Metadata {
         Ok(())
     }
 
-    pub(super) fn run_schedule(&mut self, run: &ScheduledRun, change: &mut Change) -> Result<(), Refusal> {
-        let outdated = || Refusal::invalid("scheduled snapshot", "its schedule has moved on");
+    pub(super) fn run_schedule(&mut self, run: &ScheduledRun, change: &mut Change) -> Result<(), CodedRefusal> {
+        let outdated = || CodedRefusal::new(RefusalCode::Outdated, "scheduled snapshot", "its schedule has moved on");
         let (schedule, volumes) = self.schedules().remove(&run.schedule).ok_or_else(outdated)?;
         let is_repeated = schedule.is_taken && schedule.slot_unix_ms == run.slot_unix_ms;
         let is_running = volumes.iter().any(|volume| self.is_running_schedule(*volume));

@@ -135,7 +135,9 @@ fn snapshot_needs_free_space_or_an_area_with_room() {
     fixture.set_pools(1 << 30, 255 * MIB, 0);
     assert_eq!(check(&fixture), Ok(()));
     fixture.set_pools(1 << 30, 255 * MIB, MIB);
-    assert!(matches!(check(&fixture), Err(Refusal::NoSpace { wanted, .. }) if wanted == 256 * MIB));
+    assert!(
+        matches!(check(&fixture).map_err(Refusal::from), Err(Refusal::NoSpace { wanted, .. }) if wanted == 256 * MIB)
+    );
     fixture.take(VOLUME, "a");
     assert_eq!(check(&fixture), Ok(()));
     fixture.set_pools(1 << 30, 0, MIB);
