@@ -365,6 +365,8 @@ async fn follow(
     fronts: &mut partner::Fronts,
 ) {
     register(shared, portal, listen).await;
+    // The leader ignores heartbeats from before the registration, and would list this gateway as silent until the next.
+    shared.renew.notify_one();
     let mut views = loop {
         match shared.control.watch().await {
             Ok(views) => break views,
