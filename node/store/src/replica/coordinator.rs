@@ -260,11 +260,12 @@ impl ReplicaCore {
             let Self { flush, map, journal, history, dirty, disk, .. } = self;
             let pass = flush.start_pass(map, journal, history, dirty, disk, out);
             self.flushed(pass, out);
-            self.advance_history(out);
+            let may_sweep = self.advance_history(out);
             self.dirty.start_pass(&mut self.superblock, &mut self.disk, out);
             self.continue_attach(out);
             self.finish_detach(out);
             if !self.requests.has_ready()
+                && !may_sweep
                 && !self.dirty.can_start()
                 && !self.flush.can_start(&self.map)
                 && !self.continue_growth(out)
@@ -274,8 +275,8 @@ impl ReplicaCore {
         }
     }
 
-    /// Runs the updates of the catalogue, the sweep and the area.
-    fn advance_history(&mut self, out: &mut Vec<Output>) {
+    /// Runs the updates of the catalogue, the sweep and the area. Returns true if the sweep can go on at once.
+    fn advance_history(&mut self, out: &mut Vec<Output>) -> bool {
         loop {
             let Self { now, history, superblock, dirty, requests, disk, .. } = self;
             let Some((id, reply)) = history.advance_update(*now, superblock, dirty, requests, disk, out) else { break };
@@ -294,7 +295,7 @@ impl ReplicaCore {
                 self.run(Op { state, body: Body::Home(HomeOp::fold(versions)) }, out, Body::begin);
             }
         }
-        self.history.advance_area(self.now, self.map.limit(), &mut self.requests, &mut self.disk, out);
+        self.history.advance_area(self.now, self.map.limit(), &mut self.requests, &mut self.disk, out)
     }
 
     fn is_open(&self) -> bool {
@@ -572,12 +573,9 @@ impl ReplicaCore {
             }
             Owner::Log => self.log.internal_op_done(&answer, &mut self.flush, &mut self.requests, &mut self.disk, out),
             Owner::Sweep(region) => {
-                let (clears, waiters) = self.history.sweep.folded(region);
+                let (clears, waiters) = self.history.sweep.folded(region, matches!(answer, Reply::Failed { .. }));
                 if clears && !self.changes.has_changed(region as u32) {
                     self.dirty.clear_own(region);
-                }
-                if matches!(answer, Reply::Failed { .. }) {
-                    self.history.sweep.skip(region);
                 }
                 self.requests.wake(waiters);
             }

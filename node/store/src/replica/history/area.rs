@@ -50,6 +50,8 @@ pub(in crate::replica) struct Area {
     checkpoint: Option<Checkpoint>,
     /// When the next checkpoint is due. It is set by the first change after the last one began.
     checkpoint_at: Option<u64>,
+    /// The sweep waits until the checkpoint with this sequence number is durable, and the chunks that it emptied are released.
+    returns_after: Option<u64>,
     /// The slots that the durable index does not name yet: those of the running checkpoint, and later ones.
     young: [FxHashSet<u32>; 2],
     /// The versions that have a slot.
@@ -81,6 +83,7 @@ impl Area {
             space,
             journal: Journal::new(next_page),
             checkpoint: None,
+            returns_after: None,
             young: Default::default(),
             data_slots,
             promised: 0,
@@ -196,6 +199,17 @@ impl Area {
         self.checkpoint_at = self.checkpoint_at.map(|_| 0);
     }
 
+    /// Returns the space of the versions that were removed so far to the pool, without waiting for a pause in the changes.
+    pub(super) fn return_space(&mut self) {
+        self.want_checkpoint();
+        let checkpoints = u64::from(self.checkpoint.is_some()) + u64::from(self.checkpoint_at.is_some());
+        self.returns_after = Some(self.root.sequence + checkpoints);
+    }
+
+    pub(super) fn is_returning_space(&self) -> bool {
+        self.returns_after.is_some()
+    }
+
     fn may_checkpoint(&self) -> bool {
         self.checkpoint_at.is_some() && self.space.free() >= self.index.cost(self.index.dirty_leaves())
     }
@@ -221,7 +235,7 @@ impl Area {
         std::mem::take(&mut self.waiters)
     }
 
-    /// Starts the disk operations that are due.
+    /// Starts the disk operations that are due. Returns true if that has completed a [`Self::return_space`].
     pub(super) fn advance(
         &mut self,
         now: u64,
@@ -229,7 +243,7 @@ impl Area {
         requests: &mut Requests,
         disk: &mut Disk,
         out: &mut Vec<Output>,
-    ) {
+    ) -> bool {
         self.now = now;
         self.has_progressed |= self.space.is_draining() && self.space.drained(requests.oldest_holding_slots());
         let is_due = self.checkpoint_at.is_some_and(|at| now >= at)
@@ -245,7 +259,8 @@ impl Area {
         }
         self.journal.advance(&self.root, disk, out);
         let needed = self.index.cost(self.index.dirty_leaves() + self.promised) + self.reserve();
-        let may_release = self.checkpoint.is_none() && self.checkpoint_at.is_none();
+        let is_freed = self.returns_after.is_some_and(|after| self.root.sequence >= after) && !self.space.is_draining();
+        let may_release = is_freed || self.checkpoint.is_none() && self.checkpoint_at.is_none();
         if let Some(io) = self.space.adjust(now, needed.max(self.demand), may_release) {
             disk.submit(Io::History(HistoryIo::Space), io, out);
         }
@@ -255,6 +270,7 @@ impl Area {
         if !requests.has_ready() {
             self.index.shrink(cached_leaves.min(self.limits.cached_leaves));
         }
+        self.returns_after.take_if(|_| is_freed && !self.space.is_changing()).is_some()
     }
 
     /// Handles the end of one of the area's own disk operations. Returns whether it was the sync of a flush.

@@ -12,7 +12,7 @@
 //! | `journal`, `checkpoint` | making the index durable |
 //! | `area` | running those four together |
 //! | `update` | storing the catalogue, and creating and removing the area |
-//! | `sweep` | freeing versions after a deletion |
+//! | `sweep`, `window` | freeing versions after a deletion, and limiting the space that this takes |
 //! | `open`, `offline` | reading all that, with a core or without |
 
 mod area;
@@ -26,6 +26,7 @@ mod space;
 mod sweep;
 mod tree;
 mod update;
+mod window;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -422,10 +423,8 @@ impl History {
         requests: &mut Requests,
         disk: &mut Disk,
         out: &mut Vec<Output>,
-    ) {
-        if let Some(area) = &mut self.area {
-            area.advance(now, cached_leaves, requests, disk, out);
-        }
+    ) -> bool {
+        self.area.as_mut().is_some_and(|area| area.advance(now, cached_leaves, requests, disk, out))
     }
 
     /// Begins the area's part of a flush pass. Returns true if there is nothing to do.

@@ -18,7 +18,8 @@ pub(super) const MIN_AHEAD: u64 = 8;
 const MAX_AHEAD: u64 = 256;
 /// The pause after the pool has refused even one chunk.
 const RETRY_MS: u64 = 2_000;
-const FOLD_PASSES: u32 = 16;
+/// One pass of the sweep folds this share of the slots in use, or `MIN_AHEAD` chunks if that is more.
+const FOLD_PASSES: u64 = 16;
 
 #[derive(Debug)]
 pub(super) struct Space {
@@ -41,6 +42,8 @@ pub(super) struct Space {
     /// The most chunks to ask for. It halves with each refusal.
     most: u64,
     refused_at: Option<u64>,
+    /// While the sweep folds: the slots that were free before. The area keeps those for writes, and returns the others.
+    spare: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -66,6 +69,7 @@ impl Space {
             changing: None,
             most: MAX_AHEAD,
             refused_at: None,
+            spare: None,
         };
         space.back(0..slots.div_ceil(chunk_slots));
         space
@@ -104,9 +108,29 @@ impl Space {
         Some(first..self.doubtful.start)
     }
 
-    /// The slots whose versions one pass of the sweep folds. The pool gets their chunks back before the home has grown much.
-    pub fn fold_window(&self) -> u32 {
-        (self.slots() / FOLD_PASSES).max(MIN_AHEAD as u32 * self.chunk_slots)
+    /// The home begins to take space for the area's versions. Returns how many slots one pass may fold.
+    pub fn begin_folds(&mut self) -> u64 {
+        self.spare = Some(self.free);
+        (self.used / FOLD_PASSES).max(MIN_AHEAD * u64::from(self.chunk_slots))
+    }
+
+    pub fn end_folds(&mut self) {
+        self.spare = None;
+    }
+
+    /// The slots that were freed since the folds began, and that neither the pool nor a write has received.
+    pub fn unreturned(&self) -> u64 {
+        self.spare.map_or(0, |spare| self.free.saturating_sub(spare))
+    }
+
+    /// The end of the chunks, from that of slot `first` on, that have at most `most` slots in use.
+    pub fn window_end(&self, first: u32, most: u64) -> u32 {
+        let (first, mut used) = (first / self.chunk_slots, 0);
+        let window = self.chunks[first as usize..].iter().take_while(|taken| {
+            used += u64::from(taken.unwrap_or(0));
+            used <= most
+        });
+        (first + window.count() as u32) * self.chunk_slots
     }
 
     /// The area's length.
@@ -229,12 +253,15 @@ impl Space {
         if self.changing.is_some() {
             return None;
         }
-        if self.free < needed + ahead * chunk_slots / 2 {
+        let (least_free, most_free) = (needed + ahead * chunk_slots / 2, needed + 2 * ahead * chunk_slots);
+        if self.free < least_free {
             if self.refused_at.is_some_and(|at| now < at + RETRY_MS) {
                 return None;
             }
+            // Folds are about to free slots, so a large step would only add to the space that they take.
+            let step = if self.spare.is_some() { MIN_AHEAD } else { ahead };
             // A refusal releases the whole range, so a chunk that may be backed is asked for alone.
-            let chunks = self.take_doubtful(1).unwrap_or_else(|| self.unbacked(ahead.min(self.most)));
+            let chunks = self.take_doubtful(1).unwrap_or_else(|| self.unbacked(step.min(self.most)));
             self.refused_at = chunks.is_empty().then_some(now);
             let (offset, len) = bytes(&chunks);
             self.changing = (len > 0).then_some(Change::Providing(chunks));
@@ -244,7 +271,8 @@ impl Space {
         if !may_release {
             return None;
         }
-        let surplus = (self.free - needed).saturating_sub(2 * ahead * chunk_slots) / chunk_slots;
+        let kept = self.spare.map_or(most_free, |spare| spare.clamp(least_free, most_free));
+        let surplus = self.free.saturating_sub(kept) / chunk_slots;
         let chunks = self.take_doubtful(MAX_AHEAD).or_else(|| self.take_empty(surplus.min(MAX_AHEAD)))?;
         self.changing = Some(Change::Releasing);
         let (offset, len) = bytes(&chunks);

@@ -14,6 +14,7 @@ use proto::mutant::{self, Mutant};
 use super::area::{Admission, Area};
 use super::pages::Version;
 use super::tree::Tree;
+use super::window::Window;
 use crate::replica::changes::Changes;
 use crate::replica::disk::Disk;
 use crate::replica::interface::Output;
@@ -35,9 +36,8 @@ pub(in crate::replica) struct Sweep {
     cursor: Option<u64>,
     /// The first region that needs another visit.
     skipped: Option<u64>,
-    /// The passes so far, each of which folds the versions in one more window of slots, and the first region for the next.
-    passes: u32,
-    postponed: Option<u64>,
+    /// Set from the first version to fold until the area has returned the space of the last.
+    window: Option<Window>,
     retry_ms: u64,
     resume_at: u64,
     /// The regions being folded, each with whether its dirty bit is set for that alone.
@@ -52,11 +52,11 @@ pub(in crate::replica) struct Sweep {
 impl Sweep {
     pub(super) fn restart(&mut self) {
         (self.cursor, self.skipped, self.retry_ms, self.resume_at) = (Some(0), None, 0, 0);
-        (self.passes, self.postponed) = (0, None);
+        self.window.iter_mut().for_each(Window::restart);
     }
 
     pub(super) fn is_done(&self) -> bool {
-        self.cursor.or(self.skipped).or(self.postponed).is_none() && self.folding.is_empty()
+        self.cursor.or(self.skipped).is_none() && self.window.is_none() && self.folding.is_empty()
     }
 
     /// Has the sweep visit a region again.
@@ -85,7 +85,11 @@ impl Sweep {
     }
 
     /// A fold has ended. Returns whether to clear its region's dirty bit, and the requests to resume.
-    pub fn folded(&mut self, region: u64) -> (bool, Vec<u64>) {
+    pub fn folded(&mut self, region: u64, has_failed: bool) -> (bool, Vec<u64>) {
+        self.window.as_mut().expect("a window outlives its folds").folded(has_failed);
+        if has_failed {
+            self.skip(region);
+        }
         (self.folding.remove(&region).expect("the region was being folded"), std::mem::take(&mut self.waiters))
     }
 
@@ -108,11 +112,19 @@ impl Sweep {
         let (mut folds, mut budget) = (Vec::new(), if is_busy { BUSY_STEP } else { IDLE_STEP });
         while now >= self.resume_at && self.batch.0 < BATCH_REGIONS && self.batch.1 < BATCH_BLOCKS {
             let Some(region) = self.cursor.and_then(|first| area.index.next_region(first)) else {
-                if let Some(first) = self.postponed.take_if(|_| self.folding.is_empty()) {
-                    (self.cursor, self.passes) = (Some(first), self.passes + 1);
-                    continue;
+                self.cursor = None;
+                if let Some(window) = &mut self.window {
+                    if !self.folding.is_empty() || !window.return_space(area) {
+                        break;
+                    }
+                    self.cursor = window.next_pass(&mut self.skipped, &area.space);
+                    if self.cursor.is_some() {
+                        continue;
+                    }
+                    self.window = None;
+                    area.space.end_folds();
                 }
-                self.cursor = self.skipped.take_if(|_| self.folding.is_empty());
+                self.cursor = self.skipped.take();
                 if self.cursor.is_some() {
                     self.retry_ms = (self.retry_ms * 2).clamp(RETRY_MS.0, RETRY_MS.1);
                     self.resume_at = now + self.retry_ms;
@@ -125,9 +137,11 @@ impl Sweep {
             }
             let versions: Vec<_> = area.versions(&blocks).copied().collect();
             let mut found = examine(&versions, tree, area);
-            let window_end = area.space.fold_window().saturating_mul(self.passes + 1);
-            if found.of_root.extract_if(.., |version| version.has_data() && version.slot >= window_end).count() > 0 {
-                self.postponed.get_or_insert(region);
+            if !found.of_root.is_empty() {
+                let window = self.window.get_or_insert_with(|| Window::new(&mut area.space));
+                if window.select(region, &mut found.of_root) {
+                    self.skip(region);
+                }
             }
             let admission =
                 if found.unneeded.is_empty() { Admission::Granted(0) } else { area.admit(&blocks, None, SWEEP) };

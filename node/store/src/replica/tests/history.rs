@@ -321,30 +321,165 @@ fn s7_a_damaged_version_from_the_last_flush_is_bad_and_not_absent() {
     assert_eq!(volume.read_snapshot(layer, 5, 1), Err(Code::Checksum));
 }
 
-#[test]
-fn s9_the_area_returns_space_while_the_home_takes_it() {
-    let mut volume = Volume::new(Catalogue::default());
-    let snapshot = volume.snapshot();
-    let mut blocks: Vec<_> = (0..BLOCKS).collect();
-    Rng::with_seed(1).shuffle(&mut blocks);
-    blocks.into_iter().for_each(|block| volume.done(write(block, 1, 1)));
-    volume.settle();
-    let (peak, taken) = (Rc::new(Cell::new(0)), Cell::new(0));
-    let recorded = peak.clone();
-    volume.rig.fail = Box::new(move |io| {
-        let change = match io {
-            DiskIo::Write { file: FileKind::Data, bytes, .. } => bytes.len() as i64,
-            DiskIo::Provide { len, .. } => *len as i64,
-            DiskIo::Release { len, .. } => -(*len as i64),
-            _ => 0,
+/// A thin pool under one replica.
+#[derive(Default)]
+struct Pool {
+    /// The pages that take space, each with whether it belongs to the area.
+    pages: BTreeSet<(bool, u64)>,
+    capacity: Option<usize>,
+    refusals: usize,
+}
+
+impl Pool {
+    fn under(volume: &mut Volume) -> Rc<RefCell<Self>> {
+        let pool = Rc::new(RefCell::new(Self::default()));
+        let shared = pool.clone();
+        volume.rig.fail = Box::new(move |io| shared.borrow_mut().perform(io));
+        pool
+    }
+
+    fn perform(&mut self, io: &DiskIo) -> Option<DiskError> {
+        let (in_area, offset, len, takes) = match *io {
+            DiskIo::Write { file: FileKind::Data, offset, ref bytes } => (false, offset, bytes.len() as u64, true),
+            DiskIo::Punch { offset, len } => (false, offset, len, false),
+            DiskIo::Provide { offset, len } => (true, offset, len, true),
+            DiskIo::Release { offset, len } => (true, offset, len, false),
+            DiskIo::RemoveArea => {
+                self.pages.retain(|(in_area, _)| !in_area);
+                return None;
+            }
+            _ => return None,
         };
-        taken.set(taken.get() + change);
-        recorded.set(recorded.get().max(taken.get()));
+        let pages = (offset..offset + len).step_by(B).map(|at| (in_area, at));
+        let changed: Vec<_> = pages.filter(|page| self.pages.contains(page) != takes).collect();
+        if !takes {
+            changed.iter().for_each(|page| _ = self.pages.remove(page));
+        } else if self.capacity.is_some_and(|capacity| self.pages.len() + changed.len() > capacity) {
+            self.refusals += 1;
+            return Some(DiskError::NoSpace);
+        } else {
+            self.pages.extend(changed);
+        }
         None
-    });
-    volume.delete(snapshot);
+    }
+}
+
+impl Volume {
+    /// Takes a snapshot, and then writes every block with seed 1. Returns the snapshot.
+    fn fill_area(&mut self, shuffle: Option<&mut Rng>) -> Generation {
+        let snapshot = self.snapshot();
+        let mut blocks: Vec<_> = (0..BLOCKS).step_by(4).collect();
+        shuffle.into_iter().for_each(|rng| rng.shuffle(&mut blocks));
+        blocks.into_iter().for_each(|block| self.done(write(block, 4, 1)));
+        self.flush();
+        self.settle();
+        snapshot
+    }
+
+    /// Like [`Rig::ask`], but completes disk operations in a random order, and only until the reply is there.
+    fn ask_only(&mut self, request: Request, rng: &mut Rng) -> Reply {
+        let tag = self.rig.send(request);
+        self.run_some(10_000, rng, |rig| rig.reply(tag).is_some());
+        self.rig.replies.remove(&tag).expect("the request is answered")
+    }
+
+    fn begin_delete(&mut self, layer: Generation, rng: &mut Rng) {
+        self.catalogue.delete(layer);
+        self.ask_only(Request::StoreCatalogue { catalogue: self.catalogue.clone().into(), watermark: None }, rng);
+    }
+
+    /// Completes up to `most` disk operations in a random order. Time passes only while the disk is idle.
+    fn run_some(&mut self, most: usize, rng: &mut Rng, is_done: impl Fn(&Rig) -> bool) {
+        for _ in 0..most {
+            if is_done(&self.rig) {
+                return;
+            } else if self.rig.queue.is_empty() {
+                self.rig.now += 10;
+                self.rig.step(Input::Heard { conn: self.rig.conn });
+                self.rig.step(Input::Tick);
+            } else {
+                self.rig.end_one(rng.usize(..self.rig.queue.len()));
+            }
+        }
+    }
+
+    /// Checks every block against the seed of its last write.
+    fn assert_holds(&mut self, seed_of: impl Fn(u64) -> u64) {
+        for first in (0..BLOCKS).step_by(64) {
+            let expected: Vec<_> = (first..first + 64).map(|block| contents(block, seed_of(block))).collect();
+            assert!(self.read(first, 64) == Ok(expected.concat().into()), "blocks from {first} on");
+        }
+    }
+}
+
+#[test]
+fn s9_folds_take_at_most_one_window_and_one_step_of_growth() {
+    // Both are eight chunks in an area of this size.
+    const BOUND: usize = 2 * 8 * 16;
+    for seed in 0..8 {
+        let (is_random, keeps_a_snapshot, is_written) = (seed & 1 > 0, seed & 2 > 0, seed & 4 > 0);
+        let (mut rng, mut volume) = (Rng::with_seed(seed), Volume::new(Catalogue::default()));
+        let pool = Pool::under(&mut volume);
+        let oldest = volume.fill_area(is_random.then_some(&mut rng));
+        if keeps_a_snapshot {
+            volume.snapshot();
+        }
+        let before = pool.borrow().pages.len();
+        pool.borrow_mut().capacity = Some(before + BOUND);
+        volume.begin_delete(oldest, &mut rng);
+        let mut written = BTreeSet::new();
+        for _ in 0..if is_written { 40 } else { 0 } {
+            volume.run_some(40, &mut rng, |_| false);
+            let block = rng.u64(..BLOCKS);
+            written.insert(block);
+            pool.borrow_mut().capacity = Some(before + BOUND + written.len());
+            let reply = volume.ask_only(write(block, 1, 2).in_layer(volume.head()), &mut rng);
+            assert!(matches!(reply, Reply::Done(_)), "seed {seed}: {reply:?}");
+        }
+        volume.settle();
+        assert_eq!(pool.borrow().refusals, 0, "seed {seed}");
+        assert_eq!(volume.rig.core.history().versions, if keeps_a_snapshot { written.len() as u64 } else { 0 });
+        volume.assert_holds(|block| 1 + u64::from(written.contains(&block)));
+    }
+}
+
+#[test]
+fn s9_folds_that_a_full_pool_refused_take_no_more_space_when_they_resume() {
+    let (mut rng, mut volume) = (Rng::with_seed(1), Volume::new(Catalogue::default()));
+    let pool = Pool::under(&mut volume);
+    let oldest = volume.fill_area(Some(&mut rng));
+    let before = pool.borrow().pages.len();
+    pool.borrow_mut().capacity = Some(before);
+    volume.begin_delete(oldest, &mut rng);
+    volume.run_some(1_000, &mut rng, |_| false);
+    volume.rig.run();
+    assert!(std::mem::take(&mut pool.borrow_mut().refusals) > 0);
+    pool.borrow_mut().capacity = Some(before + 2 * 8 * 16);
     volume.settle();
-    assert!(peak.get() < BLOCKS as i64 * B as i64 / 2, "{} blocks", peak.get() / B as i64);
+    assert_eq!((pool.borrow().refusals, pool.borrow().pages.len()), (0, BLOCKS as usize));
+    volume.assert_holds(|_| 1);
+}
+
+#[test]
+fn s12_a_power_cut_after_folds_have_returned_space_loses_nothing() {
+    let (mut rng, mut volume) = (Rng::with_seed(1), Volume::new(Catalogue::default()));
+    let oldest = volume.fill_area(Some(&mut rng));
+    volume.begin_delete(oldest, &mut rng);
+    for _ in 0..3 {
+        volume.run_some(10_000, &mut rng, |rig| rig.queue.iter().any(|(_, io)| matches!(io, DiskIo::Release { .. })));
+        volume.rig.run_only(|io| matches!(io, DiskIo::Release { .. }));
+        assert!(volume.rig.core.history().versions > 0, "the area returns space before the last fold");
+        [FileKind::Data, FileKind::Meta, FileKind::Area].into_iter().for_each(|it| volume.rig.file(it).lose_unsynced());
+        // The reopened replica must not fold before its blocks are checked.
+        volume.rig.fail =
+            Box::new(|io| matches!(io, DiskIo::Write { file: FileKind::Data, .. }).then_some(DiskError::NoSpace));
+        volume.rig.power_cut(&mut rng);
+        assert!(!volume.attach().rebuilt);
+        volume.assert_holds(|_| 1);
+        volume.rig.fail = Box::new(|_| None);
+    }
+    volume.settle();
+    volume.assert_holds(|_| 1);
 }
 
 #[test]
