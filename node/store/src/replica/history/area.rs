@@ -28,7 +28,8 @@ pub(in crate::replica) enum Admission {
     Granted(usize),
     /// The request resumes later.
     Wait,
-    Full,
+    /// The area has no room, and this error keeps it from growing.
+    Refused(DiskError),
 }
 
 /// The allocator and the index of a settled area disagree.
@@ -133,9 +134,12 @@ impl Area {
         self.demand = self.demand.max(needed);
         self.want_checkpoint();
         let is_freeing = self.checkpoint.is_some() || self.may_checkpoint() || self.space.is_draining();
-        if self.space.is_refused() && !is_freeing && self.promised == 0 && !(has_backlog && self.space.free() >= needed)
+        if let Some(error) = self.space.refusal()
+            && !is_freeing
+            && self.promised == 0
+            && !(has_backlog && self.space.free() >= needed)
         {
-            return Admission::Full;
+            return Admission::Refused(error);
         }
         if !self.waiters.contains(&id) {
             self.waiters.push(id);
@@ -288,7 +292,7 @@ impl Area {
                 let page = if let Ok(DiskData::Read(page)) = &result { Some(&page[..]) } else { None };
                 requests.wake(self.index.loaded(key, copy, page, disk, out).ok_or(FaultReason::Index)?);
             }
-            (HistoryIo::Space, result) => self.space.adjusted(self.now, result.is_err()),
+            (HistoryIo::Space, result) => self.space.adjusted(self.now, result.err()),
             (HistoryIo::FlushSync, Err(_)) => return Err(FaultReason::Sync(FileKind::Area)),
             (_, Err(error)) => return Err(FaultReason::MetaWrite(error)),
             (HistoryIo::Journal, Ok(_)) => requests.wake(self.journal.on_written()),

@@ -232,7 +232,7 @@ impl History {
             ..HistoryStatus::default()
         };
         if let Some(area) = &self.area {
-            (status.versions, status.is_full) = (area.index.len(), area.space.is_refused());
+            (status.versions, status.is_full) = (area.index.len(), area.space.refusal() == Some(DiskError::NoSpace));
             (status.used_bytes, status.area_bytes) =
                 (area.space.used() * PAGE, (area.space.used() + area.space.free()) * PAGE);
             status.is_settled &= area.is_settled() && self.sweep.is_done() && !self.is_area_unneeded();

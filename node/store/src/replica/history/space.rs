@@ -10,7 +10,7 @@ use fixedbitset::FixedBitSet;
 use proto::mutant::{self, Mutant};
 
 use super::pages::MAX_SLOTS;
-use crate::replica::interface::DiskIo;
+use crate::replica::interface::{DiskError, DiskIo};
 use crate::replica::layout::PAGE;
 
 /// The bounds of the free space that is kept ahead of the writes, in chunks. Between them it is an eighth of the space in use.
@@ -41,7 +41,8 @@ pub(super) struct Space {
     changing: Option<Change>,
     /// The most chunks to ask for. It halves with each refusal.
     most: u64,
-    refused_at: Option<u64>,
+    /// When and why the area could not get even one chunk.
+    refused: Option<(u64, DiskError)>,
     /// While the sweep folds: the slots that were free before. The area keeps those for writes, and returns the others.
     spare: Option<u64>,
 }
@@ -68,7 +69,7 @@ impl Space {
             doubtful: 0..0,
             changing: None,
             most: MAX_AHEAD,
-            refused_at: None,
+            refused: None,
             spare: None,
         };
         space.back(0..slots.div_ceil(chunk_slots));
@@ -234,9 +235,9 @@ impl Space {
         self.draining.len() < before
     }
 
-    /// The pool has refused more space, and is not being asked again yet.
-    pub fn is_refused(&self) -> bool {
-        self.refused_at.is_some()
+    /// Why the area could not grow, while it is not trying again yet.
+    pub fn refusal(&self) -> Option<DiskError> {
+        self.refused.map(|(_, error)| error)
     }
 
     pub fn is_changing(&self) -> bool {
@@ -255,19 +256,19 @@ impl Space {
         }
         let (least_free, most_free) = (needed + ahead * chunk_slots / 2, needed + 2 * ahead * chunk_slots);
         if self.free < least_free {
-            if self.refused_at.is_some_and(|at| now < at + RETRY_MS) {
+            if self.refused.is_some_and(|(at, _)| now < at + RETRY_MS) {
                 return None;
             }
             // Folds are about to free slots, so a large step would only add to the space that they take.
             let step = if self.spare.is_some() { MIN_AHEAD } else { ahead };
             // A refusal releases the whole range, so a chunk that may be backed is asked for alone.
             let chunks = self.take_doubtful(1).unwrap_or_else(|| self.unbacked(step.min(self.most)));
-            self.refused_at = chunks.is_empty().then_some(now);
+            self.refused = chunks.is_empty().then_some((now, DiskError::NoSpace));
             let (offset, len) = bytes(&chunks);
             self.changing = (len > 0).then_some(Change::Providing(chunks));
             return (len > 0).then_some(DiskIo::Provide { offset, len });
         }
-        self.refused_at = None;
+        self.refused = None;
         if !may_release {
             return None;
         }
@@ -298,15 +299,15 @@ impl Space {
     }
 
     /// The operation of [`Self::adjust`] has ended. A failed release only leaves the space with the area.
-    pub fn adjusted(&mut self, now: u64, failed: bool) {
+    pub fn adjusted(&mut self, now: u64, error: Option<DiskError>) {
         let Some(Change::Providing(chunks)) = self.changing.take() else { return };
-        if !failed {
+        if error.is_none() {
             self.most = (self.most * 2).min(MAX_AHEAD);
             self.back(chunks);
         } else if chunks.len() > 1 {
             self.most = chunks.len() as u64 / 2;
         } else if self.doubtful.is_empty() {
-            self.refused_at = Some(now);
+            self.refused = error.map(|error| (now, error));
         }
     }
 }

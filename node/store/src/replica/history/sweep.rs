@@ -148,7 +148,7 @@ impl Sweep {
             match admission {
                 Admission::Granted(_) => found.unneeded.iter().rev().for_each(|version| area.apply(version.gone())),
                 Admission::Wait => break,
-                Admission::Full => self.skip(region),
+                Admission::Refused(_) => self.skip(region),
             }
             self.cursor = Some(region + 1);
             let is_changing = changes.is_in_flight(region as u32) || self.folding.contains_key(&region);

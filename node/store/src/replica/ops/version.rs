@@ -63,7 +63,7 @@ pub(super) fn admit(blocks: &Range<u64>, adds: Option<u32>, op: &OpState, cx: &m
     match area.admit(blocks, adds, op.id) {
         Admission::Granted(leaves) => Ok(leaves),
         Admission::Wait => Err(Next::Wait),
-        Admission::Full => Err(Next::Fail(Code::NoSpace, blocks.start)),
+        Admission::Refused(error) => Err(Next::Fail(write_failure(error), blocks.start)),
     }
 }
 

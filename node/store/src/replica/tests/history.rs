@@ -546,6 +546,22 @@ fn s1_a_replica_without_its_area_refuses_writes_with_the_cause() {
 }
 
 #[test]
+fn s12_an_area_that_cannot_grow_refuses_writes_with_the_cause() {
+    for (error, code) in [(DiskError::NoSpace, Code::NoSpace), (DiskError::Io, Code::WriteFailed)] {
+        let mut volume = Volume::new(Catalogue::default());
+        volume.snapshot();
+        volume.rig.fail = Box::new(move |io| matches!(io, DiskIo::Provide { .. }).then_some(error));
+        let head = volume.head();
+        assert_eq!(failed(&volume.rig.ask(write(0, 256, 1).in_layer(head))), code);
+        assert_eq!(volume.rig.core.history().is_full, error == DiskError::NoSpace);
+        volume.rig.fail = Box::new(|_| None);
+        volume.rig.now += 2_000;
+        volume.rig.step(Input::Tick);
+        volume.done(write(0, 256, 1));
+    }
+}
+
+#[test]
 fn s9_the_area_of_a_first_snapshot_that_a_crash_cancelled_is_removed() {
     let mut volume = Volume::new(Catalogue::default());
     volume.rig.area.current = vec![OLD; B];
