@@ -313,7 +313,8 @@ impl Equaliser {
             self.needs_poll = true;
             return None;
         }
-        match job.run.advance(step, cx.replicas, cx.reconciler, &self.copy_log, self.scheduler.may_stall_join(region)) {
+        let may_stall_join = self.scheduler.may_stall_join(region);
+        match job.run.advance(step, cx.replicas, cx.reconciler, cx.layers.catalogue(), &self.copy_log, may_stall_join) {
             Status::Running => None,
             Status::Failed => self.finish(step, cx, region, None),
             Status::Done(outcome) => self.finish(step, cx, region, Some(outcome)),

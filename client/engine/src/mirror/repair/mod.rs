@@ -13,6 +13,7 @@
 //! - `scheduler`: which region comes next;
 //! - `throttle`: how fast background work may go;
 //! - `planner`: a pure function from hashes to what is copied from where;
+//! - `zeroes`: which blocks read as zeroes, however a replica stores them;
 //! - `copier`: carries out a plan;
 //! - `run`: one region's way from lock to result;
 //! - `equaliser`: [`Equaliser`], which starts runs and passes their results on.
@@ -23,5 +24,6 @@ mod planner;
 mod run;
 mod scheduler;
 mod throttle;
+mod zeroes;
 
 pub use equaliser::{Context, Equaliser, Load};

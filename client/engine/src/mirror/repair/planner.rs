@@ -29,6 +29,8 @@ pub struct Candidate<'a> {
     pub id: ReplicaId,
     /// One per block.
     pub hashes: &'a [BlockHash],
+    /// The blocks that are known to read as zeroes in this layer, whatever their hashes (S6).
+    pub zeroes: BlockMask,
     pub rank: Rank,
     /// A member. Otherwise the replica is joining.
     pub member: bool,
@@ -77,6 +79,8 @@ pub struct Plan {
     pub leaves_bad: bool,
     /// A joining replica has a good copy of a block that is bad on every member.
     pub has_last_copy: bool,
+    /// The blocks that read as zeroes on every candidate.
+    pub zeroes: BlockMask,
 }
 
 /// Plans the region. `candidates` are in slot order. `None`: a repair was wanted, but no candidate may be a source.
@@ -92,6 +96,9 @@ pub fn plan(region: &Region, candidates: &[Candidate]) -> Option<Plan> {
 
     for i in 0..region.block_count as usize {
         let block = BlockIndex(region.first_block.0 + i as u64);
+        if candidates.iter().all(|candidate| candidate.zeroes.contains(i)) {
+            plan.zeroes.insert(i);
+        }
         let mut faulty = candidates.windows(2).any(|pair| differs(&pair[0], &pair[1], i));
         if faulty {
             plan.comparison.differ.push(block);
@@ -125,7 +132,7 @@ impl Plan {
         for target in candidates.iter().filter(|target| target.slot != source.slot) {
             // A target with the right bytes under a wrong checksum gets a copy too. Recomputing its checksum would
             // certify whatever its disk holds by then, which may have changed since it was hashed.
-            if !differs(target, source, i) && target.hashes[i].intact {
+            if !is_stored_differently(target, source, i) && target.hashes[i].intact {
                 continue;
             }
             if region.is_layered && !source.hashes[i].allocated {
@@ -185,7 +192,13 @@ impl<'a> Sources<'a> {
     }
 }
 
+/// Whether block `i` reads differently on the two replicas.
 fn differs(a: &Candidate, b: &Candidate, i: usize) -> bool {
+    is_stored_differently(a, b, i) && !(a.zeroes.contains(i) && b.zeroes.contains(i))
+}
+
+/// A repair gives equal contents the same form too, because a gateway of an older release compares only the hashes.
+fn is_stored_differently(a: &Candidate, b: &Candidate, i: usize) -> bool {
     let (a, b) = (&a.hashes[i], &b.hashes[i]);
     a.hash != b.hash || !a.readable || !b.readable
 }

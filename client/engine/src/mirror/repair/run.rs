@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use proto::catalogue::Catalogue;
 use proto::frame::{BlockHash, Reply, Request};
 use proto::id::{Generation, RegionIndex};
 use proto::limits::MAX_REPLICAS;
@@ -9,7 +10,8 @@ use proto::mutant::{self, Mutant};
 
 use super::copier::{Copier, CopyLog};
 use super::planner::{self, Candidate, Plan, Rank, Region};
-use crate::mirror::block_mask::first_block;
+use super::zeroes::{self, Zeroes};
+use crate::mirror::block_mask::{BlockMask, first_block};
 use crate::mirror::layers::Layers;
 use crate::mirror::mask::Mask;
 use crate::mirror::reconcile::Reconciler;
@@ -90,6 +92,7 @@ pub struct Run {
     layer: Generation,
     layers: BTreeSet<Generation>,
     is_layered: bool,
+    zeroes: Zeroes,
     /// It does not skip the layers that the watermarks cover (S7).
     is_thorough: bool,
     outcome: Outcome,
@@ -110,6 +113,7 @@ impl Run {
             layer: Generation(0),
             layers: BTreeSet::new(),
             is_layered: false,
+            zeroes: Zeroes::default(),
             is_thorough,
             outcome: Outcome::default(),
             failed: false,
@@ -257,6 +261,7 @@ impl Run {
         step: &mut Step,
         replicas: &mut Replicas,
         reconciler: &Reconciler,
+        catalogue: &Catalogue,
         log: &CopyLog,
         may_stall_join: bool,
     ) -> Status {
@@ -264,7 +269,9 @@ impl Run {
             return Status::Failed;
         }
         if let Stage::Hashing(hashing) = &self.stage {
-            let Some(mut plan) = self.plan(hashing, replicas, reconciler) else { return Status::Failed };
+            let below = self.zeroes.below(catalogue, self.layer, self.is_thorough);
+            let Some(mut plan) = self.plan(hashing, below, replicas, reconciler) else { return Status::Failed };
+            self.zeroes.insert(self.layer, plan.zeroes);
             if self.compare_only {
                 self.outcome.add(&mut plan);
             } else {
@@ -291,7 +298,7 @@ impl Run {
 
     /// Gathers the facts and plans. `None` if the last member was lost meanwhile, or if an awaited replica that may
     /// hold better data has arrived or left since the lock was granted (R8).
-    fn plan(&self, hashing: &Hashing, replicas: &Replicas, reconciler: &Reconciler) -> Option<Plan> {
+    fn plan(&self, hashing: &Hashing, below: BlockMask, replicas: &Replicas, reconciler: &Reconciler) -> Option<Plan> {
         let (region, extra_sources) = (self.region, reconciler.extra_sources(self.region));
         if extra_sources != self.extra_sources && !self.compare_only {
             return None;
@@ -311,6 +318,7 @@ impl Run {
                 slot,
                 id: replicas[slot].def().replica,
                 hashes,
+                zeroes: if self.is_layered { zeroes::find(hashes, &self.key, below) } else { BlockMask::default() },
                 rank,
                 member: attach.is_member(),
                 extra_source: extra_sources.contains(slot),

@@ -262,6 +262,30 @@ fn s6_a_zero_version_differs_from_an_absent_block_unless_it_lies_over_zeroes() {
     assert_eq!(hashes(true, true), hashes(false, true));
 }
 
+/// The gateway recognises zeroes by these fields, and its tests have the same hash.
+#[test]
+fn s6_both_forms_of_zeroes_that_a_merge_leaves_can_be_recognised() {
+    let merged = |discards: bool| {
+        let (mut volume, zeroes) = (Volume::new(Catalogue::default()), Bytes::from(vec![0; B]));
+        volume.done(write(0, 1, 1));
+        volume.snapshot();
+        volume.done(Request::Write { block: BlockIndex(0), fua: false, sums: block_sums(&zeroes), data: zeroes });
+        let middle = volume.snapshot();
+        if discards {
+            volume.done(discard(0, 1));
+        }
+        assert!(volume.hashes(1)[0].absent, "a rebuild does not copy the zero version");
+        volume.delete(middle);
+        volume.settle();
+        volume.hashes(1)[0]
+    };
+    let (zero, data) = (merged(true), merged(false));
+    assert!(zero.intact && zero.readable && !zero.allocated && !zero.absent);
+    assert!(data.intact && data.readable && data.hash == block_hash(&[7; 32], &[0; B]));
+    let hash = block_hash(&std::array::from_fn(|i| i as u8), &[0; B]);
+    assert_eq!(u128::from_le_bytes(hash), 0xde40_723d_a2ad_b54a_fc5b_8ce0_bb3a_1ac3);
+}
+
 #[test]
 fn s8_a_snapshot_is_served_only_while_the_watermark_covers_it() {
     let mut volume = Volume::new(Catalogue::default());
