@@ -11,7 +11,7 @@ use super::pages::{ROOT_SLOTS, Root, Version};
 use super::space::Space;
 use super::{AreaLimits, HistoryIo};
 use crate::replica::disk::{Disk, Io};
-use crate::replica::interface::{DiskData, DiskError, FaultReason, FileKind, Output};
+use crate::replica::interface::{DiskData, DiskError, DiskIo, FaultReason, FileKind, Output};
 use crate::replica::requests::Requests;
 
 /// A checkpoint begins at the latest this long after a change. Only then can a new version be rewritten in place.
@@ -265,7 +265,11 @@ impl Area {
         let needed = self.index.cost(self.index.dirty_leaves() + self.promised) + self.reserve();
         let is_freed = self.returns_after.is_some_and(|after| self.root.sequence >= after) && !self.space.is_draining();
         let may_release = is_freed || self.checkpoint.is_none() && self.checkpoint_at.is_none();
-        if let Some(io) = self.space.adjust(now, needed.max(self.demand), may_release) {
+        let was_changing = self.space.is_changing();
+        let change = self.space.adjust(now, needed.max(self.demand), may_release);
+        // An area that grows has nothing to return, and writes can keep it growing without a pause.
+        let is_returned = is_freed && !was_changing && !matches!(change, Some(DiskIo::Release { .. }));
+        if let Some(io) = change {
             disk.submit(Io::History(HistoryIo::Space), io, out);
         }
         if std::mem::take(&mut self.has_progressed) {
@@ -274,7 +278,7 @@ impl Area {
         if !requests.has_ready() {
             self.index.shrink(cached_leaves.min(self.limits.cached_leaves));
         }
-        self.returns_after.take_if(|_| is_freed && !self.space.is_changing()).is_some()
+        self.returns_after.take_if(|_| is_returned).is_some()
     }
 
     /// Handles the end of one of the area's own disk operations. Returns whether it was the sync of a flush.
