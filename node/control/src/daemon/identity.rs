@@ -56,6 +56,15 @@ struct Version2 {
     removed: bool,
 }
 
+/// Why an identity file cannot be decoded.
+#[derive(Debug, thiserror::Error)]
+enum DecodeError {
+    #[error(transparent)]
+    Malformed(#[from] serde_json::Error),
+    #[error("has version {0}; install a newer md99")]
+    Version(u32),
+}
+
 impl Identity {
     /// A member of a cluster whose definition lists the voters.
     pub(super) fn fixed(member: NodeId, definition: ClusterDefinition) -> Self {
@@ -66,18 +75,18 @@ impl Identity {
         Self { voters_from_log: true, ..Self::fixed(member, definition) }
     }
 
-    fn decode(text: &[u8]) -> Result<Self, String> {
+    fn decode(text: &[u8]) -> Result<Self, DecodeError> {
         #[derive(Deserialize)]
         struct Header {
             version: Option<u32>,
         }
-        let decoded = match serde_json::from_slice::<Header>(text).map_err(|error| error.to_string())?.version {
+        let decoded = match serde_json::from_slice::<Header>(text)?.version {
             None => serde_json::from_slice(text).map(|v: Version1| Self::fixed(v.member, v.definition)),
             Some(2) => serde_json::from_slice(text)
                 .map(|v: Version2| Self { removed: v.removed, ..Self::dynamic(v.member, v.cluster) }),
-            Some(version) => return Err(format!("has version {version}; install a newer md99")),
+            Some(version) => return Err(DecodeError::Version(version)),
         };
-        decoded.map_err(|error| error.to_string())
+        Ok(decoded?)
     }
 
     fn encode(&self) -> serde_json::Result<Vec<u8>> {
@@ -110,7 +119,9 @@ impl Identity {
 pub fn read(dir: &Path) -> Result<Option<Identity>, DaemonError> {
     let path = dir.join(FILE);
     match proto::file::read(&path) {
-        Ok(text) => Identity::decode(&text).map(Some).map_err(|why| DaemonError::Identity { path, why }),
+        Ok(text) => {
+            Identity::decode(&text).map(Some).map_err(|error| DaemonError::Identity { path, why: error.to_string() })
+        }
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(source) => Err(DaemonError::Dir { path, source }),
     }
@@ -292,7 +303,7 @@ mod tests {
             assert_eq!(Identity::decode(stored.as_bytes()).unwrap(), identity);
             assert_eq!(Identity::decode(&identity.encode().unwrap()).unwrap(), identity);
         }
-        assert!(Identity::decode(br#"{"version": 3}"#).unwrap_err().contains("newer"));
+        assert!(Identity::decode(br#"{"version": 3}"#).unwrap_err().to_string().contains("newer"));
     }
 
     #[test]

@@ -1,6 +1,8 @@
 //! The snapshot format: a version byte followed by the whole state as ordered JSON. The version byte is the cluster's
 //! feature level. Equal states encode to equal bytes, so comparing hashes shows whether two voters agree.
 
+use std::fmt::Display;
+
 use proto::level::FeatureLevel;
 
 use super::INSTALL_NEWER;
@@ -23,4 +25,19 @@ pub enum BadSnapshot {
         /// The broken invariant.
         why: String,
     },
+}
+
+impl BadSnapshot {
+    /// The snapshot breaks the invariant that `why` describes.
+    pub(super) fn senseless(why: impl Display) -> Self {
+        Self::Senseless { why: why.to_string() }
+    }
+
+    /// Names the object that breaks the invariant.
+    pub(super) fn within(self, object: impl Display) -> Self {
+        match self {
+            Self::Senseless { why } => Self::senseless(format!("{object}: {why}")),
+            other => other,
+        }
+    }
 }

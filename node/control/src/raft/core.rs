@@ -344,10 +344,7 @@ impl RaftCore {
     /// # Errors
     /// As [`Self::message`].
     pub fn message_with_roster(&mut self, mut message: Message, roster: Option<&Roster>) -> Result<(), BadMessage> {
-        if let Err(why) = self.check(&message, roster) {
-            let kind = format!("{:?}", message.get_msg_type());
-            return Err(BadMessage { from: message.from, kind, why });
-        }
+        self.check(&message, roster)?;
         let (from, kind, known) = (message.from, message.get_msg_type(), self.lost);
         self.disconnected.remove(&from);
         if !self.may_answer(&mut message) {
@@ -411,9 +408,9 @@ impl RaftCore {
         true
     }
 
-    fn check(&self, m: &Message, roster: Option<&Roster>) -> Result<(), String> {
+    fn check(&self, m: &Message, roster: Option<&Roster>) -> Result<(), BadMessage> {
         use MessageType::*;
-        let refuse = |why: String| Err(why);
+        let refuse = |why: String| Err(BadMessage { from: m.from, kind: format!("{:?}", m.get_msg_type()), why });
         if m.to != self.config.id {
             return refuse(format!("is for {}", m.to));
         }

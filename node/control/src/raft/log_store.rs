@@ -253,7 +253,7 @@ impl RedbStore {
         LogError::Damaged { path: self.path.clone(), why: why.to_string() }
     }
 
-    fn read(&self) -> Result<Result<Loaded, String>, redb::Error> {
+    fn read(&self) -> Result<Result<Loaded, LogError>, redb::Error> {
         let transaction = self.database.begin_read()?;
         let meta = transaction.open_table(META)?;
         let log = transaction.open_table(LOG)?;
@@ -261,27 +261,29 @@ impl RedbStore {
         if let Some(bytes) = meta.get("hard_state")? {
             match HardState::parse_from_bytes(bytes.value()) {
                 Ok(hard_state) => loaded.hard_state = hard_state,
-                Err(error) => return Ok(Err(format!("hard state: {error}"))),
+                Err(error) => return Ok(Err(self.damaged(format!("hard state: {error}")))),
             }
         }
         if let Some(bytes) = meta.get("snapshot")? {
             match Snapshot::parse_from_bytes(bytes.value()) {
                 Ok(snapshot) => loaded.snapshot = snapshot,
-                Err(error) => return Ok(Err(format!("snapshot: {error}"))),
+                Err(error) => return Ok(Err(self.damaged(format!("snapshot: {error}")))),
             }
         }
         if let Some(bytes) = meta.get("before")? {
             match bytes.value().as_chunks::<8>() {
                 ([index, term], []) => loaded.before = (u64::from_le_bytes(*index), u64::from_le_bytes(*term)),
-                _ => return Ok(Err("the entry before the first is not readable".into())),
+                _ => return Ok(Err(self.damaged("the entry before the first is not readable"))),
             }
         }
         for entry in log.iter()? {
             let (index, bytes) = entry?;
             match Entry::parse_from_bytes(bytes.value()) {
                 Ok(entry) if entry.index == index.value() => loaded.entries.push(entry),
-                Ok(entry) => return Ok(Err(format!("entry {} under index {}", entry.index, index.value()))),
-                Err(error) => return Ok(Err(format!("entry {}: {error}", index.value()))),
+                Ok(entry) => {
+                    return Ok(Err(self.damaged(format!("entry {} under index {}", entry.index, index.value()))));
+                }
+                Err(error) => return Ok(Err(self.damaged(format!("entry {}: {error}", index.value())))),
             }
         }
         Ok(Ok(loaded))
@@ -330,8 +332,7 @@ impl RedbStore {
 impl LogStore for RedbStore {
     fn load(&mut self) -> Result<Loaded, LogError> {
         match self.read() {
-            Ok(Ok(loaded)) => Ok(loaded),
-            Ok(Err(why)) => Err(self.damaged(why)),
+            Ok(loaded) => loaded,
             Err(source) => Err(LogError::Store { path: self.path.clone(), source: Box::new(source) }),
         }
     }

@@ -202,9 +202,9 @@ impl<F: Fn(Delivery) + Clone + Send + Sync + 'static> Peer<F> {
                     let Some(why) = self.stream(channel, first, &mut queue).await else { return };
                     (why, begun.elapsed() >= UNHEARD)
                 }
-                Err(why) => {
+                Err(error) => {
                     self.lost(&first);
-                    (why, false)
+                    (error.to_string(), false)
                 }
             };
             // The peer has moved, or another process has its address and ended the stream at once.
@@ -304,13 +304,23 @@ pub fn suspend_connecting(suspended: bool) {
 
 static CONNECTING_SUSPENDED: AtomicBool = AtomicBool::new(false);
 
-async fn connect(tls: &Tls, peer: NodeId, addr: &str) -> Result<Channel, String> {
+/// Why a peer was not reached.
+#[derive(Debug, thiserror::Error)]
+enum ConnectError {
+    #[error("cut off by a drill")]
+    Suspended,
+    /// Only the debug form shows the cause.
+    #[error("{0:?}")]
+    Transport(tonic::transport::Error),
+}
+
+async fn connect(tls: &Tls, peer: NodeId, addr: &str) -> Result<Channel, ConnectError> {
     if CONNECTING_SUSPENDED.load(Ordering::Relaxed) {
-        return Err("cut off by a drill".into());
+        return Err(ConnectError::Suspended);
     }
     let dial = Dial { connect: CONNECT, overall: LOOK_UP, ping: None, unheard: Some(UNHEARD) };
     let connected = tls.connect_channel(addr, Expect::Member(Some(peer)), &dial).await;
-    connected.map_err(|error| format!("{error:?}"))
+    connected.map_err(ConnectError::Transport)
 }
 
 /// Checks and decodes a batch that came for `own` in `cluster`.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use node_store::lvm::command::Lvm;
+use node_store::lvm::command::{Lvm, LvmError};
 use node_store::lvm::plan::Step;
 use node_store::lvm::tags::Owner;
 use node_store::lvm::{Facts, Settings, Target};
@@ -63,25 +63,34 @@ pub async fn search(pools: &BTreeMap<String, Place>, owner: Owner) -> (Vec<Found
     (found, problems)
 }
 
+/// Why a pool's replicas cannot be listed.
+#[derive(Debug, thiserror::Error)]
+enum ListError {
+    #[error("{}: {source}", dir.display())]
+    Directory { dir: PathBuf, source: std::io::Error },
+    #[error(transparent)]
+    Lvm(#[from] LvmError),
+}
+
 /// The path of each replica, with the name under which the cluster knows its pool.
-async fn paths(name: String, place: Place, owner: Owner) -> Result<BTreeSet<(String, PathBuf)>, String> {
+async fn paths(name: String, place: Place, owner: Owner) -> Result<BTreeSet<(String, PathBuf)>, ListError> {
     let target = match place {
         Place::Lvm(target) => target,
         Place::Directory(dir) => {
             let list = move || {
-                let files = std::fs::read_dir(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
+                let files = std::fs::read_dir(&dir).map_err(|source| ListError::Directory { dir, source })?;
                 Ok(files.flatten().filter_map(|file| Some((name.clone(), replica_path(&file.path())?))).collect())
             };
             return tokio::task::spawn_blocking(list).await.expect("the task does not panic");
         }
     };
     let lvm = Lvm::new(target.clone());
-    let report = lvm.report().await.map_err(|error| error.to_string())?;
+    let report = lvm.report().await?;
     let settings = Settings { name, target, owner, capacity: None };
     let volumes = Facts { settings: &settings, report: &report, placed: &[] }.own_volumes();
     let inactive: Vec<_> = volumes.iter().filter(|(_, it)| !it.active).map(|(_, it)| it.name.clone()).collect();
     if !inactive.is_empty() {
-        lvm.apply(&Step::Activate(inactive)).await.map_err(|error| error.to_string())?;
+        lvm.apply(&Step::Activate(inactive)).await?;
     }
     Ok(volumes.into_iter().map(|(pool, volume)| (pool, report.device_path(&volume.name))).collect())
 }

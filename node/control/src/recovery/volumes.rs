@@ -66,9 +66,10 @@ pub(super) fn plan(
         let is_taken = |name: &str| view.volume_named(name).is_some() || plans.iter().any(|plan| plan.name == name);
         let plan = match describe(id, &replicas, is_taken, unix_ms) {
             Ok(volume) => correct(volume, Origin::Replicas, &replicas, &stays),
-            Err(why) => {
+            Err(missing) => {
+                let risks = vec![missing.to_string()];
                 let name = replicas.spec().map_or_else(|| id.to_string(), |spec| spec.name);
-                VolumePlan { name, origin: Origin::Incomplete, risks: vec![why], volume: None, catalogue: None }
+                VolumePlan { name, origin: Origin::Incomplete, risks, volume: None, catalogue: None }
             }
         };
         plans.push(plan);
@@ -114,23 +115,32 @@ fn damaged_snapshots(volume: &VolumeInfo, catalogue: &Catalogue, replicas: &[Fou
     Some(format!("the surviving replicas lack a part of snapshot {}{more}", printable(names[0])))
 }
 
+/// What the replicas lack to define their volume.
+#[derive(Debug, thiserror::Error)]
+enum Missing {
+    #[error("no replica has a volume descriptor")]
+    Descriptor,
+    #[error("no replica holds mirror {0}")]
+    Mirror(u32),
+}
+
 /// A volume as its descriptors have it, with mirrors that have no replicas yet.
 fn describe(
     id: VolumeId,
     found: &FoundVolume<FoundReplica>,
     is_taken: impl Fn(&str) -> bool,
     unix_ms: u64,
-) -> Result<VolumeInfo, String> {
-    let spec = found.spec().ok_or("no replica has a volume descriptor")?;
+) -> Result<VolumeInfo, Missing> {
+    let spec = found.spec().ok_or(Missing::Descriptor)?;
     let mirror = |position| {
         let has_data = |id: &MirrorId| found.mirror(*id).iter().any(|replica| !replica.superblock().rebuilt);
-        let id = found.mirror_at(position).filter(has_data).ok_or(format!("no replica holds mirror {position}"))?;
+        let id = found.mirror_at(position).filter(has_data).ok_or(Missing::Mirror(position))?;
         let size = mirror_share(spec.size, spec.chunk_size, spec.stripes, position);
         Ok(MirrorInfo { id, size, replicas: Vec::new(), in_sync: InSyncSet::default(), healing: Default::default() })
     };
     Ok(VolumeInfo {
         id,
-        mirrors: (0..spec.stripes).map(mirror).collect::<Result<_, String>>()?,
+        mirrors: (0..spec.stripes).map(mirror).collect::<Result<_, Missing>>()?,
         name: if is_taken(&spec.name) { format!("recovered-{id}") } else { spec.name },
         size: spec.size,
         replicas: spec.replicas,

@@ -9,6 +9,7 @@ use proto::level::FeatureLevel;
 use serde::{Deserialize, Serialize};
 
 use super::{Change, Volumes};
+use crate::metadata::snapshot::BadSnapshot;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
@@ -51,13 +52,13 @@ impl ApiTokens {
     }
 
     /// Checks this part of a decoded snapshot.
-    pub(crate) fn check(&self, level: FeatureLevel) -> Result<(), String> {
+    pub(crate) fn check(&self, level: FeatureLevel) -> Result<(), BadSnapshot> {
         let mut owned = BTreeSet::new();
         let is_valid = (level >= FeatureLevel::API_TOKENS || self.by_name.is_empty())
             && self.by_name.len() <= MAX_API_TOKENS
             && self.by_name.iter().all(|(name, token)| *name == token.name && check_token(token).is_ok())
             && self.by_name.values().flat_map(|token| &token.volumes).all(|volume| owned.insert(volume));
-        is_valid.then_some(()).ok_or_else(|| "the API tokens are invalid".into())
+        is_valid.then_some(()).ok_or_else(|| BadSnapshot::senseless("the API tokens are invalid"))
     }
 
     fn named(&self, name: &str) -> Result<&ApiToken, CodedRefusal> {

@@ -12,6 +12,7 @@ use proto::level::FeatureLevel;
 
 pub(crate) use self::jobs::job_is;
 use super::{Change, Gateways, Volumes};
+use crate::metadata::snapshot::BadSnapshot;
 
 /// Answers the queries of [`Backups`], and changes only through its own methods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -173,17 +174,21 @@ impl BackupState {
     }
 
     /// Checks this part of a decoded snapshot.
-    pub(crate) fn check(&self, level: FeatureLevel) -> Result<(), String> {
+    pub(crate) fn check(&self, level: FeatureLevel) -> Result<(), BadSnapshot> {
         if !is_default(&self.state) && level < FeatureLevel::BACKUPS {
-            return Err(format!("backups need feature level {}", FeatureLevel::BACKUPS));
+            return Err(BadSnapshot::senseless(format!("backups need feature level {}", FeatureLevel::BACKUPS)));
         }
         let Backups { repositories, jobs, standbys, .. } = &self.state;
         let follows_nothing = |job: &BackupJob| matches!(&job.work, JobWork::Follow { volumes } if volumes.is_empty());
         if standbys.iter().any(|standby| standby.members.is_empty()) || jobs.iter().any(follows_nothing) {
-            return Err("a standby group is empty".into());
+            return Err(BadSnapshot::senseless("a standby group is empty"));
         }
         if repositories.len() > MAX_REPOSITORIES || jobs.len() > MAX_ACTIVE_JOBS + MAX_ENDED_JOBS {
-            return Err(format!("{} repositories and {} backup jobs", repositories.len(), jobs.len()));
+            return Err(BadSnapshot::senseless(format!(
+                "{} repositories and {} backup jobs",
+                repositories.len(),
+                jobs.len()
+            )));
         }
         Ok(())
     }

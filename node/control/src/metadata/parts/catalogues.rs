@@ -9,6 +9,7 @@ use proto::id::{Generation, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use super::Volumes;
+use crate::metadata::snapshot::BadSnapshot;
 
 /// The leader's clocks when it proposed a command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -179,12 +180,12 @@ impl Catalogues {
     }
 
     /// Checks this part of a decoded snapshot.
-    pub(crate) fn check(&self, volumes: &Volumes) -> Result<(), String> {
+    pub(crate) fn check(&self, volumes: &Volumes) -> Result<(), BadSnapshot> {
         for (id, history) in &self.histories {
             if volumes.get(id).is_none_or(|volume| volume.state == VolumeState::Deleting) {
-                return Err(format!("a catalogue belongs to volume {id}, which is gone"));
+                return Err(BadSnapshot::senseless(format!("a catalogue belongs to volume {id}, which is gone")));
             }
-            history.catalogue.check().map_err(|bad| format!("volume {id}: {bad}"))?;
+            history.catalogue.check().map_err(|bad| BadSnapshot::senseless(format!("volume {id}: {bad}")))?;
         }
         Ok(())
     }

@@ -6,6 +6,8 @@ use proto::cluster::*;
 use proto::level::FeatureLevel;
 use serde::{Deserialize, Serialize};
 
+use crate::metadata::snapshot::BadSnapshot;
+
 /// Most commands in the list. A further one displaces the oldest. No number of other events displaces a command.
 pub const MAX_COMMANDS: usize = 500;
 /// Most other events in the list.
@@ -48,7 +50,7 @@ impl EventLog {
     }
 
     /// Checks a snapshot's events.
-    pub(crate) fn check(&self, level: FeatureLevel) -> Result<(), String> {
+    pub(crate) fn check(&self, level: FeatureLevel) -> Result<(), BadSnapshot> {
         let is_valid = (level >= FeatureLevel::EVENTS || is_default(self))
             && self.commands.len() <= MAX_COMMANDS
             && self.observations.len() <= MAX_OBSERVATIONS
@@ -58,7 +60,7 @@ impl EventLog {
                 .iter()
                 .chain(&self.observations)
                 .all(|event| event.is_valid() && event.seq <= self.last_seq && needed_level(event) <= level);
-        is_valid.then_some(()).ok_or_else(|| "the list of events is invalid".into())
+        is_valid.then_some(()).ok_or_else(|| BadSnapshot::senseless("the list of events is invalid"))
     }
 
     fn append(&mut self, event: ClusterEvent) {

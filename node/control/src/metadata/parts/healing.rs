@@ -5,6 +5,7 @@ use proto::convert::check_name;
 use proto::id::NodeId;
 
 use super::Members;
+use crate::metadata::snapshot::BadSnapshot;
 
 /// Lowest resync limit, in bytes per second. A slower resync would hardly ever finish.
 pub const MIN_RESYNC_LIMIT: u64 = 1 << 20;
@@ -98,12 +99,15 @@ impl Healing {
     }
 
     /// Checks this part of a decoded snapshot.
-    pub(crate) fn check(&self) -> Result<(), String> {
-        check_settings(&self.state.settings).map_err(|refusal| refusal.to_string())?;
+    pub(crate) fn check(&self) -> Result<(), BadSnapshot> {
+        check_settings(&self.state.settings).map_err(BadSnapshot::senseless)?;
         if self.state.jobs.len() > MAX_JOBS {
-            return Err(format!("{} jobs, at most {MAX_JOBS} are allowed", self.state.jobs.len()));
+            return Err(BadSnapshot::senseless(format!(
+                "{} jobs, at most {MAX_JOBS} are allowed",
+                self.state.jobs.len()
+            )));
         }
-        self.state.zones.values().try_for_each(|zone| check_name("zone", zone)).map_err(|bad| bad.to_string())
+        self.state.zones.values().try_for_each(|zone| check_name("zone", zone)).map_err(BadSnapshot::senseless)
     }
 }
 

@@ -19,6 +19,7 @@ use proto::mutant::{self, Mutant};
 
 pub use self::voters::Reconfiguration;
 use super::Change;
+use crate::metadata::snapshot::BadSnapshot;
 
 /// Most witnesses. A further join is refused.
 const MAX_WITNESSES: usize = 16;
@@ -215,7 +216,7 @@ impl Members {
     }
 
     /// Checks this part of a decoded snapshot. raft-rs panics on an inconsistent configuration.
-    pub(crate) fn check(&self, level: FeatureLevel) -> Result<(), String> {
+    pub(crate) fn check(&self, level: FeatureLevel) -> Result<(), BadSnapshot> {
         let state = &self.state;
         let in_range = |id: &NodeId| (1..=state.last_id.0).contains(&id.0);
         let is_valid = match state.is_dynamic() {
@@ -225,7 +226,9 @@ impl Members {
         let leaving_are_members = state.leaving.iter().all(|id| self.by_id.contains_key(id));
         if !is_valid || !self.are_members(&state.voters) || !self.are_members(&state.outgoing) || !leaving_are_members {
             let MembershipView { voters, outgoing, leaving, last_id, .. } = state;
-            return Err(format!("voters {voters:?}, outgoing {outgoing:?}, leaving {leaving:?}, last id {last_id}"));
+            return Err(BadSnapshot::senseless(format!(
+                "voters {voters:?}, outgoing {outgoing:?}, leaving {leaving:?}, last id {last_id}"
+            )));
         }
         let uses = [
             (!is_default(state), FeatureLevel::MEMBERSHIP),
@@ -233,7 +236,7 @@ impl Members {
             (!state.duplicates.is_empty(), FeatureLevel::DUPLICATE_MEMBERS),
         ];
         if uses.into_iter().any(|(is_used, needed)| is_used && level < needed) {
-            return Err(format!("changes of membership at feature level {level}"));
+            return Err(BadSnapshot::senseless(format!("changes of membership at feature level {level}")));
         }
         Ok(())
     }

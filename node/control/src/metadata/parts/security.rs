@@ -16,6 +16,7 @@ pub(crate) use self::joins::Join;
 use self::joins::JoinRecord;
 pub use self::rotation::RotationCommand;
 use super::{ApiTokens, Gateways, Members};
+use crate::metadata::snapshot::BadSnapshot;
 
 /// Most tokens that can still be used. A new one is then refused.
 pub const MAX_TOKENS: usize = 256;
@@ -108,20 +109,20 @@ impl SecurityState {
     }
 
     /// Checks this part of a decoded snapshot.
-    pub(crate) fn check(&self, level: FeatureLevel) -> Result<(), String> {
+    pub(crate) fn check(&self, level: FeatureLevel) -> Result<(), BadSnapshot> {
         self.check_rotation(level)?;
         if self.tokens.len() > 2 * MAX_TOKENS || self.revoked.len() > MAX_REVOKED || self.joins.len() > MAX_JOINS {
-            return Err("too many tokens, revocations or joins".into());
+            return Err(BadSnapshot::senseless("too many tokens, revocations or joins"));
         }
         if self.tokens.iter().any(|(id, token)| *id != token.info.id || check_name("token id", id).is_err()) {
-            return Err("a token has an invalid id".into());
+            return Err(BadSnapshot::senseless("a token has an invalid id"));
         }
         let is_dated = |token: &TokenRecord| token.info.created_unix_ms.is_some();
         if level < FeatureLevel::DATED_TOKENS && self.tokens.values().any(is_dated) {
-            return Err("a token has a field of a later feature level".into());
+            return Err(BadSnapshot::senseless("a token has a field of a later feature level"));
         }
         let mut named = self.holders.iter().chain(self.revoked.iter().map(|revoked| &revoked.principal));
-        named.try_for_each(|principal| principal.path().parse::<Principal>().map(drop))
+        named.try_for_each(|principal| principal.path().parse::<Principal>().map(drop)).map_err(BadSnapshot::senseless)
     }
 
     fn admins(&self) -> impl Iterator<Item = &String> {

@@ -6,6 +6,7 @@ use proto::level::FeatureLevel;
 use serde::{Deserialize, Serialize};
 
 use super::{Answer, Change, Metadata};
+use crate::metadata::snapshot::BadSnapshot;
 
 /// Most access entries over all volumes, which bounds views and snapshots. A further one is refused.
 pub const MAX_ALL_ENTRIES: usize = 2 * super::MAX_VOLUMES;
@@ -96,7 +97,7 @@ impl Metadata {
     }
 
     /// Checks the access lists of a decoded snapshot.
-    pub(in crate::metadata) fn check_access(&self) -> Result<(), String> {
+    pub(in crate::metadata) fn check_access(&self) -> Result<(), BadSnapshot> {
         for volume in self.volumes.iter() {
             let VolumeAccess { restricted, entries } = &volume.access;
             let is_valid = entries.len() <= if *restricted { MAX_ACCESS_ENTRIES } else { 0 }
@@ -104,7 +105,7 @@ impl Metadata {
                 && entries.iter().all(|entry| entry.check().is_ok() && entry_level(entry) <= self.feature_level)
                 && (!restricted || self.feature_level >= FeatureLevel::ACCESS_LISTS);
             if !is_valid {
-                return Err(format!("volume {}: invalid access list", volume.id));
+                return Err(BadSnapshot::senseless(format!("volume {}: invalid access list", volume.id)));
             }
         }
         Ok(())

@@ -95,7 +95,7 @@ impl Metadata {
             other => return Err(BadSnapshot::Version { found: other.map(|(version, _)| *version) }),
         };
         let all: Everything = strict::from_json(json)?;
-        check(&all, feature_level).map_err(|why| BadSnapshot::Senseless { why })?;
+        check(&all, feature_level)?;
         let known = if mutant::is(Mutant::SnapshotForgets) { Vec::new() } else { all.answers };
         let metadata = Self {
             cluster: all.cluster,
@@ -115,11 +115,11 @@ impl Metadata {
             catalogues: all.snapshots,
             answers: Answers::restore(known, all.forgotten),
         };
-        metadata.check_parts().map_err(|why| BadSnapshot::Senseless { why })?;
+        metadata.check_parts()?;
         Ok(metadata)
     }
 
-    fn check_parts(&self) -> Result<(), String> {
+    fn check_parts(&self) -> Result<(), BadSnapshot> {
         let level = self.feature_level;
         self.check_access()?;
         self.api_tokens.check(level)?;
@@ -141,20 +141,30 @@ impl Metadata {
 
 /// Checks the invariants that the state machine asserts or relies on. A snapshot comes from a peer or from disk, so a
 /// bad one must be refused before a command can panic on it.
-fn check(all: &Everything, level: FeatureLevel) -> Result<(), String> {
+fn check(all: &Everything, level: FeatureLevel) -> Result<(), BadSnapshot> {
     let limit = |what: &str, found: usize, most: usize| match found <= most {
         true => Ok(()),
-        false => Err(format!("{found} {what}, at most {most} are allowed")),
+        false => Err(BadSnapshot::senseless(format!("{found} {what}, at most {most} are allowed"))),
     };
     if all.applied > MAX_COUNTER || all.revision > all.applied || all.forgotten > all.applied {
-        return Err(format!("revision {}, forgotten {} at entry {}", all.revision, all.forgotten, all.applied));
+        return Err(BadSnapshot::senseless(format!(
+            "revision {}, forgotten {} at entry {}",
+            all.revision, all.forgotten, all.applied
+        )));
     }
     if let Some(pool) = all.pools.iter().find(|pool| pool.needed_level() > level) {
-        return Err(format!("pool {} needs feature level {}, not {level}", pool.name, pool.needed_level()));
+        return Err(BadSnapshot::senseless(format!(
+            "pool {} needs feature level {}, not {level}",
+            pool.name,
+            pool.needed_level()
+        )));
     }
     limit("volumes", all.volumes.len(), max_volumes(level))?;
     if level < FeatureLevel::NVME && all.gateways.iter().any(|gateway| gateway.nvme_portal.is_some()) {
-        return Err(format!("an NVMe portal needs feature level {}, not {level}", FeatureLevel::NVME));
+        return Err(BadSnapshot::senseless(format!(
+            "an NVMe portal needs feature level {}, not {level}",
+            FeatureLevel::NVME
+        )));
     }
     limit("gateways", all.gateways.len(), MAX_GATEWAYS)?;
     limit("settings", all.settings.len(), MAX_SETTINGS)?;
@@ -171,23 +181,24 @@ fn check(all: &Everything, level: FeatureLevel) -> Result<(), String> {
         limit("pools of a node", all.pools.iter().filter(|pool| pool.node == member.id).count(), MAX_POOLS)?;
     }
     if !all.answers.is_sorted_by_key(|known| known.index) || all.answers.iter().any(|known| known.index > all.applied) {
-        return Err("answers are out of order".into());
+        return Err(BadSnapshot::senseless("answers are out of order"));
     }
-    let check = |volume: &VolumeInfo| check_volume(volume, level).map_err(|why| format!("volume {}: {why}", volume.id));
+    let check =
+        |volume: &VolumeInfo| check_volume(volume, level).map_err(|bad| bad.within(format!("volume {}", volume.id)));
     all.volumes.iter().try_for_each(check)
 }
 
-fn unique<T: Ord>(what: &str, all: impl Iterator<Item = T>) -> Result<(), String> {
+fn unique<T: Ord>(what: &str, all: impl Iterator<Item = T>) -> Result<(), BadSnapshot> {
     let mut seen = BTreeSet::new();
     for one in all {
         if !seen.insert(one) {
-            return Err(format!("duplicate {what}"));
+            return Err(BadSnapshot::senseless(format!("duplicate {what}")));
         }
     }
     Ok(())
 }
 
-fn check_volume(volume: &VolumeInfo, level: FeatureLevel) -> Result<(), String> {
+fn check_volume(volume: &VolumeInfo, level: FeatureLevel) -> Result<(), BadSnapshot> {
     let spec = VolumeSpec {
         name: volume.name.clone(),
         size: volume.size,
@@ -199,15 +210,18 @@ fn check_volume(volume: &VolumeInfo, level: FeatureLevel) -> Result<(), String> 
         export: None,
         options: volume.options.clone(),
     };
-    check_spec(&spec).map_err(|refusal| refusal.to_string())?;
+    check_spec(&spec).map_err(BadSnapshot::senseless)?;
     if volume.session.epoch.0 > MAX_COUNTER {
-        return Err(format!("epoch {}", volume.session.epoch));
+        return Err(BadSnapshot::senseless(format!("epoch {}", volume.session.epoch)));
     }
     for mirror in &volume.mirrors {
         let set = &mirror.in_sync;
         if mirror.size > MAX_MIRROR_SIZE || mirror.replicas.len() > MAX_REPLICAS || set.version.0 > MAX_COUNTER {
             let replicas = mirror.replicas.len();
-            return Err(format!("{} bytes, {replicas} replicas, set version {}", mirror.size, set.version));
+            return Err(BadSnapshot::senseless(format!(
+                "{} bytes, {replicas} replicas, set version {}",
+                mirror.size, set.version
+            )));
         }
         // From level 4, a replica may be recreated in its own pool, which gives it the current layout.
         if level < FeatureLevel::SNAPSHOTS {
@@ -222,7 +236,7 @@ fn check_volume(volume: &VolumeInfo, level: FeatureLevel) -> Result<(), String> 
         let sorted = set.members.is_sorted_by(|a, b| a < b) && set.awaited.is_sorted_by(|a, b| a < b);
         let apart = set.awaited.iter().all(|id| !set.members.contains(id));
         if !sorted || !apart || set.members.is_empty() != (set.version.0 == 0) || !members.clone().all(defined) {
-            return Err(format!("in-sync set {set:?}"));
+            return Err(BadSnapshot::senseless(format!("in-sync set {set:?}")));
         }
     }
     Ok(())

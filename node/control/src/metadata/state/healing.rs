@@ -12,6 +12,7 @@ pub use self::changes::MAX_RETIRED;
 use super::{Answer, Change, Metadata};
 use crate::metadata::command::{LeaseVerdict, PlannedReplica};
 pub use crate::metadata::parts::healing::MAX_JOBS;
+use crate::metadata::snapshot::BadSnapshot;
 
 /// This part of the metadata. The rest is in each volume and mirror.
 pub type HealingState = HealingView;
@@ -176,15 +177,15 @@ impl Metadata {
     }
 
     /// Checks the scheduler's state and the mirrors' changes in a decoded snapshot.
-    pub(in crate::metadata) fn check_healing(&self) -> Result<(), String> {
+    pub(in crate::metadata) fn check_healing(&self) -> Result<(), BadSnapshot> {
         self.healing.check()?;
         let mut mirrors = self.volumes.iter().flat_map(|volume| &volume.mirrors);
         let is_used = !is_default(&self.healing)
             || self.volumes.iter().any(|volume| !is_default(&volume.healing))
             || mirrors.clone().any(|mirror| !is_default(&mirror.healing) || mirror.shares_a_node());
         if is_used && self.feature_level < FeatureLevel::HEALING {
-            return Err(format!("replica moves need feature level {}", FeatureLevel::HEALING));
+            return Err(BadSnapshot::senseless(format!("replica moves need feature level {}", FeatureLevel::HEALING)));
         }
-        mirrors.try_for_each(|mirror| changes::check(mirror).map_err(|why| format!("mirror {}: {why}", mirror.id)))
+        mirrors.try_for_each(|mirror| changes::check(mirror).map_err(|bad| bad.within(format!("mirror {}", mirror.id))))
     }
 }

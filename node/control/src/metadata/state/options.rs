@@ -10,6 +10,7 @@ use proto::cluster::*;
 use proto::id::VolumeId;
 
 use super::{Answer, Change, Metadata};
+use crate::metadata::snapshot::BadSnapshot;
 
 /// Validates the options of a volume against each other and against the volume.
 pub(super) fn check(volume: &VolumeInfo) -> Result<(), CodedRefusal> {
@@ -47,10 +48,12 @@ impl Metadata {
     }
 
     /// Checks the options in a decoded snapshot.
-    pub(in crate::metadata) fn check_options(&self) -> Result<(), String> {
+    pub(in crate::metadata) fn check_options(&self) -> Result<(), BadSnapshot> {
         self.volumes.iter().filter(|volume| !is_default(&volume.options)).try_for_each(|volume| {
             let allowed = self.feature_level.require_coded(volume.options.needed_level(), "an option");
-            allowed.and_then(|()| check(volume)).map_err(|refusal| format!("volume {}: {refusal}", volume.id))
+            allowed
+                .and_then(|()| check(volume))
+                .map_err(|refusal| BadSnapshot::senseless(format!("volume {}: {refusal}", volume.id)))
         })
     }
 }

@@ -7,6 +7,7 @@ use proto::mutant::{self, Mutant};
 use serde::{Deserialize, Serialize};
 
 use super::{Answer, Change, MAX_REASON, Metadata};
+use crate::metadata::snapshot::BadSnapshot;
 
 /// A step in the growth of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,9 +53,9 @@ impl Metadata {
     }
 
     /// Checks this part of a decoded snapshot.
-    pub(in crate::metadata) fn check_resize(&self) -> Result<(), String> {
+    pub(in crate::metadata) fn check_resize(&self) -> Result<(), BadSnapshot> {
         let check = |volume: &VolumeInfo| volume.resize.target.map_or(Ok(()), |size| check_size(volume, size));
-        self.volumes.iter().try_for_each(check).map_err(|refusal| refusal.to_string())
+        self.volumes.iter().try_for_each(check).map_err(BadSnapshot::senseless)
     }
 }
 

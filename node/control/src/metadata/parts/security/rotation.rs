@@ -1,6 +1,7 @@
 //! Replaces the CA: which generations are accepted, and which identities still lack a certificate from the newest one.
 
 use super::*;
+use crate::metadata::snapshot::BadSnapshot;
 
 /// A step of a rotation. Repeating one changes nothing.
 #[doc(hidden)]
@@ -86,12 +87,16 @@ impl SecurityState {
     }
 
     /// Checks the rotation of a decoded snapshot.
-    pub(super) fn check_rotation(&self, level: FeatureLevel) -> Result<(), String> {
+    pub(super) fn check_rotation(&self, level: FeatureLevel) -> Result<(), BadSnapshot> {
         let Some(rotation) = &self.rotation else { return Ok(()) };
         if level < FeatureLevel::CA_ROTATION || rotation.oldest_generation > rotation.generation {
-            return Err("invalid rotation of the CA".into());
+            return Err(BadSnapshot::senseless("invalid rotation of the CA"));
         }
-        rotation.pending.iter().try_for_each(|principal| principal.path().parse::<Principal>().map(drop))
+        rotation
+            .pending
+            .iter()
+            .try_for_each(|principal| principal.path().parse::<Principal>().map(drop))
+            .map_err(BadSnapshot::senseless)
     }
 }
 

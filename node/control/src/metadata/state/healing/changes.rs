@@ -16,6 +16,7 @@ use proto::limits::MAX_REPLICAS;
 use proto::mutant::{self, Mutant};
 
 use crate::metadata::command::PlannedReplica;
+use crate::metadata::snapshot::BadSnapshot;
 use crate::metadata::state::Metadata;
 
 /// Most tombstones of one mirror. Its next change waits until a node has deleted one.
@@ -140,7 +141,7 @@ pub(super) fn redefine(mirror: &mut MirrorInfo, step: Redefinition) -> Result<In
 }
 
 /// Checks a mirror from a snapshot.
-pub(super) fn check(mirror: &MirrorInfo) -> Result<(), String> {
+pub(super) fn check(mirror: &MirrorInfo) -> Result<(), BadSnapshot> {
     let MirrorHealing { change, incoming, retired } = &mirror.healing;
     let ids: BTreeSet<ReplicaId> = mirror.placed().map(|replica| replica.id).collect();
     let is_planned = incoming.as_ref().is_none_or(|incoming| change.is_some_and(|c| c.add == Some(incoming.id)));
@@ -150,6 +151,6 @@ pub(super) fn check(mirror: &MirrorInfo) -> Result<(), String> {
     let is_bounded = mirror.kept().count() <= MAX_REPLICAS && retired.len() <= 2 * MAX_RETIRED;
     match ids.len() == mirror.placed().count() && is_planned && is_defined && is_bounded {
         true => Ok(()),
-        false => Err(format!("inconsistent change {:?}", mirror.healing)),
+        false => Err(BadSnapshot::senseless(format!("inconsistent change {:?}", mirror.healing))),
     }
 }

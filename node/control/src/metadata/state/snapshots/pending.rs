@@ -213,7 +213,7 @@ impl Metadata {
             };
             let mut catalogue = self.draft(member);
             if scheduled_time(&catalogue).is_some() {
-                self.record_attempt(member, Err(cause.to_string()));
+                self.record_attempt(member, Err(cause));
             }
             catalogue.cancel();
             self.volumes.summary_mut(member).failure = Some(CancelledChange { version: pending.version, cause });

@@ -3,6 +3,7 @@
 use proto::level::FeatureLevel;
 
 use super::*;
+use crate::metadata::snapshot::BadSnapshot;
 
 /// A recovery skips this many versions and generations, because lost entries may have used them.
 const VERSION_MARGIN: u64 = 1 << 32;
@@ -10,10 +11,10 @@ const GENERATION_MARGIN: u32 = 1 << 20;
 
 impl Metadata {
     /// Checks the catalogues of a decoded snapshot against the volumes' summaries.
-    pub(in crate::metadata) fn check_snapshots(&self) -> Result<(), String> {
+    pub(in crate::metadata) fn check_snapshots(&self) -> Result<(), BadSnapshot> {
         let is_used = !is_default(&self.catalogues) || self.volumes.iter().any(|it| !is_default(&it.snapshots));
         if is_used && self.feature_level < FeatureLevel::SNAPSHOTS {
-            return Err(format!("snapshots need feature level {}", FeatureLevel::SNAPSHOTS));
+            return Err(BadSnapshot::senseless(format!("snapshots need feature level {}", FeatureLevel::SNAPSHOTS)));
         }
         self.catalogues.check(&self.volumes)?;
         let (clones, plain) = (self.catalogues.clone_counts(), Catalogue::default());
@@ -21,10 +22,12 @@ impl Metadata {
             let catalogue = self.catalogue(*id).map_or(&plain, Arc::as_ref);
             let is_counted = |layer: &Layer| layer.clones == clones.get(&(*id, layer.id())).copied().unwrap_or(0);
             if *known != self.summary(known, catalogue) || !catalogue.layers.iter().all(is_counted) {
-                return Err(format!("volume {id}: its catalogue contradicts its summary or its clones"));
+                return Err(BadSnapshot::senseless(format!(
+                    "volume {id}: its catalogue contradicts its summary or its clones"
+                )));
             }
             let schedule = known.schedule.as_ref().map_or(Ok(()), |schedule| schedule.plan.check());
-            schedule.map_err(|refusal| format!("volume {id}: {refusal}"))?;
+            schedule.map_err(|refusal| BadSnapshot::senseless(format!("volume {id}: {refusal}")))?;
         }
         Ok(())
     }
