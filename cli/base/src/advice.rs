@@ -2,7 +2,8 @@
 
 use proto::cluster::{NextStep, Objects, RequestSetting, short_id};
 
-pub(crate) fn words(step: &NextStep) -> String {
+/// The step in commands and flags.
+pub fn words(step: &NextStep) -> String {
     use NextStep::*;
 
     match step {

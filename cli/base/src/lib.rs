@@ -2,7 +2,7 @@
 //! and the interpretation of a status. The crate `cli` re-exports the released parts.
 
 pub mod admin;
-mod advice;
+pub mod advice;
 pub mod config;
 pub mod daemon;
 pub mod failure;

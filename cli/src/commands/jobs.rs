@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use clap::{Args, Subcommand};
+use cli_base::advice;
 use client::admin::{Admin, IfEnded, JobId, ListedJob};
 use proto::cluster::{JobState, JobWork, short_id};
 use serde_json::{Value, json};
@@ -61,7 +62,7 @@ fn entry(job: &ListedJob) -> Value {
         "volume": job.volume,
         "progress": job.progress,
         "eta_ms": job.eta_ms,
-        "summary": job.summary,
+        "summary": job.summary_in(advice::words),
         "cancellable": job.cancellable,
         "created_unix_ms": job.started_unix_ms,
         "repository": record.map(|it| &it.repository),
@@ -87,7 +88,7 @@ async fn list(admin: &Admin, args: ListArgs) -> Outcome {
     let rows = jobs.iter().map(|job| {
         let ago = |unix_ms| format!("{} ago", render::ago(status.now_unix_ms, unix_ms));
         let started = job.started_unix_ms.map_or("-".to_owned(), ago);
-        [shown_id(job), job.title.clone(), shown_state(job).word().to_owned(), started, job.summary.clone()]
+        [shown_id(job), job.title.clone(), shown_state(job).word().to_owned(), started, job.summary_in(advice::words)]
     });
     render::line(render::table(["JOB", "WORK", "STATE", "STARTED", "PROGRESS"], rows));
     Ok(())

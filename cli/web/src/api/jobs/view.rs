@@ -6,6 +6,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::admin::SchedulerEstimator;
+use crate::api::advice;
 
 /// `waiting`: something is in the way, and `summary` says what. `done`: no work is left. Only a job on a repository
 /// can be `failed` or `cancelled`.
@@ -42,6 +43,8 @@ pub(in crate::api) struct Job {
 impl Job {
     /// See [`ListedJob::of`].
     pub(super) fn of(status: &ClusterStatus, id: &JobId) -> Option<Self> {
+        let job = ListedJob::of(status, id, &SchedulerEstimator)?;
+        let summary = job.summary_in(advice::words);
         let ListedJob {
             id,
             kind,
@@ -50,11 +53,12 @@ impl Job {
             state,
             progress,
             eta_ms,
-            summary,
+            summary: _,
+            step: _,
             cancellable,
             started_unix_ms: _,
             record: _,
-        } = ListedJob::of(status, id, &SchedulerEstimator)?;
+        } = job;
         let state = match state {
             cluster::JobState::Running => JobState::Running,
             cluster::JobState::Waiting => JobState::Waiting,

@@ -141,6 +141,8 @@ fn import_runs_while_it_borrows_its_volume_and_waits_afterwards() {
     status.view.volumes[0].healing.claim = None;
     assert_eq!(listed(&status), ["import:tank waiting"]);
     assert_eq!(refusal(&status, "import:tank").step, Some(NextStep::CompleteVolume));
+    let job = ListedJob::of(&status, &id("import:tank"), &OneEach).unwrap();
+    assert_eq!(job.summary_in(|step| format!("{step:?}")), "it did not finish; CompleteVolume");
 }
 
 #[test]
@@ -160,6 +162,7 @@ fn switch_to_tls_is_a_job_until_the_cluster_requires_tls() {
     assert_eq!(ListedJob::of(&status, &JobId::EnableTls, &OneEach), None);
     status.view.security.admins.push("host-1".into());
     assert_eq!(listed(&status), ["enable-tls waiting"]);
+    assert_eq!(ListedJob::of(&status, &JobId::EnableTls, &OneEach).unwrap().step, Some(NextStep::EnableTls));
     assert_eq!(refusal(&status, "enable-tls").step, Some(NextStep::EnableTls));
     status.view.security.secure = true;
     assert!(listed(&status).is_empty());

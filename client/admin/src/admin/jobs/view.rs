@@ -1,6 +1,8 @@
 //! Derives a job's state and progress from the cluster's status.
 
-use proto::cluster::{BackupJob, ClusterStatus, ClusterView, Goal, Job, JobProgress, JobState, VolumeInfo, short_id};
+use proto::cluster::{
+    BackupJob, ClusterStatus, ClusterView, Goal, Job, JobProgress, JobState, NextStep, VolumeInfo, short_id,
+};
 
 use super::id::{has_import, is_enabling_tls};
 use super::{JobId, job_obstacle, job_words, restore_words};
@@ -22,6 +24,8 @@ pub struct ListedJob {
     pub eta_ms: Option<u64>,
     /// The progress in words.
     pub summary: String,
+    /// What lets a waiting job continue. [`Self::summary_in`] appends it to the summary.
+    pub step: Option<NextStep>,
     pub cancellable: bool,
     /// `None` unless the cluster records it.
     pub started_unix_ms: Option<u64>,
@@ -52,6 +56,14 @@ impl ListedJob {
         }
     }
 
+    /// The summary, followed by the step in the reader's `words`.
+    pub fn summary_in(&self, words: fn(&NextStep) -> String) -> String {
+        match &self.step {
+            Some(step) => format!("{}; {}", self.summary, words(step)),
+            None => self.summary.clone(),
+        }
+    }
+
     fn done(id: &JobId) -> Self {
         Self {
             id: id.clone(),
@@ -62,6 +74,7 @@ impl ListedJob {
             progress: Some(1.0),
             eta_ms: None,
             summary: "no work is left".to_owned(),
+            step: None,
             cancellable: false,
             started_unix_ms: None,
             record: None,
@@ -144,11 +157,11 @@ impl ListedJob {
         if !has_import(view, volume) {
             return self;
         }
-        let (state, summary) = match volume.borrower() {
-            Some(client) => (JobState::Running, format!("{client} writes to it")),
-            None => (JobState::Waiting, format!("it did not finish; {}", after_unfinished_import(&volume.name))),
+        let (state, summary, step) = match volume.borrower() {
+            Some(client) => (JobState::Running, format!("{client} writes to it"), None),
+            None => (JobState::Waiting, "it did not finish".to_owned(), Some(NextStep::CompleteVolume)),
         };
-        Self { state, progress: None, summary, ..self }
+        Self { state, progress: None, summary, step, ..self }
     }
 
     /// The cluster cannot tell whether the command still runs.
@@ -156,14 +169,8 @@ impl ListedJob {
         if !is_enabling_tls(view) {
             return view.security.secure.then_some(self);
         }
-        let summary = "plaintext is still accepted; repeat `cluster enable-tls` unless it is running".to_owned();
-        Some(Self { state: JobState::Waiting, progress: None, summary, ..self })
+        let summary =
+            "plaintext is still accepted, and TLS stays incomplete unless the switch is still running".to_owned();
+        Some(Self { state: JobState::Waiting, progress: None, summary, step: Some(NextStep::EnableTls), ..self })
     }
-}
-
-fn after_unfinished_import(volume: &str) -> String {
-    format!(
-        "repeat `cluster import-image FILE {volume}`, or run `cluster delete-volume {volume}` or `cluster export-volume \
-         {volume} --force`"
-    )
 }
