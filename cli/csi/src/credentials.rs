@@ -14,25 +14,28 @@ pub fn parse(secrets: &Map, protocol: Protocol) -> Answer<Option<Chap>> {
     if secrets.is_empty() {
         return Ok(None);
     }
-    let refuse = |why| Status::invalid_argument(format!("the StorageClass's Secret is not usable: {why}"));
-    read(secrets, protocol).map(Some).map_err(refuse)
+    read(secrets, protocol).map(Some)
 }
 
-fn read(secrets: &Map, protocol: Protocol) -> Result<Chap, String> {
+fn unusable(why: String) -> Status {
+    Status::invalid_argument(format!("the StorageClass's Secret is not usable: {why}"))
+}
+
+fn read(secrets: &Map, protocol: Protocol) -> Answer<Chap> {
     if let Some(key) = secrets.keys().find(|key| !KEYS.contains(&key.as_str())) {
-        return Err(format!("the key {key:?} is unknown; the keys are {}", KEYS.join(", ")));
+        return Err(unusable(format!("the key {key:?} is unknown; the keys are {}", KEYS.join(", "))));
     }
     let value = |key: &str| secrets.get(key).filter(|value| !value.is_empty());
-    let lacks = |key: &str| format!("it has no {key}, which a volume with the protocol {protocol} needs");
+    let lacks = |key: &str| unusable(format!("it has no {key}, which a volume with the protocol {protocol} needs"));
     let secret = |key: &str| match value(key) {
         // open-iscsi's records cannot hold white space.
-        Some(text) if text.contains(char::is_whitespace) => Err(format!("{key} has a space or a line break")),
-        Some(text) => ChapSecret::new(text).map(Some).map_err(|why| format!("{key}: {why}")),
+        Some(text) if text.contains(char::is_whitespace) => Err(unusable(format!("{key} has a space or a line break"))),
+        Some(text) => ChapSecret::new(text).map(Some).map_err(|why| unusable(format!("{key}: {why}"))),
         None => Ok(None),
     };
     let identity = |user_key: &str, secret: ChapSecret| {
-        let user = chap_user(value(user_key).ok_or_else(|| lacks(user_key))?)?;
-        Ok::<_, String>(ChapIdentity { user, secret })
+        let user = chap_user(value(user_key).ok_or_else(|| lacks(user_key))?).map_err(unusable)?;
+        Ok::<_, Status>(ChapIdentity { user, secret })
     };
     match protocol {
         Protocol::Iscsi => Ok(Chap {
@@ -41,7 +44,7 @@ fn read(secrets: &Map, protocol: Protocol) -> Result<Chap, String> {
         }),
         Protocol::Nvme => {
             let host = secret("dhchapSecret")?.ok_or_else(|| lacks("dhchapSecret"))?;
-            Chap::dhchap(host, secret("dhchapControllerSecret")?)
+            Chap::dhchap(host, secret("dhchapControllerSecret")?).map_err(unusable)
         }
     }
 }

@@ -12,6 +12,7 @@ use axum::response::IntoResponse;
 use axum::routing::get;
 use axum::serve::Listener;
 use futures::future::BoxFuture;
+use proto::cluster::{Reason, ReasonCode};
 use tokio::io::DuplexStream;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
@@ -36,8 +37,9 @@ pub(super) fn start(addr: SocketAddr, source: Source) -> BoxFuture<'static, ()> 
 async fn listen(addr: SocketAddr, source: Source) {
     let mut bound = TcpListener::bind(addr).await;
     if let Err(error) = &bound {
-        let next = "find the listening process with `ss -ltnp`";
-        tracing::error!(%addr, %error, "cannot listen on metrics_listen, and will keep trying; next: {next}");
+        let reason = Reason::new(ReasonCode::Other, "cannot listen on metrics_listen, and will keep trying")
+            .with_next("find the listening process with `ss -ltnp`");
+        tracing::error!(%addr, %error, "{reason}");
     }
     tokio::spawn(async move {
         while bound.is_err() {

@@ -53,16 +53,16 @@ pub(crate) struct PromoteArgs {
     no_export: bool,
 }
 
-fn pairs(words: &[String]) -> Result<Vec<(BackupName, String)>, String> {
+fn pairs(words: &[String]) -> Outcome<Vec<(BackupName, String)>> {
     let pair = |pair: &[String]| match pair {
-        [source, name] => Ok((BackupName::of_source(source)?, name.clone())),
-        _ => Err("each REPOSITORY/VOLUME must be followed by its standby's name".to_owned()),
+        [source, name] => Ok((BackupName::of_source(source).map_err(Failure::usage)?, name.clone())),
+        _ => Err(Failure::usage("each REPOSITORY/VOLUME must be followed by its standby's name")),
     };
     words.chunks(2).map(pair).collect()
 }
 
 pub(super) async fn follow(admin: &Admin, args: FollowArgs) -> Outcome {
-    let volumes = pairs(&args.pairs).map_err(Failure::usage)?;
+    let volumes = pairs(&args.pairs)?;
     let repository = volumes[0].0.repository.clone();
     let names: Vec<String> = volumes.iter().map(|(_, name)| name.clone()).collect();
     let (Shape { replicas, stripes }, limit, force) = (args.shape, args.job.limit, args.force);

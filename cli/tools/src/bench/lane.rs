@@ -3,6 +3,8 @@
 use client::initiator::lane::{self as iscsi, Io};
 use client::nvme::initiator::{self as nvme, Status};
 
+use crate::failure::{Failure, Outcome};
+
 /// How a request ended.
 pub(super) enum Verdict {
     Good,
@@ -23,7 +25,7 @@ pub(super) trait Lane: Sized + Send {
     fn begin(&mut self, slot: usize, io: Io);
 
     /// Sends the queued requests, waits briefly, and appends each completion with its lane's index.
-    fn turn_all(lanes: &mut [Self], ended: &mut Vec<(usize, Self::Ended)>) -> Result<(), String>;
+    fn turn_all(lanes: &mut [Self], ended: &mut Vec<(usize, Self::Ended)>) -> Outcome;
 
     /// The slot and the outcome of a completion.
     fn judge(ended: Self::Ended) -> (usize, Verdict);
@@ -43,8 +45,8 @@ impl Lane for iscsi::Lane {
         iscsi::Lane::begin(self, slot, io);
     }
 
-    fn turn_all(lanes: &mut [Self], ended: &mut Vec<(usize, Self::Ended)>) -> Result<(), String> {
-        iscsi::Lane::turn_all(lanes, ended).map_err(|(_, error)| error.to_string())
+    fn turn_all(lanes: &mut [Self], ended: &mut Vec<(usize, Self::Ended)>) -> Outcome {
+        iscsi::Lane::turn_all(lanes, ended).map_err(|(_, error)| Failure::new(error.to_string()))
     }
 
     fn judge(ended: Self::Ended) -> (usize, Verdict) {
@@ -71,9 +73,9 @@ impl Lane for nvme::Lane {
         }
     }
 
-    fn turn_all(lanes: &mut [Self], ended: &mut Vec<(usize, Self::Ended)>) -> Result<(), String> {
+    fn turn_all(lanes: &mut [Self], ended: &mut Vec<(usize, Self::Ended)>) -> Outcome {
         let turn = nvme::Lane::turn_all(lanes, |lane, slot, status| ended.push((lane, (slot, status))));
-        turn.map_err(|error| error.to_string())
+        turn.map_err(|error| Failure::new(error.to_string()))
     }
 
     fn judge((slot, status): Self::Ended) -> (usize, Verdict) {

@@ -85,9 +85,9 @@ struct DhchapKeys {
 }
 
 impl DhchapKeys {
-    fn chap(self) -> Result<cluster::Chap, String> {
-        let controller = self.controller_secret.as_deref().map(ChapSecret::new).transpose()?;
-        cluster::Chap::dhchap(ChapSecret::new(&self.host_secret)?, controller)
+    fn chap(self) -> Answer<cluster::Chap> {
+        let controller = self.controller_secret.as_deref().map(ChapSecret::new).transpose().map_err(invalid)?;
+        cluster::Chap::dhchap(ChapSecret::new(&self.host_secret).map_err(invalid)?, controller).map_err(invalid)
     }
 }
 
@@ -102,22 +102,23 @@ struct Credentials {
 }
 
 impl AccessTerms {
-    fn request(self, volume: String, initiator: &str) -> Result<AllowInitiator, String> {
+    fn request(self, volume: String, initiator: &str) -> Answer<AllowInitiator> {
         let identity = |it: Credentials| {
-            Ok::<_, String>(ChapIdentity { user: cluster::chap_user(&it.user)?, secret: ChapSecret::new(&it.secret)? })
+            let user = cluster::chap_user(&it.user).map_err(invalid)?;
+            Ok::<_, Problem>(ChapIdentity { user, secret: ChapSecret::new(&it.secret).map_err(invalid)? })
         };
         let chap = match (self.chap.map(identity).transpose()?, self.mutual_chap.map(identity).transpose()?) {
             (None, None) => self.dhchap.map(DhchapKeys::chap).transpose()?,
-            (Some(_), _) if self.dhchap.is_some() => return Err("give chap or dhchap, not both".into()),
-            (None, Some(_)) => return Err("mutual_chap needs chap".into()),
+            (Some(_), _) if self.dhchap.is_some() => return Err(invalid("give chap or dhchap, not both")),
+            (None, Some(_)) => return Err(invalid("mutual_chap needs chap")),
             (Some(initiator), Some(target)) if initiator.secret == target.secret => {
-                return Err("the two secrets of mutual CHAP must differ".into());
+                return Err(invalid("the two secrets of mutual CHAP must differ"));
             }
             (Some(initiator), target) => Some(cluster::Chap { initiator, target }),
         };
         Ok(AllowInitiator {
             volume,
-            initiator: cluster::initiator_name(initiator)?,
+            initiator: cluster::initiator_name(initiator).map_err(invalid)?,
             networks: self.networks.iter().flatten().map(|text| network(text)).collect::<Result<_, _>>()?,
             read_only: self.read_only.unwrap_or(false),
             chap,
@@ -125,9 +126,15 @@ impl AccessTerms {
     }
 }
 
-fn network(text: &str) -> Result<IpNet, String> {
+fn invalid(why: impl ToString) -> Problem {
+    Problem::new(Code::Invalid, why)
+}
+
+fn network(text: &str) -> Answer<IpNet> {
     let network = text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(|ip| ip.to_canonical().into()));
-    network.map(|it| it.trunc()).map_err(|_| format!("{text:?} is not an address or a network, such as 10.0.0.0/24"))
+    network
+        .map(|it| it.trunc())
+        .map_err(|_| invalid(format!("{text:?} is not an address or a network, such as 10.0.0.0/24")))
 }
 
 /// An initiator's session.
@@ -170,7 +177,7 @@ async fn allow_initiator(
     Body(terms): Body<AccessTerms>,
 ) -> Answer<Json<AccessList>> {
     let is_exclusive = terms.exclusive == Some(true);
-    let request = terms.request(volume, &initiator).map_err(|why| Problem::new(Code::Invalid, why))?;
+    let request = terms.request(volume, &initiator)?;
     let admin = &caller.admin;
     let change = if is_exclusive { admin.allow_sole_initiator(request) } else { admin.allow_initiator(request) };
     Ok(Json(change.await?.after.into()))

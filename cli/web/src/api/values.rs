@@ -1,5 +1,6 @@
 //! The limited values in requests. Each has its rule in one place, for both the OpenAPI document and the parser.
 
+use client::admin::{Error, ErrorKind};
 use proto::cluster::{self, LabelFilter, LimitKind, MAX_LABEL_KEY_BYTES, MAX_LABEL_VALUE_BYTES, MAX_LABELS, Schedule};
 use proto::convert::MAX_NAME;
 use proto::limits::{BLOCK_SIZE, MAX_MIRROR_SIZE, MAX_MIRRORS, MAX_REPLICAS};
@@ -19,9 +20,9 @@ macro_rules! value {
         pub(super) struct $name(pub $inner);
 
         impl TryFrom<$inner> for $name {
-            type Error = String;
+            type Error = Error;
 
-            fn try_from(value: $inner) -> Result<Self, String> {
+            fn try_from(value: $inner) -> Result<Self, Error> {
                 $check(&value).map(|()| Self(value))
             }
         }
@@ -69,12 +70,12 @@ fn number_schema(range: std::ops::RangeInclusive<u64>, step: u64, description: &
         .description(Some(description))
 }
 
-fn check_number(value: u64, range: std::ops::RangeInclusive<u64>, step: u64) -> Result<(), String> {
+fn check_number(value: u64, range: std::ops::RangeInclusive<u64>, step: u64) -> Result<(), Error> {
     if !range.contains(&value) {
-        return Err(format!("{value} is not between {} and {}", range.start(), range.end()));
+        return Err(ErrorKind::Invalid.error(format!("{value} is not between {} and {}", range.start(), range.end())));
     }
     if !value.is_multiple_of(step) {
-        return Err(format!("{value} is not a multiple of {step}"));
+        return Err(ErrorKind::Invalid.error(format!("{value} is not a multiple of {step}")));
     }
     Ok(())
 }
@@ -83,7 +84,7 @@ value!(
     Name(String),
     "String",
     text_schema("^[A-Za-z0-9][A-Za-z0-9._-]*$", MAX_NAME).description(Some("A volume's name cannot contain `_`.")),
-    |name: &str| proto::convert::check_name("the name", name).map_err(|bad| bad.to_string())
+    |name: &str| proto::convert::check_name("the name", name).map_err(|bad| ErrorKind::Invalid.error(bad.to_string()))
 );
 
 fn text_schema(pattern: &str, max_length: usize) -> ObjectBuilder {
@@ -102,13 +103,16 @@ fn labels_schema() -> ObjectBuilder {
 }
 
 /// A schema counts characters, so the limits in bytes are left to the cluster.
-fn check_labels(labels: &cluster::Labels) -> Result<(), String> {
+fn check_labels(labels: &cluster::Labels) -> Result<(), Error> {
     if labels.len() > MAX_LABELS {
-        return Err(format!("there are {} labels, at most {MAX_LABELS} are allowed", labels.len()));
+        return Err(
+            ErrorKind::Invalid.error(format!("there are {} labels, at most {MAX_LABELS} are allowed", labels.len()))
+        );
     }
     labels.iter().try_for_each(|(key, value)| {
         let narrow = value.chars().map(|c| if c.is_ascii() || c.is_control() { c } else { '?' }).collect();
-        cluster::check_labels(&[(key.clone(), narrow)].into()).map_err(|refusal| refusal.to_string())
+        cluster::check_labels(&[(key.clone(), narrow)].into())
+            .map_err(|refusal| ErrorKind::Invalid.error(refusal.to_string()))
     })
 }
 

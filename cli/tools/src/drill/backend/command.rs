@@ -39,7 +39,7 @@ impl Commands {
                 ("MD99_DRILL_FAULT", fault.word()),
             ]);
             let ran = process::run(command, self.timeout).await;
-            ran.map_err(|why| format!("the {flag} command failed for {}: {why}", daemon.name))
+            ran.map_err(|failure| failure.while_doing(&format!("the {flag} command failed for {}", daemon.name)))
         });
         all_succeeded(join_all(runs).await)
     }

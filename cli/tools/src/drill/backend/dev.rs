@@ -111,7 +111,7 @@ impl DevCluster {
             }
         });
         let results = futures::future::join_all(mends).await;
-        all_succeeded(results.into_iter().map(|result| result.map_err(|failure| failure.to_string())))
+        all_succeeded(results)
     }
 
     pub(super) fn disarm(&mut self) {

@@ -123,7 +123,7 @@ impl Backend {
 }
 
 /// Joins the errors of operations that ran side by side.
-fn all_succeeded(results: impl IntoIterator<Item = Result<(), String>>) -> Outcome {
-    let errors: Vec<String> = results.into_iter().filter_map(Result::err).collect();
+fn all_succeeded(results: impl IntoIterator<Item = Outcome>) -> Outcome {
+    let errors: Vec<String> = results.into_iter().filter_map(Result::err).map(|failure| failure.to_string()).collect();
     if errors.is_empty() { Ok(()) } else { Err(Failure::new(errors.join("\n  "))) }
 }

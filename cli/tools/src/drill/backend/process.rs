@@ -7,13 +7,15 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::Command;
 
+use crate::failure::{Failure, Outcome};
+
 /// How much of the end of a failed command's output is shown.
 const MAX_OUTPUT_BYTES: u64 = 2048;
 
 /// Runs `command` to its end. The error holds the exit status and the last output.
-pub(super) async fn run(mut command: Command, timeout: Duration) -> Result<(), String> {
+pub(super) async fn run(mut command: Command, timeout: Duration) -> Outcome {
     let program = command.as_std().get_program().to_string_lossy().into_owned();
-    let failed = |error: std::io::Error| format!("cannot run {program}: {error}");
+    let failed = |error: std::io::Error| Failure::new(format!("cannot run {program}: {error}"));
     // A file, because a background process that the command leaves behind would keep a pipe open.
     let mut output = tempfile::tempfile().map_err(failed)?;
     command
@@ -39,8 +41,8 @@ pub(super) async fn run(mut command: Command, timeout: Duration) -> Result<(), S
     output.seek(SeekFrom::Start(length.saturating_sub(MAX_OUTPUT_BYTES))).map_err(failed)?;
     output.take(MAX_OUTPUT_BYTES).read_to_end(&mut tail).map_err(failed)?;
     match String::from_utf8_lossy(&tail).trim() {
-        "" => Err(ended),
-        text => Err(format!("{text} ({ended})")),
+        "" => Err(Failure::new(ended)),
+        text => Err(Failure::new(format!("{text} ({ended})"))),
     }
 }
 
@@ -48,7 +50,7 @@ pub(super) async fn run(mut command: Command, timeout: Duration) -> Result<(), S
 mod tests {
     use super::*;
 
-    async fn sh(script: &str, timeout_s: u64) -> Result<(), String> {
+    async fn sh(script: &str, timeout_s: u64) -> Outcome {
         let mut command = Command::new("sh");
         command.args(["-c", script]);
         run(command, Duration::from_secs(timeout_s)).await
@@ -56,11 +58,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_failure_shows_the_output_and_the_status() {
-        assert_eq!(sh("echo no power >&2; exit 3", 60).await.unwrap_err(), "no power (exit status: 3)");
+        assert_eq!(sh("echo no power >&2; exit 3", 60).await.unwrap_err().cause(), "no power (exit status: 3)");
     }
 
     #[tokio::test]
     async fn a_hung_command_times_out() {
-        assert_eq!(sh("sleep 60", 1).await.unwrap_err(), "timed out after 1 s");
+        assert_eq!(sh("sleep 60", 1).await.unwrap_err().cause(), "timed out after 1 s");
     }
 }

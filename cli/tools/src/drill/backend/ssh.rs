@@ -76,7 +76,7 @@ impl Ssh {
             let scripts: Vec<String> = daemons.iter().map(|daemon| script(daemon)).collect();
             let names: Vec<&str> = daemons.iter().map(|daemon| daemon.name.as_str()).collect();
             let ran = process::run(self.command(host, &scripts.join("\n")), self.timeout).await;
-            ran.map_err(|why| format!("ssh {}@{host} ({}): {why}", self.user, names.join(", ")))
+            ran.map_err(|failure| failure.while_doing(&format!("ssh {}@{host} ({})", self.user, names.join(", "))))
         });
         all_succeeded(join_all(runs).await)
     }
