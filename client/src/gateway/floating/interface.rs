@@ -56,7 +56,8 @@ impl Interface {
         args.extend(["valid_lft", &seconds, "preferred_lft", "0"]);
         args.extend(address.addr().is_ipv6().then_some("nodad"));
         run(Path::new(IP), &args, &[]).await.map(drop).map_err(|error| match error {
-            // `ip` has one exit status for all errors of the kernel.
+            // `ip` has one exit status for all errors of the kernel. This process's capabilities do not decide either,
+            // because `ip` may run with others. `run` sets the C locale, so the text is not translated.
             FloatingError::ProgramFailed { errors, .. } if errors.contains("not permitted") => {
                 FloatingError::NotPermitted
             }

@@ -61,6 +61,11 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn program_runs_in_the_c_locale() {
+        assert_eq!(run(Path::new("sh"), &["-c", r#"echo "$LC_ALL""#], &[]).await.unwrap(), "C\n");
+    }
+
+    #[tokio::test]
     async fn cancelled_program_takes_its_children_with_it() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("pid");
