@@ -3,6 +3,7 @@
 //! A standby writes its claim, and then looks for other claims. Two standbys are therefore never both promoted from one
 //! final backup, unless the operator forces it.
 
+use std::cmp::Ordering;
 use std::sync::Arc;
 
 use proto::id::{ClusterId, Generation, VolumeId};
@@ -66,6 +67,15 @@ impl Backup {
         let VolumeRecord { id, promotion, snapshot, .. } = &self.volumes[position];
         Applied { backup: self.id, promotion: *promotion, primary: *id, layer: snapshot.layer, is_final: self.is_final }
     }
+
+    /// Whether one primary made both backups, and both took and uploaded this snapshot later. That overrides the ranks,
+    /// because a recovery from stale replicas reuses layers.
+    fn follows(&self, position: usize, other: &Self, other_position: usize) -> bool {
+        let (own, earlier) = (&self.volumes[position], &other.volumes[other_position]);
+        (own.promotion, own.id) == (earlier.promotion, earlier.id)
+            && self.sequence > other.sequence
+            && own.snapshot.unix_ms > earlier.snapshot.unix_ms
+    }
 }
 
 impl Listing {
@@ -79,11 +89,27 @@ impl Listing {
         let ranks = |(backup, positions): &(Arc<Backup>, Vec<usize>)| -> Vec<_> {
             positions.iter().map(|position| Some(backup.applied(*position).rank())).collect()
         };
-        let newest = self.backups.iter().filter_map(with_positions).max_by_key(ranks)?;
-        let (offered, held) = (ranks(&newest), group.iter().map(|member| member.applied.map(Applied::rank)));
-        let goes_back = offered.iter().zip(held.clone()).any(|(offered, held)| *offered < held);
-        let is_new = !offered.into_iter().eq(held);
-        (is_new && (!goes_back || planted!(StandbyGoesBack))).then_some(newest)
+        let (newest, positions) = self.backups.iter().filter_map(with_positions).reduce(|earlier, later| {
+            let mut pairs = later.1.iter().zip(&earlier.1);
+            let is_later = pairs.all(|(at, other)| later.0.follows(*at, &earlier.0, *other));
+            if is_later || ranks(&later) >= ranks(&earlier) { later } else { earlier }
+        })?;
+        let order: Vec<Ordering> =
+            group.iter().zip(&positions).map(|(member, at)| self.compare(&newest, *at, member.applied)).collect();
+        let goes_back = order.contains(&Ordering::Less);
+        let is_new = order.iter().any(|it| it.is_ne());
+        (is_new && (!goes_back || planted!(StandbyGoesBack))).then_some((newest, positions))
+    }
+
+    /// Compares one volume of a backup with what a standby holds. The standby's hold keeps the marker of a deleted backup.
+    /// Without that marker, only the ranks count.
+    fn compare(&self, backup: &Backup, position: usize, applied: Option<Applied>) -> Ordering {
+        let Some(applied) = applied else { return Ordering::Greater };
+        match self.find(&format!("{}@{}", backup.volumes[position].spec.name, applied.backup)) {
+            Ok((held, at)) if backup.follows(position, &held, at) => Ordering::Greater,
+            Ok((held, at)) if held.follows(at, backup, position) => Ordering::Less,
+            _ => backup.applied(position).rank().cmp(&applied.rank()),
+        }
     }
 
     /// Refuses the volume of a former primary.
@@ -110,8 +136,9 @@ impl Listing {
 
     /// The newest backup of a member's lineage that is listed or applied.
     fn newest_known(&self, member: &Standby) -> Option<Applied> {
-        let listed = self.volumes().filter(|(_, _, record)| record.lineage == member.lineage);
-        listed.map(|(backup, position, _)| backup.applied(position)).chain(member.applied).max_by_key(|it| it.rank())
+        let listed = self.latest(member.lineage);
+        let newer = listed.filter(|(backup, at)| self.compare(backup, *at, member.applied).is_gt());
+        newer.map(|(backup, at)| backup.applied(at)).or(member.applied)
     }
 
     /// Checks that promoting the member loses no write, and makes no second primary.
@@ -125,14 +152,14 @@ impl Listing {
         if !newest.is_final && !planted!(PromotedWithoutDemotion) {
             return Err(NotPromotable::NotDemoted);
         }
-        if member.applied.map(Applied::rank) != Some(newest.rank()) && !planted!(PromotedWhileBehind) {
+        if member.applied != Some(newest) && !planted!(PromotedWhileBehind) {
             return Err(NotPromotable::Behind);
         }
         Ok(())
     }
 
     /// The group's promotion counter once it is promoted. A group that has claimed the highest number gets it again.
-    fn plan_promotion(&self, group: &[Standby], force: bool) -> Result<u64, NotPromotable> {
+    pub(crate) fn plan_promotion(&self, group: &[Standby], force: bool) -> Result<u64, NotPromotable> {
         if !force {
             group.iter().try_for_each(|member| self.check_switch(member))?;
         }

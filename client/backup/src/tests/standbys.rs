@@ -8,6 +8,8 @@
 //!
 //! The decisions are the crate's. The roles and snapshots, which a cluster keeps in raft, are modelled here.
 
+mod decisions;
+
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
