@@ -54,6 +54,8 @@ pub use prune::Pruned;
 pub use reader::Reader;
 pub use repository::Repository;
 pub use restore::Base;
+#[doc(hidden)]
+pub use standby::ignored_backup;
 pub use standby::{Applied, NotPromotable, Standby, forced_promotion};
 pub use store::{Access, Location};
 pub use verify::Verification;

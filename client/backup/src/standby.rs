@@ -3,6 +3,8 @@
 //! A standby writes its claim, and then looks for other claims. Two standbys are therefore never both promoted from one
 //! final backup, unless the operator forces it.
 
+mod stall;
+
 use std::cmp::Ordering;
 use std::sync::Arc;
 
@@ -10,6 +12,7 @@ use proto::id::{ClusterId, Generation, VolumeId};
 use proto::text::printable;
 use serde::{Deserialize, Serialize};
 
+pub use self::stall::ignored_backup;
 use crate::format::names::{Claim, Name};
 use crate::{Backup, BackupId, Error, Listing, Repository, VolumeRecord};
 

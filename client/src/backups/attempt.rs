@@ -117,6 +117,18 @@ impl Attempt {
         self.failure_changed.notify_one();
     }
 
+    /// Reports why a follower has nothing to apply.
+    pub fn set_stall(&self, message: String) {
+        *self.failure() = Some((JobFailure { kind: FailureKind::Behind, message }, u64::MAX));
+        self.failure_changed.notify_one();
+    }
+
+    /// Withdraws that report, and leaves any other failure.
+    pub fn clear_stall(&self) {
+        self.failure().take_if(|(failure, _)| failure.kind == FailureKind::Behind);
+        self.failure_changed.notify_one();
+    }
+
     fn measure(&self) -> JobProgress {
         let (total_bytes, done_bytes) = (self.progress.total_bytes(), self.progress.done_bytes());
         let transferred_bytes = self.job.progress.transferred_bytes + self.progress.transferred_bytes();

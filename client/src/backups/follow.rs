@@ -33,13 +33,17 @@ pub(super) fn follow(attempt: &Attempt, mut is_stuck: bool) -> Reply<'_, Outcome
             // An outdated view delays an update by one interval at most, and spares the leader a request.
             let view = attempt.context.views.borrow();
             if targets(attempt, &view, &listing, is_stuck).is_some() {
+                attempt.clear_stall();
                 let _turn = attempt.context.updates.acquire().await;
                 is_stuck &= !update(attempt, &repository, &listing, is_stuck).await?;
                 attempt.clear_failure();
                 // The view follows the update shortly.
                 sleep(WAIT_INTERVAL).await;
             } else {
-                attempt.clear_failure();
+                match stall(attempt, &view, &listing) {
+                    Some(cause) => attempt.set_stall(cause),
+                    None => attempt.clear_failure(),
+                }
                 let _ = timeout(POLL_INTERVAL, asked.changed()).await;
             }
         }
@@ -61,6 +65,12 @@ fn targets(
         next.map(|(backup, positions)| positions.iter().map(|at| convert::listed(&backup, *at).backup).collect());
     let targets = if is_stuck { next.or(unfinished) } else { unfinished.or(next) };
     Some((standby.clone(), targets?))
+}
+
+/// Why the group is not up to date although it has no target.
+fn stall(attempt: &Attempt, view: &ClusterView, listing: &Listing) -> Option<String> {
+    let standby = view.backups.standby_of(*attempt.job.work.targets().first()?)?;
+    listing.stall(standby, &convert::lineages(&view.backups, standby))
 }
 
 /// Returns whether there was a backup to apply.

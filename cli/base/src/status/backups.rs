@@ -5,7 +5,7 @@ pub mod view;
 use std::time::Duration;
 
 pub use client::admin::{job_obstacle as obstacle, job_words, restore_words};
-use proto::cluster::{ClusterStatus, JobWork, ReasonCode, VolumeInfo, short_id};
+use proto::cluster::{ClusterStatus, FailureKind, JobWork, ReasonCode, VolumeInfo, short_id};
 use serde_json::json;
 
 use self::view::{BackupState, Standby, StandbyPhase};
@@ -53,7 +53,8 @@ pub(super) fn add_volume(status: &ClusterStatus, volume: &VolumeInfo, report: &m
         add_backups(state, report);
     }
     if let Some(standby) = Standby::of(status, volume) {
-        add_standby(standby, report);
+        let failure = status.view.backups.writer_of(volume.id).and_then(|job| job.failure.as_ref());
+        add_standby(standby, failure.is_some_and(|it| it.kind == FailureKind::Behind), report);
     }
     let next = "remove that cause, and the restore continues; `cluster list-repositories` shows the repository";
     if let Some(cause) = volume.snapshots.restore.as_ref().and_then(|restore| restore.failure.as_ref()) {
@@ -94,7 +95,8 @@ fn add_backups(state: BackupState, report: &mut Report) {
     report.problem(health, code, cause, next).affecting(volume, Impact::State(impact));
 }
 
-fn add_standby(standby: Standby, report: &mut Report) {
+/// `is_stalled` says that the follower works, but finds nothing that it can apply.
+fn add_standby(standby: Standby, is_stalled: bool, report: &mut Report) {
     let (volume, repository, source) = (&standby.volume, &standby.repository, &standby.source);
     let (health, cause, next) = match (standby.failure, standby.state) {
         (Some(cause), StandbyPhase::Demoting) => {
@@ -106,6 +108,11 @@ fn add_standby(standby: Standby, report: &mut Report) {
         (Some(cause), StandbyPhase::Stopped) => {
             (Health::Degraded, cause, format!("run `cluster follow-volume {repository}/{source} {volume}`"))
         }
+        (Some(cause), _) if is_stalled => (
+            Health::Degraded,
+            cause,
+            format!("see `cluster list-backups {repository}`, and `cluster status` in the primary's cluster"),
+        ),
         (Some(cause), _) => (Health::Degraded, cause, "remove that cause; `cluster list-jobs` shows the job".into()),
         (None, _) if standby.lag_ms.is_some_and(|lag_ms| lag_ms > LONG_LAG_MS) => (
             Health::Healthy,

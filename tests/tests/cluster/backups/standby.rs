@@ -69,3 +69,19 @@ async fn superseded_primary_stops_publishing_and_fails_back_with_its_writes_in_a
     let saved = snapshot_names(&east, "db").into_iter().find(|name| name.starts_with("before-follow")).unwrap();
     assert_same(&saved, &exported(&east, &format!("db@{saved}")), &stranded);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forced_promotion_warns_of_a_primary_that_was_restored_under_its_name() {
+    let (cluster, files) = (TestCluster::one_node(&[]), Files::new());
+    files.import(&cluster, &image(1, 4 * MIB, BLOCK), "db --replicas 1");
+    run(&cluster, &format!("add-repository shared {}", files.repository()));
+    run(&cluster, "backup-volume db --to shared");
+    run(&cluster, "follow-volume shared/db copy");
+    run(&cluster, "delete-volume db --with-snapshots --yes");
+    run(&cluster, "restore-volume shared/db@latest db");
+    run(&cluster, "backup-volume db --to shared");
+    cluster.wait_status("the finding", |status| status.to_string().contains("such as a restored copy"));
+    let said = output(cluster.command(&["promote-volume", "copy", "--force"]));
+    assert!(said.status.success(), "{}", stderr(&said));
+    says(&stderr(&said), &["such as a restored copy"]);
+}

@@ -131,3 +131,10 @@ fn a_standby_lags_unless_its_backup_is_final() {
     stopped.view.backups.jobs.clear();
     finds(&stopped, Health::Degraded, &["no job updates it", "follow-volume offsite/db tank"]);
 }
+
+#[test]
+fn a_standby_with_nothing_that_it_can_apply_degrades_the_cluster() {
+    let mut status = standby(0, false);
+    status.view.backups.jobs[0].failure = Some(JobFailure { kind: FailureKind::Behind, message: "replaced".into() });
+    finds(&status, Health::Degraded, &["falling behind: replaced", "list-backups offsite"]);
+}

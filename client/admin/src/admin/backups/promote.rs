@@ -8,6 +8,7 @@ use std::time::Duration;
 use client_backup::convert;
 use proto::cluster::*;
 use proto::id::VolumeId;
+use proto::text::printable;
 use uuid::Uuid;
 
 use super::jobs::step_of;
@@ -22,6 +23,8 @@ const MAX_ATTEMPTS: usize = 40;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How long a follower's error may last before a promotion stops waiting for the newest backup.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a promotion looks for backups that the standby lacks. It goes on without the answer.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A request to promote a standby, together with its group.
 #[derive(Clone, Debug)]
@@ -112,7 +115,13 @@ impl Admin {
         // The request also wakes that gateway's follower.
         let follower = status.view.backups.writer_of(volume).and_then(|job| job.gateway.as_deref());
         let error = match self.ask_repository(status, &standby.repository, follower, Question::Promotion(query)).await {
-            Ok(Ok(promotion)) => return Ok(Ok(promotion)),
+            Ok(Ok(promotion)) => {
+                if let Some(cause) = self.newer_data(status, query).await {
+                    let volume = status.view.volume_names(&[volume]);
+                    self.emit(Event::Warning(Warning::PromotedWithoutUpdate { volume, cause }));
+                }
+                return Ok(Ok(promotion));
+            }
             Ok(Err(failure)) if failure.kind == FailureKind::Behind => return Ok(Err(failure.into())),
             Ok(Err(failure)) => failure.into(),
             Err(error) => error,
@@ -123,6 +132,19 @@ impl Admin {
         let promotion = client_backup::forced_promotion(&convert::group(standby, &query.lineages))?;
         self.warn_forced(&status.view.volume_names(&[volume]), error);
         Ok(Ok(promotion))
+    }
+
+    /// Says why the standby holds old data. The follower's report may be one poll old, so the repository is asked first.
+    async fn newer_data(&self, status: &ClusterStatus, query: &PromotionQuery) -> Option<String> {
+        let standby = &query.standby;
+        let listed = tokio::time::timeout(LISTING_TIMEOUT, self.list_backups(&standby.repository)).await;
+        if let Ok(Ok(list)) = listed
+            && let Some(cause) = client_backup::ignored_backup(standby, &query.lineages, &list.backups)
+        {
+            return Some(format!("it serves old data, because {}", printable(&cause)));
+        }
+        let failure = status.view.backups.writer_of(standby.members[0].volume)?.failure.as_ref()?;
+        (query.force && failure.kind == FailureKind::Behind).then(|| printable(&failure.message))
     }
 
     fn warn_forced(&self, volume: &str, error: Error) {

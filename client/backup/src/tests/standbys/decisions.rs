@@ -2,9 +2,13 @@
 
 use std::sync::Arc;
 
+use proto::cluster::{AppliedBackup, HeldSnapshot, StandbyBase, StandbyVolume};
+use proto::id::VolumeId;
+
 use super::{cluster, volume};
+use crate::format::names::Claim;
 use crate::tests::support::{id, record};
-use crate::{Backup, Listing, NotPromotable, Standby};
+use crate::{Backup, Listing, NotPromotable, Standby, convert};
 
 /// The upload with this number, of the first primary's snapshot.
 fn backup(number: usize, layer: usize, unix_ms: u64) -> Backup {
@@ -66,4 +70,92 @@ fn planned_switch_needs_the_final_backup_from_after_a_recovery() {
     let demoted = listing(&[&before, &resumed, &last]);
     assert_eq!(demoted.plan_promotion(&holding(&before), false), Err(NotPromotable::Behind));
     assert_eq!(demoted.plan_promotion(&holding(&last), false), Ok(1));
+}
+
+/// Why a group that holds every volume of `applied` is not up to date.
+fn stall(listing: &Listing, applied: &Backup) -> Option<String> {
+    let member = |at: usize| {
+        let (listed, own) = (convert::listed(applied, at), volume(2, at));
+        let (layer, unix_ms) = (listed.layer, listed.unix_ms);
+        let snapshot =
+            HeldSnapshot { volume: own, name: "standby".into(), layer, size: 256, unix_ms, is_temporary: true };
+        let applied = AppliedBackup {
+            backup: listed.backup,
+            promotion: listed.lineage.promotion,
+            primary: (listed.volume, layer),
+            is_final: listed.is_final,
+            unix_ms,
+            snapshot,
+        };
+        StandbyVolume { volume: own, source: listed.spec.name, applied: Some(applied), target: None }
+    };
+    let standby = proto::cluster::Standby {
+        repository: "nas".into(),
+        members: (0..applied.volumes.len()).map(member).collect(),
+        is_demoting: false,
+        base: StandbyBase::Applied,
+        schedule: None,
+        schedule_limit: None,
+    };
+    let lineages: Vec<VolumeId> = applied.volumes.iter().map(|it| it.lineage).collect();
+    assert!(listing.next_for(&convert::group(&standby, &lineages)).is_none());
+    listing.stall(&standby, &lineages)
+}
+
+/// A backup that `site` has made of an unrelated volume with the primary's name.
+fn namesake(number: usize, site: usize, unix_ms: u64) -> Backup {
+    let mut other = Backup { cluster: cluster(site), ..backup(number, 1, unix_ms) };
+    (other.volumes[0].id, other.volumes[0].lineage) = (volume(1, 1), volume(1, 1));
+    other
+}
+
+#[test]
+fn primary_that_was_restored_under_its_name_is_reported() {
+    let applied = backup(1, 1, 100);
+    assert_eq!(stall(&listing(&[&applied]), &applied), None);
+    for site in [0, 1] {
+        let restored = namesake(2, site, 200);
+        for listing in [listing(&[&applied, &restored]), listing(&[&restored])] {
+            assert!(stall(&listing, &applied).unwrap().contains("follow-volume nas/volume NEW"));
+        }
+    }
+}
+
+#[test]
+fn other_clusters_volume_of_the_same_name_is_not_reported() {
+    let applied = backup(2, 1, 200);
+    assert_eq!(stall(&listing(&[&namesake(1, 1, 100), &applied, &namesake(3, 1, 300)]), &applied), None);
+}
+
+#[test]
+fn backup_of_a_part_of_the_group_is_reported() {
+    let mut applied = backup(1, 1, 100);
+    applied.volumes.push(record(volume(0, 1), 256, 1));
+    applied.volumes[1].spec.name = "log".into();
+    assert_eq!(stall(&listing(&[&applied]), &applied), None);
+    assert!(stall(&listing(&[&applied, &backup(2, 2, 200)]), &applied).unwrap().contains("lacks a volume"));
+}
+
+#[test]
+fn newer_backup_of_a_former_primary_is_reported() {
+    let mut twin = backup(1, 1, 100);
+    (twin.volumes[0].id, twin.volumes[0].promotion) = (volume(1, 0), 1);
+    assert!(stall(&listing(&[&backup(2, 2, 200)]), &twin).unwrap().contains("is not applied"));
+}
+
+#[test]
+fn damaged_marker_is_reported() {
+    let applied = backup(1, 1, 100);
+    let mut listing = listing(&[&applied]);
+    listing.unreadable.push((cluster(0), id(2)));
+    assert!(stall(&listing, &applied).unwrap().contains("damaged marker"));
+}
+
+#[test]
+fn primary_that_cannot_publish_or_has_no_backups_is_reported() {
+    let applied = backup(1, 1, 100);
+    assert!(stall(&listing(&[]), &applied).unwrap().contains("no backup of its primary"));
+    let mut listing = listing(&[&applied]);
+    listing.claims.push((cluster(1), Claim { lineage: volume(0, 0), promotion: 1, volume: volume(1, 0) }));
+    assert!(stall(&listing, &applied).unwrap().contains("has been promoted"));
 }
