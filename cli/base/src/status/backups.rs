@@ -5,7 +5,7 @@ pub mod view;
 use std::time::Duration;
 
 pub use client::admin::{job_obstacle as obstacle, job_words, restore_words};
-use proto::cluster::{ClusterStatus, FailureKind, JobWork, ReasonCode, VolumeInfo, short_id};
+use proto::cluster::{BackupJob, ClusterStatus, FailureKind, JobState, JobWork, ReasonCode, VolumeInfo, short_id};
 use serde_json::json;
 
 use self::view::{BackupState, Standby, StandbyPhase};
@@ -125,9 +125,31 @@ fn add_standby(standby: Standby, is_stalled: bool, report: &mut Report) {
     finding.affecting(volume, Impact::state("is a standby that is falling behind"));
 }
 
-/// Adds the line under the header, the table of active jobs and the JSON keys.
+/// Reports a repository whose latest pruning has failed, or is being retried.
+fn add_pruning(status: &ClusterStatus, repository: &str, report: &mut Report) {
+    let has_outcome = |job: &&BackupJob| match &job.work {
+        JobWork::Prune { cluster, .. } if job.repository != repository || *cluster != status.view.id => false,
+        // A deletion prunes too, but turns damage into a warning.
+        JobWork::Prune { delete: Some(_), .. } => job.state == JobState::Done && job.warning.is_none(),
+        JobWork::Prune { .. } => {
+            job.state == JobState::Done || (job.state != JobState::Cancelled && job.failure.is_some())
+        }
+        _ => false,
+    };
+    let latest = status.view.backups.jobs.iter().rfind(has_outcome);
+    let Some(failure) = latest.and_then(|job| job.failure.as_ref()) else { return };
+    let health = if failure.kind == FailureKind::Damaged { Health::Degraded } else { Health::Healthy };
+    let cause = format!("the pruning of repository {repository} has failed: {}", failure.message);
+    let next = format!("remove that cause, and run `cluster prune-repository {repository}`");
+    report.problem(health, ReasonCode::BackupFailing, cause, next);
+}
+
+/// Adds the findings about repositories, the line under the header, the table of active jobs and the JSON keys.
 pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
     let (view, volumes) = (&status.view, &status.view.volumes);
+    if !status.stale {
+        view.backups.repositories.keys().for_each(|repository| add_pruning(status, repository, report));
+    }
     let states: Vec<BackupState> = volumes.iter().flat_map(|it| BackupState::of_volume(status, it)).collect();
     let standbys: Vec<Standby> = volumes.iter().filter_map(|it| Standby::of(status, it)).collect();
     let running = view.backups.active_jobs().filter(|job| !matches!(job.work, JobWork::Follow { .. })).count();

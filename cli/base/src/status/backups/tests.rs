@@ -138,3 +138,20 @@ fn a_standby_with_nothing_that_it_can_apply_degrades_the_cluster() {
     status.view.backups.jobs[0].failure = Some(JobFailure { kind: FailureKind::Behind, message: "replaced".into() });
     finds(&status, Health::Degraded, &["falling behind: replaced", "list-backups offsite"]);
 }
+
+fn failed(work: JobWork, kind: FailureKind) -> BackupJob {
+    let failure = Some(JobFailure { kind, message: "a pack is missing".into() });
+    BackupJob { state: JobState::Failed, failure, ..running(work) }
+}
+
+#[test]
+fn a_failed_pruning_is_reported_until_one_succeeds() {
+    for (kind, health) in [(FailureKind::Damaged, Health::Degraded), (FailureKind::Denied, Health::Healthy)] {
+        let mut status = with_repository();
+        let work = JobWork::Prune { cluster: status.view.id, delete: None, force: false };
+        status.view.backups.jobs.extend([failed(work.clone(), kind), running(work)]);
+        finds(&status, health, &["pruning of repository offsite has failed: a pack", "prune-repository offsite"]);
+        status.view.backups.jobs[1].state = JobState::Done;
+        assert_eq!(judge(&status).why, Vec::<String>::new());
+    }
+}
