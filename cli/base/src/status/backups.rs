@@ -34,10 +34,11 @@ pub fn lines(status: &ClusterStatus, volume: &VolumeInfo) -> Vec<(&'static str, 
         };
         lines.push(("role", format!("standby of {}/{}, {state}", standby.repository, standby.source)));
     }
-    for BackupState { repository, age_ms, scheduled, .. } in BackupState::of_volume(status, volume) {
+    for BackupState { repository, age_ms, scheduled, damage, .. } in BackupState::of_volume(status, volume) {
         let on_schedule = if scheduled { " (scheduled)" } else { "" };
         let words = match age_ms {
             Some(age_ms) => format!("backed up to {repository} {} ago{on_schedule}", span(age_ms)),
+            None if damage.is_some() => format!("its last backup in {repository} is damaged{on_schedule}"),
             None => format!("no backup in {repository} yet{on_schedule}"),
         };
         lines.push(("backup", words));
@@ -68,7 +69,13 @@ pub(super) fn add_volume(status: &ClusterStatus, volume: &VolumeInfo, report: &m
 
 fn add_backups(state: BackupState, report: &mut Report) {
     let (volume, repository) = (&state.volume, &state.repository);
-    let (health, code, impact, cause, next) = match state.failure {
+    if let Some(cause) = &state.damage {
+        let next = format!("run `cluster backup-volume {volume} --to {repository}`, and name its whole group");
+        let finding = report.problem(Health::Degraded, ReasonCode::BackupFailing, cause, next);
+        finding.affecting(volume, Impact::State(format!("needs a new backup in {repository}")));
+    }
+    let failure = state.failure.filter(|cause| Some(cause) != state.damage.as_ref());
+    let (health, code, impact, cause, next) = match failure {
         Some(cause) if state.superseded => (
             Health::Degraded,
             ReasonCode::VolumeSuperseded,

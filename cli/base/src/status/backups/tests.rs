@@ -155,3 +155,22 @@ fn a_failed_pruning_is_reported_until_one_succeeds() {
         assert_eq!(judge(&status).why, Vec::<String>::new());
     }
 }
+
+#[test]
+fn a_damaged_backup_does_not_count_until_it_is_replaced_or_verified() {
+    let mut status = scheduled(Some(HOUR_MS));
+    let backup = BackupRef { cluster: status.view.id, id: Uuid::nil(), index: 0, name: "tank@0".into() };
+    let work = JobWork::Verify { backup };
+    status.view.backups.jobs.push(failed(work.clone(), FailureKind::Denied));
+    assert_eq!(judge(&status).health, Health::Healthy);
+    status.view.backups.jobs.push(failed(work.clone(), FailureKind::Damaged));
+    finds(&status, Health::Degraded, &["tank@0 is damaged", "backup-volume tank --to offsite"]);
+    assert!(as_json(&status)["backups"][0]["age_ms"].is_null());
+    assert!(!summary(&status).contains("backed up to"), "{}", summary(&status));
+
+    status.view.backups.records[0].last.as_mut().unwrap().id = Uuid::from_u128(1);
+    assert_eq!(judge(&status).health, Health::Healthy);
+    status.view.backups.records[0].last.as_mut().unwrap().id = Uuid::nil();
+    status.view.backups.jobs.push(BackupJob { state: JobState::Done, ..running(work) });
+    assert_eq!(judge(&status).health, Health::Healthy);
+}

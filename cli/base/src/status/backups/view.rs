@@ -1,6 +1,10 @@
 //! Repositories, backups and standbys, as `status`, the commands, the metrics and the API describe them.
 
-use proto::cluster::{self, BackupRecord, ClusterStatus, ClusterView, FailureKind, ListedBackup, VolumeInfo};
+use std::collections::BTreeMap;
+
+use proto::cluster::{
+    self, BackupRecord, ClusterStatus, ClusterView, FailureKind, JobState, JobWork, ListedBackup, VolumeInfo,
+};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -94,8 +98,10 @@ pub struct BackupState {
     pub age_ms: Option<u64>,
     /// The schedule has made no backup for more than two intervals.
     pub late: bool,
-    /// Why the last attempt failed, if none has succeeded since.
+    /// Why the last attempt failed, if none has succeeded since. Otherwise it repeats `damage`.
     pub failure: Option<String>,
+    /// The damage that a verification or a restore has found in the last backup, which then does not count as good.
+    pub damage: Option<String>,
     /// Another cluster has promoted its copy, so this volume is no longer backed up.
     pub superseded: bool,
 }
@@ -122,18 +128,41 @@ impl BackupState {
         });
         // The first backup copies everything, and may take many intervals.
         let is_seeding = last_unix_ms.is_none() && job.is_some() && failure.is_none();
+        let damage = damage(&status.view, record);
+        let good = record.last.as_ref().filter(|_| damage.is_none());
+        let last_unix_ms = good.map(|last| last.snapshot.unix_ms);
         Self {
             volume: volume.name.clone(),
             repository: record.repository.clone(),
             scheduled: record.schedule.is_some(),
-            last_id: record.last.as_ref().map(|last| cluster::short_id(last.id)),
+            last_id: good.map(|last| cluster::short_id(last.id)),
             last_unix_ms,
             age_ms: last_unix_ms.map(|then| status.now_unix_ms.saturating_sub(then)),
             late: is_overdue && !is_seeding,
-            failure,
+            failure: failure.or_else(|| damage.clone()),
+            damage,
             superseded: record.failure.as_ref().is_some_and(|failure| failure.kind == FailureKind::Promoted),
         }
     }
+}
+
+/// The damage that the remembered jobs have found in the record's last backup. A group is restored as a whole, so damage to
+/// any of its volumes counts.
+fn damage(view: &ClusterView, record: &BackupRecord) -> Option<String> {
+    let last = record.last.as_ref()?;
+    let mut damaged = BTreeMap::new();
+    for job in view.backups.jobs.iter().filter(|job| job.repository == record.repository) {
+        let (JobWork::Verify { backup } | JobWork::Restore { backup, .. }) = &job.work else { continue };
+        if backup.id != last.id {
+            continue;
+        }
+        if job.state == JobState::Done {
+            damaged.remove(&backup.index);
+        } else if let Some(failure) = job.failure.as_ref().filter(|it| it.kind == FailureKind::Damaged) {
+            damaged.insert(backup.index, format!("backup {} is damaged: {}", backup.name, failure.message));
+        }
+    }
+    damaged.into_values().next().map(|text| proto::text::printable(&text))
 }
 
 /// `demoting`: its final backup is not published yet. `stopped`: no job updates it.
