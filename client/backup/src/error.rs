@@ -61,7 +61,8 @@ pub enum Error {
     Superseded,
     /// Another cluster has published the volume with a higher promotion counter.
     #[error(
-        "volume {volume} has been promoted in cluster {cluster}, so this copy is no longer backed up; follow or delete it"
+        "volume {volume} has been promoted in cluster {cluster}, so this copy is no longer backed up; follow the \
+         promoted copy, or if that is gone, run `cluster promote-volume --force {volume}`"
     )]
     Promoted { volume: String, cluster: proto::id::ClusterId, promotion: u64 },
 }

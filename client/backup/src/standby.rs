@@ -115,6 +115,23 @@ impl Listing {
         }
     }
 
+    /// Gives a primary the identity that the repository has recorded for it, where its cluster knows less: after a recovery
+    /// from replicas, and after the volume has taken the role back from another copy.
+    pub(crate) fn identify_primary(&self, volume: &mut VolumeRecord) {
+        let id = volume.id;
+        let own: Vec<&VolumeRecord> = self.volumes().map(|(_, _, it)| it).filter(|it| it.id == id).collect();
+        if let Some(last) = own.last().filter(|_| (volume.lineage, volume.promotion) == (id, 0)) {
+            volume.lineage = last.lineage;
+        }
+        let lineage = volume.lineage;
+        let published = own.iter().filter(|it| it.lineage == lineage).map(|it| it.promotion);
+        // A claim that another volume has matched may have been refused.
+        let claims: Vec<Claim> = self.claims_of(lineage).map(|(_, claim)| claim).collect();
+        let contested = claims.iter().filter(|it| it.volume != id).map(|it| it.promotion).max();
+        let claimed = claims.iter().map(|it| it.promotion).filter(|promotion| Some(*promotion) > contested);
+        volume.promotion = published.chain(claimed).fold(volume.promotion, u64::max);
+    }
+
     /// Refuses the volume of a former primary.
     ///
     /// # Errors

@@ -81,7 +81,10 @@ fn add_backups(state: BackupState, report: &mut Report) {
             ReasonCode::VolumeSuperseded,
             "is no longer the primary".to_owned(),
             cause,
-            format!("stop its hosts, and run `cluster follow-volume {repository}/{volume} {volume}`"),
+            format!(
+                "if the promoted copy is in use, stop this volume's hosts, and run `cluster follow-volume \
+                 {repository}/{volume} {volume}`; if it was discarded, run `cluster promote-volume --force {volume}`"
+            ),
         ),
         Some(cause) => (
             if state.scheduled { Health::Degraded } else { Health::Healthy },

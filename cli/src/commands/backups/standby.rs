@@ -41,7 +41,7 @@ pub(crate) struct DemoteArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct PromoteArgs {
-    /// The standby, or any member of its group
+    /// The standby or the superseded primary, or any member of its group
     volume: String,
     /// Promote it although the primary was not demoted; the primary's writes since its last backup are lost
     #[arg(long)]
@@ -122,7 +122,7 @@ pub(super) async fn promote(admin: &Admin, args: PromoteArgs) -> Outcome {
         print_created(&after, find(&after, name)?);
     }
     render::line(match backup {
-        None => format!("the demotion of volume {names} is cancelled"),
+        None => format!("volume {names} is the primary again, with its own contents"),
         Some(applied) if applied.is_final => {
             format!("volume {names} is promoted with the final backup {}; no write is lost", applied.backup.name)
         }

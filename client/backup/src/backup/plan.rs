@@ -14,11 +14,12 @@ const OTHER_VOLUMES: usize = 4;
 /// The state of a job that has copied nothing.
 pub(super) async fn plan(request: &BackupRequest, blobs: &Blobs) -> Result<Checkpoint, Error> {
     let repository = &blobs.repository;
-    let volumes: Vec<VolumeRecord> = request.volumes.iter().map(|(record, _)| record.clone()).collect();
+    let mut volumes: Vec<VolumeRecord> = request.volumes.iter().map(|(record, _)| record.clone()).collect();
     if volumes.is_empty() || volumes.iter().any(|it| it.spec.size > tree::max_volume_bytes(repository.geometry)) {
         return Err(Error::Invalid("a backup needs at least one volume, and none above 256 PiB".into()));
     }
     let listing = repository.list().await?;
+    volumes.iter_mut().for_each(|volume| listing.identify_primary(volume));
     volumes.iter().try_for_each(|volume| listing.check_primary(volume))?;
     // This hold tells pruning that the job may publish a marker.
     repository.put_flag(request.cluster, Name::Hold(request.id, Holder::Job(request.id))).await?;

@@ -68,6 +68,8 @@ struct Snapshot {
     contents: Contents,
     /// The highest promotion that the repository had recorded when the job began.
     recorded: u64,
+    /// The counter that the site knew. The job may find a higher one in the repository.
+    promotion: u64,
 }
 
 struct Simulation {
@@ -143,7 +145,7 @@ impl Simulation {
             _ => None,
         };
         let recorded = self.store.state().objects.keys().filter_map(claim).max().unwrap_or(0);
-        self.snapshots.insert(id(layer), Snapshot { contents: own.contents(), recorded });
+        self.snapshots.insert(id(layer), Snapshot { contents: own.contents(), recorded, promotion });
         let member = |at: usize| {
             let record = record(volume(site, at), SIZE as u64, layer);
             let source: Arc<dyn Source> = disk(own.head[at].contents());
@@ -263,7 +265,10 @@ impl Simulation {
         let contents = self.snapshots[&backup.id].contents.clone();
         assert!(promotion > backup.volumes[0].promotion);
         if !force {
-            assert!(contents == self.written[&(backup.cluster, backup.volumes[0].promotion)], "a write is lost");
+            assert!(
+                contents == self.written[&(backup.cluster, self.snapshots[&backup.id].promotion)],
+                "a write is lost"
+            );
             self.switches += 1;
         }
         if !self.may_force {

@@ -85,3 +85,23 @@ async fn forced_promotion_warns_of_a_primary_that_was_restored_under_its_name() 
     assert!(said.status.success(), "{}", stderr(&said));
     says(&stderr(&said), &["such as a restored copy"]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn primary_takes_its_role_back_from_a_discarded_promotion() {
+    let (cluster, files) = (TestCluster::one_node(&[]), Files::new());
+    let data = image(1, 4 * MIB, BLOCK);
+    files.import(&cluster, &data, "db --replicas 1");
+    run(&cluster, &format!("add-repository shared {}", files.repository()));
+    run(&cluster, "backup-volume db --to shared");
+    run(&cluster, "follow-volume shared/db trial");
+    run(&cluster, "promote-volume trial --force");
+    wait_backed_up(&cluster).await;
+    run(&cluster, "delete-volume trial --with-snapshots --yes");
+    let data = check_and_write(&cluster, "db", data, 1).await;
+    refused(&cluster, "backup-volume db --to shared", "wrong-state", "promote-volume --force db");
+    refused(&cluster, "promote-volume db", "needs-confirmation", "another copy has been promoted");
+    run(&cluster, "promote-volume db --force");
+    run(&cluster, "backup-volume db --to shared");
+    refused(&cluster, "follow-volume shared/db db", "needs-confirmation", "is the primary");
+    Disk::open(&cluster, "db", data).await.close().await;
+}

@@ -92,6 +92,7 @@ fn a_superseded_primary_is_told_to_follow() {
     let mut status = scheduled(Some(0));
     status.view.backups.records[0].failure = Some(JobFailure { kind: FailureKind::Promoted, message: "lost".into() });
     finds(&status, Health::Degraded, &["no longer the primary", "follow-volume offsite/tank tank"]);
+    finds(&status, Health::Degraded, &["if it was discarded, run `cluster promote-volume --force tank`"]);
 }
 
 /// Volume `tank` follows `offsite/db`.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use client_backup::convert;
 use proto::cluster::*;
-use proto::id::VolumeId;
+use proto::id::{Generation, VolumeId};
 use proto::text::printable;
 use uuid::Uuid;
 
@@ -40,7 +40,8 @@ pub struct PromoteVolume {
 #[derive(Clone, Debug)]
 pub struct Promoted {
     pub volumes: Vec<String>,
-    /// What the named volume holds. `None` if an unfinished demotion was cancelled.
+    /// What the named volume holds. `None` if it keeps its own contents, after an unfinished demotion or as a superseded
+    /// primary.
     pub backup: Option<AppliedBackup>,
     pub promotion: u64,
     /// The first backup of the new primary.
@@ -51,11 +52,97 @@ pub struct Promoted {
     pub saved_as: Option<String>,
 }
 
+fn is_superseded(backups: &Backups, record: &BackupRecord) -> bool {
+    let is_refused = record.failure.as_ref().is_some_and(|failure| failure.kind == FailureKind::Promoted);
+    is_refused && backups.standby_of(record.volume).is_none()
+}
+
+/// The record of a former primary whose last backup was refused.
+fn superseded<'a>(view: &'a ClusterView, name: &str) -> Option<&'a BackupRecord> {
+    let id = view.volume_named(name)?.id;
+    view.backups.records_of(id).find(|record| is_superseded(&view.backups, record))
+}
+
+/// The former primaries that share this record's schedule or last backup, including its own volume.
+fn superseded_group<'a>(view: &'a ClusterView, record: &BackupRecord) -> Vec<&'a VolumeInfo> {
+    let schedule = |it: &BackupRecord| Some(view.volume(it.volume)?.snapshots.schedule.as_ref()?.id);
+    let last = |it: &BackupRecord| it.last.as_ref().map(|last| last.id);
+    let is_member = |it: &&BackupRecord| {
+        let is_together = it.volume == record.volume
+            || schedule(it).is_some_and(|id| Some(id) == schedule(record))
+            || last(it).is_some_and(|id| Some(id) == last(record));
+        is_together && it.repository == record.repository && is_superseded(&view.backups, it)
+    };
+    view.backups.records.iter().filter(is_member).filter_map(|it| view.volume(it.volume)).collect()
+}
+
+/// Asks for a claim for former primaries. Each is described as a standby that holds its own contents.
+fn claim_query(view: &ClusterView, repository: &str, volumes: &[&VolumeInfo], list: &BackupList) -> PromotionQuery {
+    let mut members = Vec::new();
+    let mut lineages = Vec::new();
+    for volume in volumes {
+        let (id, layer) = (volume.id, Generation(0));
+        // A recovery from replicas forgets lineages.
+        let published = list.backups.iter().rfind(|it| it.volume == id).map(|it| it.lineage);
+        let lineage = view.backups.lineages.get(&id).copied().or(published).unwrap_or(view.backups.lineage(id));
+        let applied = AppliedBackup {
+            backup: BackupRef { cluster: view.id, id: Uuid::nil(), index: members.len(), name: volume.name.clone() },
+            promotion: lineage.promotion,
+            primary: (id, layer),
+            is_final: false,
+            unix_ms: 0,
+            snapshot: HeldSnapshot {
+                volume: id,
+                name: String::new(),
+                layer,
+                size: volume.size,
+                unix_ms: 0,
+                is_temporary: false,
+            },
+        };
+        members.push(StandbyVolume { volume: id, source: volume.name.clone(), applied: Some(applied), target: None });
+        lineages.push(lineage.first);
+    }
+    let standby = Standby {
+        repository: repository.to_owned(),
+        members,
+        is_demoting: false,
+        base: StandbyBase::Applied,
+        schedule: None,
+        schedule_limit: None,
+    };
+    PromotionQuery { standby, lineages, force: true, must_be_current: false }
+}
+
 impl Admin {
-    /// Waits for the newest backup, promotes the volume's group, and exports it.
+    /// Makes a superseded group the primary again, while it stays in use. Only the repository records that, and each backup
+    /// job finds the new counter there.
+    async fn reinstate(&self, status: &ClusterStatus, record: &BackupRecord, force: bool) -> Result<Promoted> {
+        if !force {
+            let error = ErrorKind::NeedsConfirmation.error("another copy has been promoted");
+            return Err(error.next("follow that copy; if it is gone, force the promotion, which stops its backups"));
+        }
+        let (view, repository) = (&status.view, &record.repository);
+        let group = superseded_group(view, record);
+        let list = self.list_backups(repository).await?;
+        let query = claim_query(view, repository, &group, &list);
+        let promotion = self.ask_repository::<u64>(status, repository, None, Question::Promotion(&query)).await??;
+        let volumes: Vec<String> = group.iter().map(|volume| volume.name.clone()).collect();
+        let limit = record.schedule.and_then(|schedule| schedule.limit);
+        let request = BackupVolumes { volumes: volumes.clone(), repository: repository.clone(), snapshot: None, limit };
+        let job = Some(self.backup_volumes(request).await?);
+        Ok(Promoted { volumes, backup: None, promotion, job, has_schedule: record.schedule.is_some(), saved_as: None })
+    }
+
+    /// Waits for the newest backup, promotes the volume's group, and exports it. A superseded primary keeps its contents and
+    /// its export.
     pub fn promote_volume(&self, request: PromoteVolume) -> Operation<'_, Promoted> {
         Box::pin(async move {
             let attempt = format!("promoting {}", request.volume);
+            let status = self.backup_status().await.map_err(|it| it.while_doing(&attempt))?;
+            if let Some(record) = superseded(&status.view, &request.volume) {
+                return self.reinstate(&status, record, request.force).await.map_err(|it| it.while_doing(&attempt));
+            }
             let (id, standby, promotion, job) =
                 self.commit_promotion(&request).await.map_err(|it| it.while_doing(&attempt))?;
             let finished = self.finish_promotion(&request, id, &standby, promotion, job).await;

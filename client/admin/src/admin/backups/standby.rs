@@ -49,8 +49,10 @@ fn check_follower(backups: &Backups, volume: &VolumeInfo, primary: &ListedBackup
     if volume.is_blank() {
         return Ok(false);
     }
-    let is_superseded = (primary.lineage.promotion, primary.volume) > (lineage.promotion, volume.id);
-    let is_primary = lineage.first == primary.lineage.first;
+    // The repository may know a higher counter of this volume than the cluster does.
+    let is_own = primary.volume == volume.id;
+    let is_superseded = !is_own && (primary.lineage.promotion, primary.volume) > (lineage.promotion, volume.id);
+    let is_primary = is_own || lineage.first == primary.lineage.first;
     if is_primary && is_superseded {
         return Ok(true);
     }

@@ -159,3 +159,28 @@ fn primary_that_cannot_publish_or_has_no_backups_is_reported() {
     listing.claims.push((cluster(1), Claim { lineage: volume(0, 0), promotion: 1, volume: volume(1, 0) }));
     assert!(stall(&listing, &applied).unwrap().contains("has been promoted"));
 }
+
+#[test]
+fn recovered_primary_finds_its_lineage_and_counter_in_its_backups() {
+    let mut promoted = backup(1, 1, 100);
+    (promoted.volumes[0].id, promoted.volumes[0].promotion) = (volume(1, 0), 1);
+    let mut listing = listing(&[&promoted]);
+    let mut recovered = record(volume(1, 0), 256, 2);
+    listing.identify_primary(&mut recovered);
+    assert_eq!((recovered.lineage, recovered.promotion), (volume(0, 0), 1));
+    assert_eq!(listing.check_primary(&recovered), Ok(()));
+    listing.claims.push((cluster(2), Claim { lineage: volume(0, 0), promotion: 2, volume: volume(2, 0) }));
+    listing.identify_primary(&mut recovered);
+    assert!(listing.check_primary(&recovered).is_err());
+}
+
+#[test]
+fn former_primary_publishes_again_only_with_the_highest_claim() {
+    let mut listing = listing(&[&backup(1, 1, 100)]);
+    let mut primary = record(volume(0, 0), 256, 2);
+    for (site, promotion, is_primary) in [(1, 1, false), (0, 1, false), (0, 2, true), (1, 3, false)] {
+        listing.claims.push((cluster(site), Claim { lineage: volume(0, 0), promotion, volume: volume(site, 0) }));
+        listing.identify_primary(&mut primary);
+        assert_eq!(listing.check_primary(&primary).is_ok(), is_primary, "claim {promotion} of site {site}");
+    }
+}
