@@ -6,7 +6,7 @@
 //!
 //! Each step may be repeated. Raft knows the target before the first write, so a promotion knows when to roll back.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use client_backup::{Base, Error, Listing, Reader, Reply, Repository, convert};
 use proto::cluster::*;
@@ -70,7 +70,9 @@ fn targets(
 /// Why the group is not up to date although it has no target.
 fn stall(attempt: &Attempt, view: &ClusterView, listing: &Listing) -> Option<String> {
     let standby = view.backups.standby_of(*attempt.job.work.targets().first()?)?;
-    listing.stall(standby, &convert::lineages(&view.backups, standby))
+    let lineages = convert::lineages(&view.backups, standby);
+    let now_unix_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+    listing.stall(standby, &lineages).or_else(|| listing.overdue(*lineages.first()?, now_unix_ms))
 }
 
 /// Returns whether there was a backup to apply.

@@ -15,7 +15,7 @@ use super::report::Report;
 use super::snapshots::count;
 use crate::render;
 
-/// A standby does not know its primary's interval, so only a lag that a daily schedule cannot explain is a warning.
+/// A follower may not know its primary's interval, so a lag that a daily schedule cannot explain is always a warning.
 const LONG_LAG_MS: u64 = 26 * 3_600_000;
 
 fn span(ms: u64) -> String {

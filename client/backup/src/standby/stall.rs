@@ -10,6 +10,10 @@ use proto::text::printable;
 
 use crate::{Error, Listing, convert};
 
+/// A standby lags too much after this many of its primary's intervals and [`GRACE_MS`]. One is for the transfers.
+const LATE_INTERVALS: u64 = 3;
+const GRACE_MS: u64 = 60_000;
+
 impl Listing {
     /// The cause and the remedy, if a group for which [`Self::next_for`] finds nothing is not up to date.
     #[doc(hidden)]
@@ -23,6 +27,23 @@ impl Listing {
             self.damaged_marker(member, *lineage).or_else(|| self.silent_primary(member, *lineage))
         };
         ignored_backup(standby, lineages, &backups).or_else(|| standby.members.iter().zip(lineages).find_map(of_member))
+    }
+
+    /// Says that the primary's scheduled backups have stopped. The interval is the longer gap between its last three
+    /// snapshots, because a schedule's first gap may be short.
+    #[doc(hidden)]
+    pub fn overdue(&self, lineage: VolumeId, now_unix_ms: u64) -> Option<String> {
+        let (latest, at) = self.latest(lineage).filter(|(backup, _)| backup.scheduled && !backup.is_final)?;
+        let primary = latest.volumes[at].id;
+        let scheduled = self.volumes().rev().filter(|(backup, _, record)| backup.scheduled && record.id == primary);
+        let times: Vec<u64> = scheduled.take(3).map(|(_, _, record)| record.snapshot.unix_ms).collect();
+        let [last, second, third] = times[..] else { return None };
+        let interval_ms = last.checked_sub(second)?.max(second.checked_sub(third)?);
+        let limit_ms = interval_ms.saturating_mul(LATE_INTERVALS).saturating_add(GRACE_MS);
+        (now_unix_ms.saturating_sub(last) > limit_ms).then(|| {
+            let (name, seconds) = (latest.name(at), interval_ms / 1_000);
+            format!("its primary was backed up every {seconds} s, but not for {LATE_INTERVALS} intervals after {name}")
+        })
     }
 
     fn damaged_marker(&self, member: &StandbyVolume, lineage: VolumeId) -> Option<String> {

@@ -184,3 +184,16 @@ fn former_primary_publishes_again_only_with_the_highest_claim() {
         assert_eq!(listing.check_primary(&primary).is_ok(), is_primary, "claim {promotion} of site {site}");
     }
 }
+
+#[test]
+fn primary_is_overdue_after_three_of_its_intervals() {
+    const MINUTE_MS: u64 = 60_000;
+    let scheduled = |number, minute: u64| Backup { scheduled: true, ..backup(number, number, minute * MINUTE_MS) };
+    let (first, second, third) = (scheduled(1, 9), scheduled(2, 10), scheduled(3, 20));
+    let overdue = |backups: &[&Backup], minute: u64| listing(backups).overdue(volume(0, 0), minute * MINUTE_MS);
+    assert_eq!(overdue(&[&first, &second, &third], 51), None);
+    assert!(overdue(&[&first, &second, &third], 52).unwrap().contains("every 600 s"));
+    assert_eq!(overdue(&[&first, &second], 999), None);
+    let demoted = Backup { is_final: true, ..backup(4, 4, 21 * MINUTE_MS) };
+    assert_eq!(overdue(&[&first, &second, &third, &demoted], 999), None);
+}
