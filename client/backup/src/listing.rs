@@ -9,6 +9,7 @@ use proto::text::printable;
 
 use crate::format::names::{BACKUPS, Claim, Name};
 use crate::format::pack::MAX_BLOB_BYTES;
+use crate::identity::{Entry, lineage_of};
 use crate::repository::{Identified, Markers};
 use crate::{Backup, BackupId, Error, PARALLEL_REQUESTS, Repository, VolumeRecord, tree};
 
@@ -113,10 +114,11 @@ impl Repository {
 
 impl Listing {
     /// Finds `VOLUME@ID` or `VOLUME@latest`. Returns the backup, and the volume's position in it. An id also finds a deleted
-    /// backup that has not been pruned, which only a reader without a hold can open.
+    /// backup that has not been pruned, which only a reader without a hold can open. `VOLUME` is a name or an id.
     ///
     /// # Errors
     /// [`Error::UnknownBackup`], or [`Error::Damaged`] if a damaged marker may be the one that is meant.
+    /// [`Error::Invalid`] if the latest backup is unknown, or the name fits several volumes.
     pub fn find(&self, name: &str) -> Result<(Arc<Backup>, usize), Error> {
         let unknown = || Error::UnknownBackup(printable(name));
         let (volume, id) = name.rsplit_once('@').ok_or_else(unknown)?;
@@ -128,22 +130,34 @@ impl Listing {
         }
         let backups = self.backups.iter().chain(self.deleted.values().flatten());
         let mut named = backups.filter(|backup| backup.id.matches(id));
-        named.find_map(|backup| Some((backup.clone(), backup.position(volume)?))).ok_or_else(unknown)
+        let position = |backup: &Backup| {
+            backup.position(volume).or_else(|| backup.volumes.iter().position(|record| record.has_id(volume)))
+        };
+        named.find_map(|backup| Some((backup.clone(), position(backup)?))).ok_or_else(unknown)
     }
 
     fn find_latest(&self, volume: &str) -> Result<(Arc<Backup>, usize), Error> {
-        let named: Vec<_> = self.volumes().filter(|(_, _, record)| record.spec.name == volume).collect();
-        let found = named.last().and_then(|(_, _, last)| newest(named.iter().copied(), last.lineage));
+        // A volume also counts if all its markers are damaged.
+        let mut known: Vec<Entry<'_>> = self.volumes().collect();
+        for backup in self.identified.values().flatten() {
+            known.extend(backup.volumes.iter().enumerate().map(|(at, record)| (backup, at, record)));
+        }
+        known.sort_by_key(|entry| entry.0.sequence);
+        let is_name = known.iter().any(|entry| entry.2.spec.name == volume);
+        let lineage = if is_name {
+            known.retain(|entry| entry.2.spec.name == volume);
+            lineage_of(volume, &known)?
+        } else {
+            known.iter().rfind(|entry| entry.2.has_id(volume)).map(|entry| entry.2.lineage)
+        };
+        let fits = |record: &VolumeRecord| Some(record.lineage) == lineage && (!is_name || record.spec.name == volume);
+        let found = lineage.and_then(|lineage| newest(self.volumes().filter(|entry| fits(entry.2)), lineage));
         let may_be_newer = |key: &&(ClusterId, BackupId)| {
             let Some(Some(damaged)) = self.identified.get(*key) else { return true };
-            let Some(position) = damaged.position(volume) else { return false };
+            let Some(position) = damaged.volumes.iter().position(fits) else { return false };
             let Some((found, at)) = &found else { return true };
-            if damaged.volumes[position].lineage == found.volumes[*at].lineage {
-                damaged.applied(position).rank() > found.applied(*at).rank()
-                    || is_dated_later(&damaged.volumes[position], &found.volumes[*at])
-            } else {
-                damaged.sequence >= found.sequence
-            }
+            damaged.applied(position).rank() > found.applied(*at).rank()
+                || is_dated_later(&damaged.volumes[position], &found.volumes[*at])
         };
         let shown = printable(volume);
         if let Some((_, id)) = self.unreadable.iter().find(may_be_newer) {

@@ -76,6 +76,10 @@ pub(super) async fn run(cluster: &Cluster, args: RestoreArgs) -> Outcome {
     }
     let after = admin.status().await?;
     let volume = find(&after, name)?;
+    let maker = restoring.backup.backup.cluster;
+    if maker != after.view.id {
+        render::aside(format!("backup {source} was made by another cluster, {maker}"));
+    }
     let mut result = status::volume_json(&after, volume);
     (result["backup"], result["job"], result["restored"]) = (json!(backup), json!(job), json!(waits));
     render::result(&result);

@@ -68,11 +68,24 @@ impl fmt::Display for BackupId {
     }
 }
 
+/// Whether `text` is the short form of a backup's or a volume's id, the whole id or anything in between.
+#[doc(hidden)]
+pub fn abbreviates(text: &str, id: Uuid) -> bool {
+    let digits = text.replace('-', "").to_ascii_lowercase();
+    digits.len() >= SHORT_ID_DIGITS && id.simple().to_string().starts_with(&digits)
+}
+
+impl VolumeRecord {
+    /// Whether `text` is the id of the volume or of its lineage.
+    pub(crate) fn has_id(&self, text: &str) -> bool {
+        abbreviates(text, self.id.0) || abbreviates(text, self.lineage.0)
+    }
+}
+
 impl BackupId {
     /// Whether `text` is the short form, the whole id or anything in between.
     pub(crate) fn matches(self, text: &str) -> bool {
-        let digits = text.replace('-', "").to_ascii_lowercase();
-        digits.len() >= SHORT_ID_DIGITS && self.0.simple().to_string().starts_with(&digits)
+        abbreviates(text, self.0)
     }
 }
 

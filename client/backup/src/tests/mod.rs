@@ -2,6 +2,7 @@
 //! - `store`: an object store in memory that delays and fails requests;
 //! - `directory`: the public interface with the standard geometry, in a directory;
 //! - `fixture`: the stored format;
+//! - `identity`: names that fit several volumes;
 //! - `server`, `s3`: real and scripted S3 servers;
 //! - `memory`: the memory of a large job;
 //! - `rules`: one scenario per rule of the format, and the planted faults;
@@ -11,6 +12,7 @@
 mod damage;
 mod directory;
 mod fixture;
+mod identity;
 mod memory;
 mod rules;
 mod s3;

@@ -112,7 +112,7 @@ impl Admin {
     pub fn verify_backup<'a>(&'a self, name: &'a BackupName, limit: Option<u64>) -> Operation<'a, Uuid> {
         Box::pin(async move {
             check_limit(limit)?;
-            let backup = self.find_backup(name).await?.backup;
+            let backup = self.find_own_backup(name).await?.backup;
             self.submit(&name.repository, limit, JobTask::Verify { backup }).await
         })
     }
@@ -120,8 +120,7 @@ impl Admin {
     /// Starts to delete a backup with all its volumes, and to free its space. `force` also frees what readers still hold.
     pub fn delete_backup<'a>(&'a self, name: &'a BackupName, force: bool) -> Operation<'a, Uuid> {
         Box::pin(async move {
-            let BackupList { mut backups, mut unreadable } = self.look_up(name).await?;
-            let delete = backups.pop().map(|listed| listed.backup).or(unreadable.pop());
+            let delete = Some(self.find_deletable(name).await?);
             self.submit(&name.repository, None, JobTask::Prune { cluster: self.cluster_id, delete, force }).await
         })
     }

@@ -3,12 +3,14 @@
 //! | Part | Job |
 //! |---|---|
 //! | `name` | `REPOSITORY/VOLUME@ID` |
+//! | `lookup` | finds the backup that a name stands for in this cluster |
 //! | `repositories` | adds and removes repositories, and asks a gateway about one |
 //! | `jobs` | starts, awaits and cancels jobs, and schedules backups |
 //! | `restore` | creates a volume from a backup |
 //! | `standby`, `promote` | following and demotion; promotion |
 
 mod jobs;
+mod lookup;
 mod name;
 mod promote;
 mod repositories;

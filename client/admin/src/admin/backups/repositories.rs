@@ -8,7 +8,7 @@ use proto::pb::repositories_client::RepositoriesClient;
 use proto::pb::{ListBackupsRequest, RecordPromotionRequest};
 use serde::de::DeserializeOwned;
 
-use super::{BackupName, able_gateways, repository};
+use super::{able_gateways, repository};
 use crate::admin::gateways::{Unanswered, channel};
 use crate::admin::{Admin, ErrorKind, Operation, Result};
 
@@ -53,22 +53,6 @@ impl Admin {
             let listed = self.ask_repository(&status, repository, None, Question::List(None)).await?;
             listed.map_err(|failure| crate::admin::Error::from(failure).while_doing(&format!("listing {repository}")))
         })
-    }
-
-    /// The backup of this name.
-    pub fn find_backup<'a>(&'a self, name: &'a BackupName) -> Operation<'a, ListedBackup> {
-        Box::pin(async move {
-            self.look_up(name).await?.backups.pop().ok_or_else(|| {
-                let error = ErrorKind::Damaged.error(format!("backup {name} is deleted, or its marker is damaged"));
-                error.step(NextStep::DeleteBackup)
-            })
-        })
-    }
-
-    /// A list of one backup, which may be unreadable.
-    pub(super) async fn look_up(&self, name: &BackupName) -> Result<BackupList> {
-        let status = self.backup_status().await?;
-        Ok(self.ask_repository(&status, &name.repository, None, Question::List(Some(&name.name))).await??)
     }
 
     /// The answer of the first gateway that gives one, beginning with `preferred`.

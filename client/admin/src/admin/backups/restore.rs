@@ -50,7 +50,7 @@ impl Admin {
     async fn start_restore(&self, request: RestoreVolume) -> Result<Restoring> {
         let RestoreVolume { backup: source, name, live, replicas, stripes, mut gateways, limit } = request;
         check_limit(limit)?;
-        let backup = self.find_backup(&source).await?;
+        let backup = self.find_own_backup(&source).await?;
         let status = self.status().await?;
         if let Some(gateways) = gateways.as_mut().filter(|_| live) {
             let able = able_gateways(&status, &source.repository)?;

@@ -1,0 +1,97 @@
+//! Finds the backup that a name stands for. A gateway judges by the repository alone, so the cluster's own volumes count here.
+
+use client_backup::abbreviates;
+use proto::cluster::*;
+
+use super::BackupName;
+use super::repositories::Question;
+use crate::admin::{Admin, Error, ErrorKind, Operation, Result};
+
+impl Admin {
+    /// The backup of this name. `@latest` is refused if the name fits several volumes, even if one is this cluster's.
+    pub fn find_backup<'a>(&'a self, name: &'a BackupName) -> Operation<'a, ListedBackup> {
+        Box::pin(async move {
+            let status = self.backup_status().await?;
+            readable(self.ask_for(&status, &name.repository, &name.name).await?, name)
+        })
+    }
+
+    /// Like [`Self::find_backup`], but prefers this cluster's volume of that name.
+    pub(super) async fn find_own_backup(&self, name: &BackupName) -> Result<ListedBackup> {
+        let status = self.backup_status().await?;
+        readable(self.look_up(&status, name).await?, name)
+    }
+
+    /// The backup to delete, which may be unreadable. `NAME@latest` never stands for another volume's backup.
+    pub(super) async fn find_deletable(&self, name: &BackupName) -> Result<BackupRef> {
+        let status = self.backup_status().await?;
+        let BackupList { mut backups, mut unreadable } = self.look_up(&status, name).await?;
+        let Some(found) = backups.pop() else {
+            return unreadable.pop().ok_or_else(|| ErrorKind::NotFound.error(format!("there is no backup {name}")));
+        };
+        check_deletable(&status.view, name, &found)?;
+        Ok(found.backup)
+    }
+
+    /// A list of one backup, which may be unreadable.
+    async fn look_up(&self, status: &ClusterStatus, name: &BackupName) -> Result<BackupList> {
+        let (backups, repository) = (&status.view.backups, name.repository.as_str());
+        let named = self.ask_for(status, repository, &name.name).await;
+        let own = name.name.strip_suffix("@latest").and_then(|volume| status.view.volume_named(volume));
+        let Some(own) = own.filter(|own| backups.standby_of(own.id).is_none()) else { return named };
+        let is_own = |list: &BackupList| list.backups.iter().any(|found| is_of(backups, own, found));
+        match &named {
+            Ok(list) if is_own(list) => return named,
+            Err(error) if error.kind != ErrorKind::Invalid => return named,
+            _ => {}
+        }
+        let by_id = format!("{}@latest", backups.lineage(own.id).first);
+        match self.ask_for(status, repository, &by_id).await {
+            Ok(list) if is_own(&list) => return Ok(list),
+            Err(error) if error.kind != ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        let other = named?;
+        if backups.records_of(own.id).any(|record| record.repository == repository && record.last.is_some()) {
+            let cause = format!("{name} is another volume's backup, and no backup of volume {} was found", own.name);
+            return Err(ErrorKind::WrongState.error(cause).next("list the backups, and name one by its id"));
+        }
+        Ok(other)
+    }
+
+    async fn ask_for(&self, status: &ClusterStatus, repository: &str, name: &str) -> Result<BackupList> {
+        let answer = self.ask_repository::<BackupList>(status, repository, None, Question::List(Some(name))).await?;
+        // A failure has no kind for a name that cannot be resolved.
+        answer.map_err(|failure| match failure.kind {
+            FailureKind::Failed => Error { kind: ErrorKind::Invalid, ..Error::from(failure) },
+            _ => Error::from(failure),
+        })
+    }
+}
+
+fn readable(mut list: BackupList, name: &BackupName) -> Result<ListedBackup> {
+    list.backups.pop().ok_or_else(|| {
+        let error = ErrorKind::Damaged.error(format!("backup {name} is deleted, or its marker is damaged"));
+        error.step(NextStep::DeleteBackup)
+    })
+}
+
+fn is_of(backups: &Backups, volume: &VolumeInfo, found: &ListedBackup) -> bool {
+    found.volume == volume.id || found.lineage.first == backups.lineage(volume.id).first
+}
+
+fn check_deletable(view: &ClusterView, name: &BackupName, found: &ListedBackup) -> Result {
+    let Some(volume) = name.name.strip_suffix("@latest") else { return Ok(()) };
+    if abbreviates(volume, found.volume.0) || abbreviates(volume, found.lineage.first.0) {
+        return Ok(());
+    }
+    let owner = if found.backup.cluster != view.id {
+        format!("another cluster, {}", found.backup.cluster)
+    } else if view.volume_named(volume).is_some_and(|own| !is_of(&view.backups, own, found)) {
+        format!("an earlier volume of that name, {}", short_id(found.volume.0))
+    } else {
+        return Ok(());
+    };
+    let error = ErrorKind::NeedsConfirmation.error(format!("backup {name} belongs to {owner}"));
+    Err(error.next(format!("to delete it, name it by its id: {}/{}", name.repository, found.backup.name)))
+}

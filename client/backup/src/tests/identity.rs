@@ -1,0 +1,58 @@
+//! Names that fit several volumes.
+
+use std::sync::Arc;
+
+use proto::id::{ClusterId, VolumeId};
+use uuid::Uuid;
+
+use super::support::{id, record};
+use crate::{Backup, Listing};
+
+/// Each backup is given by its cluster, its volume and its size. All volumes have the name `volume`.
+fn listing(backups: &[(u128, u128, u64)]) -> Listing {
+    let mut listing = Listing::default();
+    for (number, &(cluster, volume, size)) in backups.iter().enumerate() {
+        listing.backups.push(Arc::new(Backup {
+            id: id(number),
+            cluster: ClusterId(Uuid::from_u128(cluster)),
+            sequence: number as u64,
+            is_final: false,
+            scheduled: false,
+            read_bytes: 0,
+            stored_bytes: 0,
+            volumes: vec![record(VolumeId(Uuid::from_u128(volume << 80)), size, number)],
+            roots: vec![None],
+        }));
+    }
+    listing
+}
+
+#[test]
+fn name_in_two_clusters_is_refused_with_both_volumes() {
+    let refusal = listing(&[(1, 0xa, 9), (2, 0xb, 9)]).find("volume@latest").unwrap_err().to_string();
+    for part in ["fits 2 volumes", "00000000000a in cluster", "00000000000b in cluster"] {
+        assert!(refusal.contains(part), "{refusal}");
+    }
+}
+
+#[test]
+fn volume_id_chooses_among_volumes_of_one_name() {
+    let listing = listing(&[(1, 0xa, 9), (1, 0xa, 9), (2, 0xb, 9)]);
+    assert_eq!(listing.find("00000000000a@latest").unwrap().0.id, id(1));
+    assert_eq!(listing.find(&format!("{}@latest", Uuid::from_u128(0xb << 80))).unwrap().0.id, id(2));
+    assert_eq!(listing.find(&format!("00000000000a@{}", id(0))).unwrap().0.id, id(0));
+    assert!(listing.find(&format!("00000000000b@{}", id(0))).is_err());
+    assert!(listing.find("0000@latest").is_err());
+}
+
+#[test]
+fn volume_that_was_restored_under_its_name_continues_the_older_one() {
+    let listing = listing(&[(1, 0xa, 9), (1, 0xb, 9), (1, 0xc, 10)]);
+    assert_eq!(listing.find("volume@latest").unwrap().0.id, id(2));
+}
+
+#[test]
+fn reused_name_is_refused_if_the_volume_cannot_be_a_restored_copy() {
+    assert!(listing(&[(1, 0xa, 9), (1, 0xb, 8)]).find("volume@latest").is_err());
+    assert!(listing(&[(1, 0xa, 9), (1, 0xb, 9), (1, 0xa, 9)]).find("volume@latest").is_err());
+}

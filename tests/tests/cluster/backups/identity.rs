@@ -1,0 +1,22 @@
+//! Commands that must not act on the wrong backup.
+
+use super::*;
+
+#[test]
+fn latest_never_means_the_other_clusters_volume() {
+    let (east, west, files) = (TestCluster::one_node(&[]), TestCluster::one_node(&[]), Files::new());
+    let data = image(1, MIB, BLOCK);
+    files.import(&east, &data, "db --replicas 1");
+    files.import(&west, &image(2, MIB, BLOCK), "db --replicas 1");
+    for cluster in [&east, &west] {
+        run(cluster, &format!("add-repository shared {}", files.repository()));
+        run(cluster, "backup-volume db --to shared");
+    }
+    run(&east, "restore-volume shared/db@latest copy --no-export");
+    assert_same("copy", &exported(&east, "copy"), &data);
+    refused(&east, "follow-volume shared/db standby", "invalid", "fits 2 volumes");
+
+    run(&east, "delete-backup shared/db@latest");
+    refused(&east, "delete-backup shared/db@latest", "needs-confirmation", "another cluster");
+    run(&west, "verify-backup shared/db@latest");
+}
