@@ -3,6 +3,7 @@
 
 pub mod admin;
 pub mod advice;
+pub mod backup_list;
 pub mod config;
 pub mod daemon;
 pub mod failure;

@@ -2,6 +2,7 @@
 
 use axum::Json;
 use axum::http::StatusCode;
+use cli_base::backup_list::{BackupRow, is_of_volume};
 use client::admin::{BackupName, BackupVolumes, GatewayRequest, PartnerRequest, RestoreVolume, state};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -13,7 +14,7 @@ use super::jobs::{Job, JobId, Started, started, started_on_repository};
 use super::page::{Paging, list_query, page};
 use super::values::{JobLimit, Name, ReplicaCount, StripeCount, narrow};
 use super::{Answer, Problem, Routes};
-use crate::status::backups::view::{Backup, BackupState, Repository, Standby};
+use crate::status::backups::view::{BackupState, Repository, Standby};
 
 pub(super) fn routes() -> Routes {
     Routes::new()
@@ -28,10 +29,10 @@ pub(super) fn routes() -> Routes {
 }
 
 page!(RepositoryPage of Repository);
-page!(BackupPage of Backup);
+page!(BackupPage of BackupRow);
 
 list_query!(BackupQuery {
-    /// Only the backups of the volume with this name.
+    /// Only the backups of the volume with this name or id.
     volume: Option<String>,
 });
 
@@ -136,9 +137,11 @@ async fn list_backups(
     Query(query): Query<BackupQuery>,
 ) -> Answer<Json<BackupPage>> {
     let listed = admin.list_backups(&repository).await?.backups;
-    let wanted =
-        listed.iter().map(Backup::from).filter(|it| query.volume.as_ref().is_none_or(|name| *name == it.volume));
-    let (items, next) = query.paging().select(wanted, |it| format!("{:016},{}", it.unix_ms, it.name))?;
+    let mut jobs = admin.status().await?.view.backups.jobs;
+    jobs.retain(|job| job.repository == repository);
+    let wanted = listed.iter().filter(|it| query.volume.as_ref().is_none_or(|volume| is_of_volume(it, volume)));
+    let rows = wanted.map(|it| BackupRow::new(it, &jobs));
+    let (items, next) = query.paging().select(rows, |it| format!("{:016},{}", it.backup.unix_ms, it.backup.name))?;
     Ok(Json(BackupPage { items, next }))
 }
 

@@ -103,6 +103,7 @@ fn bad_input_and_damage_give_errors_and_no_volume_that_looks_whole() {
         refused broken cluster export-volume broken
         refused broken cluster export-image broken out
         refused damaged cluster verify-backup local/db@latest
+        cluster list-backups local >list; grep -q DAMAGED list
         cluster backup-volume db --to local
         cluster verify-backup local/db@latest
 

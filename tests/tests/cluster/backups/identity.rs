@@ -15,6 +15,10 @@ fn latest_never_means_the_other_clusters_volume() {
     run(&east, "restore-volume shared/db@latest copy --no-export");
     assert_same("copy", &exported(&east, "copy"), &data);
     refused(&east, "follow-volume shared/db standby", "invalid", "fits 2 volumes");
+    let listed = run_json(&east, "list-backups shared");
+    let id = listed["backups"][1]["volume_id"].as_str().unwrap().replace('-', "");
+    says(&run(&east, &format!("list-backups shared {id}")), &[&id[..12]]);
+    run(&east, &format!("verify-backup shared/{}@latest", &id[..12]));
 
     run(&east, "delete-backup shared/db@latest");
     refused(&east, "delete-backup shared/db@latest", "needs-confirmation", "another cluster");

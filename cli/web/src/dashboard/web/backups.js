@@ -108,9 +108,11 @@ const backupColumns = (repository) => [
   { title: "Taken", key: (row) => row.unix_ms, cell: (row) => format.moment(row.unix_ms) },
   numberColumn("Size", (row) => row.size_bytes, format.bytes),
   numberColumn("Added", (row) => row.added_bytes, format.bytes),
+  { title: "Cluster", key: (row) => row.cluster, cell: (row) => h("code", row.cluster.slice(0, 8)) },
+  { title: "Volume id", key: (row) => row.volume_id, cell: (row) => h("code", row.volume_id.replace("-", "").slice(0, 12)) },
   {
     title: "Notes",
-    cell: (row) => [row.scheduled && "Scheduled", row.final && "Final", row.group_size > 1 && `Group of ${row.group_size}`].filter(Boolean).join(", "),
+    cell: (row) => [row.damaged && "Damaged", row.scheduled && "Scheduled", row.final && "Final", row.group_size > 1 && `Group of ${row.group_size}`].filter(Boolean).join(", "),
   },
   {
     title: "",

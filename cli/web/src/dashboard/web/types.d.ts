@@ -171,6 +171,9 @@ interface Standby { volume: string; repository: string; source: string; state: s
 interface Backup {
   name: string;
   volume: string;
+  volume_id: string;
+  cluster: string;
+  damaged: boolean;
   unix_ms: number;
   size_bytes: number;
   added_bytes: number;
