@@ -76,14 +76,19 @@ impl<'a> Plan<'a> {
             plan.warnings.push(format!("volume {} {what}", spec.name));
         }
         plan.add_level(volume, spec, &catalogue, layer, size);
-        plan.add_origins(volumes, spec.name.clone());
+        plan.add_origins(volumes, spec.name.clone(), backup_of(volume));
         Ok(plan)
     }
 
-    fn add_origins(&mut self, volumes: &Volumes<'a>, mut clone: String) {
+    fn add_origins(&mut self, volumes: &Volumes<'a>, mut clone: String, mut backup: Option<String>) {
         while let Some(origin) = self.levels.last().and_then(|level| level.mirrors.iter().find_map(|it| it.origin)) {
             if self.levels.len() > MAX_ORIGINS {
                 return self.gaps.push(format!("{} has more than {MAX_ORIGINS} nested origins", self.name));
+            }
+            if let Some(backup) = &backup {
+                return self.gaps.push(format!(
+                    "volume {clone} is an unfinished live restore, and its other blocks are only in backup {backup}"
+                ));
             }
             let found = volumes.get(&origin.volume).and_then(|volume| Some((volume, volume.spec()?)));
             let Some((volume, spec)) = found else {
@@ -99,6 +104,7 @@ impl<'a> Plan<'a> {
             };
             self.add_level(volume, &spec, catalogue, layer, origin.size);
             clone = spec.name;
+            backup = backup_of(volume);
         }
     }
 
@@ -145,6 +151,11 @@ impl<'a> Plan<'a> {
         let stripe = Stripe { chunk: spec.chunk_size.into(), width: spec.stripes.into() };
         self.levels.push(Level { stripe, size, mirrors });
     }
+}
+
+/// The backup that any replica of a live restore still has as its origin (B8).
+fn backup_of(volume: &FoundVolume<'_, OfflineReplica>) -> Option<String> {
+    volume.replicas().find_map(|replica| Some(replica.label.catalogue.as_ref()?.backup.as_ref()?.to_string()))
 }
 
 /// Why a mirror's live data may be stale.
