@@ -1,6 +1,7 @@
 //! `cluster add-repository`, `list-repositories` and `remove-repository`.
 
 use std::path::Path;
+use std::time::Duration;
 
 use clap::Args;
 use client::admin::{Admin, Error};
@@ -19,6 +20,8 @@ use crate::status::backups::view::Repository;
 
 /// No more of a key file is read. [`Key`] has the real limit.
 const MAX_KEY_FILE_BYTES: u64 = 1 << 20;
+/// The backups of a repository that has been added are not counted if that takes longer.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Args)]
 pub(crate) struct AddArgs {
@@ -74,8 +77,19 @@ pub(super) async fn add(cluster: &Cluster, args: AddArgs) -> Outcome {
     let key_id = local.add_repository(settings).await?;
     let gateways = local.names();
     admin.add_repository(name, &place, key_id, gateways.iter().map(|gateway| gateway.to_string()).collect()).await?;
-    render::result(&json!({"name": name, "location": place, "encrypted": key.is_some(), "gateways": gateways}));
+    let listed = tokio::time::timeout(COUNT_TIMEOUT, admin.list_backups(name)).await.ok().and_then(Result::ok);
+    let count = listed.map(|list| list.backups.len() + list.unreadable.len());
+    render::result(&json!({
+        "name": name, "location": place, "encrypted": key.is_some(), "gateways": gateways, "backups": count,
+    }));
     render::line(format!("repository {name} is at {place}, and is used from {}", gateways.join(", ")));
+    match count {
+        Some(0) => render::line(format!(
+            "it is new or empty; if you expected backups, run `cluster remove-repository {name}` and check the location"
+        )),
+        Some(count) => render::line(format!("backups in it: {count}")),
+        None => render::aside(format!("its backups were not counted; `cluster list-backups {name}` lists them")),
+    }
     if key.is_some() {
         render::aside("keep a copy of the key file outside this cluster: no backup can be read without it");
     } else if !args.no_key {

@@ -8,8 +8,8 @@ fn latest_never_means_the_other_clusters_volume() {
     let data = image(1, MIB, BLOCK);
     files.import(&east, &data, "db --replicas 1");
     files.import(&west, &image(2, MIB, BLOCK), "db --replicas 1");
-    for cluster in [&east, &west] {
-        run(cluster, &format!("add-repository shared {}", files.repository()));
+    for (cluster, contents) in [(&east, "new or empty"), (&west, "backups in it: 1")] {
+        says(&run(cluster, &format!("add-repository shared {}", files.repository())), &[contents]);
         run(cluster, "backup-volume db --to shared");
     }
     run(&east, "restore-volume shared/db@latest copy --no-export");
