@@ -1,14 +1,15 @@
-//! Which volume a name stands for. Clusters choose their names independently, and reuse them.
+//! Which volume a name stands for, and which cluster an id. Clusters choose their names independently, and reuse them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use proto::cluster::short_id;
-use proto::id::VolumeId;
+use proto::id::{ClusterId, VolumeId};
 use proto::text::printable;
 use proto::wall_clock::utc;
 
-use crate::{Backup, Error, VolumeRecord};
+use crate::format::names::{BACKUPS, COMPACTED, HOLDS, Name, PACKS};
+use crate::{Backup, Error, Repository, VolumeRecord};
 
 /// A refusal lists no more volumes than this, the most recent first.
 const MAX_LISTED_VOLUMES: usize = 8;
@@ -62,4 +63,34 @@ fn replaces(first: Entry<'_>, older: &[Entry<'_>]) -> bool {
 fn describe((backup, position, record): Entry<'_>) -> String {
     let (volume, taken) = (short_id(record.id.0), utc(record.snapshot.unix_ms));
     format!("{volume} in cluster {} (newest backup {} of {taken})", backup.cluster, backup.name(position))
+}
+
+impl Repository {
+    /// The cluster with objects here whose id is `text`, or begins with it.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] unless there is exactly one, and those of the store.
+    #[doc(hidden)]
+    pub async fn find_cluster(&self, text: &str) -> Result<ClusterId, Error> {
+        let objects = self.store.list(BACKUPS).await?;
+        let clusters: BTreeSet<ClusterId> = objects.iter().filter_map(|it| Some(Name::parse(&it.path)?.0)).collect();
+        let digits = text.replace('-', "").to_ascii_lowercase();
+        let found: Vec<ClusterId> =
+            clusters.iter().copied().filter(|it| it.0.simple().to_string().starts_with(&digits)).collect();
+        if let [cluster] = found[..] {
+            return Ok(cluster);
+        }
+        // A cluster that has never finished a backup has no marker.
+        if let Ok(cluster) = text.parse::<ClusterId>() {
+            for kind in [HOLDS, PACKS, COMPACTED] {
+                if !self.objects(kind, cluster).await?.is_empty() {
+                    return Ok(cluster);
+                }
+            }
+        }
+        let known: Vec<String> = clusters.iter().map(ClusterId::to_string).collect();
+        let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
+        let cause = if found.is_empty() { "no cluster" } else { "more than one cluster" };
+        Err(Error::Invalid(format!("{cause} in the repository has the id {}; it has {known}", printable(text))))
+    }
 }

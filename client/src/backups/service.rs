@@ -7,7 +7,7 @@ use client_backup::{Error, NotPromotable, convert};
 use proto::cluster::{BackupList, PromotionQuery};
 use proto::convert::{from_document, to_document};
 use proto::pb::repositories_server::{Repositories, RepositoriesServer};
-use proto::pb::{ListBackupsRequest, RecordPromotionRequest, RepositoryReply};
+use proto::pb::{FindClusterRequest, ListBackupsRequest, RecordPromotionRequest, RepositoryReply};
 use serde::Serialize;
 use tonic::{Request, Response, Status};
 
@@ -67,6 +67,15 @@ async fn reply<T: Serialize>(
 impl Repositories for Service {
     async fn list_backups(&self, request: Request<ListBackupsRequest>) -> Result<Response<RepositoryReply>, Status> {
         Ok(reply(LIST_TIMEOUT, self.list(request.into_inner())).await)
+    }
+
+    async fn find_cluster(&self, request: Request<FindClusterRequest>) -> Result<Response<RepositoryReply>, Status> {
+        let FindClusterRequest { repository, id } = request.into_inner();
+        let found = async {
+            let repository = self.0.repositories.open(&repository).await?;
+            repository.find_cluster(&id).await
+        };
+        Ok(reply(LIST_TIMEOUT, found).await)
     }
 
     async fn record_promotion(

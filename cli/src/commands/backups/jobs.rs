@@ -3,7 +3,6 @@
 use clap::Args;
 use client::admin::{Admin, BackupName, BackupVolumes};
 use proto::cluster::{BackupJob, short_id};
-use proto::id::ClusterId;
 use proto::text::printable;
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -63,14 +62,22 @@ pub(crate) struct DeleteArgs {
 pub(crate) struct PruneArgs {
     /// The repository
     repository: String,
-    /// Prune the data of this cluster, which must no longer exist; `list-backups --json` shows its id
-    #[arg(long, value_name = "ID")]
-    cluster: Option<Uuid>,
+    /// Prune the data of this cluster, which must no longer exist; `list-backups` shows its id
+    #[arg(long, value_name = "ID", value_parser = cluster_id)]
+    cluster: Option<String>,
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
     job: JobArgs,
+}
+
+fn cluster_id(text: &str) -> Result<String, &'static str> {
+    let digits = text.parse::<Uuid>().map_or_else(|_| text.replace('-', ""), |id| id.simple().to_string());
+    if !(8..=32).contains(&digits.len()) || !digits.chars().all(|digit| digit.is_ascii_hexdigit()) {
+        return Err("a cluster's id has 8 to 32 hexadecimal digits");
+    }
+    Ok(digits)
 }
 
 /// Reports a job that has started, and waits for its end unless `no_wait` is set. `result` has the command's own keys.
@@ -149,7 +156,11 @@ pub(super) async fn delete(admin: &Admin, args: DeleteArgs) -> Outcome {
 }
 
 pub(super) async fn prune(admin: &Admin, args: PruneArgs) -> Outcome {
-    let (name, cluster) = (&args.repository, args.cluster.map(ClusterId));
+    let name = &args.repository;
+    let cluster = match &args.cluster {
+        Some(id) => Some(admin.find_backup_cluster(name, id).await?),
+        None => None,
+    };
     if let Some(other) = cluster.filter(|_| !args.yes) {
         let question = format!("If cluster {other} still runs, this can damage the backups that it is making. Prune?");
         if !render::confirmed(&question) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use proto::id::{ClusterId, VolumeId};
 use uuid::Uuid;
 
-use super::support::{id, record};
+use super::support::{CLUSTER, Cluster, id, record, run};
 use crate::{Backup, Listing};
 
 /// Each backup is given by its cluster, its volume and its size. All volumes have the name `volume`.
@@ -55,4 +55,14 @@ fn volume_that_was_restored_under_its_name_continues_the_older_one() {
 fn reused_name_is_refused_if_the_volume_cannot_be_a_restored_copy() {
     assert!(listing(&[(1, 0xa, 9), (1, 0xb, 8)]).find("volume@latest").is_err());
     assert!(listing(&[(1, 0xa, 9), (1, 0xb, 9), (1, 0xa, 9)]).find("volume@latest").is_err());
+}
+
+#[test]
+fn cluster_is_found_by_its_first_digits_and_a_mistyped_id_is_refused() {
+    let (mut cluster, _) = Cluster::in_memory();
+    run(cluster.backup(&[1; 100]));
+    assert_eq!(run(cluster.repository.find_cluster("00000000")), Ok(CLUSTER));
+    assert!(run(cluster.repository.find_cluster(&Uuid::max().to_string())).is_err());
+    run(cluster.neighbour().backup(&[2; 100]));
+    assert!(run(cluster.repository.find_cluster("00000000")).is_err());
 }

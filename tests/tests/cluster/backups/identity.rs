@@ -22,5 +22,6 @@ fn latest_never_means_the_other_clusters_volume() {
 
     run(&east, "delete-backup shared/db@latest");
     refused(&east, "delete-backup shared/db@latest", "needs-confirmation", "another cluster");
+    refused(&east, "prune-repository shared --cluster ffffffffffffffff --yes", "invalid", "no cluster");
     run(&west, "verify-backup shared/db@latest");
 }

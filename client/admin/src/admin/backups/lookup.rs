@@ -2,6 +2,7 @@
 
 use client_backup::abbreviates;
 use proto::cluster::*;
+use proto::id::ClusterId;
 
 use super::BackupName;
 use super::repositories::Question;
@@ -61,11 +62,33 @@ impl Admin {
 
     async fn ask_for(&self, status: &ClusterStatus, repository: &str, name: &str) -> Result<BackupList> {
         let answer = self.ask_repository::<BackupList>(status, repository, None, Question::List(Some(name))).await?;
-        // A failure has no kind for a name that cannot be resolved.
-        answer.map_err(|failure| match failure.kind {
-            FailureKind::Failed => Error { kind: ErrorKind::Invalid, ..Error::from(failure) },
-            _ => Error::from(failure),
+        answer.map_err(unresolved)
+    }
+
+    /// The cluster in a repository whose id is `id`, or begins with it.
+    #[doc(hidden)]
+    pub fn find_backup_cluster<'a>(&'a self, repository: &'a str, id: &'a str) -> Operation<'a, ClusterId> {
+        Box::pin(async move {
+            let whole = id.parse::<ClusterId>().ok();
+            if whole == Some(self.cluster_id) {
+                return Ok(self.cluster_id);
+            }
+            let status = self.backup_status().await?;
+            match self.ask_repository::<ClusterId>(&status, repository, None, Question::Cluster(id)).await {
+                Ok(answer) => answer.map_err(unresolved),
+                // An older gateway cannot check the id.
+                Err(error) if error.kind == ErrorKind::NeedsUpgrade => whole.ok_or(error),
+                Err(error) => Err(error),
+            }
         })
+    }
+}
+
+/// A gateway's failure has no kind for a name that cannot be resolved.
+fn unresolved(failure: JobFailure) -> Error {
+    match failure.kind {
+        FailureKind::Failed => Error { kind: ErrorKind::Invalid, ..Error::from(failure) },
+        _ => Error::from(failure),
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use proto::cluster::*;
 use proto::convert::{from_document, to_document};
 use proto::pb::repositories_client::RepositoriesClient;
-use proto::pb::{ListBackupsRequest, RecordPromotionRequest};
+use proto::pb::{FindClusterRequest, ListBackupsRequest, RecordPromotionRequest};
 use serde::de::DeserializeOwned;
 
 use super::{able_gateways, repository};
@@ -19,6 +19,8 @@ pub(super) enum Question<'a> {
     /// All backups, or the one of this name.
     List(Option<&'a str>),
     Promotion(&'a PromotionQuery),
+    /// The cluster whose id begins with this.
+    Cluster(&'a str),
 }
 
 impl Admin {
@@ -105,6 +107,9 @@ impl Admin {
                 service
                     .list_backups(ListBackupsRequest { repository: repository.into(), name: name.map(Into::into) })
                     .await
+            }
+            Question::Cluster(id) => {
+                service.find_cluster(FindClusterRequest { repository: repository.into(), id: (*id).to_owned() }).await
             }
             Question::Promotion(query) => {
                 service.record_promotion(RecordPromotionRequest { query: to_document(query) }).await
