@@ -8,6 +8,7 @@
 //! - `blobs`, `tree`: reading blobs from packs, and the tree that maps a volume's segments to blobs;
 //! - `inventory`: finding lost packs without reading the others;
 //! - `backup`, `reader`, `restore`, `verify`, `prune`: the operations;
+//! - `dry_run`: what a deletion or pruning would remove;
 //! - `standby`: which backup a standby applies next, and whether it may be promoted.
 //!
 //! Dropping an operation's future is as safe as a crash.
@@ -28,6 +29,7 @@ mod blobs;
 mod cache;
 #[doc(hidden)]
 pub mod convert;
+mod dry_run;
 mod error;
 mod format;
 mod holds;
@@ -47,6 +49,8 @@ mod tree;
 mod verify;
 
 pub use backup::BackupRequest;
+#[doc(hidden)]
+pub use dry_run::{PrunePlan, PruneQuery};
 pub use error::Error;
 pub use format::keys::Key;
 pub use format::marker::{Backup, BackupId, SnapshotRecord, VolumeRecord, abbreviates};

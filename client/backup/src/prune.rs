@@ -79,6 +79,17 @@ impl Repository {
         coordinator: &'a dyn Coordinator,
         progress: &'a Progress,
     ) -> Reply<'a, Pruned> {
+        self.prune_packs(cluster, coordinator, progress, false)
+    }
+
+    /// With `estimates`, sparse packs are counted instead of being downloaded and compacted.
+    pub(crate) fn prune_packs<'a>(
+        &'a self,
+        cluster: ClusterId,
+        coordinator: &'a dyn Coordinator,
+        progress: &'a Progress,
+        estimates: bool,
+    ) -> Reply<'a, Pruned> {
         Box::pin(async move {
             let mut survey = self.survey(cluster, coordinator).await?;
             if !survey.unknown.is_empty() {
@@ -137,7 +148,10 @@ impl Repository {
             // Each copy needs room until its original is deleted, so the smallest ones come first.
             sparse.sort_by_key(|(_, _, usage)| usage.bytes);
             for (pack, object, usage) in sparse {
-                if let Some(copy) = self.compacted(&blobs, pack, &object, usage).await? {
+                if estimates {
+                    pruned.compacted_packs += 1;
+                    pruned.freed_bytes += object.size - usage.bytes;
+                } else if let Some(copy) = self.compacted(&blobs, pack, &object, usage).await? {
                     let size = copy.len() as u64;
                     if size < object.size {
                         let path = Name::Compacted(pack, self.unique_number()).path(cluster);

@@ -3,18 +3,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use client_backup::{Error, NotPromotable, convert};
-use proto::cluster::{BackupList, PromotionQuery};
+use client_backup::{BackupId, Error, NotPromotable, PrunePlan, PruneQuery, convert};
+use proto::cluster::{BackupList, JobWork, PromotionQuery};
 use proto::convert::{from_document, to_document};
 use proto::pb::repositories_server::{Repositories, RepositoriesServer};
-use proto::pb::{FindClusterRequest, ListBackupsRequest, RecordPromotionRequest, RepositoryReply};
+use proto::pb::{FindClusterRequest, ListBackupsRequest, PlanPruningRequest, RecordPromotionRequest, RepositoryReply};
 use serde::Serialize;
 use tonic::{Request, Response, Status};
 
-use super::BackupHost;
+use super::{BackupHost, decide};
 
 /// How long a question may take. A first listing reads every marker.
 const LIST_TIMEOUT: Duration = Duration::from_secs(120);
+/// A dry run reads every backup's tree.
+const PLAN_TIMEOUT: Duration = Duration::from_secs(1800);
 /// A forced promotion goes on without the repository after this time.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -40,6 +42,15 @@ impl Service {
             repository.check_held(cluster, id).await?;
         }
         Ok(BackupList { backups: Vec::new(), unreadable: vec![convert::unreadable((cluster, id))] })
+    }
+
+    async fn plan(&self, repository: &str, query: PruneQuery) -> Result<PrunePlan, Error> {
+        let view = self.0.control.status(false).await.map_err(Error::transient)?.view;
+        let backups = view.backups.active_jobs().filter(|job| matches!(job.work, JobWork::Backup { .. }));
+        let running = backups.map(|job| BackupId(job.id)).collect();
+        let holds = decide::holds(&view).into_iter().map(|hold| (BackupId(hold.backup), hold.holder)).collect();
+        let repository = self.0.repositories.open(repository).await?;
+        repository.plan_pruning(query, running, holds).await
     }
 
     async fn promote(&self, query: PromotionQuery) -> Result<u64, Error> {
@@ -76,6 +87,12 @@ impl Repositories for Service {
             repository.find_cluster(&id).await
         };
         Ok(reply(LIST_TIMEOUT, found).await)
+    }
+
+    async fn plan_pruning(&self, request: Request<PlanPruningRequest>) -> Result<Response<RepositoryReply>, Status> {
+        let request = request.into_inner();
+        let query = from_document("query", &request.query).map_err(|bad| Status::invalid_argument(bad.to_string()))?;
+        Ok(reply(PLAN_TIMEOUT, self.plan(&request.repository, query)).await)
     }
 
     async fn record_promotion(

@@ -2,6 +2,7 @@
 
 use clap::Args;
 use client::admin::{Admin, BackupName, BackupVolumes};
+use client::backup::PrunePlan;
 use proto::cluster::{BackupJob, short_id};
 use proto::text::printable;
 use serde_json::{Value, json};
@@ -53,6 +54,9 @@ pub(crate) struct DeleteArgs {
     /// Free its data even if a restore or a standby still holds it; their reads then fail
     #[arg(long)]
     force: bool,
+    /// Only list what would be removed
+    #[arg(long)]
+    dry_run: bool,
     /// Return at once; `cluster list-jobs` shows the progress
     #[arg(long)]
     no_wait: bool,
@@ -68,6 +72,9 @@ pub(crate) struct PruneArgs {
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
+    /// Only list what would be removed
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     job: JobArgs,
 }
@@ -145,7 +152,28 @@ pub(super) async fn verify(admin: &Admin, args: VerifyArgs) -> Outcome {
     Ok(())
 }
 
+fn show_plan(repository: &str, plan: &PrunePlan) {
+    render::result(&json!({"repository": repository, "dry_run": plan}));
+    for name in &plan.deleted {
+        render::line(format!("would delete backup {repository}/{name}"));
+    }
+    for id in &plan.pruned {
+        render::line(format!("would free the data that only backup {id} needs"));
+    }
+    for id in &plan.held {
+        render::line(format!("would keep the data of backup {id}, which is in use"));
+    }
+    let (deleted, compacted, freed) = (plan.deleted_packs, plan.compacted_packs, size::show(plan.freed_bytes));
+    render::line(format!(
+        "would free about {freed} (packs: {deleted} deleted, {compacted} compacted); nothing was changed"
+    ));
+}
+
 pub(super) async fn delete(admin: &Admin, args: DeleteArgs) -> Outcome {
+    if args.dry_run {
+        show_plan(&args.backup.repository, &admin.plan_backup_deletion(&args.backup, args.force).await?);
+        return Ok(());
+    }
     let id = admin.delete_backup(&args.backup, args.force).await?;
     let result = json!({"repository": args.backup.repository, "backup": args.backup.name});
     if let Some(job) = watch(admin, id, args.no_wait, result).await? {
@@ -161,6 +189,10 @@ pub(super) async fn prune(admin: &Admin, args: PruneArgs) -> Outcome {
         Some(id) => Some(admin.find_backup_cluster(name, id).await?),
         None => None,
     };
+    if args.dry_run {
+        show_plan(name, &admin.plan_pruning(name, cluster).await?);
+        return Ok(());
+    }
     if let Some(other) = cluster.filter(|_| !args.yes) {
         let question = format!("If cluster {other} still runs, this can damage the backups that it is making. Prune?");
         if !render::confirmed(&question) {

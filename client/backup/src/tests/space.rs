@@ -8,7 +8,7 @@ use uuid::Uuid;
 use super::store::Memory;
 use super::support::{Attempt, CLUSTER, Cluster, MAX_POLLS, id, noise, poll, run};
 use crate::format::names::{Holder, Name};
-use crate::{Error, Progress, Reader};
+use crate::{Error, Progress, PruneQuery, Reader};
 
 const SIZE: usize = 12 * 256;
 const DAY_SECONDS: u64 = 24 * 3600;
@@ -154,4 +154,19 @@ fn renewed_hold_does_not_expire() {
         run(cluster.repository.renew(CLUSTER, id(0), READER)).unwrap();
     }
     run(cluster.check_reader(&reader)).unwrap();
+}
+
+#[test]
+fn dry_run_predicts_a_deletion_and_changes_nothing() {
+    let (mut cluster, store) = Cluster::in_memory();
+    run(cluster.backup(&noise(1, SIZE)));
+    let before = store.paths("");
+    let query = PruneQuery { cluster: CLUSTER, delete: Some((CLUSTER, id(0))), force: false };
+    let plan = run(cluster.repository.plan_pruning(query, Default::default(), Default::default())).unwrap();
+    assert_eq!(store.paths(""), before);
+    assert_eq!(plan.deleted, [format!("volume@{}", id(0))]);
+    assert_eq!(plan.pruned, [id(0).to_string()]);
+    run(cluster.delete(0));
+    let pruned = run(cluster.prune()).unwrap();
+    assert_eq!((plan.deleted_packs, plan.freed_bytes), (pruned.deleted_packs, pruned.freed_bytes));
 }

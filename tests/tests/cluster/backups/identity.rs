@@ -20,6 +20,8 @@ fn latest_never_means_the_other_clusters_volume() {
     says(&run(&east, &format!("list-backups shared {id}")), &[&id[..12]]);
     run(&east, &format!("verify-backup shared/{}@latest", &id[..12]));
 
+    says(&run(&east, "delete-backup shared/db@latest --dry-run"), &["would delete backup shared/db@"]);
+    says(&run(&east, "prune-repository shared --dry-run"), &["0 deleted"]);
     run(&east, "delete-backup shared/db@latest");
     refused(&east, "delete-backup shared/db@latest", "needs-confirmation", "another cluster");
     refused(&east, "prune-repository shared --cluster ffffffffffffffff --yes", "invalid", "no cluster");

@@ -6,9 +6,11 @@
 //! | `lookup` | finds the backup that a name stands for in this cluster |
 //! | `repositories` | adds and removes repositories, and asks a gateway about one |
 //! | `jobs` | starts, awaits and cancels jobs, and schedules backups |
+//! | `dry_run` | says what a request would delete |
 //! | `restore` | creates a volume from a backup |
 //! | `standby`, `promote` | following and demotion; promotion |
 
+mod dry_run;
 mod jobs;
 mod lookup;
 mod name;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use proto::cluster::*;
 use proto::convert::{from_document, to_document};
 use proto::pb::repositories_client::RepositoriesClient;
-use proto::pb::{FindClusterRequest, ListBackupsRequest, RecordPromotionRequest};
+use proto::pb::{FindClusterRequest, ListBackupsRequest, PlanPruningRequest, RecordPromotionRequest};
 use serde::de::DeserializeOwned;
 
 use super::{able_gateways, repository};
@@ -21,6 +21,7 @@ pub(super) enum Question<'a> {
     Promotion(&'a PromotionQuery),
     /// The cluster whose id begins with this.
     Cluster(&'a str),
+    Pruning(client_backup::PruneQuery),
 }
 
 impl Admin {
@@ -110,6 +111,10 @@ impl Admin {
             }
             Question::Cluster(id) => {
                 service.find_cluster(FindClusterRequest { repository: repository.into(), id: (*id).to_owned() }).await
+            }
+            Question::Pruning(query) => {
+                let request = PlanPruningRequest { repository: repository.into(), query: to_document(query) };
+                service.plan_pruning(request).await
             }
             Question::Promotion(query) => {
                 service.record_promotion(RecordPromotionRequest { query: to_document(query) }).await
