@@ -59,6 +59,9 @@ pub struct ScheduleArgs {
     /// Remove the schedule; its snapshots remain
     #[arg(long, conflicts_with_all = ["every", "keep_last", "keep_hourly", "keep_daily", "keep_weekly", "when_full"])]
     off: bool,
+    /// Only list the snapshots and backups that these rules would delete
+    #[arg(long, conflicts_with = "off")]
+    dry_run: bool,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -100,6 +103,21 @@ pub(super) async fn schedule(admin: &Admin, args: ScheduleArgs) -> Outcome {
             FullAction::DeleteOldest => WhenFull::DeleteOldest,
         },
     });
+    if let Some(plan) = schedule.filter(|_| args.dry_run) {
+        let (snapshots, backups) = admin.plan_retention(&args.volumes, plan, args.backup_to.as_deref()).await?;
+        render::result(&json!({"volumes": args.volumes, "dry_run": {"snapshots": snapshots, "backups": backups}}));
+        for (kind, names) in [("snapshot", &snapshots), ("backup", &backups)] {
+            for name in names {
+                render::line(format!("would delete {kind} {name}"));
+            }
+        }
+        render::line(format!(
+            "snapshots to delete: {}; backups: {}; nothing was changed",
+            snapshots.len(),
+            backups.len()
+        ));
+        return Ok(());
+    }
     let view = admin.status().await?.view;
     let volumes = args.volumes.iter().filter_map(|name| view.volume_named(name));
     let previous = volumes.flat_map(|volume| view.backups.records_of(volume.id)).find(|it| it.schedule.is_some());
