@@ -9,8 +9,10 @@ use crate::status::backups::view::Backup;
 
 /// One volume of a backup, with its identity.
 #[derive(Serialize, ToSchema)]
+#[schema(as = Backup)]
 pub struct BackupRow {
     #[serde(flatten)]
+    #[schema(inline)]
     pub backup: Backup,
     /// The volume's id. It, or its first 12 digits, can replace the volume's name in the name of a backup.
     pub volume_id: String,

@@ -51,8 +51,8 @@ impl Listing {
         if self.unreadable.iter().all(|(_, id)| Some(id.0) == applied) {
             return None;
         }
-        let latest = self.latest(lineage);
-        let name = latest.as_ref().map_or(&member.source, |(backup, at)| &backup.volumes[*at].spec.name);
+        // A name may fit several volumes, so a lineage that has backups is looked up by its id.
+        let name = self.latest(lineage).map_or_else(|| member.source.clone(), |_| lineage.to_string());
         let is_unknown = matches!(self.find(&format!("{name}@latest")), Err(Error::Invalid(_)));
         is_unknown.then(|| {
             "a backup with a damaged marker may be the primary's newest; make a new backup, and delete the damaged one"
