@@ -1,12 +1,11 @@
 //! Requests to gateways, and the removal of a gateway.
 
-use std::collections::BTreeSet;
 use std::error::Error as _;
 use std::io;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
-use proto::cluster::{ClusterStatus, GatewayInfo, GatewayStatus, NextStep, Objects, VolumeInfo};
+use proto::cluster::{ClusterStatus, GatewayInfo, GatewayStatus, NextStep, Objects};
 use proto::id::VolumeId;
 use proto::pb::gateway_client::GatewayClient;
 use proto::pb::initiators_client::InitiatorsClient;
@@ -15,7 +14,7 @@ use proto::tls::{Dial, Expect, Tls, describe};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::state::{self, SILENT_AFTER_MS, is_new, is_up, is_within, may_be_up};
+use super::state::{self, SILENT_AFTER_MS, is_new, is_up, is_within};
 use super::{Admin, Error, ErrorKind, Operation};
 
 /// Timeout for connecting to a gateway, and for its keep-alives.
@@ -180,39 +179,6 @@ impl Admin {
             });
         }
         join_all(probes).await.into_iter().flatten().collect()
-    }
-
-    /// The initiators that are logged in to a volume. An owner that is down has none. An owner that is up but does not
-    /// answer this host may have some, so that is an error.
-    pub fn initiators<'a>(&'a self, volume: &'a VolumeInfo) -> Operation<'a, Vec<String>> {
-        Box::pin(async move {
-            let (name, mut poller) = (&volume.name, self.volume_poller(volume.id));
-            loop {
-                let status = poller.status().await?;
-                let owner = status.view.volume(volume.id).and_then(|volume| volume.session.owner());
-                let Some(owner) = owner.and_then(|owner| status.view.gateway(owner)) else { return Ok(Vec::new()) };
-                let why = match volume_stats(self.control.tls(), &owner.name, &owner.control_addr, volume.id).await {
-                    Ok(found) => {
-                        let names: BTreeSet<String> = found.into_iter().flat_map(|stats| stats.initiators).collect();
-                        return Ok(names.into_iter().collect());
-                    }
-                    Err(unanswered) if unanswered.cause == NoAnswer::Denied => {
-                        return Err(unanswered.error(owner).while_doing(&format!("volume {name}")));
-                    }
-                    Err(unanswered) => unanswered.why,
-                };
-                let owner = &owner.name;
-                if !may_be_up(&status, owner) {
-                    return Ok(Vec::new());
-                }
-                if poller.waited() > GONE_AFTER {
-                    let message = format!("volume {name} may be in use: {owner} is unreachable from this host: {why}");
-                    return Err(ErrorKind::Unavailable
-                        .error(message)
-                        .step(NextStep::ReachGateway { volume: name.clone() }));
-                }
-            }
-        })
     }
 
     /// Removes a gateway that is stopped and serves no volume.

@@ -247,12 +247,7 @@ impl Admin {
             let error = ErrorKind::WrongState.error(format!("volume {name} is read-only"));
             return Err(error.next("change that with `cluster set-volume`"));
         }
-        let users = self.initiators(volume).await?;
-        if !users.is_empty() {
-            let error = ErrorKind::InUse.error(format!("volume {name} is in use: {} is logged in", users.join(", ")));
-            return Err(error.next("disconnect it first"));
-        }
-        Ok(())
+        self.check_no_initiator(volume).await
     }
 
     async fn remove_partly_filled(&self, volume: &VolumeInfo) -> Aftermath {

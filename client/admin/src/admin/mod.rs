@@ -9,6 +9,7 @@
 //! | [`state`] | pure questions about a status answer |
 //! | `choice` | which gateways serve a volume |
 //! | [`gateways`] | requests to gateways |
+//! | `in_use` | whether an initiator or a program uses a volume |
 //! | `volumes`, `exports`, `settings`, `resize`, `rename`, `recover`, `access`, `keys`, `verify` | operations on a volume |
 //! | `repeat` | creation that succeeds if the object already exists |
 //! | `import`, `exclusive` | writes an image to a volume; opens a volume while no initiator can use it |
@@ -29,6 +30,7 @@ mod exports;
 pub mod gateways;
 mod healing;
 mod import;
+mod in_use;
 mod jobs;
 mod keys;
 mod membership;

@@ -103,15 +103,11 @@ impl Admin {
     /// Refuses if an initiator is logged in to the volume, or a program has it open.
     pub fn check_deletable<'a>(&'a self, volume: &'a VolumeInfo) -> Operation<'a> {
         Box::pin(async move {
-            let status = self.volume_status(&volume.id.to_string()).await?;
-            if let Some(current) = status.view.volume(volume.id) {
-                state::check_no_library_client(&status, current)?;
-            }
-            let (name, users) = (&volume.name, self.initiators(volume).await?);
-            if users.is_empty() {
-                return Ok(());
-            }
-            let error = ErrorKind::InUse.error(format!("volume {name} is in use: {} is logged in", users.join(", ")));
+            let error = match self.check_unused(volume).await {
+                Err(error) if matches!(error.step, Some(NextStep::LogOut { .. })) => error,
+                other => return other,
+            };
+            let name = &volume.name;
             let gateway = volume.session.owner().or(volume.export.as_deref()).unwrap_or("its gateway").to_owned();
             Err(error
                 .next(format!(

@@ -118,3 +118,23 @@ async fn clones_and_restored_backups_keep_the_protocol() {
         assert!(identifiers.insert(controller.namespace().nguid), "Linux would take {volume} for another volume");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn host_at_the_partner_alone_keeps_the_volume_in_use() {
+    let cluster = TestCluster::one_node(&["--gateways", "2"]);
+    portal(&cluster, GATEWAYS[0]).await;
+    let partner = portal(&cluster, GATEWAYS[1]).await;
+    create(&cluster, "tank", " --gateway gateway-1 --gateway gateway-2");
+    let image = cluster.dir().with_file_name("image");
+    std::fs::write(&image, block(1)).unwrap();
+    let import = format!("import-image {} tank --yes", image.display());
+
+    let _controller = wait_connect(partner, &options("tank")).await;
+    for line in ["delete-volume tank --yes", "rename-volume tank other", import.as_str()] {
+        refused(&cluster, line, "in-use", HOST);
+    }
+
+    // A partner that is down has no hosts.
+    cluster.kill(GATEWAYS[1]);
+    run(&cluster, "delete-volume tank --yes");
+}

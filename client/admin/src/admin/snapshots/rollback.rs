@@ -67,29 +67,14 @@ impl Admin {
         caretakers.close().await;
         idle?;
         self.check_unused(volume).await?;
+        // That check waits until a gateway that has just died counts as down.
+        let latest = self.volume_status(&volume.id.to_string()).await?;
+        check_owner(&latest, latest.view.volume(volume.id).unwrap_or(volume))?;
         let client = client_name();
         let result = self.send_claimed(volume, request, &client).await;
         // If this fails, the leader drops the claim after one lease period.
         let _ = self.control.drop_claim(volume.id, &client).await;
         result
-    }
-
-    /// Refuses while a program has the volume open, or an initiator is logged in at either of its gateways.
-    async fn check_unused(&self, volume: &VolumeInfo) -> Result {
-        let (name, status) = (&volume.name, self.status().await?);
-        state::check_no_library_client(&status, state::volume(&status, name)?)?;
-        let list = self.list_sessions(Some(name)).await?;
-        let is_probe = |initiator: &str| initiator == client_iscsi::iscsi::server::PROBE_NAME;
-        if let Some(listed) = list.sessions.iter().find(|listed| !is_probe(&listed.session.initiator)) {
-            let initiator = proto::text::escape_invisible(&listed.session.initiator);
-            let error = ErrorKind::InUse.error(format!("volume {name} is in use: {initiator} is logged in"));
-            return Err(error.step(NextStep::LogOut { volume: name.clone() }));
-        }
-        let unknown = |error: Error| {
-            let error = Error { next: None, ..error.while_doing(&format!("volume {name} may be in use")) };
-            error.step(NextStep::ReachGateway { volume: name.clone() })
-        };
-        list.incomplete.map(unknown).map_or(Ok(()), Err)
     }
 
     async fn send_claimed(&self, volume: &VolumeInfo, request: &ClosedRequest<'_>, client: &str) -> Result {
