@@ -163,17 +163,22 @@ impl OwnGateway {
             status = cluster.status(false).await?;
         }
         let volume = find(&status, name)?;
-        if let Some(other) = volume.export.as_ref().filter(|other| *other != own) {
-            return Err(Failure::new(format!("volume {name} is exported by {other}, not by this host's gateway"))
-                .next(format!("move it here with `cluster export-volume {name} --gateway {own}`")));
-        }
+        let check_not_elsewhere = |export: Option<&str>| -> Outcome {
+            let Some(other) = export.filter(|other| *other != own) else { return Ok(()) };
+            Err(Failure::new(format!("volume {name} is exported by {other}, not by this host's gateway"))
+                .next(format!("move it here with `cluster export-volume {name} --gateway {own}`")))
+        };
+        check_not_elsewhere(volume.export.as_deref())?;
         let exported = cluster
             .control
             .with_codes()
             .set_remote_export(volume.id, &gateway::choose(&status, Some(own))?, true)
             .await;
         exported.map_err(|error| Failure::control(&format!("exporting volume {name}"), &error))?;
-        wait_served(cluster, name, own).await
+        wait_served(cluster, name, own).await?;
+        // That wait follows an export that moves, but this host connects only to its own gateway.
+        let status = cluster.status(false).await?;
+        check_not_elsewhere(find(&status, name)?.export.as_deref())
     }
 
     /// Ends a volume's export on this gateway, and waits until the gateway has flushed and closed it. An encrypted

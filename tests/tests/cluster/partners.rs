@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use client::admin::Change;
 use client::initiator::{Command, Error, Options, Session, discover_as};
 use client::iscsi::iqn;
 use client::iscsi::login::status;
@@ -193,4 +194,17 @@ async fn both_gateways_serve_one_unit_and_swap_without_an_error() {
     let first = wait_login(one, &options).await;
     cluster.ok(&["revoke-initiator", VOLUME, &options.initiator]);
     assert!(first.test_unit_ready().await.is_err() && third.test_unit_ready().await.is_err());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn wait_for_an_export_follows_a_take_over() {
+    let cluster = TestCluster::one_node(&["--gateways", "2"]);
+    let create = ["create-volume", VOLUME, "--size", "16MiB", "--replicas", "1"];
+    cluster.ok(&[&create[..], &["--gateway", GATEWAYS[0], "--gateway", GATEWAYS[1]]].concat());
+    cluster.kill(GATEWAYS[0]);
+    wait_for("the take-over", || (cluster.volume(VOLUME)["export"] == GATEWAYS[1]).then_some(()));
+
+    let admin = cli::config::Cluster::find(Some(&cluster.home("cluster.toml"))).unwrap().admin();
+    let status = admin.wait_applied(Change::Exported { volume: VOLUME, gateway: GATEWAYS[0] }).await.unwrap();
+    assert_eq!(status.view.volume_named(VOLUME).unwrap().session.owner(), Some(GATEWAYS[1]));
 }

@@ -78,7 +78,8 @@ impl Admin {
                 let change = OptionsChange { failover, ..Default::default() };
                 self.control.change_options(volume.id, change).await.map_err(failed)?;
             }
-            self.applied(Change::Exported { volume: &volume.name, gateway: &owner }).await?;
+            let served = self.applied(Change::Exported { volume: &volume.name, gateway: &owner }).await?;
+            check_named_owner(state::volume(&served, &volume.name)?, &request.gateways)?;
             if request.floating_ip.flatten().is_some() {
                 return self.wait_applied(Change::FloatingAddress { volume: &volume.name }).await;
             }
@@ -95,14 +96,21 @@ impl Admin {
         })
     }
 
-    /// If replicas still block the I/O of a served volume, that is a warning.
-    pub(super) async fn wait_served(&self, name: &str, gateway: &str) -> Result<ClusterStatus> {
+    /// Begins with the owner `first`, and follows the export if it moves. If replicas still block the I/O of a served
+    /// volume, that is a warning.
+    pub(super) async fn wait_served(&self, name: &str, first: &str) -> Result<ClusterStatus> {
         let (mut poller, mut heard) = (self.volume_poller(name), Instant::now());
         let mut status = poller.status().await?;
         let host = self.caller_host(&status.view).await;
+        let mut awaited = first.to_owned();
         let mut offered = None;
         loop {
             let volume = state::volume(&status, name)?;
+            if let Some(next) = volume.export.as_ref().filter(|export| **export != awaited) {
+                awaited.clone_from(next);
+                offered = None;
+            }
+            let gateway = awaited.as_str();
             if volume.is_withheld() {
                 poller.progress.end();
                 let borrower = volume.borrower().map(str::to_owned);
@@ -125,7 +133,8 @@ impl Admin {
                     return Ok(status);
                 }
             }
-            if is_up(&status, gateway) {
+            // A partner that is up may still take over.
+            if is_up(&status, gateway) || volume.partner().is_some_and(|partner| is_up(&status, partner)) {
                 heard = Instant::now();
             }
             let is_gone = heard.elapsed() > GONE_AFTER;
@@ -235,6 +244,17 @@ impl Admin {
         tokio::time::sleep(Duration::from_millis(old_lease_until(0, opened.old_lease_ms))).await;
         control.close_session(control.new_request().await?, volume.id, opened.epoch, false).await?;
         Ok(())
+    }
+}
+
+/// Fails if the request names an owner, and another gateway has replaced it. The caller may be about to stop that gateway.
+pub(super) fn check_named_owner(volume: &VolumeInfo, request: &GatewayRequest) -> Result {
+    match (&request.owner, &volume.export) {
+        (Some(named), Some(owner)) if named != owner => {
+            let message = format!("volume {} is exported, but {owner} has taken it over from {named}", volume.name);
+            Err(ErrorKind::Unavailable.error(message).next(format!("see {named}'s log")).step(NextStep::CheckStatus))
+        }
+        _ => Ok(()),
     }
 }
 

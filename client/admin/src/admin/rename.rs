@@ -36,9 +36,12 @@ impl Admin {
             }
             let rename = || Box::pin(self.control.rename_volume(volume.id, new)) as _;
             self.while_closed(&status, volume, &rename).await.map_err(|error| error.while_doing(&attempt))?;
-            if let Some(gateway) = volume.export.as_deref().filter(|gateway| state::is_up(&status, gateway)) {
+            let done = "; the renaming itself is done";
+            let status = self.volume_status(new).await.map_err(|error| error.and(done))?;
+            let owner = status.view.volume(volume.id).and_then(|renamed| renamed.export.as_deref());
+            if let Some(gateway) = owner.filter(|gateway| state::is_up(&status, gateway)) {
                 let served = self.wait_applied(Change::Exported { volume: new, gateway }).await;
-                served.map_err(|error| error.and("; the renaming itself is done"))?;
+                served.map_err(|error| error.and(done))?;
             }
             self.volume(new).await
         })

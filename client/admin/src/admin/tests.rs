@@ -152,6 +152,15 @@ fn an_unusable_pair_from_an_earlier_release_can_be_kept_or_dissolved() {
 }
 
 #[test]
+fn a_take_over_fails_an_export_only_if_the_request_names_the_owner() {
+    let volume = VolumeInfo { export: Some("b".into()), ..tank() };
+    for (named, expected) in [(None, Ok(())), (Some("b"), Ok(())), (Some("a"), Err(ErrorKind::Unavailable))] {
+        let request = GatewayRequest { owner: named.map(str::to_owned), ..Default::default() };
+        assert_eq!(exports::check_named_owner(&volume, &request).map_err(|error| error.kind), expected, "{named:?}");
+    }
+}
+
+#[test]
 fn an_unfinished_import_is_exported_only_on_request_and_after_its_program_has_ended() {
     let mut status = cluster(&CLIENTS);
     status.view.volumes[0].healing.incomplete = true;

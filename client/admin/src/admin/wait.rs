@@ -22,7 +22,8 @@ pub enum Change<'a> {
     /// The running nodes have deleted the volume's replicas, which frees their space. A volume that stays for its
     /// clones keeps them.
     Deleted(VolumeId),
-    /// The gateway serves the volume to initiators, unless the volume is locked or withheld.
+    /// The volume's owner serves it to initiators, unless the volume is locked or withheld. That is `gateway`, or the
+    /// gateway that has replaced it meanwhile, as a partner does by taking over.
     Exported { volume: &'a str, gateway: &'a str },
     /// The volume's floating address accepts connections, or its owner reports no problem with it.
     FloatingAddress { volume: &'a str },

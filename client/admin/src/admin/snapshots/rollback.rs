@@ -46,7 +46,8 @@ impl Admin {
         self.while_closed(&found.status, volume, &request).await?;
         let done = format!("; the rollback itself is done, and the previous state is {}@{saved}", volume.name);
         let status = caretakers.wait_idle().await.map_err(|error| error.and(&done))?;
-        if let Some(gateway) = volume.export.as_deref().filter(|gateway| state::is_up(&status, gateway)) {
+        let owner = status.view.volume(volume.id).and_then(|current| current.export.as_deref());
+        if let Some(gateway) = owner.filter(|gateway| state::is_up(&status, gateway)) {
             let served = self.wait_applied(Change::Exported { volume: &volume.name, gateway }).await;
             served.map_err(|error| error.and(&done))?;
         }
