@@ -169,6 +169,11 @@ impl Io {
                 self.start(Task { queue, id: command.id(), bytes, kind }, request, out);
             }
             Ok(None) => fail(queue, &submission, Status::SUCCESS, out),
+            // Like the arbiter's conflicts, this one waits for the lease check (R3).
+            Err(Status::RESERVATION_CONFLICT) => {
+                let kind = Kind::Conflicting(Box::new(Kind::Plain));
+                self.start(Task { queue, id: command.id(), bytes: 0, kind }, Request::Ask(Ask::Confirm), out);
+            }
             Err(status) => fail(queue, &submission, status, out),
         }
     }

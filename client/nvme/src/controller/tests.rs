@@ -126,6 +126,21 @@ fn conflict_is_reported_only_once_the_reservations_are_known_to_be_current() {
 }
 
 #[test]
+fn conflict_of_an_unregistered_host_waits_for_the_same_confirmation() {
+    // Unregister with Ignore Existing Key, and Unregister and Replace with the key 0.
+    for action in [1 | 8, 1, 2] {
+        let (mut bench, mut command, mut out) = (Bench::new(true), [0; 64], Vec::new());
+        bench.attach(&Rc::default());
+        (command[0], command[4], command[40]) = (reservations::REGISTER, 1, action);
+        bench.0.submit(1, Submission::new(Command(command), Bytes::from(vec![0u8; 16])), &mut out);
+        let [Output::Submit { tag, request: Request::Ask(Ask::Confirm) }] = out[..] else { panic!("{out:?}") };
+        bench.0.ended(tag, Ok(BlockOutcome::Done(Vec::new())), &mut out);
+        let [_, Output::Complete { completion, .. }] = &out[..] else { panic!("{out:?}") };
+        assert_eq!(completion.status, Status::RESERVATION_CONFLICT, "action {action}");
+    }
+}
+
+#[test]
 fn bytes_that_are_read_after_the_keep_alive_has_expired_end_the_controller() {
     let mut bench = Bench::new(true);
     assert_eq!(bench.run(0, 0x09, &[(10, 0x0f), (11, 5_000)]), Status::SUCCESS);

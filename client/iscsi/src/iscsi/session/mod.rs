@@ -9,6 +9,8 @@
 //!
 //! None of these steps has a timeout: while the device waits, commands wait (R12).
 //!
+//! RESERVATION CONFLICT waits for [`Ask::Confirm`], because a newer owner may have changed the reservations (R3).
+//!
 //! `management` tracks task management functions. Aborts follow R4: a command that has not reached the device is
 //! dropped. Any other command is awaited before the function, logout or reinstatement that aborted it is answered.
 //!
@@ -373,7 +375,7 @@ impl IscsiSession {
     fn enqueue(&mut self, tag: u64, task: Task, out: &mut Outputs) {
         self.tasks.insert(tag, task);
         self.admit(out);
-        // A command that already has its reply does not wait for admission.
+        // A command that already has its reply does not wait for admission, unless the reply needs confirming.
         if self.tasks.get_mut(tag).is_some_and(|task| task.phase == Phase::Waiting && task.reply.is_some()) {
             self.advance(tag, out);
         }
@@ -424,11 +426,15 @@ impl IscsiSession {
         if task.more_unsolicited || task.lent {
             return;
         }
-        if let Some(reply) = task.reply.take() {
+        if let Some(reply) = task.reply.take_if(|reply| reply.status != status::RESERVATION_CONFLICT) {
             return self.finish(tag, reply, out);
         }
         if task.phase != Phase::Collecting {
             return;
+        }
+        if task.reply.is_some() {
+            task.phase = Phase::Executing;
+            return out.asks.push((tag, Ask::Confirm));
         }
         if task.is_complete() {
             task.phase = Phase::Executing;
@@ -482,6 +488,10 @@ impl IscsiSession {
     pub fn ended(&mut self, tag: u64, result: Result<BlockOutcome, Reply>, out: &mut Outputs) {
         match result {
             Err(reply) if self.tasks.get_mut(tag).is_some_and(|task| task.phase == Phase::Executing) => {
+                if reply.status == status::RESERVATION_CONFLICT {
+                    self.tasks.get_mut(tag).expect("found above").reply = Some(reply);
+                    return out.asks.push((tag, Ask::Confirm));
+                }
                 self.finish(tag, reply, out);
                 self.answer_pending(out);
             }
@@ -493,6 +503,12 @@ impl IscsiSession {
     pub fn complete(&mut self, tag: u64, outcome: BlockOutcome, out: &mut Outputs) {
         let task = self.tasks.get_mut(tag).expect("every request belongs to a task, and completes once");
         match task.phase {
+            // This ends the confirmation of a conflict. PREEMPT AND ABORT may have cut it short.
+            Phase::Executing if task.reply.is_some() => {
+                let is_aborted = matches!(outcome, BlockOutcome::Aborted);
+                let code = if is_aborted { status::TASK_ABORTED } else { status::RESERVATION_CONFLICT };
+                self.finish(tag, Reply::status(code), out);
+            }
             Phase::Executing => {
                 let operation = task.operation.as_mut().expect("the operation submitted the request");
                 let verdict = if operation.is_flush() {

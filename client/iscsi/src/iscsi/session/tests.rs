@@ -1,3 +1,5 @@
+mod reservations;
+
 use std::io::IoSlice;
 
 use super::super::login::Identity;
