@@ -75,7 +75,7 @@ impl Metadata {
             replica.node == node
                 && (replica.pool == name || parts.contains(&replica.pool) || is_unlisted_disk(&replica.pool))
         };
-        self.volumes.check_vacant(&what, &owner, Some(&name), is_here)?;
+        self.volumes.check_vacant(&what, owner, Some(&name), is_here)?;
         self.volumes.drop_tombstones(is_here, change);
         self.pools.remove(node, |pool| parts.contains(&pool.name));
         self.members.set_pool_change(PoolChange { node, name, added: None }, change);
