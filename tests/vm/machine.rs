@@ -15,8 +15,8 @@ use anyhow::{Context, Result, bail, ensure};
 
 /// The host's address.
 pub const HOST: &str = "10.99.0.1";
-/// Memory of a machine in MiB. The initramfs may fill only half of what is free, and has about 60 with an unoptimised program.
-const MEMORY: u32 = 384;
+/// Memory of a machine in MiB. The initramfs may fill only half of what is free, and has about 120 with an unoptimised program.
+const MEMORY: u32 = 512;
 /// Size of a machine's disk in bytes; xfs needs at least 300 MiB.
 const DISK: u64 = 1 << 30;
 /// Memory in MiB of a machine that also runs the LVM tools.
