@@ -18,7 +18,7 @@ impl RecentRefusals {
     /// Keeps the code and the step, and returns the refusal without them.
     pub(super) fn note(&mut self, coded: CodedRefusal) -> Refusal {
         let refusal = coded.refusal.clone();
-        // A member without a quorum refuses every request, and those refusals are told apart by their variants.
+        // A member without a quorum refuses every request, and the variant alone identifies those refusals.
         if !refusal.may_retry() && self.0.front() != Some(&coded) {
             self.0.truncate(MAX_REFUSALS - 1);
             self.0.push_front(coded);
