@@ -50,7 +50,12 @@ async fn replica_files_that_are_removed_or_replaced_under_running_nodes_are_rest
     load.write(0..4 << 20).await.unwrap();
 
     // With every copy deleted, the open files are the only source.
-    NODES.iter().for_each(|node| fs::remove_dir_all(pool(&cluster, node)).unwrap());
+    for node in NODES {
+        // A node may put a file back between the removal of the last file and that of the directory.
+        if let Err(error) = fs::remove_dir_all(pool(&cluster, node)) {
+            assert_eq!(error.kind(), std::io::ErrorKind::DirectoryNotEmpty, "{node}: {error}");
+        }
+    }
     load.write(2 << 20..6 << 20).await.unwrap();
     wait_for("the files to return", || files.iter().all(|file| file.exists()).then_some(()));
     await_finding(&cluster, "HEALTHY", &["node-1", "removed or replaced"]);
