@@ -74,8 +74,11 @@ impl FeatureLevel {
     /// A volume's choice of replicas for reads, and its node timeout.
     #[doc(hidden)]
     pub const LINK_OPTIONS: Self = Self(4);
+    /// Scheduled verification of backups, lasting marks of damage, locked backups, and a standby's own lag threshold.
+    #[doc(hidden)]
+    pub const BACKUP_VERIFICATION: Self = Self(5);
     /// The highest level that this build supports.
-    pub const SUPPORTED: Self = Self(4);
+    pub const SUPPORTED: Self = Self(5);
 
     /// Reads a level from a message. md99 0.1.0 leaves the field at 0.
     pub fn from_wire(level: u32) -> Self {

@@ -146,6 +146,8 @@ async fn a_crashed_cluster_of_0_4_0_keeps_every_byte_and_its_unfinished_import()
     check_every_byte(&cluster, 0).await;
     assert_eq!(status(&cluster)["feature_level"], 4);
     cluster.wait_status_says("unfinished import");
+    finish_upgrade(&cluster);
+    assert_eq!(status(&cluster)["feature_level"], FeatureLevel::SUPPORTED.0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -253,6 +255,7 @@ async fn a_rolling_upgrade_under_load_loses_nothing() {
     let (software, level, too_new) = match old.ok(&["--version"]).trim() {
         "cluster 0.1.0" => ("0.1.0 (level 1)", 1, "a newer one wrote it"),
         "cluster 0.3.0" => ("0.3.0 (level 3)", 3, "this program supports 1 to 3"),
+        "cluster 0.4.0" => ("0.4.0 (level 4)", 4, "this program supports 1 to 4"),
         other => panic!("{other} is no release"),
     };
     let load = start_load(&cluster, "tank").await;
