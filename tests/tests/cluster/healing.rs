@@ -251,3 +251,36 @@ async fn replicas_spread_over_zones_and_a_node_is_replaced() {
     cluster.wait_in_sync(VOLUME);
     cluster.verify(VOLUME);
 }
+
+#[test]
+fn a_volume_and_its_clone_start_without_a_dead_node_which_fills_them_when_it_returns() {
+    let cluster = TestCluster::three_nodes(&[]);
+    let (image, copy) = (cluster.home("image"), cluster.home("copy"));
+    let data: Vec<u8> = (0..1u32 << 18).flat_map(u32::to_le_bytes).collect();
+    std::fs::write(&image, &data).unwrap();
+    let image = image.to_str().unwrap();
+    let degraded = |args: &[&str]| {
+        let ended = output(cluster.command(args));
+        assert!(ended.status.success(), "{}", stderr(&ended));
+        says(&stderr(&ended), &["is degraded", "2 of its 3 replicas", "node-3 is down"]);
+    };
+
+    // The leader has not noticed the loss yet.
+    cluster.kill("node-3");
+    degraded(&["import-image", image, VOLUME, "--raw", "--stripes", "1", "--snapshot", "base"]);
+    degraded(&["clone-volume", "tank@base", "clone"]);
+    cluster.ok(&["import-image", image, "clone", "--raw", "--yes", "--snapshot", "later"]);
+    cluster.ok(&["rollback-volume", "clone@later"]);
+    cluster.ok(&["resize-volume", "clone", "--size", "2MiB"]);
+    cluster.wait_status("the missing replicas to show", |status| status.to_string().contains("too-few-replicas"));
+
+    cluster.start("node-3");
+    cluster.wait_health("HEALTHY");
+    for volume in [VOLUME, "clone"] {
+        wait_for("the third replica", || (counts(&cluster, volume).len() == 3).then_some(()));
+        cluster.wait_in_sync(volume);
+        cluster.verify(volume);
+    }
+    cluster.ok(&["export-image", "clone", copy.to_str().unwrap()]);
+    assert!(std::fs::read(&copy).unwrap().starts_with(&data));
+}

@@ -45,6 +45,9 @@ pub struct CloneArgs {
     /// Block writes to a mirror that has fewer replicas in sync [default: as in the origin]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=MAX_REPLICAS as i64))]
     min_in_sync: Option<u32>,
+    /// Fail if nodes that are down would leave it with fewer replicas at first
+    #[arg(long)]
+    require_all_replicas: bool,
     /// off: every write is durable before it is acknowledged [default: as in the origin]
     #[arg(long, value_enum)]
     write_cache: Option<Switch>,
@@ -107,7 +110,7 @@ pub async fn clone(config: Option<&Path>, args: CloneArgs) -> Outcome {
     args.gateways.check(false)?;
     let labels = args.labels.labels()?;
     let cluster = Cluster::find(config)?;
-    let admin = cluster.admin();
+    let admin = cluster.admin().requiring_all_replicas(args.require_all_replicas);
     let origin = admin.volume(&args.origin.volume).await?;
     let slots = &origin.options.encryption;
     let local = LocalGateways::find(&cluster, name).await;

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 
 use clap::{ArgAction, Args, ValueEnum};
-use client::admin::{CreateVolume, create_unless_found};
+use client::admin::{Admin, CreateVolume, create_unless_found};
 use client::crypt::VolumeKey;
 use proto::cluster::{ClusterStatus, VolumeInfo, VolumeSpec};
 use proto::limits::{MAX_MIRRORS, MAX_REPLICAS};
@@ -12,9 +12,10 @@ use proto::limits::{MAX_MIRRORS, MAX_REPLICAS};
 use super::gateways::Gateways;
 use super::show::print_target;
 use crate::config::Cluster;
+use crate::daemon::StopSignals;
 use crate::failure::{Failure, Outcome};
 use crate::keys::{self, LocalGateways, SecretArgs};
-use crate::volume::{find, make};
+use crate::volume::find;
 use crate::{render, size, status};
 
 /// As it is typed, without a space before the unit.
@@ -68,6 +69,9 @@ pub(crate) struct Settings {
     /// Block writes to a mirror that has fewer replicas in sync
     #[arg(long, default_value_t = VolumeSpec::DEFAULT_MIN_IN_SYNC, value_parser = clap::value_parser!(u32).range(1..=MAX_REPLICAS as i64))]
     min_in_sync: u32,
+    /// Fail if nodes that are down would leave it with fewer replicas at first
+    #[arg(long)]
+    require_all_replicas: bool,
     /// off: every write is durable before it is acknowledged
     #[arg(long, value_enum, default_value_t = Switch::of(VolumeSpec::DEFAULT_WRITE_CACHE))]
     write_cache: Switch,
@@ -98,6 +102,10 @@ impl Settings {
         self.gateways.check(false)
     }
 
+    fn admin(&self, cluster: &Cluster) -> Admin {
+        cluster.admin().requiring_all_replicas(self.require_all_replicas)
+    }
+
     fn spec(&self, name: &str, size: u64) -> Outcome<VolumeSpec> {
         Ok(VolumeSpec {
             name: name.into(),
@@ -122,7 +130,7 @@ impl Settings {
 
     /// Creates the volume, and gives its key to this host's gateways. Unless `export` is set, the caller exports it.
     pub(crate) async fn make(&self, cluster: &Cluster, name: &str, size: u64, export: bool) -> Outcome<NewVolume> {
-        let (admin, encryption) = (cluster.admin(), &self.options.encryption);
+        let (admin, encryption) = (self.admin(cluster), &self.options.encryption);
         let attempt = |failure: Failure| failure.while_doing(&format!("creating volume {name}"));
         let local = LocalGateways::find(cluster, name).await;
         let mut request = self.request(name, size)?;
@@ -133,7 +141,8 @@ impl Settings {
         let mut spec = admin.plan_volume(request).await?;
         let key = encryption.generate(&mut spec).await.map_err(attempt)?;
         let owner = if export { spec.export.clone() } else { spec.export.take() };
-        make(cluster, spec).await?;
+        let mut stop = StopSignals::catch()?;
+        admin.create_volume(spec, Box::pin(async move { stop.next().await })).await?;
         if let Some(key) = &key {
             local.unlock(&admin.volume(name).await?, key, true).await?;
             keys::wait_unlocked(cluster, name, &local).await?;
@@ -145,12 +154,12 @@ impl Settings {
 /// `cluster create-volume`: returns once the volume is served.
 ///
 /// # Errors
-/// If the cluster refuses, or nodes do not create their replicas, in which case the volume is removed. If the gateway
+/// If the cluster refuses, or too few nodes create their replicas, in which case the volume is removed. If the gateway
 /// does not open the volume, the command fails but the volume remains.
 pub async fn create(config: Option<&Path>, args: CreateArgs) -> Outcome {
     args.settings.check(&args.name)?;
     let cluster = Cluster::find(config)?;
-    let (admin, request) = (cluster.admin(), args.settings.request(&args.name, args.size)?);
+    let (admin, request) = (args.settings.admin(&cluster), args.settings.request(&args.name, args.size)?);
     let create = async { args.settings.make(&cluster, &args.name, args.size, true).await.map(drop) };
     let mut existing = None;
     if args.if_not_exists {

@@ -1,5 +1,7 @@
 //! Creates and deletes volumes.
 
+mod nodes;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -12,12 +14,14 @@ use tokio::time::Instant;
 use super::choice::{CallerHost, Chooser};
 use super::error::require_level;
 use super::state::{self, is_member_up};
-use super::{Admin, Change, Error, ErrorKind, GatewayRequest, Operation, PartnerRequest, Result, Step};
+use super::{Admin, Change, Error, ErrorKind, Event, GatewayRequest, Operation, PartnerRequest, Result, Step};
 
 /// Timeout for nodes to create the next replica.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to keep waiting once all remaining replicas are on nodes that are down.
 const DOWN_TIMEOUT: Duration = Duration::from_secs(4);
+/// The same for a new volume that the leader can start without those nodes, perhaps after an election.
+const DEGRADED_TIMEOUT: Duration = Duration::from_secs(12);
 /// Timeout for nodes to delete the next replica.
 const FREE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long nodes with LVM pools may take to create or delete the next replica: more than two LVM command timeouts.
@@ -40,6 +44,9 @@ impl Admin {
     pub fn plan_volume(&self, request: CreateVolume) -> Operation<'_, VolumeSpec> {
         Box::pin(async move {
             let attempt = format!("creating volume {}", request.spec.name);
+            let checked =
+                self.check_nodes_up(&request.spec.name, request.spec.replicas, request.spec.min_in_sync).await;
+            checked.map_err(|error| error.while_doing(&attempt))?;
             let status = self.volume_status_with_gateways(&request.spec.name).await;
             let mut status = status.map_err(|error| error.while_doing(&attempt))?;
             // Only a choice between gateways depends on the other volumes.
@@ -54,8 +61,8 @@ impl Admin {
 
     /// Creates a volume, and waits until its replicas exist and any export is served.
     ///
-    /// A partly created volume is removed if a node fails, or if `interrupt` completes with its cause. If only the export
-    /// fails, the volume remains.
+    /// While nodes are down, the volume may start degraded; see [`Self::requiring_all_replicas`]. A partly created volume is
+    /// removed if it cannot start, or if `interrupt` completes with its cause. If only the export fails, the volume remains.
     pub fn create_volume<'a>(&'a self, spec: VolumeSpec, mut interrupt: BoxFuture<'a, &'a str>) -> Operation<'a> {
         Box::pin(async move {
             let (name, export) = (spec.name.clone(), spec.export.clone());
@@ -80,7 +87,16 @@ impl Admin {
 
     /// Removes a new volume after `error`, and adds the outcome to that error.
     pub(super) async fn remove_unfinished(&self, volume: VolumeId, error: Error) -> Error {
-        if let Err(why) = self.control.delete_volume(volume).await {
+        let mut deleted = self.control.delete_volume(volume).await;
+        // A gateway opens the volume as soon as it is ready.
+        if deleted.as_ref().is_err_and(|error| matches!(error.refusal(), Some(Refusal::InUse { .. })))
+            && let Ok(status) = self.status().await
+            && let Some(open) = status.view.volume(volume)
+            && self.unexport_volume(open).await.is_ok()
+        {
+            deleted = self.control.delete_volume(volume).await;
+        }
+        if let Err(why) = deleted {
             return error.and(&format!("; the partly created volume could not be removed ({why})"));
         }
         // The nodes free the space even if this wait fails.
@@ -139,6 +155,10 @@ impl Admin {
                 return Err(ErrorKind::Interrupted.error("the volume was deleted during creation"));
             };
             if volume.state != VolumeState::Creating {
+                if let Some(warning) = nodes::check_complete(&status, volume, self.requires_all_replicas)? {
+                    poller.progress.end();
+                    self.emit(Event::Warning(warning));
+                }
                 return Ok(status);
             }
             let replicas: Vec<&ReplicaInfo> = volume.mirrors.iter().flat_map(|mirror| &mirror.replicas).collect();
@@ -148,6 +168,13 @@ impl Admin {
                 return Err(error.next("repair or remove that pool, then create the volume again"));
             }
             let waiting: Vec<&ReplicaInfo> = replicas.iter().copied().filter(|replica| !replica.ready).collect();
+            let enough = nodes::check_up(&status, volume.replicas, volume.min_in_sync, self.requires_all_replicas);
+            let may_degrade = status.view.feature_level >= FeatureLevel::DEGRADED_CREATION;
+            timer.down_limit = if may_degrade && enough.is_ok() { DEGRADED_TIMEOUT } else { DOWN_TIMEOUT };
+            // The leader is about to start the volume without the node.
+            if may_degrade && self.requires_all_replicas && waiting.iter().any(|replica| is_down(&status, replica)) {
+                enough?;
+            }
             if timer.has_expired(&status, &waiting) {
                 return Err(not_created(&status, &waiting));
             }
@@ -227,6 +254,7 @@ fn not_created(status: &ClusterStatus, waiting: &[&ReplicaInfo]) -> Error {
     let nodes = Vec::from_iter(waiting.iter().map(describe).collect::<BTreeSet<_>>());
     ErrorKind::Unavailable
         .error(format!("{} did not create their replicas", nodes.join(", ")))
+        .because(RefusalCode::TooFewNodes)
         .next("start them, then create the volume again")
         .step(NextStep::list(Objects::Nodes))
 }
@@ -235,6 +263,8 @@ fn not_created(status: &ClusterStatus, waiting: &[&ReplicaInfo]) -> Error {
 struct ReplicaTimer {
     /// Restarts whenever the number of awaited replicas changes.
     stall_limit: Duration,
+    /// Applies once all awaited replicas are on nodes that are down.
+    down_limit: Duration,
     awaited: usize,
     changed: Instant,
     all_down_since: Option<Instant>,
@@ -242,7 +272,7 @@ struct ReplicaTimer {
 
 impl ReplicaTimer {
     fn new(stall_limit: Duration) -> Self {
-        Self { stall_limit, awaited: 0, changed: Instant::now(), all_down_since: None }
+        Self { stall_limit, down_limit: DOWN_TIMEOUT, awaited: 0, changed: Instant::now(), all_down_since: None }
     }
 
     fn has_expired(&mut self, status: &ClusterStatus, awaited: &[&ReplicaInfo]) -> bool {
@@ -253,6 +283,6 @@ impl ReplicaTimer {
         self.all_down_since = all_down.then(|| self.all_down_since.unwrap_or_else(Instant::now));
         let uses_lvm = |pool: &Pool| state::is_lvm(pool) && awaited.iter().any(|replica| replica.node == pool.node);
         let limit = if status.view.pools.iter().any(uses_lvm) { LVM_STEP_TIMEOUT } else { self.stall_limit };
-        self.changed.elapsed() > limit || self.all_down_since.is_some_and(|since| since.elapsed() > DOWN_TIMEOUT)
+        self.changed.elapsed() > limit || self.all_down_since.is_some_and(|since| since.elapsed() > self.down_limit)
     }
 }

@@ -17,7 +17,7 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A committed change, and what it means that it is applied.
 #[derive(Clone, Copy)]
 pub enum Change<'a> {
-    /// The nodes have created every replica of the volume.
+    /// The nodes have created the volume's replicas, except perhaps the nodes that are down.
     Created(VolumeId),
     /// The running nodes have deleted the volume's replicas, which frees their space. A volume that stays for its
     /// clones keeps them.

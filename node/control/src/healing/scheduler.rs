@@ -3,6 +3,8 @@
 //! Its only state is timers. Everything else is in the metadata, so a new leader continues where the old one stopped,
 //! except that it times absences from the start.
 
+mod creation;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use proto::cluster::*;
@@ -11,6 +13,7 @@ use proto::level::FeatureLevel;
 use proto::limits::MAX_REPLICAS;
 use uuid::Uuid;
 
+use self::creation::Creations;
 use super::layout::{Layout, Spot};
 use super::needs::{self, Addition, Need};
 use super::observed::{ObservedCluster, Presence, mirrors};
@@ -41,6 +44,7 @@ pub struct Scheduler {
     absent_ms: BTreeMap<ReplicaId, u64>,
     avoid_until: BTreeMap<Spot, u64>,
     caretakers: Caretakers,
+    creations: Creations,
 }
 
 impl Scheduler {
@@ -53,6 +57,7 @@ impl Scheduler {
         let elapsed_ms = self.stepped_at.replace(now_ms).map_or(0, |last| (now_ms - last).min(MAX_STEP_MS));
         self.count_absences(elapsed_ms, cluster);
         self.avoid_until.retain(|_, until| now_ms < *until);
+        self.creations.step(now_ms, cluster, &mut out);
         self.end_changes(now_ms, cluster, &mut out);
         let has_rebalance = cluster.view.healing.jobs.iter().any(|job| job.goal == Goal::Rebalance);
         let moves = if has_rebalance { rebalance::plan(cluster.view, LOOKAHEAD) } else { Vec::new() };
@@ -156,10 +161,7 @@ impl Scheduler {
                 }
                 layout.take(spot, mirror, remove);
             }
-            let add = spot.map(|(node, pool)| {
-                let name = format!("replica {} {now_ms} {node} {pool}", cluster.view.revision);
-                PlannedReplica { id: ReplicaId(Uuid::new_v5(&mirror.id.0, name.as_bytes())), node, pool }
-            });
+            let add = spot.map(|spot| planned_replica(now_ms, cluster.view, mirror, spot));
             let (expected, remove) = (mirror.in_sync.version, remove.map(|leaving| leaving.id));
             out.push(HealingCommand::PlanChange { volume: volume.id, mirror: mirror.id, expected, add, remove, cause });
         }
@@ -192,6 +194,12 @@ impl Scheduler {
         });
         needs
     }
+}
+
+/// A new replica of the mirror, with an id that no other step chooses.
+fn planned_replica(now_ms: u64, view: &ClusterView, mirror: &MirrorInfo, (node, pool): Spot) -> PlannedReplica {
+    let name = format!("replica {} {now_ms} {node} {pool}", view.revision);
+    PlannedReplica { id: ReplicaId(Uuid::new_v5(&mirror.id.0, name.as_bytes())), node, pool }
 }
 
 /// Ends the jobs that are complete, and forgets removed nodes. `is_balanced`: a rebalance has no move left to start.

@@ -9,6 +9,7 @@
 //! - Nodes without room for all remaining mirrors are used last.
 
 mod areas;
+mod outage;
 
 use std::collections::BTreeMap;
 

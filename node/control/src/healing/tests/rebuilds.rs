@@ -119,3 +119,102 @@ fn replicas_of_a_removed_node_leave_even_without_a_replacement() {
     rig.run(6);
     assert!(rig.mirrors().iter().all(|mirror| mirror.placed().count() == 2), "{:?}", rig.mirrors());
 }
+
+/// A cluster at the level that creates volumes on the nodes that are up.
+fn rig_without(nodes: u64, down: &[u64]) -> Rig {
+    let mut rig = Rig::new(nodes);
+    rig.ok(Command::RaiseFeatureLevel { level: FeatureLevel::DEGRADED_CREATION });
+    rig.down = down.iter().copied().map(NodeId).collect();
+    rig
+}
+
+/// The command that creates an unexported volume of one mirror in pool `a` of these nodes.
+fn creation(spec: &VolumeSpec, id: u128, nodes: &[u64]) -> Command {
+    let replica = |node: &u64| PlannedReplica {
+        id: ReplicaId(Uuid::from_u128(100 * id + u128::from(*node))),
+        node: NodeId(*node),
+        pool: "a".into(),
+    };
+    let replicas = nodes.iter().map(replica).collect();
+    let mirrors = vec![PlannedMirror { id: MirrorId(Uuid::from_u128(id)), size: spec.size, replicas }];
+    Command::CreateVolume { volume: VolumeId(Uuid::from_u128(id)), spec: spec.clone(), mirrors, unix_ms: 0 }
+}
+
+fn three_replicas(min_in_sync: u32) -> VolumeSpec {
+    VolumeSpec { size: MIB, stripes: 1, replicas: 3, min_in_sync, export: None, ..spec() }
+}
+
+const NEW: VolumeId = VolumeId(Uuid::from_u128(1));
+
+#[test]
+fn a_new_volume_starts_without_a_dead_node_which_gets_its_replica_when_it_returns() {
+    let mut rig = rig_without(3, &[3]);
+    rig.ok(creation(&three_replicas(2), 1, &[1, 2, 3]));
+    rig.run(1);
+    assert_eq!(rig.volume(NEW).state, VolumeState::Creating, "a new leader may not have heard the node yet");
+    rig.run(2);
+    assert_eq!((rig.volume(NEW).state, rig.counts()), (VolumeState::Ready, vec![1, 1, 0]));
+    assert_eq!((rig.mirrors()[0].in_sync.members.len(), rig.mirrors()[0].healing.retired.len()), (2, 1));
+    rig.down.clear();
+    rig.run(10);
+    assert_eq!((rig.counts(), rig.mirrors()[0].in_sync.members.len()), (vec![1, 1, 1], 3));
+    assert_eq!(rig.mirrors()[0].healing, MirrorHealing::default());
+}
+
+#[test]
+fn a_new_volume_waits_for_two_replicas_and_for_its_min_in_sync() {
+    for (down, min_in_sync) in [(&[2, 3][..], 1), (&[3][..], 3)] {
+        let mut rig = rig_without(3, down);
+        rig.ok(creation(&three_replicas(min_in_sync), 1, &[1, 2, 3]));
+        rig.run(5);
+        assert_eq!(rig.volume(NEW).state, VolumeState::Creating, "{down:?}");
+        rig.refused(HealingCommand::StartDegraded { volume: NEW });
+    }
+}
+
+#[test]
+fn a_spare_node_takes_the_uncreated_replica_of_a_dead_node() {
+    let mut rig = rig_without(4, &[3]);
+    rig.ok(creation(&three_replicas(1), 1, &[1, 2, 3]));
+    rig.run(3);
+    assert_eq!((rig.counts(), rig.mirrors()[0].in_sync.members.len()), (vec![1, 1, 0, 1], 3));
+    let mirror = &rig.mirrors()[0];
+    let to = PlannedReplica { id: ReplicaId(Uuid::from_u128(9)), node: NodeId(3), pool: "b".into() };
+    rig.refused(HealingCommand::Relocate { volume: NEW, mirror: mirror.id, from: mirror.replicas[0].id, to });
+}
+
+#[test]
+fn a_new_volume_needs_every_replica_until_the_upgrade_is_finished() {
+    let mut rig = Rig::new(3);
+    rig.down.insert(NodeId(3));
+    assert!(matches!(rig.apply(creation(&three_replicas(1), 1, &[1, 2])), Answer::Refused(_)));
+    rig.ok(creation(&three_replicas(1), 1, &[1, 2, 3]));
+    rig.run(5);
+    rig.refused(HealingCommand::StartDegraded { volume: NEW });
+    assert_eq!(rig.volume(NEW).state, VolumeState::Creating);
+}
+
+#[test]
+fn a_deletion_that_waits_for_a_dead_node_holds_neither_the_name_nor_the_space() {
+    let mut rig = rig_without(3, &[]);
+    for node in 1..=3 {
+        rig.ok(Command::ReportPools { node: NodeId(node), pools: vec![pool(node, "a", MIB)] });
+    }
+    let spec = three_replicas(1);
+    let planned = |rig: &Rig| {
+        let (all, mut up) = (rooms(&rig.view()), rooms(&rig.view()));
+        up.remove(&NodeId(3));
+        let plans = rig.machine.place_without_absent(&spec, &all, &up, &HealingView::default())?;
+        Some(plans[0].places.iter().map(|(node, _)| node.0).collect::<BTreeSet<u64>>())
+    };
+    rig.ok(creation(&spec, 1, &[1, 2, 3]));
+    rig.ok(Command::DeleteVolume { volume: NEW });
+    assert_eq!(planned(&rig), None, "the running nodes are still full");
+    for node in [1, 2] {
+        let replica = ReplicaId(Uuid::from_u128(100 + u128::from(node)));
+        rig.ok(Command::ReplicaDeleted { node: NodeId(node), replica });
+    }
+    assert_eq!(planned(&rig), Some([1, 2].into()));
+    assert!(matches!(rig.apply(creation(&spec, 2, &[1])), Answer::Refused(_)));
+    rig.ok(creation(&spec, 2, &[1, 2]));
+}

@@ -1,6 +1,8 @@
-//! Commands of the scheduler, its settings and its jobs. `changes` has the commands that change a mirror's definition.
+//! Commands of the scheduler, its settings and its jobs. `changes` has the commands that change a mirror's definition, and
+//! `creation` those that let a new volume start without a node.
 
 mod changes;
+mod creation;
 
 use proto::cluster::*;
 use proto::id::*;
@@ -9,6 +11,7 @@ use proto::limits::MAX_REPLICAS;
 use serde::{Deserialize, Serialize};
 
 pub use self::changes::MAX_RETIRED;
+pub(crate) use self::creation::has_enough_replicas;
 use super::{Answer, Change, Metadata};
 use crate::metadata::command::{LeaseVerdict, PlannedReplica};
 pub use crate::metadata::parts::healing::MAX_JOBS;
@@ -55,6 +58,12 @@ pub enum HealingCommand {
     RecordScrub { volume: VolumeId, epoch: Epoch, scrub: Scrub },
     /// Drops the tombstones, jobs and settings of a node that has been removed.
     ForgetNode { node: NodeId },
+    /// Replaces a replica of a new volume that its node has not created.
+    #[doc(hidden)]
+    Relocate { volume: VolumeId, mirror: MirrorId, from: ReplicaId, to: PlannedReplica },
+    /// Makes a new volume ready without the replicas that their nodes have not created.
+    #[doc(hidden)]
+    StartDegraded { volume: VolumeId },
 }
 
 impl Metadata {
@@ -108,6 +117,14 @@ impl Metadata {
                 }
             }
             ForgetNode { node } => self.forget_node(node, change)?,
+            Relocate { volume, mirror, from, to } => {
+                self.relocate(volume, mirror, from, to)?;
+                change.0 = true;
+            }
+            StartDegraded { volume } => {
+                self.start_degraded(volume)?;
+                change.0 = true;
+            }
         }
         change.0 |= before != self.healing;
         Ok(Answer::Done)

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use proto::cluster::*;
 use proto::id::*;
+use proto::level::FeatureLevel;
 use proto::limits::MAX_REPLICAS;
 
 use super::{Answer, Change, MIN_RESYNC_LIMIT, Metadata};
@@ -89,6 +90,9 @@ impl Metadata {
                 format!("{} mirrors for {} stripes", mirrors.len(), spec.stripes),
             ));
         }
+        let wanted = spec.replicas as usize;
+        let may_degrade = self.feature_level >= FeatureLevel::DEGRADED_CREATION;
+        let fewest = if may_degrade { VolumeInfo::fewest_at_creation(spec.replicas, spec.min_in_sync) } else { wanted };
         let mut space = self.space();
         let mut ids = BTreeSet::new();
         for (index, mirror) in (0..).zip(mirrors) {
@@ -100,7 +104,7 @@ impl Metadata {
                 ));
             }
             let nodes: BTreeSet<_> = mirror.replicas.iter().map(|replica| replica.node).collect();
-            if nodes.len() != spec.replicas as usize || mirror.replicas.len() > MAX_REPLICAS.min(nodes.len()) {
+            if !(fewest..=wanted).contains(&nodes.len()) || mirror.replicas.len() > MAX_REPLICAS.min(nodes.len()) {
                 return Err(Refusal::TooFewNodes { wanted: spec.replicas, available: nodes.len() as u32 }.into());
             }
             for replica in &mirror.replicas {

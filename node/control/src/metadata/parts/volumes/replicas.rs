@@ -4,7 +4,7 @@ use super::*;
 use crate::metadata::parts::MAX_REASON;
 
 impl Volumes {
-    /// The volume becomes ready with its last replica. Each mirror's first in-sync set has all replicas (R7).
+    /// The volume becomes ready with its last replica.
     pub(crate) fn replica_ready(
         &mut self,
         node: NodeId,
@@ -17,13 +17,22 @@ impl Volumes {
         let volume = self.get_mut(id)?;
         let ready = volume.mirrors.iter().flat_map(|mirror| &mirror.replicas).all(|replica| replica.ready);
         if volume.state == VolumeState::Creating && ready {
-            volume.state = VolumeState::Ready;
-            for mirror in &mut volume.mirrors {
-                let mut members: Vec<_> = mirror.replicas.iter().map(|replica| replica.id).collect();
-                members.sort_unstable();
-                mirror.in_sync = InSyncSet { version: SetVersion(1), members, awaited: Vec::new() };
-            }
+            self.start_with_created(id)?;
             change.0 = true;
+        }
+        Ok(())
+    }
+
+    /// Makes a new volume ready. The created replicas form each mirror's first in-sync set, and the others become
+    /// tombstones (R7).
+    pub(crate) fn start_with_created(&mut self, id: VolumeId) -> Result<(), CodedRefusal> {
+        let volume = self.get_mut(id)?;
+        volume.state = VolumeState::Ready;
+        for mirror in &mut volume.mirrors {
+            mirror.healing.retired.extend(mirror.replicas.extract_if(.., |replica| !replica.ready));
+            let mut members: Vec<_> = mirror.replicas.iter().map(|replica| replica.id).collect();
+            members.sort_unstable();
+            mirror.in_sync = InSyncSet { version: SetVersion(1), members, awaited: Vec::new() };
         }
         Ok(())
     }

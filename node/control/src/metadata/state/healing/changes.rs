@@ -63,7 +63,7 @@ impl Metadata {
     }
 
     /// A node holds two replicas of a mirror only while one replaces the other.
-    fn check_addition(
+    pub(super) fn check_addition(
         &self,
         volume: &VolumeInfo,
         to: &MirrorInfo,

@@ -1,0 +1,84 @@
+//! What nodes that are down mean for a new volume: it starts degraded, or it is refused.
+
+use proto::cluster::*;
+use proto::level::FeatureLevel;
+
+use super::DOWN_TIMEOUT;
+use crate::admin::state::is_member_up;
+use crate::admin::{Admin, Error, ErrorKind, Result, Warning};
+
+impl Admin {
+    /// If `required` is set, a new volume, clone or restore fails instead of starting without some of its replicas.
+    #[must_use]
+    pub fn requiring_all_replicas(self, required: bool) -> Self {
+        Self { requires_all_replicas: required, ..self }
+    }
+
+    /// Refuses the new volume `name` if too few nodes are up, after a short wait for nodes that are starting.
+    pub(in crate::admin) async fn check_nodes_up(&self, name: &str, replicas: u32, min_in_sync: u32) -> Result {
+        let mut poller = self.volume_poller(name);
+        loop {
+            let checked = check_up(&poller.status().await?, replicas, min_in_sync, self.requires_all_replicas);
+            if checked.is_ok() || poller.waited() > DOWN_TIMEOUT {
+                return checked;
+            }
+        }
+    }
+}
+
+/// Refuses if the nodes that are down leave too few. The leader refuses a cluster that is too small even with them.
+pub(super) fn check_up(status: &ClusterStatus, replicas: u32, min_in_sync: u32, requires_all: bool) -> Result {
+    let all = storage_nodes(status).count();
+    let down: Vec<&Member> = storage_nodes(status).filter(|node| is_down(status, node)).collect();
+    let (up, fewest) = (all - down.len(), VolumeInfo::fewest_at_creation(replicas, min_in_sync));
+    let may_degrade = status.view.feature_level >= FeatureLevel::DEGRADED_CREATION;
+    let needed = if may_degrade && !requires_all { fewest } else { replicas as usize };
+    if up >= needed || all < needed.max(replicas as usize) {
+        return Ok(());
+    }
+    let error = too_few(format!("{}, which leaves {up} of the {needed} nodes that it needs", down_words(&down)));
+    if up >= fewest && !requires_all {
+        return Err(error.and(&format!(" below feature level {}", FeatureLevel::DEGRADED_CREATION)));
+    }
+    Err(error)
+}
+
+/// The warning for a new volume that lacks replicas, or the error if it `requires_all`.
+pub(super) fn check_complete(
+    status: &ClusterStatus,
+    volume: &VolumeInfo,
+    requires_all: bool,
+) -> Result<Option<Warning>> {
+    let wanted = volume.replicas as usize;
+    let weakest = volume.mirrors.iter().min_by_key(|mirror| mirror.replicas.len());
+    let Some(short) = weakest.filter(|it| it.replicas.len() < wanted && volume.state == VolumeState::Ready) else {
+        return Ok(None);
+    };
+    let is_missing = |node: &&Member| is_down(status, node) && short.replicas.iter().all(|it| it.node != node.id);
+    let down: Vec<&Member> = storage_nodes(status).filter(is_missing).collect();
+    let mut cause = format!("it has {} of its {wanted} replicas", short.replicas.len());
+    if !down.is_empty() {
+        cause += &format!(", because {}", down_words(&down));
+    }
+    if requires_all {
+        return Err(too_few(cause));
+    }
+    Ok(Some(Warning::Degraded { volume: volume.name.clone(), cause }))
+}
+
+fn storage_nodes(status: &ClusterStatus) -> impl Iterator<Item = &Member> {
+    status.view.members.iter().filter(|member| status.view.pools.iter().any(|pool| pool.node == member.id))
+}
+
+fn is_down(status: &ClusterStatus, node: &Member) -> bool {
+    is_member_up(status, node.id) == Some(false)
+}
+
+fn down_words(nodes: &[&Member]) -> String {
+    let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
+    format!("{} {} down", names.join(", "), if names.len() == 1 { "is" } else { "are" })
+}
+
+fn too_few(message: String) -> Error {
+    ErrorKind::Unavailable.error(message).because(RefusalCode::TooFewNodes).step(NextStep::StartNodes)
+}
