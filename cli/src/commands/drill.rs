@@ -37,7 +37,7 @@ const NEW_LEADER_GRACE: Duration = Duration::from_secs(5);
 pub struct DrillArgs {
     #[command(subcommand)]
     other: Option<OtherDrill>,
-    /// The scenarios to run [default: all that the cluster can survive, except lose-node and lose-gateway]
+    /// The scenarios to run [default: all that the cluster can survive, except lose-node, lose-gateway and manage-volumes]
     #[arg(value_enum, value_name = "SCENARIO")]
     scenarios: Vec<Scenario>,
     /// List the scenarios and break nothing; with a back end, also show the victims or why one is refused
@@ -215,6 +215,9 @@ pub async fn run(config: Option<&Path>, args: DrillArgs) -> Outcome {
     }
     if args.scenarios.contains(&Scenario::LoseNode) {
         check_rebuild_starts(&status.view, args.timeout)?;
+    }
+    if args.scenarios.contains(&Scenario::ManageVolumes) {
+        status.view.feature_level.require_coded(proto::level::FeatureLevel::DEGRADED_CREATION, "manage-volumes")?;
     }
     check_other_drills(&facts)?;
     let (plans, skipped) = select(&args, plans)?;

@@ -7,12 +7,14 @@
 //! | [`plan`] | chooses victims and judges whether the cluster survives; no I/O |
 //! | [`backend`] | injects and removes faults |
 //! | [`scratch`] | the scratch volume and its load |
+//! | `manage` | the commands that `manage-volumes` runs during its fault |
 //! | [`run`] | takes one scenario through its phases, and restores the cluster on every way out |
 //! | [`wait`] | time limits and Ctrl-C |
 //! | [`timeline`], [`results`], [`report`] | measurements, their table and JSON, and the HTML page |
 
 pub mod backend;
 pub mod facts;
+mod manage;
 pub mod plan;
 pub mod report;
 pub mod results;

@@ -96,6 +96,8 @@ pub enum EventKind {
     Mended,
     /// The cluster was healthy again.
     Healthy,
+    /// An administrative command succeeded during the fault.
+    Operation,
 }
 
 impl ScenarioResult {

@@ -12,11 +12,11 @@ use super::backend::Backend;
 use super::facts::{Daemon, Facts};
 use super::plan::{self, Method, Plan, Victim};
 use super::results::{Event, EventKind, Results, ScenarioResult, Skipped};
-use super::say;
 use super::scenario::{Fault, Scenario};
 use super::scratch::{QUEUE_DEPTH, Scratch};
 use super::timeline::{self, Mark, Recorder};
 use super::wait::{Poll, Waiter};
+use super::{manage, say};
 use crate::config::Cluster;
 use crate::dev::layout::Kind;
 use crate::failure::{Failure, Outcome};
@@ -154,6 +154,10 @@ impl Drill {
                 if scenario == Scenario::LoseNode {
                     self.await_rebuilt(load, wave).await?;
                     event(recorder.mark(), EventKind::Healthy, "rebuilt on other nodes".into());
+                }
+                if scenario == Scenario::ManageVolumes {
+                    let report = |text: &str| event(recorder.mark(), EventKind::Operation, text.to_owned());
+                    Box::pin(manage::rehearse(&self.cluster, &self.scratch.spec, &self.waiter, report)).await?;
                 }
                 self.check_still_down(&pending.broken).await?;
             }

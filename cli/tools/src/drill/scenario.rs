@@ -29,11 +29,13 @@ pub enum Scenario {
     LoseNode,
     /// Kill a gateway and all else on its host, so that a second gateway takes over; runs only when named
     LoseGateway,
+    /// Kill a storage node, then create, snapshot, grow and delete a volume; runs only when named
+    ManageVolumes,
 }
 
 impl Scenario {
     /// The scenarios of a full drill, in order. `lose-node` and `lose-gateway` are left out, because they move replicas or
-    /// owners for good.
+    /// owners for good, and `manage-volumes` because it needs feature level 5.
     pub fn all() -> &'static [Self] {
         &Self::value_variants()[..Self::LoseNode as usize]
     }

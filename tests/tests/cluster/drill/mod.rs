@@ -143,7 +143,7 @@ fn bad_arguments_are_refused_before_a_cluster_is_contacted() {
         says(&fails(program(&[&["drill"], args].concat()), 2), &[expected]);
     }
     says(&fails(program(&["drill", "--manual", "--report", "/"]), 1), &["cannot write the report"]);
-    assert_eq!(stdout(&output(program(&["drill", "--list"]))).lines().count(), 11);
+    assert_eq!(stdout(&output(program(&["drill", "--list"]))).lines().count(), 12);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -292,4 +292,15 @@ fn a_partner_takes_over_from_a_lost_gateway() {
         Running::start(drill(&cluster, &["--dir", cluster.dir().to_str().unwrap(), "lose-gateway"])).finish(0);
     let result = &results["scenarios"][0];
     assert_eq!((&result["victims"], &result["data_correct"]), (&json!(["gateway-1"]), &json!(true)));
+}
+
+#[test]
+fn a_volume_is_created_snapshotted_grown_and_deleted_while_a_node_is_dead() {
+    let cluster = TestCluster::three_nodes(&[]);
+    cluster.wait_health("HEALTHY");
+    let results = Running::start(drill(&cluster, &["--dir", dir(&cluster), "manage-volumes"])).finish(0);
+    let events = results["scenarios"][0]["events"].as_array().unwrap();
+    let texts: Vec<&str> = events.iter().map(|event| event["text"].as_str().unwrap()).collect();
+    assert_eq!(texts[1..6], ["volume created", "snapshot taken", "volume grown", "volume deleted", "restored"]);
+    assert_eq!(volume_names(&cluster), Vec::<String>::new());
 }

@@ -121,9 +121,13 @@ pub fn plan(scenario: Scenario, method: Method, facts: &Facts) -> Result<Plan, R
     let nodes = preferred_nodes(scenario, facts);
     let (choices, wanted): (Vec<Vec<&Daemon>>, usize) = match scenario {
         Scenario::RestartEverything => return restart_everything(method, facts),
-        Scenario::KillNode | Scenario::FreezeNode | Scenario::CutNode | Scenario::LoseNode => {
-            (nodes.iter().map(|node| vec![*node]).collect(), 1)
-        }
+        // A new volume needs two replicas.
+        Scenario::ManageVolumes if nodes.len() < 3 => return Err(Refusal::TooFewNodes(3)),
+        Scenario::KillNode
+        | Scenario::FreezeNode
+        | Scenario::CutNode
+        | Scenario::LoseNode
+        | Scenario::ManageVolumes => (nodes.iter().map(|node| vec![*node]).collect(), 1),
         Scenario::TwoAtOnce | Scenario::TwoInARow => {
             let pairs = nodes.iter().enumerate().flat_map(|(at, a)| nodes[at + 1..].iter().map(|b| vec![*a, *b]));
             let apart =

@@ -136,3 +136,10 @@ fn a_gateway_is_lost_with_its_host_if_every_volume_has_a_partner() {
     facts.volumes[0].partner = Some("g2".into());
     assert_eq!(outcome(LoseGateway, Ssh, &facts), "n1 g1");
 }
+
+#[test]
+fn managing_volumes_needs_two_nodes_besides_the_victim() {
+    assert_eq!(outcome(ManageVolumes, Ssh, &cluster(USUAL)), "n2");
+    let two_nodes = cluster("n1 | n2 | w1 g1 drill");
+    assert_eq!(outcome(ManageVolumes, Ssh, &two_nodes), "it needs 3 storage nodes that fail separately");
+}
