@@ -79,6 +79,7 @@ mutants! {
     TrustOldImage: "R6", "mirror/replicas/attach", "a rolled-back replica is treated as merely restarted";
     EqualisedStaysDirty: "R6", "mirror/repair/equaliser", "an equalised region stays dirty for ever";
     RemovedStillCounts: "R6", "mirror/replicas/table", "dirty bits wait for a replica that has left the definition";
+    StartedAlone: "R7", "metadata/state/healing", "a new volume starts with one replica while nodes are down";
     AddedClean: "R7", "control/agent", "a replica that is added to a mirror starts with clean regions";
     CompareSums: "R7", "replica/repair", "replicas hash their stored checksums instead of their data";
     ListBeforeBarrier: "R7", "mirror/resync", "dirty regions are listed while writes that bypassed the joining replica are in flight";

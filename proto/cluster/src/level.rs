@@ -77,6 +77,9 @@ impl FeatureLevel {
     /// Scheduled verification of backups, lasting marks of damage, locked backups, and a standby's own lag threshold.
     #[doc(hidden)]
     pub const BACKUP_VERIFICATION: Self = Self(5);
+    /// A new volume starts without the replicas of nodes that are down.
+    #[doc(hidden)]
+    pub const DEGRADED_CREATION: Self = Self(5);
     /// The highest level that this build supports.
     pub const SUPPORTED: Self = Self(5);
 

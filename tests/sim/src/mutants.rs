@@ -268,6 +268,7 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::RecordsUnverified => layered(&[OldContents]).scripted(World::preview_power_cuts_before_a_flush),
         Mutant::AreaNotFlushed => layered(&[Durable]).only(&[Reset]),
         Mutant::LostAreaIgnored => layered(FROZEN).scripted(World::lose_an_area_and_a_catalogue),
+        Mutant::StartedAlone => layered(&[Redundancy]).scripted(World::create_and_clone_without_a_node),
         Mutant::SnapshotForgets => plan(&[MembersAgree]),
         Mutant::CompareUnlocked => plan(&[Atomic]).only(&[Reset]),
         Mutant::CheckedOnArrival | Mutant::PreemptWithoutDrain | Mutant::PreemptSparesTasks => {

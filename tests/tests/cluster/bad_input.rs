@@ -102,9 +102,9 @@ fn refused_requests_name_the_cause_and_leave_nothing_behind() {
     says(&cluster.fails(&["delete-volume", VOLUME], 1), &[VOLUME, "--yes"]);
     says(&cluster.fails(&["recover-volume", VOLUME], 1), &[VOLUME, "--force"]);
 
-    // With a node down, creation fails and the partial volume is removed.
+    // With a node down, a volume that requires all of its replicas is refused or removed.
     cluster.kill("node-3");
-    says(&create(&["half", "--size", "8MiB"]), &["half", "node-3", "down", "was removed"]);
+    says(&create(&["half", "--size", "8MiB", "--require-all-replicas"]), &["half", "node-3 is down"]);
     let names = cluster.ok(&["list-volumes"]);
     assert!(!names.lines().any(|line| line.starts_with("half") && !line.contains("deleting")), "{names}");
     cluster.start("node-3");

@@ -78,6 +78,31 @@ fn with_progress(mut object: Value, progress: &Progress) -> Value {
     object
 }
 
+/// Reports a volume with a mirror that has too few replicas in its definition.
+pub(super) fn add_too_few(status: &ClusterStatus, volume: &VolumeInfo, report: &mut Report) {
+    let (view, wanted) = (&status.view, volume.replicas as usize);
+    let Some(short) = volume.mirrors.iter().find(|mirror| mirror.replicas.len() < wanted) else { return };
+    if status.stale || volume.state != VolumeState::Ready || view.feature_level < proto::level::FeatureLevel::HEALING {
+        return;
+    }
+    let cluster = ObservedCluster::of(status);
+    let is_awaited = |node: &proto::id::NodeId| {
+        !cluster.up.contains(node) && short.replicas.iter().all(|replica| replica.node != *node)
+    };
+    let down = view.pools.iter().map(|pool| pool.node).find(is_awaited);
+    let (why, next) = match (progress::rebuild_obstacle(&cluster, volume, short), down) {
+        (Some(why), Some(node)) => {
+            (format!("{} is down, and {why}", name(view, node)), super::advice::start_member(view, node))
+        }
+        (why, _) => (
+            why.unwrap_or_default(),
+            format!("wait, add a node, or lower the count with `cluster set-volume {} --replicas N`", volume.name),
+        ),
+    };
+    let impact = Impact::state(format!("has {} of its {wanted} replicas", short.replicas.len()));
+    report.problem(Health::Degraded, ReasonCode::TooFewReplicas, why, next).affecting(&volume.name, impact);
+}
+
 /// Says when absent replicas will be rebuilt, or why they will not.
 fn add_redundancy(
     status: &ClusterStatus,
@@ -86,14 +111,7 @@ fn add_redundancy(
     may_rebuild: bool,
     report: &mut Report,
 ) {
-    let (healing, wanted) = (&status.view.healing, volume.replicas as usize);
-    if let Some(short) = volume.mirrors.iter().find(|mirror| mirror.replicas.len() < wanted) {
-        let why = progress::rebuild_obstacle(cluster, volume, short).unwrap_or_default();
-        let impact = Impact::state(format!("has {} of its {wanted} replicas", short.replicas.len()));
-        let next =
-            format!("wait, add a node, or lower the count with `cluster set-volume {} --replicas N`", volume.name);
-        report.problem(Health::Degraded, ReasonCode::TooFewReplicas, why, next).affecting(&volume.name, impact);
-    }
+    let healing = &status.view.healing;
     let is_absent = |mirror: &&MirrorInfo| {
         let mut replicas = mirror.replicas.iter().filter(|replica| !healing.maintenance.contains(&replica.node));
         mirror.healing.change.is_none() && replicas.any(|r| cluster.presence(volume, mirror, r) == Presence::Absent)

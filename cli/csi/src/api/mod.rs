@@ -264,6 +264,8 @@ fn interpret(status: StatusCode, response: Bytes) -> Result<Answer<Bytes>, Outag
     let next = serde_json::from_value(problem.step).map_or(problem.next, |step| advice::words(&step));
     let message = format!("{}; {next}", problem.detail);
     let code = match problem.code.as_str() {
+        // Storage nodes are down, so another server would answer the same.
+        "unavailable" if problem.reason.as_deref() == Some("too-few-nodes") => Code::Unavailable,
         "unavailable" | "too-many-requests" => return Err(Outage::Declared(message)),
         "usage" | "invalid" | "too-large" => Code::InvalidArgument,
         "unauthenticated" => Code::Unauthenticated,
@@ -298,6 +300,8 @@ mod tests {
         assert_eq!(code(StatusCode::GATEWAY_TIMEOUT, problem("timed-out")), Ok(Code::Unavailable));
         assert!(code(StatusCode::NOT_FOUND, Bytes::from("<html>")).is_err());
         assert!(code(StatusCode::SERVICE_UNAVAILABLE, problem("unavailable")).is_err());
+        let too_few = json!({"code": "unavailable", "reason": "too-few-nodes", "detail": "d", "next": "n"});
+        assert_eq!(code(StatusCode::SERVICE_UNAVAILABLE, Bytes::from(too_few.to_string())), Ok(Code::Unavailable));
     }
 
     #[test]

@@ -16,6 +16,7 @@ pub struct Page<T> {
 pub struct Problem {
     pub code: String,
     pub detail: String,
+    pub reason: Option<String>,
     pub next: String,
     /// Read separately, because a later server may send an action that this driver does not know.
     #[serde(default)]

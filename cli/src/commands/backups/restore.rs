@@ -29,6 +29,9 @@ pub(crate) struct RestoreArgs {
     wait: bool,
     #[command(flatten)]
     shape: Shape,
+    /// Fail if nodes that are down would leave it with fewer replicas at first
+    #[arg(long)]
+    require_all_replicas: bool,
     #[command(flatten)]
     gateways: Gateways,
     /// Do not export the volume
@@ -51,7 +54,7 @@ pub(super) struct Shape {
 }
 
 pub(super) async fn run(cluster: &Cluster, args: RestoreArgs) -> Outcome {
-    let (admin, name) = (cluster.admin(), &args.name);
+    let (admin, name) = (cluster.admin().requiring_all_replicas(args.require_all_replicas), &args.name);
     proto::convert::check_name("name", name).map_err(|bad| Failure::usage(bad.to_string()))?;
     args.gateways.check(false)?;
     let mut gateways = args.gateways.request(false);

@@ -59,7 +59,7 @@ pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
     let has_claims = volumes.iter().any(|volume| status::Claim::of(volume).is_some());
     let rows = volumes.iter().map(|volume| {
         let in_sync: usize = volume.mirrors.iter().map(|mirror| mirror.in_sync.members.len()).sum();
-        let replicas: usize = volume.mirrors.iter().map(|mirror| mirror.replicas.len()).sum();
+        let replicas: usize = volume.mirrors.iter().map(|it| it.replicas.len().max(volume.replicas as usize)).sum();
         let committed = volume.mirrors.iter().any(|mirror| mirror.in_sync.version.0 > 0);
         let mut row = vec![
             volume.name.clone(),

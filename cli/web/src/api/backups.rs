@@ -60,6 +60,8 @@ struct NewBackup {
 #[serde(deny_unknown_fields)]
 struct NewRestore {
     name: Name,
+    /// If true, the request fails instead of creating a degraded volume while nodes are down. The default is false.
+    require_all_replicas: Option<bool>,
     /// Serve it at once, and fill it in the background.
     live: Option<bool>,
     replicas: Option<ReplicaCount>,
@@ -193,6 +195,7 @@ async fn restore_backup(
         gateways: gateways(body.ha),
         limit: body.limit.map(|it| it.0),
     };
+    let admin = admin.requiring_all_replicas(body.require_all_replicas == Some(true));
     let restoring = admin.restore_volume(request).await?;
     match restoring.job {
         Some(job) => started_on_repository(&admin, job).await,

@@ -107,6 +107,8 @@ impl fmt::Display for Notice {
 pub enum Warning {
     /// The volume is exported, but missing replicas block its I/O.
     IoBlocked { volume: String },
+    /// A new volume lacks some of its replicas.
+    Degraded { volume: String, cause: String },
     /// The owner serves the volume, but its partner does not.
     PartnerNotServing { volume: String, partner: String },
     /// The volume is exported, but hosts cannot use it: a library client has borrowed it, or an import has not finished.
@@ -134,6 +136,9 @@ impl fmt::Display for Warning {
         const SEE_STATUS: &str = "`cluster status` says why";
         match self {
             Self::IoBlocked { volume } => write!(f, "volume {volume} is exported, but its I/O waits; {SEE_STATUS}"),
+            Self::Degraded { volume, cause } => {
+                write!(f, "volume {volume} is degraded: {cause}; the others are added once a running node has room")
+            }
             Self::PartnerNotServing { volume, partner } => {
                 write!(f, "the partner {partner} does not serve volume {volume}; {SEE_STATUS}")
             }

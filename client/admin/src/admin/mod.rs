@@ -107,6 +107,7 @@ pub struct Admin {
     cluster_name: String,
     file: Option<PathBuf>,
     own_gateway: Option<String>,
+    requires_all_replicas: bool,
     listener: Arc<dyn Fn(Event) + Send + Sync>,
 }
 
@@ -120,6 +121,7 @@ impl Admin {
             cluster_name: name.to_owned(),
             file: None,
             own_gateway: None,
+            requires_all_replicas: false,
             listener,
         }
     }

@@ -616,7 +616,8 @@ impl ControlCore {
         let mut up = all.clone();
         up.retain(|node, _| *node == self.id || self.is_up(*node));
         let plans = place_in_zones_coded(spec, &up, &view.healing)
-            .or_else(|_| place_in_zones_coded(spec, all, &view.healing))?;
+            .or_else(|_| place_in_zones_coded(spec, all, &view.healing))
+            .or_else(|refusal| self.machine.place_without_absent(spec, all, &up, &view.healing).ok_or(refusal))?;
         let mirrors = plans.into_iter().enumerate().map(|(m, plan)| PlannedMirror {
             id: MirrorId(id("mirror", m, 0)),
             size: plan.size,

@@ -3,6 +3,7 @@
 use proto::cluster::{CodedRefusal, Pool, Refusal, is_library_client};
 use proto::level::FeatureLevel;
 
+use super::state::healing::HealingCommand;
 use super::state::security::SecurityCommand;
 use super::{Command, Metadata};
 
@@ -44,6 +45,9 @@ impl Command {
             Self::Remote(_) => FeatureLevel::REMOTE_GATEWAYS,
             Self::ApiTokens(command) => command.needed_level(),
             Self::Access(command) => command.needed_level(),
+            Self::Healing(HealingCommand::Relocate { .. } | HealingCommand::StartDegraded { .. }) => {
+                FeatureLevel::DEGRADED_CREATION
+            }
             Self::Healing(_) | Self::Resize(_) => FeatureLevel::HEALING,
             Self::Membership(command) => command.needed_level(),
             Self::Security(SecurityCommand::Rotation(_)) => FeatureLevel::CA_ROTATION,

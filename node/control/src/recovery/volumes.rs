@@ -6,6 +6,7 @@
 use proto::catalogue::Catalogue;
 use proto::cluster::*;
 use proto::id::{Epoch, MirrorId, NodeId, SetVersion, VolumeId};
+use proto::level::FeatureLevel;
 use proto::limits::{BLOCK_SIZE, MAX_REPLICAS};
 use proto::text::printable;
 
@@ -74,6 +75,12 @@ pub(super) fn plan(
         };
         plans.push(plan);
     }
+    for volume in plans.iter_mut().filter_map(|plan| plan.volume.as_mut()) {
+        let knows_start = view.volume(volume.id).is_some_and(|known| known.state == VolumeState::Ready);
+        if !knows_start && view.feature_level >= FeatureLevel::HEALING {
+            volume.mirrors.iter_mut().for_each(|mirror| retire_unused(mirror, replicas));
+        }
+    }
     let recovered: Vec<VolumeId> = plans.iter().filter_map(|plan| Some(plan.volume.as_ref()?.id)).collect();
     for plan in &mut plans {
         let Some(volume) = &plan.volume else { continue };
@@ -90,6 +97,20 @@ pub(super) fn plan(
         }
     }
     plans
+}
+
+/// Makes tombstones of the replicas that no session has used, and that are not in sync. The volume may have started without
+/// them, and then no dirty bit records what they lack (R6).
+fn retire_unused(mirror: &mut MirrorInfo, found: &[FoundReplica]) {
+    let is_unused = |replica: &mut ReplicaInfo| {
+        let stored = found.iter().find(|it| it.id() == replica.id);
+        let is_used = stored.map_or(replica.ready, |it| it.superblock().epoch > Epoch(0));
+        !is_used && !mirror.in_sync.members.contains(&replica.id)
+    };
+    // A mirror without a surviving replica keeps its definition.
+    if mirror.in_sync.members.iter().any(|id| found.iter().any(|it| it.id() == *id)) {
+        mirror.healing.retired.extend(mirror.replicas.extract_if(.., is_unused));
+    }
 }
 
 fn may_be_deleted(catalogue: &Catalogue) -> bool {

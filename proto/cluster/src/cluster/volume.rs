@@ -170,6 +170,11 @@ impl VolumeInfo {
     pub fn is_deleted(&self) -> bool {
         self.state == VolumeState::Deleting || self.snapshots.hidden
     }
+    /// The fewest replicas with which a mirror of a new volume starts, while nodes are down.
+    #[doc(hidden)]
+    pub fn fewest_at_creation(replicas: u32, min_in_sync: u32) -> usize {
+        replicas.min(2).max(min_in_sync) as usize
+    }
     /// Mirrors in the stripe.
     pub fn stripes(&self) -> usize {
         self.mirrors.len()

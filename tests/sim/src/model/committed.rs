@@ -143,6 +143,8 @@ impl Model {
     fn check_definitions(&self, env: &mut Env, counters: &mut Counters, replicas: &Replicas, before: &Committed) {
         let kept = self.committed.volumes.values().filter(|volume| volume.state != VolumeState::Deleting);
         let both = kept.filter_map(|is| Some((before.volumes.get(&is.id)?, is)));
+        // No session knows the definition of a volume that is being created.
+        let both = both.filter(|(was, _)| was.state != VolumeState::Creating);
         let mut wrong = None;
         for (old, new) in both.flat_map(|(was, is)| was.mirrors.iter().zip(&is.mirrors)) {
             let added = new.replicas.iter().filter(|replica| old.replica(replica.id).is_none()).count();
@@ -270,6 +272,13 @@ fn check_progress(before: &Committed, after: &Committed) -> Result<(), (Checker,
             }
         }
         let Some(old) = before.volumes.get(id) else { continue };
+        let fewest = old.min_in_sync.max(old.replicas.min(2)) as usize;
+        let is_sound =
+            |replicas: &[proto::cluster::ReplicaInfo]| replicas.len() >= fewest && replicas.iter().all(|it| it.ready);
+        let has_started = old.state == VolumeState::Creating && new.state == VolumeState::Ready;
+        if has_started && !new.mirrors.iter().all(|mirror| is_sound(&mirror.replicas)) {
+            return Err((Checker::Redundancy, format!("R7: {} starts with too few created replicas", new.name)));
+        }
         if new.session.epoch < old.session.epoch {
             return Err((Checker::Epochs, format!("R1: the epoch of {} went back to {}", new.name, new.session.epoch)));
         }

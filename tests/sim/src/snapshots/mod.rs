@@ -22,6 +22,7 @@ mod faults;
 mod interruptions;
 mod links;
 mod orders;
+mod outage;
 mod readers;
 mod scenarios;
 mod teardown;

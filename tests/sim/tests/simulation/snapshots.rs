@@ -44,6 +44,12 @@ fn a_layout_3_replica_that_missed_a_snapshot_is_replaced() {
 }
 
 #[test]
+fn a_volume_and_a_clone_start_without_a_node_and_get_their_third_replicas_later() {
+    let counters = scenario(Setup::for_snapshots(1), World::create_and_clone_without_a_node);
+    assert_eq!((counters.clones, counters.replicas_added), (1, 2));
+}
+
+#[test]
 fn a_returning_node_gets_the_snapshots_that_it_missed() {
     let counters = scenario(Setup::for_snapshots(1), World::take_snapshots_without_a_node);
     assert_eq!((counters.snapshots, counters.joins), (3, 1));

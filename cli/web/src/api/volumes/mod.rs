@@ -86,6 +86,7 @@ async fn create_volume(
     Caller { admin, .. }: Caller,
     Body(body): Body<NewVolume>,
 ) -> Answer<(StatusCode, Json<Volume>)> {
+    let admin = admin.requiring_all_replicas(body.require_all_replicas == Some(true));
     let volume = admin.ensure_volume(body.request()?, Box::pin(std::future::pending())).await?;
     Ok((creation(volume.created), show(&admin, &volume.value.name).await?))
 }
@@ -103,6 +104,7 @@ async fn create_clone(
     Path((volume, name)): Path<(String, String)>,
     Body(body): Body<NewClone>,
 ) -> Answer<(StatusCode, Json<Volume>)> {
+    let admin = admin.requiring_all_replicas(body.require_all_replicas == Some(true));
     let request = body.request(SnapshotName { volume, name })?;
     let clone = admin.ensure_clone(request, Box::pin(std::future::pending())).await?;
     Ok((creation(clone.created), show(&admin, &clone.value.name).await?))

@@ -53,6 +53,8 @@ pub(super) struct NewVolume {
     chunk_size_bytes: Option<ChunkBytes>,
     /// Writes wait while a mirror has fewer replicas in sync. The default is 1.
     min_in_sync: Option<ReplicaCount>,
+    /// If true, the request fails instead of creating a degraded volume while nodes are down. The default is false.
+    pub require_all_replicas: Option<bool>,
     /// If false, every write is durable before it is acknowledged. The default is true.
     write_cache: Option<bool>,
     /// Present logical blocks of 4096 bytes instead of 512. The default is false.
@@ -89,6 +91,8 @@ impl NewVolume {
             min_in_sync,
             write_cache,
             blocks_4k,
+            // The handler passes it to `Admin`.
+            require_all_replicas: _,
             export,
             gateway,
             ha,
@@ -136,6 +140,8 @@ pub(super) struct NewClone {
     size_bytes: Option<SizeBytes>,
     replicas: Option<ReplicaCount>,
     min_in_sync: Option<ReplicaCount>,
+    /// If true, the request fails instead of creating a degraded volume while nodes are down. The default is false.
+    pub require_all_replicas: Option<bool>,
     /// The default is the fewest that the size allows.
     stripes: Option<StripeCount>,
     write_cache: Option<bool>,
@@ -164,6 +170,8 @@ impl NewClone {
             size_bytes,
             replicas,
             min_in_sync,
+            // The handler passes it to `Admin`.
+            require_all_replicas: _,
             stripes,
             write_cache,
             read_only,

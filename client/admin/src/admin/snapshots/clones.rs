@@ -45,6 +45,10 @@ impl Admin {
                     ErrorKind::Invalid.error(format!("{attempt}: {size} is smaller than the snapshot's {least}"));
                 return Err(error.step(NextStep::UseLargerSize));
             }
+            let inherited = self.volume(&origin.volume).await?.inherited_spec(0).with_replicas(spec.replicas);
+            let min_in_sync = spec.min_in_sync.unwrap_or(inherited.min_in_sync);
+            let checked = self.check_nodes_up(&spec.name, inherited.replicas, min_in_sync).await;
+            checked.map_err(|error| error.while_doing(&attempt))?;
             let mut owner = None;
             if let Some(gateways) = gateways {
                 let status = &self.status_with_gateways().await?;
