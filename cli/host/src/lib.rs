@@ -14,6 +14,7 @@ pub mod multipath;
 pub mod node_record;
 pub mod nvme;
 pub mod root;
+pub mod shutdown;
 pub mod tool;
 pub mod udev;
 pub mod wait;

@@ -246,11 +246,6 @@ impl Controller {
         set(self.dir.join("ctrl_loss_tmo"), "-1")
     }
 
-    /// Makes the kernel delete the controller soon if it has no connection, or loses it.
-    pub fn fail_during_outages(&self) -> Outcome {
-        set(self.dir.join("ctrl_loss_tmo"), "5")
-    }
-
     /// Disconnects. Deleting a subsystem's last controller fails the queued I/O, and removes the namespace.
     pub async fn delete(&self) -> Outcome {
         let path = self.dir.join("delete_controller");

@@ -64,6 +64,10 @@ impl Node {
     }
 
     async fn info(&self, _: pb::NodeGetInfoRequest) -> Answer<pb::NodeGetInfoResponse> {
+        // The kubelet asks each new driver. An earlier release may have staged volumes without the guard.
+        if transport::has_connections() {
+            transport::guard_shutdown(&self.host).await;
+        }
         let iqn = transport::initiator_name(&self.host).await.map_err(internal)?;
         let node_id = Worker { node: self.host.node.clone(), iqn }.to_string();
         if node_id.len() > MAX_NODE_ID_BYTES {

@@ -53,6 +53,7 @@ impl Node {
         let staging = Staging::parse(&request)?;
         let volume = staging.volume;
         let _lock = self.locks.take(&[volume]).await?;
+        transport::guard_shutdown(&self.host).await;
         let transport = transport::for_target(&self.host, &staging.attachment.target);
         if self.keep_or_clear(&staging, &*transport).await? {
             return Ok(pb::NodeStageVolumeResponse {});

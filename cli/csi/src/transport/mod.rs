@@ -67,6 +67,18 @@ pub trait Transport {
     async fn disconnect(&self) -> Outcome;
 }
 
+/// Prepares the worker to shut down with staged volumes. A failure does not keep a volume from its pods.
+pub async fn guard_shutdown(host: &Host) {
+    if let Err(failure) = cli_host::shutdown::arm(host.place().root()).await {
+        tracing::warn!("the worker may hang if it shuts down with a staged volume: {failure}");
+    }
+}
+
+/// Whether the worker is connected to any target.
+pub fn has_connections() -> bool {
+    !KernelSession::targets().is_empty() || !cli_host::nvme::subsystems().is_empty()
+}
+
 /// The transport for a target, which need not be connected.
 pub fn for_target(host: &Host, target: &Target) -> Box<dyn Transport> {
     match target.protocol {

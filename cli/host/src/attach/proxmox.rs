@@ -101,7 +101,7 @@ fn refusal(failed: DetachStep, layout: Layout) -> Vec<String> {
 fn plugin_attaches_with_the_same_settings_and_steps() {
     for layout in LAYOUTS {
         let is_multipath = layout == Layout::Multipath;
-        let mut expected = Vec::new();
+        let mut expected = vec!["/usr/share/md99-proxmox/shutdown-guard arm".to_owned()];
         expected.extend(plan::record_steps(is_multipath).iter().flat_map(|step| record(*step, layout)));
         expected.extend(plan::LOGIN_STEPS.iter().flat_map(|step| login(*step, layout)));
         if (plan::Found { is_multipath, has_map: false, is_new: true }).layout().is_none() {

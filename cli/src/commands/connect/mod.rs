@@ -18,7 +18,7 @@ use proto::cluster::{IqnPrefix, Protocol};
 use serde_json::json;
 
 use self::nvme::Subsystem;
-use self::session::{cannot_disconnect, device_path, log_in_when_served};
+use self::session::{cannot_disconnect, device_path, guard_shutdown, log_in_when_served};
 use crate::config::{Cluster, ClusterConfig, DEFAULT_PATH};
 use crate::failure::{Failure, Outcome};
 use crate::host::attach::{Intent, IscsiTarget};
@@ -26,7 +26,7 @@ use crate::host::iscsiadm::Startup;
 use crate::host::multipath::Deferred;
 use crate::host::node_record;
 use crate::host::root::Place;
-use crate::host::systemctl::VolumeUnit;
+use crate::host::systemctl::{self, VolumeUnit};
 use crate::remote::OwnGateway;
 use crate::{keys, render};
 
@@ -205,6 +205,7 @@ pub async fn connect(config: Option<&Path>, args: ConnectArgs) -> Outcome {
     if !sessions.is_empty() && probe.chap.as_ref().is_some_and(|chap| !recorded.contains(chap)) {
         warn_of_old_credentials(name);
     }
+    guard_shutdown().await;
     let portal = portals.reachable[0];
     let disk = match in_use {
         Some(disk) => {
@@ -295,6 +296,10 @@ pub async fn disconnect(config: Option<&Path>, args: DisconnectArgs) -> Outcome 
 /// # Errors
 /// For a login, if the volume was never connected. For a logout, if the device is in use.
 pub async fn session(args: SessionArgs) -> Outcome {
+    // The shutdown guard disconnects every volume, once its users have stopped.
+    if matches!(args.action, Action::Logout) && systemctl::is_shutting_down().await {
+        return Ok(());
+    }
     let name = &args.name;
     let iqn = target_name(name, &IqnPrefix::default());
     let subsystem = Subsystem::of(name, &iqn);
@@ -302,7 +307,7 @@ pub async fn session(args: SessionArgs) -> Outcome {
         return match args.action {
             Action::Login => subsystem.connect_when_served(1).await,
             Action::Complete => subsystem.connect_when_served(usize::MAX).await,
-            Action::Logout => subsystem.stop().await,
+            Action::Logout => subsystem.disconnect().await,
         };
     }
     let target = IscsiTarget::new(Place::Host, &iqn);

@@ -1,4 +1,4 @@
-//! What the commands add to `cli_host::attach`: the retries at boot, and the device's stable path.
+//! What the commands add to `cli_host::attach`: the retries at boot, the guard at shutdown, and the device's stable path.
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -12,6 +12,8 @@ use crate::failure::{Failure, Outcome};
 use crate::host::attach::IscsiTarget;
 use crate::host::disk::{self, Disk};
 use crate::host::multipath::Deferred;
+use crate::host::root::Root;
+use crate::host::shutdown;
 use crate::host::wait::{DEVICE_TIMEOUT, wait_for};
 use crate::render;
 
@@ -27,12 +29,20 @@ pub(super) fn cannot_disconnect(name: &str, failure: cli_host::Failure) -> Failu
     Failure::from(failure).while_doing(&format!("cannot disconnect volume {name}"))
 }
 
+/// Prepares this host to shut down with a volume in use. A failure does not keep the volume from its users.
+pub(super) async fn guard_shutdown() {
+    if let Err(failure) = shutdown::arm(Root::Own).await {
+        render::aside(format!("warning: this host may hang if it shuts down with a volume in use: {failure}"));
+    }
+}
+
 /// Logs in with the existing node records, until `wanted` paths or all of them are up.
 pub(super) async fn log_in_when_served(target: &IscsiTarget, name: &str, wanted: usize) -> Outcome {
     let portals = target.iscsiadm()?.records().await?;
     if portals.is_empty() {
         return Err(not_connected(name));
     }
+    guard_shutdown().await;
     let is_multipath = portals.len() > 1;
     if is_multipath {
         let multipath = target.multipath()?;

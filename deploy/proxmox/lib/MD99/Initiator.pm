@@ -18,6 +18,7 @@ use MD99::Util qw(await checked children random_hex read_file run write_file);
 
 our $LINK_DIR = '/dev/md99';
 my $NAME_FILE = '/etc/iscsi/initiatorname.iscsi';
+my $SHUTDOWN_GUARD = '/usr/share/md99-proxmox/shutdown-guard';
 our @RECORD_DIRS = qw(/var/lib/iscsi/nodes /etc/iscsi/nodes);
 
 # Exit statuses of iscsiadm.
@@ -231,6 +232,7 @@ sub grow ($iqn, $size_bytes) {
 sub attach ($path, $target, $admit) {
     my $iqn = $target->{iqn};
     my $lock = lock_target($iqn);
+    eval { run([$SHUTDOWN_GUARD, 'arm']); 1 } or warn "md99: this host may hang if it shuts down with a disk attached: $@";
     my $is_new = (none { $_->{is_up} } sessions($iqn)) && !uses($iqn);
     if ($is_new) {
         if ($target->{portals}->@* > 1 && !succeeds(qw(multipathd show daemon))) {

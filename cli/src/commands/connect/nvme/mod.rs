@@ -5,31 +5,24 @@ mod record;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use client::nvme::initiator::Options;
 use proto::cluster::{ClusterStatus, VolumeInfo};
 use serde_json::json;
-use tokio::time::timeout;
 
 use self::record::{Record, RecordFile};
 use super::portals::Portals;
-use super::session::{cannot_disconnect, retry_paths};
+use super::session::{cannot_disconnect, guard_shutdown, retry_paths};
 use super::{ConnectArgs, credentials, instance, portals};
 use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
 use crate::host::attach::NvmeSubsystem;
 use crate::host::disk::{self, Disk, KernelSession};
-use crate::host::mounts::Mounts;
-use crate::host::nvme::{self, Controller, Fabrics, HostIdentity, Login};
+use crate::host::nvme::{self, Fabrics, HostIdentity, Login};
 use crate::host::root::Root;
-use crate::host::systemctl::{self, VolumeUnit};
-use crate::host::tool::Tool;
+use crate::host::systemctl::VolumeUnit;
 use crate::host::wait::{DEVICE_TIMEOUT, wait_for};
 use crate::{keys, render};
-
-/// Limit for unmounting at shutdown. It is below systemd's limit for stopping the unit.
-const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A volume's subsystem, as this host sees it.
 pub(super) struct Subsystem<'a> {
@@ -82,6 +75,7 @@ impl<'a> Subsystem<'a> {
         {
             super::warn_of_old_credentials(name);
         }
+        guard_shutdown().await;
         let disk = self.kernel.attach(&fabrics, &login, &reachable, Some(&all), Some(volume.id.0)).await?.complete()?;
         let device = device_path(volume, &disk).await?;
         let unit = VolumeUnit::find(instance(&iqn)).await?;
@@ -140,6 +134,7 @@ impl<'a> Subsystem<'a> {
             host: HostIdentity::of_host(Path::new(nvme::CONFIG_DIR))?,
             chap,
         };
+        guard_shutdown().await;
         let connect = async |portal: &SocketAddr| {
             self.kernel.attach(&fabrics, &login, &[*portal], None, None).await.map(drop).map_err(Failure::from)
         };
@@ -156,33 +151,9 @@ impl<'a> Subsystem<'a> {
         self.kernel.detach().await.map_err(|failure| cannot_disconnect(self.name, failure))
     }
 
-    /// Stops the unit. At shutdown the network goes next, and a disk that still queued I/O would hang the host.
-    pub(super) async fn stop(&self) -> Outcome {
-        if !systemctl::is_shutting_down().await {
-            return self.disconnect().await;
-        }
-        if let Some(disk) = self.kernel.disk() {
-            // The refusal below names what is still mounted.
-            let _ = timeout(UNMOUNT_TIMEOUT, unmount(disk)).await;
-        }
-        self.kernel.controllers().iter().try_for_each(Controller::fail_during_outages)?;
-        self.disconnect().await
-    }
-
     pub(super) fn remove_record(&self) -> Outcome {
         self.record.remove()
     }
-}
-
-/// Unmounts what was mounted by hand, as `open-iscsi.service` does for its disks.
-async fn unmount(disk: Disk) -> Outcome {
-    let (mounts, Some(umount)) = (Mounts::read()?, Tool::find("umount")) else { return Ok(()) };
-    for point in disk.stack().iter().flat_map(|disk| mounts.points_of(disk).into_iter().rev()) {
-        if let Err(failure) = umount.run(&[&point.to_string_lossy()], &[]).await {
-            render::aside(format!("warning: {failure}"));
-        }
-    }
-    Ok(())
 }
 
 async fn device_path(volume: &VolumeInfo, disk: &Disk) -> Outcome<PathBuf> {
