@@ -20,6 +20,7 @@ use crate::failure::{Failure, Outcome};
 use crate::install;
 use crate::root::Root;
 use crate::tool::Tool;
+use crate::wait::{DEVICE_TIMEOUT, wait_for};
 
 /// Where nvme-cli keeps the files `hostnqn` and `hostid`.
 pub const CONFIG_DIR: &str = "/etc/nvme";
@@ -227,7 +228,28 @@ impl Controller {
 
     /// Whether the kernel has found the namespace through this controller, in any ANA state.
     pub fn has_path(&self) -> bool {
-        children(&self.dir).any(|dir| name(&dir).starts_with("nvme"))
+        self.path().is_some()
+    }
+
+    /// The hidden disk that stands for this path.
+    fn path(&self) -> Option<PathBuf> {
+        children(&self.dir).find(|dir| name(dir).starts_with("nvme"))
+    }
+
+    /// Raises the timeout of this path's commands, once the kernel has found the namespace. It survives reconnections.
+    pub(crate) async fn raise_io_timeout(&self, limit: Duration) -> Outcome {
+        let setting = || self.path().map(|dir| dir.join("queue")).filter(|queue| queue.join("io_timeout").exists());
+        let Some(queue) = wait_for(DEVICE_TIMEOUT, setting).await else {
+            return Err(Failure::new(format!("the kernel found no namespace through {}", name(&self.dir)))
+                .next("see `dmesg` and `cluster status`"));
+        };
+        if attribute(&queue, "io_timeout").parse::<u128>().is_ok_and(|current_ms| current_ms >= limit.as_millis()) {
+            return Ok(());
+        }
+        // The kernel first waits for the commands in flight.
+        let path = queue.join("io_timeout");
+        let written = write_slowly(path.clone(), Zeroizing::new(limit.as_millis().to_string())).await;
+        written.map_err(|error| Failure::path(&path, "cannot write", error))
     }
 
     /// Whether the controller reconnects with these secrets.

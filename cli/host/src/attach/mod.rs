@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 pub use self::iscsi::IscsiTarget;
 pub use self::nvme::NvmeSubsystem;
-pub use self::plan::Intent;
+pub use self::plan::{Intent, nvme_io_timeout};
 use crate::disk::Disk;
 use crate::failure::{Failure, Outcome};
 

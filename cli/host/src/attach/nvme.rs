@@ -1,6 +1,7 @@
 //! The kernel's NVMe/TCP initiator, which joins the paths itself.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use uuid::Uuid;
 
@@ -74,6 +75,17 @@ impl NvmeSubsystem {
             Some(volume) if !self.serves(volume) => Err(wrong_disk(&self.nqn, volume)),
             _ => Ok(Attached { device, failures }),
         }
+    }
+
+    /// Gives the commands on the paths at `portals` at least `limit`. Without a limit, the kernel's default stays.
+    pub async fn raise_io_timeout(&self, portals: &[SocketAddr], limit: Option<Duration>) -> Outcome {
+        let Some(limit) = limit else { return Ok(()) };
+        for controller in self.controllers() {
+            if controller.portal.is_some_and(|portal| portals.contains(&portal)) {
+                controller.raise_io_timeout(limit).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Deletes every controller. It refuses while the disk is in use.

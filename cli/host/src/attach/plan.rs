@@ -5,6 +5,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use proto::cluster::{LimitKind, QosOptions};
+
 use crate::iscsiadm::Startup;
 
 /// The gateway holds commands while the cluster is unavailable, and the kernel's default of 30 s would fail them after a
@@ -183,6 +185,24 @@ pub(super) fn undo_steps(failed: DetachStep, intent: Intent) -> &'static [Detach
     }
 }
 
+/// Linux's default timeout of an NVMe command. When a command exceeds it, the kernel reconnects and repeats all commands.
+const NVME_IO_TIMEOUT: Duration = Duration::from_secs(30);
+/// The commands that a host with deep queues has in flight, and the largest size of each.
+const NVME_QUEUED_COMMANDS: u64 = 4096;
+const NVME_COMMAND_BYTES: u64 = 1 << 20;
+
+/// The timeout within which full NVMe queues drain under these limits, or `None` without limits.
+///
+/// It is no longer than necessary, because deleting a controller waits this long for a command that was lost.
+pub fn nvme_io_timeout(qos: &QosOptions) -> Option<Duration> {
+    let drain_s = |(kind, rate): (&LimitKind, &u64)| {
+        let cost = if kind.is_bandwidth() { NVME_COMMAND_BYTES } else { 1 };
+        (NVME_QUEUED_COMMANDS * cost).div_ceil((*rate).max(1))
+    };
+    let longest_s = qos.limits.iter().map(drain_s).max()?;
+    Some(COMMAND_TIMEOUT.min(NVME_IO_TIMEOUT + Duration::from_secs(longest_s)))
+}
+
 /// A step that attaches an NVMe volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NvmeStep {
@@ -259,6 +279,18 @@ mod tests {
     fn abandoned_map_never_queues_again() {
         let steps = detach_steps(true, Intent::Abandon);
         assert!(steps.iter().all(|failed| undo_steps(*failed, Intent::Abandon).is_empty()));
+    }
+
+    #[test]
+    fn nvme_timeout_covers_the_tightest_limit() {
+        let timeout_s = |limits: &[(LimitKind, u64)]| {
+            let qos = QosOptions { limits: limits.iter().copied().collect(), burst_ms: 0 };
+            nvme_io_timeout(&qos).map(|timeout| timeout.as_secs())
+        };
+        assert_eq!(timeout_s(&[]), None);
+        assert_eq!(timeout_s(&[(LimitKind::Iops, 100_000)]), Some(31));
+        assert_eq!(timeout_s(&[(LimitKind::Iops, 64), (LimitKind::WriteBandwidth, 4 << 20)]), Some(30 + 1024));
+        assert_eq!(timeout_s(&[(LimitKind::Bandwidth, 4096)]), Some(COMMAND_TIMEOUT.as_secs()));
     }
 
     #[test]

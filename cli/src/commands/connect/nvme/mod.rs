@@ -16,7 +16,7 @@ use super::session::{cannot_disconnect, guard_shutdown, retry_paths};
 use super::{ConnectArgs, credentials, instance, portals};
 use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
-use crate::host::attach::NvmeSubsystem;
+use crate::host::attach::{NvmeSubsystem, nvme_io_timeout};
 use crate::host::disk::{self, Disk, KernelSession};
 use crate::host::nvme::{self, Fabrics, HostIdentity, Login};
 use crate::host::root::Root;
@@ -68,7 +68,8 @@ impl<'a> Subsystem<'a> {
         let probe = Options { host_nqn, chap, io_queues: 0, ..Options::new(nqn) };
         let Portals { all, reachable } = portals::check(volume, &chosen, &probe).await?;
         let all: Vec<_> = all.into_iter().map(|(portal, _)| portal).collect();
-        self.record.write(&Record { portals: all.clone(), chap: login.chap.clone() })?;
+        let io_timeout = nvme_io_timeout(&volume.options.qos);
+        self.record.write(&Record { portals: all.clone(), io_timeout, chap: login.chap.clone() })?;
 
         if let Some(chap) = &login.chap
             && self.kernel.controllers().iter().any(|controller| !controller.has_secrets(chap))
@@ -77,6 +78,7 @@ impl<'a> Subsystem<'a> {
         }
         guard_shutdown().await;
         let disk = self.kernel.attach(&fabrics, &login, &reachable, Some(&all), Some(volume.id.0)).await?.complete()?;
+        self.kernel.raise_io_timeout(&reachable, io_timeout).await?;
         let device = device_path(volume, &disk).await?;
         let unit = VolumeUnit::find(instance(&iqn)).await?;
         match &unit {
@@ -127,7 +129,8 @@ impl<'a> Subsystem<'a> {
 
     /// Connects as the record says, until `wanted` paths or all of them are up.
     pub(super) async fn connect_when_served(&self, wanted: usize) -> Outcome {
-        let Record { portals, chap } = self.record.read()?.ok_or_else(|| super::session::not_connected(self.name))?;
+        let Record { portals, io_timeout, chap } =
+            self.record.read()?.ok_or_else(|| super::session::not_connected(self.name))?;
         let fabrics = Fabrics::open(Root::Own).await?;
         let login = Login {
             subsystem: self.kernel.nqn().to_owned(),
@@ -135,8 +138,9 @@ impl<'a> Subsystem<'a> {
             chap,
         };
         guard_shutdown().await;
-        let connect = async |portal: &SocketAddr| {
-            self.kernel.attach(&fabrics, &login, &[*portal], None, None).await.map(drop).map_err(Failure::from)
+        let connect = async |portal: &SocketAddr| -> Outcome {
+            self.kernel.attach(&fabrics, &login, &[*portal], None, None).await.map_err(Failure::from)?;
+            self.kernel.raise_io_timeout(&[*portal], io_timeout).await.map_err(Failure::from)
         };
         retry_paths(self.name, &portals, wanted, connect).await;
         Ok(())

@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use proto::cluster::{Chap, ChapIdentity, ChapSecret};
 use serde::{Deserialize, Serialize};
@@ -17,12 +18,15 @@ use crate::host::nvme::CONFIG_DIR;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Record {
     pub portals: Vec<SocketAddr>,
+    /// The command timeout that the volume's limits need, if it has any.
+    pub io_timeout: Option<Duration>,
     pub chap: Option<Chap>,
 }
 
 #[derive(Serialize, Deserialize)]
 struct Stored {
     portals: Vec<SocketAddr>,
+    io_timeout_s: Option<u64>,
     host: Option<StoredKey>,
     controller: Option<StoredKey>,
 }
@@ -71,13 +75,14 @@ impl RecordFile {
         if stored.portals.is_empty() {
             return Err(invalid(&"it has no portal"));
         }
-        Ok(Some(Record { portals: stored.portals, chap }))
+        Ok(Some(Record { portals: stored.portals, io_timeout: stored.io_timeout_s.map(Duration::from_secs), chap }))
     }
 
     pub(super) fn write(&self, record: &Record) -> Outcome {
         let chap = record.chap.as_ref();
         let stored = Stored {
             portals: record.portals.clone(),
+            io_timeout_s: record.io_timeout.map(|timeout| timeout.as_secs()),
             host: chap.map(|chap| StoredKey::of(&chap.initiator)),
             controller: chap.and_then(|chap| chap.target.as_ref()).map(StoredKey::of),
         };
@@ -109,7 +114,8 @@ mod tests {
         let file = RecordFile(dir.path().join("md99/nqn.x:tank.toml"));
         assert_eq!(file.read().unwrap(), None);
         let chap = Chap::dhchap(ChapSecret::generate_dhchap(), Some(ChapSecret::generate_dhchap())).unwrap();
-        let record = Record { portals: vec!["[fd00::8]:4420".parse().unwrap()], chap: Some(chap) };
+        let io_timeout = Some(Duration::from_secs(90));
+        let record = Record { portals: vec!["[fd00::8]:4420".parse().unwrap()], io_timeout, chap: Some(chap) };
         file.write(&record).unwrap();
         assert_eq!(file.read().unwrap(), Some(record));
         assert_eq!(file.0.metadata().unwrap().permissions().mode() & 0o777, 0o600);
