@@ -20,7 +20,8 @@ use crate::setup::{self, HostArgs};
 
 const BY_HAND: &str = "A plaintext cluster of daemons that are already running";
 /// The options that set up this host.
-const THIS_HOST: [&str; 8] = ["pools", "address", "port", "failure_domain", "dir", "no_service", "yes", "node_name"];
+const THIS_HOST: [&str; 9] =
+    ["pools", "gateway", "address", "port", "failure_domain", "dir", "no_service", "yes", "node_name"];
 /// Timeout for a new cluster to elect a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval between checks that the leader has heard from every member.
@@ -46,6 +47,9 @@ pub struct InitArgs {
     #[arg(long = "witness", value_name = "NAME=HOST:PORT", value_parser = parse_witness)]
     #[arg(help_heading = BY_HAND, conflicts_with_all = THIS_HOST)]
     witnesses: Vec<Address>,
+    /// Also run a gateway, for a host that both stores and uses volumes
+    #[arg(long)]
+    gateway: bool,
     /// The name of this node [default: the host name]
     #[arg(long, value_name = "NAME", value_parser = setup::member_name)]
     node_name: Option<String>,
@@ -102,7 +106,15 @@ pub async fn init(config: Option<&Path>, args: InitArgs) -> Outcome {
 async fn found_here(config: Option<&Path>, mut args: InitArgs) -> Outcome {
     args.host.advertise = args.advertise.take();
     let prefix = args.iqn_prefix.unwrap_or_default();
-    let (installed, [node, client]) = setup::found(&args.host, args.node_name.as_deref(), &args.name, &prefix).await?;
+    if args.gateway {
+        setup::check_both(&args.host)?;
+    }
+    // A host that uses volumes needs an admin identity to connect them.
+    let (mut installed, [node, client]) =
+        setup::found(&args.host, args.node_name.as_deref(), &args.name, &prefix, args.gateway).await?;
+    if args.gateway {
+        installed = setup::add_gateway(&args.host, installed, None, None).await?;
+    }
     if args.host.json {
         let mut value = serde_json::json!(installed);
         (value["node_token"], value["client_token"]) = (node.to_string().into(), client.to_string().into());
@@ -116,10 +128,15 @@ async fn found_here(config: Option<&Path>, mut args: InitArgs) -> Outcome {
     installed.print_next_steps(config);
     let pools: String =
         args.host.pools.iter().map(|pool| format!(" --pool {}", setup::quote(&pool.to_string()))).collect();
-    render::line("# On two more servers, within an hour:");
-    render::line(format!("cluster join {node}{pools}"));
-    render::line("# Then on the client, which gets an admin identity:");
-    render::line(format!("cluster join {client} --gateway"));
+    if args.gateway {
+        render::line("# On two more servers, within an hour; each gets an admin identity:");
+        render::line(format!("cluster join {node}{pools} --gateway"));
+    } else {
+        render::line("# On two more servers, within an hour:");
+        render::line(format!("cluster join {node}{pools}"));
+        render::line("# Then on the client, which gets an admin identity:");
+        render::line(format!("cluster join {client} --gateway"));
+    }
     render::line("# For further hosts, run `cluster create-token`.");
     Ok(())
 }

@@ -25,8 +25,9 @@ pub struct JoinArgs {
     /// Read the token from FILE, or from standard input for `-`, which keeps it out of the process list
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
-    /// Join as a client: a gateway, the witnesses that the cluster needs, and an admin identity if the token grants one
-    #[arg(long, conflicts_with = "pools")]
+    /// Join as a client: a gateway, the witnesses that the cluster needs, and an admin identity if the token grants one;
+    /// with --pool and a node's token, run a gateway beside the node
+    #[arg(long)]
     gateway: bool,
     /// Run no witness on this client, so that the cluster does not depend on it
     #[arg(long, requires = "gateway", conflicts_with = "pools")]
@@ -34,11 +35,11 @@ pub struct JoinArgs {
     /// Join from a distant host that is often offline: outbound connections only, no vote, and a portal for this host alone
     #[arg(long, requires = "gateway", conflicts_with_all = ["pools", "address", "advertise"])]
     remote: bool,
-    /// Where initiators log in to the gateway [default: 127.0.0.1:3260]
-    #[arg(long, value_name = "HOST:PORT", requires = "gateway", conflicts_with = "pools", value_parser = portal)]
+    /// Where initiators log in to the gateway [default: 127.0.0.1:3260; with --pool, port 3260 of the node's address]
+    #[arg(long, value_name = "HOST:PORT", requires = "gateway", value_parser = portal)]
     portal: Option<SocketAddr>,
     /// The port for NVMe/TCP, at the portal's address [default: the portal's port plus 1160, so 4420]
-    #[arg(long, value_name = "PORT", requires = "gateway", conflicts_with_all = ["pools", "remote"])]
+    #[arg(long, value_name = "PORT", requires = "gateway", conflicts_with = "remote")]
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     nvme_port: Option<u16>,
     /// Where other hosts reach this node, or initiators reach the portal, through NAT or a forwarded port
@@ -73,10 +74,14 @@ pub(crate) fn read_token(text: Option<&str>, file: Option<&Path>) -> Outcome<Tok
 /// # Errors
 /// If the host or the cluster refuses the join, or the daemons do not come up.
 pub async fn run(config: Option<&Path>, mut args: JoinArgs) -> Outcome {
-    if !args.gateway {
+    let has_pools = !args.host.pools.is_empty();
+    if has_pools || !args.gateway {
         args.host.advertise = args.advertise.take();
     } else if args.advertise.is_some() && args.portal.is_none() {
         return Err(Failure::usage("--advertise applies to a gateway's portal").next("add --portal HOST:PORT"));
+    }
+    if has_pools && args.gateway {
+        setup::check_both(&args.host)?;
     }
     if args.remote {
         if args.portal.is_some_and(|portal| !portal.ip().is_loopback()) {
@@ -88,11 +93,15 @@ pub async fn run(config: Option<&Path>, mut args: JoinArgs) -> Outcome {
     }
     let (token, name) = (read_token(args.token.as_deref(), args.token_file.as_deref())?, args.name.as_deref());
     let installed = match (token.role, args.gateway) {
-        (TokenRole::Node, false) if args.host.pools.is_empty() => {
+        (TokenRole::Node, false) if !has_pools => {
             return Err(Failure::usage("a storage node needs a pool").next("add --pool, such as --pool lvm:vg0"));
         }
         (TokenRole::Node, false) => setup::join_node(&args.host, &token, name).await?,
-        (TokenRole::Client, true) => {
+        (TokenRole::Node, true) if has_pools => {
+            let node = setup::join_node(&args.host, &token, name).await?;
+            setup::add_gateway(&args.host, node, args.portal, args.nvme_port).await?
+        }
+        (TokenRole::Client, true) if !has_pools => {
             let options = GatewayOptions {
                 vote: !args.no_vote && !args.remote,
                 remote: args.remote,
@@ -103,19 +112,21 @@ pub async fn run(config: Option<&Path>, mut args: JoinArgs) -> Outcome {
             setup::join_gateway(&args.host, &token, name, options).await?
         }
         (TokenRole::Node, true) => {
-            return Err(Failure::usage("this token is for a storage node, not for a gateway")
-                .next("use the client token, or get one with `cluster create-token --role client`"));
+            return Err(Failure::usage("this token is for a storage node, not for a gateway").next(
+                "add --pool to run both; or use the client token, or get one with `cluster create-token --role client`",
+            ));
         }
-        (TokenRole::Client, false) => {
+        (TokenRole::Client, _) => {
             return Err(Failure::usage("this token is for a client, not for a storage node")
-                .next("join with --gateway, or get a node token with `cluster create-token`"));
+                .next("join with --gateway and no --pool, or get a node token with `cluster create-token`"));
         }
     };
     if args.host.json {
         render::json(&installed);
         return Ok(());
     }
-    let mut parts = vec![format!("{} {}", if args.gateway { "gateway" } else { "node" }, installed.name)];
+    let mut parts = vec![format!("{} {}", if has_pools { "node" } else { "gateway" }, installed.name)];
+    parts.extend(installed.gateway.iter().map(|name| format!("gateway {name}")));
     parts.extend(installed.witnesses.iter().map(|name| format!("witness {name}")));
     parts.extend(installed.admin.then(|| "an admin identity".to_owned()));
     render::aside(format!("this host is in cluster {} with {}", installed.cluster, parts.join(", ")));

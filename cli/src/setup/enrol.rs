@@ -18,7 +18,7 @@ use crate::failure::{ErrorKind, Failure, Outcome};
 use crate::render;
 
 /// The portal of a new gateway. Only its own host can log in there.
-const DEFAULT_PORTAL: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 3260);
+pub(super) const DEFAULT_PORTAL: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 3260);
 
 /// The options of `cluster join --gateway`.
 pub struct GatewayOptions {
@@ -61,45 +61,52 @@ pub async fn join_gateway(
     let host = Host::open(args, Daemon::Gateway).await?;
     let is_configured = host.is_configured();
     if !is_configured {
-        let may_move = options.portal.is_none() && args.dir.is_some();
-        let portal = network::free_ports(options.portal.unwrap_or(DEFAULT_PORTAL.into()), &[0], may_move, "--portal")?;
-        if let Some(port) = options.nvme_port {
-            if port == portal.port() {
-                return Err(
-                    Failure::usage(format!("--nvme-port {port} is the iSCSI portal's port")).next("choose another")
-                );
-            }
-            network::free_ports(SocketAddr::new(portal.ip(), port), &[0], false, "--nvme-port")?;
-        }
-        let draft = GatewayConfig { portal: portal.to_string(), advertise: options.advertise, ..Default::default() };
-        let advertise = draft.advertised().map_err(|error| Failure::usage(format!("--{error}")))?;
-        let request = |plan: &Plan| {
-            let witness = |(daemon, offset): (&Daemon, u16)| MemberPlan {
-                name: daemon.file().into(),
-                control_addr: plan.addr(offset),
-                data_addr: String::new(),
-                tls: host.layout.tls(daemon.file()),
-            };
-            let daemons = host.daemons_of(&plan.name);
-            let offered =
-                daemons.iter().zip(GATEWAY_PORTS).filter(|(daemon, _)| options.vote && **daemon != host.daemon);
-            let gateway = Some((plan.name.clone(), host.tls()));
-            JoinPlan { witnesses: offered.map(witness).collect(), gateway, ..JoinPlan::default() }
-        };
-        let (plan, joined) = enrol(&host, token, name, options.vote.to_string(), request).await?;
-        configure_members(&host, &plan, &joined)?;
-        let (cluster, listen) = (joined.view.definition(), plan.addr(GATEWAY_PORTS[2]));
-        files::gateway(
-            &host,
-            &cluster,
-            (&plan.name, &listen),
-            (portal, options.nvme_port),
-            advertise.as_deref(),
-            options.remote,
-        )?;
+        configure_gateway(&host, token, name, options).await?;
     }
     let (identity, name) = host.configured(Some(token.cluster), name).await?;
     host.start(&identity, name, is_configured).await
+}
+
+/// Gets the identities of a gateway and its witnesses, and writes their files.
+pub(super) async fn configure_gateway(
+    host: &Host<'_>,
+    token: &Token,
+    name: Option<&str>,
+    options: GatewayOptions,
+) -> Outcome {
+    let may_move = options.portal.is_none() && host.args.dir.is_some();
+    let portal = network::free_ports(options.portal.unwrap_or(DEFAULT_PORTAL.into()), &[0], may_move, "--portal")?;
+    if let Some(port) = options.nvme_port {
+        if port == portal.port() {
+            return Err(Failure::usage(format!("--nvme-port {port} is the iSCSI portal's port")).next("choose another"));
+        }
+        network::free_ports(SocketAddr::new(portal.ip(), port), &[0], false, "--nvme-port")?;
+    }
+    let draft = GatewayConfig { portal: portal.to_string(), advertise: options.advertise, ..Default::default() };
+    let advertise = draft.advertised().map_err(|error| Failure::usage(format!("--{error}")))?;
+    let request = |plan: &Plan| {
+        let witness = |(daemon, offset): (&Daemon, u16)| MemberPlan {
+            name: daemon.file().into(),
+            control_addr: plan.addr(offset),
+            data_addr: String::new(),
+            tls: host.layout.tls(daemon.file()),
+        };
+        let daemons = host.daemons_of(&plan.name);
+        let offered = daemons.iter().zip(GATEWAY_PORTS).filter(|(daemon, _)| options.vote && **daemon != host.daemon);
+        let gateway = Some((plan.name.clone(), host.tls()));
+        JoinPlan { witnesses: offered.map(witness).collect(), gateway, ..JoinPlan::default() }
+    };
+    let (plan, joined) = enrol(host, token, name, options.vote.to_string(), request).await?;
+    configure_members(host, &plan, &joined)?;
+    let (cluster, listen) = (joined.view.definition(), plan.addr(GATEWAY_PORTS[2]));
+    files::gateway(
+        host,
+        &cluster,
+        (&plan.name, &listen),
+        (portal, options.nvme_port),
+        advertise.as_deref(),
+        options.remote,
+    )
 }
 
 fn configure_members(host: &Host<'_>, plan: &Plan, joined: &Joined) -> Outcome {

@@ -18,11 +18,13 @@ use crate::failure::{Failure, Outcome};
 const FOUNDER: NodeId = NodeId(1);
 
 /// Creates and starts the cluster `cluster_name`. Returns a token for two nodes, and one for a client with admin rights.
+/// With `nodes_are_admins`, the first grants those too.
 pub async fn found(
     args: &HostArgs,
     name: Option<&str>,
     cluster_name: &str,
     prefix: &IqnPrefix,
+    nodes_are_admins: bool,
 ) -> Outcome<(Installed, [Token; 2])> {
     let host = Host::open(args, Daemon::Node).await?;
     if !host.config().exists() {
@@ -42,7 +44,7 @@ pub async fn found(
     let config = NodeConfig::load(&host.config()).map_err(failure)?;
     let addr = config.address_of(config.control_listen).unwrap_or_else(|| config.control_listen.to_string());
     let token = |spec| authority.first_token(host.tls(), &spec, vec![addr.clone()]).map_err(failure);
-    let node = token(TokenSpec { uses: 2, ..TokenSpec::new(TokenRole::Node) })?;
+    let node = token(TokenSpec { uses: 2, admin: nodes_are_admins, ..TokenSpec::new(TokenRole::Node) })?;
     let client = token(TokenSpec { admin: true, ..TokenSpec::new(TokenRole::Client) })?;
     Ok((host.start(&identity, name, false).await?, [node, client]))
 }

@@ -44,7 +44,7 @@ pub struct HostArgs {
     pub(super) dir: Option<PathBuf>,
     /// Print the commands that start the daemons, instead of enabling the systemd units
     #[arg(long)]
-    no_service: bool,
+    pub(super) no_service: bool,
     /// Overwrite empty block devices without asking
     #[arg(long)]
     pub(super) yes: bool,
@@ -57,6 +57,18 @@ pub struct HostArgs {
 }
 
 impl HostArgs {
+    /// The same options, for a gateway beside the node that has the pools.
+    pub(super) fn without_pools(&self) -> Self {
+        Self {
+            pools: Vec::new(),
+            address: self.address.clone(),
+            failure_domain: self.failure_domain.clone(),
+            dir: self.dir.clone(),
+            advertise: self.advertise.clone(),
+            ..*self
+        }
+    }
+
     /// Makes the daemons listen only on loopback.
     pub fn use_loopback(&mut self) {
         self.address = Some(std::net::Ipv4Addr::LOCALHOST.to_string());
@@ -76,6 +88,9 @@ pub struct Installed {
     pub cluster_id: ClusterId,
     /// The name of the node or gateway.
     pub name: String,
+    /// The gateway that the same command has added to a node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub gateway: Option<String>,
     pub witnesses: Vec<String>,
     /// Whether commands on this host can administer the cluster.
     pub admin: bool,
@@ -242,7 +257,7 @@ impl<'a> Host<'a> {
         let witnesses = daemons.iter().filter(|daemon| **daemon != self.daemon);
         let witnesses = witnesses.map(|daemon| daemon.file().to_owned()).collect();
         let (cluster, cluster_id, admin) = (cluster.name, identity.cluster, self.has_admin());
-        Ok(Installed { cluster, cluster_id, name, witnesses, admin, config, start })
+        Ok(Installed { cluster, cluster_id, name, gateway: None, witnesses, admin, config, start })
     }
 }
 

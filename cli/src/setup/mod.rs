@@ -8,7 +8,10 @@
 //! 4. Create the pools or adopt them (`kept`), and write the configuration (`files`). The node's or gateway's own file comes last, and a
 //!    repetition that finds it skips to the next step.
 //! 5. Start the daemons (`service`), wait until the cluster uses them (`ready`), and remove the journal.
+//!
+//! A host with a node and a gateway takes these steps twice (`both`).
 
+mod both;
 mod enrol;
 mod files;
 mod found;
@@ -23,6 +26,7 @@ mod service;
 
 use cli_base::setup::network;
 
+pub(crate) use self::both::{add_gateway, check_both};
 pub(crate) use self::enrol::{GatewayOptions, join_gateway, join_node};
 pub(crate) use self::found::found;
 pub(crate) use self::host::{HostArgs, member_name};

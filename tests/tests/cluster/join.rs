@@ -170,6 +170,8 @@ fn a_refused_join_changes_nothing() {
     site.refuses("b", &format!("join {token} POOL --name a"), "already");
     site.refuses("b", &format!("join {token} POOL --port 7400"), "--port");
     site.refuses("b", &format!("join {token} --gateway"), "for a storage node");
+    site.refuses("b", &format!("join {token} POOL --gateway"), "once the node runs");
+    site.refuses("b", "init POOL --gateway", "once the node runs");
     site.refuses("b", &format!("join {token}"), "--pool");
     site.refuses("other", &format!("join {token} POOL"), "another cluster");
     std::fs::remove_file(site.path("other/node.toml")).unwrap();

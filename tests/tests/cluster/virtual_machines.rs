@@ -75,22 +75,20 @@ fn three_servers_with_gateways_follow_the_manual() {
         let servers = match mark.as_str() {
             "on: server1" => 1..=1,
             "on: others" => 2..=3,
-            "on: servers" => 1..=3,
             other => panic!("unknown marker {other:?}"),
         };
         for number in servers {
             let mut block = block.replace("lvm:vg0", "/run/pool").replace("20G", "8M");
-            block = block.replace("ADDRESS", &format!("10.0.0.{number}"));
             if block.contains("NODE_TOKEN") {
                 block = block.replace("NODE_TOKEN", &tokens(&printed)[0]);
-            }
-            if block.contains("CLIENT_TOKEN") {
-                let token = hosts.ok("server1", "cluster create-token --role client --admin");
-                block = block.replace("CLIENT_TOKEN", &tokens(&token)[0]);
             }
             printed += &hosts.ok(&format!("server{number}"), &block);
         }
     }
     says(&printed, &["HEALTHY", "survives 1 host failure", ", partner)"]);
+    // The token is used up, so this repetition must need none.
+    let again = format!("cluster join {} --pool /run/pool --gateway --json", tokens(&printed)[0]);
+    says(&hosts.ok("server3", &again), &["server3-gw"]);
+    says(&hosts.ok("server3", "cluster list-gateways"), &["10.0.0.1:3260", "10.0.0.3:3260"]);
     hosts.ok("server3", "cluster allow-initiator web iqn.2026-01.com.example:web; cluster show-volume web --libvirt");
 }
