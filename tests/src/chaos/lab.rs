@@ -26,6 +26,8 @@ use super::run::VOLUME;
 const VOTERS: usize = 5;
 /// Size of a node's disk in bytes.
 const DISK: u64 = 384 << 20;
+/// The same beside an encrypted volume, of which up to six snapshots each keep a copy of the load's working set.
+const DISK_WITH_SNAPSHOTS: u64 = 768 << 20;
 /// Pools per node, all on its one disk.
 pub(super) const POOLS: u32 = 3;
 /// Capacity of a pool in bytes. Replica files are sparse, so it leaves room for resizes beyond the disk's size.
@@ -218,7 +220,7 @@ impl Lab {
             let disk = home.join("disk");
             if storage {
                 std::fs::create_dir_all(&disk)?;
-                let size = format!("size={DISK}");
+                let size = format!("size={}", if is_encrypted { DISK_WITH_SNAPSHOTS } else { DISK });
                 tool(Command::new("mount").args(["-t", "tmpfs", "-o", &size, "disk"]).arg(&disk))?;
             }
             let pool = |number| {
@@ -262,6 +264,10 @@ impl Lab {
     /// The secret of an encrypted volume.
     pub(super) fn key_file(&self) -> PathBuf {
         self.dir.join("volume.key")
+    }
+    /// The directory for backups, which no fault strikes.
+    pub(super) fn repository(&self) -> PathBuf {
+        self.dir.join("repository")
     }
     /// The `cluster` command.
     pub(super) fn program(&self) -> PathBuf {

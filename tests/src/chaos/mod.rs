@@ -5,6 +5,7 @@
 //! - [`plan`]: the seeded fault schedule, and the limits of what a cluster must survive;
 //! - [`race`]: initiators with overlapping writes, checked for linearizability as in the simulator;
 //! - `operator`: resizes, moves and drains, which overlap the faults; `snapshots`: its snapshots;
+//! - `backups`: scheduled snapshots and backups, and a restore at the end;
 //! - [`watch`]: polls the cluster's status;
 //! - [`run`]: one run from start to verdict;
 //! - [`report`]: the injected faults and the stalls that they caused.
@@ -27,6 +28,7 @@
 //!   ([`plan::FaultLedger`]).
 //! - The quorum is lost for only seconds at a time, so that the run makes progress. I/O waits meanwhile (R12).
 
+mod backups;
 pub mod lab;
 mod operator;
 pub mod plan;

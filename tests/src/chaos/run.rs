@@ -16,6 +16,7 @@ use proto::id::VolumeId;
 use tokio::task::JoinHandle;
 
 use super::Options;
+use super::backups::Schedule;
 use super::lab::{Kind as Role, Lab, POOLS, Place};
 use super::operator::{self, CommandLine, Operation, Operator};
 use super::plan::{Actions, Draw, FaultLedger, Kind, Plan};
@@ -86,6 +87,8 @@ struct Chaos {
     race: Race,
     ledger: FaultLedger,
     operator: Arc<Operator>,
+    /// `None` in a basic run, and in drills, which measure.
+    schedule: Option<Schedule>,
     /// The administrative operation in progress, with its start.
     operation: Option<(Operation, Instant, JoinHandle<Result<()>>)>,
     /// The completed operations, each with whether a fault overlapped it.
@@ -206,6 +209,8 @@ async fn up(options: &Options) -> Result<Chaos> {
     let race = Race::start_on(racing, sectors, options.seed, OUTAGE_TIMEOUT);
     let line = line(operator::INITIATOR, admit(operator::INITIATOR).await?, 1);
     let operator = Arc::new(Operator { commands, cluster: operated, line, snapshots: Snapshots::new(lab.key_file()) });
+    let schedule =
+        if options.basic || options.drills { None } else { Some(Schedule::start(&operator, &lab, volume).await?) };
     let watch = Watch::start(watched, &lab, VOLUME);
     let ledger = FaultLedger::new(&lab);
     Ok(Chaos {
@@ -216,6 +221,7 @@ async fn up(options: &Options) -> Result<Chaos> {
         race,
         ledger,
         operator,
+        schedule,
         operation: None,
         performed: Vec::new(),
         active: Vec::new(),
@@ -485,6 +491,9 @@ impl Chaos {
     }
 
     async fn end(&mut self) -> Result<()> {
+        if let Some(schedule) = &self.schedule {
+            schedule.stop(&self.operator).await?;
+        }
         say("reading everything back");
         tokio::time::timeout(RECOVERY_TIMEOUT, self.load.stop()).await.context("the load's last commands")??;
         tokio::time::timeout(RECOVERY_TIMEOUT, self.race.finish()).await.context("the race's last requests")??;
@@ -497,6 +506,9 @@ impl Chaos {
         ensure!(differences == 0, "{differences} blocks differ between replicas");
         ensure!(skipped == 0, "{skipped} replicas could not be compared");
         self.operator.snapshots.delete_last(&self.operator).await?;
+        if let Some(schedule) = &self.schedule {
+            schedule.check_restore(&self.operator).await?;
+        }
         for place in 0..self.lab.members.len() {
             self.note_memory(place);
             let log = std::fs::read(self.lab.log_file(place))?;

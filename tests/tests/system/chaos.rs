@@ -46,6 +46,6 @@ fn nothing_is_lost_while_processes_links_and_disks_fail() {
 }
 
 #[test]
-fn an_encrypted_volume_on_two_gateways_loses_nothing_while_it_grows_moves_and_takes_snapshots_among_faults() {
+fn an_encrypted_volume_on_two_gateways_loses_nothing_while_it_grows_moves_and_is_backed_up_among_faults() {
     run(&["--minutes", "2"]);
 }
