@@ -9,11 +9,12 @@ repo=$(readlink -f "$here/../..")
 test_name=${0##*/}
 # The limits are generous because the guests are emulated and the host may be busy.
 BOOT_TIMEOUT_S=900
+SHUTDOWN_TIMEOUT_S=300
 COMMAND_TIMEOUT_S=3600
 HOLD_TIMEOUT_S=3600
 SUBNET=10.0.0
 
-dir='' binary='' hold='' LONG='' temporary='' passed=0
+dir='' binary='' hold='' only='' has_run_only='' LONG='' temporary='' passed=0
 
 die() {
     echo "$test_name: $*" >&2
@@ -27,6 +28,7 @@ usage() {
 Options:
   --binary FILE  Test this binary. By default the release binary is built.
   --dir DIR      Keep disks and logs in DIR. A second run in DIR skips the stages that passed.
+  --only STAGE   Of the stages that are independent, run only this one, even if it has passed in DIR.
   --hold         After a failure, keep the guests running and ask whether to retry the stage.
 
 Needs root, qemu-system-x86_64, qemu-img, ssh, and what tests/vm/image needs.
@@ -39,6 +41,7 @@ begin() {
         case $1 in
             --binary) binary=$(readlink -e "${2-}") || die "--binary needs an existing file"; shift ;;
             --dir) dir=$(readlink -m "${2:?--dir needs a directory}"); shift ;;
+            --only) only=${2:?--only needs a stage}; shift ;;
             --hold) hold=1 ;;
             --long) export LONG=1 ;;
             -h | --help) usage; exit ;;
@@ -94,6 +97,25 @@ add_disk() {
     guest_disks[$1]+=" $2${4:+,$4}"
 }
 
+# add_package GUEST...: gives each guest a disk with the files of the package, for `install_package` in inside/common.sh.
+# Reading a disk takes an emulated guest less time than ssh and dpkg would.
+add_package() {
+    local files=$dir/package-files name
+    rm -rf "$files"
+    mkdir -p "$files/usr/bin"
+    strip -o "$files/usr/bin/cluster" "$binary"
+    chmod 755 "$files/usr/bin/cluster"
+    install -D -m 644 -t "$files/usr/lib/systemd/system" "$repo"/deploy/systemd/*.service
+    install -D -m 644 -t "$files/usr/lib/udev/rules.d" "$repo"/deploy/udev/*.rules
+    install -D -m 644 "$repo/deploy/systemd/md99.sysusers" "$files/usr/lib/sysusers.d/md99.conf"
+    install -D -t "$files/usr/share/md99" "$repo/deploy/systemd/shutdown-guard"
+    install -D -t "$files/root" "$repo/deploy/debian/postinst"
+    for name; do
+        tar -c -f "$dir/$name-package.img" -C "$files" usr root
+        add_disk "$name" package %1M
+    done
+}
+
 power_on() {
     local name=$1 number=${guest_number[$1]} disk serial disks=()
     for disk in ${guest_disks[$name]}; do
@@ -136,6 +158,25 @@ reboot_guest() {
     on "$1" 'systemd-run --quiet --on-active=2 --timer-property=AccuracySec=1 systemctl reboot'
     disconnect "$1"
     await_boot "$1" "$old"
+}
+
+# Waits until the guest has switched itself off.
+await_power_off() {
+    timeout "$SHUTDOWN_TIMEOUT_S" tail --pid="$(<"$dir/$1.pid")" -f /dev/null ||
+        die "$1 did not shut down within $SHUTDOWN_TIMEOUT_S s"
+    disconnect "$1"
+}
+
+# each HOST... -- FUNCTION [ARGUMENT...]: calls FUNCTION HOST ARGUMENT... for all hosts at once.
+each() {
+    local hosts=() host jobs=() job status=0
+    while [ "$1" != -- ]; do hosts+=("$1") && shift; done
+    for host in "${hosts[@]}"; do
+        "$2" "$host" "${@:3}" &
+        jobs+=($!)
+    done
+    for job in "${jobs[@]}"; do wait "$job" || status=1; done
+    return $status
 }
 
 # on GUEST COMMAND: runs a shell command as root, with this function's standard input.
@@ -224,6 +265,16 @@ stage() {
     passed=$((passed + 1))
 }
 
+# independent_stage NAME COMMAND...: a stage that no later one builds on, and that --only can therefore select.
+independent_stage() {
+    if [ -n "$only" ]; then
+        [ "$only" = "$1" ] || return 0
+        has_run_only=1
+        sed -i "/^$1\$/d" "$dir/passed"
+    fi
+    stage "$@"
+}
+
 ask_to_retry() {
     local answer
     echo "Log in with: ssh -F $dir/ssh_config GUEST. Retry the stage? [y/N]"
@@ -231,6 +282,7 @@ ask_to_retry() {
 }
 
 finish() {
+    [ -z "$only" ] || [ -n "$has_run_only" ] || die "there is no independent stage $only"
     echo "test result: ok. $passed passed; 0 failed; finished in ${SECONDS}s"
     [ -z "$temporary" ] || rm -rf "$dir"
 }

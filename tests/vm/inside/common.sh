@@ -43,6 +43,20 @@ prints() {
 
 disk() { readlink -e "/dev/disk/by-id/virtio-$1"; }
 
+# Installs the files that `add_package` has put on a disk.
+install_package() {
+    await test -b /dev/disk/by-id/virtio-package
+    tar -x -m --no-overwrite-dir -C / -f /dev/disk/by-id/virtio-package
+    # Busy-polling would take the emulated CPU away from the other daemons.
+    mkdir -p /etc/systemd/system/md99-.service.d
+    printf '%s\n' '[Service]' Environment=MD99_NO_BUSY_POLL=true >/etc/systemd/system/md99-.service.d/emulation.conf
+    ./postinst configure
+    sync -f /
+}
+
+# tests/vm/shutdown shows what the guard does.
+shutdown_guard_is_armed() { systemctl is-active md99-shutdown-watch && systemctl is-active md99-shutdown-release; }
+
 # dev_up ARGUMENT...: starts the development cluster in $DEV_DIR.
 dev_up() {
     export MD99_CONFIG=$DEV_DIR/cluster.toml
@@ -60,7 +74,9 @@ diagnose() {
     if [ -d $DEV_DIR ]; then
         find $DEV_DIR -name '*.log' -exec tail -n 12 {} +
     else
-        journalctl --no-pager -n 15 -u 'md99*' || true
+        journalctl --no-pager -n 40 -u 'md99*' || true
+        journalctl --no-pager -n 15 -u 'md99-shutdown-*' || true
+        systemctl --no-pager list-jobs || true
     fi
     timeout 60 cluster status || true
 }

@@ -1,0 +1,180 @@
+# shellcheck shell=bash
+# The hosts' side of tests/vm/shutdown. Volume NAME is mounted at /mnt/NAME, and the file NAME.device has its path.
+
+# shellcheck disable=SC2034 # common.sh reads it.
+AWAIT_TIMEOUT_S=300
+NVME_LIMIT=4MiB
+# What connect-volume derives from that limit.
+NVME_TIMEOUT_MS=1054000
+
+volumes() { basename --suffix=.device ./*.device; }
+
+prepare_host() {
+    # systemd-networkd leaves the network up when it stops, whereas ifupdown and NetworkManager take it down.
+    cat >/etc/systemd/system/link.service <<'UNIT'
+[Unit]
+DefaultDependencies=no
+Wants=network.target
+Before=network.target shutdown.target
+Conflicts=shutdown.target
+
+[Service]
+Type=oneshot
+RemainAfterExit=yes
+ExecStop=ip link set eth0 down
+
+[Install]
+WantedBy=multi-user.target
+UNIT
+    # After a hang, only the console is left.
+    mkdir -p /etc/systemd/system/md99-shutdown-.service.d
+    printf '%s\n' '[Service]' StandardOutput=journal+console >/etc/systemd/system/md99-shutdown-.service.d/console.conf
+    systemctl enable --now link.service
+    head -c 256K /dev/urandom >durable
+    sync -f /
+}
+
+has_three_voters_and_gateways() {
+    cluster status --json |
+        jq -e '.health == "HEALTHY" and ([.members[] | select(.voter)] | length) == 3 and (.gateways | length) == 3'
+}
+
+# create NAME OPTION...: this host's gateway owns the volume. An emulated node needs the longest timeout.
+create() { cluster create-volume "$1" --size 16M --stripes 1 --node-timeout 4000 --gateway "$HOSTNAME-gw" "${@:2}"; }
+
+format() {
+    connect "$1" >"$1.device"
+    mkdir -p "/mnt/$1" contents
+    cp durable contents
+    mkfs.ext4 -q -F -d contents "$(<"$1.device")"
+    sync -f /
+}
+
+add_to_fstab() {
+    local options=_netdev,nofail,x-systemd.requires=md99-volume@$1.service,x-systemd.device-timeout=infinity
+    echo "$(<"$1.device") /mnt/$1 ext4 $options 0 2" >>/etc/fstab
+    systemctl daemon-reload
+    systemctl start "mnt-$1.mount"
+    sync -f /
+}
+
+add_plain_volume() {
+    create "$HOSTNAME"
+    format "$HOSTNAME"
+    add_to_fstab "$HOSTNAME"
+}
+
+add_volume_of_each_kind() {
+    # A worker has no node records at boot, so this unit does not run there, and unmounts nothing.
+    systemctl mask --now open-iscsi.service
+    create claim
+    format claim
+
+    create nvme --gateway server1-gw --protocol nvme --bandwidth-limit $NVME_LIMIT
+    # An emulated host would take long over DH-HMAC-CHAP.
+    cluster allow-initiator nvme '*'
+    format nvme
+
+    systemctl enable --now multipathd
+    create multipath --gateway server1-gw
+    format multipath
+    add_to_fstab multipath
+}
+
+# mount_by_hand NAME: mounts as the CSI driver does, so that systemd takes it for a local file system.
+mount_by_hand() {
+    await systemctl --quiet is-active "md99-volume@$1.service"
+    await test -b "$(<"$1.device")"
+    mountpoint -q "/mnt/$1" || mount --no-mtab "$(<"$1.device")" "/mnt/$1"
+}
+
+# Like a container, it has a private copy of the mount, belongs to no unit, and writes once more when it is asked to end.
+run_pod() {
+    umount /mnt/{multipath,nvme}
+    trap 'cp /root/cached /mnt/claim/farewell' EXIT
+    trap exit TERM
+    sleep 86400 &
+    touch /run/pod-runs
+    wait
+}
+
+start_pod() {
+    [ ! -e /run/pod-runs ] || return 0
+    mkdir -p /sys/fs/cgroup/pod
+    setsid -f sh -ec 'echo $$ >/sys/fs/cgroup/pod/cgroup.procs; exec unshare --mount bash -c ". inside/shutdown.sh; run_pod"' \
+        </dev/null >pod.log 2>&1
+    await test -e /run/pod-runs
+}
+
+has_all_paths() {
+    [ "$(cat /sys/class/iscsi_session/*/state | grep -cx LOGGED_IN)" = 3 ] &&
+        [ "$(cat /sys/class/nvme/*/nvme*/queue/io_timeout | xargs)" = "$NVME_TIMEOUT_MS $NVME_TIMEOUT_MS" ]
+}
+
+use_volumes() {
+    if [ ! -e claim.device ]; then
+        await mountpoint -q "/mnt/$HOSTNAME"
+        return
+    fi
+    await mountpoint -q /mnt/multipath
+    mount_by_hand nvme
+    mount_by_hand claim
+    await has_all_paths
+    start_pod
+}
+
+# Each shutdown has other data, so that the file of an earlier one does not pass.
+prepare_to_leave() {
+    head -c 256K /dev/urandom >cached
+    tr -d - </proc/sys/kernel/random/boot_id >last-boot
+    # systemd now shows its progress on the console.
+    kill -s RTMIN+20 1
+}
+
+power_off() { systemd-run --quiet --on-active=1 --timer-property=AccuracySec=1 systemctl poweroff; }
+
+# ext4 would write an overwritten file back at once.
+write_cached() { rm -f "/mnt/$1/cached" && cp cached "/mnt/$1/cached"; }
+
+leave_with_quorum() {
+    local name
+    prepare_to_leave
+    for name in $(volumes); do write_cached "$name"; done
+    power_off
+}
+
+# Even a cached write may have to read the disk first, and then waits.
+leave_without_quorum() {
+    local name
+    prepare_to_leave
+    for name in $(volumes); do
+        setsid -f bash -c ". inside/shutdown.sh; write_cached $name" </dev/null >/dev/null 2>&1
+    done
+    power_off
+}
+
+# Leaves the guard's messages in guard.log.
+left_without_hanging() {
+    local name
+    journalctl --boot="$(<last-boot)" -o cat -u 'md99-shutdown-*' | tee guard.log
+    journalctl --boot="$(<last-boot)" -o cat _PID=1 >systemd.log
+    grep -q '^Stopped md99-shutdown-release\|^Stopped Release of md99' systemd.log || fail "the guard did not run"
+    ! grep -Ei 'timed out|ordering cycle' systemd.log || fail "systemd had to give up on a unit"
+    ! grep -E 'cannot disconnect|still in use after' guard.log || fail "the guard had to give up"
+    for name in $(volumes); do cmp durable "/mnt/$name/durable"; done
+}
+
+left_cleanly() {
+    local name
+    left_without_hanging
+    ! grep 'has stalled' guard.log || fail "a volume was disconnected although the cluster was reachable"
+    journalctl --boot -o cat >boot.log
+    ! grep -E 'recovering journal|EXT4-fs \((sd|dm|nvme).*recovery complete' boot.log || fail "a file system was not clean"
+    for name in $(volumes); do cmp cached "/mnt/$name/cached"; done
+    [ ! -e claim.device ] || cmp cached /mnt/claim/farewell
+}
+
+gave_up_its_volumes() {
+    left_without_hanging
+    grep -q 'has stalled' guard.log || fail "no volume stalled, although the host had no quorum"
+}
