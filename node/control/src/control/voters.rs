@@ -1,7 +1,7 @@
 //! Chooses the voters. The leader applies the result by joint consensus.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use proto::cluster::{ClusterStatus, MAX_VOTERS, Member, MembershipView, Role, failures_survived};
 use proto::id::NodeId;
@@ -53,18 +53,26 @@ impl<'a> Candidate<'a> {
     }
 }
 
-/// The voters that the cluster should change to, sorted, or `None` if the current voters should stay.
+/// Like [`pick_in_zones`], for a cluster without zones.
+pub fn pick(members: &[Candidate<'_>]) -> Option<Vec<NodeId>> {
+    pick_in_zones(members, &BTreeMap::new())
+}
+
+/// The voters that the cluster should change to, sorted, or `None` if the current voters should stay. The host of a member
+/// that is not in `zones` counts as a zone of its own.
 ///
 /// Voters are compared by these criteria, in order:
 ///
-/// 1. More host failures survived.
-/// 2. More member failures survived.
-/// 3. No witness votes while an eligible storage node does not.
-/// 4. No change.
-/// 5. Fewer voters, because an even number survives no more than the odd number below it.
-pub fn pick(members: &[Candidate<'_>]) -> Option<Vec<NodeId>> {
+/// 1. More zone failures survived.
+/// 2. More host failures survived.
+/// 3. More member failures survived.
+/// 4. No witness votes while an eligible storage node does not.
+/// 5. No change.
+/// 6. Fewer voters, because an even number survives no more than the odd number below it.
+#[doc(hidden)]
+pub fn pick_in_zones(members: &[Candidate<'_>], zones: &BTreeMap<NodeId, &str>) -> Option<Vec<NodeId>> {
     let current: Vec<&Candidate<'_>> = members.iter().filter(|member| member.votes).collect();
-    let spread = spread(members);
+    let spreads = [Domain::Host, Domain::Zone].map(|first| spread(members, zones, first));
     let is_one_host = members.iter().all(|member| member.host == members[0].host);
     let is_safe = |voters: &&[&Candidate<'_>]| {
         let count = |counts: &dyn Fn(&Candidate<'_>) -> bool| voters.iter().filter(|voter| counts(voter)).count();
@@ -74,28 +82,52 @@ pub fn pick(members: &[Candidate<'_>]) -> Option<Vec<NodeId>> {
             && (is_one_host || !voters.iter().any(|voter| holds_quorum(voter.host)))
     };
     let stay = Some(&current[..]).filter(|current| current.iter().all(|voter| !voter.leaving));
-    let options = (1..=spread.len()).map(|size| &spread[..size]).filter(is_safe).chain(stay);
+    let prefixes = spreads.iter().flat_map(|spread| (1..=spread.len()).map(move |size| &spread[..size]));
+    let options = prefixes.filter(is_safe).chain(stay);
     let ids = |voters: &[&Candidate<'_>]| voters.iter().map(|voter| voter.id).collect::<BTreeSet<_>>();
     let best = options.max_by_key(|voters| {
         let (chosen, quorum) = (ids(voters), voters.len() / 2 + 1);
-        let alive = || voters.iter().filter(|voter| voter.liveness != Liveness::Dead).map(|voter| voter.host);
+        let alive = || voters.iter().filter(|voter| voter.liveness != Liveness::Dead);
         let is_idle = |member: &Candidate<'_>| member.is_eligible() && !chosen.contains(&member.id);
         let passes_over_node = voters.iter().any(|voter| voter.role == Role::Witness)
             && members.iter().any(|member| member.role == Role::Node && is_idle(member));
-        let (hosts, spare) = (failures_survived(alive(), quorum, |_| true), alive().count().checked_sub(quorum));
-        (hosts, spare, !passes_over_node, chosen == ids(&current), Reverse(voters.len()))
+        let zones_survived = failures_survived(alive().map(|voter| zone_of(voter, zones)), quorum, |_| true);
+        let hosts_survived = failures_survived(alive().map(|voter| voter.host), quorum, |_| true);
+        let spare = alive().count().checked_sub(quorum);
+        (zones_survived, hosts_survived, spare, !passes_over_node, chosen == ids(&current), Reverse(voters.len()))
     })?;
     Some(ids(best)).filter(|best| *best != ids(&current)).map(Vec::from_iter)
 }
 
-/// Up to [`MAX_VOTERS`] eligible members, ordered so that every prefix is spread over as many hosts as possible.
-fn spread<'a, 'b>(members: &'a [Candidate<'b>]) -> Vec<&'a Candidate<'b>> {
+/// A kind of failure domain.
+#[derive(Clone, Copy)]
+enum Domain {
+    Host,
+    Zone,
+}
+
+fn zone_of<'a>(member: &Candidate<'a>, zones: &BTreeMap<NodeId, &'a str>) -> &'a str {
+    zones.get(&member.id).copied().unwrap_or(member.host)
+}
+
+/// Up to [`MAX_VOTERS`] eligible members, ordered so that every prefix is spread over as many domains of the kind `first` as
+/// possible, and then over those of the other kind.
+fn spread<'a, 'b>(
+    members: &'a [Candidate<'b>],
+    zones: &BTreeMap<NodeId, &str>,
+    first: Domain,
+) -> Vec<&'a Candidate<'b>> {
     let mut chosen: Vec<&Candidate<'_>> = Vec::new();
     for _ in 0..MAX_VOTERS {
         let rest = members.iter().filter(|member| member.is_eligible() && chosen.iter().all(|c| c.id != member.id));
         let next = rest.min_by_key(|member| {
             let on_host = chosen.iter().filter(|other| other.host == member.host).count();
-            (on_host, member.role, !member.votes, member.liveness != Liveness::Ready, !member.leads, member.id)
+            let in_zone = chosen.iter().filter(|other| zone_of(other, zones) == zone_of(member, zones)).count();
+            let crowding = match first {
+                Domain::Host => (on_host, in_zone),
+                Domain::Zone => (in_zone, on_host),
+            };
+            (crowding, member.role, !member.votes, member.liveness != Liveness::Ready, !member.leads, member.id)
         });
         chosen.extend(next);
     }
@@ -110,7 +142,8 @@ pub fn is_settled(status: &ClusterStatus) -> bool {
         Candidate::new(member, state, status.leader, if is_up(member) { Liveness::Ready } else { Liveness::Unready })
     };
     let members: Vec<_> = status.view.members.iter().map(candidate).collect();
-    !status.stale && state.outgoing.is_empty() && state.leaving.is_empty() && pick(&members).is_none()
+    let zones = state.zones_of(&status.view.members, &status.view.healing.zones);
+    !status.stale && state.outgoing.is_empty() && state.leaving.is_empty() && pick_in_zones(&members, &zones).is_none()
 }
 
 #[cfg(test)]
@@ -118,8 +151,11 @@ mod tests {
     use super::*;
 
     /// Each word is a member, with ids from 1. Its letter is the host: upper case for a storage node, lower case for a
-    /// witness. `*` votes, `!` is dead, `?` is unready and `-` is leaving.
+    /// witness. `*` votes, `!` is dead, `?` is unready and `-` is leaving. `/` precedes a zone.
     fn picked(members: &str) -> Option<String> {
+        let words = (1..).zip(members.split(' '));
+        let zones: BTreeMap<_, _> =
+            words.filter_map(|(id, word)| Some((NodeId(id), word.split_once('/')?.1))).collect();
         let hosts = members.to_lowercase();
         let members = (1..).zip(members.split(' ').zip(hosts.split(' '))).map(|(id, (word, host))| Candidate {
             id: NodeId(id),
@@ -134,7 +170,7 @@ mod tests {
                 _ => Liveness::Ready,
             },
         });
-        pick(&members.collect::<Vec<_>>()).map(|voters| voters.iter().map(NodeId::to_string).collect())
+        pick_in_zones(&members.collect::<Vec<_>>(), &zones).map(|voters| voters.iter().map(NodeId::to_string).collect())
     }
 
     #[track_caller]
@@ -169,6 +205,19 @@ mod tests {
             ("A* B* C* a a", None),
             ("A* A* A* a a", Some("12345")),
             ("A* A* B* B C", Some("12345")),
+        ]);
+    }
+
+    #[test]
+    fn no_zone_holds_a_quorum_if_that_can_be_avoided() {
+        check(&[
+            ("A*/1 B*/1 C*/1 D*/2 E*/3 F/2", Some("12456")),
+            ("A*/1 B*/1 C/1 D*/2 E*/3 F*/2", None),
+            ("A*/1 B*/1 C*/1 D*/2 E*/3", Some("145")),
+            ("A*/1 B*/1 C*/1 D*/2 E*/2 F/2 x", Some("12457")),
+            ("A*/1 B*/1 C*/1 D*/2 E*/2 F/2", None),
+            ("A*/1 B*/1 C*/1 D/1 E/1 F/2 F/2", Some("12346")),
+            ("A*!/1 B*!/1 C*/2 D*/2 E*/3", Some("345")),
         ]);
     }
 

@@ -7,7 +7,7 @@ use proto::mutant::{self, Mutant};
 use uuid::Uuid;
 
 use super::{ControlCore, CoreError, Now};
-use crate::control::voters::{Candidate, DEAD_AFTER_MS, Liveness, pick};
+use crate::control::voters::{Candidate, DEAD_AFTER_MS, Liveness, pick_in_zones};
 use crate::metadata::state::membership::{MembershipCommand, Reconfiguration};
 use crate::metadata::{Command, Proposal};
 
@@ -69,6 +69,7 @@ impl ControlCore {
         };
         let members = self.machine.members().values();
         let members = members.map(|member| Candidate::new(member, state, Some(self.id), liveness(member.id)));
-        pick(&members.collect::<Vec<_>>()).map(|voters| Reconfiguration::EnterJoint { voters })
+        let voters = pick_in_zones(&members.collect::<Vec<_>>(), &self.machine.member_zones())?;
+        Some(Reconfiguration::EnterJoint { voters })
     }
 }

@@ -109,12 +109,22 @@ impl Members {
 
     /// Adds all of the applicant's members that the cluster needs, or none. A known key returns its earlier result.
     pub(crate) fn add(&mut self, applicant: Applicant, change: &mut Change) -> Result<Vec<NodeId>, CodedRefusal> {
+        self.add_with(applicant, false, change)
+    }
+
+    /// Like [`Self::add`]. With `keep_witnesses`, it also adds witnesses that the number of hosts does not call for.
+    pub(crate) fn add_with(
+        &mut self,
+        applicant: Applicant,
+        keep_witnesses: bool,
+        change: &mut Change,
+    ) -> Result<Vec<NodeId>, CodedRefusal> {
         applicant.check()?;
         let Applicant { key, host, members: mut new } = applicant;
         let known = self.joined(&key);
         let Some(first) = new.first().filter(|_| known.is_empty()) else { return Ok(known) };
         let role = first.role;
-        if role == Role::Witness {
+        if role == Role::Witness && !keep_witnesses {
             let host = host.as_deref().unwrap_or(address_host(&first.control_addr));
             new.truncate(self.state.witnesses_wanted(self.by_id.values(), host));
         }

@@ -6,6 +6,8 @@
 mod adoption;
 mod pools;
 
+use std::collections::BTreeMap;
+
 use proto::cluster::*;
 use proto::id::NodeId;
 use proto::level::FeatureLevel;
@@ -68,6 +70,11 @@ impl MembershipCommand {
 pub type MembershipState = MembershipView;
 
 impl Metadata {
+    /// See [`MembershipView::zones_of`].
+    pub(crate) fn member_zones(&self) -> BTreeMap<NodeId, &str> {
+        self.members.view().zones_of(self.members.iter(), &self.healing.view().zones)
+    }
+
     /// The voters, hosts and former members.
     pub fn membership(&self) -> &MembershipView {
         self.members.view()
