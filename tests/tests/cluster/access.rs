@@ -153,3 +153,18 @@ async fn sessions_are_listed_disconnected_and_revoked_on_a_plaintext_cluster() {
     Session::connect(portal, &Options { initiator: READER.into(), chap, ..Options::new(iqn("tank")) }).await.unwrap();
     assert_secrets_are_hidden(&cluster);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn revocation_succeeds_once_a_frozen_gateway_has_lost_its_lease() {
+    let cluster = TestCluster::one_node(&[]);
+    cluster.create("tank", "8MiB");
+    cluster.ok(&["allow-initiator", "tank", HOST]);
+    let options = Options { initiator: HOST.into(), ..Options::new(iqn("tank")) };
+    let session = wait_login(cluster.portal("gateway-1"), &options).await;
+    cluster.signal("gateway-1", "STOP");
+    cluster.ok(&["revoke-initiator", "tank", HOST]);
+    let said = cluster.ok(&["show-volume", "tank"]);
+    assert!(said.contains("closed with regions left to reconcile by gateway-1"), "{said}");
+    cluster.signal("gateway-1", "CONT");
+    assert!(session.read(0, 8).await.is_err());
+}

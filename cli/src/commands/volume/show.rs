@@ -222,6 +222,10 @@ pub(super) fn print_target(status: &ClusterStatus, volume: &VolumeInfo) {
         return;
     }
     warn_if_unreachable(status, volume);
+    if client::admin::gateways::are_all_down(status, volume) {
+        let name = &volume.name;
+        render::aside(format!("warning: no gateway of volume {name} is up; `cluster export-volume {name}` moves it"));
+    }
     if volume.access.restricted && volume.access.entries.is_empty() {
         let name = &volume.name;
         render::aside(format!(

@@ -9,7 +9,7 @@ use proto::level::FeatureLevel;
 use proto::pb::{DisconnectInitiatorRequest, InitiatorSession, InitiatorSessions};
 
 use super::error::require_level;
-use super::gateways::NoAnswer;
+use super::gateways::{NoAnswer, is_gone};
 use super::state::{self, may_be_up};
 use super::{Admin, Error, ErrorKind, Operation, Result};
 
@@ -234,6 +234,7 @@ impl Admin {
             let (status, initiator) = (self.status().await?, initiator.to_lowercase());
             let volume = state::volume(&status, name)?;
             let asked = volume.gateways().filter(|it| volume.partner() != Some(it) || may_be_up(&status, it));
+            let asked = asked.filter(|it| !is_gone(&status, it));
             let asked: Vec<&GatewayInfo> = asked.filter_map(|it| status.view.gateway(it)).collect();
             let request =
                 DisconnectInitiatorRequest { target: status.view.target_name(volume), initiator: initiator.clone() };
@@ -256,7 +257,7 @@ impl Admin {
 
     /// Waits until the volume's gateways enforce the access list of `revision`, and the sessions that they have ended have
     /// no command in flight. Returns the remaining sessions. A gateway that is stopped has none, and reads the list when it
-    /// starts.
+    /// starts. A gateway that stays silent until its lease has ended loses its session.
     pub fn enforced_sessions<'a>(&'a self, name: &'a str, revision: u64) -> Operation<'a, Vec<InitiatorSession>> {
         Box::pin(async move {
             self.enforced_by(Enforcer::FormerOwner, name, revision).await?;
@@ -274,6 +275,13 @@ impl Admin {
             let gateway = role.of(volume);
             let Some(gateway) = gateway.and_then(|gateway| status.view.gateway(gateway)) else { return Ok(Vec::new()) };
             let (target, gateway_name) = (status.view.target_name(volume), &gateway.name);
+            if is_gone(&status, gateway_name) {
+                // A frozen gateway could renew its lease before it learns of the change. A remote one ignores access lists.
+                let may_resume = volume.session.owner() == Some(gateway_name.as_str()) && !gateway.is_remote();
+                if !may_resume || self.end_session(volume, gateway_name).await.is_ok() {
+                    return Ok(Vec::new());
+                }
+            }
             let why = match self.ask_sessions(gateway, None).await {
                 Ok(reply) if reply.revision < revision => format!("{gateway_name} has not received the change"),
                 Ok(reply) if reply.awaiting_secrets.contains(&target) => {

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::choice::{CallerHost, Chooser, check_level};
 use super::error::require_level;
-use super::gateways::GONE_AFTER;
+use super::gateways::{self, GONE_AFTER};
 use super::state::{self, Owner, SILENT_AFTER_MS, is_up};
 use super::{Admin, Change, Error, ErrorKind, Event, GatewayRequest, Operation, PartnerRequest, Result, Step, Warning};
 
@@ -84,6 +84,25 @@ impl Admin {
                 return self.wait_applied(Change::FloatingAddress { volume: &volume.name }).await;
             }
             self.status().await
+        })
+    }
+
+    /// Prepares a login from this host. If the volume's gateways are down, it moves the volume to a running gateway that this
+    /// host can reach. Returns a status in which the volume has a running gateway, or `None` if the volume is unchanged.
+    #[doc(hidden)]
+    pub fn leave_dead_gateways<'a>(&'a self, name: &'a str) -> Operation<'a, Option<ClusterStatus>> {
+        Box::pin(async move {
+            let status = self.status_with_gateways().await?;
+            let volume = state::volume(&status, name)?;
+            if !gateways::are_all_down(&status, volume) {
+                return Ok(None);
+            }
+            let Some(owner) = successor(&status, &self.caller_host(&status.view).await, volume) else {
+                return Ok(None);
+            };
+            let gateways = GatewayRequest { owner: Some(owner), ..GatewayRequest::default() };
+            let request = ExportVolume { volume: name.to_owned(), gateways, ..ExportVolume::default() };
+            self.export_volume(request).await.map(Some)
         })
     }
 
@@ -221,7 +240,7 @@ impl Admin {
             let Some(owner) = volume.session.owner().filter(|_| !volume.is_in_maintenance()) else { return Ok(status) };
             if !matches!(state::owner(&status, volume), Owner::Silent(_)) {
                 heard = Instant::now();
-            } else if heard.elapsed() >= GONE_AFTER {
+            } else if heard.elapsed() >= GONE_AFTER || gateways::is_gone(&status, owner) {
                 // The next iteration retries a failure.
                 let _ = self.end_session(volume, owner).await;
             }
@@ -256,6 +275,16 @@ pub(super) fn check_named_owner(volume: &VolumeInfo, request: &GatewayRequest) -
         }
         _ => Ok(()),
     }
+}
+
+/// The gateway that should serve this host in place of the volume's own. An encrypted volume stays, because its key does not
+/// move with it. So does the volume of a remote gateway, which is expected to be away.
+fn successor(status: &ClusterStatus, host: &CallerHost, volume: &VolumeInfo) -> Option<String> {
+    if volume.options.encryption.is_encrypted() || volume.gateways().any(|gateway| status.view.is_remote(gateway)) {
+        return None;
+    }
+    let (owner, _) = plan(status, host, volume, &ExportVolume::default()).ok()?;
+    host.reaches(status.view.gateway(&owner)?.reach()).then_some(owner)
 }
 
 /// The volume's next owner, and the change to its other gateway and its floating address.
@@ -336,5 +365,21 @@ async fn accepts_login(
         Err(initiator::Error::Login { status: login::status::AUTHORIZATION | login::status::AUTHENTICATION }) => true,
         Err(initiator::Error::Login { .. }) => is_heard && portal.ip().is_loopback() && waited > LOOPBACK_TIMEOUT,
         Err(_) => is_heard,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::admin::tests::cluster;
+
+    #[test]
+    fn a_login_moves_a_volume_only_to_a_gateway_that_the_host_can_reach() {
+        for (portal, expected) in [("10.0.0.2", Some("b")), ("127.0.0.1", None)] {
+            let mut status = cluster(&[("a", "10.0.0.1", "10.0.0.1"), ("b", "10.0.0.2", portal)]);
+            status.view.volumes[0].export = Some("a".into());
+            status.gateways[0].heard_unix_ms = None;
+            assert_eq!(successor(&status, &CallerHost::default(), &status.view.volumes[0]).as_deref(), expected);
+        }
     }
 }

@@ -5,7 +5,7 @@ use std::io;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
-use proto::cluster::{ClusterStatus, GatewayInfo, GatewayStatus, NextStep, Objects};
+use proto::cluster::{ClusterStatus, GatewayInfo, GatewayStatus, NextStep, Objects, SessionState, VolumeInfo};
 use proto::id::VolumeId;
 use proto::pb::gateway_client::GatewayClient;
 use proto::pb::initiators_client::InitiatorsClient;
@@ -82,6 +82,35 @@ impl Unanswered {
     }
 }
 
+/// Whether the leader has not heard the gateway for [`GONE_AFTER`]. Unless the gateway is remote, its leases have then ended.
+pub(super) fn is_gone(status: &ClusterStatus, name: &str) -> bool {
+    let gateway = status.gateways.iter().find(|gateway| gateway.name == name);
+    let since = gateway.and_then(|gateway| gateway.heard_unix_ms.or(status.leader_since_unix_ms));
+    since.is_some_and(|since| !is_within(status, since, GONE_AFTER))
+}
+
+/// Whether the volume is exported, and all its gateways are down.
+#[doc(hidden)]
+pub fn are_all_down(status: &ClusterStatus, volume: &VolumeInfo) -> bool {
+    !status.stale && volume.export.is_some() && !volume.gateways().any(|gateway| state::may_be_up(status, gateway))
+}
+
+/// Refuses if the volume's gateways are down, unless they have closed it themselves. Hosts may be waiting for them.
+pub(super) fn check_owner(status: &ClusterStatus, volume: &VolumeInfo) -> Result<(), Error> {
+    let was_lost = match &volume.session.state {
+        SessionState::Never => false,
+        SessionState::Open { gateway } => volume.is_served_by(gateway),
+        // A command may have ended the gateway's session.
+        SessionState::Closed { gateway, clean } => !clean || !volume.is_served_by(gateway),
+    };
+    let Some(owner) = volume.export.as_deref().filter(|_| was_lost && are_all_down(status, volume)) else {
+        return Ok(());
+    };
+    let name = &volume.name;
+    let error = ErrorKind::Unavailable.error(format!("volume {name} is exported on {owner}, which is down"));
+    Err(error.step(NextStep::StartOwner { volume: name.clone(), gateway: owner.into() }))
+}
+
 /// A connection for any of a gateway's services. With TLS and a `name`, only that gateway is accepted.
 pub fn channel<'a>(
     tls: &'a Tls,
@@ -147,7 +176,8 @@ impl Admin {
     }
 
     /// Like [`Self::status_with_gateways`], as a [`Self::volume_status`].
-    pub(super) fn volume_status_with_gateways<'a>(&'a self, name: &'a str) -> Operation<'a, ClusterStatus> {
+    #[doc(hidden)]
+    pub fn volume_status_with_gateways<'a>(&'a self, name: &'a str) -> Operation<'a, ClusterStatus> {
         Box::pin(async move {
             let mut poller = self.volume_poller(name);
             let mut status = poller.status().await?;
@@ -193,5 +223,39 @@ impl Admin {
             let removed = self.control.remove_gateway(name).await;
             removed.map(drop).map_err(|error| Error::control(&format!("removing {name}"), &error))
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::admin::tests::{cluster, open};
+
+    #[test]
+    fn silence_counts_from_the_last_renewal_or_else_from_the_election() {
+        let mut status = cluster(&[("a", "10.0.0.1", "10.0.0.1")]);
+        let now = status.now_unix_ms;
+        for (heard, elected, expected) in
+            [(Some(now - 7_000), 0, false), (Some(now - 8_000), 0, true), (None, now - 7_000, false), (None, 0, true)]
+        {
+            status.gateways[0].heard_unix_ms = heard;
+            status.leader_since_unix_ms = Some(elected);
+            assert_eq!(is_gone(&status, "a"), expected, "{heard:?} {elected}");
+        }
+        assert!(!is_gone(&status, "a library client"));
+    }
+
+    #[test]
+    fn hosts_may_wait_for_a_dead_gateway_even_after_a_command_has_ended_its_session() {
+        let mut status = cluster(&[("a", "10.0.0.1", "10.0.0.1")]);
+        status.view.volumes[0].export = Some("a".into());
+        open(&mut status, "a", 0, Vec::new());
+        assert!(check_owner(&status, &status.view.volumes[0]).is_ok());
+        status.gateways[0].heard_unix_ms = None;
+        assert!(check_owner(&status, &status.view.volumes[0]).is_err());
+        for (gateway, clean, is_ok) in [("a", true, true), ("a", false, false), ("stand-in", true, false)] {
+            status.view.volumes[0].session.state = SessionState::Closed { gateway: gateway.into(), clean };
+            assert_eq!(check_owner(&status, &status.view.volumes[0]).is_ok(), is_ok, "{gateway} {clean}");
+        }
     }
 }

@@ -1,7 +1,8 @@
-//! The roles of a volume's two gateways, and take-overs between them.
+//! The roles of a volume's two gateways, take-overs between them, and the replacement of a lost gateway.
 
 use proto::cluster::*;
 use proto::id::{Epoch, VolumeId};
+use proto::level::FeatureLevel;
 use serde::{Deserialize, Serialize};
 
 use super::{Answer, Change, Metadata};
@@ -19,6 +20,24 @@ pub enum PartnersCommand {
         /// The session whose owner was found gone. A request that arrives after a newer session is refused.
         replaces: Epoch,
     },
+    /// Gives the role of a lost gateway to another. A new owner waits for the old lease (R1).
+    #[doc(hidden)]
+    Replace {
+        volume: VolumeId,
+        /// The owner and any partner, as the leader saw them. An operator or a take-over may have changed them meanwhile.
+        expected: Vec<String>,
+        lost: String,
+        successor: String,
+    },
+}
+
+impl PartnersCommand {
+    pub(crate) fn needed_level(&self) -> FeatureLevel {
+        match self {
+            Self::TakeOver { .. } => FeatureLevel::VOLUME_OPTIONS,
+            Self::Replace { .. } => FeatureLevel::GATEWAY_REPLACEMENT,
+        }
+    }
 }
 
 /// The partner that a volume keeps when it is exported on `owner`. Naming the partner swaps the roles.
@@ -50,7 +69,51 @@ impl Metadata {
         command: PartnersCommand,
         change: &mut Change,
     ) -> Result<Answer, CodedRefusal> {
-        let PartnersCommand::TakeOver { volume, gateway, from, replaces } = command;
+        match command {
+            PartnersCommand::TakeOver { volume, gateway, from, replaces } => {
+                self.promote_partner(volume, gateway, from, replaces, change)
+            }
+            PartnersCommand::Replace { volume, expected, lost, successor } => {
+                self.replace_gateway(volume, &expected, &lost, successor, change)
+            }
+        }
+    }
+
+    fn replace_gateway(
+        &mut self,
+        volume: VolumeId,
+        expected: &[String],
+        lost: &str,
+        successor: String,
+        change: &mut Change,
+    ) -> Result<Answer, CodedRefusal> {
+        let id = self.volumes.live(volume)?.id;
+        self.gateways.require([&successor])?;
+        let volume = self.volumes.get_mut(id)?;
+        let is_unchanged = volume.gateways().eq(expected.iter().map(String::as_str));
+        if !is_unchanged || !volume.is_served_by(lost) || volume.is_served_by(&successor) {
+            let why = format!("{successor} cannot replace {lost}: the gateways of volume {} have changed", volume.name);
+            return Err(CodedRefusal::new(RefusalCode::Outdated, "gateway", why));
+        }
+        let (owner, partner) = (volume.export.clone(), volume.options.failover.partner.clone());
+        if owner.as_deref() == Some(lost) {
+            assign(volume, Some(successor), partner);
+        } else {
+            // The owner stays, so its session keeps its kind and its right to replace an older one.
+            volume.options.failover.partner = Some(successor);
+        }
+        change.0 = true;
+        Ok(Answer::Done)
+    }
+
+    fn promote_partner(
+        &mut self,
+        volume: VolumeId,
+        gateway: String,
+        from: String,
+        replaces: Epoch,
+        change: &mut Change,
+    ) -> Result<Answer, CodedRefusal> {
         let id = self.volumes.live(volume)?.id;
         let volume = self.volumes.get_mut(id)?;
         let epoch = volume.session.epoch;
@@ -75,8 +138,6 @@ impl Metadata {
 
 #[cfg(test)]
 mod tests {
-    use proto::level::FeatureLevel;
-
     use super::*;
     use crate::metadata::Command;
     use crate::metadata::state::tests::{Bench, gateway};
@@ -119,6 +180,24 @@ mod tests {
             bench.ok(command);
             assert_eq!(portals(&bench), expected);
         }
+    }
+
+    #[test]
+    fn successor_inherits_role_and_tag_unless_the_gateways_have_changed() {
+        let (mut bench, volume) = pair();
+        let replace = |expected: [&str; 2], lost: &str, successor: &str| {
+            let (expected, lost, successor) = (expected.map(String::from).into(), lost.into(), successor.into());
+            Command::Partners(PartnersCommand::Replace { volume, expected, lost, successor })
+        };
+        bench.refused(replace(["a", "b"], "b", "c"));
+        bench.ok(Command::RaiseFeatureLevel { level: FeatureLevel::GATEWAY_REPLACEMENT });
+        bench.refused(replace(["b", "a"], "b", "c"));
+        bench.refused(replace(["a", "b"], "b", "a"));
+        bench.ok(replace(["a", "b"], "b", "c"));
+        assert_eq!(portals(&bench), "a1c2");
+        bench.ok(replace(["a", "c"], "a", "b"));
+        assert_eq!(portals(&bench), "b1c2");
+        assert!(matches!(bench.open("b", false, false), Answer::Refused(Refusal::InUse { .. })));
     }
 
     #[test]
