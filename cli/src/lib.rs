@@ -63,7 +63,7 @@ enum Command {
     CsiProbe(commands::csi::Endpoint),
     /// Create a cluster with this host as its first storage node, and print the commands that join others
     Init(Box<commands::init::InitArgs>),
-    /// Add this host to a cluster, as a storage node or as a client with a gateway
+    /// Add this host to a cluster, as a storage node, as a client with a gateway, or as a witness
     Join(Box<commands::join::JoinArgs>),
     /// Show the cluster's health, members and volumes
     Status(commands::status::StatusArgs),

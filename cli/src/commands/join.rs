@@ -29,6 +29,9 @@ pub struct JoinArgs {
     /// with --pool and a node's token, run a gateway beside the node
     #[arg(long)]
     gateway: bool,
+    /// Join with a client token as a witness only, which votes and stores no replicas, such as the third host of two servers
+    #[arg(long, conflicts_with_all = ["gateway", "pools", "advertise"])]
+    witness: bool,
     /// Run no witness on this client, so that the cluster does not depend on it
     #[arg(long, requires = "gateway", conflicts_with = "pools")]
     no_vote: bool,
@@ -93,6 +96,11 @@ pub async fn run(config: Option<&Path>, mut args: JoinArgs) -> Outcome {
     }
     let (token, name) = (read_token(args.token.as_deref(), args.token_file.as_deref())?, args.name.as_deref());
     let installed = match (token.role, args.gateway) {
+        (TokenRole::Client, _) if args.witness => setup::join_witness(&args.host, &token, name).await?,
+        (TokenRole::Node, _) if args.witness => {
+            return Err(Failure::usage("this token is for a storage node, not for a witness")
+                .next("use the client token, or get one with `cluster create-token --role client`"));
+        }
         (TokenRole::Node, false) if !has_pools => {
             return Err(Failure::usage("a storage node needs a pool").next("add --pool, such as --pool lvm:vg0"));
         }
@@ -127,6 +135,9 @@ pub async fn run(config: Option<&Path>, mut args: JoinArgs) -> Outcome {
     }
     let mut parts = vec![format!("{} {}", if has_pools { "node" } else { "gateway" }, installed.name)];
     parts.extend(installed.gateway.iter().map(|name| format!("gateway {name}")));
+    if args.witness {
+        parts[0] = format!("witness {}", installed.name);
+    }
     parts.extend(installed.witnesses.iter().map(|name| format!("witness {name}")));
     parts.extend(installed.admin.then(|| "an admin identity".to_owned()));
     render::aside(format!("this host is in cluster {} with {}", installed.cluster, parts.join(", ")));

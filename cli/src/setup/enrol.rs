@@ -51,6 +51,35 @@ pub async fn join_node(args: &HostArgs, token: &Token, name: Option<&str>) -> Ou
     host.start(&identity, name, is_configured).await
 }
 
+/// Joins as a witness without a gateway, and starts it.
+pub async fn join_witness(args: &HostArgs, token: &Token, name: Option<&str>) -> Outcome<Installed> {
+    let name = name.map_or_else(super::plan::host_name, |name| Ok(name.to_owned()))?;
+    // A witness's files are named after it.
+    if ["admin", "cluster", "gateway", "node"].contains(&name.as_str()) {
+        return Err(Failure::usage(format!("a witness cannot be named {name}")).next("give another name with --name"));
+    }
+    let host = Host::open(args, Daemon::Witness(name.clone())).await?;
+    let is_configured = host.is_configured();
+    if !is_configured {
+        let request = |plan: &Plan| {
+            let control_addr = plan.addr(GATEWAY_PORTS[0]);
+            let witness = MemberPlan { name: name.clone(), control_addr, data_addr: String::new(), tls: host.tls() };
+            JoinPlan { witnesses: vec![witness], ..JoinPlan::default() }
+        };
+        let (plan, joined) = enrol(&host, token, Some(&name), String::new(), request).await?;
+        if joined.members.is_empty() {
+            discard_keys(host.layout.state(&name));
+            layout::remove(&host.journal())?;
+            return Err(Failure::new(format!("the cluster did not take {name} as a witness"))
+                .of_kind(ErrorKind::WrongState)
+                .next("use a token that was made without --no-vote; after an upgrade, run `cluster finish-upgrade`"));
+        }
+        configure_members(&host, &plan, &joined)?;
+    }
+    let (identity, name) = host.configured(Some(token.cluster), Some(&name)).await?;
+    host.start(&identity, name, is_configured).await
+}
+
 /// Joins as a gateway with as many witnesses as the cluster needs, and starts them.
 pub async fn join_gateway(
     args: &HostArgs,

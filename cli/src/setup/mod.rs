@@ -27,7 +27,7 @@ mod service;
 use cli_base::setup::network;
 
 pub(crate) use self::both::{add_gateway, check_both};
-pub(crate) use self::enrol::{GatewayOptions, join_gateway, join_node};
+pub(crate) use self::enrol::{GatewayOptions, join_gateway, join_node, join_witness};
 pub(crate) use self::found::found;
 pub(crate) use self::host::{HostArgs, member_name};
 pub(crate) use self::service::quote;

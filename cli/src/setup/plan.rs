@@ -148,7 +148,7 @@ impl Plan {
 }
 
 /// The host name without its domain. It leaves room for a number.
-fn host_name() -> Outcome<String> {
+pub(super) fn host_name() -> Outcome<String> {
     let full = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let short: String = full.split('.').next().unwrap_or_default().chars().take(MAX_NAME_BYTES - 3).collect();
     member_name(&short).map_err(|why| {

@@ -31,6 +31,7 @@ mod security;
 mod snapshots;
 mod volume;
 mod write_path;
+mod zones;
 
 use std::fmt;
 

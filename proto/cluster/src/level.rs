@@ -80,6 +80,12 @@ impl FeatureLevel {
     /// A new volume starts without the replicas of nodes that are down.
     #[doc(hidden)]
     pub const DEGRADED_CREATION: Self = Self(5);
+    /// The leader replaces lost gateways.
+    #[doc(hidden)]
+    pub const GATEWAY_REPLACEMENT: Self = Self(5);
+    /// A witness that joins without a gateway is added, however many hosts the cluster has.
+    #[doc(hidden)]
+    pub const LONE_WITNESS: Self = Self(5);
     /// The highest level that this build supports.
     pub const SUPPORTED: Self = Self(5);
 

@@ -21,6 +21,7 @@ mod fencing;
 mod floating;
 mod healing;
 mod health;
+mod host_down;
 mod hosts;
 mod images;
 mod initiators;

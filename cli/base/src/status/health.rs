@@ -72,6 +72,7 @@ pub(super) fn examine_with(status: &ClusterStatus, areas: &Areas) -> Report {
         snapshots::add_pools,
         volumes::add,
         membership::add,
+        super::zones::add,
         security::add,
         healing::add,
         backups::add,

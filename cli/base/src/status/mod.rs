@@ -24,6 +24,7 @@ pub mod snapshots;
 mod summary;
 mod text;
 mod volumes;
+mod zones;
 
 pub use claim::Claim;
 pub use client::admin::state::{is_serving, name, owner_words, place, place_of};

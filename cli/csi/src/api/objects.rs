@@ -38,6 +38,8 @@ pub struct Volume {
     pub restricted: bool,
     pub initiators: Vec<String>,
     pub snapshot_count: u32,
+    #[serde(default)]
+    pub encrypted: bool,
     pub labels: Map,
 }
 
@@ -85,6 +87,8 @@ pub struct Portal {
     pub address: String,
     pub tag: u16,
     pub role: String,
+    /// An earlier server does not say.
+    pub up: Option<bool>,
 }
 
 #[derive(Deserialize)]

@@ -33,6 +33,19 @@ fn wants_ha(volume: &Volume, attributes: &Map) -> Answer<bool> {
     ha.map_err(|_| Status::invalid_argument("the volume attribute ha must be true or false"))
 }
 
+/// Refuses to take a volume from its dead gateway if that would strand its key or another worker. A gateway that returns
+/// redirects only iSCSI initiators.
+fn check_movable(volume: &Volume, initiator: &str) -> Answer {
+    let is_shared = volume.initiators.iter().any(|other| other != initiator);
+    if volume.encrypted || is_shared && volume.protocol == Protocol::Nvme {
+        let name = &volume.name;
+        return Err(Status::unavailable(format!(
+            "the gateway of volume {name} is down; start it, or move the volume with `cluster export-volume {name}`"
+        )));
+    }
+    Ok(())
+}
+
 fn terms(read_only: bool, exclusive: bool, protocol: Protocol, chap: Option<Chap>) -> Value {
     let mut terms = json!({"read_only": read_only, "exclusive": exclusive});
     let Some(Chap { initiator, target }) = chap else { return terms };
@@ -76,6 +89,12 @@ impl Controller {
         self.api.admit(name, &initiator, terms(read_only, !capability.is_multi_node(), volume.protocol, chap)).await?;
         let is_exported = volume.gateway.is_some() && (volume.partner.is_some() || !ha);
         let connection = if is_exported { self.api.connection(name).await? } else { self.api.export(name, ha).await? };
+        let connection = if is_exported && connection.portals.iter().all(|portal| portal.up == Some(false)) {
+            check_movable(&volume, &initiator)?;
+            self.api.export(name, false).await?
+        } else {
+            connection
+        };
         tracing::info!(volume = name, worker = worker.node, read_only, "volume attached");
         let attachment = Attachment {
             target: Target::of(connection),

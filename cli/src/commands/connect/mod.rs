@@ -139,6 +139,16 @@ pub async fn connect(config: Option<&Path>, args: ConnectArgs) -> Outcome {
         None => failure,
     })?;
     let iqn = status.view.iqn(name);
+    let is_stranded = |volume| client::admin::gateways::are_all_down(&status, volume);
+    // An iSCSI session waits for its own gateway, and would not follow a move.
+    let must_move = own.is_none()
+        && status.view.volume_named(name).is_some_and(is_stranded)
+        && IscsiTarget::new(Place::Host, &iqn).sessions().is_empty();
+    let moved = if must_move { cluster.admin().leave_dead_gateways(name).await? } else { None };
+    if moved.is_some() {
+        render::aside(format!("volume {name} was moved, because its gateway is down"));
+    }
+    let status = moved.unwrap_or(status);
     let volume = status.view.volume_named(name).ok_or_else(|| {
         Failure::new(format!("there is no volume {name}")).next("`cluster list-volumes` lists the volumes")
     })?;

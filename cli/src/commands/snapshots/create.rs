@@ -105,6 +105,11 @@ fn file_systems(plan: &PlannedSnapshot, named: &[PathBuf]) -> Outcome<Vec<PathBu
     let mut wanted = named.iter().map(|path| mounts.at(path)).collect::<Result<Vec<_>, _>>()?;
     let mut unmounted = Vec::new();
     for volume in &plan.volumes {
+        // Freezing would block until the gateway returns.
+        if client::admin::gateways::are_all_down(&plan.status, volume) {
+            let error = ErrorKind::Unavailable.error(format!("no gateway of volume {} is up", volume.name));
+            return Err(error.next("start its gateway, or take the snapshot without freezing").into());
+        }
         let found = mounts.of_volume(&plan.status.view.iqn(&volume.name), volume.id);
         if found.is_empty() {
             unmounted.push(volume.name.as_str());

@@ -73,7 +73,7 @@ struct Connection {
     wwid: String,
     /// Only the initiators on the access list may log in.
     restricted: bool,
-    /// The URL for qemu and libiscsi, or null if the volume is not exported over iSCSI.
+    /// The URL for qemu and libiscsi, or null if no running gateway exports the volume over iSCSI.
     url: Option<String>,
     /// The command that connects a Linux host.
     command: String,
@@ -90,18 +90,23 @@ struct Portal {
     /// `owner`, `partner` or `floating`.
     #[schema(value_type = String)]
     role: cluster::PortalRole,
+    /// Whether its gateway is running. If no portal is up, export the volume again, which moves it.
+    up: bool,
 }
 
 impl Connection {
     fn of(status: &ClusterStatus, name: &str) -> Answer<Json<Self>> {
         let volume = state::volume(status, name)?;
         let (iqn, portals) = (status.view.iqn(name), status.view.portals(volume));
-        let steadiest = portals.iter().find(|it| it.role == cluster::PortalRole::Floating).or(portals.first());
+        let is_up = |gateway: &str| state::is_up(status, gateway) || state::is_new(status);
+        let live = || portals.iter().filter(|it| is_up(&it.gateway));
+        let steadiest = live().find(|it| it.role == cluster::PortalRole::Floating).or_else(|| live().next());
         let portal = |it: &cluster::VolumePortal| Portal {
             gateway: it.gateway.clone(),
             address: it.address.clone(),
             tag: it.tag,
             role: it.role,
+            up: is_up(&it.gateway),
         };
         let [wwid, _] = cli_host::multipath::wwids(volume.id.0);
         let is_nvme = volume.protocol() == cluster::Protocol::Nvme;
@@ -133,7 +138,7 @@ pub(super) fn gateway_request(gateway: Option<Name>, ha: Option<bool>) -> Gatewa
 #[utoipa::path(get, path = "/volumes/{volume}/connection", tag = "exports", params(("volume" = String, Path)),
     responses((status = 200, description = "The target and its portals", body = Connection)))]
 async fn get_connection(caller: Caller, Path(name): Path<String>) -> Answer<Json<Connection>> {
-    Connection::of(&caller.admin.volume_status(&name).await?, &name)
+    Connection::of(&caller.admin.volume_status_with_gateways(&name).await?, &name)
 }
 
 /// Export a volume, or move it to another gateway

@@ -57,6 +57,7 @@ impl Admin {
             if at_risk(&status, volume).is_empty() && matches!(state::owner(&status, volume), Owner::Heard(_)) {
                 return Ok(false);
             }
+            super::gateways::check_owner(&status, volume)?;
             let requested = self.control.recover_volume(volume.id).await;
             requested.map_err(|error| Error::control(&format!("recovering volume {name}"), &error))?;
             self.wait_applied(Change::Recovered { volume: name }).await?;

@@ -169,6 +169,10 @@ sub activate ($self, $disk, $snapshot = undef) {
     my $volume = $self->get($disk);
     $volume = $self->_view($volume, $snapshot) if $snapshot;
     my $connection = $self->{api}->request(GET => url($volume, 'connection'));
+    # Exporting moves the volume to a running gateway. The key of an encrypted volume would stay behind.
+    if ($connection->{portals}->@* && !$volume->{encrypted} && !grep { $_->{up} // 1 } $connection->{portals}->@*) {
+        $connection = $self->{api}->request(PUT => url($volume, 'export'), {});
+    }
     my @gateways = grep { $_->{role} ne 'floating' } $connection->{portals}->@*;
     die "md99: $self->{id}:$disk is not exported; run `cluster export-volume $volume->{name}`\n" if !@gateways;
     my $floating = first { $_->{role} eq 'floating' } $connection->{portals}->@*;

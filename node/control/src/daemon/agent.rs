@@ -249,6 +249,13 @@ impl NodeAgent {
         }
     }
 
+    async fn report_zone(&self, view: &ClusterView) {
+        let (node, zone) = (self.config.id, self.config.zone.clone());
+        if view.feature_level >= FeatureLevel::HEALING && view.healing.zones.get(&node) != zone.as_ref() {
+            carry_out(&self.config, &self.handle, Command::Healing(HealingCommand::SetZone { node, zone })).await;
+        }
+    }
+
     async fn once(&mut self, shown: &mut watch::Receiver<Shown>, measure: bool) {
         let (mut view, confirmed) = {
             let shown = shown.borrow_and_update();
@@ -258,17 +265,14 @@ impl NodeAgent {
             return;
         }
         self.addresses(&view, !confirmed).await;
-        let Some(host) = self.host.clone() else { return };
+        let Some(host) = self.host.clone() else { return self.report_zone(&view).await };
         if !confirmed {
             match shown.wait_for(|shown| shown.confirmed).await {
                 Ok(shown) => view = shown.view.clone(),
                 Err(_) => return,
             }
         }
-        let (node, zone) = (self.config.id, self.config.zone.clone());
-        if view.feature_level >= FeatureLevel::HEALING && view.healing.zones.get(&node) != zone.as_ref() {
-            carry_out(&self.config, &self.handle, Command::Healing(HealingCommand::SetZone { node, zone })).await;
-        }
+        self.report_zone(&view).await;
         let unknown = !view.pools.iter().any(|pool| pool.node == self.config.id);
         // An LVM pool that was reported before the feature level rose is a placeholder.
         let is_placeholder = |pool: &Pool| pool.node == self.config.id && pool.kind == "lvm" && pool.detail.is_none();

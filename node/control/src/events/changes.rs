@@ -50,7 +50,7 @@ pub(super) fn between(old: &ClusterView, new: &ClusterView) -> Vec<Change> {
     for volume in new.volumes.iter().filter(|volume| volume.state == VolumeState::Ready) {
         let Ok(at) = old.volumes.binary_search_by_key(&volume.id, |volume| volume.id) else { continue };
         let before = &old.volumes[at];
-        let events = [session(before, volume), scrub(before, volume)].into_iter().flatten();
+        let events = [session(before, volume), partner(before, volume), scrub(before, volume)].into_iter().flatten();
         let events = events.chain(super::snapshots::between(before, volume));
         found.extend(events.map(|event| Change::Event(event.of_volume(&volume.name))));
         for (index, pair) in before.mirrors.iter().zip(&volume.mirrors).enumerate().filter(|(_, (a, b))| a != b) {
@@ -103,6 +103,16 @@ fn pools<'a>(old: &'a ClusterView, new: &'a ClusterView) -> impl Iterator<Item =
         let event = ClusterEvent::new(severity, EventKind::Pool, format!("pool {} of {node}{what}", pool.name));
         Some(ClusterEvent { code, ..event.of_node(&node) })
     })
+}
+
+/// Hosts have no path to a new partner until they connect to it.
+fn partner(old: &VolumeInfo, new: &VolumeInfo) -> Option<ClusterEvent> {
+    let (lost, successor) = old.partner().zip(new.partner()).filter(|(_, successor)| !old.is_served_by(successor))?;
+    let name = &new.name;
+    let message = format!(
+        "{successor} replaced {lost} as the partner of volume {name}; repeat `cluster connect-volume {name}` on its hosts"
+    );
+    Some(ClusterEvent::new(Warning, EventKind::Gateway, message).of_node(successor))
 }
 
 fn session(old: &VolumeInfo, new: &VolumeInfo) -> Option<ClusterEvent> {

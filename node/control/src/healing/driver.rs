@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use proto::cluster::RequestId;
 
+use super::gateways::GatewayReplacer;
 use super::{ObservedCluster, Scheduler};
 use crate::control::core::{Reply, Request};
 use crate::control::driver::{ControlHandle, now};
@@ -21,15 +22,19 @@ pub async fn run(handle: ControlHandle, own: proto::id::NodeId) {
     let mut shown = handle.shown();
     while shown.wait_for(|shown| shown.leader.as_ref().is_some_and(|(id, _)| *id == own)).await.is_ok() {
         let (mut scheduler, mut term) = (Scheduler::default(), None);
+        let mut replacer = GatewayReplacer::default();
         while let Ok(Reply::Status(status)) = handle.ask(Request::StaleStatus).await
             && status.leader_since_unix_ms.is_some()
             && *term.get_or_insert(status.term) == status.term
         {
-            for command in scheduler.step(now().boot_ms, &ObservedCluster::of(&status)) {
+            let healing = scheduler.step(now().boot_ms, &ObservedCluster::of(&status));
+            let replacements = replacer.step(now().boot_ms, &status);
+            let healing = healing.into_iter().map(Command::Healing);
+            for command in healing.chain(replacements.into_iter().map(Command::Partners)) {
                 tracing::info!(?command, "scheduled");
                 // No command is retried: the next step decides again from whatever was applied.
                 let request = RequestId { id: uuid::Uuid::new_v4(), since: status.view.revision };
-                if let Err(refusal) = handle.ask(Request::Lead(request, Command::Healing(command))).await {
+                if let Err(refusal) = handle.ask(Request::Lead(request, command)).await {
                     tracing::info!(%refusal, "the scheduled command was refused");
                 }
             }

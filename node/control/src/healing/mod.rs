@@ -11,11 +11,13 @@
 //! | [`progress`] | how far a job has come, and what it waits for |
 //! | `needs` | the change that each mirror needs next |
 //! | `upkeep` | maintenance sessions and scheduled scrubs |
+//! | `gateways` | which lost gateways to replace |
 //! | `schedule` | when to take scheduled snapshots, and which to delete; the control core runs them |
 //! | `scheduler` | [`Scheduler`], the state machine that starts and ends changes |
 //! | `driver` | [`run`], the only part with a clock |
 
 mod driver;
+mod gateways;
 pub mod jobs;
 mod layout;
 mod needs;

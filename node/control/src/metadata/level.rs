@@ -40,7 +40,7 @@ impl Command {
             Self::SetIqnPrefix { .. } => FeatureLevel::IQN_PREFIX,
             Self::Events(command) => command.needed_level(),
             Self::Reservations(_) => FeatureLevel::RESERVATIONS,
-            Self::Partners(_) => FeatureLevel::VOLUME_OPTIONS,
+            Self::Partners(command) => command.needed_level(),
             Self::Backups(_) => FeatureLevel::BACKUPS,
             Self::Remote(_) => FeatureLevel::REMOTE_GATEWAYS,
             Self::ApiTokens(command) => command.needed_level(),

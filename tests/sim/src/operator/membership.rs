@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 
 use node::control::core::Request;
-use node::control::voters::{Candidate, DEAD_AFTER_MS, Liveness, pick};
+use node::control::voters::{Candidate, DEAD_AFTER_MS, Liveness, pick_in_zones};
 use node::metadata::Command;
 use node::metadata::state::membership::MembershipCommand;
 use proto::cluster::{Applicant, ClusterView, MAX_VOTERS, NewMember, Role, VolumeState};
@@ -71,7 +71,7 @@ impl Churn {
         state.outgoing.is_empty()
             && state.leaving.is_empty()
             && view.members.iter().all(|member| has_caught_up(member.id))
-            && pick(&ready()).is_none()
+            && pick_in_zones(&ready(), &state.zones_of(&view.members, &view.healing.zones)).is_none()
     }
 }
 

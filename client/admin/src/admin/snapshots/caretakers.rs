@@ -13,6 +13,8 @@ use proto::cluster::{ClusterStatus, GatewayStatus, NextStep, PENDING_TIMEOUT_MS,
 use proto::id::VolumeId;
 use proto::level::FeatureLevel;
 
+pub(super) use crate::admin::gateways::check_owner;
+use crate::admin::gateways::is_gone;
 use crate::admin::state::{self, Owner};
 use crate::admin::{Admin, ErrorKind, Event, POLL_INTERVAL, Result, Step, Warning};
 
@@ -143,20 +145,20 @@ fn needs_stand_in(status: &ClusterStatus, volume: &VolumeInfo, waited: Duration)
     };
     match state::owner(status, volume) {
         Owner::Heard(_) => false,
-        // A gateway that is merely cut off keeps its session.
-        Owner::Silent(_) => volume.export.is_none() && waited > GATEWAY_TIMEOUT,
+        Owner::Silent(_) if volume.export.is_none() => waited > GATEWAY_TIMEOUT,
+        // A stand-in keeps the volume from a gateway that returns, so it takes on only brief work.
+        Owner::Silent(_) => {
+            volume.snapshots.pending.is_some()
+                && !volume.snapshots.is_flattening()
+                && volume.gateways().all(|it| is_gone(status, it) && !status.view.is_remote(it))
+        }
         Owner::None if volume.export.is_some() => !volume.gateways().any(|it| state::may_be_up(status, it)),
         Owner::None => waited > GATEWAY_TIMEOUT || !status.gateways.iter().any(can_open),
     }
 }
 
-/// Refuses if the gateways that have the volume open are down.
-pub(super) fn check_owner(status: &ClusterStatus, volume: &VolumeInfo) -> Result {
-    let Some(owner) = volume.session.owner().filter(|owner| volume.is_served_by(owner)) else { return Ok(()) };
-    if volume.gateways().any(|gateway| state::may_be_up(status, gateway)) {
-        return Ok(());
-    }
-    let name = &volume.name;
-    let error = ErrorKind::Unavailable.error(format!("volume {name} is open on {owner}, which is down"));
-    Err(error.step(NextStep::StartOwner { volume: name.clone(), gateway: owner.into() }))
+/// Refuses if the volume's gateways are down, and no stand-in would complete a snapshot for them.
+pub(super) fn check_stand_in(status: &ClusterStatus, volume: &VolumeInfo) -> Result {
+    let Some(owner) = volume.session.owner() else { return Ok(()) };
+    if status.view.is_remote(owner) || volume.snapshots.is_flattening() { check_owner(status, volume) } else { Ok(()) }
 }

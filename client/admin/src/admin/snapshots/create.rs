@@ -3,7 +3,7 @@
 use proto::catalogue::{Failure, Snapshot};
 use proto::cluster::{ClusterStatus, DEFAULT_HOLD_MS, Labels, NextStep, SnapshotSpec, VolumeInfo};
 
-use super::caretakers::{Caretakers, check_owner};
+use super::caretakers::{Caretakers, check_stand_in};
 use super::layouts::old_layout;
 use super::{NewName, group};
 use crate::admin::{Admin, Error, ErrorKind, Operation, Result};
@@ -41,7 +41,7 @@ impl Admin {
             let volumes = group(&status, &request.volumes)?;
             let mut catalogues = Vec::new();
             for volume in &volumes {
-                check_owner(&status, volume)?;
+                check_stand_in(&status, volume)?;
                 catalogues.push((volume.name.as_str(), self.catalogue(volume).await?));
             }
             let name = request.name.choose(&catalogues)?;

@@ -52,6 +52,7 @@ impl Metadata {
         command: SecurityCommand,
         change: &mut Change,
     ) -> Result<Answer, CodedRefusal> {
+        let allows_lone_witness = self.feature_level >= proto::level::FeatureLevel::LONE_WITNESS;
         let before = self.security.clone();
         let Self { security, members, gateways, applied, .. } = self;
         match command {
@@ -65,7 +66,7 @@ impl Metadata {
             SecurityCommand::AddAdmin { name } => security.add_admin(name)?,
             SecurityCommand::RevokeAdmin { name } => security.revoke_admin(name, *applied)?,
             SecurityCommand::Join { hash, unix_ms, applicant, gateway, admin } => {
-                let join = Join { token_hash: hash, unix_ms, applicant, gateway, admin };
+                let join = Join { token_hash: hash, unix_ms, applicant, gateway, admin, allows_lone_witness };
                 security.join(join, members, gateways, *applied, change)?;
             }
         }

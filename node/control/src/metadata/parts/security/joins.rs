@@ -13,6 +13,8 @@ pub(crate) struct Join {
     pub(crate) applicant: Applicant,
     pub(crate) gateway: Option<String>,
     pub(crate) admin: Option<(String, String)>,
+    /// Whether the cluster's level adds every witness that joins without a gateway.
+    pub(crate) allows_lone_witness: bool,
 }
 
 /// A completed join.
@@ -40,7 +42,7 @@ impl SecurityState {
         index: u64,
         change: &mut Change,
     ) -> Result<(), CodedRefusal> {
-        let Join { token_hash, unix_ms, applicant, gateway, admin } = join;
+        let Join { token_hash, unix_ms, applicant, gateway, admin, allows_lone_witness } = join;
         let (admin, admin_key) = admin.unzip();
         let (has_gateway, has_admin) = (gateway.is_some(), admin.is_some());
         let holders: Vec<_> = gateway.map(Principal::Gateway).into_iter().chain(admin.map(Principal::Admin)).collect();
@@ -62,7 +64,9 @@ impl SecurityState {
         let token = token.id.clone();
         holders.iter().try_for_each(|holder| self.check_new_holder(holder, gateways))?;
         let key = applicant.key.clone();
-        let members = if applicant.members.is_empty() { Vec::new() } else { members.add(applicant, change)? };
+        let is_lone = allows_lone_witness && !has_gateway && applicant.members.len() == 1;
+        let members =
+            if applicant.members.is_empty() { Vec::new() } else { members.add_with(applicant, is_lone, change)? };
         self.holders.extend(holders);
         self.record_join(token, JoinRecord { key, token_hash, admin_key, members, revision: index });
         Ok(())
