@@ -404,7 +404,7 @@ impl Mirror {
                 self.replicas.fault_for_code(slot, code);
             }
             (Purpose::StoreCatalogue { version, watermark: asked }, Reply::Catalogue { watermark, room }) => {
-                Layers::on_stored(&mut self.replicas, slot, version, asked, watermark, room);
+                Layers::on_stored(step, &mut self.replicas, slot, version, asked, watermark, room);
                 if self.replicas.attach(slot).is_standby() {
                     self.put_to_use(step, slot);
                 }

@@ -20,7 +20,7 @@ use super::in_sync::InSyncSet;
 use super::mask::Mask;
 use super::replicas::{JoinStage, Purpose, Replicas};
 use super::step::Step;
-use super::types::{FaultReason, LayerState, Output};
+use super::types::{Event, FaultReason, LayerState, Output};
 
 /// What a replica has stored under its current attach.
 #[derive(Clone, Copy, Debug)]
@@ -168,6 +168,7 @@ impl Layers {
 
     /// A replica has stored catalogue `version`. It was to raise its watermark to `asked`, and now has `watermark`.
     pub fn on_stored(
+        step: &mut Step,
         replicas: &mut Replicas,
         slot: usize,
         version: u64,
@@ -175,6 +176,9 @@ impl Layers {
         watermark: u64,
         room: Room,
     ) {
+        if room == Room::DiskError {
+            step.log(Event::AreaFailed { replica: replicas[slot].def().replica });
+        }
         let attach = replicas.attach_mut(slot);
         // The reply may be older than a `MarkAllDirty`, which resets the watermark.
         let is_news = asked.is_some() || !attach.needs_full_resync();
@@ -223,6 +227,8 @@ impl Layers {
                 Room::Enough => None,
                 Room::NoSpace => Some(Failure::NoSpace),
                 Room::OldLayout => Some(Failure::OldLayout),
+                // Raft knows no cause for it, and this one advises another attempt. The log has the replica.
+                Room::DiskError => Some(Failure::TimedOut),
             });
         }
         if let Some((version, Sealing::Raising)) = self.sealing

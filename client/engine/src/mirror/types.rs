@@ -318,6 +318,9 @@ pub enum Event {
     RelayFailed { from: NodeId, to: NodeId, pause_ms: u64 },
     #[error("flattening has paused at byte {offset}, because {cause}")]
     FlattenFailed { offset: u64, cause: &'static str },
+    #[doc(hidden)]
+    #[error("a disk error keeps replica {replica} from creating its snapshot area; its node's log has the cause")]
+    AreaFailed { replica: ReplicaId },
 }
 
 /// Why a replica is not in use.

@@ -358,6 +358,17 @@ fn write_refused_by_every_disk_fails_without_an_eviction() {
 }
 
 #[test]
+fn disk_error_beside_a_full_pool_keeps_its_cause() {
+    let mut rig = Rig::new(3);
+    rig.refuse(1, Kind::Write, Code::WriteFailed);
+    rig.refuse(2, Kind::Write, Code::NoSpace);
+    rig.write(7, 7);
+    rig.run(100);
+    assert!(rig.was_lost(1, FaultReason::Refused(Code::WriteFailed)));
+    assert!(rig.was_lost(2, FaultReason::Refused(Code::NoSpace)));
+}
+
+#[test]
 fn read_behind_a_refused_write_waits_for_reconciliation() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);

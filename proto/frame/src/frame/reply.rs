@@ -180,14 +180,18 @@ pub enum KnownSum {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Room {
     Enough,
-    /// Its snapshot area could not be created.
+    /// Its pool has no room for a snapshot area.
     NoSpace,
     /// It has layout 3.
     OldLayout,
+    /// Its disk or LVM has failed to create the snapshot area.
+    DiskError,
 }
 
 /// In a reply to a read: the body ends with the mask of absent blocks.
 const FLAG_PARTIAL: u16 = 2;
+/// Turns [`Room::NoSpace`] into [`Room::DiskError`]. An older gateway ignores the flag, but would refuse another number.
+const FLAG_DISK_ERROR: u16 = 2;
 
 /// A request's result or error.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -322,6 +326,10 @@ impl Reply {
                     absent.iter().for_each(|word| b.put_u64_le(*word));
                 })
             }
+            Self::Catalogue { watermark, room: Room::DiskError } => {
+                (header.block, header.count, header.flags) = (*watermark, Room::NoSpace as u32, FLAG_DISK_ERROR);
+                assemble(header, none, 0, |_| ())
+            }
             Self::Catalogue { watermark, room } => {
                 (header.block, header.count) = (*watermark, *room as u32);
                 assemble(header, none, 0, |_| ())
@@ -419,7 +427,8 @@ impl Reply {
                 }
             }
             Kind::StoreCatalogue => {
-                let room = [Room::Enough, Room::NoSpace, Room::OldLayout].get(header.count as usize).copied();
+                let no_area = if header.flags & FLAG_DISK_ERROR == 0 { Room::NoSpace } else { Room::DiskError };
+                let room = [Room::Enough, no_area, Room::OldLayout].get(header.count as usize).copied();
                 Self::Catalogue { watermark: header.block, room: room.ok_or(FrameError::Malformed("room"))? }
             }
             Kind::ListLayers => Self::Layers(b.sums(header.count)?.into_iter().map(Generation).collect()),

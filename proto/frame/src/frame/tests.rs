@@ -507,6 +507,8 @@ fn the_frames_about_layers_decode_to_what_was_encoded() {
     let replies = [
         Reply::Partial { block: at, sums: vec![5], data: block(0), absent: [1, 0, 0, 0] },
         Reply::Catalogue { watermark: 9, room: Room::OldLayout },
+        Reply::Catalogue { watermark: 9, room: Room::NoSpace },
+        Reply::Catalogue { watermark: 9, room: Room::DiskError },
         Reply::Layers(vec![Generation(0), layer]),
         Reply::Usage { next: Some(at), layers: vec![(layer, 12)] },
         Reply::Hashes(vec![hash]),
@@ -521,6 +523,17 @@ fn an_older_node_is_asked_for_the_regions_that_contain_the_blocks() {
     let query = Request::Allocation { block: BlockIndex(511), count: 258 };
     assert_eq!(query.clone().for_peer(Capabilities::OURS), query);
     assert_eq!(query.for_peer(Capabilities::default()), Request::ListRegions { first: RegionIndex(1), count: 3 });
+}
+
+/// The header of a frame without a body, as a release sees it that knows none of its flags.
+fn without_flags(encoded: &Encoded) -> Header {
+    Header { flags: 0, ..Header::decode(encoded.head[..].try_into().expect("no body")).expect("as it was encoded") }
+}
+
+#[test]
+fn an_older_gateway_takes_a_disk_error_for_a_missing_area() {
+    let header = without_flags(&Reply::Catalogue { watermark: 9, room: Room::DiskError }.encode(9, ATTACH, 1));
+    assert_eq!(Reply::decode(&header, &[], Bytes::new()), Ok(Reply::Catalogue { watermark: 9, room: Room::NoSpace }));
 }
 
 #[test]

@@ -6,7 +6,7 @@
 
 use proto::frame::{Code, Reply, WhatNext};
 use proto::id::FlushNo;
-use proto::limits::BLOCK_SIZE;
+use proto::limits::{BLOCK_SIZE, MAX_REPLICAS};
 use proto::mutant::{self, Mutant};
 
 use super::command::Command;
@@ -28,9 +28,9 @@ pub struct Write {
     pending: Mask,
     /// The replicas that completed it.
     done: Mask,
-    /// The members whose disks refused it, and the last such error.
+    /// The members whose disks refused it, and their errors by slot.
     refused: Mask,
-    refusal: Code,
+    refusals: [Code; MAX_REPLICAS],
     resends: u8,
     /// If the set shrank to one member after the write was sent: the flush that makes it durable there (R9).
     durable_by: Option<FlushNo>,
@@ -56,7 +56,7 @@ impl Write {
             pending: targets,
             done: Mask::EMPTY,
             refused: Mask::EMPTY,
-            refusal: Code::WriteFailed,
+            refusals: [Code::WriteFailed; MAX_REPLICAS],
             resends,
             durable_by: None,
             next_flush: cx.flusher.next(),
@@ -102,7 +102,7 @@ impl Write {
             {
                 let refused = if mutant::is(Mutant::RefusalCountsAsDone) { &mut self.done } else { &mut self.refused };
                 refused.insert(slot);
-                self.refusal = code;
+                self.refusals[slot] = code;
             }
             _ => {
                 replicas.fault_for_reply(slot, reply);
@@ -133,7 +133,7 @@ impl Write {
             return;
         }
         if !(self.done & members).is_empty() {
-            return self.refused.iter().for_each(|slot| cx.replicas.fault_for_code(slot, self.refusal));
+            return self.refused.iter().for_each(|slot| cx.replicas.fault_for_code(slot, self.refusals[slot]));
         }
         // The write keeps its lock while another replica may already be a member. That replica may lack what these
         // members now hold, so a read here could be contradicted by a later read there (R3). And if a replica that
@@ -142,12 +142,10 @@ impl Write {
         if !(cx.set.proposed() | entering).within(members) {
             return;
         }
+        let are_full = self.refused.iter().all(|slot| self.refusals[slot] == Code::NoSpace);
         self.refused = Mask::EMPTY;
         if !std::mem::replace(&mut self.decided, true) {
-            step.complete(
-                self.id,
-                if self.refusal == Code::NoSpace { OpOutcome::NoSpace } else { OpOutcome::WriteFailed },
-            );
+            step.complete(self.id, if are_full { OpOutcome::NoSpace } else { OpOutcome::WriteFailed });
         }
         // A joining replica may have completed the write. It takes part in the reconciliation, or its backlog records
         // it.

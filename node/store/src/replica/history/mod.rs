@@ -382,7 +382,10 @@ impl History {
             self.area = Some(Area::empty(self.limits, root));
         }
         let room = match &self.area {
-            None if new.layers.len() > 1 && disk.has_old_contents() => Room::NoSpace,
+            None if new.layers.len() > 1 && disk.has_old_contents() => match self.area_error {
+                None | Some(DiskError::NoSpace) => Room::NoSpace,
+                Some(DiskError::Io | DiskError::Missing) => Room::DiskError,
+            },
             None if new.layers.len() > 1 => Room::OldLayout,
             _ => Room::Enough,
         };

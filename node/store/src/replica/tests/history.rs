@@ -559,11 +559,18 @@ fn s1_a_clone_whose_area_takes_the_last_space_refuses_only_the_snapshot() {
 
 #[test]
 fn s1_a_replica_without_its_area_refuses_writes_with_the_cause() {
-    for (error, code) in [(DiskError::NoSpace, Code::NoSpace), (DiskError::Io, Code::WriteFailed)] {
+    let steps: [fn(&DiskIo) -> bool; 3] = [
+        |io| matches!(io, DiskIo::Provide { .. }),
+        |io| matches!(io, DiskIo::Write { file: FileKind::Area, .. }),
+        |io| matches!(io, DiskIo::Sync { file: FileKind::Area, .. }),
+    ];
+    let causes =
+        [(DiskError::NoSpace, Room::NoSpace, Code::NoSpace), (DiskError::Io, Room::DiskError, Code::WriteFailed)];
+    for (fails, (error, room, code)) in steps.into_iter().flat_map(|step| causes.map(|cause| (step, cause))) {
         let mut volume = Volume::new(Catalogue::default());
-        volume.rig.fail = Box::new(move |io| matches!(io, DiskIo::Provide { .. }).then_some(error));
+        volume.rig.fail = Box::new(move |io| fails(io).then_some(error));
         volume.catalogue.begin_snapshot(Snapshot::default(), Epoch(1), None);
-        assert_ne!(volume.store(None), Room::Enough);
+        assert_eq!(volume.store(None), room);
         let head = volume.head();
         assert_eq!(failed(&volume.rig.ask(write(0, 1, 1).in_layer(head))), code);
     }
