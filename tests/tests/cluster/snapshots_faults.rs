@@ -1,5 +1,7 @@
 //! Snapshots while processes are down and replicas move, and on the data of earlier versions.
 
+use serde_json::{Value, json};
+
 use crate::snapshots::*;
 use crate::support::*;
 use crate::upgrade::{finish_upgrade, fixture_images, unpack_fixture};
@@ -46,6 +48,31 @@ async fn node_that_missed_snapshots_catches_up_and_serves_them_alone() {
     check_snapshots();
     assert_eq!(frees(), before);
     db.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn discard_of_a_whole_clone_stores_only_the_blocks_that_held_data() {
+    let cluster = TestCluster::one_node(&[]);
+    run(&cluster, "create-volume template --size 12M --replicas 1 --stripes 2");
+    let mut template = Disk::open(&cluster, "template", vec![0; 12 * MIB]).await;
+    template.write(1, MIB, 2 * BLOCK).await;
+    run(&cluster, "create-snapshot template --name v1");
+    run(&cluster, "clone-volume template@v1 guest --size 16M");
+    let mut guest = Disk::open(&cluster, "guest", [template.close().await, vec![0; 4 * MIB]].concat()).await;
+    guest.write(2, 5 * MIB, BLOCK).await;
+    guest.write(3, 14 * MIB, BLOCK).await;
+    run(&cluster, "create-snapshot guest --name before");
+    guest.check().await;
+    let before = guest.image.clone();
+
+    guest.discard(0, 16 * MIB).await;
+    run(&cluster, "create-snapshot guest --name after");
+    let changes = run_json(&cluster, "list-changes guest@before guest@after");
+    let ranges = changes["ranges"].as_array().unwrap().iter().map(|it| json!([it["offset"], it["length"]]));
+    assert_eq!(ranges.collect::<Value>(), json!([[MIB, 2 * BLOCK], [5 * MIB, BLOCK], [14 * MIB, BLOCK]]));
+    run(&cluster, "flatten-volume guest");
+    guest.close().await;
+    assert_same("guest@before", &exported(&cluster, "guest@before"), &before);
 }
 
 #[test]

@@ -87,6 +87,10 @@ pub enum MirrorOp {
     /// Durably writes those of these blocks that are absent in the root layer (S11).
     #[doc(hidden)]
     Fill { block: BlockIndex, data: Bytes },
+    /// Like `Allocation`, but only the blocks that a clone may have written itself count as mapped. It can stand in for a
+    /// `Zero`, so it waits whenever that would (S11).
+    #[doc(hidden)]
+    Written { block: BlockIndex, count: u32 },
 }
 
 /// How a request ended.

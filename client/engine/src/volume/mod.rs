@@ -6,6 +6,7 @@
 //! - `session`: the state machine that splits requests over the mirrors, merges their results, and completes a request
 //!   only under a live lease (R3);
 //! - `snapshot`, `flatten`: take a snapshot with all mirrors at once, and copy a clone's origin;
+//! - `zeroing`: leaves out the blocks of a clone's discard that read as zeroes already;
 //! - `throttle`: holds requests to the limits on IOPS and bandwidth;
 //! - `offload`: the requests that worker threads encrypt, decrypt or checksum;
 //! - `distance`: read-ahead and other savings for a remote gateway;
@@ -25,6 +26,7 @@ mod session;
 mod snapshot;
 mod stripe;
 mod throttle;
+mod zeroing;
 
 pub use driver::{Volume, VolumeCommand, VolumeConfig, VolumeEvent};
 #[doc(hidden)]

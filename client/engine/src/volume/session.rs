@@ -3,6 +3,7 @@
 
 mod layers;
 mod payloads;
+mod zeroings;
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -19,6 +20,7 @@ use proto::stats::ThrottleSample;
 use rustc_hash::FxHashMap;
 
 use self::layers::OriginUse;
+use self::zeroings::{ZeroRequest, Zeroings};
 use super::distance::{Action, Distance};
 use super::nearby::Surroundings;
 use super::offload::{Offload, Work};
@@ -233,6 +235,8 @@ struct Pending {
     compared: Option<Comparison>,
     ops: Vec<(usize, u64)>,
     query: Option<Box<Query>>,
+    /// Its parts start one by one and some may have had an effect, so it cannot be aborted (R4).
+    runs_to_end: bool,
 }
 
 /// An allocation query's range in the volume, and the results of the mirrors that have answered.
@@ -273,6 +277,7 @@ pub struct VolumeSession {
     throttle: Throttle,
     snapshots: Snapshots,
     origin: OriginUse,
+    zeroings: Zeroings,
     /// Set on a remote gateway.
     distance: Option<Distance>,
     requests: FxHashMap<u64, Pending>,
@@ -299,6 +304,7 @@ impl VolumeSession {
             closed: vec![None; mirrors.len()],
             snapshots: Snapshots::new(mirrors.len()),
             origin: OriginUse::default(),
+            zeroings: Zeroings::default(),
             progress: vec![Progress::default(); mirrors.len()],
             now,
             routes: Routes::new(&mirrors),
@@ -428,6 +434,7 @@ impl VolumeSession {
             SessionInput::Fetched(answer) => self.on_reader(now, answer, out),
             SessionInput::Worked { id, pieces } => self.on_worked(now, id, pieces, out),
             SessionInput::Close => {
+                self.close_zeroings(now, out);
                 self.close_offload(now, out);
                 self.throttle.set(now, &QosOptions::default());
                 self.release(now, out);
@@ -649,14 +656,21 @@ impl VolumeSession {
                     }
                 }
             }
-            BlockRequest::Discard { offset, len } => self.zero_ops(offset, len, false, true, &mut ops),
-            BlockRequest::WriteZeroes { offset, len, fua } => self.zero_ops(offset, len, fua, false, &mut ops),
+            BlockRequest::Discard { offset, len } => {
+                return self.zero(now, ZeroRequest { id, fua: false, discard: true }, offset..offset + len, out);
+            }
+            BlockRequest::WriteZeroes { offset, len, fua } => {
+                return self.zero(now, ZeroRequest { id, fua, discard: false }, offset..offset + len, out);
+            }
             BlockRequest::Flush => ops.extend((0..self.mirrors.len()).map(|m| (m, MirrorOp::Flush, (0, 0)))),
         }
         self.start(now, id, Pending::new(ops.len()), ops, out);
     }
 
     fn abort(&mut self, now: u64, id: u64, out: &mut Vec<SessionOutput>) {
+        if self.abort_zeroing(now, id, out) {
+            return;
+        }
         let ops = self.requests.get(&id).map(|r| r.ops.clone()).unwrap_or_default();
         if mutant::is(Mutant::AbortAtOnce) && !ops.is_empty() {
             self.held.push_back((id, Ended::Block(BlockOutcome::Aborted)));
@@ -754,7 +768,6 @@ impl VolumeSession {
     fn part_ended(&mut self, op: u64, outcome: OpOutcome) {
         let part = self.parts.remove(&op).expect("every part ends once");
         let request = self.requests.get_mut(&part.request).expect("a request outlives its parts");
-        request.left -= 1;
         match outcome {
             OpOutcome::Done => {}
             OpOutcome::Partial { .. } => unreachable!("the origin completes it first"),
@@ -772,11 +785,20 @@ impl VolumeSession {
             }
             OpOutcome::WriteFailed => request.failed(BlockOutcome::WriteFailed),
             OpOutcome::NoSpace => request.failed(BlockOutcome::NoSpace),
+            // A closing mirror has dropped whole blocks, and others of the same chunk may have been zeroed.
+            OpOutcome::Aborted if request.runs_to_end && part.op.is_none() => request.failed(BlockOutcome::WriteFailed),
             OpOutcome::Aborted => request.failed(BlockOutcome::Aborted),
         }
+        self.count_ended_part(part.request);
+    }
+
+    /// Ends the request after its last part.
+    fn count_ended_part(&mut self, id: u64) {
+        let request = self.requests.get_mut(&id).expect("a request outlives its parts");
+        request.left -= 1;
         if request.left == 0 {
-            let request = self.requests.remove(&part.request).expect("found above");
-            self.end(part.request, request);
+            let request = self.requests.remove(&id).expect("found above");
+            self.end(id, request);
         }
     }
 }
@@ -784,7 +806,16 @@ impl VolumeSession {
 impl Pending {
     fn new(parts: usize) -> Self {
         let ops = Vec::with_capacity(parts);
-        Self { parts, left: parts, data: Vec::new(), outcome: None, compared: None, ops, query: None }
+        Self {
+            parts,
+            left: parts,
+            data: Vec::new(),
+            outcome: None,
+            compared: None,
+            ops,
+            query: None,
+            runs_to_end: false,
+        }
     }
 
     /// Keeps the first failure, except that any other failure replaces an abort.

@@ -12,3 +12,4 @@ mod reads;
 mod take_over;
 mod volume;
 mod writes;
+mod zeroing;

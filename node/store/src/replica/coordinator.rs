@@ -462,6 +462,7 @@ impl ReplicaCore {
             Request::CopyTo { block, blocks, target } => Body::Copy(CopyOp::new(block, blocks, target)),
             Request::Restamp { block, blocks } => Body::Recompute(RecomputeOp::new(block, blocks, false)),
             Request::Allocation { block, count } => Body::Allocation(AllocationOp::new(block, count, None)),
+            Request::Written { block, count } => Body::Allocation(AllocationOp::written(block, count)),
             Request::ListLayers { region, watermark } => Body::ListLayers { region, watermark },
             Request::Reader { query: ReaderQuery::Read { layer, block, count }, .. } => {
                 state.generation = layer;

@@ -20,6 +20,8 @@ const MAX_NAME: usize = 256;
 const MAX_REGIONS: u32 = 1 << 20;
 /// Maximum entries in one `Clean` or `Settle`.
 const MAX_CLEAN_ENTRIES: u32 = 4096;
+/// Turns a [`Request::Allocation`] into a [`Request::Written`].
+const FLAG_WRITTEN: u16 = 2;
 
 /// The kind of a request, which its reply repeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -243,6 +245,10 @@ pub enum Request {
     /// A snapshot reader's request, which needs no attach (S8). `NotAttached` means that this replica does not hold all of
     /// the snapshot, and `Invalid` that the snapshot has been deleted.
     Reader { replica: ReplicaId, query: ReaderQuery },
+    /// Like `Allocation`, but a block that the reply leaves out need only be absent or zero (S11). An older node takes it for
+    /// an `Allocation`, whose reply is valid too.
+    #[doc(hidden)]
+    Written { block: BlockIndex, count: u32 },
 }
 
 impl Request {
@@ -268,7 +274,7 @@ impl Request {
             Self::Detach => Kind::Detach,
             Self::Restamp { .. } => Kind::Restamp,
             Self::Distrust { .. } => Kind::Distrust,
-            Self::Allocation { .. } => Kind::Allocation,
+            Self::Allocation { .. } | Self::Written { .. } => Kind::Allocation,
             Self::Grow { .. } => Kind::Grow,
             Self::WriteHeader { .. } => Kind::WriteHeader,
             Self::Payload { .. } => Kind::Payload,
@@ -385,6 +391,10 @@ impl Request {
             }
             Self::Read { block, count } | Self::Allocation { block, count } => {
                 (header.block, header.count) = (block.0, *count);
+                assemble(header, none, 0, |_| ())
+            }
+            Self::Written { block, count } => {
+                (header.block, header.count, header.flags) = (block.0, *count, FLAG_WRITTEN);
                 assemble(header, none, 0, |_| ())
             }
             Self::Write { block, fua, sums, data } => {
@@ -538,6 +548,9 @@ impl Request {
                 let sums = if b.remaining() == 0 { Vec::new() } else { b.sums(count)? };
                 exact("payload", payload.len(), sums.len() * BLOCK_SIZE as usize)?;
                 Self::CopyWrite { replica, block, count, sums, data: payload }
+            }
+            Kind::Allocation if header.flags & FLAG_WRITTEN != 0 => {
+                Self::Written { block, count: range(block, count, MAX_QUERY_BLOCKS)? }
             }
             Kind::Allocation => Self::Allocation { block, count: range(block, count, MAX_QUERY_BLOCKS)? },
             Kind::Grow => Self::Grow { blocks: header.block, volume_bytes: b.u64()? },

@@ -494,6 +494,7 @@ fn the_frames_about_layers_decode_to_what_was_encoded() {
         Request::StoreCatalogue { catalogue: Default::default(), watermark: None },
         Request::ListLayers { region: RegionIndex(3), watermark: 9 },
         Request::Fill { block: at, sums: vec![5], data: block(0x55) },
+        Request::Written { block: at, count: 2 }.in_layer(layer),
         reader(ReaderQuery::Read { layer, block: at, count: 2 }),
         reader(ReaderQuery::Changes { layer, since: Some(Generation(0)), block: at, count: 2 }),
         reader(ReaderQuery::Changes { layer, since: None, block: at, count: 2 }),
@@ -534,6 +535,13 @@ fn without_flags(encoded: &Encoded) -> Header {
 fn an_older_gateway_takes_a_disk_error_for_a_missing_area() {
     let header = without_flags(&Reply::Catalogue { watermark: 9, room: Room::DiskError }.encode(9, ATTACH, 1));
     assert_eq!(Reply::decode(&header, &[], Bytes::new()), Ok(Reply::Catalogue { watermark: 9, room: Room::NoSpace }));
+}
+
+#[test]
+fn an_older_node_takes_the_question_about_written_blocks_for_an_allocation_query() {
+    let (block, count) = (BlockIndex(511), 258);
+    let header = without_flags(&Request::Written { block, count }.encode(9, ATTACH, 1));
+    assert_eq!(Request::decode(&header, &[], Bytes::new()), Ok(Request::Allocation { block, count }));
 }
 
 #[test]

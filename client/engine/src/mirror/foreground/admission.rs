@@ -62,7 +62,7 @@ impl Admission {
             let overlaps = |earlier: &Range<u64>| earlier.start < blocks.end && blocks.start < earlier.end;
             let held_back =
                 command.writes() && pass.restarted_writes.iter().any(overlaps) || command.zeroes() && pass.zeroing_full;
-            if command.writes() && pass.writes_wait {
+            if command.waits_with_writes() && pass.writes_wait {
                 self.queued.remove(&id);
                 self.parked.insert(id);
             } else if may_start(command, cx) && !held_back {
@@ -78,10 +78,11 @@ impl Admission {
 
 /// Whether the mirror's state lets `command` start. Moves the regions that it waits for to the front of reconciliation.
 pub fn may_start(command: &Command, cx: &mut Context) -> bool {
-    if !cx.phase.runs_requests() || command.writes() && writes_wait(cx) {
+    if !cx.phase.runs_requests() || command.waits_with_writes() && writes_wait(cx) {
         return false;
     }
-    let mut ready = !(matches!(command.kind, Kind::Read | Kind::Allocation) && cx.reconciler.holds_reads());
+    let is_read = matches!(command.kind, Kind::Read | Kind::Allocation | Kind::Written);
+    let mut ready = !(is_read && cx.reconciler.holds_reads());
     // A query reports regions that are not reconciled as mapped.
     let is_query = matches!(command.kind, Kind::Allocation);
     if !(cx.reconciler.is_done() || is_query || mutant::is(Mutant::ServeUnsettled)) {

@@ -13,6 +13,8 @@ use crate::mirror::types::MirrorOp;
 pub enum Kind {
     Read,
     Allocation,
+    /// See [`MirrorOp::Written`].
+    Written,
     Write {
         data: Bytes,
         sums: Vec<u32>,
@@ -61,6 +63,7 @@ impl Command {
         let (kind, block, count, fua) = match op {
             MirrorOp::Read { block, count } => (Kind::Read, block, count, false),
             MirrorOp::Allocation { block, count } => (Kind::Allocation, block, count, false),
+            MirrorOp::Written { block, count } => (Kind::Written, block, count, false),
             MirrorOp::Write { block, data, fua } => {
                 let sums = block_sums(&data);
                 let count = sums.len() as u32;
@@ -84,7 +87,7 @@ impl Command {
         assert!(end <= mirror_blocks, "blocks {block}..{end} of a mirror of {mirror_blocks}");
         let longest = match command.kind {
             Kind::Zero { .. } => MAX_DISCARD_BLOCKS,
-            Kind::Allocation => MAX_QUERY_BLOCKS,
+            Kind::Allocation | Kind::Written => MAX_QUERY_BLOCKS,
             _ => MAX_REQUEST_BLOCKS,
         };
         assert!(count <= longest, "a request of {count} blocks");
@@ -102,6 +105,11 @@ impl Command {
 
     pub fn writes(&self) -> bool {
         matches!(self.kind, Kind::Write { .. } | Kind::Merge { .. } | Kind::Zero { .. } | Kind::Fill { .. })
+    }
+
+    /// Whether it must wait while writes do (R2).
+    pub fn waits_with_writes(&self) -> bool {
+        self.writes() || matches!(self.kind, Kind::Written)
     }
 
     pub fn zeroes(&self) -> bool {

@@ -7,7 +7,7 @@ use proto::frame::{Code, RegionWindow, Reply, Request};
 use proto::id::BlockIndex;
 use proto::limits::{BLOCK_SIZE, REGION_BLOCKS, REGION_SIZE};
 
-use super::command::Command;
+use super::command::{Command, Kind};
 use super::context::Context;
 use crate::allocation::Allocation;
 use crate::mirror::block_mask::region_of;
@@ -20,6 +20,8 @@ pub struct Query {
     block: BlockIndex,
     /// The block after the last.
     end: u64,
+    /// It asks what a clone has written, and not what is mapped.
+    asks_written: bool,
     /// The member that was asked. `None` while no member is available.
     source: Option<usize>,
 }
@@ -29,7 +31,7 @@ impl Query {
     pub fn new(id: u64, command: &Command, cx: &mut Context) -> Self {
         let unserved = command.regions().find(|region| !cx.reconciler.demand(*region));
         let end = unserved.map_or(command.end(), |region| u64::from(region.0) * REGION_BLOCKS);
-        Self { id, block: command.block, end, source: None }
+        Self { id, block: command.block, end, asks_written: matches!(command.kind, Kind::Written), source: None }
     }
 
     /// Asks a member, unless one has been asked. Returns the result if no member needs asking.
@@ -39,7 +41,12 @@ impl Query {
         }
         if self.source.is_none_or(|slot| !cx.replicas[slot].is_member()) {
             self.source = cx.live_members().iter().next();
-            let request = Request::Allocation { block: self.block, count: (self.end - self.block.0) as u32 };
+            let (block, count) = (self.block, (self.end - self.block.0) as u32);
+            let request = if self.asks_written {
+                Request::Written { block, count }
+            } else {
+                Request::Allocation { block, count }
+            };
             cx.replicas.send(step, self.source?, Purpose::Op(self.id), request.in_layer(cx.generation));
         }
         None

@@ -182,7 +182,7 @@ impl Foreground {
             let progress = read.send(step, cx, &mut self.balancer);
             op.stage = Stage::Reading(read);
             self.on_read_progress(step, cx, id, progress);
-        } else if matches!(op.command.kind, Kind::Allocation) {
+        } else if matches!(op.command.kind, Kind::Allocation | Kind::Written) {
             op.stage = Stage::Querying(Query::new(id, &op.command, cx));
             self.recheck(step, cx, id);
         } else {
@@ -394,7 +394,7 @@ impl Foreground {
         self.end_where(step, |op| {
             // A write that restarted after every member was lost is partly on disk.
             let outcome = if op.had_effect { OpOutcome::WriteFailed } else { OpOutcome::Aborted };
-            (op.command.writes() && op.is_queued()).then_some(outcome)
+            (op.command.waits_with_writes() && op.is_queued()).then_some(outcome)
         });
     }
 

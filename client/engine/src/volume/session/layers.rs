@@ -184,6 +184,9 @@ impl VolumeSession {
         outcome: OpOutcome,
         out: &mut Vec<SessionOutput>,
     ) {
+        if self.zeroings.has_asked(op) {
+            return self.zeroings.on_mirror(op, outcome);
+        }
         if let Some(task) = self.origin.fills.remove(&op) {
             match (&mut self.origin.flatten, outcome) {
                 (None, _) => {}
@@ -241,12 +244,12 @@ impl VolumeSession {
         }
     }
 
-    /// Runs the pending change, the flattening and the origin's reader until all of them wait.
+    /// Runs the pending change, the flattening, the discards and the origin's reader until all of them wait.
     pub(super) fn run_layers(&mut self, now: u64, out: &mut Vec<SessionOutput>) {
         while !self.stopped && self.snapshots.catalogue().version > 0 {
-            let has_checks = self.advance_flatten(now, out);
+            let has_submitted = self.advance_flatten(now, out) | self.advance_zeroings(now, out);
             let (actions, retries) = (self.snapshots.advance(now), std::mem::take(&mut self.origin.retries));
-            if !has_checks && actions.is_empty() && retries.is_empty() && self.origin.inputs.is_empty() {
+            if !has_submitted && actions.is_empty() && retries.is_empty() && self.origin.inputs.is_empty() {
                 return;
             }
             for action in actions {
@@ -330,12 +333,13 @@ impl VolumeSession {
                 (None, Err(_)) if self.origin.flatten.as_mut().is_some_and(|it| it.postpone(id)) => {}
                 (None, Err(_)) => self.flatten_failed(now, id, "the origin is unreadable", out),
             },
-            origin::Output::Mapped { id, result: Ok(allocation) } => {
-                self.origin.flatten.iter_mut().for_each(|flatten| flatten.on_mapped(id, &allocation));
-            }
-            origin::Output::Mapped { id, result: Err(_) } => {
-                self.flatten_failed(now, id, "the origin is unreadable", out)
-            }
+            origin::Output::Mapped { id, result } => match (self.zeroings.asker(id), result) {
+                (Some(zeroing), result) => zeroing.on_mapped(result.unwrap_or_default()),
+                (None, Ok(allocation)) => {
+                    self.origin.flatten.iter_mut().for_each(|flatten| flatten.on_mapped(id, &allocation));
+                }
+                (None, Err(_)) => self.flatten_failed(now, id, "the origin is unreadable", out),
+            },
             _ => unreachable!("a session only reads its origin"),
         }
     }

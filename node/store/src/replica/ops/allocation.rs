@@ -1,5 +1,6 @@
 //! Reports which blocks are allocated, without reading data. Unverified and bad blocks count as allocated (R10), and
-//! so do those that an origin supplies (S11). A snapshot reader may also ask which blocks differ between two snapshots.
+//! so do those that an origin supplies (S11). A snapshot reader may also ask which blocks differ between two snapshots, and
+//! a clone's gateway which blocks the clone has written.
 
 use proto::frame::{Code, Kind, Reply};
 use proto::id::{BlockIndex, Generation};
@@ -24,11 +25,17 @@ pub(in crate::replica) struct AllocationOp {
     covered: u64,
     regions: u32,
     since: Option<Generation>,
+    /// It asks for the blocks that are not absent.
+    asks_written: bool,
 }
 
 impl AllocationOp {
     pub(in crate::replica) fn new(block: BlockIndex, count: u32, since: Option<Generation>) -> Self {
-        Self { block, count: count.into(), runs: vec![0], covered: 0, regions: 0, since }
+        Self { block, count: count.into(), runs: vec![0], covered: 0, regions: 0, since, asks_written: false }
+    }
+
+    pub(in crate::replica) fn written(block: BlockIndex, count: u32) -> Self {
+        Self { asks_written: true, ..Self::new(block, count, None) }
     }
 
     /// Appends blocks in one state. Returns false if that would take one run too many.
@@ -50,8 +57,8 @@ impl AllocationOp {
         if !cx.disk.in_range(self.block, self.count) {
             return Err(Next::Fail(Code::Invalid, 0));
         }
-        let counts_absent =
-            op.kind == Kind::Allocation && cx.history.has_origin() && !mutant::is(Mutant::AbsentIsUnmapped);
+        let asks_mapped = op.kind == Kind::Allocation && !self.asks_written;
+        let counts_absent = asks_mapped && cx.history.has_origin() && !mutant::is(Mutant::AbsentIsUnmapped);
         let mut has_room = true;
         while has_room && self.covered < self.count && self.regions < MAX_REGIONS {
             let blocks = within_region(self.block.0 + self.covered, self.block.0 + self.count);
@@ -59,6 +66,11 @@ impl AllocationOp {
             let has_home = since.is_none() && cx.dirty.has_map_page(region / MAP_REGIONS);
             if !has_home && !cx.history.has_versions(region) {
                 has_room = self.push(counts_absent, count);
+                continue;
+            }
+            // Zeroes take no space in a map page that exists, and a thin pool needs its discards in one piece.
+            if self.asks_written && layer == 0 {
+                has_room = self.push(true, count);
                 continue;
             }
             has_room = if let Some(since) = since {
@@ -71,7 +83,9 @@ impl AllocationOp {
                 differs.into_iter().all(|differs| self.push(differs, 1))
             } else {
                 let map = cx.resolve_in(layer, BlockIndex(blocks.start), count, Scope::Visible, op)?;
-                (0..count as usize).all(|i| self.push(map.allocated(i) || counts_absent && map.absent(i), 1))
+                let asks_written = self.asks_written;
+                let counts = |i| if map.absent(i) { counts_absent } else { asks_written || map.allocated(i) };
+                (0..count as usize).all(|i| self.push(counts(i), 1))
             };
             self.regions += 1;
         }

@@ -654,6 +654,24 @@ fn s11_a_fill_replaces_only_absent_blocks() {
 }
 
 #[test]
+fn s11_a_clone_reports_what_any_of_its_layers_has_written_or_zeroed() {
+    let mut volume = Volume::clone_of_origin();
+    let written = |volume: &mut Volume| {
+        let request = Request::Written { block: BlockIndex(0), count: BLOCKS as u32 }.in_layer(volume.head());
+        let Reply::Allocation { runs, .. } = volume.rig.ask(request) else { panic!("the query has failed") };
+        runs
+    };
+    assert_eq!(written(&mut volume), [0, 1728]);
+    volume.done(write(2, 1, 1));
+    volume.done(discard(4, 2));
+    assert_eq!(written(&mut volume), [768, 960], "the root reports whole map pages");
+    volume.snapshot();
+    volume.done(write(1000, 3, 2));
+    volume.done(discard(1005, 1));
+    assert_eq!(written(&mut volume), [0, 2, 1, 1, 2, 994, 3, 2, 1, 722]);
+}
+
+#[test]
 fn s12_one_damaged_copy_of_the_index_is_survived_and_two_lose_the_replica() {
     let mut volume = Volume::new(Catalogue::default());
     volume.snapshot();
