@@ -21,7 +21,7 @@ pub use self::rescue::Need;
 pub use self::sample::DiskSample;
 use super::pool::{self, Backend, LvmPool, LvmProblem, Pool, PoolList, Purpose, blocking};
 pub use super::pool::{PoolPlace, PoolSpec, PoolStat};
-use super::shard::{self, Command, Failed, How, ShardConfig};
+use super::shard::{self, Command, Failed, How, ShardConfig, Sweeps};
 use super::{Trust, server, thread_of};
 use crate::lvm::Placed;
 use crate::lvm::tags::Owner;
@@ -194,8 +194,14 @@ impl DataPlane {
         let n = proto::runtime::workers::configure(config.threads);
         let (stop, stopped) = watch::channel(false);
         let (cluster, incarnation, engine) = (config.cluster, config.incarnation, config.engine);
-        let shard_config =
-            ShardConfig { cluster, trust: trust.clone(), incarnation, engine, map_pages: map_pages() / n };
+        let shard_config = ShardConfig {
+            cluster,
+            trust: trust.clone(),
+            incarnation,
+            engine,
+            map_pages: map_pages() / n,
+            sweeps: Sweeps::default(),
+        };
         let (threads, mut commands): (Vec<_>, Vec<_>) = (0..n).map(|_| mpsc::channel(COMMANDS)).unzip();
         let listener = tokio::net::TcpListener::from_std(config.listener).map_err(StartError::Listener)?;
         let accepting = server::start(listener, cluster, trust, threads.clone());

@@ -33,6 +33,12 @@ impl<'a> Facts<'a> {
         }
     }
 
+    /// The unallocated data space of the thin pool, or 0 if there is none.
+    pub(crate) fn thin_free_bytes(self) -> u64 {
+        let Ok(Some((volume, pool))) = self.thin_pool() else { return 0 };
+        (volume.bytes as f64 * (1.0 - pool.data_percent / 100.0)) as u64
+    }
+
     /// The area to remove; `None` if it is gone.
     pub(crate) fn area_removal(self, replica: ReplicaId) -> Result<Option<&'a LogicalVolume>, Obstacle> {
         self.removable(self.area_of(replica)?)

@@ -146,7 +146,7 @@ impl Facts<'_> {
             name: self.settings.name.clone(),
             path: target.to_string(),
             capacity: self.settings.capacity.unwrap_or(volume.bytes),
-            free: (volume.bytes as f64 * (1.0 - pool.data_percent / 100.0)) as u64,
+            free: self.thin_free_bytes(),
             detail: PoolDetail { physical_bytes: volume.bytes, ..detail(closed, problems) },
         }
     }

@@ -12,7 +12,7 @@ use super::disk::{Disk, Io};
 use super::flush::{Flushed, Flusher};
 use super::format::{Format, PageCodec};
 use super::growth::Growth;
-use super::history::{AreaLimits, History, HistoryStatus};
+use super::history::{AreaLimits, History, HistoryStatus, PoolShare, Task, step_budget};
 use super::interface::{
     AttachEnd, CloseReason, Config, ConnId, CopyError, CopyToken, Create, DiskData, DiskError, FaultReason, FileKind,
     FileLengths, GrowError, Input, Notice, OpId, Output,
@@ -22,10 +22,11 @@ use super::layout::{BITMAP_BITS, Layout, MAP_REGIONS};
 use super::map::MapCache;
 use super::open::{Opener, Opening};
 use super::ops::{
-    AllocationOp, Body, Change, Context, CopyOp, HashOp, HomeOp, Mark, MeasureOp, Next, ReadOp, RecomputeOp, Repairs,
+    AllocationOp, Body, Change, Context, CopyOp, FoldOp, HashOp, Mark, MeasureOp, Next, ReadOp, RecomputeOp,
+    RelocateOp, Repairs,
 };
 use super::phase::Phase;
-use super::requests::{Changing, Op, OpState, Origin, Owner, Requests};
+use super::requests::{Op, OpState, Origin, Owner, Requests};
 use super::superblock::Superblock;
 use super::write_log::WriteLog;
 
@@ -172,6 +173,13 @@ impl ReplicaCore {
         self.history.limits = limits;
     }
 
+    /// Sets how much of its pool the sweep may hold (S9), from the next step on. With `None` it folds nothing. A new core has no
+    /// limit.
+    #[doc(hidden)]
+    pub fn set_pool_share(&mut self, share: Option<PoolShare>) {
+        self.history.sweep.set_share(share);
+    }
+
     #[doc(hidden)]
     pub fn history(&self) -> HistoryStatus {
         self.history.status()
@@ -287,15 +295,31 @@ impl ReplicaCore {
         // An attach, a detach and a growth wait until no fold is left.
         let must_drain = self.attaches.is_pending() || self.attaches.detaching().is_some() || self.growth.is_some();
         if self.history.area.is_some() && !must_drain && !self.is_ending {
-            let is_busy = matches!(self.phase, Phase::Open { last_request_ms } if self.now < last_request_ms + BUSY_MS);
-            for versions in self.history.advance_sweep(self.now, is_busy, &self.changes, &mut self.disk, out) {
-                let region = u64::from(versions[0].block) / REGION_BLOCKS;
-                let mut state = OpState::internal(self.disk.number(), Owner::Sweep(region));
-                state.changing = Changing::Folding(region as u32);
-                self.run(Op { state, body: Body::Home(HomeOp::fold(versions)) }, out, Body::begin);
-            }
+            self.advance_sweep(out);
         }
         self.history.advance_area(self.now, self.map.limit(), &mut self.requests, &mut self.disk, out)
+    }
+
+    /// A fold that finds no space ends at once, so one step can start several batches.
+    fn advance_sweep(&mut self, out: &mut Vec<Output>) {
+        let is_busy = matches!(self.phase, Phase::Open { last_request_ms } if self.now < last_request_ms + BUSY_MS);
+        let mut budget = step_budget(is_busy);
+        loop {
+            let tasks = self.history.advance_sweep(self.now, is_busy, &mut budget, &self.changes, &mut self.disk, out);
+            if tasks.is_empty() {
+                return;
+            }
+            for Task { versions, relocates } in tasks {
+                let region = u64::from(versions[0].block) / REGION_BLOCKS;
+                let state = OpState::internal(self.disk.number(), Owner::Sweep(region));
+                let body = if relocates {
+                    Body::Relocate(RelocateOp::new(versions))
+                } else {
+                    Body::Fold(FoldOp::new(versions))
+                };
+                self.run(Op { state, body }, out, Body::begin);
+            }
+        }
     }
 
     fn is_open(&self) -> bool {

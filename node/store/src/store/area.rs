@@ -22,15 +22,19 @@ use super::medium::Medium;
 use super::open::{IoMode, open_private};
 use super::{container, describe, device};
 use crate::pool::footprint::{GUARD, area_margin};
+use crate::replica::history::PoolShare;
+use crate::replica::layout::PAGE;
 use crate::replica::{DiskData, DiskIo, FileKind};
 
 /// Bytes per write where space is allocated by writing zeroes.
 const ZERO_BYTES: u64 = 1 << 20;
 
-/// Manages the logical volume for one replica's area. Every method but `is_thin` may wait for LVM.
+/// Manages the logical volume for one replica's area. Every method but the first two may wait for LVM.
 pub(crate) trait AreaVolume: Debug + Send + Sync {
     /// Whether the volume takes space only as it is written.
     fn is_thin(&self) -> bool;
+    /// The free space of its thin pool, as last reported.
+    fn free_bytes(&self) -> u64;
     /// The device of the active volume. `None` only if the volume is known not to exist.
     fn find(&self) -> io::Result<Option<PathBuf>>;
     /// Creates or extends the volume to at least `bytes`, with room to spare where the pool has it. Returns its device.
@@ -270,6 +274,25 @@ impl FilePair {
     pub(super) fn area_for(&self, io: &DiskIo) -> Option<Arc<Self>> {
         let is_transfer = matches!(io, DiskIo::Read { .. } | DiskIo::Write { .. } | DiskIo::Sync { .. });
         if is_transfer && self.is_for_area(io) { self.opened_area() } else { None }
+    }
+
+    /// How much of the pool this replica's sweep may hold, as one of `sweeps` (S9).
+    pub(crate) fn pool_share(&self, sweeps: u64) -> io::Result<PoolShare> {
+        Ok(match self.area.as_ref().and_then(|area| area.volume.as_ref()) {
+            Some(volume) if volume.is_thin() => {
+                PoolShare::of(volume.free_bytes(), device::thin_chunk_bytes(self.device()), sweeps)
+            }
+            Some(_) => PoolShare::UNLIMITED,
+            None => {
+                let fs = rustix::fs::fstatvfs(self.part(Part::Data))?;
+                // A tmpfs without a limit reports no blocks at all.
+                if fs.f_blocks == 0 {
+                    PoolShare::UNLIMITED
+                } else {
+                    PoolShare::of(fs.f_bavail * fs.f_frsize, PAGE, sweeps)
+                }
+            }
+        })
     }
 
     /// The bytes that an area in a thick logical volume can use without being extended; otherwise 0. Does not block.

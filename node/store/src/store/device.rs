@@ -52,6 +52,13 @@ pub(super) fn discard(device: &File, offset: u64, len: u64) -> io::Result<()> {
     }
 }
 
+/// The unit in which a thin volume takes space. dm-thin reports it as the least I/O size, and it is never below 64 KiB.
+pub(super) fn thin_chunk_bytes(device: u64) -> u64 {
+    let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
+    let size = std::fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/queue/minimum_io_size"));
+    size.unwrap_or_default().trim().parse::<u64>().unwrap_or(0).max(64 << 10)
+}
+
 /// Names one activation of a replica's device; see [`era`].
 ///
 /// Completed direct writes outlive a killed process, but may sit in a volatile disk cache that is lost while the device is

@@ -16,9 +16,11 @@ use tokio::sync::oneshot;
 
 use super::command::{Failed, How, OpenWaiter};
 use super::counters::DiskCounters;
+use super::sweeps::Sweeping;
 use crate::data::now_ms;
 use crate::data::plane::{ReplicaSpec, ReplicaState, ReplicaStatus};
 use crate::data::presence::Intactness;
+use crate::replica::history::{HistoryStatus, PoolShare};
 use crate::replica::{
     Config, FaultReason, FileLengths, Input, Notice, OpId, OpenError, OpenReport, Output, ReplicaCore, ReplicaIds,
 };
@@ -35,6 +37,7 @@ pub(in crate::data) struct ReplicaCell {
     spec: ReplicaSpec,
     inner: RefCell<Inner>,
     counters: RefCell<DiskCounters>,
+    sweeping: RefCell<Option<Sweeping>>,
     intactness: Arc<Intactness>,
 }
 
@@ -128,11 +131,21 @@ impl ReplicaCell {
             faulted_at_ms: 0,
         };
         let intactness = Intactness::new(spec.volume, spec.replica);
-        Self { spec, inner: RefCell::new(inner), counters: RefCell::default(), intactness }
+        Self {
+            spec,
+            inner: RefCell::new(inner),
+            counters: RefCell::default(),
+            sweeping: RefCell::default(),
+            intactness,
+        }
     }
 
     pub(super) fn counters(&self) -> RefMut<'_, DiskCounters> {
         self.counters.borrow_mut()
+    }
+
+    pub(super) fn sweeping(&self) -> RefMut<'_, Option<Sweeping>> {
+        self.sweeping.borrow_mut()
     }
 
     pub(super) fn spec(&self) -> &ReplicaSpec {
@@ -219,6 +232,19 @@ impl ReplicaCell {
         }
     }
 
+    /// `None` unless the replica is open.
+    pub(super) fn history(&self) -> Option<HistoryStatus> {
+        let inner = self.inner.borrow();
+        if let State::Open(core) = &inner.state { Some(core.history()) } else { None }
+    }
+
+    /// See [`ReplicaCore::set_pool_share`].
+    pub(super) fn set_pool_share(&self, share: Option<PoolShare>) {
+        if let Some(core) = self.inner.borrow_mut().state.core() {
+            core.set_pool_share(share);
+        }
+    }
+
     /// Takes the files for the first [`start`](Self::start), whose result goes to `waiter`.
     pub(super) fn set_files(&self, files: ReplicaFiles, waiter: OpenWaiter) {
         assert!(self.is_refused(), "a replica was opened twice");
@@ -251,10 +277,11 @@ impl ReplicaCell {
         let blocks = self.core_files().blocks().unwrap_or(spec.blocks());
         let config = Config { ids, blocks, incarnation, era, map_cache_pages };
         let mut out = Vec::new();
-        let core = match how {
+        let mut core = match how {
             How::Create(create) => ReplicaCore::create_as(format, config, create, &mut out),
             How::Open => ReplicaCore::open_as(format, config, lengths, &mut out),
         };
+        core.set_pool_share(None);
         let mut inner = self.inner.borrow_mut();
         assert_eq!(inner.in_flight, 0, "a replica restarted with disk operations in flight");
         inner.generation += 1;

@@ -12,7 +12,8 @@
 //! - `relay`: relayed writes;
 //! - `disk`: disk operations in flight;
 //! - `counters`: their statistics;
-//! - `growth`: growing the storage under a paused core.
+//! - `growth`: growing the storage under a paused core;
+//! - `sweeps`: the pool space that a deleted snapshot's sweep may hold.
 
 mod cell;
 mod command;
@@ -23,6 +24,7 @@ mod growth;
 mod lanes;
 mod relay;
 mod replicas;
+mod sweeps;
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -43,6 +45,7 @@ pub(super) use self::command::{Command, Failed, Hello, How};
 use self::connections::Connections;
 use self::disk::DiskQueue;
 use self::replicas::Replicas;
+pub(super) use self::sweeps::Sweeps;
 use super::channel::{self, Conn};
 use super::forward::Forwarders;
 use super::matcher::Matcher;
@@ -74,6 +77,7 @@ pub(super) struct ShardConfig {
     pub(super) engine: EngineKind,
     /// Block-map pages that the thread's replicas may cache together.
     pub(super) map_pages: usize,
+    pub(super) sweeps: Sweeps,
 }
 
 /// A completed copy: the source replica, the generation of its core, the copy's token and the result.
@@ -331,6 +335,7 @@ impl Thread {
     fn tick(&mut self) {
         let now = now_ms();
         for cell in self.replicas.all() {
+            self.follow_sweep(&cell);
             if cell.should_reopen(now) {
                 self.reopen(cell);
             } else {

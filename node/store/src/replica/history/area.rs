@@ -8,7 +8,7 @@ use super::checkpoint::Checkpoint;
 use super::index::Index;
 use super::journal::Journal;
 use super::pages::{ROOT_SLOTS, Root, Version};
-use super::space::Space;
+use super::space::{Needs, Space};
 use super::{AreaLimits, HistoryIo};
 use crate::replica::disk::{Disk, Io};
 use crate::replica::interface::{DiskData, DiskError, DiskIo, FaultReason, FileKind, Output};
@@ -127,16 +127,17 @@ impl Area {
     pub fn admit(&mut self, blocks: &Range<u64>, adds: Option<u32>, id: u64) -> Admission {
         let (pending, leaves) = (self.index.dirty_leaves() + self.promised, self.index.leaves_in(blocks) + SPLITS);
         let needed = self.index.cost(pending + leaves) + adds.map_or(0, |slots| u64::from(slots) + self.reserve());
+        if adds.is_some() {
+            self.space.expect_writes();
+        }
         let has_backlog = pending > 0 && pending + leaves > self.limits.dirty_leaves || self.journal.has_backlog();
         if !has_backlog && self.space.free() >= needed {
             return Admission::Granted(leaves);
         }
         self.demand = self.demand.max(needed);
         self.want_checkpoint();
-        let is_freeing = self.checkpoint.is_some() || self.may_checkpoint() || self.space.is_draining();
         if let Some(error) = self.space.refusal()
-            && !is_freeing
-            && self.promised == 0
+            && !self.is_freeing()
             && !(has_backlog && self.space.free() >= needed)
         {
             return Admission::Refused(error);
@@ -147,10 +148,15 @@ impl Area {
         Admission::Wait
     }
 
+    /// Whether work in progress may still free slots.
+    fn is_freeing(&self) -> bool {
+        self.checkpoint.is_some() || self.may_checkpoint() || self.space.is_draining() || self.promised > 0
+    }
+
     /// Begins an admitted write, and returns its slots. It must end with [`Self::end_write`].
     pub fn begin_write(&mut self, leaves: usize, slots: u32) -> Vec<Range<u32>> {
         self.promised += leaves;
-        self.space.allocate(slots)
+        self.space.allocate_data(slots)
     }
 
     /// `unused` are the slots of a write that has failed.
@@ -214,6 +220,19 @@ impl Area {
         self.returns_after.is_some()
     }
 
+    /// See [`Space::begin_packing`]. A move is admitted like a write, so it needs the reserve and room for its own leaves.
+    pub(super) fn begin_packing(&mut self, most: u64) -> bool {
+        let kept = 2 * self.reserve();
+        self.space.begin_packing(kept, most)
+    }
+
+    /// Has the next checkpoint move these blocks' leaves out of the chunks that are being emptied. It must have been admitted.
+    pub(super) fn vacate_leaves(&mut self, blocks: &Range<u64>) {
+        if self.index.rewrite(blocks, |slot| self.space.is_vacating(slot)) {
+            self.checkpoint_at.get_or_insert(self.now + MAX_CHECKPOINT_AGE_MS);
+        }
+    }
+
     fn may_checkpoint(&self) -> bool {
         self.checkpoint_at.is_some() && self.space.free() >= self.index.cost(self.index.dirty_leaves())
     }
@@ -244,6 +263,7 @@ impl Area {
         &mut self,
         now: u64,
         cached_leaves: usize,
+        has_snapshots: bool,
         requests: &mut Requests,
         disk: &mut Disk,
         out: &mut Vec<Output>,
@@ -266,7 +286,8 @@ impl Area {
         let is_freed = self.returns_after.is_some_and(|after| self.root.sequence >= after) && !self.space.is_draining();
         let may_release = is_freed || self.checkpoint.is_none() && self.checkpoint_at.is_none();
         let was_changing = self.space.is_changing();
-        let change = self.space.adjust(now, needed.max(self.demand), may_release);
+        let needs = Needs { slots: needed.max(self.demand), has_snapshots, is_freeing: self.is_freeing(), may_release };
+        let change = self.space.adjust(now, needs);
         // An area that grows has nothing to return, and writes can keep it growing without a pause.
         let is_returned = is_freed && !was_changing && !matches!(change, Some(DiskIo::Release { .. }));
         if let Some(io) = change {

@@ -300,6 +300,19 @@ impl Index {
         None
     }
 
+    /// Counts each leaf of these blocks as changed if one of its slots `is_misplaced`. The leaves must be cached. Returns whether
+    /// that has added any.
+    pub fn rewrite(&mut self, blocks: &Range<u64>, is_misplaced: impl Fn(u32) -> bool) -> bool {
+        let before = self.dirty.len();
+        for (key, leaf) in self.leaves.range(self.span(blocks)) {
+            let pointer = self.directory[0][leaf.number];
+            if !pointer.is_null() && pointer.slots.into_iter().any(&is_misplaced) {
+                self.dirty.insert(*key);
+            }
+        }
+        self.dirty.len() > before
+    }
+
     /// The slots that a checkpoint of this many changed leaves takes at most.
     pub fn cost(&self, leaves: usize) -> u64 {
         let above = |level: &Vec<Pointer>| leaves.min(level.len() + 1 + leaves / FANOUT);

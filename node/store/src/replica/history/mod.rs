@@ -12,13 +12,14 @@
 //! | `journal`, `checkpoint` | making the index durable |
 //! | `area` | running those four together |
 //! | `update` | storing the catalogue, and creating and removing the area |
-//! | `sweep`, `window` | freeing versions after a deletion, and limiting the space that this takes |
+//! | `sweep`, `window`, `loan` | freeing versions after a deletion, and limiting the space that this takes |
 //! | `open`, `offline` | reading all that, with a core or without |
 
 mod area;
 mod checkpoint;
 mod index;
 mod journal;
+mod loan;
 mod offline;
 mod open;
 mod pages;
@@ -37,11 +38,13 @@ use proto::id::{AttachId, Generation};
 use proto::mutant::{self, Mutant};
 
 pub(super) use self::area::{Admission, Area, SlotMismatch};
+pub use self::loan::PoolShare;
 pub use self::offline::{Located, Offline, read_catalogue};
 pub(super) use self::open::{LoadError, Loaded, Loader, ReadResult};
 pub use self::pages::CATALOGUE_COPY_BYTES;
 pub(super) use self::pages::Version;
 use self::sweep::Sweep;
+pub(super) use self::sweep::{Task, step_budget};
 pub(super) use self::tree::Tree;
 use self::update::Update;
 use super::block_hash;
@@ -94,6 +97,10 @@ pub struct HistoryStatus {
     pub area_bytes: u64,
     /// The pool has refused the area more space.
     pub is_full: bool,
+    /// The sweep has work left, and so needs a [`PoolShare`].
+    pub is_sweeping: bool,
+    /// It has left some versions for later, because that share was too small.
+    pub lacks_space: bool,
     /// No sweep, checkpoint or change of the area is due.
     pub is_settled: bool,
 }
@@ -235,6 +242,8 @@ impl History {
             (status.versions, status.is_full) = (area.index.len(), area.space.refusal() == Some(DiskError::NoSpace));
             (status.used_bytes, status.area_bytes) =
                 (area.space.used() * PAGE, (area.space.used() + area.space.free()) * PAGE);
+            status.is_sweeping = !self.sweep.is_done();
+            status.lacks_space = self.sweep.lacks_space();
             status.is_settled &= area.is_settled() && self.sweep.is_done() && !self.is_area_unneeded();
         }
         status
@@ -403,17 +412,18 @@ impl History {
 
 /// Running the area.
 impl History {
-    /// Lets the sweep visit some regions. Returns the versions to fold in each.
+    /// See [`Sweep::advance`].
     pub(super) fn advance_sweep(
         &mut self,
         now: u64,
         is_busy: bool,
+        budget: &mut usize,
         changes: &Changes,
         disk: &mut Disk,
         out: &mut Vec<Output>,
-    ) -> Vec<Vec<Version>> {
+    ) -> Vec<Task> {
         match &mut self.area {
-            Some(area) => self.sweep.advance(now, is_busy, area, &self.tree, changes, disk, out),
+            Some(area) => self.sweep.advance(now, is_busy, budget, area, &self.tree, changes, disk, out),
             None => Vec::new(),
         }
     }
@@ -427,7 +437,8 @@ impl History {
         disk: &mut Disk,
         out: &mut Vec<Output>,
     ) -> bool {
-        self.area.as_mut().is_some_and(|area| area.advance(now, cached_leaves, requests, disk, out))
+        let has_snapshots = self.tree.has_snapshots();
+        self.area.as_mut().is_some_and(|area| area.advance(now, cached_leaves, has_snapshots, requests, disk, out))
     }
 
     /// Begins the area's part of a flush pass. Returns true if there is nothing to do.

@@ -45,12 +45,31 @@ pub(super) struct Space {
     refused: Option<(u64, DiskError)>,
     /// While the sweep folds: the slots that were free before. The area keeps those for writes, and returns the others.
     spare: Option<u64>,
+    /// A change has asked for slots since the area last had its full margin.
+    has_writes: bool,
+    /// The slots that the pool or a host's write has received since [`Self::take_returned`].
+    returned: u64,
+    /// While the sweep packs: the chunks that it empties. Slots then come from the fullest of the others.
+    vacating: BTreeSet<u32>,
 }
 
 #[derive(Debug)]
 enum Change {
     Providing(Range<u32>),
-    Releasing,
+    /// With the number of slots that are known to have been backed.
+    Releasing(u64),
+}
+
+/// What decides the area's size.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Needs {
+    /// The free slots for the next checkpoint and for the waiting changes.
+    pub slots: u64,
+    /// Without a snapshot, writes go to the home, so the area keeps no margin for them.
+    pub has_snapshots: bool,
+    /// Slots are about to become free.
+    pub is_freeing: bool,
+    pub may_release: bool,
 }
 
 impl Space {
@@ -71,6 +90,9 @@ impl Space {
             most: MAX_AHEAD,
             refused: None,
             spare: None,
+            has_writes: true,
+            returned: 0,
+            vacating: BTreeSet::new(),
         };
         space.back(0..slots.div_ceil(chunk_slots));
         space
@@ -119,6 +141,33 @@ impl Space {
         self.spare = None;
     }
 
+    /// Chooses the emptiest chunks for packing: as many as leave `kept` slots free, and `most` slots at most. Returns whether
+    /// there are any.
+    pub fn begin_packing(&mut self, kept: u64, most: u64) -> bool {
+        if let Some(chunk) = self.filling.take() {
+            self.open.insert((self.chunks[chunk as usize].expect("the chunk is backed"), chunk));
+        }
+        let count = self.free.saturating_sub(kept).min(most) / self.chunk_slots();
+        self.vacating = self.open.iter().take(count as usize).map(|(_, chunk)| *chunk).collect();
+        self.is_packing()
+    }
+
+    pub fn end_packing(&mut self) {
+        self.vacating.clear();
+    }
+
+    pub fn is_packing(&self) -> bool {
+        !self.vacating.is_empty()
+    }
+
+    pub fn is_vacating(&self, slot: u32) -> bool {
+        self.vacating.contains(&(slot / self.chunk_slots))
+    }
+
+    pub fn take_returned(&mut self) -> u64 {
+        std::mem::take(&mut self.returned)
+    }
+
     /// The slots that were freed since the folds began, and that neither the pool nor a write has received.
     pub fn unreturned(&self) -> u64 {
         self.spare.map_or(0, |spare| self.free.saturating_sub(spare))
@@ -137,6 +186,10 @@ impl Space {
     /// The area's length.
     pub fn slots(&self) -> u32 {
         self.chunks.len() as u32 * self.chunk_slots
+    }
+
+    pub fn chunk_slots(&self) -> u64 {
+        self.chunk_slots.into()
     }
 
     pub fn free(&self) -> u64 {
@@ -181,7 +234,8 @@ impl Space {
         assert!(u64::from(count) <= self.free, "S12: {count} slots were admitted, and {} are free", self.free);
         let mut runs: Vec<Range<u32>> = Vec::new();
         while count > 0 {
-            let chunk = *self.filling.get_or_insert_with(|| self.open.pop_first().expect("the caller has checked").1);
+            let chunk = self.filling.unwrap_or_else(|| self.take_open());
+            self.filling = Some(chunk);
             for slot in chunk * self.chunk_slots..(chunk + 1) * self.chunk_slots {
                 if count == 0 {
                     break;
@@ -199,6 +253,27 @@ impl Space {
             self.filling.take_if(|chunk| self.chunks[*chunk as usize] == Some(self.chunk_slots));
         }
         runs
+    }
+
+    /// The next chunk to fill.
+    fn take_open(&mut self) -> u32 {
+        let fullest = self.open.iter().rev().find(|(_, chunk)| !self.vacating.contains(chunk));
+        let entry = *fullest.filter(|_| self.is_packing()).or(self.open.first()).expect("the caller has checked");
+        self.open.remove(&entry);
+        entry.1
+    }
+
+    /// Like [`Self::allocate`], for data. Unless the sweep packs, the slots spare the pool a host's write.
+    pub fn allocate_data(&mut self, count: u32) -> Vec<Range<u32>> {
+        if !self.is_packing() {
+            self.returned += u64::from(count);
+        }
+        self.allocate(count)
+    }
+
+    /// A change asks for slots, so the area should restore its margin.
+    pub fn expect_writes(&mut self) {
+        self.has_writes = true;
     }
 
     /// Returns a slot that no record has named.
@@ -244,10 +319,11 @@ impl Space {
         self.changing.is_some()
     }
 
-    /// The operation that brings the free slots to `needed` plus a margin, if one is due.
-    pub fn adjust(&mut self, now: u64, needed: u64, may_release: bool) -> Option<DiskIo> {
-        let chunk_slots = u64::from(self.chunk_slots);
-        let ahead = (self.used / chunk_slots / 8).clamp(MIN_AHEAD, MAX_AHEAD);
+    /// The operation that brings the free slots to what is needed plus a margin, if one is due.
+    pub fn adjust(&mut self, now: u64, needs: Needs) -> Option<DiskIo> {
+        let Needs { slots: needed, has_snapshots, is_freeing, may_release } = needs;
+        let chunk_slots = self.chunk_slots();
+        let ahead = if has_snapshots { (self.used / chunk_slots / 8).clamp(MIN_AHEAD, MAX_AHEAD) } else { 0 };
         let bytes = |chunks: &Range<u32>| {
             (u64::from(chunks.start) * chunk_slots * PAGE, chunks.len() as u64 * chunk_slots * PAGE)
         };
@@ -256,11 +332,21 @@ impl Space {
         }
         let (least_free, most_free) = (needed + ahead * chunk_slots / 2, needed + 2 * ahead * chunk_slots);
         if self.free < least_free {
+            // The margin is for the hosts. The sweep takes from the pool only what it cannot go on without (S9).
+            let step = if has_snapshots && self.has_writes {
+                // Folds are about to free slots, so a large step would only add to the space that they take.
+                if self.spare.is_some() { MIN_AHEAD } else { ahead }
+            } else if self.free >= needed {
+                self.refused = None;
+                return None;
+            } else if is_freeing {
+                return None;
+            } else {
+                (needed - self.free).div_ceil(chunk_slots)
+            };
             if self.refused.is_some_and(|(at, _)| now < at + RETRY_MS) {
                 return None;
             }
-            // Folds are about to free slots, so a large step would only add to the space that they take.
-            let step = if self.spare.is_some() { MIN_AHEAD } else { ahead };
             // A refusal releases the whole range, so a chunk that may be backed is asked for alone.
             let chunks = self.take_doubtful(1).unwrap_or_else(|| self.unbacked(step.min(self.most)));
             self.refused = chunks.is_empty().then_some((now, DiskError::NoSpace));
@@ -269,13 +355,15 @@ impl Space {
             return (len > 0).then_some(DiskIo::Provide { offset, len });
         }
         self.refused = None;
+        self.has_writes = false;
         if !may_release {
             return None;
         }
         let kept = self.spare.map_or(most_free, |spare| spare.clamp(least_free, most_free));
         let surplus = self.free.saturating_sub(kept) / chunk_slots;
+        let old_free = self.free;
         let chunks = self.take_doubtful(MAX_AHEAD).or_else(|| self.take_empty(surplus.min(MAX_AHEAD)))?;
-        self.changing = Some(Change::Releasing);
+        self.changing = Some(Change::Releasing(old_free - self.free));
         let (offset, len) = bytes(&chunks);
         Some(DiskIo::Release { offset, len })
     }
@@ -300,7 +388,14 @@ impl Space {
 
     /// The operation of [`Self::adjust`] has ended. A failed release only leaves the space with the area.
     pub fn adjusted(&mut self, now: u64, error: Option<DiskError>) {
-        let Some(Change::Providing(chunks)) = self.changing.take() else { return };
+        let chunks = match self.changing.take() {
+            Some(Change::Providing(chunks)) => chunks,
+            Some(Change::Releasing(slots)) if error.is_none() => {
+                self.returned += slots;
+                return;
+            }
+            _ => return,
+        };
         if error.is_none() {
             self.most = (self.most * 2).min(MAX_AHEAD);
             self.back(chunks);

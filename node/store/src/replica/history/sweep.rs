@@ -3,7 +3,7 @@
 //! - removes those that belong to no layer, or that a newer one in the same layer hides;
 //! - *folds* those of the root layer: a request copies them to the data extent, and then removes them.
 //!
-//! It needs no attach, because it changes nothing that any layer shows.
+//! It needs no attach, because it changes nothing that any layer shows. `window` and `loan` limit the space that it takes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -12,6 +12,7 @@ use proto::limits::REGION_BLOCKS;
 use proto::mutant::{self, Mutant};
 
 use super::area::{Admission, Area};
+use super::loan::{Loan, PoolShare};
 use super::pages::Version;
 use super::tree::Tree;
 use super::window::Window;
@@ -30,6 +31,27 @@ const IDLE_STEP: usize = 1 << 18;
 /// The bounds of the pause before the sweep returns to the regions that it had to skip. It doubles each time.
 const RETRY_MS: (u64, u64) = (500, 60_000);
 
+/// The versions that one step of the replica may examine.
+pub(in crate::replica) fn step_budget(is_busy: bool) -> usize {
+    if is_busy { BUSY_STEP } else { IDLE_STEP }
+}
+
+/// A request that the sweep starts, for versions of one region in ascending order. It ends with [`Sweep::folded`].
+#[derive(Debug)]
+pub(in crate::replica) struct Task {
+    pub versions: Vec<Version>,
+    /// It moves them within the area, instead of folding them.
+    pub relocates: bool,
+}
+
+#[derive(Debug, Default)]
+struct Fold {
+    /// The region's dirty bit is set for this fold alone.
+    clears: bool,
+    /// The blocks that it takes from the pool.
+    borrowed: u64,
+}
+
 #[derive(Debug, Default)]
 pub(in crate::replica) struct Sweep {
     /// The next region to visit.
@@ -38,10 +60,13 @@ pub(in crate::replica) struct Sweep {
     skipped: Option<u64>,
     /// Set from the first version to fold until the area has returned the space of the last.
     window: Option<Window>,
+    loan: Loan,
+    /// The loan has not covered some version since the sweep began.
+    lacks_space: bool,
     retry_ms: u64,
     resume_at: u64,
-    /// The regions being folded, each with whether its dirty bit is set for that alone.
-    folding: BTreeMap<u64, bool>,
+    /// The regions that have a [`Task`].
+    folding: BTreeMap<u64, Fold>,
     /// The size of the current batch, and when it began.
     batch: (usize, usize),
     batch_began: u64,
@@ -57,6 +82,26 @@ impl Sweep {
 
     pub(super) fn is_done(&self) -> bool {
         self.cursor.or(self.skipped).is_none() && self.window.is_none() && self.folding.is_empty()
+    }
+
+    pub(super) fn lacks_space(&self) -> bool {
+        self.lacks_space
+    }
+
+    pub fn set_share(&mut self, share: Option<PoolShare>) {
+        self.loan.set_share(share);
+    }
+
+    /// Keeps only the versions that a fold may take space for, and visits the others later. See [`Loan::cover`].
+    pub fn cover(&mut self, region: u64, versions: &mut Vec<Version>, is_allocated: impl Fn(u64) -> bool) {
+        let count = versions.len();
+        let borrowed = self.loan.cover(versions, is_allocated);
+        self.folding.get_mut(&region).expect("the region is being folded").borrowed = borrowed;
+        if versions.len() < count {
+            self.window.as_mut().expect("a window outlives its folds").starved();
+            self.lacks_space = true;
+            self.skip(region);
+        }
     }
 
     /// Has the sweep visit a region again.
@@ -76,40 +121,45 @@ impl Sweep {
 
     /// Leaves the clearing of a region's dirty bit to its fold. Returns false if the region is not being folded.
     pub fn clear_later(&mut self, region: u64) -> bool {
-        self.folding.get_mut(&region).map(|clears| *clears = true).is_some()
+        self.folding.get_mut(&region).map(|fold| fold.clears = true).is_some()
     }
 
     /// The folds must leave their regions dirty.
     pub fn keep_dirty(&mut self) {
-        self.folding.values_mut().for_each(|clears| *clears = false);
+        self.folding.values_mut().for_each(|fold| fold.clears = false);
     }
 
     /// A fold has ended. Returns whether to clear its region's dirty bit, and the requests to resume.
     pub fn folded(&mut self, region: u64, has_failed: bool) -> (bool, Vec<u64>) {
         self.window.as_mut().expect("a window outlives its folds").folded(has_failed);
+        let fold = self.folding.remove(&region).expect("the region was being folded");
         if has_failed {
+            // The next attempt borrows for the same blocks.
+            self.loan.repay(fold.borrowed);
             self.skip(region);
         }
-        (self.folding.remove(&region).expect("the region was being folded"), std::mem::take(&mut self.waiters))
+        (fold.clears, std::mem::take(&mut self.waiters))
     }
 
-    /// Visits some regions, and returns the versions to fold in each. While the replica `is_busy`, the folds take at most half
-    /// of the time.
+    /// Visits some regions, and returns the requests to start. While the replica `is_busy`, those take at most half of the time.
+    /// `budget` begins at [`step_budget`].
     pub(super) fn advance(
         &mut self,
         now: u64,
         is_busy: bool,
+        budget: &mut usize,
         area: &mut Area,
         tree: &Tree,
         changes: &Changes,
         disk: &mut Disk,
         out: &mut Vec<Output>,
-    ) -> Vec<Vec<Version>> {
+    ) -> Vec<Task> {
+        self.loan.repay(area.space.take_returned());
         if self.batch.0 > 0 && self.folding.is_empty() {
             self.batch = (0, 0);
             self.resume_at = self.resume_at.max(if is_busy { now + (now - self.batch_began) } else { 0 });
         }
-        let (mut folds, mut budget) = (Vec::new(), if is_busy { BUSY_STEP } else { IDLE_STEP });
+        let mut tasks = Vec::new();
         while now >= self.resume_at && self.batch.0 < BATCH_REGIONS && self.batch.1 < BATCH_BLOCKS {
             let Some(region) = self.cursor.and_then(|first| area.index.next_region(first)) else {
                 self.cursor = None;
@@ -117,7 +167,8 @@ impl Sweep {
                     if !self.folding.is_empty() || !window.return_space(area) {
                         break;
                     }
-                    self.cursor = window.next_pass(&mut self.skipped, &area.space);
+                    self.cursor =
+                        window.next_pass(&mut self.skipped, area, self.loan.available(), tree.has_snapshots());
                     if self.cursor.is_some() {
                         continue;
                     }
@@ -128,6 +179,9 @@ impl Sweep {
                 if self.cursor.is_some() {
                     self.retry_ms = (self.retry_ms * 2).clamp(RETRY_MS.0, RETRY_MS.1);
                     self.resume_at = now + self.retry_ms;
+                } else {
+                    self.loan.close();
+                    self.lacks_space = false;
                 }
                 break;
             };
@@ -138,17 +192,24 @@ impl Sweep {
             let versions: Vec<_> = area.versions(&blocks).copied().collect();
             let mut found = examine(&versions, tree, area);
             if !found.of_root.is_empty() {
-                let window = self.window.get_or_insert_with(|| Window::new(&mut area.space));
-                if window.select(region, &mut found.of_root) {
+                if !self.loan.is_known() {
+                    break;
+                }
+                let window = self.window.get_or_insert_with(|| Window::new(&mut area.space, self.loan.available()));
+                if window.select(region, &mut found.of_root, &area.space) {
                     self.skip(region);
                 }
             }
-            let admission =
-                if found.unneeded.is_empty() { Admission::Granted(0) } else { area.admit(&blocks, None, SWEEP) };
-            match admission {
-                Admission::Granted(_) => found.unneeded.iter().rev().for_each(|version| area.apply(version.gone())),
-                Admission::Wait => break,
-                Admission::Refused(_) => self.skip(region),
+            let is_packing = area.space.is_packing();
+            if is_packing || !found.unneeded.is_empty() {
+                match area.admit(&blocks, None, SWEEP) {
+                    Admission::Granted(_) => {
+                        found.unneeded.iter().rev().for_each(|version| area.apply(version.gone()));
+                        area.vacate_leaves(&blocks);
+                    }
+                    Admission::Wait => break,
+                    Admission::Refused(_) => self.skip(region),
+                }
             }
             self.cursor = Some(region + 1);
             let is_changing = changes.is_in_flight(region as u32) || self.folding.contains_key(&region);
@@ -159,17 +220,18 @@ impl Sweep {
                     self.batch_began = now;
                 }
                 self.batch = (self.batch.0 + 1, self.batch.1 + found.of_root.len());
-                assert!(self.folding.insert(region, false).is_none(), "S9: region {region} is folded twice at once");
-                folds.push(found.of_root);
+                let other = self.folding.insert(region, Fold::default());
+                assert!(other.is_none(), "S9: region {region} is folded twice at once");
+                tasks.push(Task { versions: found.of_root, relocates: is_packing });
             } else if versions.is_empty() {
                 area.index.forget_region(region);
             }
-            budget = budget.saturating_sub(versions.len() + 16);
-            if budget == 0 {
+            *budget = budget.saturating_sub(versions.len() + 16);
+            if *budget == 0 {
                 self.resume_at = now + 1;
             }
         }
-        folds
+        tasks
     }
 }
 

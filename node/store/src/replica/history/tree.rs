@@ -42,6 +42,11 @@ impl Tree {
         Self { catalogue, generations, subtrees, children }
     }
 
+    /// Whether writes go to the area. A deleted snapshot counts while its layer stays.
+    pub fn has_snapshots(&self) -> bool {
+        self.catalogue.layers.len() > 1
+    }
+
     /// The layer that a generation belongs to.
     pub fn layer_of(&self, generation: u32) -> Option<usize> {
         let (first, _, layer) = self.generations.get(self.generations.partition_point(|range| range.1 < generation))?;

@@ -72,7 +72,7 @@ impl HomeOp {
     }
 
     /// Folds these versions, which are in ascending order and in one region (S9).
-    pub(in crate::replica) fn fold(versions: Vec<Version>) -> Self {
+    pub(super) fn fold(versions: Vec<Version>) -> Self {
         let blocks = u64::from(versions[0].block)..u64::from(versions[versions.len() - 1].block) + 1;
         let is_one_region = blocks.start / REGION_BLOCKS == (blocks.end - 1) / REGION_BLOCKS;
         assert!(is_one_region, "R5: a fold of {blocks:?} changes a region that it does not mark dirty");
@@ -86,6 +86,7 @@ impl HomeOp {
             op.begin_changes(Changing::span(change.first(), change.count()), cx.changes);
             return self.advance(op, cx);
         }
+        op.changing = Changing::Folding((self.blocks.start / REGION_BLOCKS) as u32);
         // A version that fails its checksum is copied as it is, so that it stays as good or bad as it was.
         for run in self.replaced.chunk_by(|a, b| a.has_data() && (a.block + 1, a.slot + 1) == (b.block, b.slot)) {
             let Version { block, slot, .. } = run[0];
@@ -129,10 +130,8 @@ impl HomeOp {
 
     fn write(&mut self, op: &mut OpState, cx: &mut Context) -> Result<Next, Next> {
         let (block, count) = (BlockIndex(self.blocks.start), self.blocks.end - self.blocks.start);
-        // The gateway does not know of a fold, so the fold clears a dirty bit that only it has needed.
-        let is_fold = std::mem::replace(&mut self.stage, Stage::Preparing) == Stage::Fetching;
-        if is_fold && !cx.dirty.dirty().get(block.0 / REGION_BLOCKS) {
-            cx.history.sweep.clear_later(block.0 / REGION_BLOCKS);
+        if std::mem::replace(&mut self.stage, Stage::Preparing) == Stage::Fetching {
+            cx.clear_after_fold(block.0 / REGION_BLOCKS);
         }
         let is_ready = cx.log.may_bypass_or_wait(self.blocks.clone(), op.id)
             && cx.dirty_or_wait(op, false)

@@ -4,6 +4,7 @@
 mod allocation;
 mod change;
 mod copy;
+mod fold;
 mod hash;
 mod hashed;
 mod home;
@@ -11,6 +12,7 @@ mod layers;
 mod read;
 mod recompute;
 mod release;
+mod relocate;
 mod repair;
 mod resolve;
 mod version;
@@ -24,13 +26,15 @@ use proto::limits::{BLOCK_SIZE, MAX_REQUEST_BLOCKS};
 pub(super) use allocation::AllocationOp;
 pub(super) use change::{Change, Mark};
 pub(super) use copy::CopyOp;
+pub(super) use fold::FoldOp;
 pub(super) use hash::HashOp;
 pub use hash::block_hash;
-pub(super) use home::HomeOp;
+use home::HomeOp;
 pub(super) use layers::MeasureOp;
 pub(super) use read::ReadOp;
 pub(super) use recompute::RecomputeOp;
 use release::ReleaseOp;
+pub(super) use relocate::RelocateOp;
 pub(crate) use repair::MAX_COPIES_OUT;
 pub(super) use repair::Repairs;
 use version::VersionOp;
@@ -72,6 +76,9 @@ pub(super) enum Body {
     Change(Change),
     Version(VersionOp),
     Home(HomeOp),
+    /// Becomes `Home`.
+    Fold(FoldOp),
+    Relocate(RelocateOp),
     ListLayers {
         region: RegionIndex,
         watermark: u64,
@@ -140,7 +147,10 @@ impl Body {
             Self::Recompute(recompute) => recompute.begin(op, cx),
             Self::Version(version) => either(version.begin(op, cx)),
             Self::Home(home) => either(home.begin(op, cx)),
-            Self::Allocation(_) | Self::Change(_) | Self::ListLayers { .. } | Self::Measure(_) => self.advance(op, cx),
+            Self::Relocate(relocate) => relocate.begin(op, cx),
+            Self::Allocation(_) | Self::Change(_) | Self::Fold(_) | Self::ListLayers { .. } | Self::Measure(_) => {
+                self.advance(op, cx)
+            }
             Self::Flush | Self::Meta { .. } | Self::Catalogue => unreachable!("the coordinator queues these requests"),
         }
     }
@@ -161,6 +171,8 @@ impl Body {
             Self::Allocation(query) => either(query.advance(op, cx)),
             Self::Change(change) => either(change.route(op, cx)),
             Self::Home(home) => either(home.advance(op, cx)),
+            Self::Fold(fold) => fold.advance(op, cx),
+            Self::Relocate(relocate) => either(relocate.advance(op, cx)),
             Self::ListLayers { region, watermark } => either(layers::list(*region, *watermark, op, cx)),
             Self::Measure(measure) => either(measure.advance(op, cx)),
             Self::Flush | Self::Meta { .. } | Self::Catalogue => unreachable!("a pass completes these requests"),
@@ -186,6 +198,7 @@ impl Body {
             Self::Release(release) => release.punched(piece, result.is_err(), op, cx),
             Self::Version(version) => either(version.disk_done(result.err(), op, cx)),
             Self::Home(home) => either(home.disk_done(piece, result, op, cx)),
+            Self::Relocate(relocate) => either(relocate.disk_done(piece, result, op, cx)),
             // The other requests only read.
             _ if op.ended => Next::Done.once_idle(op),
             Self::Read(request) => request.on_data(piece, read(result), op, cx),
@@ -233,6 +246,13 @@ impl Context<'_> {
     /// Returns whether all regions that the request changes are durably dirty (R5). Otherwise the request resumes later.
     fn dirty_or_wait(&mut self, op: &OpState, ahead: bool) -> bool {
         self.dirty.may_change_or_wait(op.changing.regions().map(u64::from), ahead, Waiter::Op(op.id))
+    }
+
+    /// The gateway does not know of the sweep, so the sweep clears a dirty bit that only it is about to need (S9).
+    fn clear_after_fold(&mut self, region: u64) {
+        if !self.dirty.dirty().get(region) {
+            self.history.sweep.clear_later(region);
+        }
     }
 
     fn entries(&self, block: BlockIndex, count: u64) -> Entries {

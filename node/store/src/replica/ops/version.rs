@@ -72,6 +72,11 @@ pub(super) fn area<'a>(cx: &'a mut Context) -> &'a mut Area {
     cx.history.area.as_mut().expect("an area outlives the requests that use it")
 }
 
+/// Whether the records add to `versions`. If they only replace or remove, they free space, and may use the area's reserve (S12).
+fn has_new_keys(records: &[Version], versions: &[Version]) -> bool {
+    records.iter().any(|record| versions.binary_search_by_key(&record.key(), Version::key).is_err())
+}
+
 /// The versions of a layer, and how to give one of its blocks a new one.
 struct OwnVersions {
     first: u64,
@@ -138,7 +143,7 @@ impl VersionOp {
             let blocks = within_region(next, self.change.blocks.end);
             let records = self.records(&blocks, layer, op, cx)?;
             if !records.is_empty() {
-                let adds = records.iter().any(|record| record.slot != Version::GONE) && layer > 0;
+                let adds = layer > 0 && has_new_keys(&records, &cx.versions(&blocks, op)?);
                 admit(&blocks, adds.then_some(0), op, cx)?;
                 op.touched = true;
                 records.into_iter().for_each(|record| area(cx).apply(record));

@@ -303,15 +303,9 @@ impl Rig {
     }
 }
 
-fn seeds() -> std::ops::Range<u64> {
-    let n = std::env::var("MD99_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(25);
-    let first = std::env::var("MD99_SEED").ok().and_then(|n| n.parse().ok()).unwrap_or(0);
-    first..first + n
-}
-
 /// Every seed on every layout.
 fn runs() -> impl Iterator<Item = (u64, Format)> {
-    let runs = seeds().flat_map(|seed| [(seed, Format::V3), (seed, V4), (seed, V5)]);
+    let runs = seeds(25).flat_map(|seed| [(seed, Format::V3), (seed, V4), (seed, V5)]);
     runs.inspect(|(seed, format)| println!("seed {seed}, layout {}", format.version()))
 }
 

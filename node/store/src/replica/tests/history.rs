@@ -1,7 +1,9 @@
 //! Snapshots and clones in one replica (S1 to S12).
 
+mod simulation;
+
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -9,8 +11,12 @@ use proto::catalogue::{Catalogue, Origin, Snapshot};
 use proto::frame::{BlockHash, Code, ReaderQuery, Reply, Request, Room, block_sums};
 use proto::id::{BlockIndex, Epoch, Generation, VolumeId};
 
+use super::super::history::PoolShare;
 use super::super::*;
 use super::rig::*;
+
+/// The pages in a chunk of the rig's area.
+const CHUNK: usize = 16;
 
 /// A replica, with the gateway's side of its catalogue.
 struct Volume {
@@ -97,12 +103,16 @@ impl Volume {
         }
     }
 
+    fn tick(&mut self, after_ms: u64) {
+        self.rig.now += after_ms;
+        self.rig.step(Input::Heard { conn: self.rig.conn });
+        self.rig.step(Input::Tick);
+    }
+
     /// Lets time pass until the background work has ended.
     fn settle(&mut self) {
         for _ in 0..100 {
-            self.rig.now += 1_000;
-            self.rig.step(Input::Heard { conn: self.rig.conn });
-            self.rig.step(Input::Tick);
+            self.tick(1_000);
             self.rig.run();
             if self.rig.core.history().is_settled {
                 return self.rig.core.check_area().unwrap();
@@ -123,112 +133,6 @@ fn discard(block: u64, count: u32) -> Request {
 /// The contents of a block that a write with this seed has left. Seed 0 stands for zeroes.
 fn contents(block: u64, seed: u64) -> Bytes {
     if seed == 0 { vec![0; B].into() } else { pattern(block, 1, seed) }
-}
-
-/// Random changes, snapshots, rollbacks and deletions, with crashes between any two disk operations.
-fn survive_crashes(seed: u64) {
-    const USED: std::ops::Range<u64> = 200..330;
-    let (mut rng, mut volume) = (Rng::with_seed(seed), Volume::new(Catalogue::default()));
-    // For each block, what it may hold after a power cut. The last is what it holds now.
-    let mut head: BTreeMap<u64, Vec<u64>> = USED.map(|block| (block, vec![0])).collect();
-    let mut snapshots: Vec<(Generation, BTreeMap<u64, Vec<u64>>)> = Vec::new();
-    let flushed =
-        |head: &mut BTreeMap<u64, Vec<u64>>| head.values_mut().for_each(|seeds| _ = seeds.drain(..seeds.len() - 1));
-    for step in 1..150 {
-        let first = rng.u64(USED);
-        let count = rng.u64(1..=(USED.end - first).min(if step % 4 == 0 { 70 } else { 3 }));
-        let (request, value) =
-            if rng.u8(..5) == 0 { (discard(first, count as u32), 0) } else { (write(first, count, step), step) };
-        match rng.u8(..20) {
-            0 | 1 => {
-                flushed(&mut head);
-                snapshots.push((volume.snapshot(), head.clone()));
-            }
-            2 if !snapshots.is_empty() => {
-                let (target, at_target) = snapshots[rng.usize(..snapshots.len())].clone();
-                flushed(&mut head);
-                volume.catalogue.roll_back(target, Snapshot::default());
-                snapshots.push((volume.seal(), std::mem::replace(&mut head, at_target)));
-            }
-            3..=5 if !snapshots.is_empty() => {
-                volume.catalogue.delete(snapshots.remove(rng.usize(..snapshots.len())).0);
-                let catalogue = volume.catalogue.clone().into();
-                let tag = volume.rig.send(Request::StoreCatalogue { catalogue, watermark: None });
-                while volume.rig.reply(tag).is_none() {
-                    volume.rig.end_one(rng.usize(..volume.rig.queue.len()));
-                }
-            }
-            6 => volume.settle(),
-            7..=9 => {
-                let (tag, is_kill) = (volume.rig.send(request.in_layer(volume.head())), rng.bool());
-                for _ in 0..rng.usize(..25) {
-                    if !volume.rig.queue.is_empty() {
-                        volume.rig.end_one(rng.usize(..volume.rig.queue.len()));
-                    }
-                }
-                if is_kill {
-                    flushed(&mut head);
-                }
-                (first..first + count).for_each(|block| head.get_mut(&block).unwrap().push(value));
-                if is_kill && volume.rig.reply(tag).is_some() {
-                    flushed(&mut head);
-                }
-                if is_kill {
-                    volume.rig.kill()
-                } else {
-                    volume.rig.power_cut(&mut rng)
-                }
-                assert!(!volume.attach().rebuilt, "seed {seed}");
-                check_after_crash(&mut volume, &mut head, seed);
-            }
-            _ => {
-                let tag = volume.rig.send(request.in_layer(volume.head()));
-                while volume.rig.reply(tag).is_none() {
-                    volume.rig.end_one(rng.usize(..volume.rig.queue.len()));
-                }
-                assert!(matches!(volume.rig.reply(tag), Some(Reply::Done(_))), "seed {seed}");
-                (first..first + count).for_each(|block| head.get_mut(&block).unwrap().push(value));
-            }
-        }
-        if step % 10 == 0 {
-            for (layer, expected) in &snapshots {
-                let expected: Vec<_> = expected.iter().map(|(block, seeds)| contents(*block, seeds[0])).collect();
-                let found = volume.read_snapshot(*layer, USED.start, USED.count() as u32);
-                // Only equalising restores the checksums of a map page that was torn during a fold.
-                assert!(
-                    found == Err(Code::Checksum) || found == Ok(expected.concat().into()),
-                    "seed {seed}, step {step}"
-                );
-            }
-        }
-    }
-    snapshots.into_iter().for_each(|(layer, _)| volume.delete(layer));
-    volume.settle();
-    assert!(volume.rig.area.current.is_empty(), "seed {seed}: the area remains");
-    flushed(&mut head);
-    check_after_crash(&mut volume, &mut head, seed);
-}
-
-/// Checks that each block holds something allowed, and writes again those that equalising would have to repair.
-fn check_after_crash(volume: &mut Volume, head: &mut BTreeMap<u64, Vec<u64>>, seed: u64) {
-    let (dirty, ..) = volume.rig.regions();
-    for (block, seeds) in head {
-        let value = match volume.read(*block, 1) {
-            Ok(found) => seeds.iter().find(|value| contents(*block, **value) == found).copied(),
-            Err(code) => {
-                assert!(code == Code::Checksum && dirty >> (block / 256) & 1 == 1, "seed {seed}: {code:?} at {block}");
-                volume.done(write(*block, 1, 999));
-                Some(999)
-            }
-        };
-        *seeds = vec![value.unwrap_or_else(|| panic!("seed {seed}: block {block} is none of {seeds:?}"))];
-    }
-    volume.flush();
-}
-
-#[test]
-fn s12_no_crash_changes_a_snapshot_or_loses_a_flushed_write() {
-    (0..12).for_each(survive_crashes);
 }
 
 #[test]
@@ -352,9 +256,25 @@ struct Pool {
     pages: BTreeSet<(bool, u64)>,
     capacity: Option<usize>,
     refusals: usize,
+    /// The most pages that it has held, and the pages that the area has taken.
+    peak: usize,
+    provided: usize,
+}
+
+/// The share of the only sweep in a pool with this many free pages.
+fn share_of(free: usize) -> PoolShare {
+    PoolShare::of((free * B) as u64, B as u64, 1)
 }
 
 impl Pool {
+    fn free(&self) -> Option<usize> {
+        self.capacity.map(|capacity| capacity - self.pages.len())
+    }
+
+    fn limit_to(&mut self, free: Option<usize>) {
+        self.capacity = free.map(|free| self.pages.len() + free);
+    }
+
     fn under(volume: &mut Volume) -> Rc<RefCell<Self>> {
         let pool = Rc::new(RefCell::new(Self::default()));
         let shared = pool.clone();
@@ -382,7 +302,9 @@ impl Pool {
             self.refusals += 1;
             return Some(DiskError::NoSpace);
         } else {
+            self.provided += if in_area { changed.len() } else { 0 };
             self.pages.extend(changed);
+            self.peak = self.peak.max(self.pages.len());
         }
         None
     }
@@ -418,12 +340,24 @@ impl Volume {
             if is_done(&self.rig) {
                 return;
             } else if self.rig.queue.is_empty() {
-                self.rig.now += 10;
-                self.rig.step(Input::Heard { conn: self.rig.conn });
-                self.rig.step(Input::Tick);
+                self.tick(10);
             } else {
                 self.rig.end_one(rng.usize(..self.rig.queue.len()));
             }
+        }
+    }
+
+    /// Gives the sweep its share of the pool, as the driver does on every tick.
+    fn measure(&mut self, pool: &RefCell<Pool>) {
+        self.rig.set_share(Some(pool.borrow().free().map_or(PoolShare::UNLIMITED, share_of)));
+    }
+
+    /// Lets the sweep do all that the pool has room for. The time covers two of its longest pauses.
+    fn sweep_in(&mut self, pool: &RefCell<Pool>) {
+        for _ in 0..130 {
+            self.measure(pool);
+            self.tick(1_000);
+            self.rig.run();
         }
     }
 
@@ -473,7 +407,8 @@ fn s9_folds_that_a_full_pool_refused_take_no_more_space_when_they_resume() {
     let pool = Pool::under(&mut volume);
     let oldest = volume.fill_area(Some(&mut rng));
     let before = pool.borrow().pages.len();
-    pool.borrow_mut().capacity = Some(before);
+    // Other replicas take whatever this one returns.
+    pool.borrow_mut().capacity = Some(0);
     volume.begin_delete(oldest, &mut rng);
     volume.run_some(1_000, &mut rng, |_| false);
     volume.rig.run();
@@ -485,12 +420,52 @@ fn s9_folds_that_a_full_pool_refused_take_no_more_space_when_they_resume() {
 }
 
 #[test]
+fn s9_a_deletion_in_a_full_pool_returns_the_space_of_overwritten_blocks() {
+    let mut volume = Volume::new(Catalogue::default());
+    let pool = Pool::under(&mut volume);
+    // Half of every chunk of the area overwrites the home.
+    (0..BLOCKS).step_by(8).for_each(|block| volume.done(write(block, 4, 2)));
+    let oldest = volume.fill_area(None);
+    pool.borrow_mut().limit_to(Some(0));
+    volume.rig.set_share(Some(share_of(0)));
+    volume.delete(oldest);
+    for _ in 0..130 {
+        volume.tick(1_000);
+        volume.rig.run();
+    }
+    let status = volume.rig.core.history();
+    assert_eq!((status.versions, status.lacks_space, pool.borrow().refusals), (BLOCKS / 2, true, 0));
+    assert!(status.area_bytes - status.used_bytes < 500 * B as u64, "the area keeps its free slots: {status:?}");
+    volume.assert_holds(|_| 1);
+
+    // The space that it has returned is enough for the other folds.
+    volume.sweep_in(&pool);
+    assert_eq!((pool.borrow().refusals, pool.borrow().pages.len()), (0, BLOCKS as usize));
+    volume.assert_holds(|_| 1);
+}
+
+#[test]
+fn s12_a_full_area_takes_a_discard_of_its_own_versions() {
+    let mut volume = Volume::new(Catalogue::default());
+    volume.snapshot();
+    volume.rig.fail = Box::new(|io| matches!(io, DiskIo::Provide { .. }).then_some(DiskError::NoSpace));
+    let head = volume.head();
+    let is_refused =
+        |volume: &mut Volume, block| matches!(volume.rig.ask(write(block, 1, 1).in_layer(head)), Reply::Failed { .. });
+    let refused = (0..256).find(|block| is_refused(&mut volume, *block)).expect("the area fills");
+    volume.done(discard(0, 256));
+    assert!(!is_refused(&mut volume, refused));
+}
+
+#[test]
 fn s12_a_power_cut_after_folds_have_returned_space_loses_nothing() {
     let (mut rng, mut volume) = (Rng::with_seed(1), Volume::new(Catalogue::default()));
     let oldest = volume.fill_area(Some(&mut rng));
     volume.begin_delete(oldest, &mut rng);
     for _ in 0..3 {
-        volume.run_some(10_000, &mut rng, |rig| rig.queue.iter().any(|(_, io)| matches!(io, DiskIo::Release { .. })));
+        let before = volume.rig.core.history().versions;
+        let releases = |rig: &Rig| rig.queue.iter().any(|(_, io)| matches!(io, DiskIo::Release { .. }));
+        volume.run_some(10_000, &mut rng, |rig| releases(rig) && rig.core.history().versions < before);
         volume.rig.run_only(|io| matches!(io, DiskIo::Release { .. }));
         assert!(volume.rig.core.history().versions > 0, "the area returns space before the last fold");
         [FileKind::Data, FileKind::Meta, FileKind::Area].into_iter().for_each(|it| volume.rig.file(it).lose_unsynced());

@@ -120,6 +120,15 @@ pub struct Rig {
     pub era: u8,
     /// The map cache limit for the next open.
     pub cache_pages: usize,
+    /// What the sweep may hold, also after the next open.
+    share: Option<history::PoolShare>,
+}
+
+/// The seeds of a simulation: `MD99_SEEDS` of them from `MD99_SEED` on, or else the first `default` ones.
+pub fn seeds(default: u64) -> std::ops::Range<u64> {
+    let count = std::env::var("MD99_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(default);
+    let first = std::env::var("MD99_SEED").ok().and_then(|n| n.parse().ok()).unwrap_or(0);
+    first..first + count
 }
 
 pub fn ids() -> ReplicaIds {
@@ -218,6 +227,7 @@ impl Rig {
             incarnation: 1,
             era: 1,
             cache_pages: 64,
+            share: Some(history::PoolShare::UNLIMITED),
         };
         rig.core.set_area_limits(history::AreaLimits::SMALL);
         rig.take(out);
@@ -243,6 +253,7 @@ impl Rig {
         let config = Config { map_cache_pages: self.cache_pages, era: [self.era; 16], ..config(self.incarnation) };
         self.core = ReplicaCore::open_as(self.format, config, lengths, &mut out);
         self.core.set_area_limits(history::AreaLimits::SMALL);
+        self.core.set_pool_share(self.share);
         self.take(out);
         self.run();
         self.opened.as_ref().expect("opening ends")
@@ -256,6 +267,11 @@ impl Rig {
         self.take(out);
         self.run();
         assert!(matches!(self.opened, Some(Ok(_))), "{:?}", self.opened);
+    }
+
+    pub fn set_share(&mut self, share: Option<history::PoolShare>) {
+        self.share = share;
+        self.core.set_pool_share(share);
     }
 
     pub fn codec(&self) -> PageCodec {

@@ -82,6 +82,10 @@ impl AreaVolume for FileVolume {
         true
     }
 
+    fn free_bytes(&self) -> u64 {
+        0
+    }
+
     fn find(&self) -> io::Result<Option<PathBuf>> {
         Ok(self.0.exists().then(|| self.0.clone()))
     }

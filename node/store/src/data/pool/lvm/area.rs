@@ -66,6 +66,11 @@ impl AreaVolume for LvmArea {
         self.pool.settings.target.thin_pool().is_some()
     }
 
+    fn free_bytes(&self) -> u64 {
+        let state = self.pool.state();
+        state.report.as_ref().map_or(0, |report| self.pool.facts(report, &[]).thin_free_bytes())
+    }
+
     fn find(&self) -> io::Result<Option<PathBuf>> {
         let (pool, replica) = (self.pool.clone(), self.placed.replica);
         self.run(async move { pool.find_area(replica).await })?.map(Device::checked).transpose()

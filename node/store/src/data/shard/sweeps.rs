@@ -1,0 +1,73 @@
+//! Tells each replica that sweeps its snapshot area how much of its pool's free space it may hold (S9).
+
+use std::rc::Rc;
+use std::sync::{Arc, Weak};
+
+use super::{ReplicaCell, Thread};
+use crate::replica::Input;
+use crate::replica::history::PoolShare;
+use crate::replica::layout::PAGE;
+use crate::store::ReplicaFiles;
+
+/// Counts the sweeps of all data threads. Pools can share a file system, so there is one count for all of them.
+#[derive(Clone, Debug, Default)]
+pub(in crate::data) struct Sweeps(Arc<()>);
+
+/// The driver's side of one sweep. It counts in [`Sweeps`] for as long as it exists.
+pub(super) struct Sweeping {
+    _counted: Weak<()>,
+    is_measuring: bool,
+    has_warned: bool,
+}
+
+impl Sweeps {
+    fn join(&self) -> Sweeping {
+        Sweeping { _counted: Arc::downgrade(&self.0), is_measuring: false, has_warned: false }
+    }
+
+    fn count(&self) -> u64 {
+        Arc::weak_count(&self.0) as u64
+    }
+}
+
+impl Thread {
+    /// Due on every tick. A replica that does not sweep forgets its share, so that its next sweep waits for a new one.
+    pub(super) fn follow_sweep(&self, cell: &Rc<ReplicaCell>) {
+        let Some(history) = cell.history().filter(|history| history.is_sweeping) else {
+            *cell.sweeping() = None;
+            return cell.set_pool_share(None);
+        };
+        let mut sweeping = cell.sweeping();
+        let sweeping = sweeping.get_or_insert_with(|| self.config.sweeps.join());
+        if history.lacks_space && !std::mem::replace(&mut sweeping.has_warned, true) {
+            let spec = cell.spec();
+            tracing::warn!(volume = %spec.volume, replica = %spec.replica, pool = %spec.pool,
+                "the pool is nearly full, so some blocks of a deleted snapshot's area wait to be moved into the replica");
+        }
+        if !std::mem::replace(&mut sweeping.is_measuring, true) {
+            self.measure(cell.clone());
+        }
+    }
+
+    /// Measures the pool on another thread, because that can wait for a disk.
+    fn measure(&self, cell: Rc<ReplicaCell>) {
+        let (shard, files, sweeps) = (self.shard(), cell.core_files().clone(), self.config.sweeps.clone());
+        let work = move || {
+            let ReplicaFiles::File(files) = files else { return PoolShare::UNLIMITED };
+            // A pool that cannot be measured has nothing free.
+            files.pool_share(sweeps.count()).unwrap_or(PoolShare::of(0, PAGE, 1))
+        };
+        cell.io_started();
+        tokio::task::spawn_local(async move {
+            let share = tokio::task::spawn_blocking(work).await.expect("the task does not panic");
+            cell.io_completed();
+            cell.sweeping().iter_mut().for_each(|sweeping| sweeping.is_measuring = false);
+            cell.set_pool_share(Some(share));
+            shard.with(|thread| {
+                thread.input(&cell, Input::Tick);
+                cell.finish_close();
+                thread.pump();
+            });
+        });
+    }
+}
