@@ -235,7 +235,7 @@ struct Pending {
     compared: Option<Comparison>,
     ops: Vec<(usize, u64)>,
     query: Option<Box<Query>>,
-    /// Its parts start one by one and some may have had an effect, so it cannot be aborted (R4).
+    /// Its whole blocks are zeroed in several parts, of which some may have had an effect. An abort drops none of them (R4).
     runs_to_end: bool,
 }
 
@@ -671,7 +671,11 @@ impl VolumeSession {
         if self.abort_zeroing(now, id, out) {
             return;
         }
-        let ops = self.requests.get(&id).map(|r| r.ops.clone()).unwrap_or_default();
+        let mut ops = self.requests.get(&id).map(|r| r.ops.clone()).unwrap_or_default();
+        if self.requests.get(&id).is_some_and(|request| request.runs_to_end) {
+            // A partial block may wait for an origin that is down.
+            ops.retain(|(_, op)| self.parts.get(op).is_some_and(|part| part.op.is_some()));
+        }
         if mutant::is(Mutant::AbortAtOnce) && !ops.is_empty() {
             self.held.push_back((id, Ended::Block(BlockOutcome::Aborted)));
         }

@@ -129,8 +129,7 @@ impl VolumeSession {
         let pending = self.requests.get_mut(&request.id).expect("a request outlives its parts");
         pending.left += ops.len();
         pending.runs_to_end = true;
-        // Only an abort needs this list, which would grow with every round.
-        pending.ops.clear();
+        pending.ops.retain(|(_, op)| self.parts.contains_key(op));
         for (mirror, op, bytes) in ops {
             self.part(now, request.id, 0, mirror, op, bytes, out);
         }
@@ -155,10 +154,10 @@ impl VolumeSession {
         self.count_ended_part(request.id);
     }
 
-    /// Ends a request that has only asked questions so far. Returns whether the abort needs no further action.
+    /// Ends a request that has only asked questions so far, and returns whether it was one.
     pub(super) fn abort_zeroing(&mut self, now: u64, id: u64, out: &mut Vec<SessionOutput>) -> bool {
         if self.requests.get(&id).is_some_and(|request| request.runs_to_end) {
-            return true;
+            return false;
         }
         let asking = self.zeroings.open.iter().find(|(_, (request, _))| request.id == id);
         let Some(number) = asking.map(|(number, _)| *number) else { return false };
