@@ -148,6 +148,8 @@ async fn a_cluster_with_tls_recovers_from_the_loss_of_every_raft_log() {
     let mut volume = Filled::new(TestCluster::up(&["--pools", "1", "--tls"])).await;
     volume.cluster.ok(&["resize-volume", VOLUME, "--size", "30MiB"]);
     volume.expected.resize(30 << 20, 0);
+    let [former, unknown] = ["former", "unknown"].map(|dir| OtherAdmin::create(&volume.cluster, dir));
+    wait_for("the admin to be listed", || volume.cluster.ok(&["list-admins"]).contains(&former.name).then_some(()));
     volume.cluster.kill("node-1");
     volume.write(23 << 20, 4 << 20, 3).await;
     let members = ["node-1", "node-2", "node-3", "witness-1", "witness-2"];
@@ -169,6 +171,38 @@ async fn a_cluster_with_tls_recovers_from_the_loss_of_every_raft_log() {
     volume.check().await;
     volume.cluster.wait_in_sync(VOLUME);
     volume.cluster.verify(VOLUME);
+
+    assert!(former.is_admitted() && unknown.is_admitted());
+    volume.cluster.ok(&["revoke-admin", &former.name]);
+    wait_for("the revocation to reach every member", || (!former.is_admitted()).then_some(()));
+    volume.cluster.ok(&["finish-upgrade"]);
+    volume.cluster.ok(&["rotate-ca"]);
+    wait_for("every member to drop the old CA", || (!unknown.is_admitted()).then_some(()));
+    volume.cluster.ok(&["list-admins"]);
+}
+
+/// A further admin identity, and a cluster file that uses it.
+struct OtherAdmin {
+    name: String,
+    config: PathBuf,
+}
+
+impl OtherAdmin {
+    fn create(cluster: &TestCluster, dir: &str) -> Self {
+        let dir = cluster.dir().join(dir);
+        let node_tls = cluster.home("node-2").join("state/tls");
+        let said = cluster.ok(&["create-admin", dir.to_str().unwrap(), "--node-tls", node_tls.to_str().unwrap()]);
+        let name = said.split(' ').nth(1).unwrap().to_owned();
+        let own = std::fs::read_to_string(cluster.dir().join("cluster.toml")).unwrap();
+        let tls_line = own.lines().find(|line| line.starts_with("tls = ")).unwrap();
+        let config = dir.with_extension("toml");
+        std::fs::write(&config, own.replace(tls_line, &format!("tls = {dir:?}"))).unwrap();
+        Self { name, config }
+    }
+
+    fn is_admitted(&self) -> bool {
+        output(program(&["--config", self.config.to_str().unwrap(), "list-admins"])).status.success()
+    }
 }
 
 /// Volume `tank` with two snapshots and later writes, and `copy`, a larger clone of the first with writes of its own.

@@ -7,7 +7,7 @@ use client::admin::{self, Findings, RecoverCluster, Recovery, RecoveryPlanner, R
 use node::recovery::plan::{self, Plan, Situation};
 use node::recovery::report::Survivor;
 use node::recovery::volumes::Origin;
-use proto::cluster::{Member, Refusal};
+use proto::cluster::{Member, Refusal, TlsMode};
 
 use crate::config::{Cluster, ClusterConfig};
 use crate::failure::{Failure, Outcome};
@@ -85,6 +85,10 @@ pub async fn recover_cluster(config: Option<&Path>, args: RecoverClusterArgs) ->
     render::line(format!("cluster {name} has a quorum again"));
     if plan.volumes.iter().any(|volume| volume.origin == Origin::Replicas) {
         render::line("restore each recovered volume's access list and settings, then run `cluster export-volume NAME`");
+    }
+    if plan.source.is_none() && cluster.control.tls().mode() == TlsMode::Required {
+        render::line("WARNING: every revoked admin and removed gateway can use the cluster again");
+        render::line("lock them out now: `cluster finish-upgrade && cluster rotate-ca`");
     }
     Ok(())
 }

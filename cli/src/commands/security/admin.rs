@@ -71,12 +71,20 @@ pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
         let rows = names.map(|name| [name.clone(), if is_own(name) { "yes" } else { "no" }.into()]);
         render::line(render::table(["NAME", "CURRENT"], rows));
     }
+    if status.view.security.secure && status.view.was_recovered() && status.view.security.rotation.is_none() {
+        render::aside("the cluster was recovered, so unlisted admins may work; `cluster rotate-ca` locks them out");
+    }
     Ok(())
 }
 
 pub async fn revoke(config: Option<&Path>, args: RevokeArgs) -> Outcome {
     let name = args.name;
-    Cluster::find(config)?.admin().revoke_admin(&name).await?;
+    let admin = Cluster::find(config)?.admin();
+    let listed = admin.read_status(true).await?.view.security.admins;
+    admin.revoke_admin(&name).await?;
+    if !listed.contains(&name) {
+        render::aside(format!("{name} was not listed, so check its spelling; a recovered cluster revokes any name"));
+    }
     render::result(&json!({"revoked": name}));
     render::line(format!("admin {name} was revoked"));
     Ok(())

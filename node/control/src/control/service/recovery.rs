@@ -2,14 +2,30 @@
 
 use node_store::lvm::tags::Owner;
 use proto::pb::recovery_server::Recovery;
+use proto::tls::Peer;
 
 use super::*;
 use crate::control::identity;
 use crate::metadata::Metadata;
+use crate::metadata::state::security::SecurityCommand;
 use crate::recovery::report::Survivor;
 use crate::recovery::{search, staged};
 
 impl Services {
+    /// A recovery may lose the records of admins whose certificates are still valid. In a recovered cluster, this lists the
+    /// caller and `named` again, so that a revocation finds them and a rotation of the CA waits for them.
+    pub(super) async fn list_forgotten_admins(&self, caller: &Peer, named: Option<&str>) -> Result<(), Status> {
+        let view = self.handle()?.shown().borrow().view.clone();
+        let Some(Principal::Admin(own)) = caller.principal().filter(|_| view.was_recovered()) else { return Ok(()) };
+        for name in [Some(own.clone()), named.map(str::to_owned)].into_iter().flatten() {
+            if !view.security.admins.contains(&name) {
+                let request = RequestId { id: uuid::Uuid::new_v4(), since: view.revision };
+                self.ask(Request::Forward(request, Command::Security(SecurityCommand::AddAdmin { name }))).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// This member's applied metadata and its term. A member of another cluster refuses.
     async fn own_state(&self, cluster: ClusterId) -> Result<(Metadata, u64), Status> {
         match self.formed.get() {
