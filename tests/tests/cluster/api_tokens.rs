@@ -81,6 +81,15 @@ async fn members_enforce_roles_ownership_quotas_and_revocation() {
     assert!(visible(&successor).await.contains(&"own".to_owned()));
     assert_eq!(refusal(ci.status().await), Some(ErrorKind::Denied));
 
+    cluster.ok(&["create-api-token", "capped", "--role=provisioner", "--quota=64MiB", "--ttl=90d", "--max-lock=1h"]);
+    let limits = async |line: &str| {
+        let shown = token(line).whoami().await.unwrap();
+        (shown.quota_bytes, shown.expires_unix_ms.is_some(), shown.max_lock_ms)
+    };
+    let replace = "create-api-token capped --role provisioner --replace";
+    assert_eq!(limits(replace).await, (Some(64 * MIB), true, Some(3_600_000)));
+    assert_eq!(limits(&format!("{replace} --no-quota --no-expiry --max-lock unlimited")).await, (None, false, None));
+
     let brief = token("create-api-token brief --role viewer --ttl 1s");
     wait_for("the token to expire", || cluster.ok(&["list-api-tokens"]).contains("expired").then_some(()));
     says(&brief.status().await.unwrap_err().message, &["API token brief has expired"]);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgGroup, Args};
 use client::admin::NewApiToken;
-use proto::cluster::{ApiRole, ApiTokenStatus, MAX_API_TOKEN_TTL_MS};
+use proto::cluster::{ApiRole, ApiTokenStatus, LimitChange, MAX_API_TOKEN_TTL_MS};
 use serde_json::json;
 
 use super::token::parse_lifetime;
@@ -26,15 +26,51 @@ pub struct CreateArgs {
     /// Limit the total size of a provisioner's volumes
     #[arg(long, value_parser = size::parse, value_name = "SIZE")]
     quota: Option<u64>,
-    /// How long it is valid, such as 12h or 90d; without this, it never expires
+    /// With --replace, drop the old token's quota
+    #[arg(long, requires = "replace", conflicts_with = "quota")]
+    no_quota: bool,
+    #[command(flatten)]
+    limits: LimitArgs,
+    /// How long it is valid, such as 12h or 90d; without this, a new token never expires
     #[arg(long, value_parser = parse_ttl, value_name = "DURATION")]
     ttl: Option<Duration>,
-    /// Replace the token of this name and keep its volumes; the old secret stops working
+    /// With --replace, drop the old token's lifetime
+    #[arg(long, requires = "replace", conflicts_with = "ttl")]
+    no_expiry: bool,
+    /// Replace the token of this name and keep its volumes, limits and lifetime; the old secret stops working
     #[arg(long)]
     replace: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
+}
+
+/// A limit's new value. `None` is its default.
+#[derive(Clone, Copy, Debug)]
+struct Limit(Option<u64>);
+
+#[derive(Debug, Args)]
+struct LimitArgs {
+    /// Limit the space of its replicas and snapshots; `default` is 16 times --quota
+    #[arg(long, value_parser = parse_quota, value_name = "SIZE")]
+    pool_quota: Option<Limit>,
+    /// Limit the space of its scheduled backups; `default` is 64 times --quota
+    #[arg(long, value_parser = parse_quota, value_name = "SIZE")]
+    backup_quota: Option<Limit>,
+    /// Its longest snapshot lock, such as 30d; 0 forbids locks, and `unlimited` is the default
+    #[arg(long, value_parser = parse_max_lock, value_name = "DURATION")]
+    max_lock: Option<Limit>,
+}
+
+impl LimitArgs {
+    fn changes(&self) -> Vec<LimitChange> {
+        let changes = [
+            self.pool_quota.map(|limit| LimitChange::PoolQuota(limit.0)),
+            self.backup_quota.map(|limit| LimitChange::BackupQuota(limit.0)),
+            self.max_lock.map(|limit| LimitChange::MaxLock(limit.0)),
+        ];
+        changes.into_iter().flatten().collect()
+    }
 }
 
 /// `cluster list-api-tokens`.
@@ -47,16 +83,21 @@ pub struct ListArgs {
 
 /// `cluster set-api-token`.
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("limit").required(true))]
+#[command(group = ArgGroup::new("limit").required(true).multiple(true).args(["quota", "no_quota", "pool_quota", "backup_quota", "max_lock", "reset_backup_use"]))]
 pub struct SetArgs {
     /// The token's name
     name: String,
     /// Limit the total size of its volumes
-    #[arg(long, group = "limit", value_parser = size::parse, value_name = "SIZE")]
+    #[arg(long, value_parser = size::parse, value_name = "SIZE")]
     quota: Option<u64>,
     /// Remove the quota
-    #[arg(long, group = "limit")]
+    #[arg(long, conflicts_with = "quota")]
     no_quota: bool,
+    #[command(flatten)]
+    limits: LimitArgs,
+    /// Clear the charge for its backups so far, such as after deleting them
+    #[arg(long)]
+    reset_backup_use: bool,
 }
 
 /// `cluster revoke-api-token`.
@@ -88,25 +129,75 @@ fn parse_ttl(text: &str) -> Result<Duration, String> {
     parse_lifetime(text, Duration::from_millis(MAX_API_TOKEN_TTL_MS))
 }
 
+fn parse_quota(text: &str) -> Result<Limit, String> {
+    match text {
+        "default" => Ok(Limit(None)),
+        "0" => Ok(Limit(Some(0))),
+        _ => size::parse(text).map(|bytes| Limit(Some(bytes))).map_err(|bad| bad.to_string()),
+    }
+}
+
+fn parse_max_lock(text: &str) -> Result<Limit, String> {
+    match text {
+        "unlimited" => Ok(Limit(None)),
+        "0" => Ok(Limit(Some(0))),
+        _ => match parse_ttl(text) {
+            Ok(longest) => Ok(Limit(Some(longest.as_secs() * 1_000))),
+            Err(why) => Err(format!("{why}; or 0, or unlimited")),
+        },
+    }
+}
+
 pub async fn create(config: Option<&Path>, args: CreateArgs) -> Outcome {
-    let CreateArgs { name, role, quota, ttl, replace, json } = args;
+    let CreateArgs { name, role, quota, no_quota, limits, ttl, no_expiry, replace, json } = args;
+    let limits = limits.changes();
     if quota.is_some() && role != ApiRole::Provisioner {
         return Err(Failure::usage("--quota is for --role provisioner"));
     }
+    if !limits.is_empty() && role != ApiRole::Provisioner {
+        return Err(Failure::usage("--pool-quota, --backup-quota and --max-lock are for --role provisioner"));
+    }
     let admin = Cluster::find(config)?.admin();
-    let secret =
-        admin.create_api_token(NewApiToken { name: name.clone(), role, quota_bytes: quota, ttl, replace }).await?;
+    let mut spec =
+        admin.plan_api_token(NewApiToken { name: name.clone(), role, quota_bytes: quota, ttl, replace }).await?;
+    let quota_bytes = spec.quota_bytes.filter(|_| !no_quota);
+    let ttl_ms = spec.ttl_ms.filter(|_| !no_expiry);
+    (spec.quota_bytes, spec.ttl_ms) = (quota_bytes, ttl_ms);
+    let secret = admin.issue_api_token(spec, limits).await?;
+    // Nothing that can fail comes between the creation and the only copy of the secret.
     if json {
-        // Nothing that can fail comes between the creation and the only copy of the secret.
-        let ttl_seconds = ttl.map(|ttl| ttl.as_secs());
+        let ttl_seconds = ttl_ms.map(|ttl_ms| ttl_ms / 1_000);
         render::json(
-            &json!({"name": name, "role": role, "quota_bytes": quota, "ttl_seconds": ttl_seconds, "token": secret}),
+            &json!({"name": name, "role": role, "quota_bytes": quota_bytes, "ttl_seconds": ttl_seconds, "token": secret}),
         );
-    } else {
-        render::line(&secret);
-        render::aside(format!("this is the secret of the {role} token {name}; store it now, it cannot be shown again"));
+        return Ok(());
+    }
+    render::line(&secret);
+    render::aside(format!("this is the secret of the {role} token {name}; store it now, it cannot be shown again"));
+    if replace {
+        let expiry =
+            ttl_ms.map_or_else(|| "never expires".to_owned(), |ms| format!("expires in {}", render::ago(ms, 0)));
+        render::aside(format!("it has {}, and {expiry}", quota_words(quota_bytes)));
     }
     Ok(())
+}
+
+fn quota_words(quota_bytes: Option<u64>) -> String {
+    quota_bytes.map_or_else(|| "no quota".to_owned(), |quota| format!("a quota of {}", size::show(quota)))
+}
+
+/// The use of the pool quota and of the backup quota, and the longest lock.
+fn limit_words(token: &ApiTokenStatus) -> [String; 3] {
+    let of = |used: u64, quota: Option<u64>| match quota {
+        Some(quota) => format!("{} of {}", size::show(used), size::show(quota)),
+        None => size::show(used),
+    };
+    let locks = match token.max_lock_ms {
+        None => "unlimited".to_owned(),
+        Some(0) => "forbidden".to_owned(),
+        Some(ms) => format!("up to {}", render::ago(ms, 0)),
+    };
+    [of(token.pool_used_bytes, token.pool_quota_bytes), of(token.backup_used_bytes, token.backup_quota_bytes), locks]
 }
 
 pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
@@ -117,11 +208,12 @@ pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
     }
     render::warn_stale(stale);
     let rows = tokens.iter().map(|token| row(token, proto::tls::unix_ms()));
-    render::line(render::table(["NAME", "ROLE", "VOLUMES", "USED", "QUOTA", "EXPIRES", "STATE"], rows));
+    let header = ["NAME", "ROLE", "VOLUMES", "USED", "QUOTA", "EXPIRES", "STATE", "POOLS", "BACKUPS", "LOCKS"];
+    render::line(render::table(header, rows));
     Ok(())
 }
 
-fn row(token: &ApiTokenStatus, now_unix_ms: u64) -> [String; 7] {
+fn row(token: &ApiTokenStatus, now_unix_ms: u64) -> [String; 10] {
     let expires = match token.expires_unix_ms {
         None => "never".to_owned(),
         Some(expires) if expires > now_unix_ms => format!("in {}", render::ago(expires, now_unix_ms)),
@@ -133,14 +225,30 @@ fn row(token: &ApiTokenStatus, now_unix_ms: u64) -> [String; 7] {
     } else {
         ["-"; 3].map(String::from)
     };
-    [token.name.clone(), token.role.to_string(), volumes, used, quota, expires, token.state.to_string()]
+    let [pools, backups, locks] =
+        if token.role == ApiRole::Provisioner { limit_words(token) } else { ["-"; 3].map(String::from) };
+    let state = token.state.to_string();
+    [token.name.clone(), token.role.to_string(), volumes, used, quota, expires, state, pools, backups, locks]
 }
 
-pub async fn set(config: Option<&Path>, SetArgs { name, quota, .. }: SetArgs) -> Outcome {
-    Cluster::find(config)?.admin().set_api_token_quota(&name, quota).await?;
-    render::result(&json!({"name": name, "quota_bytes": quota}));
-    let quota = quota.map_or_else(|| "no quota".to_owned(), |quota| format!("a quota of {}", size::show(quota)));
-    render::line(format!("API token {name} has {quota}"));
+pub async fn set(config: Option<&Path>, args: SetArgs) -> Outcome {
+    let SetArgs { name, quota, no_quota, limits, reset_backup_use } = args;
+    let mut limits = limits.changes();
+    if reset_backup_use {
+        limits.push(LimitChange::ResetBackupUse);
+    }
+    let admin = Cluster::find(config)?.admin();
+    admin.set_api_token_limits(&name, limits).await?;
+    if quota.is_some() || no_quota {
+        admin.set_api_token_quota(&name, quota).await?;
+    }
+    let token = admin.api_token(&name).await?;
+    render::result(&token);
+    render::line(format!("API token {name} has {}", quota_words(token.quota_bytes)));
+    if token.role == ApiRole::Provisioner {
+        let [pools, backups, locks] = limit_words(&token);
+        render::line(format!("pools: {pools}; backups: {backups}; locks: {locks}"));
+    }
     Ok(())
 }
 

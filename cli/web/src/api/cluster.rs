@@ -1,4 +1,4 @@
-//! The caller's token, and the cluster's health, capacity and live figures.
+//! The cluster's health, capacity and live figures.
 
 use std::sync::Arc;
 
@@ -6,7 +6,6 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::header;
 use axum::response::IntoResponse;
-use proto::cluster::ApiRole;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::routes;
@@ -19,31 +18,10 @@ use crate::{live, status};
 
 pub(super) fn routes() -> Routes {
     Routes::new()
-        .routes(routes!(whoami))
         .routes(routes!(get_status))
         .routes(routes!(get_capacity))
         .routes(routes!(get_live))
         .routes(routes!(get_live_history))
-}
-
-#[derive(Serialize, ToSchema)]
-#[serde(rename_all = "kebab-case")]
-enum Role {
-    Viewer,
-    Provisioner,
-    Admin,
-}
-
-/// An API token.
-#[derive(Serialize, ToSchema)]
-struct Token {
-    name: String,
-    role: Role,
-    /// Null if the token has no quota.
-    quota_bytes: Option<u64>,
-    /// What counts towards the quota.
-    used_bytes: u64,
-    expires_unix_ms: Option<u64>,
 }
 
 /// `degraded`: something is missing, but I/O continues. `waiting`: some I/O is blocked.
@@ -109,18 +87,6 @@ struct Capacity {
 struct HistoryQuery {
     /// The default is the whole cluster.
     volume: Option<String>,
-}
-
-/// Describe the caller's token
-#[utoipa::path(get, path = "/whoami", tag = "cluster", responses((status = 200, description = "The token", body = Token)))]
-async fn whoami(Caller { token, .. }: Caller) -> Json<Token> {
-    let role = match token.role {
-        ApiRole::Viewer => Role::Viewer,
-        ApiRole::Provisioner => Role::Provisioner,
-        ApiRole::Admin => Role::Admin,
-    };
-    let (quota_bytes, used_bytes, expires_unix_ms) = (token.quota_bytes, token.used_bytes, token.expires_unix_ms);
-    Json(Token { name: token.name, role, quota_bytes, used_bytes, expires_unix_ms })
 }
 
 /// Show the cluster's health

@@ -16,9 +16,9 @@ pub struct NewApiToken {
     pub role: ApiRole,
     /// Limits the sum of the sizes of a provisioner's volumes.
     pub quota_bytes: Option<u64>,
-    /// `None` never expires.
+    /// `None` never expires, unless the token that it replaces had a lifetime.
     pub ttl: Option<Duration>,
-    /// Replaces a token of this name, if there is one, and inherits its volumes.
+    /// Replaces a token of this name, if there is one, and inherits its volumes and limits.
     pub replace: bool,
 }
 
@@ -45,19 +45,50 @@ impl Admin {
 
     /// Creates a token, and returns its secret. The cluster stores only a hash, so the secret cannot be shown again.
     pub fn create_api_token(&self, request: NewApiToken) -> Operation<'_, String> {
+        Box::pin(async move { self.issue_api_token(self.plan_api_token(request).await?, Vec::new()).await })
+    }
+
+    /// Checks a request. A replacement without a quota or a lifetime gets that of the old token.
+    pub fn plan_api_token(&self, request: NewApiToken) -> Operation<'_, ApiTokenSpec> {
         Box::pin(async move {
             let NewApiToken { name, role, quota_bytes, ttl, replace } = request;
             let status = self.api_token_status().await?;
-            if !replace && known_token(&status, &name).is_ok() {
+            let old = known_token(&status, &name).ok();
+            if !replace && old.is_some() {
                 let error = ErrorKind::AlreadyExists.error(format!("API token {name} already exists"));
                 return Err(error.next("choose another name, or add --replace to give that token a new secret"));
             }
-            let secret = ApiCredential::generate_secret();
+            let old_quota = old.and_then(|old| old.quota_bytes).filter(|_| role == ApiRole::Provisioner);
+            let old_ttl_ms = old.and_then(|old| Some(old.expires_unix_ms?.saturating_sub(old.created_unix_ms)));
             let ttl_ms = ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
-            let spec = ApiTokenSpec { name, role, quota_bytes, ttl_ms, replace };
-            let request = ApiTokenRequest::Create { spec, hash: ApiCredential::of(&secret).hash() };
+            Ok(ApiTokenSpec {
+                name,
+                role,
+                quota_bytes: quota_bytes.or(old_quota),
+                ttl_ms: ttl_ms.or(old_ttl_ms),
+                replace,
+            })
+        })
+    }
+
+    /// Creates exactly this token, and returns its secret. A replacement keeps the limits that `limits` does not change.
+    pub fn issue_api_token(&self, spec: ApiTokenSpec, limits: Vec<LimitChange>) -> Operation<'_, String> {
+        Box::pin(async move {
+            if !limits.is_empty() {
+                require_level(&self.api_token_status().await?.view, FeatureLevel::TENANT_LIMITS, "this limit")?;
+            }
+            let secret = ApiCredential::generate_secret();
+            let request = ApiTokenRequest::Create { spec, hash: ApiCredential::of(&secret).hash(), limits };
             self.change_api_token("creating an API token", request).await?;
             Ok(secret)
+        })
+    }
+
+    /// Describes one token.
+    pub fn api_token<'a>(&'a self, name: &'a str) -> Operation<'a, ApiTokenStatus> {
+        Box::pin(async move {
+            let status = self.api_token_status().await?;
+            Ok(known_token(&status, name)?.status(&status.view, status.now_unix_ms))
         })
     }
 
@@ -84,6 +115,22 @@ impl Admin {
             known_token(&self.api_token_status().await?, name)?;
             let request = ApiTokenRequest::SetQuota { name: name.to_owned(), quota_bytes };
             self.change_api_token("setting a quota", request).await
+        })
+    }
+
+    /// Changes a provisioner's other limits. Changes that have no effect work below feature level 5 too.
+    pub fn set_api_token_limits<'a>(&'a self, name: &'a str, limits: Vec<LimitChange>) -> Operation<'a> {
+        Box::pin(async move {
+            let status = self.api_token_status().await?;
+            let known = &known_token(&status, name)?.tenancy;
+            let mut wanted = known.clone();
+            limits.iter().for_each(|limit| wanted.apply(*limit));
+            if wanted == *known {
+                return Ok(());
+            }
+            require_level(&status.view, FeatureLevel::TENANT_LIMITS, "this limit")?;
+            let request = ApiTokenRequest::SetLimits { name: name.to_owned(), limits };
+            self.change_api_token("setting a token's limits", request).await
         })
     }
 

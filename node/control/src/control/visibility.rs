@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use proto::cluster::*;
 
+use crate::events::audit::is_rename;
 use crate::metadata::placement::rooms;
 
 /// Removes what `token` may not see.
@@ -41,6 +42,12 @@ pub(super) fn restrict_status(status: &mut ClusterStatus, token: &ApiToken) {
     }
 }
 
+/// From when a name in an event stands for the provisioner's volume.
+struct Since {
+    after_seq: u64,
+    unix_ms: u64,
+}
+
 /// The newest `limit` of `events` that a provisioner may see: its own commands, and the events of its volumes.
 pub(super) fn provisioner_events(
     mut events: Vec<ClusterEvent>,
@@ -49,15 +56,26 @@ pub(super) fn provisioner_events(
     token: &ApiToken,
 ) -> Vec<ClusterEvent> {
     // Events hold names, which an earlier volume or token may have had.
-    let owned = view.volumes.iter().filter(|volume| token.sees(volume.id) && !volume.is_deleted());
-    let created: BTreeMap<&str, u64> = owned.map(|volume| (volume.name.as_str(), volume.created_unix_ms)).collect();
+    let token = view.security.api_tokens.iter().find(|current| current.hash == token.hash).unwrap_or(token);
+    let mut since = BTreeMap::new();
+    for volume in view.volumes.iter().filter(|volume| token.sees(volume.id) && !volume.is_deleted()) {
+        let after_seq = token.tenancy.accounts.get(&volume.id).map_or(0, |account| account.events_after);
+        since.insert(volume.name.as_str(), Since { after_seq, unix_ms: volume.created_unix_ms });
+    }
+    // Below feature level 5, only its event records a rename. Its time also excludes events that were recorded late.
+    for rename in events.iter().filter(|event| is_rename(event)) {
+        if let Some(since) = rename.volume.as_deref().and_then(|name| since.get_mut(name)) {
+            since.after_seq = since.after_seq.max(rename.seq.saturating_sub(1));
+            since.unix_ms = since.unix_ms.max(rename.unix_ms);
+        }
+    }
     let caller = Some(token.caller());
     events.retain(|event| {
         if event.caller == caller && event.unix_ms >= token.created_unix_ms {
             return true;
         }
-        let created_unix_ms = event.volume.as_deref().and_then(|volume| created.get(volume));
-        created_unix_ms.is_some_and(|created_unix_ms| event.unix_ms >= *created_unix_ms)
+        let since = event.volume.as_deref().and_then(|volume| since.get(volume));
+        since.is_some_and(|since| event.seq > since.after_seq && event.unix_ms >= since.unix_ms)
     });
     let older = (events.len() as u64).saturating_sub(limit);
     events.split_off(older as usize)

@@ -90,6 +90,21 @@ fn did(message: impl AsRef<str>) -> ClusterEvent {
     ClusterEvent::new(Severity::Info, EventKind::Command, message)
 }
 
+/// Whether the event records that a volume got the name in [`ClusterEvent::volume`].
+pub(crate) fn is_rename(event: &ClusterEvent) -> bool {
+    event.kind == EventKind::Command && event.message.starts_with("renamed volume ")
+}
+
+fn limit_words(limit: &LimitChange) -> String {
+    match *limit {
+        LimitChange::PoolQuota(bytes) => format!("pool quota {}", bytes.map_or("default".into(), show)),
+        LimitChange::BackupQuota(bytes) => format!("backup quota {}", bytes.map_or("default".into(), show)),
+        LimitChange::MaxLock(None) => "locks of any length".into(),
+        LimitChange::MaxLock(Some(ms)) => format!("locks of at most {} s", ms / 1_000),
+        LimitChange::ResetBackupUse => "backup use reset".into(),
+    }
+}
+
 /// The fields of `value` that are set, as `path=value`.
 fn settings(value: impl serde::Serialize) -> String {
     fn visit(path: &str, value: &Value, found: &mut Vec<String>) {
@@ -190,6 +205,9 @@ impl Names<'_> {
             ApiTokenRequest::Revoke { name } => did(format!("revoked API token {name}")),
             ApiTokenRequest::SetQuota { name, quota_bytes } => {
                 did(format!("set the quota of API token {name} to {}", quota_bytes.map_or("none".into(), show)))
+            }
+            ApiTokenRequest::SetLimits { name, limits } => {
+                did(format!("changed API token {name}: {}", Vec::from_iter(limits.iter().map(limit_words)).join(", ")))
             }
             ApiTokenRequest::Give { volume, name: Some(name) } => {
                 self.volume(volume, format!("gave {{}} to API token {name}"))

@@ -35,6 +35,7 @@ pub(crate) async fn run(handle: ControlHandle, services: Services) {
     tokio::select! {
         _ = observe(&handle, &services, &sender) => {}
         () = watch_damage(&services, &sender) => {}
+        () = super::areas::run(&handle, &services) => {}
         () = record(&handle, batches) => {}
     }
 }

@@ -1,5 +1,7 @@
 //! API tokens: their roles, their quotas and the volumes that they own.
 
+mod tenancy;
+
 use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
@@ -7,13 +9,17 @@ use std::str::FromStr;
 use proto_base::id::VolumeId;
 use serde::{Deserialize, Serialize};
 
+pub use self::tenancy::*;
 use super::events::words;
 use super::{ClusterView, VolumeInfo, VolumeState, is_default};
+use crate::level::FeatureLevel;
 
 /// Most API tokens, including revoked ones that still own volumes. A further token is refused.
 pub const MAX_API_TOKENS: usize = 256;
 /// The longest lifetime of a token that expires: 3,650 days.
 pub const MAX_API_TOKEN_TTL_MS: u64 = 3_650 * 86_400_000;
+/// Precedes a token's name in the caller of an event.
+pub const TOKEN_CALLER_PREFIX: &str = "token ";
 
 words! {
     /// What a token may do.
@@ -52,6 +58,8 @@ pub struct ApiToken {
     /// The volumes that a provisioner has created or was given. Some may no longer exist.
     #[serde(default, skip_serializing_if = "is_default")]
     pub volumes: BTreeSet<VolumeId>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub tenancy: Tenancy,
 }
 
 impl ApiToken {
@@ -80,6 +88,7 @@ impl ApiToken {
         let owned = view.volumes.iter().filter(|volume| self.volumes.contains(&volume.id) && !volume.is_deleted());
         let mut volumes: Vec<String> = owned.map(|volume| volume.name.clone()).collect();
         volumes.sort();
+        let has_limits = view.feature_level >= FeatureLevel::TENANT_LIMITS;
         ApiTokenStatus {
             name: self.name.clone(),
             role: self.role,
@@ -89,12 +98,17 @@ impl ApiToken {
             volumes,
             created_unix_ms: self.created_unix_ms,
             expires_unix_ms: self.expires_unix_ms,
+            pool_quota_bytes: self.pool_quota_bytes().filter(|_| has_limits),
+            pool_used_bytes: self.pool_use(&view.volumes, first_area_charge(&view.pools)).charged_bytes,
+            backup_quota_bytes: self.backup_quota_bytes().filter(|_| has_limits),
+            backup_used_bytes: self.tenancy.backup_bytes(),
+            max_lock_ms: self.tenancy.max_lock_ms,
         }
     }
 
     /// The caller's name in the list of events.
     pub fn caller(&self) -> String {
-        format!("token {}", self.name)
+        format!("{TOKEN_CALLER_PREFIX}{}", self.name)
     }
 }
 
@@ -110,6 +124,15 @@ pub struct ApiTokenStatus {
     pub volumes: Vec<String>,
     pub created_unix_ms: u64,
     pub expires_unix_ms: Option<u64>,
+    /// The pool quota in effect, whether set or derived.
+    pub pool_quota_bytes: Option<u64>,
+    #[serde(default)]
+    pub pool_used_bytes: u64,
+    /// The backup quota in effect, whether set or derived.
+    pub backup_quota_bytes: Option<u64>,
+    #[serde(default)]
+    pub backup_used_bytes: u64,
+    pub max_lock_ms: Option<u64>,
 }
 
 /// The parameters of a new token.
@@ -131,6 +154,9 @@ pub enum ApiTokenRequest {
     Create {
         spec: ApiTokenSpec,
         hash: String,
+        /// Changes of the default limits, or of those of the token that is replaced.
+        #[serde(default, skip_serializing_if = "is_default")]
+        limits: Vec<LimitChange>,
     },
     Revoke {
         name: String,
@@ -139,11 +165,26 @@ pub enum ApiTokenRequest {
         name: String,
         quota_bytes: Option<u64>,
     },
+    SetLimits {
+        name: String,
+        limits: Vec<LimitChange>,
+    },
     /// Makes a provisioner the volume's owner. With `None`, no token owns it.
     Give {
         volume: VolumeId,
         name: Option<String>,
     },
+}
+
+impl ApiTokenRequest {
+    /// The lowest feature level that understands this request.
+    pub fn needed_level(&self) -> FeatureLevel {
+        match self {
+            Self::Create { limits, .. } if limits.is_empty() => FeatureLevel::API_TOKENS,
+            Self::Create { .. } | Self::SetLimits { .. } => FeatureLevel::TENANT_LIMITS,
+            Self::Revoke { .. } | Self::SetQuota { .. } | Self::Give { .. } => FeatureLevel::API_TOKENS,
+        }
+    }
 }
 
 impl VolumeInfo {

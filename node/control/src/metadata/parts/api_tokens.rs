@@ -32,12 +32,17 @@ impl ApiTokens {
     ) -> Result<(), CodedRefusal> {
         self.prune(volumes, change);
         match request {
-            ApiTokenRequest::Create { spec, hash } => self.create(spec, hash, unix_ms, change)?,
+            ApiTokenRequest::Create { spec, hash, limits } => self.create(spec, hash, limits, unix_ms, change)?,
             ApiTokenRequest::Revoke { name } => {
                 self.store(ApiToken { revoked: true, ..self.named(&name)?.clone() }, change)?;
             }
             ApiTokenRequest::SetQuota { name, quota_bytes } => {
                 self.store(ApiToken { quota_bytes, ..self.named(&name)?.clone() }, change)?;
+            }
+            ApiTokenRequest::SetLimits { name, limits } => {
+                let mut token = self.named(&name)?.clone();
+                limits.into_iter().for_each(|limit| token.tenancy.apply(limit));
+                self.store(token, change)?;
             }
             ApiTokenRequest::Give { volume, name } => self.give_volume(volume, name.as_deref(), volumes, change)?,
         }
@@ -51,10 +56,24 @@ impl ApiTokens {
         self.prune(volumes, change);
     }
 
+    /// Edits the account of a volume, if a provisioner owns it.
+    pub(crate) fn update_account(&mut self, volume: VolumeId, change: &mut Change, edit: &dyn Fn(&mut VolumeAccount)) {
+        let Some(owner) = self.by_name.values_mut().find(|token| token.volumes.contains(&volume)) else { return };
+        let known = owner.tenancy.accounts.remove(&volume).unwrap_or_default();
+        let mut account = known.clone();
+        edit(&mut account);
+        change.0 |= account != known;
+        if !is_default(&account) {
+            owner.tenancy.accounts.insert(volume, account);
+        }
+    }
+
     /// Checks this part of a decoded snapshot.
     pub(crate) fn check(&self, level: FeatureLevel) -> Result<(), BadSnapshot> {
         let mut owned = BTreeSet::new();
         let is_valid = (level >= FeatureLevel::API_TOKENS || self.by_name.is_empty())
+            && (level >= FeatureLevel::TENANT_LIMITS || self.iter().all(|token| is_default(&token.tenancy)))
+            && self.iter().all(|token| token.tenancy.accounts.keys().all(|volume| token.volumes.contains(volume)))
             && self.by_name.len() <= MAX_API_TOKENS
             && self.by_name.iter().all(|(name, token)| *name == token.name && check_token(token).is_ok())
             && self.by_name.values().flat_map(|token| &token.volumes).all(|volume| owned.insert(volume));
@@ -78,6 +97,7 @@ impl ApiTokens {
         &mut self,
         spec: ApiTokenSpec,
         hash: String,
+        limits: Vec<LimitChange>,
         unix_ms: u64,
         change: &mut Change,
     ) -> Result<(), CodedRefusal> {
@@ -100,6 +120,9 @@ impl ApiTokens {
             return Err(invalid(&name, "its lifetime must be positive, and at most 3650 days"));
         }
         let volumes = old.map(|old| old.volumes.clone()).unwrap_or_default();
+        let inherited = old.filter(|_| role == ApiRole::Provisioner);
+        let mut tenancy = inherited.map(|old| old.tenancy.clone()).unwrap_or_default();
+        limits.into_iter().for_each(|limit| tenancy.apply(limit));
         let expires_unix_ms = ttl_ms.map(|ttl_ms| unix_ms.saturating_add(ttl_ms));
         let token = ApiToken {
             name,
@@ -110,6 +133,7 @@ impl ApiTokens {
             expires_unix_ms,
             revoked: false,
             volumes,
+            tenancy,
         };
         self.store(token, change)
     }
@@ -136,8 +160,12 @@ impl ApiTokens {
     }
 
     fn set_owner(&mut self, volume: VolumeId, name: Option<&str>, change: &mut Change) {
+        let mut account = self.by_name.values_mut().find_map(|token| token.tenancy.accounts.remove(&volume));
         for token in self.by_name.values_mut() {
             let is_owner = name == Some(token.name.as_str());
+            if let Some(account) = account.take_if(|_| is_owner) {
+                token.tenancy.accounts.insert(volume, account);
+            }
             change.0 |= if is_owner { token.volumes.insert(volume) } else { token.volumes.remove(&volume) };
         }
     }
@@ -148,6 +176,14 @@ impl ApiTokens {
             let before = token.volumes.len();
             // A provisioner still sees its tombstones, so that it can wait for their space.
             token.volumes.retain(|volume| volumes.get(volume).is_some());
+            let Tenancy { accounts, orphaned_backup_bytes, .. } = &mut token.tenancy;
+            accounts.retain(|volume, account| {
+                let exists = volumes.get(volume).is_some();
+                if !exists {
+                    *orphaned_backup_bytes = orphaned_backup_bytes.saturating_add(account.backup_bytes);
+                }
+                exists
+            });
             let is_kept = !token.revoked || !token.volumes.is_empty();
             change.0 |= token.volumes.len() != before || !is_kept;
             is_kept
@@ -175,6 +211,8 @@ fn check_token(token: &ApiToken) -> Result<(), CodedRefusal> {
         "its hash is malformed"
     } else if token.role != ApiRole::Provisioner && token.quota_bytes.is_some() {
         "only a provisioner has a quota"
+    } else if token.role != ApiRole::Provisioner && !is_default(&token.tenancy) {
+        "only a provisioner has limits"
     } else if token.role != ApiRole::Provisioner && !token.volumes.is_empty() {
         "it owns volumes, so it must stay a provisioner; `cluster give-volume` changes their owner"
     } else {

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::metadata::snapshot::BadSnapshot;
 
-/// Most commands in the list. A further one displaces the oldest. No number of other events displaces a command.
+/// Most commands in the list. A further one displaces the oldest, or the oldest of its own API token if that token has
+/// half of the list. No number of other events displaces a command.
 pub const MAX_COMMANDS: usize = 500;
 /// Most other events in the list.
 pub const MAX_OBSERVATIONS: usize = 2_000;
@@ -39,12 +40,22 @@ impl EventLog {
         self.through
     }
 
+    /// The sequence number of the newest event.
+    pub(crate) fn last_seq(&self) -> u64 {
+        self.last_seq
+    }
+
     /// Numbers and appends events. With these, every change up to the revision `through` has been recorded.
-    pub(crate) fn record(&mut self, events: Vec<ClusterEvent>, through: u64) -> Result<(), CodedRefusal> {
+    pub(crate) fn record(
+        &mut self,
+        events: Vec<ClusterEvent>,
+        through: u64,
+        level: FeatureLevel,
+    ) -> Result<(), CodedRefusal> {
         if events.len() > MAX_BATCH || !events.iter().all(ClusterEvent::is_valid) {
             return Err(CodedRefusal::invalid("events", "are too many, or one has an invalid text"));
         }
-        events.into_iter().for_each(|event| self.append(event));
+        events.into_iter().for_each(|event| self.append(event, level));
         self.through = self.through.max(through);
         Ok(())
     }
@@ -63,13 +74,18 @@ impl EventLog {
         is_valid.then_some(()).ok_or_else(|| BadSnapshot::senseless("the list of events is invalid"))
     }
 
-    fn append(&mut self, event: ClusterEvent) {
+    fn append(&mut self, event: ClusterEvent, level: FeatureLevel) {
         let (list, most) = match event.kind {
             EventKind::Command => (&mut self.commands, MAX_COMMANDS),
             _ => (&mut self.observations, MAX_OBSERVATIONS),
         };
         if list.len() == most {
-            list.pop_front();
+            let is_own = |known: &ClusterEvent| known.caller == event.caller;
+            let is_flooding = level >= FeatureLevel::TENANT_LIMITS
+                && event.caller.as_ref().is_some_and(|caller| caller.starts_with(TOKEN_CALLER_PREFIX))
+                && list.iter().filter(|known| is_own(known)).count() >= most / 2;
+            let displaced = if is_flooding { list.iter().position(is_own) } else { None };
+            list.remove(displaced.unwrap_or(0));
         }
         self.last_seq += 1;
         list.push_back(ClusterEvent { seq: self.last_seq, ..event });

@@ -3,6 +3,8 @@
 //! A provisioner's command is checked in the entry that applies it. Concurrent requests therefore cannot exceed a quota
 //! together, and no command follows its token's revocation in the log.
 
+mod accounts;
+mod limits;
 mod scope;
 #[cfg(test)]
 mod tests;
@@ -11,6 +13,7 @@ use proto::cluster::*;
 use proto::level::FeatureLevel;
 use serde::{Deserialize, Serialize};
 
+pub use self::accounts::AreaReport;
 use super::{Answer, Change, Metadata};
 use crate::metadata::Command;
 use crate::metadata::parts::api_tokens::check_quota;
@@ -22,12 +25,15 @@ pub enum ApiTokenCommand {
     Change { request: ApiTokenRequest, unix_ms: u64 },
     /// A command of the provisioner whose token has this hash.
     Provision { hash: String, command: Box<Command> },
+    /// A node's measurements.
+    Areas(Vec<AreaReport>),
 }
 
 impl ApiTokenCommand {
     pub(in crate::metadata) fn needed_level(&self) -> FeatureLevel {
         match self {
-            Self::Change { .. } => FeatureLevel::API_TOKENS,
+            Self::Change { request, .. } => request.needed_level(),
+            Self::Areas(_) => FeatureLevel::TENANT_LIMITS,
             Self::Provision { command, .. } => FeatureLevel::API_TOKENS.max(command.needed_level()),
         }
     }
@@ -40,11 +46,13 @@ impl Metadata {
         command: ApiTokenCommand,
         change: &mut Change,
     ) -> Result<Answer, CodedRefusal> {
-        let (request, unix_ms) = match command {
+        match command {
             ApiTokenCommand::Provision { hash, command } => return self.provision(term, &hash, *command, change),
-            ApiTokenCommand::Change { request, unix_ms } => (request, unix_ms),
-        };
-        self.api_tokens.apply(request, unix_ms, &self.volumes, change)?;
+            ApiTokenCommand::Change { request, unix_ms } => {
+                self.api_tokens.apply(request, unix_ms, &self.volumes, change)?
+            }
+            ApiTokenCommand::Areas(reports) => self.record_areas(reports, change),
+        }
         Ok(Answer::Done)
     }
 
@@ -64,6 +72,7 @@ impl Metadata {
             return Err(CodedRefusal::not_found(ObjectKind::Volume, foreign));
         }
         check_quota(token, scope.added_bytes, &self.volumes)?;
+        self.check_limits(token, &command)?;
         let name = token.name.clone();
         let answer = self.execute(term, command, change)?;
         if let Some(created) = scope.created {

@@ -34,7 +34,7 @@ impl Metadata {
 
     pub(super) fn apply_events(&mut self, command: EventsCommand, _: &mut Change) -> Result<Answer, CodedRefusal> {
         let EventsCommand::Record { events, through } = command;
-        self.events.record(events, through.min(self.revision))?;
+        self.events.record(events, through.min(self.revision), self.feature_level)?;
         Ok(Answer::Done)
     }
 }

@@ -1,3 +1,5 @@
+mod limits;
+
 use proto::id::VolumeId;
 use uuid::Uuid;
 
@@ -16,7 +18,7 @@ fn admin(request: ApiTokenRequest) -> Command {
 fn create(secret: char, role: ApiRole, replace: bool) -> Command {
     let quota_bytes = (role == ApiRole::Provisioner).then_some(2 * MIB);
     let spec = ApiTokenSpec { name: "ci".into(), role, quota_bytes, ttl_ms: None, replace };
-    admin(ApiTokenRequest::Create { spec, hash: secret.to_string().repeat(64) })
+    admin(ApiTokenRequest::Create { spec, hash: secret.to_string().repeat(64), limits: Vec::new() })
 }
 
 fn by(secret: char, command: Command) -> Command {
@@ -105,4 +107,17 @@ fn a_replacement_inherits_the_volumes_of_a_revoked_token() {
     bench.ok(admin(ApiTokenRequest::Revoke { name: "ci".into() }));
     bench.ok(admin(ApiTokenRequest::Give { volume: OWN, name: None }));
     assert_eq!(bench.machine.api_tokens.iter().count(), 0, "a revoked token without volumes is forgotten");
+}
+
+#[test]
+fn limits_need_level_5_and_survive_a_new_secret() {
+    let mut bench = bench();
+    let forbid = admin(ApiTokenRequest::SetLimits { name: "ci".into(), limits: vec![LimitChange::MaxLock(Some(0))] });
+    assert!(bench.machine.admit(&forbid).is_err(), "older members cannot read it");
+    bench.ok(by('a', Command::RenameVolume { volume: OWN, name: "new".into() }));
+    assert!(!String::from_utf8_lossy(&bench.machine.encode()).contains("tenancy"));
+    bench.ok(Command::RaiseFeatureLevel { level: FeatureLevel::TENANT_LIMITS });
+    bench.ok(forbid);
+    bench.ok(create('b', ApiRole::Provisioner, true));
+    assert_eq!(bench.machine.api_tokens.iter().next().unwrap().tenancy.max_lock_ms, Some(0));
 }
