@@ -15,6 +15,8 @@ use crate::access::{Denial, Grant, Policy};
 
 /// Maximum sessions over all targets. Further logins are refused.
 pub const MAX_ALL_SESSIONS: usize = 4096;
+/// The last eighth of the table admits only targets with fewer sessions than this, so that a few volumes cannot fill it.
+const MAX_SESSIONS_WHEN_CROWDED: usize = 4;
 
 /// A session of any target, from its login until its last command has finished.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -161,7 +163,10 @@ impl SessionTable {
     /// The table is full, or the access list no longer gives the host the same terms.
     pub fn enter(&self, login: &Candidate<'_>) -> Result<(Handle, oneshot::Receiver<Termination>), Denial> {
         let mut state = self.state();
-        if state.rows.len() >= MAX_ALL_SESSIONS {
+        let is_crowded = state.rows.len() >= MAX_ALL_SESSIONS - MAX_ALL_SESSIONS / 8;
+        let of_target = state.rows.values().filter(|row| row.info.target == login.target.unwrap_or_default());
+        let is_over_share = is_crowded && of_target.count() >= MAX_SESSIONS_WHEN_CROWDED;
+        if state.rows.len() >= MAX_ALL_SESSIONS || is_over_share {
             return Err(Denial::TooManySessions);
         }
         // Under one lock with `restrict`, so that a login that overlaps a revocation is either refused or ended.

@@ -27,7 +27,11 @@ pub(super) fn startable<'a>(
         let is_created = |id: &VolumeId| view.volume(*id).is_some_and(|volume| volume.state == VolumeState::Ready);
         let is_ready = backups.predecessor(job).is_none() && job.work.targets().iter().all(is_created);
         let alike = busy.iter().filter(|other| other.work.kind() == job.work.kind()).count();
-        let has_room = alike < MAX_RUNNING_PER_KIND || matches!(job.work, JobWork::Follow { .. });
+        // One more job may run for an owner that has none, so that a provisioner's slow jobs do not hold up all others.
+        let owner = |job: &BackupJob| job.work.volumes().first().and_then(|volume| view.owner_token(*volume));
+        let is_own = |other: &&BackupJob| other.work.kind() == job.work.kind() && owner(other) == owner(job);
+        let most = MAX_RUNNING_PER_KIND + usize::from(!busy.iter().any(is_own));
+        let has_room = alike < most || matches!(job.work, JobWork::Follow { .. });
         if is_free && is_able && is_ready && has_room && has_repository(&job.repository) {
             busy.push(job);
         }

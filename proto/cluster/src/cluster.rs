@@ -19,6 +19,7 @@ mod options;
 mod qos;
 mod reach;
 mod reason;
+mod recovery;
 mod refusal;
 mod remote;
 mod report;

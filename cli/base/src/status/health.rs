@@ -74,6 +74,7 @@ pub(super) fn examine_with(status: &ClusterStatus, areas: &Areas) -> Report {
         membership::add,
         super::zones::add,
         security::add,
+        super::tokens::add,
         healing::add,
         backups::add,
     ];

@@ -23,6 +23,7 @@ mod security;
 pub mod snapshots;
 mod summary;
 mod text;
+mod tokens;
 mod volumes;
 mod zones;
 

@@ -24,7 +24,7 @@ pub enum Verb {
     CreateApiToken(api_token::CreateArgs),
     /// List API tokens with their roles, quotas and use
     ListApiTokens(api_token::ListArgs),
-    /// Change the quota of a provisioner's API token
+    /// Change the quotas and the lock limit of a provisioner's API token
     SetApiToken(api_token::SetArgs),
     /// Make an API token unusable; its volumes stay
     RevokeApiToken(api_token::RevokeArgs),

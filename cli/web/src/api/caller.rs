@@ -85,14 +85,15 @@ pub(super) async fn admit(
     if is_change && caller.token.role == ApiRole::Viewer {
         return Err(caller.denied("change anything"));
     }
+    let (token, role) = (caller.token.name.clone(), caller.token.role);
     parts.extensions.insert(caller);
     let handler = next.run(Request::from_parts(parts, Body::from(body)));
     let response = async {
         if !is_change {
             return Ok(handler.await);
         }
-        let slot = api.changes.clone().try_acquire_owned();
-        let slot = slot.map_err(|_| Problem::busy(format!("{MAX_CHANGES} changes are already in progress"), 1))?;
+        let slot = api.changes.take(&token, role);
+        let slot = slot.ok_or_else(|| Problem::busy("too many changes are in progress", 1))?;
         // A client that disconnects must not stop an operation between two of its steps.
         let task = tokio::spawn(async move { (handler.await, slot).0 });
         task.await.map_err(|error| Problem::new(Code::Failed, error))

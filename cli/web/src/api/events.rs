@@ -12,7 +12,6 @@ use client::admin::{Admin, ErrorKind};
 use futures::{Stream, StreamExt, stream};
 use proto::cluster::{ClusterEvent, EventQuery, ReasonCode};
 use serde::{Deserialize, Serialize};
-use tokio::sync::OwnedSemaphorePermit;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::routes;
 
@@ -89,7 +88,7 @@ fn select(events: Vec<ClusterEvent>, volume: Option<&str>) -> Vec<Event> {
     responses((status = 200, description = "The events, oldest first", body = EventPage)))]
 async fn list_events(
     State(api): State<Arc<Api>>,
-    Caller { admin, .. }: Caller,
+    Caller { admin, token }: Caller,
     headers: HeaderMap,
     Query(query): Query<EventsQuery>,
 ) -> Answer<Response> {
@@ -101,8 +100,8 @@ async fn list_events(
         items.truncate(limit);
         return Ok(Json(EventPage { items, next }).into_response());
     }
-    let slot = api.streams.clone().try_acquire_owned();
-    let slot = slot.map_err(|_| Problem::busy(format!("{MAX_STREAMS} streams are already open"), 10))?;
+    let slot = api.streams.take(&token.name, token.role);
+    let slot = slot.ok_or_else(|| Problem::busy("too many streams are open", 10))?;
     let resumed = text("last-event-id").map(str::parse::<u64>).transpose();
     let after = match resumed.map_err(|_| Problem::usage("Last-Event-ID must be an event's seq"))?.or(query.after) {
         Some(after) => after,
@@ -118,7 +117,7 @@ struct Follower {
     admin: Admin,
     after: u64,
     volume: Option<String>,
-    _slot: OwnedSemaphorePermit,
+    _slot: super::slots::Slot,
 }
 
 impl Follower {

@@ -25,8 +25,10 @@ mod nodes;
 mod page;
 mod problem;
 mod schedules;
+mod slots;
 mod snapshots;
 mod standbys;
+mod tokens;
 mod values;
 mod volumes;
 
@@ -36,11 +38,11 @@ use axum::http::header;
 use axum::routing::get;
 use axum::{Router, middleware};
 use client::admin::Admin;
-use tokio::sync::Semaphore;
 use utoipa_axum::router::OpenApiRouter;
 
 use self::logins::Logins;
 use self::problem::{Code, Problem};
+use self::slots::Slots;
 use crate::dashboard::Feed;
 
 const PREFIX: &str = "/api/v1";
@@ -54,13 +56,14 @@ struct Api {
     admin: Admin,
     feed: Arc<Feed>,
     logins: Logins,
-    changes: Arc<Semaphore>,
-    streams: Arc<Semaphore>,
+    changes: Arc<Slots>,
+    streams: Arc<Slots>,
 }
 
 fn resources() -> Routes {
     let resources = [
         cluster::routes,
+        tokens::routes,
         volumes::routes,
         exports::routes,
         access::routes,
@@ -81,8 +84,8 @@ pub(crate) fn router(admin: Admin, feed: Arc<Feed>) -> Router {
         admin,
         feed,
         logins: Logins::default(),
-        changes: Arc::new(Semaphore::new(caller::MAX_CHANGES)),
-        streams: Arc::new(Semaphore::new(events::MAX_STREAMS)),
+        changes: Slots::new(caller::MAX_CHANGES),
+        streams: Slots::new(events::MAX_STREAMS),
     });
     let (routes, paths) = resources().split_for_parts();
     let document = bytes::Bytes::from(document::complete(paths).to_string());

@@ -57,6 +57,8 @@ numbers! {
     NodeTimeoutMs: widen(cluster::NODE_TIMEOUTS_MS), 1, "The silence after which a node counts as failed, unless its round trips are long.";
     IntervalMs: Schedule::MIN_EVERY_MS..=Schedule::MAX_EVERY_MS, 1, "The time between two snapshots.";
     KeepCount: 0..=Schedule::MAX_KEPT, 1, "A number of snapshots to keep.";
+    QuotaBytes: 0..=(1 << 53) - 1, 1, "A quota in bytes.";
+    LockMs: 0..=cluster::MAX_API_TOKEN_TTL_MS, 1, "The longest snapshot lock. 0 forbids locks.";
     UnixMs: 0..=MAX_UNIX_MS, 1, "Milliseconds since 1970 in UTC.";
 }
 

@@ -3,10 +3,12 @@
 //! - `changes`: the events between two views of the metadata, as a pure function;
 //! - `chronicle`: the state machine that adds causes, elections and outages, and decides what the leader records;
 //! - `driver`: runs it in every member, and records the damaged blocks that a node finds;
+//! - `areas`: runs beside it, and reports the snapshot areas that count against pool quotas;
 //! - `audit`: describes administrative commands, with the caller's identity.
 //!
 //! No decision of the cluster depends on an event, and no event delays a change of the metadata.
 
+pub(crate) mod areas;
 pub(crate) mod audit;
 mod backups;
 mod changes;

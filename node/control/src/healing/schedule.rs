@@ -52,9 +52,13 @@ impl Schedules {
             let may_reclaim = schedule.plan.when_full == WhenFull::DeleteOldest;
             let cramped =
                 if may_reclaim && now.clock_ms >= timers.reclaim_ms { leader.cramped(&volumes) } else { vec![] };
+            let is_over_quota = may_reclaim
+                && due.is_some()
+                && now.clock_ms >= timers.reclaim_ms
+                && machine.check_scheduled_snapshot(&volumes).is_err();
             for volume in volumes.iter().map(|volume| &machine.volumes()[volume]) {
                 let is_at_limit = || due.is_some() && machine.check_snapshot_limits(volume, volumes.len()).is_err();
-                let needs_room = cramped.contains(&volume.id) || may_reclaim && is_at_limit();
+                let needs_room = is_over_quota || cramped.contains(&volume.id) || may_reclaim && is_at_limit();
                 let expired = expired(machine, volume.id, &schedule.plan, needs_room, now);
                 if !expired.is_empty() {
                     timers.reclaim_ms = if needs_room { now.clock_ms + RECLAIM_MS } else { timers.reclaim_ms };

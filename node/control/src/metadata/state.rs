@@ -125,6 +125,7 @@ impl Metadata {
         let mut view = self.view_with(false, ids.iter().filter_map(|id| self.volumes.get(id)).cloned().collect());
         for token in &mut view.security.api_tokens {
             token.volumes = &token.volumes & &ids;
+            token.tenancy.accounts.retain(|volume, _| ids.contains(volume));
         }
         view
     }
@@ -181,7 +182,7 @@ impl Metadata {
             return (answer, None);
         }
         let mut change = Change(false);
-        let (answer, coded) = match self.execute(term, command, &mut change) {
+        let (answer, coded) = match self.execute_and_account(term, command, &mut change) {
             Ok(answer) => (answer, None),
             Err(coded) => (Answer::Refused(coded.refusal.clone()), Some(coded)),
         };

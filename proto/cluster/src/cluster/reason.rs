@@ -32,6 +32,7 @@ words! {
         GatewaySilent = "gateway-silent",
         Unanswered = "unanswered",
         UpgradeNeeded = "upgrade-needed",
+        OverQuota = "over-quota",
 
         // A daemon's host.
         StateDiskFull = "state-disk-full",

@@ -4,6 +4,7 @@ mod backups;
 mod behaviour;
 mod manual;
 mod roles;
+mod tenants;
 
 use serde_json::{Value, json};
 use ureq::http::Request;

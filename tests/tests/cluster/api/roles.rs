@@ -18,6 +18,8 @@ use Provisioner::*;
 /// caller's volume. Each request builds on the earlier ones.
 const ROUTES: &[(&str, &str, &str, u16, Provisioner)] = &[
     ("GET", "/whoami", "", 200, Allowed),
+    ("GET", "/tokens", "", 200, Denied),
+    ("PUT", "/tokens/{token}/limits", "{}", 200, Denied),
     ("GET", "/status", "", 200, Allowed),
     ("GET", "/capacity", "", 200, Allowed),
     ("GET", "/live", "", 200, Denied),
@@ -87,6 +89,7 @@ fn path_for(template: &str, volume: &str) -> String {
         .replace("{initiator}", "iqn.2026-01.example:host")
         .replace("{repository}", "offsite")
         .replace("{backup}", "db@latest")
+        .replace("{token}", "stranger")
         .replace("{node}", "node-1")
 }
 

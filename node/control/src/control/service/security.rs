@@ -121,8 +121,10 @@ impl Credentials for Services {
     }
 
     async fn revoke_admin(&self, rpc: Rpc<pb::RevokeAdminRequest>) -> Answer<pb::Done> {
+        let peer = caller(&rpc);
         let pb::RevokeAdminRequest { request, name } = rpc.into_inner();
         convert::check_name("admin", &name).map_err(bad)?;
+        self.list_forgotten_admins(&peer, Some(&name)).await?;
         self.done(request.try_into().map_err(bad)?, Command::Security(SecurityCommand::RevokeAdmin { name })).await
     }
 

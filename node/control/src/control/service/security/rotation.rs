@@ -46,6 +46,8 @@ impl Services {
 #[tonic::async_trait]
 impl Rotation for Services {
     async fn begin_rotation(&self, rpc: Rpc<pb::RotationRequest>) -> Answer<pb::Done> {
+        let peer = caller(&rpc);
+        self.list_forgotten_admins(&peer, None).await?;
         authenticated(&rpc)?;
         let (seen, creator, view) = (rpc.into_inner().generation, self.config.id, self.local_view()?);
         view.feature_level.require_coded(FeatureLevel::CA_ROTATION, "replacing the CA").map_err(coded_status)?;

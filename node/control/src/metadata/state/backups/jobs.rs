@@ -71,7 +71,8 @@ impl Metadata {
             let work = JobWork::Backup { snapshots, scheduled: true, is_final: false };
             self.backups.drop_waiting_scheduled(&repository, &work);
             let id = self.derived_id(&repository, unix_ms);
-            match self.backups.check_new_job(id, &repository, limit) {
+            let admitted = self.check_scheduled_backup(&work.volumes());
+            match admitted.and_then(|()| self.backups.check_new_job(id, &repository, limit)) {
                 Ok(()) => self.backups.queue_job(id, repository, work, limit, unix_ms),
                 Err(refusal) => {
                     let failure = JobFailure { kind: FailureKind::Failed, message: refusal.to_string() };

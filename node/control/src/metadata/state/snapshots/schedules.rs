@@ -82,7 +82,9 @@ impl Metadata {
         let spec = SnapshotSpec::new(volumes.clone(), self.scheduled_name(&volumes, run.slot_unix_ms));
         let group = Uuid::new_v5(&run.schedule, &run.now.clock_ms.to_le_bytes());
         let failure = run.obstacle.clone().or_else(|| {
-            self.begin_snapshot(&spec, true, group, run.now, change).err().map(|refusal| refusal.to_string())
+            let admitted = self.check_scheduled_snapshot(&volumes);
+            let begun = admitted.and_then(|()| self.begin_snapshot(&spec, true, group, run.now, change));
+            begun.err().map(|refusal| refusal.to_string())
         });
         if let Some(mut failure) = failure {
             failure.truncate(failure.floor_char_boundary(MAX_REASON));
