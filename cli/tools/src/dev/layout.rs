@@ -495,7 +495,7 @@ fn place(shape: &Shape) -> Outcome<Vec<Part>> {
     let mut port = || {
         let port = next;
         next = next.checked_add(1).ok_or_else(|| {
-            Failure::usage(format!("--base-port {base}: {count} consecutive ports would exceed 65535"))
+            Failure::usage(format!("--base-port {base}: {} consecutive ports would exceed 65535", count + spare))
                 .next("choose a lower one")
         })?;
         Ok::<_, Failure>(SocketAddr::from(([127, 0, 0, 1], port)))
@@ -550,14 +550,17 @@ fn place(shape: &Shape) -> Outcome<Vec<Part>> {
         ports::check_free(addr, &purpose)?;
         seen.push((addr, purpose));
     }
-    // The ports after a given --base-port may be meant for another cluster, so these are any free ones.
-    let first = if shape.base_port == 0 { base + count } else { ports::free_run(spare)? };
-    let mut unused = (first..u16::MAX).filter(|port| seen.iter().all(|(addr, _)| addr.port() != *port));
-    for (part, port) in parts.iter_mut().zip(&mut unused) {
-        part.metrics = Some(SocketAddr::from(([127, 0, 0, 1], port)));
+    let mut unused = |purpose: String| loop {
+        let addr = port()?;
+        if seen.iter().all(|(known, _)| known.port() != addr.port()) {
+            return ports::check_free(addr, &purpose).map(|()| addr);
+        }
+    };
+    for part in &mut parts {
+        part.metrics = Some(unused(format!("the metrics of {}", part.name))?);
     }
     for part in parts.iter_mut().filter(|part| part.kind == Kind::Gateway && portals > 0) {
-        part.nvme_port = unused.next();
+        part.nvme_port = Some(unused(format!("the NVMe/TCP portal of {}", part.name))?.port());
     }
     Ok(parts)
 }

@@ -64,7 +64,7 @@ pub struct Up {
     /// Gateways [default: 1]
     #[arg(long, value_parser = clap::value_parser!(u32).range(0..=8))]
     pub gateways: Option<u32>,
-    /// First port for nodes, witnesses and gateways' control services; 0 chooses free ports [default: 7400]
+    /// First of the consecutive ports for the daemons and their metrics; 0 chooses free ports [default: 7400]
     #[arg(long)]
     pub base_port: Option<u16>,
     /// iSCSI portal of gateway-1; further gateways use the next ports; NVMe/TCP uses each port plus 1160; port 0

@@ -64,3 +64,13 @@ fn a_portal_that_collides_with_another_port_is_refused() {
     let text = place(&clash).unwrap_err().to_string();
     assert!(text.contains("node-1") && text.contains("gateway-1"), "{text}");
 }
+
+#[test]
+fn every_port_follows_the_base_port() {
+    let base = ports::free_run(17).unwrap();
+    let parts = place(&Shape { base_port: base, ..shape() }).unwrap();
+    let addrs = parts.iter().flat_map(|part| [Some(part.control), part.data, part.metrics, part.nvme_portal()]);
+    let mut used: Vec<u16> = addrs.flatten().map(|addr| addr.port()).collect();
+    used.sort_unstable();
+    assert_eq!(used, (base..base + 17).collect::<Vec<_>>());
+}
