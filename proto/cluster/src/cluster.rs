@@ -13,6 +13,7 @@ mod labels;
 mod library;
 mod links;
 mod membership;
+mod names;
 mod next_step;
 mod nvme;
 mod options;

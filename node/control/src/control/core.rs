@@ -998,7 +998,7 @@ impl ControlCore {
             volume: *volume,
             epoch: report.epoch,
             heard_unix_ms: now.wall(report.heard),
-            report: report.report.clone().on_clock(now.wall(report.received)),
+            report: report.report.clone().on_clock(now.wall(report.received)).with_names(&view),
         });
         ClusterStatus {
             stale: view.stale,
