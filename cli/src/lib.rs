@@ -4,6 +4,7 @@
 //! Most shared modules live in `cli_base`, `cli_tools` and `cli_web`, so that a change to one verb recompiles little.
 
 pub mod commands;
+mod guess;
 mod help;
 mod host;
 mod image;
@@ -73,6 +74,8 @@ enum Command {
     ListNodes(commands::node::ListArgs),
     /// Show one node: its pools and replicas
     ShowNode(commands::node::ShowArgs),
+    /// List the pools of all nodes
+    ListPools(commands::pools::ListArgs),
     /// List gateways
     ListGateways(commands::gateway::ListArgs),
     /// Change the address at which initiators log in to this host's gateway
@@ -163,10 +166,13 @@ fn command() -> clap::Command {
 /// Parses the arguments, and selects the form of the output.
 fn parse(args: &[OsString]) -> Result<Cli, clap::Error> {
     let mut command = command();
-    let matches = command.try_get_matches_from_mut(args).inspect_err(|error| {
+    let matches = command.try_get_matches_from_mut(args).map_err(|error| {
+        let advice = error.use_stderr().then(|| guess::advice(&command, args)).flatten();
+        let error = advice.map_or(error, |text| clap::Error::raw(clap::error::ErrorKind::InvalidSubcommand, text));
         if error.use_stderr() && help::mentions_json(&command, args) {
-            output::usage_as_json(error);
+            output::usage_as_json(&error);
         }
+        error
     })?;
     if help::wants_json(&matches) {
         output::select_json();
@@ -229,6 +235,7 @@ fn run(config: Option<&Path>, verb: Command) -> LocalBoxFuture<'_, Outcome> {
         Command::FinishUpgrade(args) => Box::pin(commands::finish_upgrade::run(config, args)),
         Command::ListNodes(args) => Box::pin(commands::node::list(config, args)),
         Command::ShowNode(args) => Box::pin(commands::node::show(config, args)),
+        Command::ListPools(args) => Box::pin(commands::pools::list(config, args)),
         Command::ListGateways(args) => Box::pin(commands::gateway::list(config, args)),
         Command::SetPortal(args) => Box::pin(commands::portal::run(config, args)),
         Command::RemoveGateway(args) => Box::pin(commands::gateway::remove(config, args)),

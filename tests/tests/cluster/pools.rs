@@ -52,6 +52,8 @@ fn a_node_serves_its_other_pools_while_lvm_is_missing_or_hangs() {
     let problem = "pool disk of node-1: the lvm command is not in PATH: install the lvm2 package";
     wait_for(problem, || stdout(&output(cluster.command(&["status"]))).contains(problem).then_some(()));
     assert!(cluster.ok(&["show-node", "node-1"]).contains(problem));
+    let listed = cluster.ok(&["list-pools"]);
+    assert!(listed.contains(" faulty ") && listed.contains(problem), "{listed}");
     assert!(cluster.fails(&["create-volume", "huge", "--size", "9TiB", "--replicas", "1"], 1).contains(problem));
 
     // This `lvm` hangs until the node has ended.

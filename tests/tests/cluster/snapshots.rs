@@ -319,7 +319,10 @@ fn schedule_keeps_its_newest_snapshot_and_spares_the_others() {
         Some(snapshot_names(&cluster, "db")).filter(|names| !names.contains(&first) && names.len() == 2)
     });
     assert_eq!(kept[0], "manual");
+    let listed = &cluster.json(&["list-schedules", "--json"])["schedules"][0];
+    assert!(listed["volume"] == "db" && listed["schedule"]["every_ms"] == 10_000, "{listed}");
     run(&cluster, "set-schedule db --off");
+    assert_eq!(cluster.ok(&["list-schedules"]).lines().count(), 1);
     assert!(!run(&cluster, "show-volume db").contains("every"));
 }
 

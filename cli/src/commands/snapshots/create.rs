@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use client::admin::{CreateSnapshot, PlannedSnapshot, create_unless_found};
+use client::admin::{CreateSnapshot, PlannedSnapshot, SnapshotName, create_unless_found};
 use proto::catalogue::Snapshot;
 use serde_json::json;
 
@@ -18,8 +18,8 @@ use crate::volume::name_or_dated;
 
 #[derive(Debug, Args)]
 pub struct CreateArgs {
-    /// The volumes; their snapshots show one moment
-    #[arg(value_name = "VOLUME", required = true)]
+    /// The volumes; their snapshots show one moment, and have one name
+    #[arg(value_name = "VOLUME[@NAME]", required = true)]
     volumes: Vec<String>,
     /// The snapshot's name [default: snap-YYYYMMDD-HHMMSS, in UTC]
     #[arg(long)]
@@ -36,11 +36,30 @@ pub struct CreateArgs {
     #[command(flatten)]
     labels: labels::New,
     /// Succeed if the snapshot already exists with the same labels and lock
-    #[arg(long, requires = "name")]
+    #[arg(long)]
     if_not_exists: bool,
 }
 
-pub(super) async fn run(cluster: &Cluster, args: CreateArgs) -> Outcome {
+/// Takes the name out of each `VOLUME@NAME`, and returns the one name that these and `given` agree on.
+fn split_name(volumes: &mut [String], mut given: Option<String>) -> Outcome<Option<String>> {
+    for volume in volumes.iter_mut().filter(|volume| volume.contains('@')) {
+        let full: SnapshotName = volume.parse().map_err(|why| Failure::usage(format!("{volume:?}: {why}")))?;
+        if let Some(other) = given.filter(|other| *other != full.name) {
+            return Err(Failure::usage(format!("the snapshot cannot be named both {other} and {}", full.name))
+                .next("give one name, or run the command once for each"));
+        }
+        (*volume, given) = (full.volume, Some(full.name));
+    }
+    Ok(given)
+}
+
+pub(super) async fn run(cluster: &Cluster, mut args: CreateArgs) -> Outcome {
+    args.name = split_name(&mut args.volumes, args.name.take())?;
+    if args.if_not_exists && args.name.is_none() {
+        return Err(
+            Failure::usage("--if-not-exists needs the snapshot's name").next("write VOLUME@NAME, or give --name")
+        );
+    }
     let name = name_or_dated(args.name.clone(), "snap");
     let (volumes, labels) = (args.volumes.clone(), args.labels.labels()?);
     let request = CreateSnapshot { volumes, name, keep_until_unix_ms: args.keep_until, labels };
@@ -125,4 +144,24 @@ fn file_systems(plan: &PlannedSnapshot, named: &[PathBuf]) -> Outcome<Vec<PathBu
         render::aside(format!("warning: {missing}"));
     }
     Ok(mounts.paths(&wanted)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_names_after_the_volumes_and_in_the_flag_must_agree() {
+        let split = |line: &str, flag: Option<&str>| {
+            let mut volumes: Vec<String> = line.split(' ').map(str::to_owned).collect();
+            let name = split_name(&mut volumes, flag.map(str::to_owned)).ok()?;
+            Some(format!("{} {}", volumes.join(","), name.unwrap_or_default()))
+        };
+        assert_eq!(split("db@monday", None).unwrap(), "db monday");
+        assert_eq!(split("db@monday logs wal@monday", Some("monday")).unwrap(), "db,logs,wal monday");
+        assert_eq!(split("db", None).unwrap(), "db ");
+        for (line, flag) in [("db@a logs@b", None), ("db@a", Some("b")), ("db@", None), ("@a", None)] {
+            assert_eq!(split(line, flag), None, "{line}");
+        }
+    }
 }

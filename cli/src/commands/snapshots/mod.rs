@@ -4,6 +4,7 @@ mod create;
 mod list;
 mod retention;
 mod rollback;
+mod schedules;
 pub(crate) mod time;
 
 use std::path::{Path, PathBuf};
@@ -27,6 +28,8 @@ pub enum Verb {
     RollbackVolume(rollback::RollbackArgs),
     /// Take snapshots at an interval, and delete the old ones
     SetSchedule(retention::ScheduleArgs),
+    /// List the volumes' schedules, with their last and next snapshots
+    ListSchedules(schedules::ListArgs),
     /// Freeze file systems for `create-snapshot` until standard input closes
     #[command(hide = true)]
     FreezeGuard { mount_points: Vec<PathBuf> },
@@ -42,6 +45,7 @@ pub async fn run(config: Option<&Path>, verb: Verb) -> Outcome {
         Verb::LockSnapshot(args) => retention::lock(&cluster()?.admin(), args).await,
         Verb::RollbackVolume(args) => rollback::run(&cluster()?.admin(), args).await,
         Verb::SetSchedule(args) => retention::schedule(&cluster()?.admin(), args).await,
+        Verb::ListSchedules(args) => schedules::list(&cluster()?, args).await,
         Verb::FreezeGuard { mount_points } => crate::host::freeze::guard(mount_points).await,
     }
 }
