@@ -3,7 +3,7 @@
 use axum::Json;
 use client::admin::{Admin, state};
 use node::healing::Facts;
-use proto::cluster::{self, ClusterStatus, Member};
+use proto::cluster::{ClusterStatus, Member};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use utoipa_axum::routes;
@@ -45,7 +45,6 @@ struct Node {
 impl Node {
     fn of(status: &ClusterStatus, member: &Member) -> Self {
         let healing = &status.view.healing;
-        let drain = cluster::Goal::Drain { from: cluster::Place { node: member.id, pool: None }, to: None };
         Self {
             name: member.name.clone(),
             role: member.role.to_string(),
@@ -54,7 +53,7 @@ impl Node {
             control_address: member.control_addr.clone(),
             zone: healing.zones.get(&member.id).cloned(),
             maintenance: healing.maintenance.contains(&member.id),
-            draining: healing.jobs.iter().any(|job| job.goal.same_subject(&drain)),
+            draining: healing.is_draining(member.id),
             stop_risks: crate::status::stop_risks(&Facts::of(status), member.id),
         }
     }

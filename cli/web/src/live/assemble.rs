@@ -143,6 +143,7 @@ impl Observed {
                 state: roll.state(&member.name, verdict, daemon, || start_member(view, member)),
                 zone: view.healing.zones.get(&member.id).cloned(),
                 in_maintenance: view.healing.maintenance.contains(&member.id),
+                draining: view.healing.is_draining(member.id),
                 io: Io::sum(pools.iter().map(|pool| pool.io)),
                 pools,
             };
@@ -163,6 +164,7 @@ impl Observed {
                 state: roll.state(name, verdict, daemon, next),
                 zone: None,
                 in_maintenance: false,
+                draining: false,
                 io: daemon.and_then(Daemon::answer).and_then(|volumes| match volumes.is_empty() {
                     true => Some(Io::default()),
                     false => Io::sum(volumes.values().map(|(_, meter)| meter.io)),

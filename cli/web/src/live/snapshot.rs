@@ -105,6 +105,8 @@ pub(crate) struct Member {
     pub state: MemberState,
     pub zone: Option<String>,
     pub in_maintenance: bool,
+    /// A drain keeps all of its pools empty.
+    pub draining: bool,
     /// The sum over a node's pools, or over a gateway's volumes.
     pub io: Option<Io>,
     pub pools: Vec<Pool>,

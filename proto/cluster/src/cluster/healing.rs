@@ -22,6 +22,14 @@ pub struct HealingView {
 }
 
 impl HealingView {
+    /// Whether a drain covers the whole node.
+    #[doc(hidden)]
+    pub fn is_draining(&self, node: NodeId) -> bool {
+        self.jobs
+            .iter()
+            .any(|job| matches!(&job.goal, Goal::Drain { from, .. } if from.node == node && from.pool.is_none()))
+    }
+
     /// The drain that covers this pool.
     pub fn drain_of(&self, node: NodeId, pool: &str) -> Option<&Job> {
         self.jobs.iter().find(|job| matches!(&job.goal, Goal::Drain { from, .. } if from.covers(node, pool)))

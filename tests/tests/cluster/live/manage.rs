@@ -68,7 +68,7 @@ impl Page {
     pub fn submit(&self, button: &str, fields: &[(&str, &str)]) {
         self.browser.type_into(button, ENTER);
         for (name, text) in fields {
-            self.browser.type_into(&format!("dialog input[name={name}]"), text);
+            self.browser.type_into(&format!("dialog [name={name}]"), text);
         }
         self.browser.type_into("dialog .primary", ENTER);
     }
@@ -180,14 +180,34 @@ fn change_settings(cluster: &TestCluster, page: &Page) {
 
     cluster.ok(&["set-volume", "tank", "--label", &format!("note={HOSTILE}")]);
     page.shows(".labels", HOSTILE);
+    page.act("Edit labels", &[("labels", "\nteam=db")]);
+    page.shows(".labels", "team=db");
+    assert!(cluster.ok(&["list-volumes", "--label", &format!("note={HOSTILE}")]).contains("tank"));
 }
 
 fn clone_and_delete(cluster: &TestCluster, page: &Page) {
     page.act("Clone first", &[("name", "copy")]);
     page.shows("main h1", "copy");
     page.shows("main button", "Edit limits");
-    page.act("Delete volume", &[("confirm", "copy")]);
-    cluster.fails(&["show-volume", "copy"], 1);
+    page.act("Flatten", &[]);
+    page.act("Rename", &[("name", "fast")]);
+    page.shows("main h1", "fast");
+    page.act("Edit export", &[("protocol", "NVMe")]);
+    page.shows("[aria-label=Connect]", "nqn.");
+
+    page.open("volumes", "fast");
+    ["fast", "tank"].iter().for_each(|name| page.browser.type_into(&button(&format!("Select {name}")), ENTER));
+    page.act("Label selected", &[("labels", "tier=gold")]);
+    assert_eq!(cluster.ok(&["list-volumes", "--label", "tier=gold"]).lines().count(), 3);
+    page.open("volumes/fast", "tier=gold");
+    page.act("Delete volume", &[("confirm", "fast")]);
+    cluster.fails(&["show-volume", "fast"], 1);
+
+    page.open("tokens", "viewer");
+    page.act("Create token", &[("name", "ci"), ("role", "Provisioner"), ("quota_bytes", "1G")]);
+    page.shows("#messages", "cannot be shown again");
+    page.act("Revoke ci", &[("confirm", "ci")]);
+    page.shows("[aria-label='API tokens']", "Revoked");
 }
 
 fn drain(cluster: &TestCluster, page: &Page) {
@@ -201,5 +221,6 @@ fn drain(cluster: &TestCluster, page: &Page) {
     page.act("Drain", &[("confirm", node)]);
     page.shows("[aria-label=Jobs]", "Done");
     page.shows("[aria-label=Volumes]", "No volume depends on it");
+    page.shows("main h1", "Drained");
     cluster.wait_in_sync("tank");
 }

@@ -4,22 +4,28 @@ import { few } from "./activity.js";
 import { Problem, call, path, read } from "./api.js";
 import { action, unread } from "./dialog.js";
 import { h } from "./dom.js";
+import { editExport, unexport } from "./settings.js";
 import { card, empty, fact, table } from "./widgets.js";
 
 /** @typedef {import("./dialog.js").Form} Form */
 
-/** @param {string} volume */
-export function connectionCard(volume) {
+/** @param {View} view @param {string} volume @param {VolumeSettings} [settings] */
+export function connectionCard(view, volume, settings) {
   /** @type {Resource<Connection>} */
   const connection = read(path`volumes/${volume}/connection`);
   const { value } = connection;
-  return card("Connect", null, unread(connection), value && (value.url === null
+  const gateways = view.snapshot.members.filter((member) => member.role === "gateway").map((member) => member.name);
+  const buttons = settings && [
+    action(settings.gateway === null ? "Export" : "Edit export", () => editExport(settings, gateways)),
+    settings.gateway !== null && action("Stop serving", () => unexport(volume)),
+  ];
+  return card("Connect", buttons, unread(connection), value && (value.portals.length === 0
     ? empty(`The volume is not exported. \`cluster export-volume ${volume}\` exports it.`)
     : h("dl.facts",
       fact("On a Linux host", h("code", value.command)),
-      fact("Target", h("code", value.iqn)),
+      value.nqn === null ? fact("iSCSI target", h("code", value.iqn)) : fact("NVMe/TCP subsystem", h("code", value.nqn)),
       fact("Portals", value.portals.map((portal) => [h("code", { title: `${portal.gateway}, ${portal.role}` }, portal.address), " "])),
-      fact("For qemu and libiscsi", h("code", value.url)))));
+      value.url !== null && fact("For qemu and libiscsi", h("code", value.url)))));
 }
 
 /** @param {string} kind @param {string} [user] @param {string} [secret] */
@@ -28,24 +34,33 @@ function credentials(kind, user, secret) {
   return user && { user, secret };
 }
 
-/** @param {string} volume @param {AccessList} list @param {AccessEntry} [entry] The entry to replace. @returns {Form} */
-const allow = (volume, list, entry) => ({
+/** @param {boolean} isNvme @param {AccessEntry} [entry] @returns {import("./dialog.js").Field[]} */
+const secretFields = (isNvme, entry) => (isNvme ? [
+  { name: "host_secret", label: "Host's DH-HMAC-CHAP key", hint: "None", type: "password", half: true },
+  { name: "controller_secret", label: "Controller's key", hint: "None", type: "password", half: true },
+] : [
+  { name: "user", label: "CHAP user", hint: "None", half: true, value: entry?.chap_user ?? "" },
+  { name: "secret", label: "CHAP secret", type: "password", half: true },
+  { name: "mutualUser", label: "Target's user for mutual CHAP", hint: "None", half: true, value: entry?.mutual_chap_user ?? "" },
+  { name: "mutualSecret", label: "Target's secret", type: "password", half: true },
+]);
+
+/** @param {string} volume @param {AccessList} list @param {boolean} isNvme @param {AccessEntry} [entry] The entry to replace. @returns {Form} */
+const allow = (volume, list, isNvme, entry) => ({
   title: entry ? `Access of ${entry.initiator}` : `Allow an initiator on ${volume}`,
   text: !list.restricted ? "From now on, only listed initiators can use the volume. The sessions of all others end."
     : entry?.chap_user ? "Secrets cannot be read back, so enter them again." : undefined,
   verb: "Save",
   fields: [
-    ...(entry ? [] : [{ name: "initiator", label: "Initiator", hint: "Its IQN, or * for all others", required: true }]),
+    ...(entry ? [] : [{ name: "initiator", label: "Initiator", hint: `Its ${isNvme ? "host NQN" : "IQN"}, or * for all others`, required: true }]),
     { name: "networks", label: "Only from these networks", hint: "Any; or such as 10.0.0.0/24, 10.0.1.7", value: entry?.networks.join(", "), parse: (text) => text.split(/[\s,]+/).filter(Boolean) },
-    { name: "user", label: "CHAP user", hint: "None", half: true, value: entry?.chap_user ?? "" },
-    { name: "secret", label: "CHAP secret", type: "password", half: true },
-    { name: "mutualUser", label: "Target's user for mutual CHAP", hint: "None", half: true, value: entry?.mutual_chap_user ?? "" },
-    { name: "mutualSecret", label: "Target's secret", type: "password", half: true },
+    ...secretFields(isNvme, entry),
     { name: "read_only", label: "Read-only", type: "checkbox", value: entry?.read_only },
   ],
-  async submit({ initiator = entry?.initiator ?? "", networks, read_only, user, secret, mutualUser, mutualSecret }) {
+  async submit({ initiator = entry?.initiator ?? "", networks, read_only, user, secret, mutualUser, mutualSecret, ...keys }) {
+    if (keys.controller_secret && !keys.host_secret) throw new Problem("the controller's key needs the host's key", "fill in both fields, or clear both");
     const [chap, mutual_chap] = [credentials("CHAP", user, secret), credentials("mutual CHAP", mutualUser, mutualSecret)];
-    await call("PUT", path`volumes/${volume}/access/${initiator}`, { networks, read_only, chap, mutual_chap });
+    await call("PUT", path`volumes/${volume}/access/${initiator}`, { networks, read_only, chap, mutual_chap, dhchap: keys.host_secret && keys });
     return `Allowed ${initiator} on ${volume}.`;
   },
 });
@@ -62,8 +77,8 @@ const revoke = (volume, { initiator }) => ({
   },
 });
 
-/** @param {View} view @param {string} volume */
-export function accessCard(view, volume) {
+/** @param {View} view @param {string} volume @param {boolean} isNvme */
+export function accessCard(view, volume, isNvme) {
   /** @type {Resource<AccessList>} */
   const access = read(path`volumes/${volume}/access`);
   const list = access.value;
@@ -77,10 +92,10 @@ export function accessCard(view, volume) {
     {
       title: "",
       style: "actions",
-      cell: (row) => [action("Edit", () => allow(volume, list, row), row.initiator), action("Revoke", () => revoke(volume, row), row.initiator)],
+      cell: (row) => [action("Edit", () => allow(volume, list, isNvme, row), row.initiator), action("Revoke", () => revoke(volume, row), row.initiator)],
     },
   ];
   const [shown, toggle] = few(view, "access", list.initiators);
-  return card("Access list", [toggle, action("Allow initiator", () => allow(volume, list))], unread(access),
+  return card("Access list", [toggle, action("Allow initiator", () => allow(volume, list, isNvme))], unread(access),
     shown.length ? table(columns, shown) : empty(list.restricted ? "No initiator may log in." : "Any initiator may log in."));
 }

@@ -3,12 +3,14 @@
 import { eventsPage, initiators } from "./activity.js";
 import { Problem, call, forgetResources, identity, logIn, logOut } from "./api.js";
 import { backupsPage } from "./backups.js";
-import { openForm } from "./dialog.js";
+import { mayChange, openForm } from "./dialog.js";
 import { h, onClick, patch } from "./dom.js";
 import * as format from "./format.js";
 import { jobsPage } from "./jobs.js";
 import { nodePage, nodesPage, poolsPage } from "./nodes.js";
 import { overview } from "./overview.js";
+import { clearSelection } from "./selection.js";
+import { tokensPage } from "./tokens.js";
 import { volumePage, volumesPage } from "./volumes.js";
 import { badge, prose, stateName, withQuery } from "./widgets.js";
 
@@ -30,7 +32,11 @@ const PAGES = {
   backups: backupsPage,
   jobs: jobsPage,
   events: eventsPage,
+  tokens: tokensPage,
 };
+
+/** @param {string} page */
+const isOffered = (page) => (page === "tokens" ? mayChange() : !["backups", "jobs"].includes(page) || identity());
 
 const state = {
   /** @type {Snapshot | null} */
@@ -111,7 +117,7 @@ function draw() {
   document.body.classList.toggle("cut-off", health === "UNKNOWN");
   fill("bar",
     h("a.brand", { href: "#/overview" }, h("img", { src: "icon.svg", alt: "" }), "md99", h("span.name.faint", view?.snapshot.cluster)),
-    h("nav", Object.keys(PAGES).filter((page) => !["backups", "jobs"].includes(page) || identity()).map((page) =>
+    h("nav", Object.keys(PAGES).filter(isOffered).map((page) =>
       h("a", { "href": `#/${page}`, "aria-current": page === path[0] && "page" }, format.capital(page)))),
     h("div.tools",
       health && badge(health),
@@ -123,6 +129,7 @@ function draw() {
   if (state.shownPath !== path.join("/")) {
     state.shownPath = path.join("/");
     forgetResources();
+    clearSelection();
     fill("page");
     scrollTo(0, 0);
   }

@@ -7,7 +7,7 @@ import * as format from "./format.js";
 import { NEW_NAME } from "./forms.js";
 import { jobsCard } from "./jobs.js";
 import * as parse from "./parse.js";
-import { demote, follow, standbyTable } from "./standbys.js";
+import { demote, follow, repositoryField, standbyTable } from "./standbys.js";
 import { badge, card, empty, href, link, listing, numberColumn, prose, table } from "./widgets.js";
 
 /** @typedef {import("./dialog.js").Form} Form */
@@ -27,7 +27,7 @@ const backUp = (volume, repository) => ({
   title: `Back up ${volume}`,
   text: "The volume stays in use. Only the data that the repository lacks is uploaded.",
   verb: "Back up",
-  fields: [{ name: "repository", label: "Repository", required: true, value: repository }, LIMIT],
+  fields: [repositoryField(repository), LIMIT],
   submit: async (values) => started(await call("POST", path`volumes/${volume}/backups`, values)),
 });
 

@@ -11,7 +11,8 @@ const MESSAGE_MS = 8000;
  * @typedef {object} Field
  * @property {string} name The key of its value. An empty field has no value, and a checkbox has a boolean.
  * @property {string} label
- * @property {"text" | "password" | "checkbox"} [type]
+ * @property {"text" | "password" | "checkbox" | "lines"} [type]
+ * @property {string[][]} [options] The only choices, each as its value and its label.
  * @property {string | boolean} [value]
  * @property {string} [hint] The placeholder: an example, or what an empty field means.
  * @property {boolean} [required]
@@ -27,6 +28,7 @@ const MESSAGE_MS = 8000;
  * @property {string} [confirm] The name that must be typed, for a destructive action.
  * @property {string} verb
  * @property {(values: Record<string, any>) => Promise<string>} submit Returns the message for its success.
+ * @property {boolean} [lasting] That message stays until it is dismissed.
  */
 
 export const mayChange = () => identity()?.role === "admin";
@@ -46,23 +48,28 @@ export const unread = ({ value, problem }) =>
   problem ? h("div.problem.warn.tinted", explain(problem)) : value === undefined && h("p.empty", "Loading…");
 
 /** @param {Field} field */
-function row({ name, label, type = "text", value, hint, required, half }) {
+function control({ name, type = "text", value, hint, required, options }) {
+  if (options) return h("select", { name }, options.map(([choice, label]) => h("option", { selected: choice === value && "selected" }, label)));
+  const shared = { name, placeholder: hint, required: required && "required", spellcheck: "false", autocapitalize: "off" };
+  if (type === "lines") return h("textarea", { ...shared, rows: 4 }, typeof value === "string" && value);
   const state = type === "checkbox" ? { checked: value === true && "checked" } : { value: typeof value === "string" && value };
-  const input = h("input", {
-    name, type, ...state, placeholder: hint, required: required && "required", spellcheck: "false", autocapitalize: "off",
-    autocomplete: type === "password" ? "new-password" : "off",
-  });
-  return type === "checkbox" ? h("label.check", input, label) : h(`label.${half ? "half" : ""}`, h("span", label), input);
+  return h("input", { ...shared, type, ...state, autocomplete: type === "password" ? "new-password" : "off" });
 }
 
+/** @param {Field} field */
+const row = (field) => (field.type === "checkbox"
+  ? h("label.check", control(field), field.label)
+  : h(`label.${field.half ? "half" : ""}`, h("span", field.label), control(field)));
+
 /** @param {Element} dialog @param {string} name */
-const inputOf = (dialog, name) => /** @type {HTMLInputElement} */ (dialog.querySelector(`input[name="${name}"]`));
+const inputOf = (dialog, name) => /** @type {HTMLInputElement} */ (dialog.querySelector(`[name="${name}"]`));
 
 /** Throws for the first invalid field, and gives it the focus. @param {Element} dialog @param {Field[]} fields */
 function valuesOf(dialog, fields) {
-  return Object.fromEntries(fields.map(({ name, type, parse = String }) => {
+  return Object.fromEntries(fields.map(({ name, type, options, parse = String }) => {
     const input = inputOf(dialog, name);
-    const text = type === "password" ? input.value : input.value.trim();
+    const typed = options && input instanceof HTMLSelectElement ? options[input.selectedIndex]?.[0] ?? "" : input.value;
+    const text = type === "password" ? typed : typed.trim();
     try {
       return [name, type === "checkbox" ? input.checked : text ? parse(text) : undefined];
     } catch (error) {
@@ -73,15 +80,15 @@ function valuesOf(dialog, fields) {
 }
 
 /** A failure stays until it is dismissed. @param {"good" | "bad"} shade @param {Child} content */
-function announce(shade, content) {
+function announce(shade, content, isLasting = shade === "bad") {
   const message = h(`div.${shade}.tinted`, h("div", content));
-  if (shade === "good") setTimeout(() => message.remove(), MESSAGE_MS);
-  else message.append(onClick(h("button", "Dismiss"), () => message.remove()));
+  if (isLasting) message.append(onClick(h("button", "Dismiss"), () => message.remove()));
+  else setTimeout(() => message.remove(), MESSAGE_MS);
   document.getElementById("messages")?.append(message);
 }
 
 /** The form lies outside the redrawn page, so its subject and its input stay as they are. @param {Form} form */
-export function openForm({ title, text, fields = [], confirm, verb, submit }) {
+export function openForm({ title, text, fields = [], confirm, verb, submit, lasting }) {
   const alert = h("div.problem.bad.tinted", { role: "alert" });
   const send = /** @type {HTMLButtonElement} */ (h(`button.primary.${confirm ? "danger" : ""}`, verb));
   const cancel = onClick(h("button", { type: "button" }, "Cancel"), () => dialog.close());
@@ -108,7 +115,7 @@ export function openForm({ title, text, fields = [], confirm, verb, submit }) {
     alert.replaceChildren();
     update();
     try {
-      announce("good", h("p", await submit(valuesOf(dialog, fields))));
+      announce("good", h("p", prose(await submit(valuesOf(dialog, fields)))), lasting);
       dialog.close();
     } catch (error) {
       if (dialog.open) alert.append(h("div", explain(error)));

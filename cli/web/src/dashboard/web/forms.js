@@ -3,6 +3,7 @@
 import { call, path } from "./api.js";
 import * as format from "./format.js";
 import * as parse from "./parse.js";
+import { protocolField, secretField } from "./settings.js";
 import { href } from "./widgets.js";
 
 /** @typedef {import("./dialog.js").Form} Form */
@@ -26,6 +27,8 @@ export const createVolume = () => ({
     { name: "size_bytes", label: "Size", hint: "Such as 75G or 1.5T", required: true, parse: parse.size },
     { name: "replicas", label: "Replicas per mirror", hint: "3", half: true, parse: parse.count },
     { name: "stripes", label: "Mirrors in the stripe", hint: "5", half: true, parse: parse.count },
+    { ...protocolField(), half: true },
+    { ...secretField("Passphrase", "Not encrypted"), half: true },
     { name: "ha", label: "Also export it from a partner gateway", type: "checkbox" },
   ],
   submit: async (values) => showCreated(await call("POST", "volumes", values)),

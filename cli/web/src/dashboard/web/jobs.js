@@ -20,10 +20,13 @@ const cancelJob = ({ id, title, kind }) => ({
   },
 });
 
+/** A standby's job runs for as long as it follows. @param {Job} job */
+const stateOf = ({ kind, state, progress }) => (kind === "follow" && state === "running" && progress === null ? "following" : state);
+
 /** @type {import("./widgets.js").Column<Job>[]} */
 const JOB_COLUMNS = [
   { title: "Job", key: (job) => job.title, cell: (job) => h("b", format.capital(job.title.replace(/^the /, ""))) },
-  { title: "State", key: (job) => urgency(job.state), cell: (job) => badge(job.state) },
+  { title: "State", key: (job) => urgency(stateOf(job)), cell: (job) => badge(stateOf(job)) },
   {
     title: "Progress",
     style: "wide",

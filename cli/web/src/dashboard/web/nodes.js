@@ -14,7 +14,11 @@ import {
 const MAX_LARGE_TILES = 12;
 
 /** @param {Member} member */
-const stateOf = (member) => (member.in_maintenance && member.state === "up" ? "maintenance" : member.state);
+const stateOf = ({ state, in_maintenance, draining, pools }) => {
+  if (state !== "up") return state;
+  if (draining) return pools.some((pool) => pool.replicas > 0) ? "draining" : "drained";
+  return in_maintenance ? "maintenance" : state;
+};
 
 /** @param {Member} member @returns {Space} */
 const spaceOf = ({ pools }) => ({

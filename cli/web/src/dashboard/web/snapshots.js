@@ -7,6 +7,7 @@ import { h } from "./dom.js";
 import * as format from "./format.js";
 import { NEW_NAME, showCreated } from "./forms.js";
 import * as parse from "./parse.js";
+import { repositoryField } from "./standbys.js";
 import { badge, card, empty, fact, link, table } from "./widgets.js";
 
 /** @typedef {import("./dialog.js").Form} Form */
@@ -15,12 +16,28 @@ const KEEP_RULES = /** @type {const} */ ([
   ["keep_last", "newest"], ["keep_hourly", "hourly"], ["keep_daily", "daily"], ["keep_weekly", "weekly"],
 ]);
 
+/** @type {import("./dialog.js").Field} */
+const LOCK = { name: "keep_until_unix_ms", label: "Lock it for", hint: "Such as 12h or 30d", parse: (text) => Date.now() + parse.duration(text) };
+
+/** @param {ListedSnapshot} snapshot @returns {Form} */
+const lock = ({ volume, name }) => ({
+  title: `Lock ${volume}@${name}`,
+  text: "Until then, nobody can delete the snapshot or its volume. A lock can only be extended.",
+  verb: "Lock",
+  confirm: name,
+  fields: [{ ...LOCK, required: true }],
+  async submit(values) {
+    await call("PUT", path`volumes/${volume}/snapshots/${name}/lock`, values);
+    return `Locked ${volume}@${name} until ${format.moment(values.keep_until_unix_ms)}.`;
+  },
+});
+
 /** @param {string} volume @returns {Form} */
 const takeSnapshot = (volume) => ({
   title: `Take a snapshot of ${volume}`,
   text: "It holds what a power cut would have left. For clean file systems, run `cluster create-snapshot --freeze` on the host.",
   verb: "Take snapshot",
-  fields: [{ name: "name", label: "Name", hint: "snap-YYYYMMDD-HHMMSS" }],
+  fields: [{ name: "name", label: "Name", hint: "snap-YYYYMMDD-HHMMSS" }, { ...LOCK, hint: "No lock; or such as 30d" }],
   submit: async (values) => `Took snapshot ${volume}@${(await call("POST", path`volumes/${volume}/snapshots`, values)).name}.`,
 });
 
@@ -57,21 +74,21 @@ const deleteSnapshot = ({ volume, name }) => ({
   },
 });
 
-/** @param {string} volume @param {Schedule} [schedule] @returns {Form} */
-const editSchedule = (volume, schedule) => ({
+/** @param {string} volume @param {Schedule} [schedule] @param {string[]} [others] The rest of its group. @returns {Form} */
+export const editSchedule = (volume, schedule, others = schedule?.together_with ?? []) => ({
   title: `Schedule of ${volume}`,
   text: "A scheduled snapshot or backup stays if any rule keeps it, and is deleted otherwise."
-    + (schedule?.together_with.length ? ` The change also applies to ${schedule.together_with.join(", ")}.` : ""),
+    + (others.length ? ` The change also applies to ${others.join(", ")}.` : ""),
   verb: "Save",
   fields: [
     { name: "every_ms", label: "Interval", hint: "Such as 15m, 1h or 1d", required: true, parse: parse.duration, value: schedule && parse.durationText(schedule.every_ms) },
     ...KEEP_RULES.map(([name, kind]) => ({ name, label: `Keep ${kind}`, hint: "0", half: true, parse: parse.count, value: `${schedule?.[name] || ""}` })),
-    { name: "backup_to", label: "Back up to repository", hint: "No backups", half: true, value: schedule?.backup_to ?? "" },
+    { ...repositoryField(schedule?.backup_to ?? "", "No backups"), name: "backup_to", label: "Back up to repository", half: true },
     { name: "backup_limit", label: "Bytes per second to it", hint: "No limit", half: true, parse: parse.rate, value: schedule?.backup_limit ? parse.bytesText(schedule.backup_limit) : "" },
     { name: "makesRoom", label: "Delete the oldest when space runs out", type: "checkbox", value: schedule?.when_full === "delete-oldest" },
   ],
   async submit({ makesRoom, ...values }) {
-    const body = { ...values, when_full: makesRoom ? "delete-oldest" : "refuse", together_with: schedule?.together_with };
+    const body = { ...values, when_full: makesRoom ? "delete-oldest" : "refuse", together_with: others };
     await call("PUT", path`volumes/${volume}/schedule`, body);
     return `Saved the schedule of ${volume}.`;
   },
@@ -121,6 +138,7 @@ function columns(nowMs) {
       cell: (row) => !row.pending && [
         action("Clone", () => clone(row), row.name),
         action("Roll back", () => rollBack(row), `to ${row.name}`),
+        action(isLocked(row) ? "Extend lock" : "Lock", () => lock(row), row.name),
         !isLocked(row) && action("Delete", () => deleteSnapshot(row), row.name),
       ],
     },

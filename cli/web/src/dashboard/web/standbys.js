@@ -1,6 +1,6 @@
 // Standby volumes, and the forms that change a volume's role.
 
-import { call, path } from "./api.js";
+import { call, path, readList } from "./api.js";
 import { action } from "./dialog.js";
 import { h } from "./dom.js";
 import * as format from "./format.js";
@@ -9,13 +9,22 @@ import { badge, link, prose, table } from "./widgets.js";
 
 /** @typedef {import("./dialog.js").Form} Form */
 
+/**
+ * A choice among the repositories that the page has read.
+ * @param {string} value @param {string} [none] The label for choosing none. @returns {import("./dialog.js").Field}
+ */
+export function repositoryField(value, none) {
+  const names = new Set([value, ...(readList("repositories").value ?? []).map((repository) => repository.name)].filter(Boolean));
+  return { name: "repository", label: "Repository", value, options: [...(none ? [["", none]] : []), ...[...names].map((name) => [name, name])] };
+}
+
 /** @param {string} repository @returns {Form} */
 export const follow = (repository) => ({
   title: "Follow a volume",
   text: "The standby applies each new backup of its primary. Hosts cannot use it until it is promoted.",
   verb: "Follow",
   fields: [
-    { name: "repository", label: "Repository", required: true, value: repository },
+    repositoryField(repository),
     { name: "source", label: "Name of the primary", required: true, half: true },
     { name: "name", label: "Name of the standby", hint: "The same", half: true },
     { name: "replicas", label: "Replicas per mirror", hint: "As in the backup", parse: parse.count },

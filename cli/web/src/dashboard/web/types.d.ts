@@ -24,6 +24,7 @@ interface Member {
   state: "up" | "down" | "unreachable" | "unknown";
   zone: string | null;
   in_maintenance: boolean;
+  draining: boolean;
   io: Io | null;
   pools: Pool[];
 }
@@ -134,9 +135,27 @@ interface View {
 interface Resource<T> { value?: T; problem?: unknown }
 
 interface Identity { name: string; role: "viewer" | "provisioner" | "admin" }
-interface VolumeSettings { name: string; limits: Record<string, number>; labels: Record<string, string> }
+interface ApiToken { name: string; role: string; state: string; quota_bytes: number | null; used_bytes: number; expires_unix_ms: number | null; volumes: string[] }
+
+interface VolumeSettings {
+  name: string;
+  replicas: number;
+  min_in_sync: number;
+  read_only: boolean;
+  encrypted: boolean;
+  gateway: string | null;
+  partner: string | null;
+  protocol: string;
+  origin: string | null;
+  write_path: string;
+  read_from: string;
+  node_timeout_ms: number;
+  limits: Record<string, number>;
+  labels: Record<string, string>;
+}
+
 interface NodeSettings { name: string; maintenance: boolean; draining: boolean; stop_risks: string[] }
-interface Connection { iqn: string; portals: { gateway: string; address: string; role: string }[]; url: string | null; command: string }
+interface Connection { iqn: string; nqn: string | null; portals: { gateway: string; address: string; role: string }[]; url: string | null; command: string }
 interface AccessEntry { initiator: string; networks: string[]; read_only: boolean; chap_user: string | null; mutual_chap_user: string | null }
 interface AccessList { restricted: boolean; initiators: AccessEntry[] }
 

@@ -10,6 +10,8 @@ import * as format from "./format.js";
 import { createVolume, deleteVolume, editLimits, resizeVolume } from "./forms.js";
 import { jobsCard } from "./jobs.js";
 import { plots } from "./plots.js";
+import { selectionActions, selectionColumn } from "./selection.js";
+import { editLabels, editSettings, flatten, lock, rename, unlock } from "./settings.js";
 import { snapshotCard } from "./snapshots.js";
 import { IO_COLUMNS, badge, card, empty, fact, gauge, link, listing, numberColumn, stateName, table, tone, urgency } from "./widgets.js";
 
@@ -122,7 +124,8 @@ export const VOLUME_COLUMNS = [
 
 /** @param {View} view @param {Volume[]} volumes @param {string} none @param {Child} [buttons] */
 export const volumeList = (view, volumes, none, buttons) =>
-  listing(view, "Volumes", VOLUME_COLUMNS, volumes, (volume) => `${volume.name} ${volume.claim ?? ""} ${volume.state} ${volume.gateway ?? ""}`, none, buttons);
+  listing(view, "Volumes", [...selectionColumn(), ...VOLUME_COLUMNS], volumes,
+    (volume) => `${volume.name} ${volume.claim ?? ""} ${volume.state} ${volume.gateway ?? ""}`, none, [selectionActions(volumes), buttons]);
 
 export const createButton = () => action("Create volume", createVolume);
 
@@ -150,7 +153,14 @@ export function volumePage(view, name) {
           fact("Queue depth", format.count(volume.queue_depth)))),
       isManaged && (mayChange() || labels.length > 0) && h("div.toolbar",
         action("Resize", () => resizeVolume(volume)),
-        settings && action("Edit limits", () => editLimits(settings)),
+        settings && [
+          action("Edit limits", () => editLimits(settings)),
+          action("Edit settings", () => editSettings(settings)),
+          action("Edit labels", () => editLabels(settings)),
+          action("Rename", () => rename(settings)),
+          settings.origin !== null && action("Flatten", () => flatten(settings)),
+          settings.encrypted && [action("Unlock", () => unlock(name)), action("Lock", () => lock(name))],
+        ],
         action("Delete volume", () => deleteVolume(volume)),
         h("div.labels", labels.map(([key, value]) => h("code", h("bdi", `${key}=${value}`))))),
       findings(view, volume.findings)),
@@ -162,7 +172,7 @@ export function volumePage(view, name) {
     snapshotCard(view, volume),
     h("div.stack", isManaged && backupCard(name)),
     h("div.stack", volume.limits.length > 0 && card("Limits", null, table(LIMIT_COLUMNS, volume.limits))),
-    isManaged && [connectionCard(name), accessCard(view, name)],
+    isManaged && [connectionCard(view, name, settings), accessCard(view, name, settings?.protocol === "nvme")],
     initiators(view, snapshot.initiators.filter((initiator) => initiator.volume === name)),
     recentEvents(view, name),
   ];

@@ -8,10 +8,11 @@ const collator = new Intl.Collator("en", { numeric: true });
 
 /** @type {Record<string, Tone>} */
 const TONES = {
-  "healthy": "good", "up": "good", "in-sync": "good", "done": "good", "following": "good",
+  "healthy": "good", "up": "good", "in-sync": "good", "done": "good", "following": "good", "valid": "good",
   "degraded": "warn", "unreachable": "warn", "out-of-sync": "warn", "warning": "warn", "late": "warn", "stopped": "warn",
   "waiting": "bad", "no quorum": "bad", "down": "bad", "missing": "bad", "failed": "bad", "error": "bad", "damaged": "bad",
   "resyncing": "busy", "creating": "busy", "maintenance": "busy", "running": "busy", "updating": "busy", "demoting": "busy",
+  "draining": "busy", "drained": "busy",
 };
 
 /** @param {string} state */

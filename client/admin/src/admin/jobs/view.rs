@@ -120,7 +120,10 @@ impl ListedJob {
             state => state,
         };
         let JobProgress { done_bytes, total_bytes, .. } = job.progress;
-        let progress = (total_bytes > 0).then(|| done_bytes as f64 / total_bytes as f64);
+        // An idle standby's figures are those of the last backup that it applied.
+        let standby = job.work.targets().first().and_then(|volume| view.backups.standby_of(*volume));
+        let is_idle = standby.is_some_and(|standby| standby.target().is_none());
+        let progress = (total_bytes > 0 && !is_idle).then(|| done_bytes as f64 / total_bytes as f64);
         Self {
             kind: job.work.kind(),
             title: view.job_title(job),
