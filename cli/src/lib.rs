@@ -8,6 +8,8 @@ mod guess;
 mod help;
 mod host;
 mod image;
+#[cfg(test)]
+mod parity;
 mod released;
 mod repository;
 pub mod setup;

@@ -6,6 +6,7 @@ mod dashboard;
 mod live;
 mod top;
 
+pub use api::openapi;
 pub use dashboard::Certificate;
 
 use std::path::Path;

@@ -42,11 +42,11 @@ pub(super) fn words(step: &NextStep) -> String {
         EnableTls => "the operator must enable TLS".into(),
         SetClock => "the operator must correct the host's clock".into(),
 
-        FinishUpgrade => "the operator must upgrade every member, and then finish the upgrade".into(),
+        FinishUpgrade => "the operator must upgrade every member; POST /api/v1/finish-upgrade then enables it".into(),
         UpgradeGateway { gateway } => {
             format!("the operator must upgrade {gateway}, unless another gateway exports the volume")
         }
-        UpgradeVolume { volume } => format!("the operator must upgrade the replicas of volume {volume}"),
+        UpgradeVolume { volume } => format!("an admin must first send POST /api/v1/volumes/{volume}/upgrade"),
 
         FreeSpace { can_shrink: true } => {
             "send a smaller size_bytes, or delete volumes; GET /api/v1/capacity shows the free space".into()
@@ -81,7 +81,7 @@ pub(super) fn words(step: &NextStep) -> String {
         NameGateway => "name a gateway in the field gateway, or leave the volume unexported".into(),
         UseNvmeGateway => "use gateways for which GET /api/v1/gateways shows an nvme_portal".into(),
         SetPortal { gateway } => format!("the operator must give {gateway} a network portal"),
-        DropFloatingIp { volume } => format!("the operator can remove the floating address of volume {volume}"),
+        DropFloatingIp { volume } => format!("set floating_ip to `none` with PUT /api/v1/volumes/{volume}/export"),
         MoveExports => "export its volumes elsewhere with PUT /api/v1/volumes/{volume}/export".into(),
         ReachGateway { volume } => {
             format!("repeat the request later, or first send DELETE /api/v1/volumes/{volume}/export")
@@ -137,6 +137,7 @@ fn route(objects: Objects, volume: Option<&str>) -> Option<String> {
         (Objects::Gateways, _) => "/gateways".into(),
         (Objects::Repositories, _) => "/repositories".into(),
         (Objects::Jobs, _) => "/jobs".into(),
-        (Objects::ApiTokens | Objects::JoinTokens | Objects::Admins, _) => return None,
+        (Objects::ApiTokens, _) => "/tokens".into(),
+        (Objects::JoinTokens | Objects::Admins, _) => return None,
     })
 }

@@ -10,7 +10,7 @@ use axum::response::sse::{self, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use client::admin::{Admin, ErrorKind};
 use futures::{Stream, StreamExt, stream};
-use proto::cluster::{ClusterEvent, EventQuery, ReasonCode};
+use proto::cluster::{ClusterEvent, EventQuery, ReasonCode, Severity};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::routes;
@@ -70,14 +70,40 @@ struct EventsQuery {
     after: Option<u64>,
     /// Only the events of this volume.
     volume: Option<String>,
+    /// Only the events of this node, witness or gateway.
+    node: Option<String>,
+    /// Only events of these kinds.
+    #[serde(default)]
+    #[param(required = false)]
+    kind: Vec<String>,
+    /// Only events of at least this severity.
+    #[param(pattern = "^(info|warning|error)$")]
+    severity: Option<String>,
+    /// Only events since this time.
+    since_unix_ms: Option<u64>,
 }
 
 async fn fetch(admin: &Admin, after: u64) -> client::admin::Result<Vec<ClusterEvent>> {
     Ok(admin.list_events(EventQuery { after, limit: u64::MAX }).await?.events)
 }
 
-fn select(events: Vec<ClusterEvent>, volume: Option<&str>) -> Vec<Event> {
-    events.into_iter().filter(|event| volume.is_none() || event.volume.as_deref() == volume).map(Event::from).collect()
+impl EventsQuery {
+    fn severity(&self) -> Answer<Severity> {
+        let severity = self.severity.as_deref().map_or(Ok(Severity::Info), str::parse);
+        severity.map_err(|_| Problem::usage("severity must be info, warning or error"))
+    }
+
+    fn select(&self, mut events: Vec<ClusterEvent>) -> Vec<Event> {
+        let least = self.severity().unwrap_or(Severity::Info);
+        events.retain(|event| {
+            (self.volume.is_none() || self.volume == event.volume)
+                && (self.node.is_none() || self.node == event.node)
+                && (self.kind.is_empty() || self.kind.contains(&event.kind.to_string()))
+                && event.severity >= least
+                && self.since_unix_ms.is_none_or(|since| event.unix_ms >= since)
+        });
+        events.into_iter().map(Event::from).collect()
+    }
 }
 
 /// List or follow events
@@ -93,9 +119,10 @@ async fn list_events(
     Query(query): Query<EventsQuery>,
 ) -> Answer<Response> {
     let limit = checked_limit(query.limit)?;
+    query.severity()?;
     let text = |name: &str| headers.get(name)?.to_str().ok();
     if !text(header::ACCEPT.as_str()).is_some_and(|accepted| accepted.contains("text/event-stream")) {
-        let mut items = select(fetch(&admin, query.after.unwrap_or(0)).await?, query.volume.as_deref());
+        let mut items = query.select(fetch(&admin, query.after.unwrap_or(0)).await?);
         let next = (items.len() > limit).then(|| items[limit - 1].seq.to_string());
         items.truncate(limit);
         return Ok(Json(EventPage { items, next }).into_response());
@@ -107,7 +134,7 @@ async fn list_events(
         Some(after) => after,
         None => fetch(&admin, 0).await?.last().map_or(0, |event| event.seq),
     };
-    let events = Follower { admin, after, volume: query.volume, _slot: slot }.stream();
+    let events = Follower { admin, after, query, _slot: slot }.stream();
     // The header stops nginx from holding events back.
     let stream = Sse::new(events).keep_alive(KeepAlive::new().interval(KEEP_ALIVE));
     Ok(([("x-accel-buffering", "no")], stream).into_response())
@@ -116,7 +143,7 @@ async fn list_events(
 struct Follower {
     admin: Admin,
     after: u64,
-    volume: Option<String>,
+    query: EventsQuery,
     _slot: super::slots::Slot,
 }
 
@@ -135,6 +162,6 @@ impl Follower {
             Err(_) => Vec::new(),
         };
         self.after = events.last().map_or(self.after, |event| event.seq);
-        Some((select(events, self.volume.as_deref()), self))
+        Some((self.query.select(events), self))
     }
 }

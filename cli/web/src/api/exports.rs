@@ -11,7 +11,7 @@ use utoipa_axum::routes;
 use super::caller::Caller;
 use super::input::{Body, Path};
 use super::values::Name;
-use super::{Answer, Routes};
+use super::{Answer, Code, Problem, Routes};
 
 pub(super) fn routes() -> Routes {
     Routes::new().routes(routes!(export_volume, unexport_volume)).routes(routes!(get_connection))
@@ -53,6 +53,17 @@ struct Export {
     ha: Option<bool>,
     /// Another protocol is refused while a host is connected. It drops the volume's reservations.
     protocol: Option<Protocol>,
+    /// An address that the owner holds, as `ADDR/PREFIX`, for initiators without multipath. `none` drops it.
+    floating_ip: Option<String>,
+    /// Refuse or allow writes, before the volume is served.
+    read_only: Option<bool>,
+    /// Serve the volume although its last import did not finish.
+    force: Option<bool>,
+}
+
+fn floating_ip(text: &str) -> Answer<Option<cluster::IpNet>> {
+    let address = (text != "none").then(|| text.parse()).transpose();
+    address.map_err(|_| Problem::new(Code::Invalid, "floating_ip must be an address such as 10.0.0.50/24, or `none`"))
 }
 
 /// What an initiator needs to log in to a volume. The volume is LUN 0, or namespace 1.
@@ -147,9 +158,14 @@ async fn get_connection(caller: Caller, Path(name): Path<String>) -> Answer<Json
 #[utoipa::path(put, path = "/volumes/{volume}/export", tag = "exports", params(("volume" = String, Path)),
     request_body = Export, responses((status = 200, description = "The target and its portals", body = Connection)))]
 async fn export_volume(caller: Caller, Path(name): Path<String>, Body(body): Body<Export>) -> Answer<Json<Connection>> {
-    let gateways = gateway_request(body.gateway, body.ha);
-    let protocol = body.protocol.map(Into::into);
-    let request = ExportVolume { volume: name.clone(), gateways, protocol, ..ExportVolume::default() };
+    let request = ExportVolume {
+        volume: name.clone(),
+        gateways: gateway_request(body.gateway, body.ha),
+        protocol: body.protocol.map(Into::into),
+        floating_ip: body.floating_ip.as_deref().map(floating_ip).transpose()?,
+        read_only: body.read_only,
+        accept_incomplete: body.force == Some(true),
+    };
     Connection::of(&caller.admin.export_volume(request).await?, &name)
 }
 

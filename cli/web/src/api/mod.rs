@@ -14,17 +14,21 @@ mod access;
 mod advice;
 mod backups;
 mod caller;
+mod checks;
 mod cluster;
 mod document;
 mod events;
 mod exports;
 mod input;
 mod jobs;
+mod keys;
 mod logins;
+mod membership;
 mod nodes;
 mod page;
 mod problem;
 mod schedules;
+mod settings;
 mod slots;
 mod snapshots;
 mod standbys;
@@ -38,11 +42,13 @@ use axum::http::header;
 use axum::routing::get;
 use axum::{Router, middleware};
 use client::admin::Admin;
+use tokio::sync::Semaphore;
 use utoipa_axum::router::OpenApiRouter;
 
 use self::logins::Logins;
 use self::problem::{Code, Problem};
 use self::slots::Slots;
+use crate::config::Cluster;
 use crate::dashboard::Feed;
 
 const PREFIX: &str = "/api/v1";
@@ -54,10 +60,13 @@ type Answer<T> = Result<T, Problem>;
 struct Api {
     /// The server's own identity, without a token.
     admin: Admin,
+    /// Finds the gateways on this host.
+    cluster: Cluster,
     feed: Arc<Feed>,
     logins: Logins,
     changes: Arc<Slots>,
     streams: Arc<Slots>,
+    derivations: Semaphore,
 }
 
 fn resources() -> Routes {
@@ -65,6 +74,8 @@ fn resources() -> Routes {
         cluster::routes,
         tokens::routes,
         volumes::routes,
+        keys::routes,
+        checks::routes,
         exports::routes,
         access::routes,
         snapshots::routes,
@@ -72,16 +83,26 @@ fn resources() -> Routes {
         backups::routes,
         standbys::routes,
         nodes::routes,
+        membership::routes,
+        settings::routes,
         jobs::routes,
         events::routes,
     ];
     resources.into_iter().fold(Routes::new(), |all, routes| all.merge(routes()))
 }
 
+/// The OpenAPI document.
+#[doc(hidden)]
+pub fn openapi() -> serde_json::Value {
+    document::complete(resources().into_openapi())
+}
+
 /// Every route of the API, with its full path.
-pub(crate) fn router(admin: Admin, feed: Arc<Feed>) -> Router {
+pub(crate) fn router(cluster: Cluster, feed: Arc<Feed>) -> Router {
     let api = Arc::new(Api {
-        admin,
+        admin: cluster.quiet_admin().with_own_gateway(None),
+        cluster,
+        derivations: Semaphore::new(keys::MAX_DERIVATIONS),
         feed,
         logins: Logins::default(),
         changes: Slots::new(caller::MAX_CHANGES),

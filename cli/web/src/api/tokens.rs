@@ -1,6 +1,10 @@
 //! API tokens and their limits.
 
+use std::time::Duration;
+
 use axum::Json;
+use axum::http::StatusCode;
+use client::admin::NewApiToken;
 use proto::cluster::{ApiRole, ApiTokenStatus, LimitChange};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -9,14 +13,19 @@ use utoipa_axum::routes;
 use super::caller::{Caller, ClusterCaller};
 use super::input::{Body, Path, Query};
 use super::page::{Paging, page};
-use super::values::{LockMs, QuotaBytes};
+use super::values::{LockMs, Name, QuotaBytes, TtlMs};
+use super::volumes::{self, Volume};
 use super::{Answer, Routes};
 
 pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(whoami)).routes(routes!(list_tokens)).routes(routes!(set_token_limits))
+    Routes::new()
+        .routes(routes!(whoami))
+        .routes(routes!(list_tokens, create_token))
+        .routes(routes!(change_token, revoke_token))
+        .routes(routes!(give_volume))
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Clone, Copy, Deserialize, Serialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 enum Role {
     Viewer,
@@ -45,6 +54,8 @@ struct Token {
     /// Its longest snapshot lock. 0 forbids locks, and null allows any.
     max_lock_ms: Option<u64>,
     expires_unix_ms: Option<u64>,
+    /// The names of its volumes.
+    volumes: Vec<String>,
 }
 
 impl From<ApiTokenStatus> for Token {
@@ -65,26 +76,79 @@ impl From<ApiTokenStatus> for Token {
             backup_used_bytes: token.backup_used_bytes,
             max_lock_ms: token.max_lock_ms,
             expires_unix_ms: token.expires_unix_ms,
+            volumes: token.volumes,
         }
     }
 }
 
 page!(TokenPage of Token);
 
-/// All of a provisioner's limits. One that is left out returns to its default.
+/// A token to create.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct TokenLimits {
-    /// The default is no quota.
+struct NewToken {
+    name: Name,
+    role: Role,
+    /// This and the other limits are only for a provisioner.
     quota_bytes: Option<QuotaBytes>,
-    /// The default is 16 times the quota, and at least 256 MiB.
     pool_quota_bytes: Option<QuotaBytes>,
-    /// The default is 64 times the quota.
     backup_quota_bytes: Option<QuotaBytes>,
-    /// The default allows any lock.
     max_lock_ms: Option<LockMs>,
+    /// Without it, a new token never expires.
+    ttl_ms: Option<TtlMs>,
+    /// Give the token of this name a new secret. It keeps its volumes, and the limits and the lifetime that are left out.
+    replace: Option<bool>,
+    /// Drop the replaced token's quota.
+    no_quota: Option<bool>,
+    /// Drop the replaced token's lifetime.
+    no_expiry: Option<bool>,
+}
+
+/// The secret of a new token. It cannot be shown again.
+#[derive(Serialize, ToSchema)]
+struct TokenSecret {
+    name: String,
+    secret: String,
+}
+
+/// Changes of a provisioner's limits. One that is left out keeps its value.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct TokenChange {
+    quota_bytes: Option<QuotaBytes>,
+    pool_quota_bytes: Option<QuotaBytes>,
+    backup_quota_bytes: Option<QuotaBytes>,
+    max_lock_ms: Option<LockMs>,
+    /// The limits that return to their defaults: no quota, 16 and 64 times the quota, and locks of any length.
+    defaults: Option<Vec<TokenLimit>>,
     /// Clears the charge for its backups so far.
     reset_backup_use: Option<bool>,
+}
+
+#[derive(Clone, Copy, PartialEq, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum TokenLimit {
+    Quota,
+    PoolQuota,
+    BackupQuota,
+    MaxLock,
+}
+
+/// The provisioner that is to own a volume.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Owner {
+    /// Without it, the volume belongs to no token.
+    token: Option<Name>,
+}
+
+fn limit_changes(pool: Option<QuotaBytes>, backups: Option<QuotaBytes>, lock: Option<LockMs>) -> Vec<LimitChange> {
+    let changes = [
+        pool.map(|bytes| LimitChange::PoolQuota(Some(bytes.0))),
+        backups.map(|bytes| LimitChange::BackupQuota(Some(bytes.0))),
+        lock.map(|ms| LimitChange::MaxLock(Some(ms.0))),
+    ];
+    changes.into_iter().flatten().collect()
 }
 
 /// Describe the caller's token
@@ -94,7 +158,7 @@ async fn whoami(Caller { token, .. }: Caller) -> Json<Token> {
 }
 
 /// List API tokens
-#[utoipa::path(get, path = "/tokens", tag = "cluster", params(Paging),
+#[utoipa::path(get, path = "/tokens", tag = "tokens", params(Paging),
     responses((status = 200, description = "The tokens by name", body = TokenPage)))]
 async fn list_tokens(ClusterCaller(admin): ClusterCaller, Query(paging): Query<Paging>) -> Answer<Json<TokenPage>> {
     let status = admin.status().await?;
@@ -104,24 +168,76 @@ async fn list_tokens(ClusterCaller(admin): ClusterCaller, Query(paging): Query<P
     Ok(Json(TokenPage { items, next }))
 }
 
-/// Replace a provisioner's limits
-#[utoipa::path(put, path = "/tokens/{token}/limits", tag = "cluster", params(("token" = String, Path)),
-    request_body = TokenLimits, responses((status = 200, description = "The token", body = Token)))]
-async fn set_token_limits(
+/// Create or replace an API token
+#[utoipa::path(post, path = "/tokens", tag = "tokens", request_body = NewToken,
+    responses((status = 201, description = "The token's secret", body = TokenSecret)))]
+async fn create_token(
     ClusterCaller(admin): ClusterCaller,
-    Path(token): Path<String>,
-    Body(body): Body<TokenLimits>,
+    Body(body): Body<NewToken>,
+) -> Answer<(StatusCode, Json<TokenSecret>)> {
+    let name = body.name.0;
+    let request = NewApiToken {
+        name: name.clone(),
+        role: match body.role {
+            Role::Viewer => ApiRole::Viewer,
+            Role::Provisioner => ApiRole::Provisioner,
+            Role::Admin => ApiRole::Admin,
+        },
+        quota_bytes: body.quota_bytes.map(|size| size.0),
+        ttl: body.ttl_ms.map(|ttl| Duration::from_millis(ttl.0)),
+        replace: body.replace == Some(true),
+    };
+    let mut spec = admin.plan_api_token(request).await?;
+    spec.quota_bytes = spec.quota_bytes.filter(|_| body.no_quota != Some(true));
+    spec.ttl_ms = spec.ttl_ms.filter(|_| body.no_expiry != Some(true));
+    let limits = limit_changes(body.pool_quota_bytes, body.backup_quota_bytes, body.max_lock_ms);
+    Ok((StatusCode::CREATED, Json(TokenSecret { name, secret: admin.issue_api_token(spec, limits).await? })))
+}
+
+/// Change a provisioner's limits
+#[utoipa::path(patch, path = "/tokens/{token}", tag = "tokens", params(("token" = String, Path)),
+    request_body = TokenChange, responses((status = 200, description = "The changed token", body = Token)))]
+async fn change_token(
+    ClusterCaller(admin): ClusterCaller,
+    Path(name): Path<String>,
+    Body(body): Body<TokenChange>,
 ) -> Answer<Json<Token>> {
-    let TokenLimits { quota_bytes, pool_quota_bytes, backup_quota_bytes, max_lock_ms, reset_backup_use } = body;
-    let mut limits = vec![
-        LimitChange::PoolQuota(pool_quota_bytes.map(|bytes| bytes.0)),
-        LimitChange::BackupQuota(backup_quota_bytes.map(|bytes| bytes.0)),
-        LimitChange::MaxLock(max_lock_ms.map(|ms| ms.0)),
-    ];
-    if reset_backup_use == Some(true) {
-        limits.push(LimitChange::ResetBackupUse);
+    let TokenChange { quota_bytes, pool_quota_bytes, backup_quota_bytes, max_lock_ms, defaults, reset_backup_use } =
+        body;
+    let defaults = defaults.unwrap_or_default();
+    let resets = defaults.iter().filter_map(|limit| match limit {
+        TokenLimit::Quota => None,
+        TokenLimit::PoolQuota => Some(LimitChange::PoolQuota(None)),
+        TokenLimit::BackupQuota => Some(LimitChange::BackupQuota(None)),
+        TokenLimit::MaxLock => Some(LimitChange::MaxLock(None)),
+    });
+    let mut limits: Vec<_> = resets.chain(limit_changes(pool_quota_bytes, backup_quota_bytes, max_lock_ms)).collect();
+    limits.extend((reset_backup_use == Some(true)).then_some(LimitChange::ResetBackupUse));
+    admin.set_api_token_limits(&name, limits).await?;
+    if quota_bytes.is_some() || defaults.contains(&TokenLimit::Quota) {
+        admin.set_api_token_quota(&name, quota_bytes.map(|bytes| bytes.0)).await?;
     }
-    admin.set_api_token_limits(&token, limits).await?;
-    admin.set_api_token_quota(&token, quota_bytes.map(|bytes| bytes.0)).await?;
-    Ok(Json(admin.api_token(&token).await?.into()))
+    Ok(Json(admin.api_token(&name).await?.into()))
+}
+
+/// Revoke an API token
+///
+/// Its volumes stay in service.
+#[utoipa::path(delete, path = "/tokens/{token}", tag = "tokens", params(("token" = String, Path)),
+    responses((status = 204, description = "The token is revoked")))]
+async fn revoke_token(ClusterCaller(admin): ClusterCaller, Path(name): Path<String>) -> Answer<StatusCode> {
+    admin.revoke_api_token(&name).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Give a volume to a provisioner, or take it away
+#[utoipa::path(put, path = "/volumes/{volume}/owner", tag = "tokens", params(("volume" = String, Path)),
+    request_body = Owner, responses((status = 200, description = "The volume", body = Volume)))]
+async fn give_volume(
+    ClusterCaller(admin): ClusterCaller,
+    Path(name): Path<String>,
+    Body(body): Body<Owner>,
+) -> Answer<Json<Volume>> {
+    admin.give_volume(&name, body.token.as_ref().map(|token| token.0.as_str())).await?;
+    volumes::show(&admin, &name).await
 }

@@ -56,6 +56,10 @@ numbers! {
     BurstMs: 0..=cluster::MAX_BURST_MS, 1, "How long a rested volume may run at twice its limits. 0 is never.";
     NodeTimeoutMs: widen(cluster::NODE_TIMEOUTS_MS), 1, "The silence after which a node counts as failed, unless its round trips are long.";
     IntervalMs: Schedule::MIN_EVERY_MS..=Schedule::MAX_EVERY_MS, 1, "The time between two snapshots.";
+    InitiatorTimeoutSecs: widen(cluster::INITIATOR_TIMEOUTS_SECS), 1, "The time within which a silent initiator is dropped.";
+    DelayMs: 0..=MAX_UNIX_MS, 1_000, "A time in milliseconds. 0 is never.";
+    MirrorNumber: 0..=MAX_MIRRORS as u64 - 1, 1, "A mirror's position in the stripe, from 0.";
+    TtlMs: 1_000..=cluster::MAX_API_TOKEN_TTL_MS, 1, "How long a token is valid.";
     KeepCount: 0..=Schedule::MAX_KEPT, 1, "A number of snapshots to keep.";
     QuotaBytes: 0..=(1 << 53) - 1, 1, "A quota in bytes.";
     LockMs: 0..=cluster::MAX_API_TOKEN_TTL_MS, 1, "The longest snapshot lock. 0 forbids locks.";

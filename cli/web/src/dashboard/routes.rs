@@ -10,12 +10,12 @@ use axum::response::{Html, IntoResponse, Redirect, Response};
 use axum::routing::{get, post};
 use axum::{Form, Router};
 use bytes::Bytes;
-use client::admin::Admin;
 use serde::Deserialize;
 
 use super::feed::Feed;
 use super::files::FILES;
 use super::{Hosts, Login};
+use crate::config::Cluster;
 use crate::live::Watch;
 
 const MAX_BODY_BYTES: usize = 4096;
@@ -73,7 +73,7 @@ impl Server {
     }
 }
 
-pub(crate) fn app(watch: Arc<Watch>, admin: Admin, hosts: Hosts, readers: Readers) -> Router {
+pub(crate) fn app(watch: Arc<Watch>, cluster: Cluster, hosts: Hosts, readers: Readers) -> Router {
     let server = Arc::new(Server { feed: Feed::start(watch), hosts, readers });
     let files = FILES.iter().fold(Router::new(), |router, &(path, media_type, contents)| {
         router.route(path, get(move || async move { ([(header::CONTENT_TYPE, media_type)], contents) }))
@@ -86,7 +86,7 @@ pub(crate) fn app(watch: Arc<Watch>, admin: Admin, hosts: Hosts, readers: Reader
         .route("/logout", post(log_out))
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
         .with_state(server.clone())
-        .merge(crate::api::router(admin, server.feed.clone()))
+        .merge(crate::api::router(cluster, server.feed.clone()))
         .layer(middleware::from_fn_with_state(server, guard))
 }
 

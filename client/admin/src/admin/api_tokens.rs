@@ -56,7 +56,7 @@ impl Admin {
             let old = known_token(&status, &name).ok();
             if !replace && old.is_some() {
                 let error = ErrorKind::AlreadyExists.error(format!("API token {name} already exists"));
-                return Err(error.next("choose another name, or add --replace to give that token a new secret"));
+                return Err(error.next("choose another name, or replace that token to give it a new secret"));
             }
             let old_quota = old.and_then(|old| old.quota_bytes).filter(|_| role == ApiRole::Provisioner);
             let old_ttl_ms = old.and_then(|old| Some(old.expires_unix_ms?.saturating_sub(old.created_unix_ms)));

@@ -215,9 +215,8 @@ fn moves(
     only: Option<usize>,
 ) -> Result<Vec<Goal>> {
     let name = &volume.name;
-    let missing = |message: String| {
-        ErrorKind::NotFound.error(message).next(format!("`cluster show-volume {name}` lists its mirrors and replicas"))
-    };
+    let missing =
+        |message: String| ErrorKind::NotFound.error(message).next("choose among the volume's mirrors and replicas");
     if let Some(mirror) = only.filter(|mirror| *mirror >= volume.stripes()) {
         return Err(missing(format!("volume {name} has no mirror {mirror}")));
     }
@@ -240,7 +239,7 @@ fn moves(
     };
     if let Some(Goal::Move { to, .. }) = goals.iter().find(|goal| stays(goal)) {
         let message = format!("volume {name} already has a replica in {}", state::place_words(view, to));
-        return Err(ErrorKind::Invalid.error(message).next("choose another pool, or name one mirror with --mirror"));
+        return Err(ErrorKind::Invalid.error(message).next("choose another pool, or name one mirror"));
     }
     if goals.is_empty() {
         let of = only.map_or(String::new(), |mirror| format!("mirror {mirror} of "));

@@ -13,7 +13,7 @@ pub fn free_key_slot(volume: &VolumeInfo) -> Result<u32> {
     volume.options.encryption.free_slot().ok_or_else(|| {
         ErrorKind::NoSpace
             .error(format!("all {MAX_KEY_SLOTS} key slots of volume {name} are in use"))
-            .next(format!("free one with `cluster remove-key {name} SLOT`"))
+            .next("remove a key first")
     })
 }
 
@@ -28,7 +28,7 @@ pub fn remaining_key_slots(volume: &VolumeInfo, number: u32) -> Result<Encryptio
     }
     if slots.is_empty() {
         let error = ErrorKind::WrongState.error(format!("slot {number} is the last key slot of volume {name}"));
-        return Err(error.next(format!("add another first: `cluster add-key {name}`")));
+        return Err(error.next("add another key first"));
     }
     Ok(EncryptionOptions { slots, ..all.clone() })
 }

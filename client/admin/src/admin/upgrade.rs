@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join, join_all};
-use proto::cluster::{ClusterStatus, Refusal};
+use proto::cluster::{ClusterStatus, NextStep, Refusal};
 use proto::convert::sender_software;
 use proto::level::{FeatureLevel, Software, check_members};
 use proto::pb;
@@ -46,7 +46,8 @@ impl Admin {
 fn blocked(refusal: &Refusal) -> Error {
     ErrorKind::NeedsUpgrade
         .error(refusal.to_string())
-        .next("install the new version on these members and start them, then repeat `cluster finish-upgrade`")
+        .next("start the members that are down")
+        .step(NextStep::FinishUpgrade)
 }
 
 /// The highest level that any member is known to support.

@@ -2,6 +2,7 @@
 
 mod backups;
 mod behaviour;
+mod keys;
 mod manual;
 mod roles;
 mod tenants;

@@ -18,8 +18,6 @@ use Provisioner::*;
 /// caller's volume. Each request builds on the earlier ones.
 const ROUTES: &[(&str, &str, &str, u16, Provisioner)] = &[
     ("GET", "/whoami", "", 200, Allowed),
-    ("GET", "/tokens", "", 200, Denied),
-    ("PUT", "/tokens/{token}/limits", "{}", 200, Denied),
     ("GET", "/status", "", 200, Allowed),
     ("GET", "/capacity", "", 200, Allowed),
     ("GET", "/live", "", 200, Denied),
@@ -30,6 +28,19 @@ const ROUTES: &[(&str, &str, &str, u16, Provisioner)] = &[
     ("GET", "/pools", "", 200, Denied),
     ("GET", "/gateways", "", 200, Denied),
     ("PUT", "/nodes/{node}/maintenance", r#"{"enabled": false}"#, 200, Denied),
+    ("POST", "/tokens", r#"{"name": "made", "role": "provisioner", "ttl_ms": 3600000}"#, 201, Denied),
+    ("GET", "/tokens", "", 200, Denied),
+    ("PATCH", "/tokens/{token}", r#"{"quota_bytes": 1048576}"#, 200, Denied),
+    ("DELETE", "/tokens/{token}", "", 204, Denied),
+    ("GET", "/settings", "", 200, Denied),
+    ("PATCH", "/settings", r#"{"rebuild_after_ms": 900000}"#, 200, Denied),
+    ("POST", "/finish-upgrade", "", 200, Denied),
+    // The cluster has one node and one gateway, and needs them.
+    ("POST", "/nodes/{node}/pools", r#"{"pool": "relative"}"#, 409, Denied),
+    ("DELETE", "/nodes/{node}/pools/{pool}", "", 404, Denied),
+    ("POST", "/nodes/{node}/replace", r#"{"to": "node-2"}"#, 404, Denied),
+    ("DELETE", "/nodes/{node}", "", 409, Denied),
+    ("DELETE", "/gateways/{gateway}", "", 404, Denied),
     ("POST", "/rebalance", "", 202, Denied),
     ("POST", "/nodes/{node}/drain", "{}", 202, Denied),
     ("POST", "/jobs/{job}/cancel", "", 204, Denied),
@@ -38,6 +49,17 @@ const ROUTES: &[(&str, &str, &str, u16, Provisioner)] = &[
     ("GET", "/volumes/{volume}", "", 200, Owner),
     ("PATCH", "/volumes/{volume}", r#"{"size_bytes": 2097152, "replicas": 1, "limits": {"iops": 9}}"#, 200, Owner),
     ("GET", "/volumes/{volume}/replicas", "", 200, Owner),
+    ("PUT", "/volumes/{volume}/owner", "{}", 200, Denied),
+    ("POST", "/volumes/{volume}/verify", "", 200, Denied),
+    ("POST", "/volumes/{volume}/scrub", "", 200, Denied),
+    ("POST", "/volumes/{volume}/upgrade", "", 202, Denied),
+    ("POST", "/volumes/{volume}/move", r#"{"from": "node-1", "to": "node-2"}"#, 404, Denied),
+    ("GET", "/volumes/{volume}/keys", "", 200, Owner),
+    // The volume is not encrypted.
+    ("POST", "/volumes/{volume}/keys", r#"{"secret": {"key": "a"}, "new_secret": {"key": "b"}}"#, 409, Owner),
+    ("POST", "/volumes/{volume}/keys/remove", r#"{"slot": 0, "secret": {"key": "a"}}"#, 409, Owner),
+    ("POST", "/volumes/{volume}/unlock", r#"{"secret": {"key": "a"}}"#, 409, Owner),
+    ("POST", "/volumes/{volume}/lock", "{}", 409, Owner),
     ("GET", "/volumes/{volume}/connection", "", 200, Owner),
     ("PUT", "/volumes/{volume}/access/{initiator}", r#"{"chap": {"user": "u", "secret": "twelve-bytes"}}"#, 200, Owner),
     ("GET", "/volumes/{volume}/access", "", 200, Owner),
@@ -89,8 +111,10 @@ fn path_for(template: &str, volume: &str) -> String {
         .replace("{initiator}", "iqn.2026-01.example:host")
         .replace("{repository}", "offsite")
         .replace("{backup}", "db@latest")
-        .replace("{token}", "stranger")
         .replace("{node}", "node-1")
+        .replace("{token}", "made")
+        .replace("{pool}", "missing")
+        .replace("{gateway}", "missing")
 }
 
 fn assert_every_route_is_listed(document: &Value) {

@@ -60,7 +60,7 @@ async fn a_provisioner_at_its_pool_quota_leaves_room_for_another() {
 
     // The token keeps its volume below its new quota.
     let limits = json!({"quota_bytes": 16 * MIB, "pool_quota_bytes": 32 * MIB, "max_lock_ms": 0});
-    assert_eq!(root.expect(200, "PUT", "/tokens/greedy/limits", limits)["max_lock_ms"], 0);
+    assert_eq!(root.expect(200, "PATCH", "/tokens/greedy", limits)["max_lock_ms"], 0);
     cluster.wait_status_says("API token greedy is over its pool quota");
     greedy.expect(403, "PUT", "/volumes/scratch/snapshots/s1/lock", json!({"keep_until_unix_ms": until + 1}));
 

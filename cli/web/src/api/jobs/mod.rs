@@ -15,7 +15,7 @@ pub(super) use self::view::Job;
 use super::caller::{Caller, ClusterCaller};
 use super::input::{Body, Path, Query};
 use super::page::{Paging, page};
-use super::values::Name;
+use super::values::{MirrorNumber, Name};
 use super::{Answer, Code, Problem, Routes};
 
 pub(super) fn routes() -> Routes {
@@ -24,7 +24,10 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(get_job))
         .routes(routes!(cancel_job))
         .routes(routes!(drain_node))
+        .routes(routes!(replace_node))
         .routes(routes!(rebalance))
+        .routes(routes!(move_replicas))
+        .routes(routes!(upgrade_volume))
         .routes(routes!(flatten_volume))
 }
 
@@ -38,6 +41,25 @@ page!(JobPage of Job);
 struct Drain {
     /// The default is every pool of the node.
     pool: Option<Name>,
+}
+
+/// The node that takes another's place.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Replacement {
+    to: Name,
+}
+
+/// Which of a volume's replicas move, and where.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Move {
+    /// `NODE` or `NODE/POOL`.
+    from: String,
+    /// `NODE/POOL`, or `NODE` for its emptiest pool.
+    to: String,
+    /// The default is every mirror.
+    mirror: Option<MirrorNumber>,
 }
 
 fn missing(id: &str) -> Problem {
@@ -109,6 +131,40 @@ async fn drain_node(ClusterCaller(admin): ClusterCaller, Path(node): Path<String
     };
     admin.start_jobs(request).await?;
     started(&admin, JobId::Drain { node, pool }).await
+}
+
+/// Move every replica of a node to another node
+#[utoipa::path(post, path = "/nodes/{node}/replace", tag = "nodes", params(("node" = String, Path)),
+    request_body = Replacement, responses((status = 202, description = "The job", body = Job)))]
+async fn replace_node(
+    ClusterCaller(admin): ClusterCaller,
+    Path(old): Path<String>,
+    Body(body): Body<Replacement>,
+) -> Started {
+    let node = client::admin::state::member(&admin.status().await?.view, &old)?.name.clone();
+    admin.start_jobs(JobRequest::ReplaceNode { old, new: body.to.0 }).await?;
+    started(&admin, JobId::Drain { node, pool: None }).await
+}
+
+/// Move a volume's replicas
+#[utoipa::path(post, path = "/volumes/{volume}/move", tag = "volumes", params(("volume" = String, Path)),
+    request_body = Move, responses((status = 202, description = "The job", body = Job)))]
+async fn move_replicas(
+    ClusterCaller(admin): ClusterCaller,
+    Path(name): Path<String>,
+    Body(body): Body<Move>,
+) -> Started {
+    let (from, to, mirror) = (Some(body.from), Some(body.to), body.mirror.map(|number| number.0 as usize));
+    admin.start_jobs(JobRequest::MoveReplicas { volume: name.clone(), from, to, mirror }).await?;
+    started(&admin, JobId::Move(name)).await
+}
+
+/// Recreate the replicas that are too old to hold snapshots
+#[utoipa::path(post, path = "/volumes/{volume}/upgrade", tag = "volumes", params(("volume" = String, Path)),
+    responses((status = 202, description = "The job", body = Job)))]
+async fn upgrade_volume(ClusterCaller(admin): ClusterCaller, Path(name): Path<String>) -> Started {
+    admin.upgrade_volume(&name).await?;
+    started(&admin, JobId::Move(name)).await
 }
 
 /// Even out the use of nodes and pools

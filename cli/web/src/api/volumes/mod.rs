@@ -4,7 +4,10 @@ mod choices;
 mod requests;
 mod view;
 
+use std::sync::Arc;
+
 use axum::Json;
+use axum::extract::State;
 use axum::http::StatusCode;
 use client::admin::{Admin, Change, NewSize, SnapshotName, state};
 use proto::cluster::{LabelFilter, is_default};
@@ -17,9 +20,10 @@ use self::view::Replica;
 pub(super) use self::view::Volume;
 use super::caller::Caller;
 use super::input::{Body, Path, Query};
+use super::keys::Secret;
 use super::page::{Paging, list_query, page};
 use super::values::{Name, label_filters};
-use super::{Answer, Routes};
+use super::{Answer, Api, Routes};
 
 pub(super) fn routes() -> Routes {
     Routes::new()
@@ -50,6 +54,8 @@ struct DeleteQuery {
 #[serde(deny_unknown_fields)]
 struct Rename {
     name: Name,
+    /// Unlocks an encrypted volume under its new name, on the gateways on the server's own host.
+    secret: Option<Secret>,
 }
 
 /// The volume as it is now.
@@ -83,12 +89,18 @@ async fn list_volumes(caller: Caller, Query(query): Query<VolumeQuery>) -> Answe
     (status = 200, description = "The volume already exists with these parameters", body = Volume),
 ))]
 async fn create_volume(
+    State(api): State<Arc<Api>>,
     Caller { admin, .. }: Caller,
-    Body(body): Body<NewVolume>,
+    Body(mut body): Body<NewVolume>,
 ) -> Answer<(StatusCode, Json<Volume>)> {
     let admin = admin.requiring_all_replicas(body.require_all_replicas == Some(true));
-    let volume = admin.ensure_volume(body.request()?, Box::pin(std::future::pending())).await?;
-    Ok((creation(volume.created), show(&admin, &volume.value.name).await?))
+    let (secret, request) = (body.secret.take(), body.request()?);
+    let name = request.spec.name.clone();
+    let is_new = match secret {
+        Some(secret) => api.ensure_encrypted(&admin, request, secret).await?,
+        None => admin.ensure_volume(request, Box::pin(std::future::pending())).await?.created,
+    };
+    Ok((creation(is_new), show(&admin, &name).await?))
 }
 
 /// Create a clone
@@ -100,13 +112,22 @@ async fn create_volume(
     (status = 200, description = "The clone already exists with these parameters", body = Volume),
 ))]
 async fn create_clone(
+    State(api): State<Arc<Api>>,
     Caller { admin, .. }: Caller,
     Path((volume, name)): Path<(String, String)>,
-    Body(body): Body<NewClone>,
+    Body(mut body): Body<NewClone>,
 ) -> Answer<(StatusCode, Json<Volume>)> {
     let admin = admin.requiring_all_replicas(body.require_all_replicas == Some(true));
-    let request = body.request(SnapshotName { volume, name })?;
+    let key = api.open_if_given(&admin, &volume, body.secret.take()).await?;
+    let mut request = body.request(SnapshotName { volume, name })?;
+    let local = api.gateways(&request.spec.name).await;
+    if let Some(gateways) = request.gateways.as_mut().filter(|_| key.is_some()) {
+        gateways.preferred = local.names().into_iter().map(str::to_owned).collect();
+    }
     let clone = admin.ensure_clone(request, Box::pin(std::future::pending())).await?;
+    if let Some(key) = key {
+        api.unlock(&local, &clone.value, &key).await?;
+    }
     Ok((creation(clone.created), show(&admin, &clone.value.name).await?))
 }
 
@@ -127,12 +148,15 @@ async fn change_volume(
     Path(name): Path<String>,
     Body(change): Body<VolumeChange>,
 ) -> Answer<Json<Volume>> {
-    let Steps { size, replicas, min_in_sync, options } = change.steps();
+    let Steps { size, replicas, min_in_sync, resync_limit, options } = change.steps();
     if let Some(size) = size {
         admin.resize_volume(&name, NewSize::Total(size)).await?;
     }
     if replicas.is_some() || min_in_sync.is_some() {
         admin.set_redundancy(&name, replicas, min_in_sync).await?;
+    }
+    if let Some(limit) = resync_limit {
+        admin.set_resync_limit(&name, (limit > 0).then_some(limit)).await?;
     }
     if !is_default(&options) {
         admin.change_options(&name, options).await?;
@@ -146,6 +170,7 @@ async fn change_volume(
 #[utoipa::path(delete, path = "/volumes/{volume}", tag = "volumes", params(("volume" = String, Path), DeleteQuery),
     responses((status = 204, description = "The volume is deleted")))]
 async fn delete_volume(
+    State(api): State<Arc<Api>>,
     Caller { admin, .. }: Caller,
     Path(name): Path<String>,
     Query(query): Query<DeleteQuery>,
@@ -155,6 +180,10 @@ async fn delete_volume(
         admin.delete_volume_and_snapshots(&volume).await?;
     } else {
         admin.delete_volume(&volume).await?;
+    }
+    if volume.options.encryption.is_encrypted() {
+        // A gateway that keeps its record reports it when the name is used again.
+        _ = api.gateways(&name).await.forget(&volume).await;
     }
     // The nodes free the space even if this wait fails.
     _ = admin.wait_applied(Change::Deleted(volume.id)).await;
@@ -166,9 +195,21 @@ async fn delete_volume(
 /// The target's name changes too, so it is refused while an initiator is logged in.
 #[utoipa::path(post, path = "/volumes/{volume}/rename", tag = "volumes", params(("volume" = String, Path)),
     request_body = Rename, responses((status = 200, description = "The renamed volume", body = Volume)))]
-async fn rename_volume(caller: Caller, Path(old): Path<String>, Body(new): Body<Rename>) -> Answer<Json<Volume>> {
-    caller.admin.rename_volume(&old, &new.name.0).await?;
-    show(&caller.admin, &new.name.0).await
+async fn rename_volume(
+    State(api): State<Arc<Api>>,
+    Caller { admin, .. }: Caller,
+    Path(old): Path<String>,
+    Body(Rename { name: Name(new), secret }): Body<Rename>,
+) -> Answer<Json<Volume>> {
+    let key = api.open_if_given(&admin, &old, secret).await?;
+    let volume = admin.rename_volume(&old, &new).await?;
+    if let Some(key) = key {
+        api.unlock(&api.gateways(&new).await, &volume, &key).await?;
+        if !old.eq_ignore_ascii_case(&new) {
+            _ = api.gateways(&old).await.forget(&volume).await;
+        }
+    }
+    show(&admin, &new).await
 }
 
 /// List a volume's replicas

@@ -9,8 +9,10 @@ use utoipa::ToSchema;
 
 use super::choices::{ReadFrom, WritePath};
 use crate::api::exports::{Protocol, gateway_request};
+use crate::api::keys::Secret;
 use crate::api::values::{
-    Bandwidth, BurstMs, ChunkBytes, Iops, Labels, Name, NodeTimeoutMs, ReplicaCount, SizeBytes, StripeCount, narrow,
+    Bandwidth, BurstMs, ChunkBytes, InitiatorTimeoutSecs, Iops, Labels, Name, NodeTimeoutMs, ReplicaCount, SizeBytes,
+    StripeCount, narrow,
 };
 use crate::api::{Answer, Code, Problem};
 
@@ -77,6 +79,11 @@ pub(super) struct NewVolume {
     read_from: Option<ReadFrom>,
     /// The default is 1450.
     node_timeout_ms: Option<NodeTimeoutMs>,
+    initiator_timeout_secs: Option<InitiatorTimeoutSecs>,
+    /// No initiator may write.
+    read_only: Option<bool>,
+    /// Encrypts the volume. Only the gateways on the server's own host get its key.
+    pub secret: Option<Secret>,
     labels: Option<Labels>,
 }
 
@@ -102,19 +109,26 @@ impl NewVolume {
             write_path,
             read_from,
             node_timeout_ms,
+            initiator_timeout_secs,
+            read_only,
+            secret: _,
             labels,
         } = self;
         let block_bytes = if blocks_4k == Some(true) { 4096 } else { ScsiOptions::DEFAULT_BLOCK_BYTES };
         let options = VolumeOptions {
             qos: QosOptions::default().changed(&qos_change(limits)),
             write_path: WritePathOptions::default().changed(&write_path_change(write_path)),
-            scsi: ScsiOptions::new(block_bytes, false),
+            scsi: ScsiOptions::new(block_bytes, read_only == Some(true)),
             labels: labels.map(|it| it.0).unwrap_or_default(),
             protocol: protocol.map(Into::into).unwrap_or_default(),
             restricted: restricted == Some(true),
             links: LinkOptions::default().changed(link_change(read_from, node_timeout_ms)),
-            // `ha` chooses the partner. The other settings of failover, and encryption, need the commands.
-            failover: FailoverOptions::default(),
+            // `ha` chooses the partner.
+            failover: FailoverOptions {
+                initiator_timeout_secs: initiator_timeout_secs.map(|it| narrow(it.0)),
+                ..FailoverOptions::default()
+            },
+            // The handler makes the first slot from the secret.
             encryption: EncryptionOptions::default(),
         };
         let spec = VolumeSpec {
@@ -144,6 +158,7 @@ pub(super) struct NewClone {
     pub require_all_replicas: Option<bool>,
     /// The default is the fewest that the size allows.
     stripes: Option<StripeCount>,
+    chunk_size_bytes: Option<ChunkBytes>,
     write_cache: Option<bool>,
     read_only: Option<bool>,
     protocol: Option<Protocol>,
@@ -159,6 +174,9 @@ pub(super) struct NewClone {
     write_path: Option<WritePath>,
     read_from: Option<ReadFrom>,
     node_timeout_ms: Option<NodeTimeoutMs>,
+    initiator_timeout_secs: Option<InitiatorTimeoutSecs>,
+    /// Unlocks the clone of an encrypted volume, on the gateways on the server's own host.
+    pub secret: Option<Secret>,
     /// A clone inherits no labels.
     labels: Option<Labels>,
 }
@@ -173,6 +191,7 @@ impl NewClone {
             // The handler passes it to `Admin`.
             require_all_replicas: _,
             stripes,
+            chunk_size_bytes,
             write_cache,
             read_only,
             protocol,
@@ -184,6 +203,8 @@ impl NewClone {
             write_path,
             read_from,
             node_timeout_ms,
+            initiator_timeout_secs,
+            secret: _,
             labels,
         } = self;
         let spec = CloneSpec {
@@ -193,7 +214,7 @@ impl NewClone {
             min_in_sync: min_in_sync.map(|it| narrow(it.0)),
             stripes: stripes.map(|it| narrow(it.0)),
             write_cache,
-            chunk_size: None,
+            chunk_size: chunk_size_bytes.map(|it| narrow(it.0)),
             // `plan_clone` fills these in.
             export: None,
             options: OptionsChange::default(),
@@ -206,7 +227,7 @@ impl NewClone {
             protocol: protocol.map(Into::into),
             restrict: restricted == Some(true),
             links: link_change(read_from, node_timeout_ms),
-            failover: FailoverChange::default(),
+            failover: failover_change(initiator_timeout_secs),
             encryption: EncryptionChange::default(),
         };
         Ok(CloneVolume { origin, spec, gateways: gateways(export, gateway, ha)?, options })
@@ -227,6 +248,9 @@ pub(super) struct VolumeChange {
     write_path: Option<WritePath>,
     read_from: Option<ReadFrom>,
     node_timeout_ms: Option<NodeTimeoutMs>,
+    initiator_timeout_secs: Option<InitiatorTimeoutSecs>,
+    /// Limits what a resync compares.
+    resync_limit: Option<Bandwidth>,
     /// The labels to add or replace.
     labels: Option<Labels>,
     /// The keys of the labels to remove. They need not exist.
@@ -238,6 +262,8 @@ pub(super) struct Steps {
     pub size: Option<u64>,
     pub replicas: Option<u32>,
     pub min_in_sync: Option<u32>,
+    /// 0 is no limit.
+    pub resync_limit: Option<u64>,
     pub options: OptionsChange,
 }
 
@@ -252,6 +278,8 @@ impl VolumeChange {
             write_path,
             read_from,
             node_timeout_ms,
+            initiator_timeout_secs,
+            resync_limit,
             labels,
             remove_labels,
         } = self;
@@ -264,14 +292,15 @@ impl VolumeChange {
             // The routes for the export and the access list change these.
             protocol: None,
             restrict: false,
-            failover: FailoverChange::default(),
-            // Key slots need the commands.
+            failover: failover_change(initiator_timeout_secs),
+            // The routes for keys change these.
             encryption: EncryptionChange::default(),
         };
         Steps {
             size: size_bytes.map(|it| it.0),
             replicas: replicas.map(|it| narrow(it.0)),
             min_in_sync: min_in_sync.map(|it| narrow(it.0)),
+            resync_limit: resync_limit.map(|it| it.0),
             options,
         }
     }
@@ -283,6 +312,10 @@ fn write_path_change(path: Option<WritePath>) -> WritePathChange {
 
 fn link_change(read_from: Option<ReadFrom>, node_timeout_ms: Option<NodeTimeoutMs>) -> LinkChange {
     LinkChange { read_from: read_from.map(Into::into), node_timeout_ms: node_timeout_ms.map(|it| narrow(it.0)) }
+}
+
+fn failover_change(timeout: Option<InitiatorTimeoutSecs>) -> FailoverChange {
+    FailoverChange { initiator_timeout_secs: timeout.map(|it| narrow(it.0)), ..FailoverChange::default() }
 }
 
 fn labels_change(set: Option<Labels>, remove: Option<Vec<String>>) -> LabelsChange {

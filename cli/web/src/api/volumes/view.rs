@@ -57,6 +57,12 @@ pub(in crate::api) struct Volume {
     read_from: ReadFrom,
     /// The silence after which a node counts as failed, unless its round trips are long.
     node_timeout_ms: u32,
+    /// The time within which a silent initiator is dropped.
+    initiator_timeout_secs: u64,
+    /// The address that its owner holds, as `ADDR/PREFIX`.
+    floating_ip: Option<String>,
+    /// Most bytes per second that a resync compares. 0 is no limit.
+    resync_limit: u64,
     labels: BTreeMap<String, String>,
     /// The name of the token that it belongs to.
     token: Option<String>,
@@ -84,7 +90,8 @@ impl Volume {
             qos,
             write_path: WritePathOptions { path },
             scsi: scsi @ ScsiOptions { logical_block_bytes: _, read_only, record: _ },
-            failover: FailoverOptions { partner: _, swapped: _, replaces: _, initiator_timeout_secs: _, floating_ip: _ },
+            failover:
+                failover @ FailoverOptions { partner: _, swapped: _, replaces: _, initiator_timeout_secs: _, floating_ip },
             encryption,
             labels,
             protocol,
@@ -119,6 +126,9 @@ impl Volume {
             write_path: (*path).into(),
             read_from: (*read_from).into(),
             node_timeout_ms: links.node_timeout(),
+            initiator_timeout_secs: failover.initiator_timeout().as_secs(),
+            floating_ip: floating_ip.map(|ip| ip.to_string()),
+            resync_limit: volume.resync_limit.unwrap_or(0),
             labels: labels.clone(),
             token: view.owner_token(volume.id).map(str::to_owned),
             created_unix_ms: volume.created_unix_ms,

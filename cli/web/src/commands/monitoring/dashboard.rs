@@ -91,8 +91,7 @@ pub(super) async fn run(config: Option<&Path>, args: DashboardArgs) -> Outcome {
     watch.follow_samples();
     watch.follow_events();
     tokio::spawn(keep_identity_current(cluster.control.clone()));
-    let admin = cluster.quiet_admin().with_own_gateway(None);
-    let app = dashboard::app(watch, admin, hosts, readers).into_make_service_with_connect_info::<Peer>();
+    let app = dashboard::app(watch, cluster, hosts, readers).into_make_service_with_connect_info::<Peer>();
     render::line(format!("{}://{address}/", if is_secure { "https" } else { "http" }));
     render::aside("the dashboard runs until you press Ctrl-C");
     tokio::select! {

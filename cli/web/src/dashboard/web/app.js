@@ -3,7 +3,7 @@
 import { eventsPage, initiators } from "./activity.js";
 import { Problem, call, forgetResources, identity, logIn, logOut } from "./api.js";
 import { backupsPage } from "./backups.js";
-import { mayChange, openForm } from "./dialog.js";
+import { openForm } from "./dialog.js";
 import { h, onClick, patch } from "./dom.js";
 import * as format from "./format.js";
 import { jobsPage } from "./jobs.js";
@@ -36,7 +36,7 @@ const PAGES = {
 };
 
 /** @param {string} page */
-const isOffered = (page) => (page === "tokens" ? mayChange() : !["backups", "jobs"].includes(page) || identity());
+const isOffered = (page) => !["backups", "jobs", "tokens"].includes(page) || identity();
 
 const state = {
   /** @type {Snapshot | null} */

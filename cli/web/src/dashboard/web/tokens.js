@@ -1,16 +1,13 @@
 // API tokens, and the forms that create, change and revoke them.
 
-import { call, path, readList } from "./api.js";
-import { action, mayChange, unread } from "./dialog.js";
+import { call, identity, path, readList } from "./api.js";
+import { action, unread } from "./dialog.js";
 import { h } from "./dom.js";
 import * as format from "./format.js";
 import * as parse from "./parse.js";
 import { badge, card, empty, listing, numberColumn } from "./widgets.js";
 
 /** @typedef {import("./dialog.js").Form} Form */
-
-/** @type {import("./dialog.js").Field} */
-const QUOTA = { name: "quota_bytes", label: "Quota of a provisioner", hint: "None; or such as 2T", parse: parse.size };
 
 /** @returns {Form} */
 const create = () => ({
@@ -21,21 +18,34 @@ const create = () => ({
   fields: [
     { name: "name", label: "Name", required: true, half: true },
     { name: "role", label: "Role", half: true, options: [["viewer", "Viewer"], ["provisioner", "Provisioner"], ["admin", "Admin"]] },
-    { ...QUOTA, half: true },
+    { name: "quota_bytes", label: "Quota of a provisioner", hint: "None; or such as 2T", half: true, parse: parse.size },
     { name: "ttl_ms", label: "Valid for", hint: "Ever; or such as 90d", half: true, parse: parse.duration },
   ],
   submit: async (values) => `Store the secret of ${values.name} now, because it cannot be shown again: \`${(await call("POST", "tokens", values)).secret}\``,
 });
 
+const LIMITS = /** @type {const} */ ([
+  { name: "quota_bytes", label: "Size of its volumes", hint: "No quota", parse: parse.bytes, show: parse.bytesText },
+  { name: "pool_quota_bytes", label: "Space in the pools", hint: "16 times the size", parse: parse.bytes, show: parse.bytesText },
+  { name: "backup_quota_bytes", label: "Space of its backups", hint: "64 times the size", parse: parse.bytes, show: parse.bytesText },
+  { name: "max_lock_ms", label: "Longest snapshot lock", hint: "Any; 0s forbids locks", parse: parse.duration, show: parse.durationText },
+]);
+
 /** @param {ApiToken} token @returns {Form} */
-const editQuota = ({ name, quota_bytes: quota }) => ({
-  title: `Quota of ${name}`,
+const editLimits = (token) => ({
+  title: `Limits of ${token.name}`,
   text: "A quota below the current use only prevents growth.",
   verb: "Save",
-  fields: [{ ...QUOTA, value: quota !== null && parse.bytesText(quota) }],
-  async submit({ quota_bytes }) {
-    await call("PATCH", path`tokens/${name}`, quota_bytes ? { quota_bytes } : { no_quota: true });
-    return `Saved the quota of ${name}.`;
+  fields: LIMITS.map((limit) => {
+    const value = token[limit.name];
+    return { ...limit, half: true, value: value !== null && (value === 0 && limit.show === parse.bytesText ? "0" : limit.show(value)) };
+  }),
+  async submit(values) {
+    // An unchanged limit is left out, so that a default goes on following the quota.
+    const changed = LIMITS.map(({ name }) => name).filter((name) => (values[name] ?? null) !== token[name]);
+    const defaults = changed.filter((name) => values[name] === undefined).map((name) => name.replace(/_(bytes|ms)$/, ""));
+    await call("PATCH", path`tokens/${token.name}`, { ...Object.fromEntries(changed.map((name) => [name, values[name]])), defaults });
+    return `Saved the limits of ${token.name}.`;
   },
 });
 
@@ -75,11 +85,12 @@ const COLUMNS = [
   numberColumn("Volumes", (token) => (isProvisioner(token) ? token.volumes.length : null), format.count),
   numberColumn("Used", (token) => (isProvisioner(token) ? token.used_bytes : null), format.bytes),
   numberColumn("Quota", (token) => token.quota_bytes, format.bytes),
+  numberColumn("In the pools", (token) => (isProvisioner(token) ? token.pool_used_bytes : null), format.bytes),
   {
     title: "",
     style: "actions",
     cell: (token) => token.state !== "revoked" && [
-      isProvisioner(token) && [action("Edit quota", () => editQuota(token), token.name), action("Give volume", () => give(token), token.name)],
+      isProvisioner(token) && [action("Edit limits", () => editLimits(token), token.name), action("Give volume", () => give(token), token.name)],
       action("Revoke", () => revoke(token), token.name),
     ],
   },
@@ -87,7 +98,7 @@ const COLUMNS = [
 
 /** @param {View} view */
 export function tokensPage(view) {
-  if (!mayChange()) return card("API tokens", null, empty("Log in with an admin's token to see the tokens."));
+  if (!identity()) return card("API tokens", null, empty("Log in with an API token to see the tokens."));
   /** @type {Resource<ApiToken[]>} */
   const tokens = readList("tokens");
   if (!tokens.value) return card("API tokens", null, unread(tokens));

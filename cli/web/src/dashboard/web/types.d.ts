@@ -135,7 +135,20 @@ interface View {
 interface Resource<T> { value?: T; problem?: unknown }
 
 interface Identity { name: string; role: "viewer" | "provisioner" | "admin" }
-interface ApiToken { name: string; role: string; state: string; quota_bytes: number | null; used_bytes: number; expires_unix_ms: number | null; volumes: string[] }
+
+interface ApiToken {
+  name: string;
+  role: string;
+  state: string;
+  quota_bytes: number | null;
+  used_bytes: number;
+  pool_quota_bytes: number | null;
+  pool_used_bytes: number;
+  backup_quota_bytes: number | null;
+  max_lock_ms: number | null;
+  expires_unix_ms: number | null;
+  volumes: string[];
+}
 
 interface VolumeSettings {
   name: string;

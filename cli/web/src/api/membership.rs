@@ -1,0 +1,112 @@
+//! Removes members and gateways, and adds and removes pools.
+
+use axum::Json;
+use axum::http::StatusCode;
+use client::admin::{AddPool, RemoveNode};
+use proto::cluster::PoolSettings;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::routes;
+
+use super::caller::ClusterCaller;
+use super::input::{Body, Path, Query};
+use super::values::{Name, SizeBytes};
+use super::{Answer, Code, Problem, Routes};
+
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .routes(routes!(remove_node))
+        .routes(routes!(add_pool))
+        .routes(routes!(remove_pool))
+        .routes(routes!(remove_gateway))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct RemovalQuery {
+    /// Remove a node that still holds replicas. That is still refused if a volume would lose data.
+    force: Option<bool>,
+}
+
+/// A pool to add to a running node.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewPool {
+    /// An absolute directory on the node, `lvm:VG` or `lvm:VG/THINPOOL`.
+    pool: String,
+    /// The default is the first unused `pool-N`.
+    name: Option<Name>,
+    /// The default is the size of the file system or thin pool.
+    capacity_bytes: Option<SizeBytes>,
+    /// If false, replicas in a directory use the page cache. The default is true.
+    direct_io: Option<bool>,
+    /// Use the directory only while it is a mount point.
+    require_mount: Option<bool>,
+}
+
+/// A pool that its node has opened.
+#[derive(Serialize, ToSchema)]
+struct AddedPool {
+    name: String,
+    capacity_bytes: u64,
+}
+
+/// Remove a node or a witness
+///
+/// It cannot return with its old state.
+#[utoipa::path(delete, path = "/nodes/{node}", tag = "nodes", params(("node" = String, Path), RemovalQuery),
+    responses((status = 204, description = "The member is removed")))]
+async fn remove_node(
+    ClusterCaller(admin): ClusterCaller,
+    Path(name): Path<String>,
+    Query(query): Query<RemovalQuery>,
+) -> Answer<StatusCode> {
+    admin.remove_node(RemoveNode { name, force: query.force == Some(true), accept_data_loss: false }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Add a pool to a running node
+#[utoipa::path(post, path = "/nodes/{node}/pools", tag = "nodes", params(("node" = String, Path)),
+    request_body = NewPool, responses((status = 200, description = "The pool is ready", body = AddedPool)))]
+async fn add_pool(
+    ClusterCaller(admin): ClusterCaller,
+    Path(node): Path<String>,
+    Body(body): Body<NewPool>,
+) -> Answer<Json<AddedPool>> {
+    let NewPool { pool, name, capacity_bytes, direct_io, require_mount } = body;
+    let (location, lvm) = pool.strip_prefix("lvm:").map_or((pool.as_str(), false), |target| (target, true));
+    if !lvm && (!pool.starts_with('/') || pool.starts_with("/dev/") && !pool.starts_with("/dev/shm/")) {
+        let problem = Problem::new(Code::Invalid, format!("{pool:?} is not a pool"));
+        return Err(problem.next("set pool to an absolute directory on the node, lvm:VG or lvm:VG/THINPOOL"));
+    }
+    let settings = PoolSettings {
+        location: location.into(),
+        lvm,
+        direct_io: !lvm && direct_io != Some(false),
+        require_mount: !lvm && require_mount == Some(true),
+        capacity: capacity_bytes.map(|size| size.0),
+    };
+    let added = admin.add_pool(AddPool { node, name: name.map(|name| name.0), settings }).await?;
+    Ok(Json(AddedPool { name: added.name, capacity_bytes: added.capacity_bytes }))
+}
+
+/// Remove an empty pool
+///
+/// Its directory or volume group is left as it is.
+#[utoipa::path(delete, path = "/nodes/{node}/pools/{pool}", tag = "nodes",
+    params(("node" = String, Path), ("pool" = String, Path)), responses((status = 204, description = "The pool is removed")))]
+async fn remove_pool(
+    ClusterCaller(admin): ClusterCaller,
+    Path((node, pool)): Path<(String, String)>,
+) -> Answer<StatusCode> {
+    admin.remove_pool(&node, &pool).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Remove a retired gateway
+#[utoipa::path(delete, path = "/gateways/{gateway}", tag = "nodes", params(("gateway" = String, Path)),
+    responses((status = 204, description = "The gateway is removed")))]
+async fn remove_gateway(ClusterCaller(admin): ClusterCaller, Path(name): Path<String>) -> Answer<StatusCode> {
+    admin.remove_gateway(&name).await?;
+    Ok(StatusCode::NO_CONTENT)
+}

@@ -1,0 +1,82 @@
+//! The cluster's settings and its feature level.
+
+use axum::Json;
+use client::admin::Admin;
+use proto::cluster::{HealingSettings, SettingsUpdate};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+use utoipa_axum::routes;
+
+use super::caller::ClusterCaller;
+use super::input::Body;
+use super::values::{Bandwidth, DelayMs};
+use super::{Answer, Routes};
+
+pub(super) fn routes() -> Routes {
+    Routes::new().routes(routes!(get_settings, change_settings)).routes(routes!(finish_upgrade))
+}
+
+/// The cluster's settings. 0 stands for never, or for no limit.
+#[derive(Serialize, ToSchema)]
+struct Settings {
+    /// How long a replica may be absent before it is rebuilt elsewhere.
+    rebuild_after_ms: u64,
+    /// Bytes per second for all rebuilds and moves together.
+    rebuild_limit: u64,
+    /// The time between two scrubs of a volume.
+    scrub_every_ms: u64,
+    feature_level: u8,
+}
+
+/// A setting that is left out keeps its value.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct SettingsChange {
+    rebuild_after_ms: Option<DelayMs>,
+    rebuild_limit: Option<Bandwidth>,
+    scrub_every_ms: Option<DelayMs>,
+}
+
+async fn show(admin: &Admin) -> Answer<Json<Settings>> {
+    let view = admin.status().await?.view;
+    let HealingSettings { rebuild_after_ms, rebuild_limit, scrub_every_ms } = view.healing.settings;
+    Ok(Json(Settings {
+        rebuild_after_ms: rebuild_after_ms.unwrap_or(0),
+        rebuild_limit: rebuild_limit.unwrap_or(0),
+        scrub_every_ms: scrub_every_ms.unwrap_or(0),
+        feature_level: view.feature_level.0,
+    }))
+}
+
+/// Show the cluster's settings
+#[utoipa::path(get, path = "/settings", tag = "cluster",
+    responses((status = 200, description = "The settings", body = Settings)))]
+async fn get_settings(ClusterCaller(admin): ClusterCaller) -> Answer<Json<Settings>> {
+    show(&admin).await
+}
+
+/// Change the cluster's settings
+#[utoipa::path(patch, path = "/settings", tag = "cluster", request_body = SettingsChange,
+    responses((status = 200, description = "The settings", body = Settings)))]
+async fn change_settings(
+    ClusterCaller(admin): ClusterCaller,
+    Body(body): Body<SettingsChange>,
+) -> Answer<Json<Settings>> {
+    let update = SettingsUpdate {
+        rebuild_after_ms: body.rebuild_after_ms.map(|it| it.0),
+        rebuild_limit: body.rebuild_limit.map(|it| it.0),
+        scrub_every_ms: body.scrub_every_ms.map(|it| it.0),
+    };
+    admin.set_cluster(update).await?;
+    show(&admin).await
+}
+
+/// Enable the features of a new version
+///
+/// Every member must run it. This cannot be undone.
+#[utoipa::path(post, path = "/finish-upgrade", tag = "cluster",
+    responses((status = 200, description = "The settings, with the new feature level", body = Settings)))]
+async fn finish_upgrade(ClusterCaller(admin): ClusterCaller) -> Answer<Json<Settings>> {
+    admin.finish_upgrade().await?;
+    show(&admin).await
+}
