@@ -31,8 +31,10 @@ const ENABLE: u32 = 1;
 const SHUTDOWN: u32 = 3 << 14;
 
 mod feature {
-    /// Arbitration, power management, temperature threshold, error recovery and write atomicity, which are always 0.
-    pub const FIXED: [u8; 5] = [0x01, 0x02, 0x04, 0x05, 0x0a];
+    /// Arbitration, power management, error recovery and write atomicity, which are always 0.
+    pub const FIXED: [u8; 4] = [0x01, 0x02, ERROR_RECOVERY, 0x0a];
+    pub const TEMPERATURE_THRESHOLD: u8 = 0x04;
+    pub const ERROR_RECOVERY: u8 = 0x05;
     pub const WRITE_CACHE: u8 = 0x06;
     pub const QUEUES: u8 = 0x07;
     pub const EVENTS: u8 = 0x0b;
@@ -40,6 +42,13 @@ mod feature {
     pub const HOST_ID: u8 = 0x81;
     pub const NOTIFICATION_MASK: u8 = 0x82;
     pub const PERSISTENCE: u8 = 0x83;
+
+    /// The answer to the selector "supported capabilities". No feature is saveable.
+    pub fn capabilities(id: u8) -> u64 {
+        let is_per_namespace = matches!(id, ERROR_RECOVERY | NOTIFICATION_MASK | PERSISTENCE);
+        let is_changeable = matches!(id, QUEUES | EVENTS | KEEP_ALIVE | NOTIFICATION_MASK);
+        u64::from(is_per_namespace) << 1 | u64::from(is_changeable) << 2
+    }
 }
 
 /// An asynchronous event.
@@ -90,6 +99,8 @@ pub(crate) struct Admin {
     /// CC.
     configuration: u32,
     enabled_events: u32,
+    /// KATO. Its default is in `identity`.
+    keep_alive_ms: u32,
     events: [EventState; Event::ALL.len()],
     /// The ids of the Asynchronous Event Requests.
     requests: VecDeque<u16>,
@@ -99,6 +110,7 @@ pub(crate) struct Admin {
 impl Admin {
     pub(crate) fn new(identity: Identity, namespace: Option<Namespace>, now: u64) -> Self {
         Self {
+            keep_alive_ms: identity.keep_alive_ms,
             identity,
             namespace,
             logs: Logs::default(),
@@ -128,7 +140,7 @@ impl Admin {
 
     /// When the controller ends unless its host is heard. Any traffic counts, so the limit is twice the timeout.
     pub(crate) fn expires_at(&self) -> Option<u64> {
-        let timeout_ms = match (self.identity.keep_alive_ms, self.namespace) {
+        let timeout_ms = match (self.keep_alive_ms, self.namespace) {
             (0, Some(_)) => return None,
             (0, None) => DISCOVERY_KEEP_ALIVE_MS,
             (ms, Some(_)) => ms,
@@ -234,20 +246,42 @@ impl Admin {
     }
 
     fn get_feature(&self, command: &Command) -> Result<Completion, Status> {
-        let value = match (command.0[40], &self.namespace) {
-            (feature::EVENTS, _) => self.enabled_events,
-            (feature::KEEP_ALIVE, _) => self.identity.keep_alive_ms,
+        let (id, selector) = (command.0[40], command.0[41] & 7);
+        // Without a saved value, the selector "saved" means the default.
+        let value = self.feature(command, selector != 0)?;
+        match selector {
+            0..=2 if id != feature::HOST_ID => Ok(Completion::with_result(command.id(), value.into())),
+            0..=2 if command.dword(11) & 1 == 1 => Ok(Completion::with_page(command, self.identity.host_id.into())),
+            3 => {
+                // A host may have provided a buffer for the feature's data, and rejects a short transfer.
+                let completion = if command.transfer_bytes() == 0 {
+                    Completion::new(command.id(), Status::SUCCESS)
+                } else {
+                    Completion::with_page(command, Vec::new())
+                };
+                Ok(Completion { result: feature::capabilities(id), ..completion })
+            }
+            _ => Err(Status::INVALID_FIELD),
+        }
+    }
+
+    /// The current or the default value of the feature that the command names.
+    fn feature(&self, command: &Command, is_default: bool) -> Result<u32, Status> {
+        let select = |current: u32, default: u32| if is_default { default } else { current };
+        Ok(match (command.0[40], &self.namespace) {
+            (feature::EVENTS, _) => select(self.enabled_events, 0),
+            (feature::KEEP_ALIVE, _) => select(self.keep_alive_ms, self.identity.keep_alive_ms),
             (_, None) => return Err(Status::INVALID_FIELD),
             (feature::WRITE_CACHE, Some(namespace)) => namespace.write_cache.into(),
             (feature::QUEUES, _) => u32::from(MAX_IO_QUEUES - 1) * 0x1_0001,
-            (feature::HOST_ID, _) if command.dword(11) & 1 == 0 => return Err(Status::INVALID_FIELD),
-            (feature::HOST_ID, _) => return Ok(Completion::with_page(command, self.identity.host_id.into())),
-            (feature::NOTIFICATION_MASK, _) => self.logs.notification_mask,
+            // TMPSEL and THSEL select the composite temperature's upper threshold. The others are 0.
+            (feature::TEMPERATURE_THRESHOLD, _) if command.0[46] & 0x3f == 0 => identify::WARNING_KELVIN.into(),
+            (feature::TEMPERATURE_THRESHOLD | feature::HOST_ID, _) => 0,
+            (feature::NOTIFICATION_MASK, _) => select(self.logs.notification_mask, 0),
             (feature::PERSISTENCE, _) => 1,
             (id, _) if feature::FIXED.contains(&id) => 0,
             _ => return Err(Status::INVALID_FIELD),
-        };
-        Ok(Completion::with_result(command.id(), value.into()))
+        })
     }
 
     fn set_feature(&mut self, command: &Command) -> Result<u64, Status> {
@@ -257,14 +291,14 @@ impl Admin {
         }
         match (command.0[40], self.namespace.is_some()) {
             (feature::EVENTS, _) => self.enabled_events = value,
-            (feature::KEEP_ALIVE, _) => self.identity.keep_alive_ms = value,
+            (feature::KEEP_ALIVE, _) => self.keep_alive_ms = value,
             (feature::NOTIFICATION_MASK, true) => self.logs.notification_mask = value,
             (feature::HOST_ID, true) => return Err(Status::SEQUENCE_ERROR),
             (feature::QUEUES, true) if command.word(44) == u16::MAX || command.word(46) == u16::MAX => {
                 return Err(Status::INVALID_FIELD);
             }
-            (feature::QUEUES, true) => return Ok(self.get_feature(command)?.result),
-            _ if self.get_feature(command)?.result != u64::from(value) => return Err(Status::NOT_CHANGEABLE),
+            (feature::QUEUES, true) => return self.feature(command, false).map(u64::from),
+            _ if self.feature(command, false)? != value => return Err(Status::NOT_CHANGEABLE),
             _ => {}
         }
         Ok(0)

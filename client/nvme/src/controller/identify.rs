@@ -22,6 +22,12 @@ const DISCARD_RANGES: u8 = 16;
 /// The firmware revision, which changes when hosts need to tell the target's behaviour apart.
 pub(super) const REVISION: &[u8; 8] = b"0001    ";
 
+/// A volume has no sensor, but the composite temperature is mandatory and hosts show 0 as -273 °C. It need not be that of
+/// any physical point, so it is a constant 20 °C.
+pub(super) const NOMINAL_KELVIN: u16 = 293;
+pub(super) const WARNING_KELVIN: u16 = 343;
+const CRITICAL_KELVIN: u16 = 358;
+
 const PAGE_BYTES: usize = 4096;
 
 /// The page that the command selects. `namespace` is `None` at a discovery controller.
@@ -82,12 +88,15 @@ fn controller(page: &mut [u8], identity: &Identity, namespace: Option<&Namespace
     page[258] = 3; // ACL
     page[260] = 0b11; // FRMW: one slot, read-only
     page[261] = 0b110; // LPA: command effects, offsets
-    page[342] = 10; // ANATT
+    put(page, 266, WARNING_KELVIN.to_le_bytes()); // WCTEMP
+    put(page, 268, CRITICAL_KELVIN.to_le_bytes()); // CCTEMP
+    // SPDK stops waiting for an Inaccessible path after this many seconds.
+    page[342] = u8::MAX; // ANATT
     page[343] = 0b100_0101; // ANACAP: Optimized, Inaccessible, fixed groups
     for at in [344, 348, 516, 540] {
         put(page, at, 1_u32.to_le_bytes()); // ANAGRPMAX, NANAGRPID, NN, MNAN
     }
-    page[520] = 0b10_1101; // ONCS: Compare, Dataset Management, Write Zeroes, reservations
+    page[520] = 0b11_1101; // ONCS: Compare, Dataset Management, Write Zeroes, the Select field, reservations
     page[522] = 1; // FUSES: Compare and Write
     page[525] = 0b110 | u8::from(namespace.write_cache); // VWC: a flush may name all namespaces
     put(page, 532, blocks_less_one(namespace, MAX_FUSED as u64)); // ACWU
@@ -97,10 +106,14 @@ fn describe(page: &mut [u8], namespace: &Namespace, is_host_read_only: bool) {
     for at in [0, 8, 16] {
         put(page, at, (namespace.bytes / u64::from(namespace.block_bytes)).to_le_bytes()); // NSZE, NCAP, NUSE
     }
-    page[24] = 1 << 4; // NSFEAT: preferred sizes
+    page[24] = 0b1_0010; // NSFEAT: atomic sizes, preferred sizes
     page[30] = 1; // NMIC: shared
     page[31] = 0xff; // RESCAP: all types, persistent
     page[33] = 0b1001; // DLFEAT: deallocated blocks read as zeroes, and Write Zeroes deallocates
+    // Linux takes the lesser of NAWUPF and NPWG as the physical block size.
+    for at in [34, 36, 38, 40, 44] {
+        put(page, at, blocks_less_one(namespace, proto::limits::BLOCK_SIZE)); // NAWUN, NAWUPF, NACWU, NABSN, NABSPF
+    }
     for at in [64, 66, 68, 70] {
         put(page, at, blocks_less_one(namespace, proto::limits::BLOCK_SIZE)); // NPWG, NPWA, NPDG, NPDA
     }

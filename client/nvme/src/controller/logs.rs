@@ -7,7 +7,7 @@ use std::sync::Arc;
 use client_export::Notice;
 use client_export::state::Counters;
 
-use super::identify::{NAMESPACE, REVISION};
+use super::identify::{NAMESPACE, NOMINAL_KELVIN, REVISION};
 use super::{admin, io};
 use crate::command::{Command, Status, put};
 use crate::limits::{MAX_NOTIFICATIONS, MAX_QUEUE_ENTRIES};
@@ -159,6 +159,7 @@ impl Logs {
 
     fn health(&self) -> Vec<u8> {
         let mut page = vec![0; 512];
+        put(&mut page, 1, NOMINAL_KELVIN.to_le_bytes());
         page[3] = 100; // Available spare, in per cent
         put(&mut page, 32, self.counters.read.bytes.div_ceil(512_000).to_le_bytes());
         put(&mut page, 48, self.counters.written.bytes.div_ceil(512_000).to_le_bytes());

@@ -34,6 +34,10 @@ impl Bench {
     }
 
     fn run(&mut self, queue: u16, opcode: u8, dwords: &[(usize, u32)]) -> Status {
+        self.complete(queue, opcode, dwords).status
+    }
+
+    fn complete(&mut self, queue: u16, opcode: u8, dwords: &[(usize, u32)]) -> Completion {
         let (mut command, mut out) = ([0; 64], Vec::new());
         command[0] = opcode;
         dwords.iter().for_each(|(number, value)| put(&mut command, 4 * number, value.to_le_bytes()));
@@ -44,7 +48,11 @@ impl Bench {
             self.0.ended(tag, Ok(BlockOutcome::Done(vec![data])), &mut out);
         }
         let Output::Complete { completion, .. } = &out[0] else { panic!("no completion: {out:?}") };
-        completion.status
+        completion.clone()
+    }
+
+    fn identify_namespace(&mut self) -> Completion {
+        self.complete(0, 0x06, &[(1, 1), (8, 4096)])
     }
 
     fn read_effects(&mut self) {
@@ -148,4 +156,33 @@ fn bytes_that_are_read_after_the_keep_alive_has_expired_end_the_controller() {
     assert_eq!(bench.0.ending(), None);
     bench.0.heard(19_999, &mut Vec::new());
     assert_eq!(bench.0.ending(), Some(End::Silent));
+}
+
+#[test]
+fn get_features_honours_its_selector() {
+    let mut bench = Bench::new(true);
+    assert_eq!(bench.run(0, 0x09, &[(10, 0x0f), (11, 5_000)]), Status::SUCCESS);
+    // The keep-alive timer, and the volatile write cache: current, default, saved and capabilities.
+    for (feature, expected) in [(0x0f, [5_000, 0, 0, 0b100]), (0x06, [1, 1, 1, 0])] {
+        let values = [0, 1, 2, 3].map(|selector: u32| bench.complete(0, 0x0a, &[(10, selector << 8 | feature)]).result);
+        assert_eq!(values, expected, "{feature:#x}");
+    }
+    for invalid in [4 << 8 | 0x0f, 3 << 8 | 0x7e] {
+        assert_eq!(bench.run(0, 0x0a, &[(10, invalid)]), Status::INVALID_FIELD);
+    }
+}
+
+#[test]
+fn physical_block_has_4096_bytes() {
+    let page = Bench::new(true).identify_namespace().data.concat();
+    // NSFEAT makes NAWUPF and NPWG valid. Both count from 0.
+    assert_eq!((page[24] & 0b1_0010, page[36], page[64]), (0b1_0010, 7, 7));
+}
+
+#[test]
+fn temperature_is_between_freezing_and_its_threshold() {
+    let mut bench = Bench::new(true);
+    let health = bench.complete(0, 0x02, &[(8, 512), (10, 127 << 16 | 2)]).data.concat();
+    let threshold = bench.complete(0, 0x0a, &[(10, 0x04)]).result;
+    assert!((273..threshold).contains(&u64::from(u16::from_le_bytes([health[1], health[2]]))));
 }
