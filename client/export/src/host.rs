@@ -8,7 +8,7 @@ use proto::mutant::{self, Mutant};
 pub enum Host {
     /// An initiator port and a target portal group.
     Iscsi(NexusId),
-    /// A host NQN and a host id, from [`NexusId::nvme`]. The host has one controller at each gateway.
+    /// A host NQN and a host id, from [`NexusId::nvme`]. They are the same on all of the host's paths.
     Nvme(NexusId),
     /// The host has given no name. Reservations exclude it, it cannot register, and it replaces no earlier session.
     Unnamed,

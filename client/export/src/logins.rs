@@ -3,6 +3,9 @@
 //!
 //! A session is stale if its host logs in again on the same path. It is also stale if its keep-alive is overdue when
 //! its host logs in from the same address under another port.
+//!
+//! An NVMe host has one identity on all its paths, so a path is told by its route. Its sessions on different routes take turns;
+//! see [`Admitted::must_stand_by`].
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -43,6 +46,10 @@ pub trait Transport {
     fn terminate(&self, why: Termination);
     /// When the unanswered keep-alive is overdue; `None` if the host owes no answer.
     fn overdue_at(&self) -> Option<Instant>;
+    /// Whether two sessions of one [`Host`] are on the same path, so that the newer one replaces the older one.
+    fn has_same_route(&self, _other: &Self) -> bool {
+        true
+    }
 }
 
 struct Entry<T> {
@@ -82,6 +89,18 @@ impl<T> Admitted<'_, T> {
         let entries = self.logins.entries.borrow();
         let others = entries.iter().filter(|(number, entry)| **number != self.number && !entry.waits);
         others.map(|(_, entry)| entry.transport.clone()).collect()
+    }
+}
+
+impl<T: Transport> Admitted<'_, T> {
+    /// Whether the host has an older session on another route. This session must then start no I/O. The host repeats a
+    /// write here without telling that it has given the other session up, and that session could still deliver it.
+    pub fn must_stand_by(&self) -> bool {
+        let entries = self.logins.entries.borrow();
+        let own = &entries[&self.number];
+        let is_other_route =
+            |older: &Entry<T>| own.host.is_same_path(&older.host) && !own.transport.has_same_route(&older.transport);
+        entries.range(..self.number).any(|(_, older)| is_other_route(older)) && !mutant::is(Mutant::BothPathsOptimised)
     }
 }
 
@@ -135,10 +154,11 @@ impl<T: Transport> Logins<T> {
     ) -> Option<Admitted<'_, T>> {
         let (address, number) = (status.peer.ip(), self.next.get());
         self.next.set(number + 1);
-        let entry = Entry { host: host.clone(), status, transport, waits: true, abandoned: false };
+        let entry = Entry { host: host.clone(), status, transport: transport.clone(), waits: true, abandoned: false };
         self.entries.borrow_mut().insert(number, entry);
         let admitted = Admitted { logins: self, number };
-        let is_same_path = |entry: &Entry<T>| host.is_same_path(&entry.host);
+        let is_same_path =
+            |entry: &Entry<T>| host.is_same_path(&entry.host) && transport.has_same_route(&entry.transport);
         let is_same_host = |entry: &Entry<T>| {
             host.name().is_some() && entry.host.name() == host.name() && entry.status.peer.ip() == address
         };
@@ -229,6 +249,7 @@ mod tests {
     struct Recorder {
         ended: Cell<Option<Termination>>,
         overdue_at: Cell<Option<Instant>>,
+        route: u8,
     }
 
     impl Transport for Recorder {
@@ -241,6 +262,10 @@ mod tests {
         fn overdue_at(&self) -> Option<Instant> {
             self.overdue_at.get()
         }
+
+        fn has_same_route(&self, other: &Self) -> bool {
+            self.route == other.route
+        }
     }
 
     fn poll<F: Future>(future: Pin<&mut F>) -> Poll<F::Output> {
@@ -249,6 +274,28 @@ mod tests {
 
     fn host(name: &str, port: u8, portal_group: u16) -> Host {
         Host::Iscsi(NexusId { initiator: name.into(), isid: [port; 6], portal_group })
+    }
+
+    #[test]
+    fn session_on_another_route_stands_by_until_the_older_one_is_gone() {
+        let device = watch::Sender::new(DeviceState { power_on: 0, own_lost: 0, capacity: 0, gone: false });
+        let logins = Logins::new(device.subscribe());
+        let enter = |name: &str, transport: &Rc<Recorder>| {
+            let peer = SocketAddr::from(([10, 0, 0, 1], 1));
+            let status = SessionStatus { initiator: String::new(), alias: String::new(), peer, tsih: 0 };
+            let host = Host::Nvme(NexusId::nvme(name, [1; 16]));
+            let entering = logins.enter(host, status, transport.clone(), |_, _| {}, std::future::pending::<()>());
+            let Poll::Ready(Some(admitted)) = poll(pin!(entering)) else { panic!("not admitted") };
+            admitted
+        };
+        let routes = [0, 1].map(|route| Rc::new(Recorder { route, ..Recorder::default() }));
+        let (first, second) = (enter("nqn.a", &routes[0]), enter("nqn.a", &routes[1]));
+        assert_eq!([first.must_stand_by(), second.must_stand_by()], [false, true]);
+        assert!(!enter("nqn.b", &routes[1]).must_stand_by());
+        assert_eq!(routes[0].ended.get(), None);
+        drop(first);
+        assert!(!second.must_stand_by());
+        assert!(enter("nqn.a", &routes[0]).must_stand_by(), "nothing fails back");
     }
 
     #[test]

@@ -27,6 +27,8 @@ pub const MAX_CONTROLLER_BYTES: u64 = 32 << 20;
 pub const MAX_EVENT_REQUESTS: usize = 4;
 /// Most reservation notifications that a controller keeps. Further ones are only counted.
 pub const MAX_NOTIFICATIONS: usize = 64;
+/// Successive failures to authenticate again that end a controller. A host that replaces both of its keys fails once in between.
+pub const MAX_AUTHENTICATION_FAILURES: u8 = 3;
 /// Deadline for a connection's initialisation, Connect and authentication.
 pub const CONNECT_TIME: Duration = Duration::from_secs(15);
 /// How long a closing controller waits for the commands that have started.

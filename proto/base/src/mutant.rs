@@ -184,6 +184,7 @@ mutants! {
     ControllerOutlivesEpoch: "NVMe", "nvme/controller", "a controller serves I/O again after its gateway has lost the volume and regained it";
     EarlierControllerKept: "NVMe", "export/host", "the earlier controller of a reconnecting host stays connected";
     LoginBeforeDrain: "NVMe", "export/logins", "a new controller serves I/O while the device has commands of the earlier one";
+    BothPathsOptimised: "NVMe", "export/logins", "two controllers of a host serve I/O at one gateway";
     SendBeforePersist: "raft", "raft/core", "votes and acknowledgements are sent before they are durable";
     NoJointConsensus: "raft", "metadata/parts/members", "the voters change in one step";
     IdReused: "raft", "metadata/parts/members", "a new member gets the id of a removed one";

@@ -140,6 +140,7 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::ControllerOutlivesEpoch => plan(&[Ghost]).scripted(World::deliver_nvme_writes_to_a_returned_owner),
         Mutant::EarlierControllerKept => plan(&[Ghost]).scripted(World::reconnect_with_nvme_writes_in_the_network),
         Mutant::LoginBeforeDrain => plan(&[Reconnected]).scripted(World::reconnect_with_nvme_writes_in_the_device),
+        Mutant::BothPathsOptimised => plan(&[Ghost]).scripted(World::lose_one_of_two_nvme_paths_to_the_owner),
         Mutant::ReplyAfterLease => plan(&[ReplyUnderLease]),
         Mutant::GrantNotNoted => plan(&[Leases]).wants(&[StopGateway]),
         Mutant::NewLeaderForgets => plan(&[Leases]).wants(&[StopGateway]),

@@ -129,7 +129,7 @@ impl Controller {
     }
 
     /// Call if this gateway is the owner, and may only be late in opening the volume. A probe may then begin before the
-    /// controller is attached. At the partner it may not, because the host has been using the other path meanwhile.
+    /// controller is attached. On a path that stands by it may not, because the host uses another path meanwhile.
     pub fn expect_session(&mut self) {
         self.expects_session = true;
     }

@@ -37,7 +37,7 @@ pub struct Options {
     pub nsid: u32,
     /// The host's NQN.
     pub host_nqn: String,
-    /// The host identifier. A gateway ends the earlier controller of a host with the same NQN and identifier.
+    /// The host identifier. A gateway ends the earlier controller with the same NQN, identifier and addresses.
     pub host_id: Uuid,
     /// DH-HMAC-CHAP keys. If they include the target's, the controller must authenticate itself.
     pub chap: Option<Chap>,

@@ -3,7 +3,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use client_block::block::{BlockOutcome, DeviceState};
 use client_block::clock::now_ms;
-use client_export::logins::Transport;
+use client_export::logins::{Admitted, Transport};
 use client_export::table::{Handle, SessionTable};
 use client_export::{Export, Host, Path, Refusal, Requester, Termination};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -25,7 +25,7 @@ use crate::auth::{Exchange, Nonces};
 use crate::command::{Status, Submission};
 use crate::connect::Connect;
 use crate::controller::{Controller, End, Identity, Namespace, Output};
-use crate::limits::{CLOSE_TIME_MS, MAX_ADMIN_TRANSFER, MAX_CONTROLLER_BYTES};
+use crate::limits::{CLOSE_TIME_MS, MAX_ADMIN_TRANSFER, MAX_AUTHENTICATION_FAILURES, MAX_CONTROLLER_BYTES};
 
 /// Rounds over all queues per wake-up, so that one controller does not monopolise the thread.
 const ROUNDS_PER_TURN: usize = 16;
@@ -43,6 +43,8 @@ type Outcomes = Vec<(u64, Result<BlockOutcome, Refusal>)>;
 /// What the rest of the thread tells a controller.
 pub(super) struct Inbox {
     pub host: Host,
+    /// The host's address and the gateway's, on the admin queue.
+    route: (IpAddr, IpAddr),
     /// When the host was last heard; `None` once the controller has ended.
     heard_ms: Cell<Option<u64>>,
     outcomes: RefCell<Outcomes>,
@@ -55,9 +57,10 @@ pub(super) struct Inbox {
 }
 
 impl Inbox {
-    pub(super) fn new(host: Host, task: Waker) -> Self {
+    pub(super) fn new(host: Host, admin: &Connected, task: Waker) -> Self {
         Self {
             host,
+            route: (admin.peer.ip(), admin.local),
             heard_ms: Cell::new(None),
             outcomes: RefCell::default(),
             termination: Cell::new(None),
@@ -98,6 +101,10 @@ impl Transport for Inbox {
     // A host keeps its id across reconnects, so it never abandons a controller under another identity.
     fn overdue_at(&self) -> Option<Instant> {
         None
+    }
+
+    fn has_same_route(&self, other: &Self) -> bool {
+        self.route == other.route
     }
 }
 
@@ -146,6 +153,7 @@ enum LossReport {
 
 pub(super) struct Association<'a> {
     subsystem: &'a Subsystem,
+    admitted: &'a Admitted<'a, Inbox>,
     controller: Controller,
     connect: Connect,
     peer: SocketAddr,
@@ -162,6 +170,8 @@ pub(super) struct Association<'a> {
     joining: mpsc::UnboundedReceiver<Connected>,
     terminated: Option<oneshot::Receiver<Termination>>,
     loss: Option<LossReport>,
+    /// Failures to authenticate again since the last success.
+    authentication_failures: u8,
     /// When a closing controller stops waiting for its commands and its host.
     close_by: Option<u64>,
     tick: Interval,
@@ -173,6 +183,7 @@ pub(super) struct Association<'a> {
 impl<'a> Association<'a> {
     pub(super) fn new(
         subsystem: &'a Subsystem,
+        admitted: &'a Admitted<'a, Inbox>,
         arrival: Arrival,
         inbox: Rc<Inbox>,
         table: SessionTable,
@@ -184,13 +195,14 @@ impl<'a> Association<'a> {
         let identity =
             Identity { subsystem: connect.subsystem.clone(), id: id.number, host_id, keep_alive_ms, read_only };
         let mut controller = Controller::new(identity, *namespace.borrow(), now_ms());
-        if is_at_owner {
+        if is_at_owner && !admitted.must_stand_by() {
             controller.expect_session();
         }
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Ok(Self {
             subsystem,
+            admitted,
             controller,
             connect,
             peer,
@@ -204,6 +216,7 @@ impl<'a> Association<'a> {
             joining,
             terminated: Some(terminated),
             loss: None,
+            authentication_failures: 0,
             close_by: None,
             tick,
             outputs: Vec::new(),
@@ -321,6 +334,7 @@ impl<'a> Association<'a> {
         }
         if self.attachment.is_none()
             && self.controller.ending().is_none()
+            && !self.admitted.must_stand_by()
             && let Some((export, orders)) = self.subsystem.offered()
         {
             let (session, path) = export.connect(self.inbox.host.clone(), self.inbox.clone());
@@ -415,12 +429,15 @@ impl<'a> Association<'a> {
         queue.connection.queue.complete(exchange.execute(&submission.command, &submission.data));
         match exchange.result() {
             None => queue.exchange = Some(exchange),
-            Some(Ok(_)) => {}
+            Some(Ok(_)) => self.authentication_failures = 0,
             Some(Err(failure)) => {
                 tracing::warn!(target = subsystem, initiator = host, peer = %self.peer, %failure, "authentication failed");
-                // The connection closes in any case.
-                let _ = queue.connection.write(cx);
-                self.controller.end(End::Unauthenticated, &mut self.outputs);
+                self.authentication_failures += 1;
+                if self.authentication_failures >= MAX_AUTHENTICATION_FAILURES {
+                    // The connection closes in any case.
+                    let _ = queue.connection.write(cx);
+                    self.controller.end(End::Unauthenticated, &mut self.outputs);
+                }
             }
         }
     }

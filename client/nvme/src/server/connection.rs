@@ -2,7 +2,7 @@
 
 use std::future::poll_fn;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::task::{Context, Poll, ready};
 
@@ -76,17 +76,20 @@ impl Connection {
     }
 }
 
-/// An authenticated connection on its way to the volume's thread, which sends the last response of its handshake.
+/// An authenticated connection on its way to the volume's thread, which sends what is left of its handshake.
 pub(super) struct Connected {
     pub connect: Connect,
     pub peer: SocketAddr,
+    /// The address that the host has connected to.
+    pub local: IpAddr,
     stream: std::net::TcpStream,
     queue: Queue,
 }
 
 impl Connected {
     pub(super) fn new(connection: Connection, connect: Connect, peer: SocketAddr) -> io::Result<Self> {
-        Ok(Self { connect, peer, stream: connection.stream.into_std()?, queue: connection.queue })
+        let local = connection.stream.local_addr()?.ip().to_canonical();
+        Ok(Self { connect, peer, local, stream: connection.stream.into_std()?, queue: connection.queue })
     }
 
     /// Registers the socket with this thread, and lifts the limits of the handshake.

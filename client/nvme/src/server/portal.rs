@@ -119,14 +119,17 @@ async fn handshake(
     connection.queue.complete(connect.accept(controller, grant.chap.is_some()));
     let is_mutual = authenticate(&mut connection, connect, &grant).await?;
     // From here on, a refusal closes the connection before the handshake's last response. The host then retries.
-    let connected = Connected::new(connection, connect.clone(), peer)?;
     let Some((id, queues)) = reserved else {
-        registry.join(connected)?;
+        registry.join(Connected::new(connection, connect.clone(), peer)?)?;
         return Ok(None);
     };
     let (target, initiator) = (Some(connect.subsystem.as_str()), connect.host_name.as_str());
     let candidate = Candidate { target, initiator, alias: "", peer, grant: &grant, is_mutual };
     let (handle, terminated) = registry.table.enter(&candidate).map_err(Refusal::Denied)?;
+    // The host's next command waits for its earlier controller, and this response must not. After an authentication
+    // command has timed out, Linux spends another timeout on it.
+    connection.flush().await?;
+    let connected = Connected::new(connection, connect.clone(), peer)?;
     let (read_only, is_at_owner) = (grant.read_only, registry.is_owner(&connect.subsystem));
     registry.hand_over(Arrival { admin: connected, id, queues, read_only, is_at_owner, handle, terminated })?;
     Ok(None)

@@ -1,7 +1,7 @@
 //! A volume's controllers at one gateway, on the volume's thread.
 //!
 //! A [`Subsystem`] outlives the volume's sessions, and exists at the partner too. Its controllers are Inaccessible until a
-//! [`Service`] offers them a volume session.
+//! [`Service`] offers them a volume session. Of one host's controllers, only the oldest takes the offer.
 
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
@@ -9,7 +9,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use client_block::block::{BlockDevice, DeviceState};
-use client_export::logins::{Logins, SessionStatus};
+use client_export::logins::{Logins, SessionStatus, Transport};
 use client_export::table::SessionTable;
 use client_export::{Export, Host};
 use proto::cluster::{NexusId, ScsiOptions};
@@ -67,41 +67,39 @@ impl Subsystem {
         }
     }
 
-    /// Runs a controller, once the host's earlier one has ended and the volume has finished its commands (R4).
-    async fn run_controller(
-        self: Rc<Self>,
-        mut arrival: Arrival,
-        table: SessionTable,
-        namespace: watch::Receiver<Namespace>,
-    ) {
+    /// Runs a controller, once the earlier one on its path has ended and the volume has finished its commands (R4).
+    async fn run_controller(&self, mut arrival: Arrival, table: SessionTable, namespace: watch::Receiver<Namespace>) {
         let (connect, peer) = (arrival.admin.connect.clone(), arrival.admin.peer);
         let (target, initiator) = (connect.subsystem.as_str(), connect.host_name.as_str());
         let host = Host::Nvme(NexusId::nvme(initiator, connect.host_id));
-        if self.logins.is_full() && self.logins.transports().iter().all(|other| other.host != host) {
+        let task = std::future::poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
+        let inbox = Rc::new(Inbox::new(host.clone(), &arrival.admin, task));
+        let is_replaced = |other: &Rc<Inbox>| other.host == host && inbox.has_same_route(other);
+        if self.logins.is_full() && !self.logins.transports().iter().any(is_replaced) {
             return tracing::warn!(target, initiator, %peer, "NVMe connect failed: the volume has too many controllers");
         }
-        let task = std::future::poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
-        let inbox = Rc::new(Inbox::new(host.clone(), task));
         let tsih = arrival.handle.get();
         let status = SessionStatus { initiator: initiator.to_owned(), alias: String::new(), peer, tsih };
         let on_replace = |older: &SessionStatus, inbox: &Inbox| {
             if inbox.is_in_use() {
                 tracing::warn!(
                     target, initiator, old = %older.peer, new = %peer,
-                    "a new NVMe controller replaces one that is in use; connect each host once to each gateway, and give \
+                    "a new NVMe controller replaces one that is in use; give each of a host's paths its own addresses, and \
                      each host its own NQN and host id"
                 );
             }
         };
         let entered = self.logins.enter(host, status, inbox.clone(), on_replace, &mut arrival.terminated);
-        let Some(_admitted) = entered.await else { return };
+        let Some(admitted) = entered.await else { return };
         let controller = arrival.id.number;
-        let association = match Association::new(&self, arrival, inbox, table, namespace) {
+        let association = match Association::new(self, &admitted, arrival, inbox, table, namespace) {
             Ok(association) => association,
             Err(error) => return tracing::warn!(target, initiator, %peer, %error, "cannot serve the connection"),
         };
-        tracing::info!(target, initiator, %peer, controller, "NVMe controller started");
-        match association.run().await {
+        let stands_by = admitted.must_stand_by();
+        tracing::info!(target, initiator, %peer, controller, stands_by, "NVMe controller started");
+        let end = association.run().await;
+        match end {
             reason @ (End::Silent | End::Fatal(_) | End::Unauthenticated) => {
                 tracing::warn!(target, initiator, %peer, controller, %reason, "NVMe controller ended");
             }
@@ -111,7 +109,12 @@ impl Subsystem {
 
     /// It is not `async`, so that the controller is compiled in this crate and not in the caller of [`Self::listen`].
     fn spawn_controller(self: Rc<Self>, arrival: Arrival, listing: &Listing) {
-        spawn_local(self.run_controller(arrival, listing.table.clone(), listing.namespace.clone()));
+        let (table, namespace) = (listing.table.clone(), listing.namespace.clone());
+        spawn_local(async move {
+            self.run_controller(arrival, table, namespace).await;
+            // Another controller of the host may have been standing by.
+            self.refresh();
+        });
     }
 
     /// Attaches the controllers to a volume session whenever `is_offered` is true. Dropping the result ends them.

@@ -6,12 +6,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use client_block::block::{BlockDevice, BlockOutcome, BlockRequest, CompletionSink, DeviceInfo, DeviceState};
 use client_export::table::SessionTable;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::{LocalSet, spawn_local};
 
 use super::{Portal, Registry, Service, Subsystem};
-use crate::command::Status;
-use crate::initiator::{Controller, Error, Options};
+use crate::command::{Status, put};
+use crate::initiator::{Ana, Controller, Error, Options};
 
 const NQN: &str = "nqn.2026-11.io.md99:tank";
 
@@ -79,6 +81,14 @@ impl Target {
         until(|| !self.device.held.borrow().is_empty()).await;
         write
     }
+
+    /// Listens at a second address.
+    fn second_portal(&self) -> SocketAddr {
+        let portal = Portal::bind(([127, 0, 0, 2], 0).into(), self.registry.clone()).unwrap();
+        let addr = portal.local_addr().unwrap();
+        spawn_local(portal.run(std::future::pending()));
+        addr
+    }
 }
 
 #[tokio::test]
@@ -93,6 +103,53 @@ async fn reconnect_waits_for_the_writes_of_the_earlier_controller() {
         assert!(!second.is_finished());
         target.device.complete_all();
         second.await.unwrap().unwrap();
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn handshake_completes_while_the_earlier_controller_has_a_write() {
+    with_target(0, async |target| {
+        let options = Options::new(NQN);
+        let _write = target.hold_write(&Controller::connect(target.addr, &options).await.unwrap()).await;
+        // An ICReq, and a capsule with a Connect for an admin queue of 32 entries.
+        let mut request = vec![0; 128 + 72 + 1024];
+        put(&mut request, 0, [0, 0, 128, 0, 128]);
+        let capsule = &mut request[128..];
+        put(capsule, 0, [4, 0, 72, 72, 0x48, 4, 0, 0, 0x7f, 0x40, 0, 0, 1]);
+        put(capsule, 40, [0, 4, 0, 0, 0, 0, 0, 1]);
+        capsule[52] = 31;
+        put(capsule, 72, options.host_id);
+        put(capsule, 88, [0xff, 0xff]);
+        put(capsule, 72 + 256, NQN);
+        put(capsule, 72 + 512, &options.host_nqn);
+        let mut stream = TcpStream::connect(target.addr).await.unwrap();
+        let mut response = [0; 128];
+        for (request, len) in [(&request[..128], 128), (&request[128..], 24)] {
+            stream.write_all(request).await.unwrap();
+            stream.read_exact(&mut response[..len]).await.unwrap();
+        }
+        assert_eq!((response[0], response[22] >> 1, response[23]), (5, 0, 0));
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn second_path_takes_over_once_the_first_has_ended_and_drained() {
+    with_target(0, async |target| {
+        let options = Options::new(NQN);
+        let first = Controller::connect(target.addr, &options).await.unwrap();
+        let second = Controller::connect(target.second_portal(), &options).await.unwrap();
+        let write = target.hold_write(&first).await;
+        assert_eq!([first.namespace().ana, second.namespace().ana], [Ana::Optimized, Ana::Inaccessible]);
+        first.shut_down().await.unwrap();
+        assert!(write.await.unwrap().is_err());
+        assert!(second.flush().await.unwrap_err().is_path_error(), "the first path's write is still in the device");
+        target.device.complete_all();
+        second.wait_for(|namespace| namespace.ana == Ana::Optimized).await.unwrap();
+        let write = target.hold_write(&second).await;
+        target.device.complete_all();
+        write.await.unwrap().unwrap();
     })
     .await;
 }

@@ -1,4 +1,5 @@
-//! Three hosts with two paths each. They repeat a command whose path has failed. Each block has one writer, which writes rising numbers to it.
+//! Three hosts with a path to each gateway, or with two if they are NVMe hosts with two network cards. They repeat a command
+//! whose path has failed. Each block has one writer, which writes rising numbers to it.
 //!
 //! In a run with reservations, host 0 holds a Write Exclusive Registrants Only reservation, and fences host 1 from time
 //! to time. Host 2 writes with COMPARE AND WRITE.
@@ -9,7 +10,7 @@
 use std::collections::VecDeque;
 
 use super::front::Front;
-use super::nvme::Target;
+use super::nvme::{self, Target};
 use super::path::{Answer, Command, Path, Report, ReserveAction, Status};
 use crate::checker::Checker;
 use crate::world::{MS, SECOND, World};
@@ -55,7 +56,8 @@ struct Lane {
 }
 
 pub(super) struct MultipathHosts {
-    paths: [[Path; 2]; HOSTS],
+    /// Path `p` leads to gateway `p % 2`, through network card `p / 2`.
+    paths: [Vec<Path>; HOSTS],
     stalled_until: [u64; 2],
     /// One for each block, and the last for reservations.
     lanes: [Lane; BLOCKS as usize + 1],
@@ -86,10 +88,13 @@ fn number_in(data: &[u8]) -> u64 {
 }
 
 impl MultipathHosts {
-    pub(super) fn new(is_nvme: bool) -> Self {
-        let path = |_| if is_nvme { Path::Nvme(Default::default()) } else { Path::Iscsi(Default::default()) };
+    /// Only NVMe hosts may have several network cards.
+    pub(super) fn new(is_nvme: bool, cards: usize) -> Self {
+        let path = |path: usize| {
+            if is_nvme { Path::Nvme(nvme::Path::new(path / 2, cards)) } else { Path::Iscsi(Default::default()) }
+        };
         Self {
-            paths: std::array::from_fn(|_| std::array::from_fn(path)),
+            paths: std::array::from_fn(|_| (0..2 * cards).map(path).collect()),
             stalled_until: [0; 2],
             lanes: Default::default(),
             script: VecDeque::new(),
@@ -118,7 +123,7 @@ impl MultipathHosts {
         self.paths.iter().all(|paths| paths.iter().any(Path::takes_commands))
     }
 
-    /// The NVMe hosts reset their controllers at this gateway; see [`super::nvme::Path::reset`].
+    /// The NVMe hosts reset the controllers of their first cards at this gateway; see [`nvme::Path::reset`].
     pub(super) fn reset_controllers(&mut self, gateway: usize, reset_at: u64, delayed_until: u64) {
         for paths in &mut self.paths {
             if let Path::Nvme(path) = &mut paths[gateway] {
@@ -174,14 +179,15 @@ impl MultipathHosts {
             }
         }
         for host in 0..HOSTS {
-            for gateway in 0..2 {
+            for at in 0..self.paths[host].len() {
+                let gateway = at % 2;
                 let is_stalled = self.is_stalled(gateway, world.now());
-                let reports = match &mut self.paths[host][gateway] {
+                let reports = match &mut self.paths[host][at] {
                     Path::Iscsi(path) => path.step(world, host, &mut fronts[gateway], is_stalled),
                     Path::Nvme(path) => path.step(world, host, &mut targets[gateway], is_stalled),
                 };
                 for report in reports {
-                    self.reported(world, host, gateway, report);
+                    self.reported(world, host, at, report);
                 }
             }
         }
@@ -197,18 +203,17 @@ impl MultipathHosts {
         if let Some(Job::Reserve { host, .. }) = self.lanes[lane].job { host } else { lane % HOSTS }
     }
 
-    fn reported(&mut self, world: &mut World, host: usize, gateway: usize, report: Report) {
+    fn reported(&mut self, world: &mut World, host: usize, path: usize, report: Report) {
         match report {
-            Report::Answer(answer) => match self.lanes.iter().position(|lane| lane.sent == Some((gateway, answer.tag)))
-            {
+            Report::Answer(answer) => match self.lanes.iter().position(|lane| lane.sent == Some((path, answer.tag))) {
                 Some(lane) => self.answered(world, lane, &answer),
                 None => world.env.fail(Checker::Answered, format!("command {} is answered twice", answer.tag)),
             },
             Report::Lost { retry_after, is_closed_by_gateway } => {
-                world.env.log(|| format!("host {host} loses its path to gateway {gateway}"));
+                world.env.log(|| format!("host {host} loses path {path}"));
                 self.dropped += u64::from(is_closed_by_gateway);
                 for lane in 0..self.lanes.len() {
-                    if self.host_of(lane) == host && self.lanes[lane].sent.take_if(|sent| sent.0 == gateway).is_some() {
+                    if self.host_of(lane) == host && self.lanes[lane].sent.take_if(|sent| sent.0 == path).is_some() {
                         (self.lanes[lane].in_doubt, self.lanes[lane].not_before) = (true, world.now() + retry_after);
                         world.counters.repeated += 1;
                     }
@@ -260,7 +265,9 @@ impl MultipathHosts {
             Job::Reserve { path: Some(path), .. } if !world.setup.nvme => [path; 2],
             _ => [first, 1 - first],
         };
-        let Some(gateway) = choices.into_iter().find(|at| self.paths[host][*at].takes_commands()) else { return };
+        let count = self.paths[host].len();
+        let mut choices = choices.into_iter().flat_map(|gateway| (gateway..count).step_by(2));
+        let Some(path) = choices.find(|at| self.paths[host][*at].takes_commands()) else { return };
         let first_sector = 8 * index as u8;
         let command = match job {
             Job::Read => Command::Read { sector: first_sector },
@@ -276,9 +283,9 @@ impl MultipathHosts {
         };
         self.next_tag += 1;
         let tag = self.next_tag;
-        world.env.log(|| format!("host {host} -> gateway {gateway}: #{tag} {job:?} {} in lane {index}", lane.issued));
-        self.paths[host][gateway].send(world.now(), tag, command);
-        (lane.sent, lane.changes, lane.spans_loss) = (Some((gateway, tag)), self.changes, false);
+        world.env.log(|| format!("host {host} -> path {path}: #{tag} {job:?} {} in lane {index}", lane.issued));
+        self.paths[host][path].send(world.now(), tag, command);
+        (lane.sent, lane.changes, lane.spans_loss) = (Some((path, tag)), self.changes, false);
     }
 
     fn answered(&mut self, world: &mut World, index: usize, answer: &Answer) {

@@ -51,6 +51,8 @@ pub(super) const UNIT: usize = usize::MAX;
 const STEP: u64 = 5 * MS;
 /// A run injects faults for at least this long, so that hosts have time to give up a path.
 const SHORTEST_RUN: u64 = 40 * SECOND;
+/// In a seed that is a multiple of this, NVMe hosts have two paths to each gateway.
+const TWO_CARDS_EVERY: u64 = 4;
 
 fn timeouts() -> Timeouts {
     Timeouts::of(FailoverOptions::default().initiator_timeout())
@@ -92,6 +94,8 @@ struct Pair {
     volume: VolumeId,
     /// How often that volume had been rolled back when the hosts connected.
     rollbacks: usize,
+    /// The network cards of each host.
+    cards: usize,
     hosts: MultipathHosts,
     fronts: [Front; 2],
     backs: [Option<Back>; 2],
@@ -105,12 +109,13 @@ struct Pair {
 
 impl Pair {
     /// The operator gives the volume its partner, and the hosts log in once it has one.
-    fn new(world: &mut World) -> Self {
+    fn new(world: &mut World, cards: usize) -> Self {
         world.work.reserve_blocks(initiator::BLOCKS);
         Self {
             volume: VolumeId::default(),
             rollbacks: 0,
-            hosts: MultipathHosts::new(world.setup.nvme),
+            cards,
+            hosts: MultipathHosts::new(world.setup.nvme, cards),
             fronts: Default::default(),
             backs: [None, None],
             targets: [0, 1].map(Target::new),
@@ -123,7 +128,7 @@ impl Pair {
     /// Ends all sessions of the hosts, and lets the gateways close the volume without them.
     fn disconnect(&mut self, world: &mut World) {
         (self.hosts, self.fronts, self.backs) =
-            (MultipathHosts::new(world.setup.nvme), Default::default(), [None, None]);
+            (MultipathHosts::new(world.setup.nvme, self.cards), Default::default(), [None, None]);
         self.targets = [0, 1].map(Target::new);
         for session in world.gateways.iter_mut().filter_map(|gateway| gateway.session_mut(self.volume)) {
             session.hold_open(false);
@@ -236,7 +241,8 @@ impl Pair {
 impl World {
     /// Runs a pair of gateways under random faults until the load is finished, for at most `micros`.
     pub(super) fn run_pair(&mut self, micros: u64) {
-        let mut pair = Pair::new(self);
+        let has_two_cards = self.setup.nvme && self.setup.seed.is_multiple_of(TWO_CARDS_EVERY);
+        let mut pair = Pair::new(self, if has_two_cards { 2 } else { 1 });
         let start = self.now();
         if !self.setup.faults_at_once {
             let is_connected =

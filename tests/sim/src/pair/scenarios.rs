@@ -28,12 +28,12 @@ pub enum Outage {
 }
 
 impl World {
-    /// Gives the volume a partner, and waits until the hosts have registered.
-    pub(super) fn start_pair(&mut self) -> Pair {
+    /// Gives the volume a partner, and waits until the hosts have registered. Each host has `cards` network cards.
+    pub(super) fn start_pair(&mut self, cards: usize) -> Pair {
         (self.setup.pair, self.setup.reservations) = (true, true);
         self.model.expect_multipath_hosts();
         (0..self.control.member_count()).for_each(|member| self.report_software(member));
-        let mut pair = Pair::new(self);
+        let mut pair = Pair::new(self, cards);
         pair.expect(self, 30 * SECOND, "the hosts register on both paths", |pair, _| pair.hosts.is_registered());
         pair
     }
@@ -41,7 +41,7 @@ impl World {
     /// All nodes lose power while the owner has acknowledged writes that no replica has flushed. Unless the owner dies,
     /// it must get to replay them (R9).
     pub fn cut_power_under_two_gateways(&mut self, outage: Outage) {
-        let mut pair = self.start_pair();
+        let mut pair = self.start_pair(1);
         let (owner, nodes) = (pair.owner, 0..self.nodes.len());
         (0..WRITES).for_each(|client| self.write(client, owner, FIRST_BLOCK + client as u64, 1, false));
         pair.expect(self, SECOND, "the writes are acknowledged", |_, world| world.idle());
@@ -78,7 +78,7 @@ impl World {
 
     /// Takes a pair of gateways through each failure that the forwarding rules exist for, with all hosts on the partner.
     pub fn fail_each_gateway(&mut self) {
-        let mut pair = self.start_pair();
+        let mut pair = self.start_pair(1);
         let settle = |pair: &mut Pair, world: &mut World| {
             pair.hosts.prefer = Some(1 - pair.owner);
             pair.expect(world, 40 * SECOND, "all paths are up", |pair, _| pair.hosts.has_all_paths());

@@ -43,3 +43,9 @@ fn reconnect_ends_the_earlier_controller() {
 fn new_controller_waits_for_the_requests_of_the_earlier_one() {
     assert!(run(World::reconnect_with_nvme_writes_in_the_device).busy_controllers > 0);
 }
+
+#[test]
+fn second_path_to_a_gateway_serves_once_the_first_has_ended() {
+    let counters = run(World::lose_one_of_two_nvme_paths_to_the_owner);
+    assert_eq!((counters.take_overs, counters.replaced_controllers), (0, 0));
+}

@@ -2,6 +2,8 @@
 //! controller up at the first timeout or connection error, repeats its commands at once, and connects a new controller.
 //!
 //! While faults are injected, the network also delays what a host has sent, and the host resets the controller meanwhile.
+//! A host with two network cards has two paths to each gateway. Its first card stays down during such a delay, so that only
+//! the other path can repeat the commands.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -132,13 +134,20 @@ fn meaning(host: usize, status: command::Status) -> Status {
     }
 }
 
-#[derive(Default)]
 pub(in crate::pair) struct Path {
+    card: usize,
+    /// After a reset, the host reconnects only when its delayed commands have arrived.
+    stays_down: bool,
     association: Option<Association>,
     connect_at: u64,
 }
 
 impl Path {
+    /// The path through one of the host's `cards` network cards.
+    pub(in crate::pair) fn new(card: usize, cards: usize) -> Self {
+        Self { card, stays_down: card + 1 < cards, association: None, connect_at: 0 }
+    }
+
     pub(in crate::pair) fn is_live(&self) -> bool {
         self.association.as_ref().is_some_and(|it| it.is_optimised.is_some())
     }
@@ -167,7 +176,7 @@ impl Path {
     fn connect(&mut self, world: &mut World, host: usize, target: &mut Target) {
         let (now, delayed_until) = (world.now(), Rc::new(Cell::new(0)));
         self.connect_at = now + RECONNECT_DELAY;
-        let Some(socket) = target.connect(world, host, delayed_until.clone()) else { return };
+        let Some(socket) = target.connect(world, host, self.card, delayed_until.clone()) else { return };
         let association = self.association.insert(Association {
             socket,
             delayed_until,
@@ -209,7 +218,9 @@ impl Path {
         }
         let has_failed = is_closed_by_gateway || association.pending.values().any(|(_, deadline)| now >= *deadline);
         if has_failed || now >= association.reset_at {
-            *self = Self { association: None, connect_at: if has_failed { now + RECONNECT_DELAY } else { now } };
+            let up_at = if self.stays_down { association.delayed_until.get() } else { 0 };
+            self.connect_at = up_at.max(if has_failed { now + RECONNECT_DELAY } else { now });
+            self.association = None;
             reports.push(Report::Lost { retry_after: 0, is_closed_by_gateway });
         } else if now >= association.fault_at && world.injector.is_injecting() {
             let delay = world.env.rng.pick(&[0, 2 * SECOND, 8 * SECOND, 20 * SECOND]);

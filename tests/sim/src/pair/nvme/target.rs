@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Waker};
+use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use client::block::{DeviceState, SECTOR};
@@ -33,7 +33,10 @@ const STATE: DeviceState = DeviceState { power_on: 0, own_lost: 0, capacity: 0, 
 /// What [`Logins`] and one connection tell each other.
 #[derive(Default)]
 struct Signals {
+    /// The host's network card.
+    card: usize,
     is_admitted: Cell<bool>,
+    stands_by: Cell<bool>,
     termination: Cell<Option<Termination>>,
 }
 
@@ -47,6 +50,10 @@ impl Transport for Signals {
     fn overdue_at(&self) -> Option<Instant> {
         None
     }
+
+    fn has_same_route(&self, other: &Self) -> bool {
+        self.card == other.card
+    }
 }
 
 fn identity_of(host: usize) -> Host {
@@ -58,9 +65,13 @@ async fn log_in(logins: Rc<Logins<Signals>>, host: usize, signals: Rc<Signals>) 
     let peer = ([10, 0, 0, host as u8], 1).into();
     let status = SessionStatus { initiator: String::new(), alias: String::new(), peer, tsih: 0 };
     let entering = logins.enter(identity_of(host), status, signals.clone(), |_, _| {}, std::future::pending::<()>());
-    if let Some(_admitted) = entering.await {
+    if let Some(admitted) = entering.await {
         signals.is_admitted.set(true);
-        std::future::pending::<()>().await;
+        std::future::poll_fn(|_| {
+            signals.stands_by.set(admitted.must_stand_by());
+            Poll::<()>::Pending
+        })
+        .await;
     }
 }
 
@@ -82,11 +93,8 @@ struct Connection {
 impl Connection {
     /// Advances the login, and creates the controller once it is admitted. Returns false if it is refused.
     fn tend_login(&mut self, number: u64, namespace: Namespace, now: u64) -> bool {
-        if self.controller.is_some() {
-            return true;
-        }
         let is_refused = self.login.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready();
-        if self.signals.is_admitted.get() {
+        if self.controller.is_none() && self.signals.is_admitted.get() {
             let (host_id, keep_alive_ms) = ([self.host as u8 + 1; 16], keep_alive_ms(self.host));
             let identity = Identity { id: number as u16, host_id, keep_alive_ms, ..Identity::default() };
             self.controller = Some(Controller::new(identity, namespace, now));
@@ -174,6 +182,7 @@ impl Target {
         &mut self,
         world: &mut World,
         host: usize,
+        card: usize,
         delayed_until: Rc<Cell<u64>>,
     ) -> Option<Socket<Capsule, Completion>> {
         if self.namespace.is_none() || world.env.is_frozen(Party::Gateway(self.gateway)) {
@@ -186,7 +195,7 @@ impl Target {
         let is_busy = |earlier: &Connection| earlier.controller.as_ref().is_some_and(|it| !it.is_drained());
         let awaits_device = self.connections.values().any(|earlier| earlier.host == host && is_busy(earlier));
         world.counters.busy_controllers += u64::from(awaits_device);
-        let ((socket, theirs), signals) = (Socket::pair(), Rc::new(Signals::default()));
+        let ((socket, theirs), signals) = (Socket::pair(), Rc::new(Signals { card, ..Signals::default() }));
         let connection = Connection {
             host,
             socket: Some(socket),
@@ -250,10 +259,11 @@ impl Target {
         let (Some(unit), Some(open)) = (&mut self.unit, world.gateways[self.gateway].session(volume)) else { return };
         let bytes = open.blocks * BLOCK_SIZE;
         let has_grown = std::mem::replace(&mut unit.bytes, bytes) != bytes;
-        for Connection { host, controller, session, out, .. } in self.connections.values_mut() {
+        for Connection { host, signals, controller, session, out, .. } in self.connections.values_mut() {
             let Some(controller) = controller.as_mut().filter(|it| it.ending().is_none()) else { continue };
             match (*session, open.is_offered()) {
                 (None, false) => {}
+                (None, true) if signals.stands_by.get() => {}
                 (None, true) => {
                     let attached = unit.arbiter.connect(identity_of(*host));
                     *session = Some(attached.number());

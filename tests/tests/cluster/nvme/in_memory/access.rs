@@ -1,7 +1,7 @@
 //! DH-HMAC-CHAP, and hosts that may only read.
 
 use client::nvme::initiator::Command;
-use client::nvme::limits::MAX_ADMIN_DATA;
+use client::nvme::limits::{MAX_ADMIN_DATA, MAX_AUTHENTICATION_FAILURES};
 use proto::cluster::{AccessEntry, ChapSecrets, DHCHAP_USER, StoredChap, VolumeAccess};
 use tests::hostile::nvme::pdu;
 
@@ -33,6 +33,23 @@ async fn host_and_controller_each_need_the_right_key() {
     let one_way = Options { chap: Some(Chap::dhchap(keys.host.clone(), None).unwrap()), ..options("tank") };
     assert_eq!(connect(one_way).await, Ok(()));
     assert_eq!(connect(keys.options("tank")).await, Ok(()));
+}
+
+/// Linux authenticates again after each of the two keys that it is given, so the first attempt fails.
+#[tokio::test]
+async fn controller_survives_a_failure_to_authenticate_again_but_not_several() {
+    let keys = Keys::generate();
+    let (_target, portal) = start(&keys);
+    let host = attach(portal, &keys.options("tank")).await;
+    // An Authentication Send with the message Failure2, which rejects the controller's key.
+    let reject = || Command::new(0x7f, 0x05, &[0xe901_0100, 8]).output(vec![0, 0xf0, 0, 0, 0, 0, 1, 1]);
+    for _ in 1..MAX_AUTHENTICATION_FAILURES {
+        host.admin(reject()).await.unwrap();
+        host.write(0, block(1), false).await.unwrap();
+    }
+    // The response may be lost with the connection.
+    let _ = host.admin(reject()).await;
+    assert_eq!(in_time("the controller to end", host.closed()).await, Error::ConnectionLost);
 }
 
 #[tokio::test]
