@@ -1,6 +1,6 @@
 //! Runs the [`Arbiter`] on the device's thread, between the sessions, the device and raft.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 
@@ -46,6 +46,7 @@ pub struct Export {
     histories: Histories,
     own_sink: Rc<dyn CompletionSink>,
     store: Option<mpsc::UnboundedSender<UnitRecord>>,
+    is_leased: OnceCell<Box<dyn Fn() -> bool>>,
     scratch: Cell<Vec<Output>>,
 }
 
@@ -64,8 +65,14 @@ impl Export {
             histories: Histories::default(),
             own_sink: Rc::new(Completions(export.clone())),
             store,
+            is_leased: OnceCell::new(),
             scratch: Cell::default(),
         })
+    }
+
+    /// Gives the export its test of the volume session's lease. Without one, the lease never expires.
+    pub fn follow_lease(&self, is_leased: Box<dyn Fn() -> bool>) {
+        self.is_leased.get_or_init(|| is_leased);
     }
 
     /// The device, for its size and state. Requests must go through a [`Path`].
@@ -151,6 +158,11 @@ impl Path {
     /// Submits a request. The requester receives exactly one result for it, unless the device is gone.
     pub fn submit(&self, tag: u64, request: Request) {
         self.export.step(Input::Submit { session: self.number, tag, request });
+    }
+
+    /// Whether the volume session's lease is valid. Without it, the size and the shared state may be out of date (R3).
+    pub fn is_leased(&self) -> bool {
+        self.export.is_leased.get().is_none_or(|is_leased| is_leased())
     }
 
     /// See [`BlockDevice::abort`].

@@ -55,6 +55,7 @@ mutants! {
     FreedWhileDefined: "R2", "metadata/state/healing", "a cancelled change frees a replica that has entered the definition";
     TimeoutBeforeSupply: "R2", "mirror/replicas/in_flight", "a replica times out while it waits for a relayed payload";
     ReplyAfterLease: "R3", "volume/session", "replies are sent after the lease has expired";
+    RefusalUnconfirmed: "R3", "iscsi/session/confirmation, nvme/controller/io", "a command is refused from state that no lease covers";
     GrantNotNoted: "R3", "control/core", "the leader does not record a lease that it is about to grant";
     NewLeaderForgets: "R3", "control/lease", "a new leader assumes that no earlier leader granted a lease";
     TakeOverInLease: "R3", "mirror/take_over/opening", "a new owner does not wait for the previous owner's lease to end";

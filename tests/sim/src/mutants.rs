@@ -142,6 +142,9 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::LoginBeforeDrain => plan(&[Reconnected]).scripted(World::reconnect_with_nvme_writes_in_the_device),
         Mutant::BothPathsOptimised => plan(&[Ghost]).scripted(World::lose_one_of_two_nvme_paths_to_the_owner),
         Mutant::ReplyAfterLease => plan(&[ReplyUnderLease]),
+        Mutant::RefusalUnconfirmed => {
+            plan(&[ReplyUnderLease]).scripted(|world| world.expire_the_lease_under_a_fenced_host(true))
+        }
         Mutant::GrantNotNoted => plan(&[Leases]).wants(&[StopGateway]),
         Mutant::NewLeaderForgets => plan(&[Leases]).wants(&[StopGateway]),
         Mutant::TakeOverInLease => plan(&[Register]).only(&[IsolateOwner]),

@@ -43,7 +43,7 @@ pub struct Update {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ask {
     Update(Update),
-    /// Completes once the shared state is known to be current.
+    /// Completes once the shared state is known to be current. It is never refused.
     Confirm,
     Change(Change),
 }
@@ -250,8 +250,8 @@ impl Arbiter {
             Request::Ask(Ask::Confirm | Ask::Change(_)) => (Access::Always, 0, 0),
         };
         let state = self.state.borrow();
-        // A sanitize operation locks everything, and no request may wait for it.
-        if let Some(progress) = state.sanitized {
+        // A sanitize operation locks everything, and no request may wait for it. A confirmation needs no lock.
+        if let Some(progress) = state.sanitized.filter(|_| !matches!(request, Request::Ask(Ask::Confirm))) {
             return out.push(Output::Ended { session: number, tag, result: Err(Refusal::Sanitizing { progress }) });
         }
         let session = Some(state.sessions[&number].clone());

@@ -96,3 +96,17 @@ fn change_notifies_the_other_sessions_without_a_command_of_theirs() {
     assert_eq!((sender.take_notices(), other.take_notices()), (vec![], vec![Notice::SettingsChanged]));
     assert_eq!(run(&mut arbiter, &other, write()).0, Err(Refusal::WriteProtected));
 }
+
+#[test]
+fn confirmation_reaches_the_device_during_a_sanitize() {
+    let mut arbiter = Arbiter::new(ScsiOptions::default());
+    let session = arbiter.connect(named("a"));
+    let sanitize = change(Change::Sanitize { erase: Erase::deallocate(4096), immediate: true });
+    let mut out = Vec::new();
+    arbiter.step(Input::Submit { session: session.number(), tag: 0, request: sanitize }, &mut out);
+    let [Output::Submit { id, .. }] = out[..] else { panic!("{out:?}") };
+    arbiter.step(Input::Completed { id, outcome: BlockOutcome::Done(Vec::new()) }, &mut out);
+    arbiter.step(Input::Stored(true), &mut out);
+    assert!(matches!(run(&mut arbiter, &session, read()).0, Err(Refusal::Sanitizing { .. })));
+    assert_eq!(run(&mut arbiter, &session, Request::Ask(Ask::Confirm)).0, Ok(()));
+}

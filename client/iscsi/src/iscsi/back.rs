@@ -131,6 +131,7 @@ impl Target {
                     let now = *state.borrow_and_update();
                     session.update(self.device().info(), now);
                 }
+                session.set_leased(path.is_leased());
                 let (outcomes, events) = inbox.take(cx);
                 let mut is_quiet = outcomes.is_empty() && events.is_empty();
                 let mut ended = None;

@@ -231,6 +231,7 @@ impl Connection<'_> {
                 let now = *self.state.borrow_and_update();
                 self.session.update(self.device.info(), now);
             }
+            self.session.set_leased(self.path.is_leased());
             let (outcomes, events) = self.inbox.take(cx);
             let mut progress = !outcomes.is_empty() || !events.is_empty();
             for (tag, outcome) in outcomes {

@@ -47,7 +47,7 @@ pub struct Task {
     pub command: request::Command,
     /// The device operation; `None` if the command needs none.
     pub operation: Option<Operation>,
-    /// A reply that is held until all unsolicited data has arrived. RESERVATION CONFLICT is held until it is confirmed.
+    /// A reply that is held until all unsolicited data has arrived. Some are held until they are confirmed too.
     pub reply: Option<Reply>,
     pub phase: Phase,
     /// Whether another initiator aborted the task, in which case it gets the status TASK ABORTED.

@@ -35,6 +35,8 @@ pub mod status {
     pub const GOOD: u8 = 0x00;
     /// Sense data describes the error.
     pub const CHECK_CONDITION: u8 = 0x02;
+    /// The initiator should send the command again.
+    pub const BUSY: u8 = 0x08;
     /// A reservation excludes the initiator.
     pub const RESERVATION_CONFLICT: u8 = 0x18;
     /// The logical unit cannot queue more commands from this initiator.

@@ -91,6 +91,11 @@ impl Nexus {
         self.session.shared().settings().descriptor_sense
     }
 
+    /// Whether no nexus may write.
+    pub(crate) fn is_unit_protected(&self) -> bool {
+        self.session.shared().protection().is_some()
+    }
+
     /// Takes the oldest unit attention, including those that other nexuses have caused.
     pub(super) fn next_attention(&mut self) -> Option<Sense> {
         for notice in self.session.take_notices() {

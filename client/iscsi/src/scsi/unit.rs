@@ -96,7 +96,7 @@ pub fn is_lun_zero(lun: u64) -> bool {
     lun == 0 || lun == 0x4000 << 48
 }
 
-/// Validates and starts a command. The caller must hold a RESERVATION CONFLICT until
+/// Validates and starts a command. The caller must hold a refusal that depends on the unit's state until
 /// [`Ask::Confirm`](super::arbiter::Ask::Confirm) has completed (R3).
 pub fn start(cdb: &[u8; 16], lun: u64, nexus: &mut Nexus, info: &DeviceInfo, iqn: &str) -> Start {
     let present = is_lun_zero(lun);

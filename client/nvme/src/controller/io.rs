@@ -16,6 +16,7 @@ use client_export::change::Change;
 use client_export::losses::{FlushStamp, FlushVerdict, LossHistory};
 use client_export::state::Counters;
 use client_export::{HostSession, Notice, Refusal};
+use proto::mutant::{self, Mutant};
 
 use super::identify::{ALL_NAMESPACES, DISCARD_BYTES, NAMESPACE};
 use super::{Identity, Output, fail, reservations};
@@ -55,8 +56,8 @@ enum Kind {
     /// The byte ranges that are left, last first, and [`HostSession::aborts`] at the command's arrival.
     Deallocate(Vec<Range<u64>>, u64),
     Report(Box<Command>),
-    /// A command of this kind has met a reservation conflict, which waits for [`Ask::Confirm`].
-    Conflicting(Box<Kind>),
+    /// A refusal that waits for [`Ask::Confirm`], with the id of a fused Write, and [`Io::basis`] at the time.
+    Refused(Status, Option<u16>, (u64, bool)),
 }
 
 struct Task {
@@ -169,13 +170,21 @@ impl Io {
                 self.start(Task { queue, id: command.id(), bytes, kind }, request, out);
             }
             Ok(None) => fail(queue, &submission, Status::SUCCESS, out),
-            // Like the arbiter's conflicts, this one waits for the lease check (R3).
-            Err(Status::RESERVATION_CONFLICT) => {
-                let kind = Kind::Conflicting(Box::new(Kind::Plain));
-                self.start(Task { queue, id: command.id(), bytes: 0, kind }, Request::Ask(Ask::Confirm), out);
+            Err(status) if needs_confirmation(status) => {
+                self.confirm(queue, command.id(), submission.ids().nth(1), status, out);
             }
             Err(status) => fail(queue, &submission, status, out),
         }
+    }
+
+    /// The state that an administrator may change while a refusal waits: the size, and the write protection.
+    fn basis(&self) -> (u64, bool) {
+        (self.bytes, self.session.shared().protection().is_some())
+    }
+
+    fn confirm(&mut self, queue: u16, id: u16, write: Option<u16>, status: Status, out: &mut Vec<Output>) {
+        let kind = Kind::Refused(status, write, self.basis());
+        self.start(Task { queue, id, bytes: 0, kind }, Request::Ask(Ask::Confirm), out);
     }
 
     /// A command's first request, or `None` if it has nothing to do.
@@ -284,19 +293,24 @@ impl Io {
 
     pub(super) fn ended(&mut self, tag: u64, result: Result<BlockOutcome, Refusal>, out: &mut Vec<Output>) {
         let Task { queue, id, bytes, kind } = self.take(tag);
-        let (kind, result) = match (kind, result) {
-            (Kind::Conflicting(kind), Ok(BlockOutcome::Aborted)) => (*kind, Err(Refusal::Preempted)),
-            (Kind::Conflicting(kind), result) => (*kind, result.and(Err(Refusal::Conflict))),
-            // A refusal bypasses the device's lease check (R3), and a newer owner may have changed the reservations.
-            (kind, Err(Refusal::Conflict)) => {
-                let kind = Kind::Conflicting(Box::new(kind));
-                return self.start(Task { queue, id, bytes, kind }, Request::Ask(Ask::Confirm), out);
-            }
-            other => other,
-        };
         let status = status_of(&result);
         let mut completion = Completion::new(id, status);
         match (kind, result) {
+            (Kind::Refused(refusal, write, basis), _) => {
+                completion.status = match status {
+                    Status::PREEMPTED => status,
+                    _ if refusal == Status::RESERVATION_CONFLICT || basis == self.basis() => refusal,
+                    _ => refusal.temporary(),
+                };
+                if let Some(write) = write {
+                    out.push(Output::Complete { queue, completion: completion.clone() });
+                    completion.id = write;
+                }
+            }
+            (Kind::Fused(write), _) if needs_confirmation(status) => {
+                return self.confirm(queue, id, Some(write), status, out);
+            }
+            _ if needs_confirmation(status) => return self.confirm(queue, id, None, status, out),
             (Kind::Read, Ok(BlockOutcome::Done(data))) => {
                 // The host would take the rest of its buffer for the volume's data.
                 assert_eq!(length(&data), bytes, "a read returns all of its range");
@@ -349,6 +363,20 @@ impl Io {
         }
         out.push(Output::Complete { queue, completion });
     }
+}
+
+/// Whether the status is a refusal that comes from this gateway's state. It bypasses the device's check of the lease (R3),
+/// and a newer owner may have changed that state.
+fn needs_confirmation(status: Status) -> bool {
+    let is_refusal = matches!(
+        status,
+        Status::RESERVATION_CONFLICT
+            | Status::WRITE_PROTECTED
+            | Status::SANITIZING
+            | Status::SANITIZE_FAILED
+            | Status::LBA_OUT_OF_RANGE
+    );
+    is_refusal && !mutant::is(Mutant::RefusalUnconfirmed)
 }
 
 fn length(data: &[Bytes]) -> u64 {

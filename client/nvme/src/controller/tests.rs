@@ -120,17 +120,39 @@ fn controller_serves_exactly_one_volume_session() {
 }
 
 #[test]
-fn conflict_is_reported_only_once_the_reservations_are_known_to_be_current() {
-    let (mut bench, mut command, mut out) = (Bench::new(true), [0; 64], Vec::new());
-    bench.attach(&Rc::default());
-    (command[0], command[4]) = (FLUSH, 1);
-    bench.0.submit(1, Submission::new(Command(command), Bytes::new()), &mut out);
-    let Some(Output::Submit { tag, .. }) = out.pop() else { panic!("no request") };
-    bench.0.ended(tag, Err(Refusal::Conflict), &mut out);
-    let [Output::Submit { tag, request: Request::Ask(Ask::Confirm) }] = out[..] else { panic!("{out:?}") };
-    bench.0.ended(tag, Ok(BlockOutcome::Done(Vec::new())), &mut out);
-    let [_, Output::Complete { completion, .. }] = &out[..] else { panic!("{out:?}") };
-    assert_eq!(completion.status, Status::RESERVATION_CONFLICT);
+fn refusal_is_reported_only_once_the_state_is_known_to_be_current() {
+    for (refusal, expected) in [
+        (Refusal::Conflict, Status::RESERVATION_CONFLICT),
+        (Refusal::ReadOnly, Status::WRITE_PROTECTED),
+        (Refusal::SanitizeFailed, Status::SANITIZE_FAILED),
+    ] {
+        let (mut bench, mut command, mut out) = (Bench::new(true), [0; 64], Vec::new());
+        bench.attach(&Rc::default());
+        (command[0], command[4]) = (FLUSH, 1);
+        bench.0.submit(1, Submission::new(Command(command), Bytes::new()), &mut out);
+        let Some(Output::Submit { tag, .. }) = out.pop() else { panic!("no request") };
+        bench.0.ended(tag, Err(refusal), &mut out);
+        let [Output::Submit { tag, request: Request::Ask(Ask::Confirm) }] = out[..] else { panic!("{out:?}") };
+        bench.0.ended(tag, Ok(BlockOutcome::Done(Vec::new())), &mut out);
+        let [_, Output::Complete { completion, .. }] = &out[..] else { panic!("{out:?}") };
+        assert_eq!(completion.status, expected);
+    }
+}
+
+#[test]
+fn command_beyond_the_end_may_be_repeated_if_the_volume_grows_meanwhile() {
+    for (bytes, expected) in [(BYTES, Status::LBA_OUT_OF_RANGE), (2 * BYTES, Status::LBA_OUT_OF_RANGE.temporary())] {
+        let (mut bench, mut command, mut out) = (Bench::new(true), [0; 64], Vec::new());
+        bench.attach(&Rc::default());
+        // Write Zeroes, at block 2048.
+        (command[0], command[4], command[41]) = (0x08, 1, 8);
+        bench.0.submit(1, Submission::new(Command(command), Bytes::new()), &mut out);
+        let [Output::Submit { tag, request: Request::Ask(Ask::Confirm) }] = out[..] else { panic!("{out:?}") };
+        bench.0.update(AFTER_LOSS, bytes, &mut out);
+        bench.0.ended(tag, Ok(BlockOutcome::Done(Vec::new())), &mut out);
+        let [_, Output::Complete { completion, .. }] = &out[..] else { panic!("{out:?}") };
+        assert_eq!(completion.status, expected);
+    }
 }
 
 #[test]

@@ -79,7 +79,8 @@ impl FrontEnds {
     ) -> (ExportHandle, PendingExport) {
         let (offers, starts): (Vec<_>, _) = self.0.iter().filter_map(|it| it.open(opened, lease_until, views)).unzip();
         let (commands, received) = mpsc::unbounded_channel();
-        let pending = PendingExport { record: RecordStore::new(control, opened, views), starts, commands: received };
+        let record = RecordStore::new(control, opened, lease_until, views);
+        let pending = PendingExport { record, starts, commands: received };
         (ExportHandle { offers: offers.into(), commands }, pending)
     }
 }

@@ -1,15 +1,19 @@
-//! Connects a volume's export to the metadata: stores its records in raft, and passes option changes to it.
+//! Connects a volume's export to the metadata: stores its records in raft, and passes its lease and option changes to it.
 
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use client_export::Export;
 use proto::cluster::{OpenedSession, ScsiOptions, UnitRecord};
 use proto::id::{Epoch, VolumeId};
 use proto::level::FeatureLevel;
+use proto::limits::LEASE_MS;
 use tokio::sync::mpsc;
 
 use crate::block::BlockDevice;
+use crate::clock::now_ms;
 use crate::control::{ControlClient, ViewReceiver};
 
 /// Delay between attempts to store a record.
@@ -21,6 +25,7 @@ pub(super) struct RecordStore {
     /// The options that came with the session, and their revision.
     options: ScsiOptions,
     revision: u64,
+    lease_until: Arc<AtomicU64>,
     views: ViewReceiver,
     records: mpsc::UnboundedSender<UnitRecord>,
     stored: mpsc::UnboundedReceiver<bool>,
@@ -28,7 +33,12 @@ pub(super) struct RecordStore {
 
 impl RecordStore {
     /// Spawns the task that stores the session's records. It ends when the export does.
-    pub(super) fn new(control: &ControlClient, opened: &OpenedSession, views: &ViewReceiver) -> Self {
+    pub(super) fn new(
+        control: &ControlClient,
+        opened: &OpenedSession,
+        lease_until: &Arc<AtomicU64>,
+        views: &ViewReceiver,
+    ) -> Self {
         let ((records, mut to_store), (answers, stored)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
         let (control, volume, epoch, seen) = (control.clone(), opened.volume.id, opened.epoch, views.clone());
         tokio::spawn(async move {
@@ -45,14 +55,25 @@ impl RecordStore {
             }
         });
         let options = opened.volume.options.scsi.clone();
-        Self { volume, options, revision: opened.revision, views: views.clone(), records, stored }
+        Self {
+            volume,
+            options,
+            revision: opened.revision,
+            lease_until: lease_until.clone(),
+            views: views.clone(),
+            records,
+            stored,
+        }
     }
 
     /// Creates the export on this thread, with a task that serves it until the device is gone.
     pub(super) fn start(self, device: Rc<dyn BlockDevice>) -> Rc<Export> {
-        let Self { volume, options, revision, mut views, records, mut stored } = self;
+        let Self { volume, options, revision, lease_until, mut views, records, mut stored } = self;
         let mut state = device.watch();
         let started = Export::new(device, options, Some(records));
+        // The first grant follows the open.
+        let first_lease_until = now_ms() + LEASE_MS;
+        started.follow_lease(Box::new(move || now_ms() < lease_until.load(Ordering::Acquire).max(first_lease_until)));
         let export = started.clone();
         tokio::task::spawn_local(async move {
             loop {

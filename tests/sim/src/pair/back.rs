@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Instant;
 
 use client::block::{DeviceInfo, DeviceState};
-use client::forward::{BEAT_MS, LinkLease, Reply, Request};
+use client::forward::{BEAT_MS, Call, LinkLease, Reply, Request, Return};
 use client::gateway::decide::device_info;
 use client::iscsi::session::{IscsiSession, Outputs};
 use client::scsi::arbiter::{self, Arbiter, Input, Output};
@@ -15,6 +15,7 @@ use proto::limits::LEASE_MS;
 
 use super::device::Device;
 use super::initiator::MultipathHosts;
+use super::iscsi::is_refusal;
 use super::{Socket, timeouts};
 use crate::checker::Checker;
 use crate::net::Party;
@@ -33,6 +34,8 @@ struct Half {
     /// The gateway that forwards it, and its number there. `None` once it has ended.
     place: Option<(usize, u64)>,
     session: IscsiSession,
+    /// When each unanswered command arrived, by its tag.
+    arrivals: BTreeMap<u64, u64>,
     out: Outputs,
 }
 
@@ -137,7 +140,7 @@ impl Back {
             self.halves.values_mut().for_each(|half| half.session.close(&mut half.out));
         }
         loop {
-            self.tend_halves(&mut inputs);
+            self.tend_halves(world, &mut inputs);
             let Some(input) = inputs.pop_front() else { break };
             let mut outputs = Vec::new();
             self.arbiter.step(now, input, &mut outputs);
@@ -192,10 +195,16 @@ impl Back {
                 let (attached, info) = (self.arbiter.attach(&mut nexus, id), self.info.clone());
                 // A back half has no timers, so the real clock does not affect the run.
                 let session = IscsiSession::back(&initiator, resumed, "iqn.sim:tank", info, nexus, Instant::now());
-                self.halves.insert(attached, Half { place: Some((from, number)), session, out: Outputs::default() });
+                let place = Some((from, number));
+                self.halves
+                    .insert(attached, Half { place, session, arrivals: BTreeMap::new(), out: Outputs::default() });
             }
             Request::Call { nexus, call } => {
+                let now = self.now(world);
                 if let Some(half) = self.halves.values_mut().find(|half| half.place == Some((from, nexus))) {
+                    if let Call::Command(command) = &call {
+                        half.arrivals.insert(command.tag, now);
+                    }
                     half.session.call(call, &mut half.out);
                 }
             }
@@ -204,13 +213,21 @@ impl Back {
     }
 
     /// Passes the sessions' requests to the arbiter, and their results to the links.
-    fn tend_halves(&mut self, inputs: &mut VecDeque<Input>) {
-        self.halves.retain(|&nexus, Half { place, session, out }| {
+    fn tend_halves(&mut self, world: &mut World, inputs: &mut VecDeque<Input>) {
+        self.halves.retain(|&nexus, Half { place, session, arrivals, out }| {
             let requests = out.requests.drain(..).map(|(tag, request)| (tag, arbiter::Request::Block(request)));
             let asks = out.asks.drain(..).map(|(tag, ask)| (tag, arbiter::Request::Ask(ask)));
             inputs.extend(requests.chain(asks).map(|(tag, request)| Input::Submit { nexus, tag, request }));
             inputs.extend(out.aborts.drain(..).map(|tag| Input::Abort { nexus, tag }));
             let results = session.take_returns();
+            for result in &results {
+                if let Return::Answer { tag, answer } = result
+                    && let Some(arrived_at) = arrivals.remove(tag)
+                    && is_refusal(answer)
+                {
+                    self.device.check_refusal(world, arrived_at);
+                }
+            }
             if let Some((from, number)) = *place {
                 let socket = &self.links[&from].socket;
                 results.into_iter().for_each(|result| socket.send(Reply::Return { nexus: number, result }));

@@ -13,6 +13,7 @@ use proto::limits::BLOCK_SIZE;
 
 use super::UNIT;
 use super::initiator::MultipathHosts;
+use crate::checker::Checker;
 use crate::control::Purpose;
 use crate::net::Party;
 use crate::world::World;
@@ -44,6 +45,16 @@ impl Device {
         let number = session.begin_request(UNIT);
         self.requests.insert(number, id);
         world.session_step(self.gateway, self.volume, SessionInput::Submit { id: number, request });
+    }
+
+    /// Checks the refusal of a command that arrived at `arrived_at`, on the gateway's clock. The session must have had a
+    /// lease at some time since then.
+    pub(super) fn check_refusal(&self, world: &mut World, arrived_at: u64) {
+        let session = world.gateways[self.gateway].session(self.volume).filter(|session| session.epoch == self.epoch);
+        if session.is_some_and(|session| session.lease_until() <= arrived_at) {
+            let what = format!("R3: gateway {} refuses a command without a lease", self.gateway);
+            world.env.fail(Checker::ReplyUnderLease, what);
+        }
     }
 
     pub(super) fn abort(&self, world: &mut World, id: u64) {

@@ -73,6 +73,8 @@ pub(super) struct MultipathHosts {
     pub prefer: Option<usize>,
     /// The hosts start no more writes, so that none covers a late one.
     pub only_reads: bool,
+    /// The victim does not register again once it is fenced.
+    pub keeps_fence: bool,
     /// Acknowledged writes, and connections that a gateway closed.
     pub writes: u64,
     pub dropped: u64,
@@ -105,6 +107,7 @@ impl MultipathHosts {
             next_tag: 0,
             prefer: None,
             only_reads: false,
+            keeps_fence: false,
             writes: 0,
             dropped: 0,
         }
@@ -112,6 +115,10 @@ impl MultipathHosts {
 
     pub(super) fn is_registered(&self) -> bool {
         self.changes >= 2
+    }
+
+    pub(super) fn is_fenced_for_good(&self) -> bool {
+        self.keeps_fence && self.is_fenced
     }
 
     pub(super) fn has_all_paths(&self) -> bool {
@@ -240,7 +247,7 @@ impl MultipathHosts {
         if !world.setup.reservations {
             // There is nothing to register.
             self.changes = 2;
-        } else if self.script.is_empty() && (!self.is_finishing || self.changes == 0) {
+        } else if self.script.is_empty() && !self.is_fenced_for_good() && (!self.is_finishing || self.changes == 0) {
             let register =
                 |host| (0..2).map(move |path| Job::Reserve { host, path: Some(path), action: ReserveAction::Register });
             let holder = |path, action| Job::Reserve { host: 0, path, action };

@@ -14,8 +14,10 @@ const SILENT: u64 = 10 * SECOND;
 const REPLACEMENT: u64 = 5 * SECOND;
 
 /// Sense keys.
+const NOT_READY: u8 = 2;
 const MEDIUM_ERROR: u8 = 3;
 const HARDWARE_ERROR: u8 = 4;
+const ILLEGAL_REQUEST: u8 = 5;
 const UNIT_ATTENTION: u8 = 6;
 const DATA_PROTECT: u8 = 7;
 const MISCOMPARE: u8 = 0xe;
@@ -94,8 +96,17 @@ impl Path {
     }
 }
 
+/// The status and the sense key.
+fn code_of(answer: &forward::Answer) -> (u8, u8) {
+    (answer.status, answer.sense.get(4).map_or(0, |key| key & 0xf))
+}
+
+pub(super) fn is_refusal(answer: &forward::Answer) -> bool {
+    matches!(code_of(answer), (RESERVATION_CONFLICT, _) | (CHECK_CONDITION, NOT_READY | ILLEGAL_REQUEST | DATA_PROTECT))
+}
+
 fn decode(tag: u64, answer: &forward::Answer) -> Answer {
-    let code = (answer.status, answer.sense.get(4).map_or(0, |key| key & 0xf));
+    let code = code_of(answer);
     let status = match code {
         (GOOD, _) => Status::Good,
         (TASK_ABORTED, _) | (CHECK_CONDITION, UNIT_ATTENTION) => Status::Retry,

@@ -76,6 +76,20 @@ impl World {
         pair.finish(self);
     }
 
+    /// The owner's lease expires while a fenced host keeps writing. The owner must stop refusing it (R3).
+    pub fn expire_the_lease_under_a_fenced_host(&mut self, is_nvme: bool) {
+        self.setup.nvme = is_nvme;
+        let mut pair = self.start_pair(1);
+        (pair.hosts.prefer, pair.hosts.keeps_fence) = (Some(pair.owner), true);
+        pair.expect(self, 20 * SECOND, "a host is fenced", |pair, _| pair.hosts.is_fenced_for_good());
+        // The hosts are dropped only a lease period after the lease.
+        for gateway in 0..2 {
+            pair.cut(self, Party::Gateway(gateway), Party::Control, 8 * SECOND);
+        }
+        pair.run_for(self, 8 * SECOND);
+        pair.finish(self);
+    }
+
     /// Takes a pair of gateways through each failure that the forwarding rules exist for, with all hosts on the partner.
     pub fn fail_each_gateway(&mut self) {
         let mut pair = self.start_pair(1);

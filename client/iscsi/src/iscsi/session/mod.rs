@@ -9,7 +9,7 @@
 //!
 //! None of these steps has a timeout: while the device waits, commands wait (R12).
 //!
-//! RESERVATION CONFLICT waits for [`Ask::Confirm`], because a newer owner may have changed the reservations (R3).
+//! `confirmation` holds the replies that a newer owner may have outdated (R3).
 //!
 //! `management` tracks task management functions. Aborts follow R4: a command that has not reached the device is
 //! dropped. Any other command is awaited before the function, logout or reinstatement that aborted it is answered.
@@ -18,6 +18,7 @@
 //! `backlog` holds responses while the socket is full. `forwarding` splits a session between two gateways.
 
 mod backlog;
+mod confirmation;
 mod forwarding;
 mod liveness;
 mod management;
@@ -35,6 +36,7 @@ use client_export::losses::FlushVerdict;
 use proto::buffer;
 
 use self::backlog::{Backlog, Unsent};
+use self::confirmation::{Basis, Confirmations};
 use self::forwarding::Half;
 use self::liveness::{Due, Liveness};
 pub use self::liveness::{PING_AFTER, PING_OVERDUE, PING_TIMEOUT, SAMPLE_INTERVAL};
@@ -157,6 +159,7 @@ pub struct IscsiSession {
     nexus: Nexus,
     window: CommandWindow,
     tasks: TaskSet,
+    confirmations: Confirmations,
     transfer_tags: TransferTags,
     management: Management,
     text: TextResponder,
@@ -184,6 +187,7 @@ impl IscsiSession {
             nexus,
             window: CommandWindow::new(agreed.cmd_sn),
             tasks: TaskSet::default(),
+            confirmations: Confirmations::default(),
             transfer_tags: TransferTags::new(),
             management: Management::default(),
             text: TextResponder::new(portal),
@@ -373,6 +377,9 @@ impl IscsiSession {
     }
 
     fn enqueue(&mut self, tag: u64, task: Task, out: &mut Outputs) {
+        if task.reply.as_ref().is_some_and(|reply| self.confirmations.is_needed(&task.command.cdb, reply)) {
+            self.confirmations.add(tag, self.basis());
+        }
         self.tasks.insert(tag, task);
         self.admit(out);
         // A command that already has its reply does not wait for admission, unless the reply needs confirming.
@@ -426,7 +433,7 @@ impl IscsiSession {
         if task.more_unsolicited || task.lent {
             return;
         }
-        if let Some(reply) = task.reply.take_if(|reply| reply.status != status::RESERVATION_CONFLICT) {
+        if let Some(reply) = task.reply.take_if(|_| !self.confirmations.contains(tag)) {
             return self.finish(tag, reply, out);
         }
         if task.phase != Phase::Collecting {
@@ -480,19 +487,30 @@ impl IscsiSession {
         match step {
             Step::Submit(request) => out.requests.push((tag, request)),
             Step::Ask(ask) => out.asks.push((tag, ask)),
-            Step::Finish(reply) => self.finish(tag, reply, out),
+            Step::Finish(reply) => self.conclude(tag, reply, out),
         }
+    }
+
+    /// Finishes a command that has started, or asks for the confirmation that its reply needs.
+    fn conclude(&mut self, tag: u64, reply: Reply, out: &mut Outputs) {
+        let task = self.tasks.get_mut(tag).expect("a task is finished once");
+        if !self.confirmations.is_needed(&task.command.cdb, &reply) {
+            return self.finish(tag, reply, out);
+        }
+        task.reply = Some(reply);
+        self.confirmations.add(tag, self.basis());
+        out.asks.push((tag, Ask::Confirm));
+    }
+
+    fn basis(&self) -> Basis {
+        Basis { bytes: self.info.bytes, is_protected: self.nexus.is_unit_protected() }
     }
 
     /// Handles the end of a request: its outcome, or the reply with which the logical unit ends its command.
     pub fn ended(&mut self, tag: u64, result: Result<BlockOutcome, Reply>, out: &mut Outputs) {
         match result {
             Err(reply) if self.tasks.get_mut(tag).is_some_and(|task| task.phase == Phase::Executing) => {
-                if reply.status == status::RESERVATION_CONFLICT {
-                    self.tasks.get_mut(tag).expect("found above").reply = Some(reply);
-                    return out.asks.push((tag, Ask::Confirm));
-                }
-                self.finish(tag, reply, out);
+                self.conclude(tag, reply, out);
                 self.answer_pending(out);
             }
             result => self.complete(tag, result.unwrap_or(BlockOutcome::Aborted), out),
@@ -503,11 +521,11 @@ impl IscsiSession {
     pub fn complete(&mut self, tag: u64, outcome: BlockOutcome, out: &mut Outputs) {
         let task = self.tasks.get_mut(tag).expect("every request belongs to a task, and completes once");
         match task.phase {
-            // This ends the confirmation of a conflict. PREEMPT AND ABORT may have cut it short.
+            // This ends a confirmation.
             Phase::Executing if task.reply.is_some() => {
-                let is_aborted = matches!(outcome, BlockOutcome::Aborted);
-                let code = if is_aborted { status::TASK_ABORTED } else { status::RESERVATION_CONFLICT };
-                self.finish(tag, Reply::status(code), out);
+                let reply = task.reply.take().expect("checked above");
+                let reply = self.confirmations.verdict(tag, reply, &outcome, self.basis());
+                self.finish(tag, reply, out);
             }
             Phase::Executing => {
                 let operation = task.operation.as_mut().expect("the operation submitted the request");
@@ -573,6 +591,7 @@ impl IscsiSession {
             self.window.command_ended();
         }
         self.management.task_ended(tag);
+        self.confirmations.remove(tag);
         task
     }
 
@@ -756,6 +775,11 @@ impl IscsiSession {
     pub fn update(&mut self, info: DeviceInfo, state: DeviceState) {
         self.info = info;
         self.nexus.update(state);
+    }
+
+    /// Call before any input, with [`Path::is_leased`](crate::scsi::Path::is_leased).
+    pub(super) fn set_leased(&mut self, is_leased: bool) {
+        self.confirmations.is_lease_expired = !is_leased;
     }
 
     /// Drops the initiator after this much silence instead of the default, even if this process was frozen meanwhile.

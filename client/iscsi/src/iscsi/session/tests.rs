@@ -1,3 +1,4 @@
+mod confirmation;
 mod reservations;
 
 use std::io::IoSlice;
@@ -807,6 +808,8 @@ fn refused_write_is_answered_after_its_unsolicited_data() {
     b.command_with(sn(0), 1, &[0x2a, 0, 0xff, 0, 0, 0, 0, 0, 8, 0], 4096, false, &[1; 1024], false);
     assert!(b.sent().is_empty());
     b.data_out(1, NO_TAG, 0, 1024, &[1; 3072], true);
+    let (tag, _) = b.out.asks.pop().expect("the refusal is confirmed");
+    b.session.complete(tag, BlockOutcome::Done(Vec::new()), &mut b.out);
     assert!(matches!(
         b.sent()[..],
         [Response { body: Body::Command { itt: 1, status: status::CHECK_CONDITION, .. }, .. }]

@@ -11,7 +11,7 @@ use client::block::{DeviceState, SECTOR};
 use client_export::arbiter::{self, Arbiter, Input};
 use client_export::logins::{Logins, SessionStatus, Transport};
 use client_export::{Host, Termination};
-use client_nvme::command::Completion;
+use client_nvme::command::{Completion, Status};
 use client_nvme::controller::{Controller, End, Identity, Namespace, Output};
 use proto::cluster::NexusId;
 use proto::id::VolumeId;
@@ -87,6 +87,8 @@ struct Connection {
     controller: Option<Controller>,
     /// The arbiter's number for the controller, while it is attached.
     session: Option<u64>,
+    /// When each unanswered command arrived, by its id.
+    arrivals: BTreeMap<u16, u64>,
     out: Vec<Output>,
 }
 
@@ -112,13 +114,21 @@ impl Connection {
         while !is_delayed && let Some(arrived) = socket.receive() {
             controller.heard(now, &mut self.out);
             match arrived {
-                Some((queue, submission)) => controller.submit(queue, submission, &mut self.out),
+                Some((queue, submission)) => {
+                    self.arrivals.insert(submission.command.id(), now);
+                    controller.submit(queue, submission, &mut self.out);
+                }
                 None => controller.end(End::Lost, &mut self.out),
             }
         }
         // A process that wakes from a freeze may read its sockets before it runs its timers.
         controller.check_keep_alive(now, &mut self.out);
     }
+}
+
+/// Whether a status is a final failure, other than an abort.
+fn is_refusal(status: Status) -> bool {
+    status != status.temporary() && status != Status::PREEMPTED
 }
 
 /// The connection that has this number in the arbiter, with its own number.
@@ -204,6 +214,7 @@ impl Target {
             signals,
             controller: None,
             session: None,
+            arrivals: BTreeMap::new(),
             out: Vec::new(),
         };
         self.connections.insert(self.last_connection, connection);
@@ -290,10 +301,14 @@ impl Target {
             }
         }
         loop {
-            for Connection { socket, session, out, .. } in self.connections.values_mut() {
+            for Connection { socket, session, arrivals, out, .. } in self.connections.values_mut() {
                 for output in std::mem::take(out) {
                     match (output, *session) {
                         (Output::Complete { completion, .. }, _) => {
+                            let refused = arrivals.remove(&completion.id).filter(|_| is_refusal(completion.status));
+                            if let Some((unit, arrived_at)) = self.unit.as_ref().zip(refused) {
+                                unit.device.check_refusal(world, arrived_at);
+                            }
                             socket.as_ref().expect("an ended controller is silent").send(completion);
                         }
                         (Output::Submit { tag, request }, Some(session)) => {
