@@ -18,6 +18,8 @@ pub enum Denial {
     ListPending,
     /// The host's terms changed while it logged in.
     ListChanged,
+    /// The gateway cannot confirm that its access list and its keys are current.
+    ListStale,
     /// The session table is full.
     TooManySessions,
 }
@@ -31,6 +33,7 @@ impl Denial {
             Self::SecretPending => "no storage node has provided the CHAP secret yet",
             Self::ListPending => "the access list is not known yet",
             Self::ListChanged => "the access list changed during the login",
+            Self::ListStale => "the gateway cannot reach the cluster's leader, so its access list may be out of date",
             Self::TooManySessions => "too many sessions",
         }
     }

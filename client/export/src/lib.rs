@@ -6,6 +6,7 @@
 //! For a whole gateway, on any thread:
 //!
 //! - [`access`] applies an access list, and [`table`] lists the sessions and ends those that a list no longer admits.
+//! - [`freshness`] tells whether the gateway has the latest metadata.
 //! - [`transport`] accepts connections, limits those before authentication, and queues their output.
 //!
 //! For one volume, on its thread:
@@ -22,6 +23,7 @@ pub mod access;
 pub mod arbiter;
 pub mod change;
 mod driver;
+pub mod freshness;
 mod host;
 pub mod logins;
 pub mod losses;

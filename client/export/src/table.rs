@@ -1,6 +1,9 @@
 //! A gateway's session table, with the access lists that admit the sessions. All front ends and threads share it.
 //!
 //! A *target* is a volume under the name that one front end gives it.
+//!
+//! A front end awaits [`Freshness::confirm`] before a login. While the lists are stale, no denial is final and no key is
+//! checked. A host without a key may still log in, but its session must be admitted again by the current list.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -12,6 +15,7 @@ use tokio::sync::oneshot;
 
 use crate::Termination;
 use crate::access::{Denial, Grant, Policy};
+use crate::freshness::{Freshness, Round};
 
 /// Maximum sessions over all targets. Further logins are refused.
 pub const MAX_ALL_SESSIONS: usize = 4096;
@@ -57,6 +61,8 @@ struct Row {
     info: SessionInfo,
     /// Without the credentials.
     grant: Grant,
+    /// A stale list has admitted the session.
+    is_provisional: bool,
     end: Option<oneshot::Sender<Termination>>,
 }
 
@@ -80,15 +86,23 @@ struct State {
 }
 
 impl State {
-    fn admit(&self, target: &str, initiator: &str, address: IpAddr) -> Result<Grant, Denial> {
+    fn admit(&self, target: &str, initiator: &str, address: IpAddr, is_stale: bool) -> Result<Grant, Denial> {
         let Some(policies) = &self.policies else { return Ok(Grant::default()) };
-        policies.get(target).ok_or(Denial::ListPending)?.admit(initiator, address)
+        let admitted = policies.get(target).ok_or(Denial::ListPending)?.admit(initiator, address);
+        if is_stale && !needs_no_key(&admitted) { Err(Denial::ListStale) } else { admitted }
     }
+}
+
+fn needs_no_key(admitted: &Result<Grant, Denial>) -> bool {
+    admitted.as_ref().is_ok_and(|grant| grant.chap.is_none())
 }
 
 /// The table. Clones share their state.
 #[derive(Clone, Default)]
-pub struct SessionTable(Arc<Mutex<State>>);
+pub struct SessionTable {
+    state: Arc<Mutex<State>>,
+    freshness: Freshness,
+}
 
 /// A session's place in the table, released on drop.
 pub struct Handle {
@@ -112,7 +126,18 @@ impl Drop for Handle {
 impl SessionTable {
     fn state(&self) -> MutexGuard<'_, State> {
         // Nothing panics under this lock, and the maps would be consistent even then.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn freshness(&self) -> &Freshness {
+        &self.freshness
+    }
+
+    /// Ends a round. Call it once the table and the front ends have the revision that the leader gave in that round.
+    pub fn confirmed(&self, round: Round) {
+        let mut state = self.state();
+        state.rows.values_mut().for_each(|row| row.is_provisional = false);
+        self.freshness.finish(round);
     }
 
     /// Replaces the access lists, which are keyed by target name, and ends the sessions that they no longer admit. From
@@ -121,7 +146,9 @@ impl SessionTable {
         let mut state = self.state();
         for row in state.rows.values_mut() {
             let SessionInfo { target, initiator, peer, .. } = &row.info;
-            if policies.get(target).is_some_and(|policy| !policy.keeps(&mut row.grant, initiator, peer.ip())) {
+            let Some(policy) = policies.get(target) else { continue };
+            let is_admitted = !row.is_provisional || needs_no_key(&policy.admit(initiator, peer.ip()));
+            if !is_admitted || !policy.keeps(&mut row.grant, initiator, peer.ip()) {
                 row.end(Termination::Revoked);
             }
         }
@@ -133,7 +160,7 @@ impl SessionTable {
     /// # Errors
     /// Why the host may not log in.
     pub fn admit(&self, target: &str, initiator: &str, address: IpAddr) -> Result<Grant, Denial> {
-        self.state().admit(target, initiator, address)
+        self.state().admit(target, initiator, address, self.freshness.is_stale())
     }
 
     /// Whether discovery shows a target to a host.
@@ -169,9 +196,10 @@ impl SessionTable {
         if state.rows.len() >= MAX_ALL_SESSIONS || is_over_share {
             return Err(Denial::TooManySessions);
         }
+        let is_stale = self.freshness.is_stale();
         // Under one lock with `restrict`, so that a login that overlaps a revocation is either refused or ended.
         if let Some(target) = login.target
-            && state.admit(target, login.initiator, login.peer.ip())? != *login.grant
+            && state.admit(target, login.initiator, login.peer.ip(), is_stale)? != *login.grant
         {
             return Err(Denial::ListChanged);
         }
@@ -189,7 +217,8 @@ impl SessionTable {
         let mut following = (1..=u16::MAX).map(|step| state.last_handle.wrapping_add(step));
         let number = following.find(|number| *number != 0 && !state.rows.contains_key(number)).expect("most are free");
         let (end, ended) = oneshot::channel();
-        state.rows.insert(number, Row { info, grant: Grant { chap: None, ..login.grant.clone() }, end: Some(end) });
+        let grant = Grant { chap: None, ..login.grant.clone() };
+        state.rows.insert(number, Row { info, grant, is_provisional: is_stale, end: Some(end) });
         state.last_handle = number;
         Ok((Handle { table: self.clone(), number }, ended))
     }
@@ -233,6 +262,34 @@ mod tests {
         let entries = vec![AccessEntry { initiator: initiator.into(), read_only, ..AccessEntry::default() }];
         let policy = Policy::new(VolumeAccess { restricted: true, entries }, &BTreeMap::new());
         table.restrict([("tank".to_owned(), policy)].into());
+    }
+
+    #[test]
+    fn stale_list_denies_no_host_for_good() {
+        let (table, address) = (SessionTable::default(), IpAddr::from([10, 0, 0, 1]));
+        restrict(&table, "a", false);
+        let round = table.freshness().turn_stale();
+        assert_eq!(table.admit("tank", "b", address), Err(Denial::ListStale));
+        table.confirmed(round);
+        assert_eq!(table.admit("tank", "b", address), Err(Denial::Unlisted));
+    }
+
+    #[test]
+    fn session_that_a_stale_list_admitted_does_not_outlive_the_introduction_of_a_list() {
+        for is_confirmed in [false, true] {
+            let (table, peer) = (SessionTable::default(), SocketAddr::from(([10, 0, 0, 1], 1)));
+            table.restrict([("tank".to_owned(), Policy::default())].into());
+            let round = table.freshness().turn_stale();
+            let grant = table.admit("tank", "a", peer.ip()).unwrap();
+            let login =
+                Candidate { target: Some("tank"), initiator: "a", alias: "", peer, grant: &grant, is_mutual: false };
+            let (_handle, mut ended) = table.enter(&login).unwrap();
+            if is_confirmed {
+                table.confirmed(round);
+            }
+            restrict(&table, "b", false);
+            assert_eq!(ended.try_recv().is_ok(), !is_confirmed);
+        }
     }
 
     #[test]

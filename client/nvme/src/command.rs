@@ -132,6 +132,7 @@ impl Status {
     pub const TRANSIENT_TRANSPORT_ERROR: Self = Self(0x22);
     pub const LBA_OUT_OF_RANGE: Self = Self::fatal(0x80);
     pub const CAPACITY_EXCEEDED: Self = Self::fatal(0x81);
+    pub const NAMESPACE_NOT_READY: Self = Self(0x82);
     pub const RESERVATION_CONFLICT: Self = Self::fatal(0x83);
     pub const TOO_MANY_EVENT_REQUESTS: Self = Self::fatal(0x105);
     pub const INVALID_LOG_PAGE: Self = Self::fatal(0x109);

@@ -8,6 +8,7 @@
 //! - [`session`]: the control-plane steps of a session, shared with the client library;
 //! - `front_end`: the protocols through which hosts reach the volumes;
 //! - `access`: the volumes' access lists and CHAP secrets;
+//! - `freshness`: confirms with the leader that the gateway has the latest metadata;
 //! - `floating`: holds the floating addresses of the volumes that it owns;
 //! - `keys`: the keys of encrypted volumes, which arrive through the [`local`] socket;
 //! - `remote`: the calls and the portal of a gateway that accepts no inbound connection;
@@ -20,6 +21,7 @@ mod access;
 mod config;
 pub mod decide;
 mod floating;
+mod freshness;
 mod front_end;
 mod keys;
 pub mod local;
@@ -85,6 +87,9 @@ struct Shared {
     nvme_port: Option<u16>,
     /// The iSCSI targets.
     registry: Registry,
+    table: SessionTable,
+    /// The revision of the view that the session table and the front ends have; 0 before the first.
+    applied: watch::Sender<u64>,
     access: Arc<access::Access>,
     keys: keys::Keys,
     backups: Arc<BackupHost>,
@@ -217,7 +222,9 @@ async fn serve(
     }
     let control = ControlClient::new(ControlConfig { tls: tls.clone(), ..ControlConfig::new(config.members.clone()) });
     let shared = Arc::new(Shared {
-        access: access::Access::new(config.name.clone(), table, local_policy),
+        access: access::Access::new(config.name.clone(), table.clone(), local_policy),
+        table,
+        applied: watch::Sender::default(),
         front_ends,
         nvme_port: config.nvme_addr().ok().map(|addr| addr.port()),
         keys: keys::Keys::open(&config)?,
@@ -258,6 +265,8 @@ async fn serve(
     let floating = floating::follow(shared.clone(), portal_addr, stopped(stopping.clone()));
     let floating = (!shared.config.remote).then(|| tokio::spawn(floating));
     let leases = tokio::spawn(renew_leases(shared.clone()));
+    // A remote gateway takes no access list from the metadata, and must admit its host while the link is slow.
+    let rounds = (!shared.config.remote).then(|| tokio::spawn(freshness::run(shared.clone())));
     let secrets = tokio::spawn(shared.access.clone().fetch_secrets(shared.control.clone()));
     let host_reports = tokio::spawn(shared.control.clone().report_own_host(shared.config.name.clone()));
     let (mut owners, mut fronts) = (BTreeMap::new(), partner::Fronts::default());
@@ -278,6 +287,7 @@ async fn serve(
     // Do not wait long for gRPC streams that the command line still has open.
     let _ = tokio::time::timeout(Duration::from_secs(1), service).await;
     leases.abort();
+    rounds.iter().for_each(JoinHandle::abort);
     secrets.abort();
     host_reports.abort();
     Ok(())
@@ -294,7 +304,11 @@ fn forwarding_service(shared: Arc<Shared>) -> forwarding::Service {
 }
 
 async fn renew_leases(shared: Arc<Shared>) {
-    let leases = || shared.sessions().values().map(|session| shared.lease_to_report(session)).collect();
+    let leases = || {
+        let sessions = shared.sessions();
+        let leases = sessions.values().map(|session| shared.lease_to_report(session));
+        leases.map(|lease| freshness::for_renewal(lease, shared.table.freshness())).collect()
+    };
     lease::renew(&shared.control, &shared.config.name, leases, &shared.renew).await;
 }
 
@@ -409,6 +423,7 @@ fn reconcile(
     let is_current = view.revision >= shared.control.revision();
     if shared.access.follow(view, is_current) {
         shared.front_ends.follow(view, is_current, &shared.keys);
+        shared.applied.send_replace(view.revision);
     }
     for (volume, owner) in &*owners {
         let want = wanted.get(volume).copied().unwrap_or(Want::Nothing);

@@ -55,7 +55,7 @@ impl State {
 #[derive(Clone)]
 pub struct Registry {
     state: Arc<Mutex<State>>,
-    table: SessionTable,
+    pub(super) table: SessionTable,
     pub(super) portal_group_tag: u16,
 }
 
@@ -215,13 +215,14 @@ impl Targets for Registry {
     }
 
     fn are_known(&self) -> bool {
-        self.state().pending != PendingTargets::Any
+        !self.table.freshness().is_stale() && self.state().pending != PendingTargets::Any
     }
 
     fn may_come(&self, name: &str) -> bool {
+        let is_stale = self.table.freshness().is_stale();
         match &self.state().pending {
             PendingTargets::Any => true,
-            PendingTargets::These(names) => names.contains(name),
+            PendingTargets::These(names) => is_stale || names.contains(name),
         }
     }
 

@@ -193,6 +193,10 @@ async fn login(
         let Ok(Request::Login(request)) = Request::decode(&pdu.bhs) else {
             return Err(Failure::Refused("expected a Login Request"));
         };
+        if !login.has_begun() {
+            // The registry takes a failure into account.
+            registry.table.freshness().confirm().await;
+        }
         match login.step(&request, pdu.segment(), &seen) {
             Next::Respond(response, text) => connection.send(response, text).await?,
             Next::Refuse(response, reason) => {

@@ -10,7 +10,7 @@ use crate::command::{Command, Completion, Status, Submission, fabrics};
 use crate::limits::{DISCOVERY_KEEP_ALIVE_MS, MAX_EVENT_REQUESTS, MAX_IO_QUEUES, MAX_QUEUE_ENTRIES};
 
 pub(super) const GET_LOG_PAGE: u8 = 0x02;
-const IDENTIFY: u8 = 0x06;
+pub(super) const IDENTIFY: u8 = 0x06;
 const ABORT: u8 = 0x08;
 const SET_FEATURES: u8 = 0x09;
 const GET_FEATURES: u8 = 0x0a;
@@ -162,9 +162,13 @@ impl Admin {
 
     pub(super) fn describe(&mut self, namespace: Namespace) {
         if self.namespace.replace(namespace) != Some(namespace) {
-            self.logs.is_namespace_changed = true;
-            self.raise(Event::Namespace);
+            self.ask_for_scan();
         }
+    }
+
+    pub(super) fn ask_for_scan(&mut self) {
+        self.logs.is_namespace_changed = true;
+        self.raise(Event::Namespace);
     }
 
     /// Replaces a discovery controller's records. `local` is the address that its host has connected to.

@@ -110,6 +110,8 @@ pub struct Controller {
     /// Set while the controller is attached to a volume session.
     io: Option<Io>,
     phase: Phase,
+    /// The size in the metadata.
+    described_bytes: u64,
     /// See [`Self::expect_session`].
     expects_session: bool,
     /// The host has read the command effects while the controller expected its session.
@@ -123,6 +125,7 @@ impl Controller {
             admin: Admin::new(identity, Some(namespace), now),
             io: None,
             phase: Phase::Running,
+            described_bytes: namespace.bytes,
             expects_session: false,
             has_probed_early: false,
         }
@@ -180,6 +183,10 @@ impl Controller {
     }
 
     fn administer(&mut self, submission: &Submission, out: &mut Vec<Output>) {
+        // The host gets a notice when the device has grown. A device that was superseded never grows.
+        if identifies_namespace(submission) && self.io.as_ref().is_some_and(|io| io.bytes() < self.described_bytes) {
+            return fail(0, submission, Status::NAMESPACE_NOT_READY, out);
+        }
         let is_probe = logs::is_effects_request(&submission.command);
         self.has_probed_early |= is_probe && self.expects_session;
         if let Some(io) = &mut self.io {
@@ -228,6 +235,17 @@ impl Controller {
 
     /// Applies the metadata's description. While the controller is attached, the device decides the size.
     pub fn describe(&mut self, namespace: Namespace, out: &mut Vec<Output>) {
+        self.described_bytes = namespace.bytes;
+        self.publish(namespace, out);
+    }
+
+    /// Sends the notice that makes the host identify the namespace again.
+    pub(crate) fn ask_for_scan(&mut self, out: &mut Vec<Output>) {
+        self.admin.ask_for_scan();
+        self.announce(out);
+    }
+
+    fn publish(&mut self, namespace: Namespace, out: &mut Vec<Output>) {
         self.admin.describe(Namespace { bytes: self.io.as_ref().map_or(namespace.bytes, Io::bytes), ..namespace });
         self.announce(out);
     }
@@ -236,7 +254,7 @@ impl Controller {
     pub fn update(&mut self, state: DeviceState, bytes: u64, out: &mut Vec<Output>) {
         if let Some((io, namespace)) = self.io.as_mut().zip(self.admin.namespace()) {
             io.update(state, bytes);
-            self.describe(namespace, out);
+            self.publish(namespace, out);
         }
     }
 
@@ -298,8 +316,13 @@ impl Controller {
     }
 }
 
+/// Whether an admin command asks for the namespace's size, write protection and NGUID.
+pub(crate) fn identifies_namespace(Submission { command, fused, .. }: &Submission) -> bool {
+    command.opcode() == admin::IDENTIFY && command.0[40] == 0 && fused.is_none()
+}
+
 /// Completes a command, or both commands of a fused operation, with this status.
-fn fail(queue: u16, submission: &Submission, status: Status, out: &mut Vec<Output>) {
+pub(crate) fn fail(queue: u16, submission: &Submission, status: Status, out: &mut Vec<Output>) {
     out.extend(submission.ids().map(|id| Output::Complete { queue, completion: Completion::new(id, status) }));
 }
 

@@ -15,12 +15,14 @@ const READ: u8 = 0x02;
 /// An enabled controller, whose requests succeed at once.
 struct Bench(Controller);
 
+fn namespace(bytes: u64) -> Namespace {
+    let id = uuid::Uuid::from_u128(1);
+    Namespace { id, bytes, block_bytes: 512, stripe_bytes: 4096, write_cache: true, read_only: false }
+}
+
 impl Bench {
     fn new(is_at_owner: bool) -> Self {
-        let id = uuid::Uuid::from_u128(1);
-        let namespace =
-            Namespace { id, bytes: BYTES, block_bytes: 512, stripe_bytes: 4096, write_cache: true, read_only: false };
-        let mut bench = Self(Controller::new(Identity::default(), namespace, 0));
+        let mut bench = Self(Controller::new(Identity::default(), namespace(BYTES), 0));
         if is_at_owner {
             bench.0.expect_session();
         }
@@ -192,6 +194,16 @@ fn get_features_honours_its_selector() {
     for invalid in [4 << 8 | 0x0f, 3 << 8 | 0x7e] {
         assert_eq!(bench.run(0, 0x0a, &[(10, invalid)]), Status::INVALID_FIELD);
     }
+}
+
+#[test]
+fn device_that_lags_behind_the_metadata_reports_no_size() {
+    let mut bench = Bench::new(true);
+    bench.attach(&Rc::default());
+    bench.0.describe(namespace(2 * BYTES), &mut Vec::new());
+    assert_eq!(bench.identify_namespace().status, Status::NAMESPACE_NOT_READY);
+    bench.0.update(AFTER_LOSS, 2 * BYTES, &mut Vec::new());
+    assert_eq!(bench.identify_namespace().data[0][..8], (2 * BYTES / 512).to_le_bytes());
 }
 
 #[test]

@@ -334,7 +334,10 @@ impl Association {
             if notices != 0 {
                 admin.queue.checked(Command::set_feature(EVENT_CONFIGURATION, notices)).await?;
             }
-            admin.refresh().await?;
+            admin.refresh().await.map_err(|error| match error {
+                Error::Status(status) if status.is_try_again() => Error::Refused(status),
+                error => error,
+            })?;
             admin.run(admin.clone().follow_notices());
         }
         Ok((Self { admin, queues: Vec::new(), next_queue: AtomicUsize::new(0), _guard: guard }, granted))
@@ -428,7 +431,11 @@ impl Admin {
                 CHANGED_NAMESPACES_LOG => {
                     let log = Command::log_page(CHANGED_NAMESPACES_LOG, ALL_NAMESPACES, 4096);
                     self.bounded(self.queue.checked(log)).await?;
-                    self.bounded(self.refresh()).await?;
+                    match self.bounded(self.refresh()).await {
+                        // Another notice follows once the namespace is ready.
+                        Err(Error::Status(status)) if status.is_try_again() => {}
+                        refreshed => refreshed?,
+                    }
                 }
                 ANA_LOG => self.bounded(self.refresh_ana()).await?,
                 _ => {}

@@ -18,13 +18,14 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Interval, MissedTickBehavior};
 
 use super::connection::{Broken, Connected, Connection};
+use super::identifies::{Due, Identifies};
 use super::registry::{Arrival, ControllerId};
 use super::signal::Signal;
 use super::subsystem::{Order, Subsystem};
 use crate::auth::{Exchange, Nonces};
 use crate::command::{Status, Submission};
 use crate::connect::Connect;
-use crate::controller::{Controller, End, Identity, Namespace, Output};
+use crate::controller::{Controller, End, Identity, Namespace, Output, fail};
 use crate::limits::{CLOSE_TIME_MS, MAX_ADMIN_TRANSFER, MAX_AUTHENTICATION_FAILURES, MAX_CONTROLLER_BYTES};
 
 /// Rounds over all queues per wake-up, so that one controller does not monopolise the thread.
@@ -160,12 +161,13 @@ pub(super) struct Association<'a> {
     inbox: Rc<Inbox>,
     table: SessionTable,
     namespace: watch::Receiver<Namespace>,
+    identifies: Identifies,
     attachment: Option<Attachment>,
     /// By queue id.
     queues: Vec<Option<Box<OpenQueue>>>,
     /// The queue that is read first in the next round, so that all share the controller's memory.
     first: usize,
-    /// Raised for `joining`, `terminated` and `tick`.
+    /// Raised for `identifies`, `joining`, `terminated` and `tick`.
     control: Signal,
     joining: mpsc::UnboundedReceiver<Connected>,
     terminated: Option<oneshot::Receiver<Termination>>,
@@ -206,6 +208,7 @@ impl<'a> Association<'a> {
             controller,
             connect,
             peer,
+            identifies: Identifies::new(table.freshness().clone()),
             table,
             namespace,
             attachment: None,
@@ -270,7 +273,7 @@ impl<'a> Association<'a> {
         Poll::Pending
     }
 
-    /// Checks the deadlines, and takes the session table's order to end and new I/O queues.
+    /// Checks the deadlines, and takes the session table's order to end, new I/O queues and the commands that were held.
     fn poll_control(&mut self) {
         let (cx, now) = (&mut self.control.lower(), now_ms());
         while self.tick.poll_tick(cx).is_ready() {}
@@ -286,6 +289,14 @@ impl<'a> Association<'a> {
             let id = usize::from(connected.connect.queue);
             self.queues.resize_with(self.queues.len().max(id + 1), || None);
             self.queues[id] = OpenQueue::new(connected, &self.inbox.task).ok();
+        }
+        while let Some(due) = self.identifies.poll(cx) {
+            self.controller.describe(*self.namespace.borrow(), &mut self.outputs);
+            match due {
+                Due::Answer(submission) => self.controller.submit(0, submission, &mut self.outputs),
+                Due::Fail(submission) => fail(0, &submission, Status::NAMESPACE_NOT_READY, &mut self.outputs),
+                Due::Notice => self.controller.ask_for_scan(&mut self.outputs),
+            }
         }
     }
 
@@ -387,10 +398,14 @@ impl<'a> Association<'a> {
             if let Some(submission) = queue.connection.queue.receive()? {
                 if Exchange::takes(&submission) {
                     self.authenticate(queue, &submission, cx);
+                } else if id == 0 && self.identifies.takes(&submission) {
+                    self.identifies.hold(submission);
+                    self.control.raise();
+                    cx.waker().wake_by_ref();
                 } else {
                     self.controller.submit(id, submission, &mut self.outputs);
                 }
-                // Admin commands complete at once, and their data must count before the next one runs.
+                // Most admin commands complete at once, and their data must count before the next one runs.
                 if id == 0 {
                     return Ok(true);
                 }

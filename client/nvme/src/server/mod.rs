@@ -3,11 +3,13 @@
 //! - `portal`: accepts connections on any thread, and runs their Connect and authentication. `discovery` serves the
 //!   discovery controllers there.
 //! - `registry`: what the portals share with the volumes' threads.
-//! - `subsystem`: one volume's controllers, on the volume's thread. Each `association` drives one of them.
+//! - `subsystem`: one volume's controllers, on the volume's thread. Each `association` drives one of them,
+//!   and `identifies` keeps it from reporting an old size.
 
 mod association;
 mod connection;
 mod discovery;
+mod identifies;
 mod portal;
 mod registry;
 mod signal;

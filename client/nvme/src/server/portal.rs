@@ -3,7 +3,7 @@
 use std::io;
 use std::net::SocketAddr;
 
-use client_export::access::Grant;
+use client_export::access::{Denial, Grant};
 use client_export::table::Candidate;
 use client_export::transport;
 use tokio::net::{TcpListener, TcpStream};
@@ -104,7 +104,14 @@ async fn handshake(
         Err(refusal) => return refuse(connection, first.command.id(), refusal).await,
     };
     connection.queue.connect(connect.queue, connect.entries, connect.has_flow_control);
+    if connect.queue == 0 {
+        // The registry and the table take a failure into account.
+        registry.table.freshness().confirm().await;
+    }
     if connect.subsystem == DISCOVERY_NQN {
+        if registry.table.freshness().is_stale() {
+            return refuse(connection, connect.id, Refusal::Denied(Denial::ListStale)).await;
+        }
         return Ok(Some(connection));
     }
     let admitted = registry.check(connect).and_then(|()| {

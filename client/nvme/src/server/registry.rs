@@ -175,8 +175,9 @@ impl Registry {
 
     /// Checks that a Connect command has a subsystem, and a controller if it is for an I/O queue.
     pub(super) fn check(&self, connect: &Connect) -> Result<(), Refusal> {
+        let is_stale = self.table.freshness().is_stale();
         let mut state = self.state();
-        state.subsystem(&connect.subsystem)?;
+        state.subsystem(&connect.subsystem).map_err(|refusal| if is_stale { Refusal::NotServed } else { refusal })?;
         if connect.queue == 0 { Ok(()) } else { state.controller(connect).map(drop) }
     }
 

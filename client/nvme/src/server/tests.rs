@@ -11,9 +11,10 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::{LocalSet, spawn_local};
 
-use super::{Portal, Registry, Service, Subsystem};
+use super::{Description, Portal, Registry, Service, Subsystem};
 use crate::command::{Status, put};
-use crate::initiator::{Ana, Controller, Error, Options};
+use crate::controller::Namespace;
+use crate::initiator::{Ana, Command, Controller, Error, Options};
 
 const NQN: &str = "nqn.2026-11.io.md99:tank";
 
@@ -176,7 +177,7 @@ async fn closing_volume_answers_a_write_and_a_superseded_one_does_not() {
             let (write, service) = (target.hold_write(&controller).await, target.service.clone());
             let closed = spawn_local(async move { service.close(Duration::from_secs(100)).await });
             // The close begins during this round trip.
-            controller.admin(crate::initiator::Command::keep_alive()).await.unwrap();
+            controller.admin(Command::keep_alive()).await.unwrap();
             target.device.complete_all();
             target.device.state.send_modify(|state| state.gone = is_superseded);
             assert_eq!(write.await.unwrap().is_ok(), !is_superseded);
@@ -216,6 +217,41 @@ async fn subsystem_that_may_return_is_refused_with_a_retryable_status() {
             target.registry.expect(expected);
             let refused = Controller::connect(target.addr, &Options::new(NQN)).await.unwrap_err();
             assert_eq!(refused, Error::Refused(crate::initiator::Status(status.0)));
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn partner_with_stale_metadata_reports_no_size_and_no_lasting_refusal() {
+    with_target(0, async |target| {
+        const PARTNERED: &str = "nqn.2026-11.io.md99:partnered";
+        let describe = |bytes| {
+            let (id, stripe_bytes) = (uuid::Uuid::from_u128(2), 4096);
+            let namespace =
+                Namespace { id, bytes, block_bytes: 512, stripe_bytes, write_cache: true, read_only: false };
+            target.registry.set(PARTNERED, Description { namespace, tag: 2, is_owner: false, portals: Vec::new() })
+        };
+        spawn_local(Subsystem::new().listen(describe(1 << 20).unwrap()));
+        let options = Options { keep_alive: Duration::ZERO, ..Options::new(PARTNERED) };
+        let controller = Controller::connect(target.addr, &options).await.unwrap();
+
+        let freshness = target.table.freshness();
+        freshness.enable();
+        let identified = controller.admin(Command::identify(0, 1)).await.unwrap();
+        assert_eq!(identified.status.0, Status::NAMESPACE_NOT_READY.0);
+        let refused = Controller::connect(target.addr, &Options::new("nqn.2026-11.io.md99:new")).await.unwrap_err();
+        assert!(matches!(refused, Error::Refused(status) if !status.is_final()), "{refused}");
+
+        describe(2 << 20);
+        let run_rounds = async {
+            for _ in 0..100 {
+                target.table.confirmed(freshness.next_round().await);
+            }
+        };
+        tokio::select! {
+            grown = controller.wait_for(|namespace| namespace.blocks == 4096) => assert!(grown.is_ok(), "{grown:?}"),
+            () = run_rounds => panic!("the host keeps asking"),
         }
     })
     .await;
