@@ -7,6 +7,7 @@
 //!
 //! - [`access`] applies an access list, and [`table`] lists the sessions and ends those that a list no longer admits.
 //! - [`freshness`] tells whether the gateway has the latest metadata.
+//! - [`known_hosts`] keeps a host away from a new volume that has the name of its earlier one.
 //! - [`transport`] accepts connections, limits those before authentication, and queues their output.
 //!
 //! For one volume, on its thread:
@@ -25,6 +26,7 @@ pub mod change;
 mod driver;
 pub mod freshness;
 mod host;
+pub mod known_hosts;
 pub mod logins;
 pub mod losses;
 pub mod reservation;

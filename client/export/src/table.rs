@@ -16,6 +16,7 @@ use tokio::sync::oneshot;
 use crate::Termination;
 use crate::access::{Denial, Grant, Policy};
 use crate::freshness::{Freshness, Round};
+use crate::known_hosts::KnownHosts;
 
 /// Maximum sessions over all targets. Further logins are refused.
 pub const MAX_ALL_SESSIONS: usize = 4096;
@@ -102,6 +103,7 @@ fn needs_no_key(admitted: &Result<Grant, Denial>) -> bool {
 pub struct SessionTable {
     state: Arc<Mutex<State>>,
     freshness: Freshness,
+    known_hosts: KnownHosts,
 }
 
 /// A session's place in the table, released on drop.
@@ -131,6 +133,10 @@ impl SessionTable {
 
     pub fn freshness(&self) -> &Freshness {
         &self.freshness
+    }
+
+    pub fn known_hosts(&self) -> &KnownHosts {
+        &self.known_hosts
     }
 
     /// Ends a round. Call it once the table and the front ends have the revision that the leader gave in that round.

@@ -11,6 +11,7 @@
 //! - `freshness`: confirms with the leader that the gateway has the latest metadata;
 //! - `floating`: holds the floating addresses of the volumes that it owns;
 //! - `keys`: the keys of encrypted volumes, which arrive through the [`local`] socket;
+//! - `known_hosts`: stores which volume each host was using;
 //! - `remote`: the calls and the portal of a gateway that accepts no inbound connection;
 //! - `observer`: samples the live statistics;
 //! - `service`: the gRPC service for the command line.
@@ -24,6 +25,7 @@ mod floating;
 mod freshness;
 mod front_end;
 mod keys;
+mod known_hosts;
 pub mod local;
 mod observer;
 mod owner;
@@ -214,7 +216,7 @@ async fn serve(
     let listen_addr = if config.remote { listener.local_addr().unwrap_or(listen_addr) } else { listen_addr };
     let threads = Arc::new(threads::Threads::start(config.threads).map_err(GatewayError::Threads)?);
     let link_listeners = watch::Sender::default();
-    let iscsi = front_end::Iscsi::new(&config, registry.clone(), link_listeners.clone());
+    let iscsi = front_end::Iscsi::new(&config, registry.clone(), table.known_hosts().clone(), link_listeners.clone());
     let mut front_ends = front_end::FrontEnds(vec![Box::new(iscsi)]);
     let (nvme, nvme_ports) = front_end::Nvme::new(&config, table.clone(), threads.clone())?.unzip();
     if let Some(nvme) = nvme {
@@ -246,6 +248,7 @@ async fn serve(
         config,
     });
     let _local = local::listen(&shared);
+    let host_records = shared.config.state.as_ref().map(|dir| known_hosts::keep(shared.table.known_hosts(), dir));
     let _ = listening.send(Observer(shared.clone()));
     let (stop, stopping) = watch::channel(false);
     let stopped = |mut stopping: watch::Receiver<bool>| async move {
@@ -287,7 +290,7 @@ async fn serve(
     // Do not wait long for gRPC streams that the command line still has open.
     let _ = tokio::time::timeout(Duration::from_secs(1), service).await;
     leases.abort();
-    rounds.iter().for_each(JoinHandle::abort);
+    rounds.iter().chain(&host_records).for_each(JoinHandle::abort);
     secrets.abort();
     host_reports.abort();
     Ok(())

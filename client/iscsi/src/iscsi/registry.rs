@@ -6,13 +6,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use client_export::Termination;
+use client_export::known_hosts::{HostPath, Visit};
 use client_export::table::{Candidate, Handle, SessionInfo, SessionTable};
 use proto::cluster::{Chap, FLOATING_TAG, Reason};
+use proto::id::VolumeId;
 use tokio::sync::{mpsc, oneshot};
 
 use super::access::{Grant, Policy, refusal};
 use super::conflicts::Conflicts;
-use super::login::{Login, Targets};
+use super::login::{Identity, Login, Targets};
 use super::route::Route;
 use super::server::LoggedIn;
 use super::target::Key;
@@ -68,6 +70,11 @@ pub(super) struct Tsih {
 impl Tsih {
     pub(super) fn get(&self) -> u16 {
         self.handle.get()
+    }
+
+    /// Notes the session among the gateway's known hosts.
+    pub(super) fn visit(&self, identity: &Identity, peer: SocketAddr, volume: VolumeId) -> Visit {
+        self.registry.table.known_hosts().enter(host_path(identity, peer), volume)
     }
 
     /// Records that this session's login, from `new`, has ended a responsive session from `old`.
@@ -229,6 +236,12 @@ impl Targets for Registry {
     fn has_session(&self, tsih: u16) -> bool {
         self.table.contains(tsih)
     }
+}
+
+/// The path of a normal session.
+pub(super) fn host_path(Identity { initiator, isid, target, .. }: &Identity, peer: SocketAddr) -> HostPath {
+    let target = target.clone().unwrap_or_default();
+    HostPath { target, initiator: initiator.clone(), isid: *isid, address: peer.ip() }
 }
 
 /// The terms on which the other gateway has admitted an initiator.

@@ -16,12 +16,12 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::chap::Challenge;
-use super::login::{Agreed, DEFAULT_SEGMENT, Identity, Login, Next};
+use super::login::{Agreed, DEFAULT_SEGMENT, Identity, Login, Next, status};
 use super::pdu::response::{self, Body};
 use super::pdu::wire::{Digests, Pdu, Receiver, Sender};
 use super::pdu::{CmdSn, NO_TAG, Request, Response};
 pub use super::registry::{PendingTargets, PendingTargets as ToCome, Registry};
-use super::registry::{SeenFrom, Tsih};
+use super::registry::{SeenFrom, Tsih, host_path};
 use super::session::send_addresses;
 use super::text::{Incoming, Outgoing};
 
@@ -199,8 +199,16 @@ async fn login(
         }
         match login.step(&request, pdu.segment(), &seen) {
             Next::Respond(response, text) => connection.send(response, text).await?,
-            Next::Refuse(response, reason) => {
-                let redirect = login.refusal_text();
+            Next::Refuse(mut response, mut reason) => {
+                let mut redirect = login.refusal_text();
+                // The other gateway does not know that this session continues from an earlier volume.
+                if !redirect.is_empty()
+                    && registry.table.known_hosts().has_earlier_volume(&host_path(login.identity(), peer))
+                    && let Body::Login(body) = &mut response.body
+                {
+                    refuse(body, status::NOT_FOUND);
+                    (redirect, reason) = (Bytes::new(), "the session was using an earlier volume of this name");
+                }
                 connection.send(response, redirect.clone()).await?;
                 return Err(if redirect.is_empty() { Failure::Refused(reason) } else { Failure::Redirected });
             }

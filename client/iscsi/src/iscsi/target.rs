@@ -9,6 +9,7 @@ use client_export::Host;
 use client_export::logins::{Admitted, Logins};
 pub use client_export::logins::{MAX_SESSIONS, SessionStatus};
 use proto::cluster::{FailoverOptions, NexusId, ScsiOptions};
+use proto::id::VolumeId;
 use tokio::net::TcpStream;
 use tokio::sync::{oneshot, watch};
 
@@ -190,6 +191,8 @@ impl Target {
         let (nexus, path) = entered.attach(*state.borrow_and_update());
         let mut session = IscsiSession::new(&agreed, &self.iqn, portal, self.device.info(), nexus, Instant::now());
         session.set_addresses(addresses);
+        let visit = Rc::new(tsih.visit(&agreed.identity, peer, VolumeId(self.device.info().id)));
+        session.follow_visit(visit.clone());
         let silence_limit = self.silence_limit.subscribe();
         let forwarded = front.map(|front| {
             session.forward();
@@ -240,6 +243,11 @@ impl Target {
             }
             end = &mut running => end,
         };
+        match end {
+            End::Logout => visit.logged_out(),
+            End::Lost => visit.closed(),
+            _ => {}
+        }
         let initiator = &agreed.identity.initiator;
         match end {
             End::Protocol(_) | End::Wire(_) | End::Silent | End::Abandoned => {

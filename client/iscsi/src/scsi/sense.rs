@@ -62,6 +62,8 @@ impl Sense {
     pub const INVALID_OPCODE: Sense = Sense::new(Key::IllegalRequest, 0x2000);
     /// LOGICAL BLOCK ADDRESS OUT OF RANGE.
     pub const LBA_OUT_OF_RANGE: Sense = Sense::new(Key::IllegalRequest, 0x2100);
+    /// ACCESS DENIED - NO ACCESS RIGHTS.
+    pub const ACCESS_DENIED: Sense = Sense::new(Key::IllegalRequest, 0x2002);
     /// LOGICAL UNIT NOT SUPPORTED.
     pub const NO_SUCH_LUN: Sense = Sense::new(Key::IllegalRequest, 0x2500);
     /// PARAMETER LIST LENGTH ERROR.

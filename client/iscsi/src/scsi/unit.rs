@@ -161,7 +161,7 @@ pub fn start(cdb: &[u8; 16], lun: u64, nexus: &mut Nexus, info: &DeviceInfo, iqn
 }
 
 /// What a command needs of the logical unit (SPC-4 table 66, SBC-3 table 13).
-fn access(command: Command) -> Access {
+pub(crate) fn access(command: Command) -> Access {
     use Command::*;
     match command {
         Inquiry { .. } | ReportLuns { .. } | RequestSense { .. } | LogSense { .. } => Access::Always,

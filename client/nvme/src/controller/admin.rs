@@ -134,6 +134,10 @@ impl Admin {
         self.configuration & (ENABLE | SHUTDOWN) == ENABLE
     }
 
+    pub(super) fn is_shut_down(&self) -> bool {
+        self.configuration & SHUTDOWN != 0
+    }
+
     pub(crate) fn heard(&mut self, now: u64) {
         self.heard_at = now;
     }

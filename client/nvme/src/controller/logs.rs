@@ -16,7 +16,7 @@ const ERRORS: u8 = 0x01;
 const HEALTH: u8 = 0x02;
 const FIRMWARE: u8 = 0x03;
 pub(super) const CHANGED_NAMESPACES: u8 = 0x04;
-const EFFECTS: u8 = 0x05;
+pub(super) const EFFECTS: u8 = 0x05;
 pub(super) const ANA: u8 = 0x0c;
 pub(super) const DISCOVERY: u8 = 0x70;
 pub(super) const RESERVATION: u8 = 0x80;
@@ -52,9 +52,9 @@ impl Record {
     }
 }
 
-/// Whether the command reads the Commands Supported and Effects log.
-pub(super) fn is_effects_request(command: &Command) -> bool {
-    command.opcode() == admin::GET_LOG_PAGE && command.0[40] == EFFECTS
+/// Whether the command reads this log page.
+pub(super) fn is_request(command: &Command, page: u8) -> bool {
+    command.opcode() == admin::GET_LOG_PAGE && command.0[40] == page
 }
 
 #[derive(Default)]

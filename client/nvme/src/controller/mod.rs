@@ -104,12 +104,24 @@ enum Phase {
     Ended(End),
 }
 
+/// Whether the host knows which volume the namespace is.
+///
+/// Linux repeats its writes as soon as it has reconnected, and compares the NGUID later, in a scan. Its scans do not overlap,
+/// and a notice makes the next one begin with the changed-namespace log. Reading that log thus shows that it has compared.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Recognition {
+    Missing,
+    Identified,
+    Complete,
+}
+
 /// The state machine.
 pub struct Controller {
     admin: Admin,
     /// Set while the controller is attached to a volume session.
     io: Option<Io>,
     phase: Phase,
+    recognition: Recognition,
     /// The size in the metadata.
     described_bytes: u64,
     /// See [`Self::expect_session`].
@@ -125,6 +137,7 @@ impl Controller {
             admin: Admin::new(identity, Some(namespace), now),
             io: None,
             phase: Phase::Running,
+            recognition: Recognition::Complete,
             described_bytes: namespace.bytes,
             expects_session: false,
             has_probed_early: false,
@@ -135,6 +148,21 @@ impl Controller {
     /// controller is attached. On a path that stands by it may not, because the host uses another path meanwhile.
     pub fn expect_session(&mut self) {
         self.expects_session = true;
+    }
+
+    /// Call if the host was using an earlier volume of this name.
+    pub(crate) fn require_recognition(&mut self) {
+        self.recognition = Recognition::Missing;
+    }
+
+    /// Whether the host knows which volume this is. Do not attach the controller before.
+    pub(crate) fn is_recognised(&self) -> bool {
+        self.recognition == Recognition::Complete
+    }
+
+    /// Whether the host has shut the controller down, as it does when it disconnects for good.
+    pub(crate) fn is_shut_down(&self) -> bool {
+        self.admin.is_shut_down()
     }
 
     /// Why the controller has ended, if it has.
@@ -187,7 +215,7 @@ impl Controller {
         if identifies_namespace(submission) && self.io.as_ref().is_some_and(|io| io.bytes() < self.described_bytes) {
             return fail(0, submission, Status::NAMESPACE_NOT_READY, out);
         }
-        let is_probe = logs::is_effects_request(&submission.command);
+        let is_probe = logs::is_request(&submission.command, logs::EFFECTS);
         self.has_probed_early |= is_probe && self.expects_session;
         if let Some(io) = &mut self.io {
             self.admin.logs.counters = io.counters();
@@ -196,9 +224,27 @@ impl Controller {
             }
         }
         if let Some(completion) = self.admin.execute(submission) {
+            if completion.status == Status::SUCCESS {
+                self.recognise(submission, is_probe);
+            }
             out.push(Output::Complete { queue: 0, completion });
         }
         self.announce(out);
+    }
+
+    /// Notes an admin command that has succeeded. Linux probes only with a new controller, which has no disk yet.
+    fn recognise(&mut self, submission: &Submission, is_probe: bool) {
+        self.recognition = match self.recognition {
+            _ if is_probe => Recognition::Complete,
+            Recognition::Missing if identifies_namespace(submission) => {
+                self.admin.ask_for_scan();
+                Recognition::Identified
+            }
+            Recognition::Identified if logs::is_request(&submission.command, logs::CHANGED_NAMESPACES) => {
+                Recognition::Complete
+            }
+            unchanged => unchanged,
+        };
     }
 
     /// Makes the controller Optimized under a volume session. `history` is that of the host's name, and `bytes` is the

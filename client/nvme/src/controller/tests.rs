@@ -207,6 +207,24 @@ fn device_that_lags_behind_the_metadata_reports_no_size() {
 }
 
 #[test]
+fn host_of_an_earlier_volume_must_finish_a_scan_or_connect_afresh() {
+    let read_changes = |bench: &mut Bench| {
+        assert_eq!(bench.run(0, 0x02, &[(8, 4096), (10, 1023 << 16 | 4)]), Status::SUCCESS);
+        bench.0.is_recognised()
+    };
+    let mut bench = Bench::new(true);
+    bench.0.require_recognition();
+    assert!(!read_changes(&mut bench));
+    assert_eq!(bench.identify_namespace().status, Status::SUCCESS);
+    assert!(!bench.0.is_recognised(), "the host may not have compared the NGUID yet");
+    assert!(read_changes(&mut bench));
+
+    bench.0.require_recognition();
+    bench.read_effects();
+    assert!(bench.0.is_recognised());
+}
+
+#[test]
 fn physical_block_has_4096_bytes() {
     let page = Bench::new(true).identify_namespace().data.concat();
     // NSFEAT makes NAWUPF and NPWG valid. Both count from 0.

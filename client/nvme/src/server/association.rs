@@ -11,9 +11,12 @@ use std::time::{Duration, Instant};
 
 use client_block::block::{BlockOutcome, DeviceState};
 use client_block::clock::now_ms;
+use client_export::known_hosts::{HostPath, Visit};
 use client_export::logins::{Admitted, Transport};
 use client_export::table::{Handle, SessionTable};
 use client_export::{Export, Host, Path, Refusal, Requester, Termination};
+use proto::cluster::NexusId;
+use proto::id::VolumeId;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Interval, MissedTickBehavior};
 
@@ -160,6 +163,7 @@ pub(super) struct Association<'a> {
     peer: SocketAddr,
     inbox: Rc<Inbox>,
     table: SessionTable,
+    visit: Visit,
     namespace: watch::Receiver<Namespace>,
     identifies: Identifies,
     attachment: Option<Attachment>,
@@ -200,6 +204,17 @@ impl<'a> Association<'a> {
         if is_at_owner && !admitted.must_stand_by() {
             controller.expect_session();
         }
+        let NexusId { initiator, isid, .. } = NexusId::nvme(&connect.host_name, host_id);
+        let path = HostPath { target: connect.subsystem.clone(), initiator, isid, address: peer.ip() };
+        let visit = table.known_hosts().enter(path, VolumeId(namespace.borrow().id));
+        if visit.is_stray() {
+            let Connect { subsystem, host, .. } = &connect;
+            tracing::info!(
+                target = subsystem, initiator = host, %peer,
+                "the host was using an earlier volume of this name; its path is inaccessible until it has noticed the change"
+            );
+            controller.require_recognition();
+        }
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Ok(Self {
@@ -210,6 +225,7 @@ impl<'a> Association<'a> {
             peer,
             identifies: Identifies::new(table.freshness().clone()),
             table,
+            visit,
             namespace,
             attachment: None,
             queues: vec![Some(OpenQueue::new(admin, &inbox.task)?)],
@@ -229,7 +245,11 @@ impl<'a> Association<'a> {
 
     /// Serves until the controller has ended and the volume has finished its commands (R4).
     pub(super) async fn run(mut self) -> End {
-        std::future::poll_fn(|cx| self.poll(cx)).await
+        let end = std::future::poll_fn(|cx| self.poll(cx)).await;
+        if self.controller.is_shut_down() {
+            self.visit.logged_out();
+        }
+        end
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<End> {
@@ -345,6 +365,7 @@ impl<'a> Association<'a> {
         }
         if self.attachment.is_none()
             && self.controller.ending().is_none()
+            && self.controller.is_recognised()
             && !self.admitted.must_stand_by()
             && let Some((export, orders)) = self.subsystem.offered()
         {
@@ -407,6 +428,10 @@ impl<'a> Association<'a> {
                 }
                 // Most admin commands complete at once, and their data must count before the next one runs.
                 if id == 0 {
+                    if self.visit.is_stray() && self.controller.is_recognised() {
+                        self.visit.identified();
+                        self.inbox.refresh();
+                    }
                     return Ok(true);
                 }
                 continue;

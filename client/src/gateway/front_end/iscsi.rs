@@ -8,10 +8,11 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use client_export::Export;
+use client_export::known_hosts::{KnownHosts, Successor};
 use client_session::gateway::link_listener::{LinkListener, LinkListeners};
 use client_session::gateway::tasks;
 use futures::future::LocalBoxFuture;
-use proto::cluster::{ClusterView, OpenedSession, Protocol, Reason, VolumeState};
+use proto::cluster::{ClusterView, OpenedSession, Protocol, Reason, VolumeInfo, VolumeState};
 use proto::id::VolumeId;
 use tokio::sync::{mpsc, watch};
 
@@ -28,6 +29,7 @@ pub(in crate::gateway) struct Iscsi {
     gateway: String,
     is_remote: bool,
     registry: Registry,
+    known_hosts: KnownHosts,
     listeners: watch::Sender<LinkListeners>,
 }
 
@@ -35,14 +37,25 @@ impl Iscsi {
     pub(in crate::gateway) fn new(
         config: &GatewayConfig,
         registry: Registry,
+        known_hosts: KnownHosts,
         listeners: watch::Sender<LinkListeners>,
     ) -> Self {
-        Self { gateway: config.name.clone(), is_remote: config.remote, registry, listeners }
+        Self { gateway: config.name.clone(), is_remote: config.remote, registry, known_hosts, listeners }
+    }
+
+    /// Sessions move here by a redirect from another gateway, or with the floating address.
+    fn successor(&self, volume: &VolumeInfo) -> Successor {
+        let others = volume.gateways().filter(|name| *name != self.gateway).map(str::to_owned);
+        let owner = volume.export.as_ref().filter(|owner| **owner != self.gateway);
+        let floating = owner.zip(volume.options.failover.floating_ip).map(|(owner, _)| format!("{owner}/floating"));
+        Successor { volume: volume.id, elsewhere: others.chain(floating).collect() }
     }
 }
 
 impl FrontEnd for Iscsi {
     fn follow(&self, view: &ClusterView, is_current: bool, keys: &Keys) {
+        let exported = view.volumes.iter().filter(|it| it.export.is_some() && it.protocol() == Protocol::Iscsi);
+        self.known_hosts.follow(&exported.map(|volume| (view.iqn(&volume.name), self.successor(volume))).collect());
         // The servers could use a route to send this host's initiators to a portal of their own, which takes plaintext.
         if !self.is_remote {
             let is_recorded = |target: &str| target.rsplit(':').next().is_some_and(|name| keys.state(name).0.is_some());

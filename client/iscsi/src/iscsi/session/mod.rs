@@ -9,7 +9,8 @@
 //!
 //! None of these steps has a timeout: while the device waits, commands wait (R12).
 //!
-//! `confirmation` holds the replies that a newer owner may have outdated (R3).
+//! `confirmation` holds the replies that a newer owner may have outdated (R3). `identification` refuses a host that was
+//! using an earlier volume of this name.
 //!
 //! `management` tracks task management functions. Aborts follow R4: a command that has not reached the device is
 //! dropped. Any other command is awaited before the function, logout or reinstatement that aborted it is answered.
@@ -20,6 +21,7 @@
 mod backlog;
 mod confirmation;
 mod forwarding;
+mod identification;
 mod liveness;
 mod management;
 mod task_set;
@@ -28,16 +30,19 @@ mod transfer;
 mod window;
 
 use std::collections::BTreeSet;
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use client_export::Termination;
+use client_export::known_hosts::Visit;
 use client_export::losses::FlushVerdict;
 use proto::buffer;
 
 use self::backlog::{Backlog, Unsent};
 use self::confirmation::{Basis, Confirmations};
 use self::forwarding::Half;
+use self::identification::Identification;
 use self::liveness::{Due, Liveness};
 pub use self::liveness::{PING_AFTER, PING_OVERDUE, PING_TIMEOUT, SAMPLE_INTERVAL};
 pub use self::management::{Clear, Others};
@@ -160,6 +165,8 @@ pub struct IscsiSession {
     window: CommandWindow,
     tasks: TaskSet,
     confirmations: Confirmations,
+    /// Set at the gateway that has the connection.
+    identification: Option<Identification>,
     transfer_tags: TransferTags,
     management: Management,
     text: TextResponder,
@@ -188,6 +195,7 @@ impl IscsiSession {
             window: CommandWindow::new(agreed.cmd_sn),
             tasks: TaskSet::default(),
             confirmations: Confirmations::default(),
+            identification: None,
             transfer_tags: TransferTags::new(),
             management: Management::default(),
             text: TextResponder::new(portal),
@@ -207,6 +215,11 @@ impl IscsiSession {
     pub fn make_read_only(&mut self) {
         self.read_only = true;
         self.nexus.set_write_protected(true);
+    }
+
+    /// Reports to `visit` when the host identifies the volume, and refuses a stray's commands until then.
+    pub(super) fn follow_visit(&mut self, visit: Rc<Visit>) {
+        self.identification = Some(Identification::new(visit));
     }
 
     /// Sets the TargetAddress values for SendTargets, each with its portal group tag.
@@ -395,6 +408,8 @@ impl IscsiSession {
             Some(Start::Reply(Reply::check(Sense::UNSOLICITED_DATA)))
         } else if command.read && command.write {
             Some(Start::Reply(Reply::check(Sense::in_cdb(0)))) // no bidirectional command is supported
+        } else if self.identification.as_mut().is_some_and(|it| !it.admits(&command.cdb)) {
+            Some(Start::Reply(Reply::check(Sense::ACCESS_DENIED)))
         } else if let Half::Front(_) = self.half {
             None
         } else {

@@ -7,8 +7,6 @@ use super::super::login::Identity;
 use super::super::pdu::BHS_LEN;
 use super::super::pdu::response::DataIn;
 use super::super::pdu::wire::{Digests, Receiver};
-use std::rc::Rc;
-
 use super::*;
 use proptest::prelude::*;
 

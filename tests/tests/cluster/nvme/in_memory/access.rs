@@ -1,8 +1,10 @@
-//! DH-HMAC-CHAP, and hosts that may only read.
+//! DH-HMAC-CHAP, hosts that may only read, and hosts of an earlier volume.
 
 use client::nvme::initiator::Command;
 use client::nvme::limits::{MAX_ADMIN_DATA, MAX_AUTHENTICATION_FAILURES};
-use proto::cluster::{AccessEntry, ChapSecrets, DHCHAP_USER, StoredChap, VolumeAccess};
+use client_export::known_hosts::HostPath;
+use proto::cluster::{AccessEntry, ChapSecrets, DHCHAP_USER, NexusId, StoredChap, VolumeAccess};
+use proto::id::VolumeId;
 use tests::hostile::nvme::pdu;
 
 use super::bad_input::{LIMIT_EXCEEDED, Raw, announcing};
@@ -83,4 +85,23 @@ async fn host_that_skips_authentication_gains_nothing_and_evicts_no_host() {
         assert_eq!(connect().fatal_status(&announcing(MAX_ADMIN_DATA + 1)), LIMIT_EXCEEDED);
     }
     assert_eq!(host.read(0, 8).await.unwrap(), block(1));
+}
+
+/// Like Linux after a reconnect, the host writes before it has identified the namespace.
+#[tokio::test]
+async fn host_of_an_earlier_volume_cannot_write_before_it_has_scanned_the_namespace() {
+    let table = SessionTable::default();
+    let NexusId { initiator, isid, .. } = NexusId::nvme(OTHER_HOST, pdu::HOST_ID);
+    let path = HostPath { target: nqn("tank"), initiator, isid, address: [127, 0, 0, 1].into() };
+    table.known_hosts().enter(path, VolumeId::from_bytes([7; 16]));
+    let (_target, portal) = Target::with_table(table);
+    let write = Command::write_zeroes(1, 0, 8, false);
+    let (_admin, mut io) = Raw::queues(portal, 0);
+    assert_eq!(io.status(&write), status::INACCESSIBLE);
+
+    let host =
+        Options { host_nqn: OTHER_HOST.into(), host_id: uuid::Uuid::from_bytes(pdu::HOST_ID), ..options("tank") };
+    attach(portal, &host).await.flush().await.unwrap();
+    let (_admin, mut io) = Raw::queues(portal, 0);
+    assert_eq!(io.status(&write), 0, "a later reconnect needs no scan");
 }

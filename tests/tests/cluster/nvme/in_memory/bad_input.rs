@@ -48,7 +48,7 @@ impl Raw {
     }
 
     /// Both queues of a controller of `tank`: the admin queue, and an I/O queue.
-    fn queues(portal: SocketAddr, digests: u8) -> (Self, Self) {
+    pub fn queues(portal: SocketAddr, digests: u8) -> (Self, Self) {
         let (admin, controller) = Self::admin_queue(portal, digests);
         let mut io = Self::initialised(portal, digests);
         assert_eq!(io.status(&pdu::connect(&nqn("tank"), OTHER_HOST, 1, controller)), 0);
