@@ -89,7 +89,8 @@ impl Policy {
     }
 
     /// Whether discovery lists the target. Initiators discover without CHAP by default, so name and address decide.
-    pub(crate) fn lists(&self, initiator: &str, address: IpAddr) -> bool {
+    #[doc(hidden)]
+    pub fn lists(&self, initiator: &str, address: IpAddr) -> bool {
         !self.access.restricted || self.access.entry_for(initiator).is_some_and(|entry| entry.covers(address))
     }
 

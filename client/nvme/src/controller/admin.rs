@@ -1,10 +1,9 @@
 //! The admin queue of an I/O controller or a discovery controller: properties, features, keep-alive and events.
 
 use std::collections::VecDeque;
-use std::net::SocketAddr;
-use std::sync::Arc;
 
-use super::logs::{self, Logs, Record};
+use super::discovery::Directory;
+use super::logs::{self, Logs};
 use super::{Identity, Namespace, identify};
 use crate::command::{Command, Completion, Status, Submission, fabrics};
 use crate::limits::{DISCOVERY_KEEP_ALIVE_MS, MAX_EVENT_REQUESTS, MAX_IO_QUEUES, MAX_QUEUE_ENTRIES};
@@ -175,9 +174,9 @@ impl Admin {
         self.raise(Event::Namespace);
     }
 
-    /// Replaces a discovery controller's records. `local` is the address that its host has connected to.
-    pub(crate) fn list(&mut self, records: Vec<Arc<Record>>, local: SocketAddr) {
-        if self.logs.set_records(records, local) {
+    /// Replaces a discovery controller's log.
+    pub(crate) fn list(&mut self, directory: Directory) {
+        if self.logs.set_directory(directory) {
             self.raise(Event::Discovery);
         }
     }

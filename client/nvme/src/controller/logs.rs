@@ -1,16 +1,15 @@
 //! A controller's log pages, and the state that they report.
 
 use std::collections::VecDeque;
-use std::net::{Ipv6Addr, SocketAddr};
-use std::sync::Arc;
 
 use client_export::Notice;
 use client_export::state::Counters;
 
+use super::discovery::{Directory, RECORD_BYTES};
 use super::identify::{NAMESPACE, NOMINAL_KELVIN, REVISION};
 use super::{admin, io};
 use crate::command::{Command, Status, put};
-use crate::limits::{MAX_NOTIFICATIONS, MAX_QUEUE_ENTRIES};
+use crate::limits::MAX_NOTIFICATIONS;
 
 const ERRORS: u8 = 0x01;
 const HEALTH: u8 = 0x02;
@@ -20,37 +19,6 @@ pub(super) const EFFECTS: u8 = 0x05;
 pub(super) const ANA: u8 = 0x0c;
 pub(super) const DISCOVERY: u8 = 0x70;
 pub(super) const RESERVATION: u8 = 0x80;
-
-/// Bytes in the discovery log's header, and in each of its entries.
-const RECORD_BYTES: usize = 1024;
-
-/// An entry of the discovery log: one portal of one subsystem.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Record {
-    pub subsystem: String,
-    /// The gateway's tag for this volume.
-    pub tag: u16,
-    /// What is `None` is the same as in the host's connection to the discovery controller.
-    pub host: Option<String>,
-    pub port: Option<u16>,
-}
-
-impl Record {
-    fn encode(&self, local: SocketAddr) -> Vec<u8> {
-        let host = self.host.clone().unwrap_or_else(|| local.ip().to_string());
-        let mut entry = vec![0; RECORD_BYTES];
-        let family = if host.parse::<Ipv6Addr>().is_ok() { 2 } else { 1 };
-        // TCP, an NVM subsystem, and optional flow control. nvme-cli tries TLS if the entry says anything about it.
-        put(&mut entry, 0, [3, family, 2, 1 << 2]);
-        put(&mut entry, 4, self.tag.to_le_bytes());
-        put(&mut entry, 6, u16::MAX.to_le_bytes());
-        put(&mut entry, 8, MAX_QUEUE_ENTRIES.to_le_bytes());
-        put(&mut entry, 32, self.port.unwrap_or(local.port()).to_string());
-        put(&mut entry, 256, &self.subsystem);
-        put(&mut entry, 512, &host.as_bytes()[..host.len().min(255)]);
-        entry
-    }
-}
 
 /// Whether the command reads this log page.
 pub(super) fn is_request(command: &Command, page: u8) -> bool {
@@ -66,10 +34,7 @@ pub(super) struct Logs {
     is_optimised: bool,
     /// Changes of the ANA state, or of the discovery log.
     changes: u64,
-    /// All discovery controllers share the records.
-    records: Vec<Arc<Record>>,
-    /// The address that the host has connected to.
-    local: Option<SocketAddr>,
+    directory: Option<Directory>,
     /// Each with its number and type, oldest first.
     notifications: VecDeque<(u64, u8)>,
     notification_count: u64,
@@ -84,10 +49,9 @@ impl Logs {
     }
 
     /// Returns true if this changes the discovery log.
-    pub(super) fn set_records(&mut self, records: Vec<Arc<Record>>, local: SocketAddr) -> bool {
-        self.local = Some(local);
-        let is_changed = self.records != records;
-        self.records = records;
+    pub(super) fn set_directory(&mut self, directory: Directory) -> bool {
+        let is_changed = self.directory.as_ref() != Some(&directory);
+        self.directory = Some(directory);
         self.changes += u64::from(is_changed);
         is_changed
     }
@@ -126,7 +90,8 @@ impl Logs {
             (DISCOVERY, true) => {
                 let first = offset / RECORD_BYTES;
                 offset %= RECORD_BYTES;
-                self.discovery(first, (offset + command.transfer_bytes()).div_ceil(RECORD_BYTES))
+                let count = (offset + command.transfer_bytes()).div_ceil(RECORD_BYTES);
+                self.directory.as_ref().ok_or(Status::INVALID_LOG_PAGE)?.encode(self.changes, first, count)
             }
             (ERRORS, false) => vec![0; 64],
             (HEALTH, false) => self.health(),
@@ -145,16 +110,6 @@ impl Logs {
         }
         page.drain(..offset);
         Ok(page)
-    }
-
-    /// `count` records from number `first` on, where the header has number 0.
-    fn discovery(&self, first: usize, count: usize) -> Vec<u8> {
-        let mut header = vec![0; RECORD_BYTES];
-        put(&mut header, 0, self.changes.to_le_bytes());
-        put(&mut header, 8, (self.records.len() as u64).to_le_bytes());
-        let records =
-            self.records.iter().skip(first.saturating_sub(1)).filter_map(|record| Some(record.encode(self.local?)));
-        Some(header).filter(|_| first == 0).into_iter().chain(records).take(count).flatten().collect()
     }
 
     fn health(&self) -> Vec<u8> {

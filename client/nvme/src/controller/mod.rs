@@ -1,16 +1,17 @@
 //! A host's controller at one gateway, as a state machine without I/O. It takes whole commands from all its queues.
 //! Times are in milliseconds.
 //!
-//! - `admin`: properties, features, keep-alive and asynchronous events, with `identify` and `logs`;
+//! - `admin`: properties, features, keep-alive and asynchronous events, with `identify`, `logs` and `discovery`;
 //! - `io`: the NVM command set, with `reservations`.
 //!
 //! A controller's ANA state only moves forward: Inaccessible, Optimized under one volume session, ended. A write that
 //! has stalled in one of its connections can therefore never run under a later epoch.
 
 pub(crate) mod admin;
+pub(crate) mod discovery;
 mod identify;
 mod io;
-pub(crate) mod logs;
+mod logs;
 mod reservations;
 
 use std::rc::Rc;

@@ -13,6 +13,7 @@ use crate::command::Status;
 use crate::connect::Connect;
 use crate::controller::Identity;
 use crate::controller::admin::Admin;
+use crate::controller::discovery::Directory;
 use crate::limits::DISCOVERY_INTERVAL;
 
 /// Hosts do not group discovery controllers into subsystems, so all can have the same id.
@@ -35,7 +36,7 @@ pub(super) async fn serve(
     };
     let mut admin = Admin::new(identity, None, now_ms());
     let mut changed = registry.changed.subscribe();
-    admin.list(registry.records(&connect.host_name, peer.ip()), local);
+    admin.list(directory(registry, connect, peer, local).await);
     let mut listed_at = Instant::now();
     connection.queue.complete(connect.accept(CONTROLLER_ID, false));
     loop {
@@ -47,7 +48,7 @@ pub(super) async fn serve(
         tokio::select! {
             biased;
             true = is_outdated => {
-                admin.list(registry.records(&connect.host_name, peer.ip()), local);
+                admin.list(directory(registry, connect, peer, local).await);
                 listed_at = Instant::now();
             }
             submission = connection.next() => {
@@ -65,4 +66,11 @@ pub(super) async fn serve(
             connection.queue.complete(event);
         }
     }
+}
+
+async fn directory(registry: &Registry, connect: &Connect, peer: SocketAddr, local: SocketAddr) -> Directory {
+    let records = registry.records(&connect.host_name, peer.ip());
+    let hosts = records.iter().filter_map(|record| record.host.clone()).collect();
+    let resolved = registry.resolver.resolve(hosts).await;
+    Directory::new(records, local, resolved)
 }

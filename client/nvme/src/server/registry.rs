@@ -5,14 +5,15 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use client_export::Termination;
-use client_export::access::Denial;
+use client_export::access::{Denial, Policy};
 use client_export::table::{Handle, SessionTable};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::connection::Connected;
+use super::resolver::Resolver;
 use crate::connect::{Connect, Refusal};
 use crate::controller::Namespace;
-use crate::controller::logs::Record;
+use crate::controller::discovery::Record;
 
 /// Controller ids for each of a volume's two gateways. Linux refuses two controllers of a subsystem with the same id.
 const IDS_PER_TAG: u16 = 0x7ff0;
@@ -64,6 +65,12 @@ struct Entry {
     namespace: watch::Sender<Namespace>,
 }
 
+/// A subsystem that only other gateways serve.
+struct Foreign {
+    policy: Policy,
+    records: Vec<Arc<Record>>,
+}
+
 struct Slot {
     admin: Connect,
     /// Bit `n` is set once queue `n` has connected.
@@ -73,6 +80,7 @@ struct Slot {
 
 struct State {
     subsystems: BTreeMap<String, Entry>,
+    foreign: BTreeMap<String, Foreign>,
     /// See [`Registry::expect`].
     expected: Option<BTreeSet<String>>,
     controllers: BTreeMap<u16, Slot>,
@@ -101,6 +109,7 @@ impl State {
 pub struct Registry {
     state: Arc<Mutex<State>>,
     pub(super) table: SessionTable,
+    pub(super) resolver: Resolver,
     /// Changes when a discovery log may have changed.
     pub(super) changed: watch::Sender<()>,
 }
@@ -128,9 +137,14 @@ impl Registry {
     pub fn new(table: SessionTable) -> Self {
         // A host may still have a dead controller at the gateway that had the same tag before.
         let last_id = uuid::Uuid::new_v4().as_fields().1 % IDS_PER_TAG;
-        let (subsystems, controllers) = (BTreeMap::new(), BTreeMap::new());
-        let state = State { subsystems, expected: Some(BTreeSet::new()), controllers, last_id };
-        Self { state: Arc::new(Mutex::new(state)), table, changed: watch::Sender::default() }
+        let (subsystems, foreign, controllers) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let state = State { subsystems, foreign, expected: Some(BTreeSet::new()), controllers, last_id };
+        Self {
+            state: Arc::new(Mutex::new(state)),
+            table,
+            resolver: Resolver::default(),
+            changed: watch::Sender::default(),
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -141,8 +155,7 @@ impl Registry {
     /// Adds or updates a subsystem, and returns its listing if it is new. Another volume or tag under the same NQN is a
     /// new subsystem.
     pub fn set(&self, nqn: &str, Description { namespace, tag, is_owner, portals }: Description) -> Option<Listing> {
-        let record = |Address { tag, host, port }| Arc::new(Record { subsystem: nqn.to_owned(), tag, host, port });
-        let records: Vec<_> = portals.into_iter().map(record).collect();
+        let records = records_of(nqn, portals, Some(tag));
         let mut state = self.state();
         let is_same = |entry: &&mut Entry| entry.tag == tag && entry.namespace.borrow().id == namespace.id;
         if let Some(entry) = state.subsystems.get_mut(nqn).filter(is_same) {
@@ -159,6 +172,19 @@ impl Registry {
             .subsystems
             .insert(nqn.to_owned(), Entry { tag, is_owner, records, arrivals: sender, namespace: described });
         Some(Listing { table: self.table.clone(), arrivals, namespace })
+    }
+
+    /// Replaces the subsystems that discovery lists at other gateways: each with its NQN, its access list and its portals.
+    #[doc(hidden)]
+    pub fn set_foreign(&self, subsystems: Vec<(String, Policy, Vec<Address>)>) {
+        let mut state = self.state();
+        let mut earlier = std::mem::take(&mut state.foreign);
+        for (nqn, policy, portals) in subsystems {
+            let records = records_of(&nqn, portals, None);
+            // Discovery controllers still hold the old records.
+            let same = earlier.remove(&nqn).map(|old| old.records).filter(|old| *old == records);
+            state.foreign.insert(nqn, Foreign { policy, records: same.unwrap_or(records) });
+        }
     }
 
     /// Removes the other subsystems, which closes their controllers. Call it after each round of changes, including those of
@@ -221,7 +247,18 @@ impl Registry {
     pub(super) fn records(&self, host: &str, peer: IpAddr) -> Vec<Arc<Record>> {
         let mut records: Vec<_> = self.state().subsystems.values().flat_map(|entry| &entry.records).cloned().collect();
         records.retain(|record| self.table.lists(&record.subsystem, host, peer));
-        records.shrink_to_fit();
+        let state = self.state();
+        let foreign = state.foreign.values().filter(|foreign| foreign.policy.lists(host, peer));
+        records.extend(foreign.flat_map(|foreign| &foreign.records).cloned());
         records
     }
+}
+
+/// `own_tag` is this gateway's tag for the volume, if it has one.
+fn records_of(nqn: &str, portals: Vec<Address>, own_tag: Option<u16>) -> Vec<Arc<Record>> {
+    let record = |Address { tag, host, port }| {
+        let is_local = own_tag == Some(tag) || host.is_none();
+        Arc::new(Record { subsystem: nqn.to_owned(), tag, is_local, host, port })
+    };
+    portals.into_iter().map(record).collect()
 }

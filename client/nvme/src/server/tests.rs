@@ -1,20 +1,23 @@
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use client_block::block::{BlockDevice, BlockOutcome, BlockRequest, CompletionSink, DeviceInfo, DeviceState};
+use client_export::access::Policy;
 use client_export::table::SessionTable;
+use proto::cluster::VolumeAccess;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::{LocalSet, spawn_local};
 
-use super::{Description, Portal, Registry, Service, Subsystem};
+use super::{Address, Description, Portal, Registry, Service, Subsystem};
 use crate::command::{Status, put};
 use crate::controller::Namespace;
-use crate::initiator::{Ana, Command, Controller, Error, Options};
+use crate::initiator::{Ana, Command, Controller, Error, Options, discover};
 
 const NQN: &str = "nqn.2026-11.io.md99:tank";
 
@@ -253,6 +256,21 @@ async fn partner_with_stale_metadata_reports_no_size_and_no_lasting_refusal() {
             grown = controller.wait_for(|namespace| namespace.blocks == 4096) => assert!(grown.is_ok(), "{grown:?}"),
             () = run_rounds => panic!("the host keeps asking"),
         }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn discovery_gives_the_addresses_of_other_gateways_to_the_hosts_that_they_admit() {
+    with_target(0, async |target| {
+        let foreign = |nqn: &str, restricted| {
+            let policy = Policy::new(VolumeAccess { restricted, entries: Vec::new() }, &BTreeMap::new());
+            (nqn.to_owned(), policy, vec![Address { tag: 1, host: Some("localhost".into()), port: Some(4420) }])
+        };
+        target.registry.set_foreign(vec![foreign("open", false), foreign("closed", true)]);
+        let found = discover(target.addr, &Options::new(NQN)).await.unwrap();
+        let found: Vec<_> = found.iter().map(|it| format!("{} {}:{}", it.subsystem, it.address, it.service)).collect();
+        assert_eq!(found, [format!("{NQN} {}", target.addr), "open 127.0.0.1:4420".to_owned()]);
     })
     .await;
 }

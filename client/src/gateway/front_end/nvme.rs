@@ -9,6 +9,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use client_export::Export;
+use client_export::access::Policy;
 use client_export::logins::SessionStatus;
 use client_export::table::SessionTable;
 use client_nvme::controller::Namespace;
@@ -43,14 +44,23 @@ fn subsystem_of(volume: VolumeId) -> Rc<Subsystem> {
     })
 }
 
+/// Which of the default ports hosts need. It never decreases.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Need {
+    Nothing,
+    /// Another gateway has had an NVMe volume.
+    Discovery,
+    /// This gateway has had one.
+    Io,
+}
+
 pub(in crate::gateway) struct Nvme {
     gateway: String,
     /// Hosts reach the portal at another address than the one that it sees.
     is_advertised: bool,
     registry: Registry,
     threads: Arc<Threads>,
-    /// Set once the gateway has had an NVMe volume.
-    is_needed: watch::Sender<bool>,
+    need: watch::Sender<Need>,
     problem: watch::Receiver<Option<Reason>>,
 }
 
@@ -76,32 +86,35 @@ impl Nvme {
         let discovery = config.nvme_discovery_addr()?;
         let discovery =
             discovery.map(|addr| port("NVMe/TCP discovery port", addr, config.nvme_discovery_port.is_some()));
-        let ((is_needed, needed), (reporter, problem)) = (watch::channel(false), watch::channel(None));
+        let ((need, needed), (reporter, problem)) = (watch::channel(Need::Nothing), watch::channel(None));
         let gateway = config.name.clone();
         let ports = NvmePorts {
             gateway: gateway.clone(),
             io,
             discovery: discovery.transpose()?,
             registry: registry.clone(),
-            is_needed: needed,
+            need: needed,
             problem: reporter,
         };
         let is_advertised = config.advertise.is_some();
-        Ok(Some((Self { gateway, is_advertised, registry, threads, is_needed, problem }, ports)))
+        Ok(Some((Self { gateway, is_advertised, registry, threads, need, problem }, ports)))
     }
 
-    /// The volume's subsystem, if hosts may connect to it here.
-    fn describe(&self, view: &ClusterView, volume: &VolumeInfo, keys: &Keys) -> Option<Description> {
-        let tag = volume.tag_of(&self.gateway)?;
-        let is_withheld = volume.state != VolumeState::Ready || volume.is_withheld() || volume.snapshots.hidden;
-        if is_withheld || keys.why_locked(volume).is_some() {
-            return None;
-        }
+    fn portals(&self, view: &ClusterView, volume: &VolumeInfo) -> Vec<Address> {
         let portals = view.portals(volume).into_iter().filter_map(|portal| {
             let (host, port) = address::split(&portal.address)?;
             let host = (portal.gateway != self.gateway || self.is_advertised).then(|| host.to_owned());
             Some(Address { tag: portal.tag, host, port: Some(port) })
         });
+        portals.collect()
+    }
+
+    /// The volume's subsystem, if hosts may connect to it here.
+    fn describe(&self, view: &ClusterView, volume: &VolumeInfo, keys: &Keys) -> Option<Description> {
+        let tag = volume.tag_of(&self.gateway)?;
+        if !is_for_hosts(volume) || keys.why_locked(volume).is_some() {
+            return None;
+        }
         let namespace = Namespace {
             id: volume.id.0,
             bytes: volume.size,
@@ -111,13 +124,17 @@ impl Nvme {
             read_only: volume.options.scsi.read_only,
         };
         let is_owner = volume.export.as_ref() == Some(&self.gateway);
-        Some(Description { namespace, tag, is_owner, portals: portals.collect() })
+        Some(Description { namespace, tag, is_owner, portals: self.portals(view, volume) })
     }
+}
+
+fn is_for_hosts(volume: &VolumeInfo) -> bool {
+    volume.state == VolumeState::Ready && !volume.is_withheld() && !volume.snapshots.hidden
 }
 
 impl FrontEnd for Nvme {
     fn follow(&self, view: &ClusterView, is_current: bool, keys: &Keys) {
-        let (mut known, mut served) = (BTreeSet::new(), BTreeSet::new());
+        let (mut known, mut served, mut foreign) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
         for volume in view.volumes.iter().filter(|volume| volume.protocol() == Protocol::Nvme) {
             let (id, nqn) = (volume.id, view.nqn(&volume.name));
             if let Some(description) = self.describe(view, volume, keys) {
@@ -125,15 +142,21 @@ impl FrontEnd for Nvme {
                     self.threads.spawn_at_home(id, move || subsystem_of(id).listen(listing));
                 }
                 served.insert(nqn.clone());
+            } else if volume.export.is_some() && is_for_hosts(volume) {
+                let mut portals = self.portals(view, volume);
+                portals.retain(|portal| Some(portal.tag) != volume.tag_of(&self.gateway));
+                foreign.push((nqn.clone(), Policy::new(volume.access.clone(), &BTreeMap::new()), portals));
             }
             known.insert(nqn);
         }
+        if !served.is_empty() || !foreign.is_empty() {
+            let need = if served.is_empty() { Need::Discovery } else { Need::Io };
+            self.need.send_modify(|known| *known = need.max(*known));
+        }
+        self.registry.set_foreign(foreign);
         self.registry.expect((is_current && !view.stale).then_some(known));
         self.registry.retain(|nqn| served.contains(nqn));
         self.threads.forget_deleted(view);
-        if !served.is_empty() {
-            self.is_needed.send_replace(true);
-        }
     }
 
     fn open(&self, opened: &OpenedSession, _: &Arc<AtomicU64>, _: &ViewReceiver) -> Option<(Box<dyn Offer>, Start)> {
@@ -181,23 +204,23 @@ struct Port {
     bound: Option<Portal>,
 }
 
-/// The listening sockets. A default port is bound only once the gateway has an NVMe volume.
+/// The listening sockets. A default port is bound only once hosts need it.
 pub(in crate::gateway) struct NvmePorts {
     gateway: String,
     io: Port,
     discovery: Option<Port>,
     registry: Registry,
-    is_needed: watch::Receiver<bool>,
+    need: watch::Receiver<Need>,
     problem: watch::Sender<Option<Reason>>,
 }
 
 impl NvmePorts {
     /// Accepts connections until `shutdown` completes, and then closes the controllers that are left.
     pub(in crate::gateway) async fn run(self, shutdown: impl Future<Output = ()>) {
-        let Self { gateway, io, discovery, registry, is_needed, problem } = self;
+        let Self { gateway, io, discovery, registry, need, problem } = self;
         let io = async {
             let addr = io.addr;
-            let portal = io.bind(&registry, is_needed.clone(), |error| {
+            let portal = io.bind(&registry, need.clone(), Need::Io, |error| {
                 let reason = Reason::new(
                     ReasonCode::PortalUnavailable,
                     format!("{gateway} cannot listen for NVMe/TCP on {addr}: {error}"),
@@ -214,7 +237,7 @@ impl NvmePorts {
         let discovery = async {
             let Some(port) = discovery else { return };
             let (addr, mut is_logged) = (port.addr, false);
-            let portal = port.bind(&registry, is_needed.clone(), |error| {
+            let portal = port.bind(&registry, need.clone(), Need::Discovery, |error| {
                 if !std::mem::replace(&mut is_logged, true) {
                     tracing::info!(%addr, %error, "no NVMe/TCP discovery port; hosts can discover at the I/O port");
                 }
@@ -234,13 +257,14 @@ impl Port {
     async fn bind(
         self,
         registry: &Registry,
-        mut is_needed: watch::Receiver<bool>,
+        mut need: watch::Receiver<Need>,
+        purpose: Need,
         mut on_error: impl FnMut(std::io::Error),
     ) -> Portal {
         if let Some(portal) = self.bound {
             return portal;
         }
-        if is_needed.wait_for(|is_needed| *is_needed).await.is_err() {
+        if need.wait_for(|need| *need >= purpose).await.is_err() {
             return std::future::pending().await;
         }
         loop {

@@ -37,6 +37,14 @@ async fn both_gateways_admit_only_listed_hosts_with_their_keys() {
     let reader = attach(portals[0], &Options { host_nqn: OTHER_HOST.into(), ..options(VOLUME) }).await;
     assert_eq!(code(reader.write(0, block(2), false).await), status::WRITE_PROTECTED);
     assert_eq!(files_with(cluster, keys.host.expose()) + &files_with(cluster, keys.controller.expose()), "");
+
+    // Discovery applies the access list of another gateway's volume too.
+    run(cluster, "create-volume far --size 8MiB --replicas 1 --stripes 1 --protocol nvme --gateway gateway-2");
+    run(cluster, &format!("allow-initiator far {OTHER_HOST}"));
+    let (far, other) = ((nqn("far"), portals[1]), Options { host_nqn: OTHER_HOST.into(), ..options("far") });
+    let lists = async |options: &Options| discovered(portals[0], options).await.contains(&far);
+    eventually("the other gateway's volume", async || lists(&other).await.then_some(()).ok_or_else(String::new)).await;
+    assert!(!lists(&host).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
