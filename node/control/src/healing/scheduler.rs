@@ -133,6 +133,13 @@ impl Scheduler {
         let is_avoided = |node, pool: &str| self.avoid_until.contains_key(&(node, pool.to_owned()));
         let mut layout =
             Layout::new(cluster.view, |node, pool| cluster.takes_replicas(node) && !is_avoided(node, pool));
+        // A node that returns during its maintenance gets the replicas that no other node can take. Its operator may wait for
+        // a healthy cluster before ending the maintenance.
+        let has_returned = |node: NodeId| cluster.up.contains(&node) && !cluster.takes_replicas(node);
+        let mut returned = None;
+        if cluster.up.iter().copied().any(has_returned) {
+            returned = Some(Layout::new(cluster.view, |node, pool| has_returned(node) && !is_avoided(node, pool)));
+        }
         let (mut load, mut decided, mut waiting) = (Load::of(cluster), BTreeSet::new(), Vec::new());
         for Need { volume, mirror, cause, remove, add } in self.needs(cluster, &layout, moves) {
             let mut spot = match &add {
@@ -142,6 +149,11 @@ impl Scheduler {
                 Addition::InPlace => remove.and_then(|leaving| layout.target_in_place(mirror, leaving)),
                 Addition::At(place) => layout.target(mirror, remove, |node, pool| place.covers(node, pool)),
             };
+            if let (None, None, Some(returned)) = (&spot, remove, &returned)
+                && matches!(add, Addition::Anywhere)
+            {
+                spot = returned.target(mirror, None, |_, _| true);
+            }
             let has_no_room = spot.is_none() && !matches!(add, Addition::None);
             if has_no_room || mirror.healing.retired.len() >= MAX_RETIRED || !decided.insert(mirror.id) {
                 continue;
@@ -160,6 +172,9 @@ impl Scheduler {
                     continue;
                 }
                 layout.take(spot, mirror, remove);
+                if let Some(returned) = &mut returned {
+                    returned.take(spot, mirror, remove);
+                }
             }
             let add = spot.map(|spot| planned_replica(now_ms, cluster.view, mirror, spot));
             let (expected, remove) = (mirror.in_sync.version, remove.map(|leaving| leaving.id));

@@ -162,6 +162,18 @@ fn a_new_volume_starts_without_a_dead_node_which_gets_its_replica_when_it_return
 }
 
 #[test]
+fn a_node_in_maintenance_gets_the_replica_that_a_new_volume_lacks() {
+    let mut rig = rig_without(3, &[3]);
+    rig.heal(HealingCommand::SetMaintenance { node: NodeId(3), on: true });
+    rig.ok(creation(&three_replicas(1), 1, &[1, 2, 3]));
+    rig.run(5);
+    assert_eq!((rig.counts(), rig.changes()), (vec![1, 1, 0], 0));
+    rig.down.clear();
+    rig.run(10);
+    assert_eq!(rig.mirrors()[0].in_sync.members.len(), 3);
+}
+
+#[test]
 fn a_new_volume_waits_for_two_replicas_and_for_its_min_in_sync() {
     for (down, min_in_sync) in [(&[2, 3][..], 1), (&[3][..], 3)] {
         let mut rig = rig_without(3, down);
