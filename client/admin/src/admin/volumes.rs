@@ -88,10 +88,11 @@ impl Admin {
     /// Removes a new volume after `error`, and adds the outcome to that error.
     pub(super) async fn remove_unfinished(&self, volume: VolumeId, error: Error) -> Error {
         let mut deleted = self.control.delete_volume(volume).await;
-        // A gateway opens the volume as soon as it is ready.
+        // A gateway opens the volume as soon as it is ready. A repeat of this request may have handed it to a host since.
         if deleted.as_ref().is_err_and(|error| matches!(error.refusal(), Some(Refusal::InUse { .. })))
             && let Ok(status) = self.status().await
             && let Some(open) = status.view.volume(volume)
+            && self.check_deletable(open).await.is_ok()
             && self.unexport_volume(open).await.is_ok()
         {
             deleted = self.control.delete_volume(volume).await;

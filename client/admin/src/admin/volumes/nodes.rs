@@ -82,3 +82,57 @@ fn down_words(nodes: &[&Member]) -> String {
 fn too_few(message: String) -> Error {
     ErrorKind::Unavailable.error(message).because(RefusalCode::TooFewNodes).step(NextStep::StartNodes)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::admin::tests::cluster;
+
+    /// Three storage nodes and a volume on all of them. The nodes after the first `up` are down.
+    fn with_nodes_up(up: u64) -> ClusterStatus {
+        let mut status = cluster(&[]);
+        for id in (1..=3).map(proto::id::NodeId) {
+            let (name, kind, path) = ("pool-1".into(), "file".into(), "/pool".into());
+            status.view.pools.push(Pool { node: id, name, kind, path, capacity: 1 << 30, free: 1 << 30, detail: None });
+            status.members.push(MemberStatus { id, up: id.0 <= up, since_unix_ms: None, matched: 0, software: None });
+        }
+        status
+    }
+
+    #[test]
+    fn a_new_volume_needs_two_nodes_and_its_min_in_sync_or_every_replica_on_request() {
+        for (up, replicas, min_in_sync, requires_all, is_accepted) in [
+            (2, 3, 2, false, true),
+            (2, 3, 3, false, false),
+            (2, 3, 1, true, false),
+            (2, 2, 1, true, true),
+            (1, 2, 1, false, false),
+            (1, 1, 1, false, true),
+            // The leader names the real cause: the cluster is too small.
+            (1, 4, 1, false, true),
+        ] {
+            let checked = check_up(&with_nodes_up(up), replicas, min_in_sync, requires_all);
+            assert_eq!(checked.is_ok(), is_accepted, "{up} up, {replicas} replicas, {min_in_sync}, {requires_all}");
+        }
+    }
+
+    #[test]
+    fn a_refusal_during_an_upgrade_names_the_node_and_the_level() {
+        let mut status = with_nodes_up(2);
+        status.view.feature_level = FeatureLevel::SNAPSHOTS;
+        let message = check_up(&status, 3, 1, false).unwrap_err().message;
+        assert!(message.starts_with("node-3 is down") && message.ends_with("below feature level 5"), "{message}");
+    }
+
+    #[test]
+    fn a_missing_replica_is_a_warning_unless_all_are_required() {
+        let status = with_nodes_up(2);
+        let mut volume = status.view.volumes[0].clone();
+        assert_eq!(check_complete(&status, &volume, true).unwrap(), None);
+        volume.mirrors[0].replicas.truncate(2);
+        let cause = "it has 2 of its 3 replicas, because node-3 is down".to_owned();
+        assert_eq!(check_complete(&status, &volume, true).unwrap_err().message, cause);
+        let warning = Warning::Degraded { volume: "tank".into(), cause };
+        assert_eq!(check_complete(&status, &volume, false).unwrap(), Some(warning));
+    }
+}
