@@ -1,11 +1,25 @@
-//! The scripted creation of a volume and a clone while nodes are down. It needs
-//! [`Setup::for_snapshots`](crate::Setup::for_snapshots).
+//! The creation of volumes while nodes are down. The scenario needs [`Setup::for_snapshots`](crate::Setup::for_snapshots).
+
+use proto::cluster::VolumeState;
+use proto::level::FeatureLevel;
 
 use super::orders::Order;
 use crate::checker::Checker;
 use crate::world::{SECOND, World};
 
 impl World {
+    /// Whether a new volume must wait for the space of deleted ones. The leader could otherwise leave out a node that is down,
+    /// and a run without moves would never add the missing replicas.
+    pub(crate) fn awaits_deleted_replicas(&self) -> bool {
+        let deleted = self.model.committed().volumes.values().filter(|volume| volume.state == VolumeState::Deleting);
+        let held_bytes: u64 = deleted.flat_map(|volume| &volume.mirrors).map(|mirror| mirror.size).sum();
+        let mut members = (0..self.control.member_count()).filter_map(|member| self.control.core(member));
+        !self.setup.moves
+            && held_bytes > 0
+            && held_bytes + self.setup.replica_bytes() > self.setup.pool_bytes
+            && members.any(|core| core.machine().feature_level() >= FeatureLevel::DEGRADED_CREATION)
+    }
+
     /// A new volume waits on one node and starts on two. It is snapshotted and cloned, and the third node then fills both.
     ///
     /// # Panics
