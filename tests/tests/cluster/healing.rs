@@ -253,9 +253,9 @@ async fn replicas_spread_over_zones_and_a_node_is_replaced() {
 }
 
 #[test]
-fn a_volume_and_its_clone_start_without_a_dead_node_which_fills_them_when_it_returns() {
+fn a_volume_its_clone_and_a_restore_start_without_a_dead_node_which_fills_them_when_it_returns() {
     let cluster = TestCluster::three_nodes(&[]);
-    let (image, copy) = (cluster.home("image"), cluster.home("copy"));
+    let image = cluster.home("image");
     let data: Vec<u8> = (0..1u32 << 18).flat_map(u32::to_le_bytes).collect();
     std::fs::write(&image, &data).unwrap();
     let image = image.to_str().unwrap();
@@ -269,6 +269,9 @@ fn a_volume_and_its_clone_start_without_a_dead_node_which_fills_them_when_it_ret
     cluster.kill("node-3");
     degraded(&["import-image", image, VOLUME, "--raw", "--stripes", "1", "--snapshot", "base"]);
     degraded(&["clone-volume", "tank@base", "clone"]);
+    cluster.ok(&["add-repository", "local", cluster.home("repository").to_str().unwrap(), "--no-key"]);
+    cluster.ok(&["backup-volume", VOLUME, "--to", "local", "--snapshot", "base"]);
+    degraded(&["restore-volume", "local/tank@latest", "restored"]);
     cluster.ok(&["import-image", image, "clone", "--raw", "--yes", "--snapshot", "later"]);
     cluster.ok(&["rollback-volume", "clone@later"]);
     cluster.ok(&["resize-volume", "clone", "--size", "2MiB"]);
@@ -276,11 +279,12 @@ fn a_volume_and_its_clone_start_without_a_dead_node_which_fills_them_when_it_ret
 
     cluster.start("node-3");
     cluster.wait_health("HEALTHY");
-    for volume in [VOLUME, "clone"] {
+    for volume in [VOLUME, "clone", "restored"] {
         wait_for("the third replica", || (counts(&cluster, volume).len() == 3).then_some(()));
         cluster.wait_in_sync(volume);
         cluster.verify(volume);
+        let copy = cluster.home(&format!("{volume}.img"));
+        cluster.ok(&["export-image", volume, copy.to_str().unwrap()]);
+        assert!(std::fs::read(&copy).unwrap().starts_with(&data), "{volume}");
     }
-    cluster.ok(&["export-image", "clone", copy.to_str().unwrap()]);
-    assert!(std::fs::read(&copy).unwrap().starts_with(&data));
 }
