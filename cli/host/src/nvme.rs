@@ -252,9 +252,25 @@ impl Controller {
         written.map_err(|error| Failure::path(&path, "cannot write", error))
     }
 
+    /// Replaces the secrets that differ, and the kernel authenticates again at once. It refuses a secret that the controller
+    /// was created without, so check [`Self::has_secrets`] afterwards.
+    pub async fn replace_secrets(&self, chap: &Chap) {
+        let secrets = [("dhchap_secret", Some(&chap.initiator)), ("dhchap_ctrl_secret", chap.target.as_ref())];
+        for (file, credentials) in secrets {
+            let Some(secret) = credentials.map(|it| it.secret.expose()) else { continue };
+            if *Zeroizing::new(attribute(&self.dir, file)) != secret {
+                let _ = write_slowly(self.dir.join(file), Zeroizing::new(secret.to_owned())).await;
+            }
+        }
+    }
+
     /// Whether the controller reconnects with these secrets.
     pub fn has_secrets(&self, chap: &Chap) -> bool {
-        *Zeroizing::new(attribute(&self.dir, "dhchap_secret")) == chap.initiator.secret.expose()
+        let own = |file| Zeroizing::new(attribute(&self.dir, file));
+        let (host, controller) = (own("dhchap_secret"), own("dhchap_ctrl_secret"));
+        // A host without the controller's key does not ask the controller to authenticate.
+        let is_accepted = chap.target.as_ref().is_some_and(|target| *controller == target.secret.expose());
+        *host == chap.initiator.secret.expose() && (*controller == "none" || is_accepted)
     }
 
     /// Makes the kernel read the namespace's size again, in the background.

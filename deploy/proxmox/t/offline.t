@@ -72,6 +72,14 @@ subtest 'status while the API does not answer' => sub {
     waitpid $server, 0;
 };
 
+subtest 'too few storage nodes' => sub {
+    my $problem = '{"code":"unavailable","reason":"too-few-nodes","detail":"node-3 is down","next":"start it"}';
+    no warnings qw(once redefine);    ## no critic (ProhibitNoWarnings)
+    local *HTTP::Tiny::request = sub { return { status => 503, content => $problem } };
+    my $api = MD99::Api->new(storage => 'tank', servers => 'http://127.0.0.1:1', token => 'token', timeout_s => 60);
+    refused sub { $api->request(POST => '/volumes') }, qr/\Amd99: node-3 is down; start it/, 'the API is not blamed';
+};
+
 subtest 'uses of a device' => sub {
     local $MD99::Device::ROOT = "$dir/root";
     my $put = sub ($path, $text = q{}) { make_path(dirname("$dir/root/$path")); write_file("$dir/root/$path", "$text\n") };

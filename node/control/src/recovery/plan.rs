@@ -225,6 +225,21 @@ mod tests {
     }
 
     #[test]
+    fn a_replica_without_which_the_volume_started_becomes_a_tombstone() {
+        for metadata in [Metadata::default(), Bench::with_volume().machine] {
+            let mut reports = [1, 2, 3].map(|id| node(id, 1, &[1, 2], false));
+            reports[2].metadata = metadata;
+            let unused = &mut reports[2].replicas[0].label.superblock;
+            (unused.epoch, unused.kept_epoch, unused.set) = (Epoch(0), Epoch(0), SetView::default());
+            let (_, volume) = recover(&reports);
+            let mirror = &volume.mirrors[0];
+            let retired: Vec<_> = mirror.healing.retired.iter().map(|replica| replica.id).collect();
+            assert_eq!((mirror.replicas.len(), retired), (2, vec![rid(13)]));
+            assert_eq!(mirror.in_sync.members, [rid(11), rid(12)]);
+        }
+    }
+
+    #[test]
     fn a_recreated_replica_never_counts_as_in_sync() {
         let mut recreated = node(2, 0, &[], true);
         recreated.replicas[0].label.superblock.rebuilt = true;

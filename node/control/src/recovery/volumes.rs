@@ -6,7 +6,6 @@
 use proto::catalogue::Catalogue;
 use proto::cluster::*;
 use proto::id::{Epoch, MirrorId, NodeId, SetVersion, VolumeId};
-use proto::level::FeatureLevel;
 use proto::limits::{BLOCK_SIZE, MAX_REPLICAS};
 use proto::text::printable;
 
@@ -77,7 +76,7 @@ pub(super) fn plan(
     }
     for volume in plans.iter_mut().filter_map(|plan| plan.volume.as_mut()) {
         let knows_start = view.volume(volume.id).is_some_and(|known| known.state == VolumeState::Ready);
-        if !knows_start && view.feature_level >= FeatureLevel::HEALING {
+        if !knows_start {
             volume.mirrors.iter_mut().for_each(|mirror| retire_unused(mirror, replicas));
         }
     }

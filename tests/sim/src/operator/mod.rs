@@ -160,6 +160,7 @@ impl World {
         let Some(volume) = self.model.committed().living().cloned() else {
             if self.model.committed().pools < self.setup.required_nodes()
                 || self.model.committed().gateways < self.gateways.len()
+                || self.awaits_deleted_replicas()
             {
                 return;
             }

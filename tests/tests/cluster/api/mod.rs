@@ -4,6 +4,7 @@ mod backups;
 mod behaviour;
 mod keys;
 mod manual;
+mod outage;
 mod roles;
 mod tenants;
 

@@ -71,10 +71,14 @@ impl<'a> Subsystem<'a> {
         let io_timeout = nvme_io_timeout(&volume.options.qos);
         self.record.write(&Record { portals: all.clone(), io_timeout, chap: login.chap.clone() })?;
 
-        if let Some(chap) = &login.chap
-            && self.kernel.controllers().iter().any(|controller| !controller.has_secrets(chap))
-        {
-            super::warn_of_old_credentials(name);
+        if let Some(chap) = &login.chap {
+            let controllers = self.kernel.controllers();
+            for controller in &controllers {
+                controller.replace_secrets(chap).await;
+            }
+            if controllers.iter().any(|controller| !controller.has_secrets(chap)) {
+                super::warn_of_old_credentials(name);
+            }
         }
         guard_shutdown().await;
         let disk = self.kernel.attach(&fabrics, &login, &reachable, Some(&all), Some(volume.id.0)).await?.complete()?;
