@@ -285,7 +285,9 @@ impl NodeAgent {
             let (config, handle, host) = (self.config.clone(), self.handle.clone(), host.clone());
             self.measuring.spawn(report_pools(config, handle, host, view.clone()));
         }
-        for assignment in assignments_where(&view, node, |_, _, wish| wish != ReplicaWish::Keep { created: true }) {
+        for assignment in
+            assignments_where(&view, self.config.id, |_, _, wish| wish != ReplicaWish::Keep { created: true })
+        {
             self.replica(&view, assignment, &host, measure);
         }
     }
