@@ -81,16 +81,32 @@ add_volume_of_each_kind() {
     add_to_fstab multipath
 }
 
-# mount_by_hand NAME: mounts as the CSI driver does, so that systemd takes it for a local file system.
-mount_by_hand() {
+await_device() {
     await systemctl --quiet is-active "md99-volume@$1.service"
     await test -b "$(<"$1.device")"
-    mountpoint -q "/mnt/$1" || mount --no-mtab "$(<"$1.device")" "/mnt/$1"
+}
+
+# mount_by_hand DEVICE NAME: mounts as the CSI driver does, so that systemd takes it for a local file system.
+mount_by_hand() { mountpoint -q "/mnt/$2" || mount --no-mtab "$1" "/mnt/$2"; }
+
+# The map stands for a logical volume on top of the disk.
+mount_through_a_map() {
+    local device
+    device=$(readlink -e "$(<"$1.device")")
+    [ -e "/dev/mapper/$1" ] || dmsetup create "$1" --table "0 $(blockdev --getsz "$device") linear $device 0"
+    mount_by_hand "/dev/mapper/$1" "$1"
+}
+
+# Like a database, it needs time to stop and writes last. Nothing orders it before the release of its volume.
+start_service() {
+    systemctl --quiet is-active database || systemd-run --quiet --unit=database --working-directory=/mnt/nvme \
+        --property='ExecStop=/bin/sleep 8' --property='ExecStop=/bin/cp /root/cached farewell' sleep infinity
 }
 
 # Like a container, it has a private copy of the mount, belongs to no unit, and writes once more when it is asked to end.
 run_pod() {
-    umount /mnt/{multipath,nvme}
+    # The table with the option _netdev is shared with the host.
+    umount --no-mtab /mnt/{multipath,nvme}
     trap 'cp /root/cached /mnt/claim/farewell' EXIT
     trap exit TERM
     sleep 86400 &
@@ -117,10 +133,13 @@ use_volumes() {
         return
     fi
     await mountpoint -q /mnt/multipath
-    mount_by_hand nvme
-    mount_by_hand claim
+    await_device nvme
+    mount_through_a_map nvme
+    await_device claim
+    mount_by_hand "$(<claim.device)" claim
     await has_all_paths
     start_pod
+    start_service
 }
 
 # Each shutdown has other data, so that the file of an earlier one does not pass.
@@ -171,7 +190,8 @@ left_cleanly() {
     journalctl --boot -o cat >boot.log
     ! grep -E 'recovering journal|EXT4-fs \((sd|dm|nvme).*recovery complete' boot.log || fail "a file system was not clean"
     for name in $(volumes); do cmp cached "/mnt/$name/cached"; done
-    [ ! -e claim.device ] || cmp cached /mnt/claim/farewell
+    [ -e claim.device ] || return 0
+    for name in claim nvme; do cmp cached "/mnt/$name/farewell"; done
 }
 
 gave_up_its_volumes() {
