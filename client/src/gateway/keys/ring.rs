@@ -88,6 +88,24 @@ impl Ring {
     pub(super) fn remove(&mut self, name: &str) -> Option<Arc<VolumeKey>> {
         self.keys.remove(&name.to_ascii_lowercase())
     }
+
+    /// Drops the key of a deleted volume, under every name that it has had. A restored copy or a clone has the same key, and
+    /// may have taken such a name: the key stays where `is_needed` says so. Returns whether a key was dropped.
+    pub(super) fn wipe(
+        &mut self,
+        volume: VolumeId,
+        last_name: &str,
+        key_id: Option<KeyId>,
+        is_needed: &dyn Fn(&str, KeyId) -> bool,
+    ) -> bool {
+        let before = self.keys.len();
+        self.keys.retain(|name, key| {
+            let is_own =
+                name.eq_ignore_ascii_case(last_name) || self.record.get(name).is_some_and(|it| it.volume == volume);
+            !is_own || Some(key.id()) != key_id || is_needed(name, key.id())
+        });
+        self.keys.len() < before
+    }
 }
 
 #[cfg(test)]
@@ -95,6 +113,19 @@ mod tests {
     use proto::cluster::Hex;
 
     use super::*;
+
+    #[test]
+    fn deleted_volume_loses_its_key_under_an_earlier_name_but_its_restored_copy_does_not() {
+        let (key, id) = (VolumeKey::generate(), VolumeId::default());
+        let key_id = Some(key.id());
+        let mut ring = Ring::default();
+        ring.record = ring.recorded("db", Known { volume: id, key_id: key.id() }, true).unwrap();
+        ring.insert("db", key);
+        assert!(!ring.wipe(id, "db", key_id, &|name, _| name == "db"));
+        assert!(!ring.wipe(VolumeId(uuid::Uuid::max()), "clone", key_id, &|_, _| false));
+        assert!(ring.wipe(id, "renamed", key_id, &|_, _| false));
+        assert!(ring.key("db").is_none());
+    }
 
     #[test]
     fn metadata_that_disagrees_with_the_record_is_refused() {

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use proto::cluster::{Reason, ReasonCode, VolumeInfo};
+use proto::cluster::{KeyId, Reason, ReasonCode, VolumeInfo};
 use serde::{Deserialize, Serialize};
 use tokio::task::{JoinSet, spawn_blocking};
 
@@ -65,9 +65,12 @@ async fn wipe_deleted(shared: Arc<Shared>, mut views: ViewReceiver) {
         views.changed().await;
         let view = views.borrow_and_update();
         for volume in previous.volumes.iter().filter(|volume| view.volume(volume.id).is_none()) {
-            let mut ring = shared.keys.ring();
-            if ring.key(&volume.name).is_some_and(|key| Some(key.id()) == volume.options.encryption.key_id) {
-                ring.remove(&volume.name);
+            let key_id = |volume: &VolumeInfo| volume.options.encryption.key_id;
+            let is_needed = |name: &str, id: KeyId| {
+                let mut living = view.volumes.iter().filter(|other| !other.is_deleted());
+                living.any(|other| other.name.eq_ignore_ascii_case(name) && key_id(other) == Some(id))
+            };
+            if shared.keys.ring().wipe(volume.id, &volume.name, key_id(volume), &is_needed) {
                 shared.keys.changed.send_replace(());
             }
         }
@@ -80,14 +83,15 @@ async fn follow(shared: Arc<Shared>, entry: UnlockConfig, mut views: ViewReceive
     let (mut unlocked, mut pause, mut last_error) = (None, RETRY.0, None);
     loop {
         let volume = views.borrow_and_update().volume_named(&entry.volume).cloned();
-        let key_id = |volume: &VolumeInfo| volume.options.encryption.key_id;
-        let Some(volume) = volume.filter(|volume| key_id(volume).is_some() && key_id(volume) != unlocked) else {
+        // A restored copy has the key of its original, so only the id tells them apart.
+        let is_new = |volume: &VolumeInfo| volume.options.encryption.key_id.is_some() && Some(volume.id) != unlocked;
+        let Some(volume) = volume.filter(is_new) else {
             views.changed().await;
             continue;
         };
         let is_locked = shared.keys.why_locked(&volume).is_some();
         match if is_locked { attempt(&shared, &entry, &volume).await } else { Ok(()) } {
-            Ok(()) => (unlocked, pause) = (key_id(&volume), RETRY.0),
+            Ok(()) => (unlocked, pause) = (Some(volume.id), RETRY.0),
             Err(error) => {
                 shared.keys.failing().insert(volume.id);
                 if Some(&error) != last_error.as_ref() {
