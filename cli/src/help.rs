@@ -86,6 +86,9 @@ pub(crate) const GROUPS: &[Group] = &[
             "restore-volume",
             "read-backup",
             "verify-backup",
+            "verify-repository",
+            "set-verification",
+            "lock-backup",
             "delete-backup",
             "prune-repository",
         ],
@@ -93,7 +96,7 @@ pub(crate) const GROUPS: &[Group] = &[
     Group { title: "Watch and stop long work", commands: &["list-jobs", "cancel-job"] },
     Group {
         title: "Keep a standby in another cluster",
-        commands: &["follow-volume", "demote-volume", "promote-volume"],
+        commands: &["follow-volume", "set-standby", "demote-volume", "promote-volume"],
     },
     Group {
         title: "Control which initiators log in",

@@ -3,8 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use client::backup::{Access, Key, Location, Repository};
+use client::backup::{Access, Key, Location, Past, Repository};
 
+use crate::commands::snapshots::time;
 use crate::failure::{ErrorKind, Failure, Outcome};
 
 #[derive(Debug, Args)]
@@ -13,6 +14,12 @@ pub(crate) struct RepositoryArgs {
     /// The repository's key: all bytes of this file, at least 32
     #[arg(long, value_name = "FILE")]
     pub key_file: Option<PathBuf>,
+    /// Read-only, with the deleted backups whose data is still there, as it is in an add-only copy
+    #[arg(long)]
+    with_deleted: bool,
+    /// Read-only, as a versioned bucket was at this time: a duration ago such as 2h, a date, or a time such as 2031-01-31T12:00Z
+    #[arg(long, value_name = "TIME", value_parser = time::past, conflicts_with = "with_deleted", help_heading = "S3")]
+    as_of: Option<u64>,
     /// The URL of a store other than AWS [default: AWS_ENDPOINT_URL, or the profile's]
     #[arg(long, value_name = "URL", help_heading = "S3")]
     endpoint: Option<String>,
@@ -41,7 +48,18 @@ pub(crate) struct RepositoryArgs {
 
 impl RepositoryArgs {
     pub fn is_given(&self) -> bool {
-        self.key_file.is_some() || self.unresolved() != Access::default()
+        self.key_file.is_some() || self.past().is_some() || self.unresolved() != Access::default()
+    }
+
+    fn past(&self) -> Option<Past> {
+        self.as_of.map(Past::as_of).or(self.with_deleted.then_some(Past::WithDeleted))
+    }
+
+    /// The location that `text` names, in the view that the flags choose.
+    pub fn location(&self, text: &str) -> Outcome<Location> {
+        let location = parse_location(text)?;
+        let Some(past) = self.past() else { return Ok(location) };
+        location.with_past(past).map_err(|error| Failure::from(error).of_kind(ErrorKind::Usage))
     }
 
     fn unresolved(&self) -> Access {
@@ -60,7 +78,7 @@ impl RepositoryArgs {
     /// The settings with their credentials, from the flags, the environment and AWS's files. Sends no request.
     pub fn access(&self, location: &Location) -> Outcome<Access> {
         let access = self.unresolved();
-        if matches!(location, Location::Directory(_)) && access != Access::default() {
+        if location.is_directory() && access != Access::default() {
             return Err(Failure::usage(format!("{location} is a directory, so the options for S3 do not apply"))
                 .next("omit them, or write the location as s3://BUCKET/PREFIX"));
         }
@@ -78,7 +96,7 @@ impl RepositoryArgs {
 
 /// Parses `s3://BUCKET/PREFIX` or a directory, which may be relative. It is no clap parser, because clap would repeat a URL
 /// that contains a secret.
-pub(crate) fn location(text: &str) -> Outcome<Location> {
+fn parse_location(text: &str) -> Outcome<Location> {
     let parsed = if text.contains("://") || text.is_empty() {
         text.parse::<Location>()
     } else {

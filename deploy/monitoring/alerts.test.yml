@@ -192,6 +192,20 @@ tests:
       - {series: 'md99_volume_standby_failing{volume="good"}', values: 0x30}
       - {series: 'md99_volume_standby_lag_seconds{volume="bad"}', values: 100000x30}
       - {series: 'md99_volume_standby_lag_seconds{volume="good"}', values: 86400x30}
+      - {series: 'md99_volume_standby_lag_seconds{volume="strict"}', values: 700x30}
+      - {series: 'md99_volume_standby_max_lag_seconds{volume="strict"}', values: 600x30}
+      - {series: 'md99_volume_standby_lag_seconds{volume="weekly"}', values: 100000x30}
+      - {series: 'md99_volume_standby_max_lag_seconds{volume="weekly"}', values: 700000x30}
+      - {series: 'md99_repository_damaged_backups{repository="bad"}', values: 2x30}
+      - {series: 'md99_repository_damaged_backups{repository="good"}', values: 0x30}
+      - {series: 'md99_repository_backup_pruning_failing{repository="bad"}', values: 1x30}
+      - {series: 'md99_repository_backup_pruning_failing{repository="good"}', values: 0x30}
+      - {series: 'md99_repository_backup_verification_failing{repository="bad"}', values: 1x30}
+      - {series: 'md99_repository_backup_verification_failing{repository="good"}', values: 0 1 1 0x30}
+      - {series: 'md99_volume_restore_drill_failing{volume="bad"}', values: 1x30}
+      - {series: 'md99_volume_restore_drill_failing{volume="good"}', values: 0x30}
+      - {series: 'md99_volume_last_proven_restorable_timestamp_seconds{volume="bad"}', values: -4000000+0x30}
+      - {series: 'md99_volume_last_proven_restorable_timestamp_seconds{volume="good"}', values: 0x30}
     promql_expr_test:
       - expr: count by (alertname, volume) (ALERTS{alertstate="firing"})
         eval_time: 20m
@@ -202,3 +216,9 @@ tests:
           - {labels: '{alertname="Md99RestoreStalled",volume="bad"}', value: 1}
           - {labels: '{alertname="Md99StandbyFailing",volume="bad"}', value: 1}
           - {labels: '{alertname="Md99StandbyLagging",volume="bad"}', value: 1}
+          - {labels: '{alertname="Md99StandbyLagging",volume="strict"}', value: 1}
+          - {labels: '{alertname="Md99BackupDamaged"}', value: 1}
+          - {labels: '{alertname="Md99PruningFailing"}', value: 1}
+          - {labels: '{alertname="Md99VerificationFailing"}', value: 1}
+          - {labels: '{alertname="Md99RestoreDrillFailing",volume="bad"}', value: 1}
+          - {labels: '{alertname="Md99BackupUnproven",volume="bad"}', value: 1}

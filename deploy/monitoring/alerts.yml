@@ -150,6 +150,35 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Volume {{ $labels.volume }} has no recent backup in {{ $labels.repository }}. Run `cluster list-jobs`."
+      - alert: Md99BackupDamaged
+        expr: max by (cluster, repository) (md99_repository_damaged_backups) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Repository {{ $labels.repository }} has backups that cannot be restored. Run `cluster list-backups`."
+      - alert: Md99PruningFailing
+        expr: max by (cluster, repository) (md99_repository_backup_pruning_failing) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The pruning of repository {{ $labels.repository }} fails. `cluster status` shows the cause."
+      - alert: Md99VerificationFailing
+        expr: max by (cluster, repository) (md99_repository_backup_verification_failing) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Repository {{ $labels.repository }} is not being verified. `cluster status` shows the cause."
+      - alert: Md99RestoreDrillFailing
+        expr: max by (cluster, volume, repository) (md99_volume_restore_drill_failing) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Volume {{ $labels.volume }} has not passed its restore drill. `cluster status` shows the cause."
+      # The threshold suits the default, which reads all data every 30 days.
+      - alert: Md99BackupUnproven
+        expr: time() - max by (cluster, volume, repository) (md99_volume_last_proven_restorable_timestamp_seconds) > 45 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "Volume {{ $labels.volume }} has not been proven restorable for 45 days. Run `cluster verify-repository`."
       - alert: Md99VolumeSuperseded
         expr: max by (cluster, volume, repository) (md99_volume_superseded) == 1
         labels: {severity: critical}
@@ -167,9 +196,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Standby {{ $labels.volume }} is not being updated. `cluster status` shows the cause."
-      # The threshold suits a daily schedule. Lower it to the loss that you can accept.
+      # A standby without a threshold of its own gets one that suits a daily schedule.
       - alert: Md99StandbyLagging
-        expr: max by (cluster, volume, repository) (md99_volume_standby_lag_seconds) > 26 * 3600
+        expr: >-
+          max by (cluster, volume, repository) (md99_volume_standby_lag_seconds) > (
+          max by (cluster, volume, repository) (md99_volume_standby_max_lag_seconds)
+          or max by (cluster, volume, repository) (md99_volume_standby_lag_seconds) * 0 + 26 * 3600)
         for: 5m
         labels: {severity: warning}
         annotations:

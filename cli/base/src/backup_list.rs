@@ -1,7 +1,10 @@
 //! The rows of a list of backups, for the commands and the API.
 
+use std::collections::BTreeMap;
+
 use client::backup::abbreviates;
-use proto::cluster::{BackupJob, BackupRef, FailureKind, JobState, JobWork, ListedBackup};
+use proto::cluster::{BackupList, ClusterView, ListedBackup};
+use proto::id::VolumeId;
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -16,32 +19,33 @@ pub struct BackupRow {
     pub backup: Backup,
     /// The volume's id. It, or its first 12 digits, can replace the volume's name in the name of a backup.
     pub volume_id: String,
-    /// The last verification or restore that this cluster remembers has found damage.
+    /// A verification or a restore in this cluster has found damage.
     pub damaged: bool,
+    /// The end of its lock, which may have passed.
+    pub keep_until_unix_ms: Option<u64>,
+    /// When this cluster last found all data of one of the volume's backups in this repository intact.
+    pub volume_proven_unix_ms: Option<u64>,
 }
 
 impl BackupRow {
-    /// `jobs` are the cluster's jobs on the backup's repository.
-    pub fn new(listed: &ListedBackup, jobs: &[BackupJob]) -> Self {
-        let damaged = is_damaged(&listed.backup, jobs);
-        Self { backup: Backup::from(listed), volume_id: listed.volume.to_string(), damaged }
+    /// The backups of these volumes by name or id, or of all. `view` has what the cluster knows about the `repository`.
+    pub fn all(list: &BackupList, volumes: &[String], view: &ClusterView, repository: &str) -> Vec<Self> {
+        let marks = view.repository_marks(repository);
+        let records = view.backups.records.iter().filter(|record| record.repository == repository);
+        let proven: BTreeMap<VolumeId, u64> = records.filter_map(|it| Some((it.volume, it.proof?.unix_ms))).collect();
+        let is_wanted =
+            |it: &&ListedBackup| volumes.is_empty() || volumes.iter().any(|volume| is_of_volume(it, volume));
+        let row = |listed: &ListedBackup| Self {
+            backup: Backup::from(listed),
+            volume_id: listed.volume.to_string(),
+            damaged: marks.damaged.contains(&(listed.backup.id, listed.backup.index)),
+            keep_until_unix_ms: list.locks.get(&listed.backup.id).copied(),
+            volume_proven_unix_ms: proven.get(&listed.volume).copied(),
+        };
+        list.backups.iter().filter(is_wanted).map(row).collect()
     }
 }
 
-/// Whether `volume` is the name or the id of the backup's volume.
-pub fn is_of_volume(listed: &ListedBackup, volume: &str) -> bool {
+fn is_of_volume(listed: &ListedBackup, volume: &str) -> bool {
     listed.spec.name == volume || abbreviates(volume, listed.volume.0) || abbreviates(volume, listed.lineage.first.0)
-}
-
-fn is_damaged(backup: &BackupRef, jobs: &[BackupJob]) -> bool {
-    let reads = |job: &&BackupJob| match &job.work {
-        JobWork::Verify { backup: read } | JobWork::Restore { backup: read, .. } => read == backup,
-        _ => false,
-    };
-    let has_verdict = |job: &&BackupJob| {
-        let has_damage = job.failure.as_ref().is_some_and(|failure| failure.kind == FailureKind::Damaged);
-        job.state == JobState::Done || (job.state == JobState::Failed && has_damage)
-    };
-    let last = jobs.iter().filter(reads).filter(has_verdict).max_by_key(|job| job.updated_unix_ms);
-    last.is_some_and(|job| job.state == JobState::Failed)
 }

@@ -101,7 +101,9 @@ async fn cancel(admin: &Admin, args: CancelArgs) -> Outcome {
     render::result(&json!({"job": id, "state": "cancelled"}));
     render::line(format!("job {id} is cancelled"));
     match record.map(|record| record.work) {
-        Some(JobWork::Restore { .. }) => render::aside("its volume is incomplete; `cluster delete-volume` removes it"),
+        Some(JobWork::Restore { drill: None, .. }) => {
+            render::aside("its volume is incomplete; `cluster delete-volume` removes it")
+        }
         Some(JobWork::Follow { .. }) => {
             render::aside("its standbys are not updated until the next `cluster follow-volume`");
         }

@@ -46,10 +46,11 @@ pub fn unreadable((cluster, id): (ClusterId, BackupId)) -> BackupRef {
     BackupRef { cluster, id: id.0, index: 0, name: short_id(id.0) }
 }
 
-/// Every volume of every backup.
+/// Every volume of every backup. A listing has no locks.
 pub fn backup_list(listing: &Listing) -> BackupList {
     let backups = listing.volumes().map(|(backup, index, _)| listed(backup, index)).collect();
-    BackupList { backups, unreadable: listing.unreadable.iter().copied().map(unreadable).collect() }
+    let unreadable = listing.unreadable.iter().copied().map(unreadable).collect();
+    BackupList { backups, unreadable, ..BackupList::default() }
 }
 
 /// What a backup records about a volume. Like a clone, it has nothing about hosts.

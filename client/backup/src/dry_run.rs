@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
 use proto::id::ClusterId;
@@ -26,7 +25,7 @@ pub struct PruneQuery {
 /// What that job would do.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PrunePlan {
-    /// Each volume of the backup to delete, as `VOLUME@ID`. A damaged marker has only its id.
+    /// Each volume of the backups to delete, as `VOLUME@ID`. A damaged marker has only its id.
     pub deleted: Vec<String>,
     /// The ids of the deleted backups whose data would be freed.
     pub pruned: Vec<String>,
@@ -39,11 +38,13 @@ pub struct PrunePlan {
 }
 
 impl Repository {
-    /// Writes and deletes nothing. `running` and `holds` are as in [`Coordinator`].
+    /// Writes and deletes nothing. The job would also delete the `expired` backups. `running` and `holds` are as in
+    /// [`Coordinator`].
     #[doc(hidden)]
     pub fn plan_pruning(
         &self,
         query: PruneQuery,
+        expired: Vec<BackupId>,
         running: BTreeSet<BackupId>,
         holds: BTreeSet<(BackupId, Uuid)>,
     ) -> Reply<'_, PrunePlan> {
@@ -52,12 +53,14 @@ impl Repository {
             let mut repository = self.clone();
             repository.store = overlay.clone();
             let mut deleted = Vec::new();
-            if let Some((cluster, id)) = query.delete {
-                deleted = match self.marker(cluster, id).await {
-                    Ok(backup) => (0..backup.volumes.len()).map(|at| backup.name(at)).collect(),
-                    Err(error) if error.is_damage() => vec![id.to_string()],
+            let mut doomed: Vec<(ClusterId, BackupId)> = expired.into_iter().map(|id| (query.cluster, id)).collect();
+            doomed.extend(query.delete);
+            for (cluster, id) in doomed {
+                match self.marker(cluster, id).await {
+                    Ok(backup) => deleted.extend((0..backup.volumes.len()).map(|at| backup.name(at))),
+                    Err(error) if error.is_damage() => deleted.push(id.to_string()),
                     Err(error) => return Err(error),
-                };
+                }
                 repository.delete(cluster, id, query.force).await?;
             }
             // B1: the space of another cluster's backup is freed by that cluster.
@@ -137,7 +140,7 @@ impl Store for Overlay {
             let mut objects = self.store.list(folder).await?;
             let changes = self.changes().clone();
             objects.retain(|object| !changes.contains_key(&object.path));
-            let unix_s = UNIX_EPOCH.elapsed().map_or(0, |elapsed| elapsed.as_secs());
+            let unix_s = crate::now_unix_ms() / 1_000;
             let prefix = format!("{folder}/");
             for (path, bytes) in changes {
                 if let Some(bytes) = bytes.filter(|_| path.starts_with(&prefix)) {

@@ -49,6 +49,8 @@ pub enum Error {
     Damaged { object: String, cause: String },
     #[error("object {0} is missing from the repository; `cluster verify-backup` shows which data is affected")]
     Missing(String),
+    #[error("backup {backup} is locked until {}, and a lock can only be extended", proto::wall_clock::utc(*until_unix_ms))]
+    Locked { backup: crate::BackupId, until_unix_ms: u64 },
     /// Pruning cannot tell which data this backup needs (B4).
     #[error("pruning stopped because backup {backup} is unreadable ({object}); delete that backup with --force")]
     PruningBlocked { backup: String, object: String },

@@ -82,7 +82,7 @@ impl Repository {
     /// the data for now. `force` removes those holds, so their reads may fail. The backup may be deleted already.
     ///
     /// # Errors
-    /// Those of the store. [`Error::Full`] only if the store refuses every write, and the backup has a hold.
+    /// [`Error::Locked`], even with `force`, and those of the store. [`Error::Full`] only if the store refuses every write, and the backup has a hold.
     pub async fn delete(&self, cluster: ClusterId, id: BackupId, force: bool) -> Result<usize, Error> {
         self.delete_in_job(cluster, id, force, None).await
     }
@@ -100,6 +100,7 @@ impl Repository {
         coordinator: Option<&'a dyn Coordinator>,
     ) -> Reply<'a, usize> {
         Box::pin(async move {
+            self.check_unlocked(cluster, id).await?;
             if !self.put_tombstone(cluster, id).await? {
                 self.delete_marker(cluster, id, force, coordinator).await?;
             }
@@ -144,8 +145,12 @@ impl Repository {
             read => read?,
         };
         self.store.delete(&path).await?;
-        // If the store has gained room meanwhile, a new holder may have read the marker.
-        if self.put_tombstone(cluster, id).await? && !self.holders(cluster, id).await?.is_subset(&holders) {
+        // If the store has gained room meanwhile, a new holder or a lock may have read the marker.
+        if !self.put_tombstone(cluster, id).await? {
+            return Ok(());
+        }
+        let has_new_holder = !self.holders(cluster, id).await?.is_subset(&holders);
+        if has_new_holder || self.check_unlocked(cluster, id).await.is_err() {
             self.store.put(&path, marker).await?;
         }
         Ok(())

@@ -1,13 +1,14 @@
 //! Backup repositories, in a directory or in S3. The crate knows neither raft nor volumes: see [`Source`], [`Destination`]
-//! and [`Coordinator`]. `docs/design/backup-format.md` describes the format, and the rules B1 to B11.
+//! and [`Coordinator`]. `docs/design/backup-format.md` describes the format, and the rules B1 to B13.
 //!
 //! - `format`: object names, keys, packs, pages and markers, without I/O;
-//! - `store`: the directory and S3 back ends, and the bandwidth limit;
-//! - `repository`, `listing`, `holds`: opening a repository, finding backups, and protecting or deleting them;
+//! - `store`: the directory and S3 back ends, views of deleted backups, and the bandwidth limit;
+//! - `repository`, `listing`, `holds`, `locks`: opening a repository, finding backups, and protecting or deleting them;
 //! - `identity`: which volume a name stands for;
 //! - `blobs`, `tree`: reading blobs from packs, and the tree that maps a volume's segments to blobs;
 //! - `inventory`: finding lost packs without reading the others;
 //! - `backup`, `reader`, `restore`, `verify`, `prune`: the operations;
+//! - `rounds`: verifies a whole repository, one share of its data at a time;
 //! - `dry_run`: what a deletion or pruning would remove;
 //! - `standby`: which backup a standby applies next, and whether it may be promoted.
 //!
@@ -37,10 +38,12 @@ mod identity;
 mod interface;
 mod inventory;
 mod listing;
+mod locks;
 mod prune;
 mod reader;
 mod repository;
 mod restore;
+mod rounds;
 mod standby;
 mod store;
 #[cfg(test)]
@@ -61,8 +64,12 @@ pub use reader::Reader;
 pub use repository::Repository;
 pub use restore::Base;
 #[doc(hidden)]
+pub use rounds::VerifiedRound;
+#[doc(hidden)]
 pub use standby::ignored_backup;
 pub use standby::{Applied, NotPromotable, Standby, forced_promotion};
+#[doc(hidden)]
+pub use store::Past;
 pub use store::{Access, Location};
 pub use verify::Verification;
 
@@ -75,6 +82,11 @@ async fn compute<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -
         Ok(runtime) => runtime.spawn_blocking(work).await.map_err(Error::transient),
         Err(_) => Ok(work()),
     }
+}
+
+/// This host's wall clock.
+fn now_unix_ms() -> u64 {
+    std::time::UNIX_EPOCH.elapsed().map_or(0, |elapsed| elapsed.as_millis() as u64)
 }
 
 fn is_zero(bytes: &[u8]) -> bool {

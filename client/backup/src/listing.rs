@@ -196,6 +196,12 @@ impl Listing {
         self.deleted.contains_key(&(cluster, id))
     }
 
+    /// The number of deleted backups that still have their markers. [`Past::WithDeleted`](crate::Past) offers them.
+    #[doc(hidden)]
+    pub fn deleted_count(&self) -> usize {
+        self.deleted.len()
+    }
+
     /// The backup of the newest snapshot of a lineage's current primary (B9). A former primary's later backups do not count.
     pub fn latest(&self, lineage: VolumeId) -> Option<(Arc<Backup>, usize)> {
         newest(self.volumes(), lineage)

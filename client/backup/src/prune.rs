@@ -4,7 +4,6 @@
 //! every deletion remains safe however late the store performs it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::UNIX_EPOCH;
 
 use futures::{FutureExt, StreamExt, stream};
 use proto::id::ClusterId;
@@ -17,7 +16,7 @@ use crate::format::page::Pointer;
 use crate::inventory::Inventory;
 use crate::store::Object;
 use crate::tree::{Tree, Visited};
-use crate::{BackupId, Coordinator, Error, PARALLEL_REQUESTS, Progress, Repository, compute};
+use crate::{BackupId, Coordinator, Error, PARALLEL_REQUESTS, Progress, Repository, compute, now_unix_ms};
 
 /// A tombstone stays this long by the store's clock, to cancel a marker whose upload is still in flight.
 const TOMBSTONE_SECONDS: u64 = 7 * 24 * 3600;
@@ -30,7 +29,7 @@ pub struct Pruned {
     pub deleted_packs: u64,
     pub compacted_packs: u64,
     pub freed_bytes: u64,
-    /// Deleted backups whose data stays, because a restore or a backup job holds them.
+    /// Deleted backups whose data stays, because a restore, a backup job or a lock holds them.
     pub held_backups: Vec<BackupId>,
     /// The damaged markers and the lost or truncated packs of backups that are not deleted. Those backups cannot be restored,
     /// so the caller must tell the user.
@@ -51,7 +50,7 @@ struct Survey {
     unknown: Vec<BackupId>,
     /// Ended jobs for whose tombstones the store had no room.
     unwritten: Vec<BackupId>,
-    /// Holds of ended jobs, and expired holds of readers.
+    /// Holds of ended jobs, expired holds of readers, and ended locks.
     ended_holds: Vec<String>,
     /// Markers of deleted backups, expired tombstones, confirmations without holds, and partial files.
     obsolete: Vec<String>,
@@ -212,7 +211,7 @@ impl Repository {
         let listed = self.objects(BACKUPS, cluster).await?;
         let mut names: BTreeSet<Name> = listed.iter().map(|(name, _)| *name).collect();
         // One object with a wrong date must not end every hold.
-        let local_unix_s = UNIX_EPOCH.elapsed().map_or(0, |elapsed| elapsed.as_secs());
+        let local_unix_s = now_unix_ms() / 1_000;
         let now_unix_s = listed.iter().map(|(_, object)| object.unix_s).fold(newest_unix_s, u64::max).min(local_unix_s);
         let is_older = |object: &Object, seconds: u64| object.unix_s.saturating_add(seconds) < now_unix_s;
         let old_names: BTreeSet<Name> =
@@ -232,7 +231,16 @@ impl Repository {
         let needed_holds = coordinator.reader_holds().await?;
         let mut held = BTreeSet::new();
         let mut parents = BTreeSet::new();
+        let mut store_unix_ms = None;
         for (name, object) in self.objects(HOLDS, cluster).await? {
+            if let Name::Lock(id, until_unix_ms) = name {
+                if self.has_passed(cluster, until_unix_ms, &mut store_unix_ms).await? {
+                    survey.ended_holds.push(object.path);
+                } else {
+                    held.insert(id);
+                }
+                continue;
+            }
             if let Name::Hold(id, Holder::Reader(reader)) = name
                 && old_names.contains(&Name::Tombstone(id))
                 && is_older(&object, HOLD_SECONDS)

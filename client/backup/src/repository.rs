@@ -55,18 +55,20 @@ impl Repository {
     pub async fn create(location: &Location, access: &Access, key: Option<&Key>) -> Result<Self, Error> {
         let repository = Self::connect(location, access, key).await?;
         match repository.check_config().await {
-            Err(Error::NoRepository(_)) => {}
+            Err(Error::NoRepository(_)) if !matches!(location, Location::Past(..)) => {}
             checked => return checked.map(|()| repository),
         }
         // A repository that has lost its `config` must not get one for another key.
         let listing = match repository.list().await {
-            Err(Error::Unavailable(_)) if matches!(location, Location::Directory(_)) => Listing::default(),
+            Err(Error::Unavailable(_)) if location.is_directory() => Listing::default(),
             listing => listing?,
         };
         if listing.backups.is_empty() && !listing.unreadable.is_empty() {
             return Err(if key.is_some() { Error::WrongKey } else { Error::KeyNeeded });
         }
-        repository.store.put(CONFIG, config::encode(&repository.keys).into()).await?;
+        let has_locks = !listing.backups.is_empty() && !repository.locks().await?.is_empty();
+        let format = if has_locks { config::LOCKED_FORMAT } else { config::FORMAT };
+        repository.store.put(CONFIG, config::encode(&repository.keys, format).into()).await?;
         repository.check_config().await?;
         Ok(repository)
     }

@@ -108,7 +108,7 @@ impl Listing {
     /// Without that marker, only the ranks count.
     fn compare(&self, backup: &Backup, position: usize, applied: Option<Applied>) -> Ordering {
         let Some(applied) = applied else { return Ordering::Greater };
-        match self.find(&format!("{}@{}", backup.volumes[position].spec.name, applied.backup)) {
+        match self.find(&format!("{}@{}", backup.volumes[position].lineage, applied.backup)) {
             Ok((held, at)) if backup.follows(position, &held, at) => Ordering::Greater,
             Ok((held, at)) if held.follows(at, backup, position) => Ordering::Less,
             _ => backup.applied(position).rank().cmp(&applied.rank()),

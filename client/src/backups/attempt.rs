@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use client_backup::{BackupId, Coordinator, Error, Progress, Reply, Repository, convert};
 use proto::cluster::*;
+use proto::level::FeatureLevel;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;
@@ -165,6 +166,18 @@ impl Attempt {
             )) => Err(Error::Superseded),
             Err(error) => Err(Error::transient(error)),
         }
+    }
+
+    /// Reports what the job has learnt, if the cluster's level can store it.
+    pub async fn report_findings(&self, findings: &[BackupFinding]) -> Result<(), Error> {
+        let level = self.context.views.borrow().feature_level;
+        if level < FeatureLevel::BACKUP_VERIFICATION {
+            return Ok(());
+        }
+        for part in findings.chunks(MAX_REPORTED_FINDINGS) {
+            self.report(JobStep::Found(part.to_vec())).await?;
+        }
+        Ok(())
     }
 
     /// The current metadata, confirmed by a quorum, and the job's checkpoint in it.

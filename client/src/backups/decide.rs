@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use proto::cluster::retention::{self, Dated};
 use proto::cluster::*;
 use proto::id::{ClusterId, VolumeId};
 use uuid::Uuid;
@@ -75,16 +74,6 @@ pub(super) fn holds(view: &ClusterView) -> BTreeSet<Hold> {
     holds
 }
 
-/// The backups of a schedule that its rules no longer keep. `backups` has their ids and times, newest first.
-pub(super) fn expired(plan: &Schedule, backups: &[(Uuid, u64)]) -> Vec<Uuid> {
-    // Ages count from the newest backup, so a schedule that has been failing loses no more than a working one.
-    let newest_unix_ms = backups.first().map_or(0, |(_, unix_ms)| *unix_ms);
-    let dated =
-        |(_, unix_ms): &(Uuid, u64)| Dated { unix_ms: *unix_ms, age_ms: newest_unix_ms.saturating_sub(*unix_ms) };
-    let kept = retention::kept(plan, &backups.iter().map(dated).collect::<Vec<_>>());
-    backups.iter().zip(kept).filter(|(_, is_kept)| !is_kept).map(|((id, _), _)| *id).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -132,12 +121,5 @@ mod tests {
         assert_eq!(holds(&view).len(), 1);
         view.backups.jobs[0].state = JobState::Cancelled;
         assert!(holds(&view).is_empty());
-    }
-
-    #[test]
-    fn long_outage_expires_only_the_oldest_backup() {
-        let plan = Schedule { every_ms: 10_000, keep_last: 3, ..Schedule::default() };
-        let backups = [9_000_000, 30_000, 20_000, 10_000].map(|unix_ms| (Uuid::from_u128(unix_ms.into()), unix_ms));
-        assert_eq!(expired(&plan, &backups), [Uuid::from_u128(10_000)]);
     }
 }

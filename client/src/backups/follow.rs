@@ -72,7 +72,9 @@ fn stall(attempt: &Attempt, view: &ClusterView, listing: &Listing) -> Option<Str
     let standby = view.backups.standby_of(*attempt.job.work.targets().first()?)?;
     let lineages = convert::lineages(&view.backups, standby);
     let now_unix_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
-    listing.stall(standby, &lineages).or_else(|| listing.overdue(*lineages.first()?, now_unix_ms))
+    // `status` applies a threshold that the user has set.
+    let derived = lineages.first().filter(|_| standby.max_lag_ms.is_none());
+    listing.stall(standby, &lineages).or_else(|| listing.overdue(*derived?, now_unix_ms))
 }
 
 /// Returns whether there was a backup to apply.

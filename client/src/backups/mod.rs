@@ -4,10 +4,11 @@
 //! |---|---|
 //! | `repositories` | stores keys and credentials, and opens repositories |
 //! | `service` | answers questions about a repository |
-//! | `decide` | pure decisions: which job to start, which holds are needed, which backups have expired |
+//! | `decide` | pure decisions: which job to start, and which holds are needed |
 //! | `runner` | starts and stops jobs as the metadata changes, and renews and releases holds |
 //! | `attempt` | one gateway's attempt at a job: reports and retries |
-//! | `work`, `follow` | the jobs |
+//! | `work`, `verification`, `follow` | the jobs |
+//! | `retention` | deletes expired backups |
 //! | `volumes` | snapshots and volumes as a transfer's source and destination |
 //! | `live` | reads the backup of a live restore (B8) |
 
@@ -16,13 +17,15 @@ mod decide;
 mod follow;
 mod live;
 mod repositories;
+mod retention;
 mod runner;
 mod service;
+mod verification;
 mod volumes;
 mod work;
 
 use std::path::PathBuf;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use tokio::sync::watch;
 
@@ -42,13 +45,14 @@ pub(crate) struct BackupHost {
     /// Changes when a command has used a repository, so that waiting jobs look at it now.
     repository_asked: watch::Sender<()>,
     /// Set by [`start`], once the gateway has reached the cluster.
-    views: OnceLock<ViewReceiver>,
+    views: Arc<OnceLock<ViewReceiver>>,
 }
 
 impl BackupHost {
     /// `state_dir` holds the repositories' keys and credentials.
     pub(crate) fn new(gateway: String, state_dir: Option<PathBuf>, control: ControlClient) -> Self {
-        let repositories = Repositories::new(gateway.clone(), state_dir);
-        Self { gateway, control, repositories, repository_asked: watch::Sender::default(), views: OnceLock::new() }
+        let views = Arc::new(OnceLock::new());
+        let repositories = Repositories::new(gateway.clone(), state_dir, views.clone());
+        Self { gateway, control, repositories, repository_asked: watch::Sender::default(), views }
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use client_backup::{Access, Error, Key, Location, Repository};
@@ -15,6 +15,7 @@ use tokio::task::spawn_blocking;
 use zeroize::{Zeroize, Zeroizing};
 
 use super::BackupHost;
+use crate::control::ViewReceiver;
 use crate::crypt::forbid_core_dumps;
 
 /// How long a store may take to answer when a repository is added. The local socket's timeout is longer.
@@ -54,18 +55,19 @@ impl Drop for RepositorySettings {
 pub(super) struct Repositories {
     gateway: String,
     dir: Option<PathBuf>,
+    views: Arc<OnceLock<ViewReceiver>>,
     /// A handle caches the markers, so it is kept for as long as its settings stay.
     open: Mutex<BTreeMap<String, (RepositorySettings, Repository)>>,
 }
 
 impl Repositories {
-    pub(super) fn new(gateway: String, dir: Option<PathBuf>) -> Self {
-        Self { gateway, dir, open: Mutex::default() }
+    pub(super) fn new(gateway: String, dir: Option<PathBuf>, views: Arc<OnceLock<ViewReceiver>>) -> Self {
+        Self { gateway, dir, views, open: Mutex::default() }
     }
 
     /// An instance for another runtime.
     pub(super) fn unopened(&self) -> Self {
-        Self::new(self.gateway.clone(), self.dir.clone())
+        Self::new(self.gateway.clone(), self.dir.clone(), self.views.clone())
     }
 
     fn handles(&self) -> MutexGuard<'_, BTreeMap<String, (RepositorySettings, Repository)>> {
@@ -91,7 +93,16 @@ impl Repositories {
         let bytes = spawn_blocking(move || proto::file::read(path)).await.map_err(Error::transient)?;
         let bytes = Zeroizing::new(bytes.map_err(|error| lacking(format!(" (cannot read its file: {error})")))?);
         // The parser's own error could quote a secret.
-        serde_json::from_slice(&bytes).map_err(|_| lacking(" (its file is damaged)".into()))
+        let settings: RepositorySettings =
+            serde_json::from_slice(&bytes).map_err(|_| lacking(" (its file is damaged)".into()))?;
+        // The name may have been removed and reused while this gateway was down.
+        let view = self.views.get().map(|views| views.borrow());
+        if view
+            .is_some_and(|view| view.backups.repositories.get(name).is_some_and(|it| it.location != settings.location))
+        {
+            return Err(lacking(format!(" (it has an earlier repository of that name, at {})", settings.location)));
+        }
+        Ok(settings)
     }
 
     /// Checks that the repository exists and that the key fits, with one request.

@@ -4,14 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client_backup::{BackupId, Error, NotPromotable, PrunePlan, PruneQuery, convert};
-use proto::cluster::{BackupList, JobWork, PromotionQuery};
+use proto::cluster::{BackupList, BackupRef, JobWork, PromotionQuery};
 use proto::convert::{from_document, to_document};
 use proto::pb::repositories_server::{Repositories, RepositoriesServer};
-use proto::pb::{FindClusterRequest, ListBackupsRequest, PlanPruningRequest, RecordPromotionRequest, RepositoryReply};
+use proto::pb::{
+    FindClusterRequest, ListBackupsRequest, LockBackupRequest, PlanPruningRequest, RecordPromotionRequest,
+    RepositoryReply,
+};
 use serde::Serialize;
 use tonic::{Request, Response, Status};
 
-use super::{BackupHost, decide};
+use super::{BackupHost, decide, retention};
 
 /// How long a question may take. A first listing reads every marker.
 const LIST_TIMEOUT: Duration = Duration::from_secs(120);
@@ -30,27 +33,33 @@ impl Service {
     async fn list(&self, request: ListBackupsRequest) -> Result<BackupList, Error> {
         let repository = self.0.repositories.open(&request.repository).await?;
         let listing = repository.list().await?;
-        let Some(name) = request.name else { return Ok(convert::backup_list(&listing)) };
+        let locks = repository.locks().await?;
+        let Some(name) = request.name else { return Ok(BackupList { locks, ..convert::backup_list(&listing) }) };
         if let Ok((backup, index)) = listing.find(&name)
             && !listing.is_deleted(backup.cluster, backup.id)
         {
-            return Ok(BackupList { backups: vec![convert::listed(&backup, index)], unreadable: Vec::new() });
+            return Ok(BackupList { backups: vec![convert::listed(&backup, index)], unreadable: Vec::new(), locks });
         }
         // Only `delete-backup` accepts this answer. It can thus remove a lost reader's hold on a deleted backup (B5).
         let (cluster, id) = listing.find_id(&name)?;
         if listing.is_deleted(cluster, id) {
             repository.check_held(cluster, id).await?;
         }
-        Ok(BackupList { backups: Vec::new(), unreadable: vec![convert::unreadable((cluster, id))] })
+        Ok(BackupList { backups: Vec::new(), unreadable: vec![convert::unreadable((cluster, id))], locks })
     }
 
-    async fn plan(&self, repository: &str, query: PruneQuery) -> Result<PrunePlan, Error> {
+    async fn plan(&self, name: &str, query: PruneQuery) -> Result<PrunePlan, Error> {
         let view = self.0.control.status(false).await.map_err(Error::transient)?.view;
         let backups = view.backups.active_jobs().filter(|job| matches!(job.work, JobWork::Backup { .. }));
         let running = backups.map(|job| BackupId(job.id)).collect();
         let holds = decide::holds(&view).into_iter().map(|hold| (BackupId(hold.backup), hold.holder)).collect();
-        let repository = self.0.repositories.open(repository).await?;
-        repository.plan_pruning(query, running, holds).await
+        let repository = self.0.repositories.open(name).await?;
+        let mut expired = Vec::new();
+        if query.delete.is_none() && query.cluster == view.id {
+            let listing = repository.list().await?;
+            expired = retention::expired(&view, (name, &repository), &listing, None).await?;
+        }
+        repository.plan_pruning(query, expired, running, holds).await
     }
 
     async fn promote(&self, query: PromotionQuery) -> Result<u64, Error> {
@@ -93,6 +102,17 @@ impl Repositories for Service {
         let request = request.into_inner();
         let query = from_document("query", &request.query).map_err(|bad| Status::invalid_argument(bad.to_string()))?;
         Ok(reply(PLAN_TIMEOUT, self.plan(&request.repository, query)).await)
+    }
+
+    async fn lock_backup(&self, request: Request<LockBackupRequest>) -> Result<Response<RepositoryReply>, Status> {
+        let request = request.into_inner();
+        let backup: BackupRef =
+            from_document("backup", &request.backup).map_err(|bad| Status::invalid_argument(bad.to_string()))?;
+        let locked = async {
+            let repository = self.0.repositories.open(&request.repository).await?;
+            repository.lock(backup.cluster, BackupId(backup.id), request.keep_until_unix_ms).await
+        };
+        Ok(reply(LIST_TIMEOUT, locked).await)
     }
 
     async fn record_promotion(

@@ -1,29 +1,30 @@
-//! The jobs that end by themselves: backup, restore, verification, and deletion with pruning.
+//! The jobs that end by themselves. This part has backups, restores, and deletion with pruning.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use client_backup::{
-    Backup, BackupId, BackupRequest, Base, Coordinator, Error, Reader, Reply, Repository, Source, convert,
-};
-use proto::cluster::{BackupRef, HeldSnapshot, JobWork, Schedule};
+use client_backup::{BackupId, BackupRequest, Base, Coordinator, Error, Reader, Reply, Repository, Source, convert};
+use proto::cluster::{BackupRef, HeldSnapshot, JobWork};
 use proto::id::{ClusterId, VolumeId};
-use proto::size;
 use uuid::Uuid;
 
 use super::attempt::{Attempt, Outcome};
-use super::decide;
 use super::volumes::{self, Filler, SnapshotSource, classify};
+use super::{retention, verification};
+use crate::api::VolumeHandle;
 
 pub(super) fn run(attempt: &Attempt) -> Reply<'_, Outcome> {
     Box::pin(async move {
         let repository = &attempt.repository().await?;
         match &attempt.job.work {
-            JobWork::Backup { snapshots, scheduled, is_final } => {
-                back_up(attempt, repository, snapshots, *scheduled, *is_final).await
+            JobWork::Backup { snapshots, scheduled, is_final, keep_until_unix_ms } => {
+                back_up(attempt, repository, snapshots, *scheduled, *is_final, *keep_until_unix_ms).await
+            }
+            JobWork::Restore { backup, volume, drill: Some(held), .. } => {
+                Box::pin(verification::drill(attempt, repository, backup, *volume, held)).await
             }
             JobWork::Restore { backup, volume, .. } => restore(attempt, repository, backup, *volume).await,
-            JobWork::Verify { backup } => verify(attempt, repository, backup).await,
+            JobWork::Verify { backup } => verification::verify(attempt, repository, backup).await,
+            JobWork::VerifyRepository { round } => verification::run_round(attempt, repository, *round).await,
             JobWork::Prune { cluster, delete, force } => {
                 prune(attempt, repository, *cluster, delete.as_ref(), *force).await
             }
@@ -38,7 +39,7 @@ pub(super) async fn open_reader(repository: &Repository, backup: &BackupRef, hol
 
 /// Releases the job's hold before the job ends, so that the user's next command does not find it. After a failure, the
 /// runner releases it.
-async fn release(attempt: &Attempt, repository: &Repository, backup: &BackupRef) {
+pub(super) async fn release(attempt: &Attempt, repository: &Repository, backup: &BackupRef) {
     let _ = repository.release(backup.cluster, BackupId(backup.id), attempt.job.id).await;
 }
 
@@ -48,26 +49,33 @@ async fn back_up(
     snapshots: &[HeldSnapshot],
     scheduled: bool,
     is_final: bool,
+    keep_until_unix_ms: Option<u64>,
 ) -> Result<Outcome, Error> {
     let (view, _) = attempt.read().await?;
     let mut volumes = Vec::new();
-    let mut plan = None;
     for held in snapshots {
         let volume = volumes::find(&view, held.volume)?;
         let source: Arc<dyn Source> = Arc::new(SnapshotSource::open(attempt, volume, held).await?);
         volumes.push((convert::record(volume, view.backups.lineage(volume.id), held), source));
-        plan = volume.snapshots.schedule.as_ref().map(|schedule| schedule.plan);
     }
     let request = BackupRequest { id: BackupId(attempt.job.id), cluster: view.id, is_final, scheduled, volumes };
     let backup = repository.backup(request, attempt, &attempt.progress).await?;
+    if let Some(until_unix_ms) = keep_until_unix_ms {
+        match repository.lock(backup.cluster, backup.id, until_unix_ms).await {
+            // A user may have extended an earlier attempt's lock.
+            Ok(()) | Err(Error::Locked { .. }) => {}
+            Err(error) => return Err(error),
+        }
+    }
     let mut warnings = Vec::new();
     if attempt.progress.has_repaired() {
         warnings
             .push("lost or damaged data was uploaded again; check earlier backups with `cluster verify-backup`".into());
     }
     let mut has_expired = false;
-    if let Some(plan) = plan.filter(|_| scheduled) {
-        match delete_expired(repository, &backup, &plan).await {
+    if scheduled {
+        let volumes = attempt.job.work.volumes();
+        match retention::delete_expired(attempt, repository, Some(volumes.as_slice())).await {
             Ok(deleted) => has_expired = deleted,
             Err(error) => warnings.push(format!("expired backups remain: {error}")),
         }
@@ -79,23 +87,6 @@ fn joined(warnings: &[String]) -> Option<String> {
     (!warnings.is_empty()).then(|| warnings.join("; "))
 }
 
-/// Deletes the earlier scheduled backups of the same volumes that the plan does not keep. Returns whether there were any.
-async fn delete_expired(repository: &Repository, newest: &Backup, plan: &Schedule) -> Result<bool, Error> {
-    let volumes = |backup: &Backup| backup.volumes.iter().map(|volume| volume.id).collect::<BTreeSet<_>>();
-    let listing = repository.list().await?;
-    let mut own = vec![(newest.id.0, newest.volumes[0].snapshot.unix_ms)];
-    for backup in listing.backups.iter().rev().filter(|it| it.scheduled && it.id != newest.id) {
-        if backup.cluster == newest.cluster && volumes(backup) == volumes(newest) {
-            own.push((backup.id.0, backup.volumes[0].snapshot.unix_ms));
-        }
-    }
-    let expired = decide::expired(plan, &own);
-    for &id in &expired {
-        repository.delete(newest.cluster, BackupId(id), false).await?;
-    }
-    Ok(!expired.is_empty())
-}
-
 async fn restore(
     attempt: &Attempt,
     repository: &Repository,
@@ -103,24 +94,20 @@ async fn restore(
     volume: VolumeId,
 ) -> Result<Outcome, Error> {
     let reader = open_reader(repository, backup, attempt.job.id).await?;
-    let (view, checkpoint) = attempt.read().await?;
-    let volume = attempt.client().open_raw(&volumes::find(&view, volume)?.name).await.map_err(classify)?;
-    Filler::new(attempt, checkpoint).fill(0, &volume, &reader, Base::Zeroes).await?;
+    let volume = fill(attempt, &reader, volume).await?;
     volume.close().await.map_err(classify)?;
+    attempt.report_findings(&[verification::intact(backup, &reader)]).await?;
     release(attempt, repository, backup).await;
     let unprotected = "the repository is not writable, so the backup was not protected from deletion meanwhile";
     Ok(Outcome { warning: (!reader.is_protected()).then(|| unprotected.into()), ..Outcome::default() })
 }
 
-async fn verify(attempt: &Attempt, repository: &Repository, backup: &BackupRef) -> Result<Outcome, Error> {
-    let result = open_reader(repository, backup, attempt.job.id).await?.verify(&attempt.progress).await?;
-    release(attempt, repository, backup).await;
-    let Some(object) = result.damaged_objects.first() else { return Ok(Outcome::default()) };
-    let next =
-        if result.recorded { "the next backup uploads that data again" } else { "the damage could not be recorded" };
-    let (bytes, count) = (size::show(result.damaged_bytes), result.damaged_objects.len());
-    let cause = format!("{bytes} of the volume cannot be restored (damaged objects: {count}); {next}");
-    Ok(Outcome { damage: Some(format!("object {object} is missing or damaged, and {cause}")), ..Outcome::default() })
+/// Writes a backup to the job's new volume, and leaves that open.
+pub(super) async fn fill(attempt: &Attempt, reader: &Reader, volume: VolumeId) -> Result<VolumeHandle, Error> {
+    let (view, checkpoint) = attempt.read().await?;
+    let volume = attempt.client().open_raw(&volumes::find(&view, volume)?.name).await.map_err(classify)?;
+    Filler::new(attempt, checkpoint).fill(0, &volume, reader, Base::Zeroes).await?;
+    Ok(volume)
 }
 
 async fn prune(
@@ -148,7 +135,22 @@ async fn prune(
             );
         }
     }
-    let pruned = repository.prune(cluster, attempt, &attempt.progress).await?;
+    let own_cluster = attempt.context.views.borrow().id;
+    if delete.is_none() && cluster == own_cluster {
+        match retention::delete_expired(attempt, repository, None).await {
+            // Pruning may make the room that a deletion needs.
+            Err(error @ Error::Full(_)) => warnings.push(format!("expired backups remain: {error}")),
+            deleted => _ = deleted?,
+        }
+    }
+    let pruned = match repository.prune(cluster, attempt, &attempt.progress).await {
+        // The deletion itself is done.
+        Err(error @ Error::PruningBlocked { .. }) if delete.is_some() => {
+            warnings.push(format!("its space is not freed yet: {error}"));
+            return Ok(Outcome { warning: joined(&warnings), freed_bytes: Some(0), ..Outcome::default() });
+        }
+        pruned => pruned?,
+    };
     if let (None, Some(id)) = (delete, pruned.held_backups.first()) {
         let (count, name) = (pruned.held_backups.len(), &attempt.job.repository);
         warnings.push(format!(

@@ -3,6 +3,7 @@
 
 mod abridged;
 mod access;
+mod backups;
 mod encryption;
 mod events;
 mod failover;
@@ -251,7 +252,7 @@ impl TryFrom<pb::ClusterView> for ClusterView {
             members: all(pb.members)?,
             pools: all(pb.pools)?,
             gateways: all(pb.gateways)?,
-            backups: if pb.backups.is_empty() { Backups::default() } else { from_document("backups", &pb.backups)? },
+            backups: backups::read(&pb.backups, &pb.later_jobs)?,
             volumes: all(pb.volumes)?,
             iqn_prefix: match pb.iqn_prefix.as_str() {
                 "" => IqnPrefix::default(),
@@ -265,6 +266,7 @@ impl TryFrom<pb::ClusterView> for ClusterView {
 }
 impl From<ClusterView> for pb::ClusterView {
     fn from(v: ClusterView) -> Self {
+        let (backups, later_jobs) = backups::write(v.backups);
         Self {
             cluster: v.id.into(),
             name: v.name,
@@ -274,7 +276,8 @@ impl From<ClusterView> for pb::ClusterView {
             members: into_all(v.members),
             pools: into_all(v.pools),
             gateways: into_all(v.gateways),
-            backups: if is_default(&v.backups) { Vec::new() } else { to_document(&v.backups) },
+            backups,
+            later_jobs,
             volumes: into_all(v.volumes),
             iqn_prefix: v.iqn_prefix.to_string(),
             membership: Some(v.membership.into()),

@@ -106,6 +106,8 @@ const SCRIPTS: &[Script] = &[
             "add-repository pruned {dir}/pruned --no-key",
             "backup-volume pruned --to pruned",
             "verify-backup pruned/pruned@latest",
+            "verify-repository pruned",
+            "set-verification pruned --every 2d",
             "delete-backup pruned/pruned@latest",
             "prune-repository pruned --yes",
             "add-repository unused {dir}/unused --no-key",
@@ -119,12 +121,18 @@ const SCRIPTS: &[Script] = &[
             "restore-volume saved/saved@latest restored",
             "read-backup {dir}/saved saved@latest {dir}/backup",
             "drill restore saved --no-live",
+            "lock-backup saved/saved@latest --keep-until 1h",
         ],
     },
     Script {
         volumes: &["primary"],
         before: &["add-repository shared {dir}/shared --no-key", "backup-volume primary --to shared"],
-        during: &["follow-volume shared/primary standby", "demote-volume primary", "promote-volume standby"],
+        during: &[
+            "follow-volume shared/primary standby",
+            "set-standby standby --max-lag 1h",
+            "demote-volume primary",
+            "promote-volume standby",
+        ],
     },
     Script {
         volumes: &[],

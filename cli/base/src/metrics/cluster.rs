@@ -45,6 +45,7 @@ pub(super) fn add(page: &mut Page, status: &ClusterStatus) {
             page.gauge("cluster_host_problem", help, &labels.and("code", code), 1);
         }
     }
+    super::backups::add_repositories(page, status);
     for volume in view.volumes.iter().filter(|volume| volume.state == VolumeState::Ready) {
         add_volume(page, status, volume);
         add_snapshots(page, status, volume);

@@ -5,17 +5,19 @@ pub mod view;
 use std::time::Duration;
 
 pub use client::admin::{job_obstacle as obstacle, job_words, restore_words};
-use proto::cluster::{BackupJob, ClusterStatus, FailureKind, JobState, JobWork, ReasonCode, VolumeInfo, short_id};
+use proto::cluster::{ClusterStatus, FailureKind, JobWork, ReasonCode, VolumeInfo, short_id};
+use proto::level::FeatureLevel;
 use serde_json::json;
 
-use self::view::{BackupState, Standby, StandbyPhase};
+use self::view::{BackupState, Repository, Standby, StandbyPhase};
 use super::finding::Impact;
 use super::health::Health;
 use super::report::Report;
 use super::snapshots::count;
 use crate::render;
 
-/// A follower may not know its primary's interval, so a lag that a daily schedule cannot explain is always a warning.
+/// A follower may not know its primary's interval, so a lag that a daily schedule cannot explain is a warning, unless
+/// the standby has a threshold.
 const LONG_LAG_MS: u64 = 26 * 3_600_000;
 
 fn span(ms: u64) -> String {
@@ -34,10 +36,17 @@ pub fn lines(status: &ClusterStatus, volume: &VolumeInfo) -> Vec<(&'static str, 
         };
         lines.push(("role", format!("standby of {}/{}, {state}", standby.repository, standby.source)));
     }
-    for BackupState { repository, age_ms, scheduled, damage, .. } in BackupState::of_volume(status, volume) {
+    for BackupState { repository, age_ms, scheduled, damage, proven_age_ms, .. } in
+        BackupState::of_volume(status, volume)
+    {
         let on_schedule = if scheduled { " (scheduled)" } else { "" };
+        let proof = match proven_age_ms {
+            Some(age_ms) => format!(", proven restorable {} ago", span(age_ms)),
+            None if status.view.feature_level < FeatureLevel::BACKUP_VERIFICATION => String::new(),
+            None => ", not proven restorable yet".to_owned(),
+        };
         let words = match age_ms {
-            Some(age_ms) => format!("backed up to {repository} {} ago{on_schedule}", span(age_ms)),
+            Some(age_ms) => format!("backed up to {repository} {} ago{on_schedule}{proof}", span(age_ms)),
             None if damage.is_some() => format!("its last backup in {repository} is damaged{on_schedule}"),
             None => format!("no backup in {repository} yet{on_schedule}"),
         };
@@ -73,6 +82,11 @@ fn add_backups(state: BackupState, report: &mut Report) {
         let next = format!("run `cluster backup-volume {volume} --to {repository}`, and name its whole group");
         let finding = report.problem(Health::Degraded, ReasonCode::BackupFailing, cause, next);
         finding.affecting(volume, Impact::State(format!("needs a new backup in {repository}")));
+    }
+    if let Some(cause) = &state.drill_failure {
+        let next = format!("remove that cause, and run `cluster drill restore {volume} --from {repository}`");
+        let finding = report.problem(Health::Healthy, ReasonCode::BackupUnverified, cause, next);
+        finding.affecting(volume, Impact::State(format!("has not passed its restore drill from {repository}")));
     }
     let failure = state.failure.filter(|cause| Some(cause) != state.damage.as_ref());
     let (health, code, impact, cause, next) = match failure {
@@ -124,49 +138,64 @@ fn add_standby(standby: Standby, is_stalled: bool, report: &mut Report) {
             format!("see `cluster list-backups {repository}`, and `cluster status` in the primary's cluster"),
         ),
         (Some(cause), _) => (Health::Degraded, cause, "remove that cause; `cluster list-jobs` shows the job".into()),
-        (None, _) if standby.lag_ms.is_some_and(|lag_ms| lag_ms > LONG_LAG_MS) => (
-            Health::Healthy,
-            "its backup is more than a day old".to_owned(),
-            "run `cluster status` in the primary's cluster".to_owned(),
-        ),
+        (None, _) if standby.lag_ms.is_some_and(|lag_ms| lag_ms > standby.max_lag_ms.unwrap_or(LONG_LAG_MS)) => {
+            let next = "run `cluster status` in the primary's cluster".to_owned();
+            match standby.max_lag_ms {
+                Some(max_lag_ms) => (Health::Degraded, format!("its lag exceeds {}", span(max_lag_ms)), next),
+                None => (Health::Healthy, "its backup is more than a day old".to_owned(), next),
+            }
+        }
         (None, _) => return,
     };
     let finding = report.problem(health, ReasonCode::StandbyLagging, cause, next);
     finding.affecting(volume, Impact::state("is a standby that is falling behind"));
 }
 
-/// Reports a repository whose latest pruning has failed, or is being retried.
-fn add_pruning(status: &ClusterStatus, repository: &str, report: &mut Report) {
-    let has_outcome = |job: &&BackupJob| match &job.work {
-        JobWork::Prune { cluster, .. } if job.repository != repository || *cluster != status.view.id => false,
-        // A deletion prunes too, but turns damage into a warning.
-        JobWork::Prune { delete: Some(_), .. } => job.state == JobState::Done && job.warning.is_none(),
-        JobWork::Prune { .. } => {
-            job.state == JobState::Done || (job.state != JobState::Cancelled && job.failure.is_some())
-        }
-        _ => false,
-    };
-    let latest = status.view.backups.jobs.iter().rfind(has_outcome);
-    let Some(failure) = latest.and_then(|job| job.failure.as_ref()) else { return };
-    let health = if failure.kind == FailureKind::Damaged { Health::Degraded } else { Health::Healthy };
-    let cause = format!("the pruning of repository {repository} has failed: {}", failure.message);
-    let next = format!("remove that cause, and run `cluster prune-repository {repository}`");
-    report.problem(health, ReasonCode::BackupFailing, cause, next);
+/// Reports a repository's damaged backups, and its pruning or verification if that fails.
+fn add_repository(status: &ClusterStatus, repository: &Repository, report: &mut Report) {
+    let name = &repository.name;
+    if let Some(failure) = &repository.pruning_failure {
+        let marks = status.view.repository_marks(name);
+        let has_damage = marks.pruning.as_ref().is_some_and(|(_, failure)| failure.kind == FailureKind::Damaged);
+        let health = if has_damage { Health::Degraded } else { Health::Healthy };
+        let cause = format!("the pruning of repository {name} has failed: {failure}");
+        let next = format!("remove that cause, and run `cluster prune-repository {name}`");
+        report.problem(health, ReasonCode::BackupFailing, cause, next);
+    }
+    if let Some(first) = repository.damaged_backups.first() {
+        let backups = count(repository.damaged_backups.len() as u32, "damaged backup");
+        let cause = format!("repository {name} has {backups}, such as {first}");
+        let next =
+            format!("`cluster list-backups {name}` marks them; delete them, or repair the store and verify them again");
+        report.problem(Health::Healthy, ReasonCode::BackupFailing, cause, next);
+    }
+    if let Some(failure) = repository.verification.as_ref().and_then(|it| it.failure.as_ref()) {
+        let cause = format!("the scheduled verification of repository {name} does not complete: {failure}");
+        let next = format!(
+            "remove that cause, and run `cluster verify-repository {name} --structure-only`; `cluster set-verification` \
+             changes the interval and the limit"
+        );
+        report.problem(Health::Healthy, ReasonCode::BackupUnverified, cause, next);
+    }
 }
 
 /// Adds the findings about repositories, the line under the header, the table of active jobs and the JSON keys.
 pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
     let (view, volumes) = (&status.view, &status.view.volumes);
+    let repositories = Repository::all(status);
     if !status.stale {
-        view.backups.repositories.keys().for_each(|repository| add_pruning(status, repository, report));
+        repositories.iter().for_each(|repository| add_repository(status, repository, report));
     }
     let states: Vec<BackupState> = volumes.iter().flat_map(|it| BackupState::of_volume(status, it)).collect();
     let standbys: Vec<Standby> = volumes.iter().filter_map(|it| Standby::of(status, it)).collect();
+    let least_proven = states.iter().filter_map(|it| Some((it.proven_age_ms?, &it.volume))).max();
     let running = view.backups.active_jobs().filter(|job| !matches!(job.work, JobWork::Follow { .. })).count();
     let oldest = states.iter().filter_map(|it| Some((it.age_ms?, &it.volume))).max();
     let furthest = standbys.iter().filter_map(|it| Some((it.lag_ms?, &it.volume))).max();
     let parts = [
         oldest.map(|(age_ms, volume)| format!("greatest age {} ({volume})", span(age_ms))),
+        least_proven
+            .map(|(age_ms, volume)| format!("least recently proven restorable {} ago ({volume})", span(age_ms))),
         furthest.map(|(lag_ms, volume)| format!("greatest standby lag {} ({volume})", span(lag_ms))),
         (running > 0).then(|| format!("{} in progress", count(running as u32, "job"))),
     ];
@@ -180,6 +209,7 @@ pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
         report.detail(render::table(["JOB", "WORK", "PROGRESS"], rows));
     }
     report.json("backups", json!(states));
+    report.json("repositories", json!(repositories));
     report.json("standbys", json!(standbys));
 }
 

@@ -91,6 +91,9 @@ pub(crate) async fn run(config: Option<&Path>, args: RestoreDrillArgs) -> Outcom
         render::aside(format!("warning: {failure}"));
     }
     report(&subject, live, &measured?)?;
+    if let Err(error) = admin.record_drill(subject.volume.id, &name.repository, subject.backup.backup.id).await {
+        render::aside(format!("warning: the cluster has not recorded the drill: {}", error.message));
+    }
     removed
 }
 
@@ -145,6 +148,12 @@ async fn measure(cluster: &Cluster, admin: &Admin, subject: &Subject, request: R
     let comparison = async {
         let client = Client::from_config_file(&cluster.path).await?;
         let original = client.open_snapshot_raw(&subject.volume.name, &subject.backup.snapshot).await?;
+        if original.layer_of(subject.volume.id, &subject.backup.snapshot) != Some(subject.backup.layer) {
+            return Err(Failure::new(format!(
+                "{} is another snapshot than the one that was backed up",
+                original.name()
+            )));
+        }
         count_differences(&original, &client.open_snapshot_raw(&scratch, SCRATCH_SNAPSHOT).await?).await
     };
     let different_blocks = comparison.await.map_err(|failure| {

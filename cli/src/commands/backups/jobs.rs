@@ -1,4 +1,4 @@
-//! `cluster backup-volume`, `verify-backup`, `delete-backup` and `prune-repository`.
+//! `cluster backup-volume`, `verify-backup`, `lock-backup`, `delete-backup` and `prune-repository`.
 
 use clap::Args;
 use client::admin::{Admin, BackupName, BackupVolumes};
@@ -8,6 +8,7 @@ use proto::text::printable;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
+use crate::commands::snapshots::time;
 use crate::failure::{ErrorKind, Outcome};
 use crate::{render, size};
 
@@ -33,6 +34,9 @@ pub(crate) struct BackupArgs {
     /// Back up this snapshot, such as one from `create-snapshot --freeze` [default: a new one]
     #[arg(long, value_name = "NAME")]
     snapshot: Option<String>,
+    /// Lock the backup as `lock-backup` does: for a duration such as 30d, or until a date or a time
+    #[arg(long, value_name = "TIME", value_parser = time::future)]
+    keep_until: Option<u64>,
     #[command(flatten)]
     job: JobArgs,
 }
@@ -44,6 +48,16 @@ pub(crate) struct VerifyArgs {
     backup: BackupName,
     #[command(flatten)]
     job: JobArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct LockArgs {
+    /// The backup; the other volumes of its group are locked with it. md99 0.4.0 can then no longer open the repository
+    #[arg(value_name = "REPOSITORY/VOLUME@ID")]
+    backup: BackupName,
+    /// The end of the lock: a duration such as 30d, a date, or a time such as 2031-01-31T12:00Z
+    #[arg(long, value_name = "TIME", value_parser = time::future)]
+    keep_until: u64,
 }
 
 #[derive(Debug, Args)]
@@ -124,11 +138,11 @@ pub(super) fn backup_names(volumes: &[String], id: Uuid) -> Vec<String> {
 }
 
 pub(super) async fn backup(admin: &Admin, args: BackupArgs) -> Outcome {
-    let BackupArgs { volumes, to, snapshot, job } = args;
+    let BackupArgs { volumes, to, snapshot, keep_until, job } = args;
     let request = BackupVolumes { volumes: volumes.clone(), repository: to.clone(), snapshot, limit: job.limit };
-    let id = admin.backup_volumes(request).await?;
+    let id = admin.backup_and_lock(request, keep_until).await?;
     let names = backup_names(&volumes, id);
-    let result = json!({"repository": to, "backup": names[0], "backups": names});
+    let result = json!({"repository": to, "backup": names[0], "backups": names, "keep_until_unix_ms": keep_until});
     if let Some(ended) = watch(admin, id, job.no_wait, result).await? {
         let names: Vec<String> = names.iter().map(|name| format!("{to}/{name}")).collect();
         let uploaded = size::show(ended.progress.transferred_bytes);
@@ -149,6 +163,14 @@ pub(super) async fn verify(admin: &Admin, args: VerifyArgs) -> Outcome {
         let read = size::show(job.progress.transferred_bytes);
         render::line(format!("backup {} is intact; {read} downloaded", subject(&job)));
     }
+    Ok(())
+}
+
+pub(super) async fn lock(admin: &Admin, args: LockArgs) -> Outcome {
+    let (repository, until) = (&args.backup.repository, args.keep_until);
+    let name = admin.lock_backup(&args.backup, until).await?.name;
+    render::result(&json!({"repository": repository, "backup": name, "keep_until_unix_ms": until}));
+    render::line(format!("backup {repository}/{name} is locked until {}", time::show(until)));
     Ok(())
 }
 

@@ -1,16 +1,18 @@
 //! `cluster list-backups`.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use clap::Args;
-use cli_base::backup_list::{BackupRow, is_of_volume};
-use proto::cluster::{ListedBackup, short_id};
+use cli_base::backup_list::BackupRow;
+use proto::cluster::{BackupList, ClusterView, short_id};
+use proto::text::printable;
 use serde_json::json;
 
 use crate::commands::snapshots::time;
 use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
-use crate::repository::{self, RepositoryArgs};
+use crate::repository::RepositoryArgs;
 use crate::{render, size};
 
 #[derive(Debug, Args)]
@@ -28,22 +30,22 @@ pub(crate) struct ListArgs {
 }
 
 pub(super) async fn run(config: Option<&Path>, args: ListArgs) -> Outcome {
-    let mut jobs = Vec::new();
+    let mut view = ClusterView::default();
+    let mut deleted = 0;
     let list = if args.repository.contains('/') {
-        let opened = args.access.open(&repository::location(&args.repository)?).await?;
-        client::gateway::backup_list(&opened.list().await?)
+        let opened = args.access.open(&args.access.location(&args.repository)?).await?;
+        let listing = opened.list().await?;
+        deleted = listing.deleted_count();
+        BackupList { locks: opened.locks().await?, ..client::gateway::backup_list(&listing) }
     } else if args.access.is_given() {
         return Err(Failure::usage("a repository that is given by its name is opened with its gateway's settings")
             .next("omit the options, or give the repository's location"));
     } else {
         let admin = Cluster::find(config)?.admin();
-        jobs = admin.status().await?.view.backups.jobs;
-        jobs.retain(|job| job.repository == args.repository);
+        view = admin.status().await?.view;
         admin.list_backups(&args.repository).await?
     };
-    let is_wanted =
-        |it: &&ListedBackup| args.volumes.is_empty() || args.volumes.iter().any(|volume| is_of_volume(it, volume));
-    let backups: Vec<BackupRow> = list.backups.iter().filter(is_wanted).map(|it| BackupRow::new(it, &jobs)).collect();
+    let backups = BackupRow::all(&list, &args.volumes, &view, &args.repository);
     let unreadable: Vec<String> = list.unreadable.iter().map(|backup| short_id(backup.id)).collect();
     if args.json {
         render::json(&json!({"backups": backups, "unreadable": unreadable}));
@@ -51,6 +53,15 @@ pub(super) async fn run(config: Option<&Path>, args: ListArgs) -> Outcome {
     }
     let header = ["BACKUP", "TAKEN", "SIZE", "ADDED", "CLUSTER", "VOLUME ID", "NOTES"];
     render::line(render::table(header, backups.iter().map(row)));
+    // A volume is called by the name in its last backup.
+    let proven: BTreeMap<&String, (&String, u64)> =
+        backups.iter().filter_map(|it| Some((&it.volume_id, (&it.backup.volume, it.volume_proven_unix_ms?)))).collect();
+    for (volume, unix_ms) in proven.into_values() {
+        render::line(format!("volume {} was last proven restorable at {}", printable(volume), time::show(unix_ms)));
+    }
+    if deleted > 0 {
+        render::aside(format!("deleted backups that may still have their data: {deleted}; --with-deleted lists them"));
+    }
     for id in unreadable {
         render::aside(format!(
             "warning: the marker of backup {id} is damaged; `cluster delete-backup REPOSITORY/VOLUME@{id}` removes it"
@@ -68,6 +79,7 @@ fn row(listed: &BackupRow) -> [String; 7] {
         (backup.encrypted, "encrypted volume"),
     ];
     let mut notes: Vec<String> = flags.iter().filter(|(is_set, _)| *is_set).map(|(_, it)| (*it).to_owned()).collect();
+    notes.extend(listed.keep_until_unix_ms.map(|until| format!("locked until {}", time::show(until))));
     if backup.group_size > 1 {
         notes.push(format!("group of {}", backup.group_size));
     }

@@ -6,6 +6,7 @@ mod list;
 mod repositories;
 mod restore;
 mod standby;
+mod verification;
 
 use std::path::Path;
 
@@ -30,12 +31,20 @@ pub(crate) enum Verb {
     RestoreVolume(restore::RestoreArgs),
     /// Download and check a backup; exit 1 if it is damaged
     VerifyBackup(jobs::VerifyArgs),
+    /// Check all of this cluster's backups in a repository; exit 1 if any is damaged
+    VerifyRepository(verification::VerifyArgs),
+    /// Show or change when a repository is verified, and when restores are rehearsed
+    SetVerification(verification::SetArgs),
+    /// Keep a backup from being deleted until a given time
+    LockBackup(jobs::LockArgs),
     /// Delete a backup, and free its space
     DeleteBackup(jobs::DeleteArgs),
-    /// Free the space of deleted backups and abandoned jobs
+    /// Delete expired backups, and free the space of deleted backups and abandoned jobs
     PruneRepository(jobs::PruneArgs),
     /// Keep a standby volume equal to the newest backup of another cluster's volume
     FollowVolume(standby::FollowArgs),
+    /// Set the lag above which a standby degrades the cluster
+    SetStandby(standby::SetArgs),
     /// Close a volume, publish its final backup, and make it a standby
     DemoteVolume(standby::DemoteArgs),
     /// Make a standby and its group the primary, and export them
@@ -52,9 +61,13 @@ pub(crate) async fn run(config: Option<&Path>, verb: Verb) -> Outcome {
         Verb::ListBackups(args) => list::run(config, *args).await,
         Verb::RestoreVolume(args) => restore::run(&cluster()?, args).await,
         Verb::VerifyBackup(args) => jobs::verify(&cluster()?.admin(), args).await,
+        Verb::VerifyRepository(args) => verification::verify(&cluster()?.admin(), args).await,
+        Verb::SetVerification(args) => verification::set(&cluster()?.admin(), args).await,
+        Verb::LockBackup(args) => jobs::lock(&cluster()?.admin(), args).await,
         Verb::DeleteBackup(args) => jobs::delete(&cluster()?.admin(), args).await,
         Verb::PruneRepository(args) => jobs::prune(&cluster()?.admin(), args).await,
         Verb::FollowVolume(args) => standby::follow(&cluster()?.admin(), args).await,
+        Verb::SetStandby(args) => standby::set(&cluster()?.admin(), args).await,
         Verb::DemoteVolume(args) => standby::demote(&cluster()?.admin(), args).await,
         Verb::PromoteVolume(args) => standby::promote(&cluster()?.admin(), args).await,
     }

@@ -15,7 +15,7 @@ use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
 use crate::keys::LocalGateways;
 use crate::render;
-use crate::repository::{self, RepositoryArgs};
+use crate::repository::RepositoryArgs;
 use crate::status::backups::view::Repository;
 
 /// No more of a key file is read. [`Key`] has the real limit.
@@ -64,7 +64,7 @@ fn read_key(path: &Path) -> Outcome<Zeroizing<Vec<u8>>> {
 pub(super) async fn add(cluster: &Cluster, args: AddArgs) -> Outcome {
     let name = &args.name;
     proto::convert::check_name("name", name).map_err(|bad| Failure::usage(bad.to_string()))?;
-    let location = repository::location(&args.location)?;
+    let location = args.repository.location(&args.location)?;
     let access = args.repository.access(&location)?;
     let key = args.repository.key_file.as_deref().map(read_key).transpose()?;
     let (admin, place) = (cluster.admin(), location.to_string());
@@ -100,18 +100,21 @@ pub(super) async fn add(cluster: &Cluster, args: AddArgs) -> Outcome {
 
 pub(super) async fn list(admin: &Admin, args: ListArgs) -> Outcome {
     let status = admin.read_status(true).await?;
-    let repositories = Repository::all(&status.view);
+    let repositories = Repository::all(&status);
     if args.json {
         render::json(&json!({"stale": status.stale, "repositories": repositories}));
         return Ok(());
     }
     render::warn_stale(status.stale);
     let rows = repositories.into_iter().map(|it| {
-        let pruned = it.pruned_unix_ms.map(|then| format!("{} ago", render::ago(status.now_unix_ms, then)));
+        let ago = |then: Option<u64>| {
+            then.map_or("-".to_owned(), |it| format!("{} ago", render::ago(status.now_unix_ms, it)))
+        };
+        let verified = ago(it.verification.and_then(|verification| verification.last_unix_ms));
         let encrypted = if it.encrypted { "yes" } else { "no" };
-        [it.name, it.location, encrypted.to_owned(), it.gateways.join(","), pruned.unwrap_or("-".into())]
+        [it.name, it.location, encrypted.to_owned(), it.gateways.join(","), ago(it.pruned_unix_ms), verified]
     });
-    render::line(render::table(["REPOSITORY", "LOCATION", "ENCRYPTED", "GATEWAYS", "PRUNED"], rows));
+    render::line(render::table(["REPOSITORY", "LOCATION", "ENCRYPTED", "GATEWAYS", "PRUNED", "VERIFIED"], rows));
     Ok(())
 }
 

@@ -1,4 +1,6 @@
-//! `cluster follow-volume`, `demote-volume` and `promote-volume`.
+//! `cluster follow-volume`, `set-standby`, `demote-volume` and `promote-volume`.
+
+use std::time::Duration;
 
 use clap::Args;
 use client::admin::{Admin, BackupName, FollowVolumes, PromoteVolume};
@@ -25,6 +27,23 @@ pub(crate) struct FollowArgs {
     shape: Shape,
     #[command(flatten)]
     job: JobArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct SetArgs {
+    /// The standby, or any member of its group
+    volume: String,
+    /// The highest acceptable lag, from 10s to 366d; `auto` derives it from the primary's backups
+    #[arg(long, value_name = "TIME", value_parser = parse_max_lag)]
+    max_lag: MaxLag,
+}
+
+/// Milliseconds, or `None` for the derived threshold.
+#[derive(Clone, Copy, Debug)]
+struct MaxLag(Option<u64>);
+
+fn parse_max_lag(text: &str) -> Result<MaxLag, String> {
+    if text == "auto" { Ok(MaxLag(None)) } else { time::interval(text).map(|ms| MaxLag(Some(ms))) }
 }
 
 #[derive(Debug, Args)]
@@ -85,6 +104,17 @@ pub(super) async fn follow(admin: &Admin, args: FollowArgs) -> Outcome {
     render::result(&result);
     let (backup, taken) = (&applied.backup.name, time::show(applied.unix_ms));
     render::line(format!("standby {} follows {repository}, and holds {backup} of {taken}", names.join(", ")));
+    Ok(())
+}
+
+pub(super) async fn set(admin: &Admin, args: SetArgs) -> Outcome {
+    let (volume, max_lag_ms) = (&args.volume, args.max_lag.0);
+    admin.set_max_lag(volume, max_lag_ms).await?;
+    render::result(&json!({"volume": volume, "max_lag_ms": max_lag_ms}));
+    render::line(match max_lag_ms {
+        Some(ms) => format!("standby {volume} may lag by {}", render::span(Duration::from_millis(ms))),
+        None => format!("standby {volume} derives its lag threshold from its primary's backups"),
+    });
     Ok(())
 }
 

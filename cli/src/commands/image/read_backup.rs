@@ -14,7 +14,7 @@ use super::export::{Source, copy};
 use crate::failure::{ErrorKind, Outcome};
 use crate::image::{Destination, Interrupts, LuksArgs};
 use crate::keys::SecretArgs;
-use crate::repository::{self, RepositoryArgs};
+use crate::repository::RepositoryArgs;
 use crate::{render, size};
 
 /// How much is read after a stored segment, before the next one is looked up.
@@ -50,7 +50,7 @@ pub struct ReadBackupArgs {
 }
 
 pub(super) async fn run(args: ReadBackupArgs) -> Outcome {
-    let location = repository::location(&args.location)?;
+    let location = args.repository.location(&args.location)?;
     let mut destination = Destination::check(&args.file)?.of_backup();
     let repository = args.repository.open(&location).await?.with_limit(args.limit);
     let (backup, position) = repository.list().await?.find(&args.backup)?;

@@ -128,6 +128,7 @@ pub(super) async fn schedule(admin: &Admin, args: ScheduleArgs) -> Outcome {
     render::line(format!("schedule of {}: {words}{backups}", args.volumes.join(", ")));
     if let Some(record) = previous.filter(|_| args.backup_to.is_none()) {
         render::aside(format!("warning: the backups to {} have stopped; --backup-to resumes them", record.repository));
+        render::aside("the backups that the last rules keep stay there until `cluster delete-backup` removes them");
     }
     Ok(())
 }

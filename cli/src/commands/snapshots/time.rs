@@ -1,33 +1,47 @@
-//! Times in the arguments and the output of the snapshot verbs. All are in UTC.
+//! Times in the arguments and the output of the verbs for snapshots and backups. All are in UTC.
+
+use std::time::Duration;
 
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
 use jiff::{Span, SpanRelativeTo, Timestamp};
 
 /// Parses a duration, and returns its milliseconds.
-pub(super) fn interval(text: &str) -> Result<u64, String> {
+pub(crate) fn interval(text: &str) -> Result<u64, String> {
     let duration = text.parse::<Span>().and_then(|span| span.to_duration(SpanRelativeTo::days_are_24_hours()));
     let milliseconds = duration.ok().and_then(|duration| u64::try_from(duration.as_millis()).ok());
     milliseconds.ok_or_else(|| "expected a duration in s, m, h, d or w, such as 15m or 1d".to_owned())
 }
 
 /// Parses a time in the future, and returns it in Unix milliseconds.
-pub(super) fn future(text: &str) -> Result<u64, String> {
+pub(crate) fn future(text: &str) -> Result<u64, String> {
     future_from(text, Timestamp::now())
 }
 
+/// Parses a time that has come, and returns it in Unix milliseconds. A duration counts back from now.
+pub(crate) fn past(text: &str) -> Result<u64, String> {
+    let now = Timestamp::now();
+    let time = parse(text, &|ago| now.checked_sub(ago))?;
+    let unix_ms = u64::try_from(time.as_millisecond()).ok().filter(|_| time <= now);
+    unix_ms.ok_or_else(|| "that time is in the future, or before 1970".to_owned())
+}
+
 fn future_from(text: &str, now: Timestamp) -> Result<u64, String> {
+    let time = parse(text, &|ahead| now.checked_add(ahead))?;
+    let unix_ms = u64::try_from(time.as_millisecond()).ok().filter(|_| time > now);
+    unix_ms.ok_or_else(|| "that time is in the past".to_owned())
+}
+
+fn parse(text: &str, from_now: &dyn Fn(Duration) -> Result<Timestamp, jiff::Error>) -> Result<Timestamp, String> {
     let time = if let Ok(ms) = interval(text) {
-        now.checked_add(std::time::Duration::from_millis(ms))
+        from_now(Duration::from_millis(ms))
     } else if text.len() == "2031-01-31".len() {
         text.parse::<Date>().and_then(|date| date.to_zoned(TimeZone::UTC)).map(|midnight| midnight.timestamp())
     } else {
         text.parse::<Timestamp>()
     };
     let advice = "expected a duration such as 30d, a date such as 2031-01-31, or a time such as 2031-01-31T12:00Z";
-    let time = time.map_err(|_| advice.to_owned())?;
-    let unix_ms = u64::try_from(time.as_millisecond()).ok().filter(|_| time > now);
-    unix_ms.ok_or_else(|| "that time is in the past".to_owned())
+    time.map_err(|_| advice.to_owned())
 }
 
 pub(crate) fn show(unix_ms: u64) -> String {

@@ -16,7 +16,7 @@ use crate::failure::{Failure, Outcome};
 use crate::load::{INITIATOR, Initiator, Load, LoadSpec};
 use crate::{gateway, status, volume};
 
-const PREFIX: &str = "md99-drill-";
+const PREFIX: &str = proto::cluster::DRILL_PREFIX;
 const SUFFIX_DIGITS: usize = 12;
 const MAX_REPLICAS: usize = 3;
 const MIRRORS: u32 = 5;

@@ -1,8 +1,7 @@
-//! Repositories, backups and restores. Only a command on a gateway's host can add a repository, because it needs a key.
+//! Backups and restores.
 
 use axum::Json;
-use axum::http::StatusCode;
-use cli_base::backup_list::{BackupRow, is_of_volume};
+use cli_base::backup_list::BackupRow;
 use client::admin::{BackupName, BackupVolumes, GatewayRequest, PartnerRequest, RestoreVolume, state};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -12,23 +11,22 @@ use super::caller::{Caller, ClusterCaller};
 use super::input::{Body, Path, Query};
 use super::jobs::{Job, JobId, Started, started, started_on_repository};
 use super::page::{Paging, list_query, page};
-use super::values::{JobLimit, Name, ReplicaCount, StripeCount, narrow};
+use super::repositories::PruningPlan;
+use super::values::{JobLimit, Name, ReplicaCount, StripeCount, UnixMs, narrow};
 use super::{Answer, Problem, Routes};
-use crate::status::backups::view::{BackupState, Repository, Standby};
+use crate::status::backups::view::{BackupState, Standby};
 
 pub(super) fn routes() -> Routes {
     Routes::new()
-        .routes(routes!(list_repositories))
-        .routes(routes!(remove_repository))
-        .routes(routes!(prune_repository))
         .routes(routes!(list_backups))
         .routes(routes!(delete_backup))
+        .routes(routes!(plan_backup_deletion))
+        .routes(routes!(lock_backup))
         .routes(routes!(verify_backup))
         .routes(routes!(restore_backup))
         .routes(routes!(get_volume_backups, backup_volume))
 }
 
-page!(RepositoryPage of Repository);
 page!(BackupPage of BackupRow);
 
 list_query!(BackupQuery {
@@ -53,6 +51,23 @@ struct NewBackup {
     /// Further volumes to back up at the same moment.
     together_with: Option<Vec<Name>>,
     limit: Option<JobLimit>,
+    /// Locks the backup until then.
+    keep_until_unix_ms: Option<UnixMs>,
+}
+
+/// The end of a backup's lock.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct BackupLock {
+    keep_until_unix_ms: UnixMs,
+}
+
+/// A backup that is locked.
+#[derive(Serialize, ToSchema)]
+struct LockedBackup {
+    /// `VOLUME@ID`.
+    name: String,
+    keep_until_unix_ms: u64,
 }
 
 /// A volume to create from a backup. It is exported, and by default has the geometry that the backup records.
@@ -74,8 +89,8 @@ struct NewRestore {
 /// The settings of a verification or of pruning.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct JobSettings {
-    limit: Option<JobLimit>,
+pub(super) struct JobSettings {
+    pub limit: Option<JobLimit>,
 }
 
 /// What the cluster records about a volume's backups.
@@ -95,38 +110,6 @@ pub(super) fn gateways(ha: Option<bool>) -> Option<GatewayRequest> {
     Some(GatewayRequest { partner, ..GatewayRequest::default() })
 }
 
-/// List repositories
-#[utoipa::path(get, path = "/repositories", tag = "backups", params(Paging),
-    responses((status = 200, description = "The repositories by name", body = RepositoryPage)))]
-async fn list_repositories(
-    ClusterCaller(admin): ClusterCaller,
-    Query(paging): Query<Paging>,
-) -> Answer<Json<RepositoryPage>> {
-    let (items, next) = paging.select(Repository::all(&admin.status().await?.view), |it| it.name.clone())?;
-    Ok(Json(RepositoryPage { items, next }))
-}
-
-/// Forget a repository
-///
-/// Its backups stay in the store, and the gateways delete its key.
-#[utoipa::path(delete, path = "/repositories/{repository}", tag = "backups", params(("repository" = String, Path)),
-    responses((status = 204, description = "The repository is removed")))]
-async fn remove_repository(ClusterCaller(admin): ClusterCaller, Path(name): Path<String>) -> Answer<StatusCode> {
-    admin.remove_repository(&name).await?;
-    Ok(StatusCode::NO_CONTENT)
-}
-
-/// Free the space of deleted backups and abandoned jobs
-#[utoipa::path(post, path = "/repositories/{repository}/prune", tag = "backups", params(("repository" = String, Path)),
-    request_body = JobSettings, responses((status = 202, description = "The job", body = Job)))]
-async fn prune_repository(
-    ClusterCaller(admin): ClusterCaller,
-    Path(name): Path<String>,
-    Body(body): Body<JobSettings>,
-) -> Started {
-    started_on_repository(&admin, admin.prune_repository(&name, None, body.limit.map(|it| it.0)).await?).await
-}
-
 /// List a repository's backups
 ///
 /// Each request lists the store, which may charge for that.
@@ -138,11 +121,8 @@ async fn list_backups(
     Path(repository): Path<String>,
     Query(query): Query<BackupQuery>,
 ) -> Answer<Json<BackupPage>> {
-    let listed = admin.list_backups(&repository).await?.backups;
-    let mut jobs = admin.status().await?.view.backups.jobs;
-    jobs.retain(|job| job.repository == repository);
-    let wanted = listed.iter().filter(|it| query.volume.as_ref().is_none_or(|volume| is_of_volume(it, volume)));
-    let rows = wanted.map(|it| BackupRow::new(it, &jobs));
+    let list = admin.list_backups(&repository).await?;
+    let rows = BackupRow::all(&list, query.volume.as_slice(), &admin.status().await?.view, &repository);
     let (items, next) = query.paging().select(rows, |it| format!("{:016},{}", it.backup.unix_ms, it.backup.name))?;
     Ok(Json(BackupPage { items, next }))
 }
@@ -158,6 +138,37 @@ async fn delete_backup(
 ) -> Started {
     let name = backup_name(names)?;
     started_on_repository(&admin, admin.delete_backup(&name, query.force == Some(true)).await?).await
+}
+
+/// Show what deleting a backup would remove
+///
+/// It changes nothing, but reads every backup's index.
+#[utoipa::path(post, path = "/repositories/{repository}/backups/{backup}/delete/dry-run", tag = "backups",
+    params(("repository" = String, Path), ("backup" = String, Path, description = "VOLUME@ID"), DeleteBackupQuery),
+    responses((status = 200, description = "What would go", body = PruningPlan)))]
+async fn plan_backup_deletion(
+    ClusterCaller(admin): ClusterCaller,
+    Path(names): Path<(String, String)>,
+    Query(query): Query<DeleteBackupQuery>,
+) -> Answer<Json<PruningPlan>> {
+    let name = backup_name(names)?;
+    Ok(Json(admin.plan_backup_deletion(&name, query.force == Some(true)).await?.into()))
+}
+
+/// Lock a backup with all its volumes, or extend its lock
+///
+/// No request can shorten a lock. md99 0.4.0 cannot open a repository that has had one.
+#[utoipa::path(put, path = "/repositories/{repository}/backups/{backup}/lock", tag = "backups",
+    params(("repository" = String, Path), ("backup" = String, Path, description = "VOLUME@ID or VOLUME@latest")),
+    request_body = BackupLock, responses((status = 200, description = "The locked backup", body = LockedBackup)))]
+async fn lock_backup(
+    ClusterCaller(admin): ClusterCaller,
+    Path(names): Path<(String, String)>,
+    Body(lock): Body<BackupLock>,
+) -> Answer<Json<LockedBackup>> {
+    let (name, keep_until_unix_ms) = (backup_name(names)?, lock.keep_until_unix_ms.0);
+    let backup = admin.lock_backup(&name, keep_until_unix_ms).await?;
+    Ok(Json(LockedBackup { name: backup.name, keep_until_unix_ms }))
 }
 
 /// Download and check a backup
@@ -230,5 +241,6 @@ async fn backup_volume(
         snapshot: body.snapshot.map(|name| name.0),
         limit: body.limit.map(|it| it.0),
     };
-    started_on_repository(&admin, admin.backup_volumes(request).await?).await
+    let keep_until_unix_ms = body.keep_until_unix_ms.map(|it| it.0);
+    started_on_repository(&admin, admin.backup_and_lock(request, keep_until_unix_ms).await?).await
 }

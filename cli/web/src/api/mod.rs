@@ -27,6 +27,7 @@ mod membership;
 mod nodes;
 mod page;
 mod problem;
+mod repositories;
 mod schedules;
 mod settings;
 mod slots;
@@ -81,6 +82,7 @@ fn resources() -> Routes {
         snapshots::routes,
         schedules::routes,
         backups::routes,
+        repositories::routes,
         standbys::routes,
         nodes::routes,
         membership::routes,

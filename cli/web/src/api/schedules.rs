@@ -14,7 +14,7 @@ use super::values::{IntervalMs, JobLimit, KeepCount, Name, narrow};
 use super::{Answer, Code, Problem, Routes};
 
 pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(get_schedule, set_schedule, delete_schedule))
+    Routes::new().routes(routes!(get_schedule, set_schedule, delete_schedule)).routes(routes!(plan_schedule))
 }
 
 /// What a schedule does when its snapshots have no room.
@@ -41,6 +41,38 @@ struct NewSchedule {
     /// The repository to which each snapshot is backed up. The same rules keep those backups. Without it, backups stop.
     backup_to: Option<Name>,
     backup_limit: Option<JobLimit>,
+}
+
+impl NewSchedule {
+    fn plan(&self) -> cluster::Schedule {
+        let count = |count: &Option<KeepCount>| count.as_ref().map_or(0, |it| narrow(it.0));
+        cluster::Schedule {
+            every_ms: self.every_ms.0,
+            keep_last: count(&self.keep_last),
+            keep_hourly: count(&self.keep_hourly),
+            keep_daily: count(&self.keep_daily),
+            keep_weekly: count(&self.keep_weekly),
+            when_full: match self.when_full {
+                None | Some(WhenFull::Refuse) => cluster::WhenFull::Refuse,
+                Some(WhenFull::DeleteOldest) => cluster::WhenFull::DeleteOldest,
+            },
+        }
+    }
+
+    /// The group, beginning with the volume of the path.
+    fn volumes(&self, first: &str) -> Vec<String> {
+        let others = self.together_with.iter().flatten().map(|name| name.0.clone());
+        [first.to_owned()].into_iter().chain(others).collect()
+    }
+}
+
+/// What a schedule's rules do not keep beside its next snapshot.
+#[derive(Serialize, ToSchema)]
+struct RetentionPlan {
+    /// Each as `VOLUME@NAME`.
+    snapshots: Vec<String>,
+    /// Each as `VOLUME@ID`. A backup outside `backup_to` begins with its repository and a slash.
+    backups: Vec<String>,
 }
 
 /// A volume's schedule and its progress.
@@ -107,23 +139,25 @@ async fn set_schedule(
     Path(volume): Path<String>,
     Body(body): Body<NewSchedule>,
 ) -> Answer<Json<Schedule>> {
-    let count = |count: Option<KeepCount>| count.map_or(0, |it| narrow(it.0));
-    let plan = cluster::Schedule {
-        every_ms: body.every_ms.0,
-        keep_last: count(body.keep_last),
-        keep_hourly: count(body.keep_hourly),
-        keep_daily: count(body.keep_daily),
-        keep_weekly: count(body.keep_weekly),
-        when_full: match body.when_full {
-            None | Some(WhenFull::Refuse) => cluster::WhenFull::Refuse,
-            Some(WhenFull::DeleteOldest) => cluster::WhenFull::DeleteOldest,
-        },
-    };
-    let others = body.together_with.into_iter().flatten().map(|name| name.0);
-    let volumes: Vec<String> = [volume.clone()].into_iter().chain(others).collect();
-    let (to, limit) = (body.backup_to.map(|name| name.0), body.backup_limit.map(|limit| limit.0));
-    admin.set_backup_schedule(&volumes, Some(plan), to.as_deref(), limit).await?;
+    let (volumes, to) = (body.volumes(&volume), body.backup_to.as_ref().map(|name| name.0.as_str()));
+    let limit = body.backup_limit.as_ref().map(|limit| limit.0);
+    admin.set_backup_schedule(&volumes, Some(body.plan()), to, limit).await?;
     show(&admin, &volume).await
+}
+
+/// Show what a schedule's rules would delete
+///
+/// It changes nothing.
+#[utoipa::path(post, path = "/volumes/{volume}/schedule/dry-run", tag = "schedules", params(("volume" = String, Path)),
+    request_body = NewSchedule, responses((status = 200, description = "What would go", body = RetentionPlan)))]
+async fn plan_schedule(
+    Caller { admin, .. }: Caller,
+    Path(volume): Path<String>,
+    Body(body): Body<NewSchedule>,
+) -> Answer<Json<RetentionPlan>> {
+    let (volumes, to) = (body.volumes(&volume), body.backup_to.as_ref().map(|name| name.0.as_str()));
+    let (snapshots, backups) = admin.plan_retention(&volumes, body.plan(), to).await?;
+    Ok(Json(RetentionPlan { snapshots, backups }))
 }
 
 /// Remove a volume's schedule

@@ -1,7 +1,9 @@
 //! Standby volumes: following, demotion and promotion.
 
+use std::sync::{Arc, Mutex, PoisonError};
+
 use axum::Json;
-use client::admin::{BackupName, FollowVolumes, PromoteVolume};
+use client::admin::{BackupName, Event, FollowVolumes, PromoteVolume, state};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use utoipa_axum::routes;
@@ -11,13 +13,14 @@ use super::caller::ClusterCaller;
 use super::input::{Body, Path, Query};
 use super::jobs::{Job, Started, started_on_repository};
 use super::page::{Paging, page};
-use super::values::{JobLimit, Name, ReplicaCount, StripeCount, narrow};
-use super::{Answer, Routes};
+use super::values::{JobLimit, Name, PeriodMs, ReplicaCount, StripeCount, narrow};
+use super::{Answer, Code, Problem, Routes};
 use crate::status::backups::view::Standby;
 
 pub(super) fn routes() -> Routes {
     Routes::new()
         .routes(routes!(list_standbys, follow_volumes))
+        .routes(routes!(set_standby))
         .routes(routes!(demote_volume))
         .routes(routes!(promote_volume))
 }
@@ -45,6 +48,14 @@ struct NewStandby {
     limit: Option<JobLimit>,
     /// Also overwrite an existing volume that is not a former primary. A snapshot keeps its contents.
     force: Option<bool>,
+}
+
+/// The settings of a standby and its group.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct StandbySettings {
+    /// The highest acceptable lag. Without it, the standby derives that from its primary's backups.
+    max_lag_ms: Option<PeriodMs>,
 }
 
 /// A demotion to perform.
@@ -81,6 +92,8 @@ struct Promoted {
     has_schedule: bool,
     /// The snapshot that keeps writes which no backup has.
     saved_as: Option<String>,
+    /// What needs attention, such as a newer backup that the standby could not apply.
+    warnings: Vec<String>,
 }
 
 /// List standbys
@@ -114,6 +127,20 @@ async fn follow_volumes(ClusterCaller(admin): ClusterCaller, Body(body): Body<Ne
     started_on_repository(&admin, admin.follow_volumes(request).await?.job).await
 }
 
+/// Replace the settings of a standby and its group
+#[utoipa::path(put, path = "/standbys/{volume}", tag = "standbys", params(("volume" = String, Path)),
+    request_body = StandbySettings, responses((status = 200, description = "The standby", body = Standby)))]
+async fn set_standby(
+    ClusterCaller(admin): ClusterCaller,
+    Path(name): Path<String>,
+    Body(body): Body<StandbySettings>,
+) -> Answer<Json<Standby>> {
+    admin.set_max_lag(&name, body.max_lag_ms.map(|it| it.0)).await?;
+    let status = admin.status().await?;
+    let standby = Standby::of(&status, state::volume(&status, &name)?);
+    standby.map(Json).ok_or_else(|| Problem::new(Code::NotFound, format!("volume {name} was promoted meanwhile")))
+}
+
 /// Close a volume, and make it a standby
 ///
 /// It is refused while an initiator is logged in. The job publishes the final backup.
@@ -141,12 +168,21 @@ async fn promote_volume(
     Body(body): Body<Promotion>,
 ) -> Answer<Json<Promoted>> {
     let request = PromoteVolume { volume, force: body.force == Some(true), gateways: gateways(body.ha) };
+    let warnings: Arc<Mutex<Vec<String>>> = Arc::default();
+    let sink = warnings.clone();
+    let admin = admin.with_listener(move |event| {
+        if let Event::Warning(warning) = event {
+            sink.lock().unwrap_or_else(PoisonError::into_inner).push(warning.to_string());
+        }
+    });
     let promoted = admin.promote_volume(request).await?;
+    let warnings = warnings.lock().unwrap_or_else(PoisonError::into_inner).clone();
     Ok(Json(Promoted {
         volumes: promoted.volumes,
         lost_after_unix_ms: promoted.backup.as_ref().filter(|it| !it.is_final).map(|it| it.unix_ms),
         backup: promoted.backup.map(|applied| applied.backup.name),
         has_schedule: promoted.has_schedule,
         saved_as: promoted.saved_as,
+        warnings,
     }))
 }

@@ -60,6 +60,7 @@ numbers! {
     DelayMs: 0..=MAX_UNIX_MS, 1_000, "A time in milliseconds. 0 is never.";
     MirrorNumber: 0..=MAX_MIRRORS as u64 - 1, 1, "A mirror's position in the stripe, from 0.";
     TtlMs: 1_000..=cluster::MAX_API_TOKEN_TTL_MS, 1, "How long a token is valid.";
+    PeriodMs: Schedule::MIN_EVERY_MS..=Schedule::MAX_EVERY_MS, 1, "A time in milliseconds.";
     KeepCount: 0..=Schedule::MAX_KEPT, 1, "A number of snapshots to keep.";
     QuotaBytes: 0..=(1 << 53) - 1, 1, "A quota in bytes.";
     LockMs: 0..=cluster::MAX_API_TOKEN_TTL_MS, 1, "The longest snapshot lock. 0 forbids locks.";

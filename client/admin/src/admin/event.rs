@@ -121,7 +121,7 @@ pub enum Warning {
     SpaceUnknown { volume: String, cause: String },
     /// A forced promotion goes ahead although the repository may have a newer backup.
     PromotedWithoutUpdate { volume: String, cause: String },
-    /// The volume's gateway has not taken it back after an import or an export of its image.
+    /// The volume's gateway has not taken it back after an import or an export of its image, or after a refused request.
     NotResumed { volume: String, cause: super::Error },
     /// The new volume of a failed import could not be deleted.
     NotRemoved { cause: super::Error },

@@ -1,6 +1,6 @@
 //! The object `config`, which identifies a repository's format and key.
 //!
-//! It depends only on the key, so two clusters that create one repository at once write the same bytes.
+//! It depends only on the key and the format, so two clusters that write it at once write the same bytes.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,8 +8,10 @@ use super::keys::Keys;
 use super::names::CONFIG;
 use crate::Error;
 
-/// The newest format that this program reads, and the format that it writes.
+/// The format of a new repository.
 pub(crate) const FORMAT: u32 = 1;
+/// The format of a repository that may have locks, which md99 0.4.0 would ignore (B13). It is the newest.
+pub(crate) const LOCKED_FORMAT: u32 = 2;
 /// A longer `config` is refused.
 pub(crate) const MAX_CONFIG_BYTES: u64 = 64 << 10;
 
@@ -33,8 +35,8 @@ struct Config {
     key_id: Option<String>,
 }
 
-pub(crate) fn encode(keys: &Keys) -> Vec<u8> {
-    let config = Config { format: FORMAT, key_id: keys.id() };
+pub(crate) fn encode(keys: &Keys, format: u32) -> Vec<u8> {
+    let config = Config { format, key_id: keys.id() };
     serde_json::to_vec(&config).expect("a number and a string are valid JSON")
 }
 
@@ -50,7 +52,7 @@ pub(crate) fn check(bytes: &[u8], keys: &Keys) -> Result<(), Error> {
         ))
     };
     let Version { format } = serde_json::from_slice(bytes).map_err(invalid)?;
-    if format > FORMAT {
+    if format > LOCKED_FORMAT {
         return Err(Error::NewerFormat(format));
     }
     let config: Config = serde_json::from_slice(bytes).map_err(invalid)?;

@@ -30,6 +30,10 @@ pub(crate) enum Name {
     Hold(BackupId, Holder),
     /// The reader's hold was written before the backup was deleted, so it is effective (B5).
     Confirmation(BackupId, Uuid),
+    /// The backup must not be deleted before this time, in Unix milliseconds (B13).
+    Lock(BackupId, u64),
+    /// It is written only to read the store's clock from its date.
+    Clock,
     /// New backups must not use the pack (B6).
     Damaged(PackId),
 }
@@ -73,6 +77,8 @@ impl Name {
             Self::Hold(id, Holder::Job(job)) => (HOLDS, format!("{}.job.{}", id.0.simple(), job.0.simple())),
             Self::Hold(id, Holder::Reader(reader)) => (HOLDS, format!("{}.reader.{}", id.0.simple(), reader.simple())),
             Self::Confirmation(id, reader) => (HOLDS, format!("{}.confirmed.{}", id.0.simple(), reader.simple())),
+            Self::Lock(id, until_unix_ms) => (HOLDS, format!("{}.locked.{until_unix_ms:016x}", id.0.simple())),
+            Self::Clock => (HOLDS, "clock".to_owned()),
             Self::Damaged(pack) => (DAMAGED, pack.to_string()),
         };
         format!("{}/{rest}", folder(kind, cluster))
@@ -98,6 +104,8 @@ impl Name {
             (HOLDS, [backup, "job", job]) => Self::Hold(id(backup)?, Holder::Job(id(job)?)),
             (HOLDS, [backup, "reader", reader]) => Self::Hold(id(backup)?, Holder::Reader(uuid(reader)?)),
             (HOLDS, [backup, "confirmed", reader]) => Self::Confirmation(id(backup)?, uuid(reader)?),
+            (HOLDS, [backup, "locked", until]) => Self::Lock(id(backup)?, number(until)?),
+            (HOLDS, ["clock"]) => Self::Clock,
             (DAMAGED, [pack]) => Self::Damaged(PackId::parse(pack)?),
             _ => return None,
         };

@@ -52,6 +52,11 @@ impl PackId {
         &self.0[16..]
     }
 
+    /// Decides which round of a verification reads the pack (B12). The salts spread the packs evenly.
+    pub fn position(&self) -> u64 {
+        self.salt()[..4].iter().fold(0, |position, byte| (position << 8) | u64::from(*byte))
+    }
+
     pub fn job(self) -> BackupId {
         BackupId(Uuid::from_slice(&self.0[..16]).expect("a UUID has 16 bytes"))
     }
@@ -209,4 +214,11 @@ pub(crate) fn compact(keys: &Keys, id: PackId, pack: &[u8], usage: &Usage) -> Op
         copy.append(slot, sealed);
     }
     Some(copy.finish().1)
+}
+
+/// Whether an object has every used blob intact. Pointers have offsets in the original, so that must have all its slots.
+pub(crate) fn is_intact(keys: &Keys, id: PackId, pack: &[u8], usage: &Usage, is_original: bool) -> bool {
+    let Some(table) = read_table(pack, pack.len() as u64) else { return false };
+    let has_every_slot = table.keys().zip(0..).all(|(slot, expected): (&u16, u32)| u32::from(*slot) == expected);
+    (has_every_slot || !is_original) && compact(keys, id, pack, usage).is_some()
 }

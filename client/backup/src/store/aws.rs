@@ -45,7 +45,7 @@ impl Access {
     /// # Errors
     /// [`Error::NoCredentials`] or [`Error::Invalid`].
     pub fn resolve(&self, location: &Location) -> Result<Self, Error> {
-        if matches!(location, Location::Directory(_)) {
+        if location.is_directory() {
             return Ok(self.clone());
         }
         Ok(Self { resolved: Some(resolve(self, &|name| std::env::var(name).ok())?), ..self.clone() })

@@ -2,12 +2,14 @@
 //!
 //! - `directory`, `s3`: the two back ends;
 //! - `aws`: finds the endpoint, the region and the credentials as AWS's tools do;
+//! - `past`: read-only views that offer deleted backups;
 //! - `ranges`: tolerates a wrong status code;
 //! - `paced`: the bandwidth limit.
 
 mod aws;
 mod directory;
 mod paced;
+mod past;
 mod ranges;
 mod s3;
 
@@ -22,6 +24,9 @@ use proto::text::printable;
 
 pub use self::aws::Access;
 pub(crate) use self::paced::Paced;
+pub use self::past::Past;
+#[cfg(test)]
+pub(crate) use self::past::WithDeleted;
 use crate::format::pack::MAX_PACK_BYTES;
 use crate::{Error, Reply};
 
@@ -63,6 +68,35 @@ pub enum Location {
         bucket: String,
         prefix: String,
     },
+    /// A read-only view of one of the others. It is written with a suffix, such as `?deleted`.
+    #[doc(hidden)]
+    Past(Box<Location>, Past),
+}
+
+impl Location {
+    /// A read-only view of this location.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if it is a view already, or if a directory is asked for versions.
+    #[doc(hidden)]
+    pub fn with_past(self, past: Past) -> Result<Self, Error> {
+        match (&self, &past) {
+            (Self::Past(..), _) => Err(Error::Invalid("a location has one view of the past at most".into())),
+            (Self::Directory(_), Past::AsOf(_)) => {
+                Err(Error::Invalid(format!("{self} is a directory, and only a bucket has earlier versions")))
+            }
+            _ => Ok(Self::Past(Box::new(self), past)),
+        }
+    }
+
+    #[doc(hidden)]
+    pub fn is_directory(&self) -> bool {
+        match self {
+            Self::Directory(_) => true,
+            Self::S3 { .. } => false,
+            Self::Past(location, _) => location.is_directory(),
+        }
+    }
 }
 
 impl FromStr for Location {
@@ -80,6 +114,9 @@ impl FromStr for Location {
             |rule: &str| Err(Error::Invalid(format!("invalid repository location {}: {rule}", printable(text))));
         if printable(text) != text {
             return invalid("it contains control characters");
+        }
+        if let Some((location, past)) = Past::split(text) {
+            return location.parse::<Self>()?.with_past(past);
         }
         let Some(rest) = text.strip_prefix("s3://") else {
             let path = PathBuf::from(text);
@@ -107,17 +144,25 @@ impl fmt::Display for Location {
             Self::Directory(path) => path.display().fmt(f),
             Self::S3 { bucket, prefix } if prefix.is_empty() => write!(f, "s3://{bucket}"),
             Self::S3 { bucket, prefix } => write!(f, "s3://{bucket}/{prefix}"),
+            Self::Past(location, past) => write!(f, "{location}{past}"),
         }
     }
 }
 
 /// Reads local settings, and sends no request. Blocks.
 pub(crate) fn connect(location: &Location, access: &Access) -> Result<Arc<dyn Store>, Error> {
+    let open_bucket = |bucket: &str, prefix: &str| {
+        s3::S3::new(bucket, prefix, aws::resolve(access, &|name| std::env::var(name).ok())?)
+    };
     Ok(match location {
         Location::Directory(path) => Arc::new(directory::Directory::new(path.clone())),
-        Location::S3 { bucket, prefix } => {
-            let settings = aws::resolve(access, &|name| std::env::var(name).ok())?;
-            Arc::new(s3::S3::new(bucket, prefix, settings)?)
+        Location::S3 { bucket, prefix } => Arc::new(open_bucket(bucket, prefix)?),
+        Location::Past(location, Past::WithDeleted) => Arc::new(past::WithDeleted(connect(location, access)?)),
+        Location::Past(location, Past::AsOf(time)) => {
+            let Location::S3 { bucket, prefix } = &**location else {
+                return Err(Error::Invalid("only a bucket has earlier versions".into()));
+            };
+            Arc::new(s3::Versions::new(open_bucket(bucket, prefix)?, time.clone())?)
         }
     })
 }

@@ -1,16 +1,20 @@
-//! A repository in an S3 bucket.
+//! A repository in an S3 bucket. `versions` reads it as it was at an earlier time.
+
+mod versions;
 
 use std::error::Error as _;
 use std::ops::Range;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use object_store::aws::{AmazonS3, AmazonS3Builder};
+use object_store::aws::{AmazonS3, AmazonS3Builder, Checksum};
 use object_store::path::Path;
 use object_store::{BackoffConfig, Certificate, ClientOptions, ObjectStore, ObjectStoreExt, RetryConfig};
 use proto::text::printable;
 
+pub(super) use self::versions::Versions;
 use super::aws::{Credentials, Settings};
 use super::{Object, Store};
 use crate::{Error, Reply};
@@ -30,7 +34,13 @@ const MAX_MESSAGE_CHARS: usize = 200;
 pub(super) struct S3 {
     client: AmazonS3,
     uploader: AmazonS3,
+    /// Set once the store has asked for checksums, as AWS does in a bucket with a default retention.
+    checksummed: OnceLock<AmazonS3>,
+    builder: AmazonS3Builder,
+    options: ClientOptions,
     bucket: String,
+    bucket_url: String,
+    region: String,
     /// Empty, or ends with a slash.
     prefix: String,
     /// The endpoint, for messages.
@@ -53,16 +63,19 @@ impl S3 {
             .with_http_connector(super::ranges::Connector)
             .with_disable_bulk_delete(true)
             .with_retry(RetryConfig { backoff, max_retries: RETRIES, retry_timeout: Duration::from_secs(20) });
+        let endpoint = settings.endpoint.clone();
+        let endpoint = endpoint.unwrap_or_else(|| format!("https://s3.{}.amazonaws.com", settings.region));
+        let bucket_url = if path_style {
+            format!("{endpoint}/{bucket}")
+        } else {
+            endpoint.replacen("://", &format!("://{bucket}."), 1)
+        };
         if let Some(url) = &settings.endpoint {
             let host = url.split_once("://").map_or("", |(_, rest)| rest.split([':', '/']).next().unwrap_or(""));
             if !path_style && (host.starts_with('[') || host.parse::<std::net::Ipv4Addr>().is_ok()) {
                 return Err(Error::Invalid("an endpoint with an IP address needs path-style addresses".into()));
             }
-            builder = builder.with_endpoint(if path_style {
-                url.clone()
-            } else {
-                url.replacen("://", &format!("://{bucket}."), 1)
-            });
+            builder = builder.with_endpoint(if path_style { url.clone() } else { bucket_url.clone() });
         }
         // A builder without credentials asks the metadata service, so only the explicit option leaves them out.
         builder = match &settings.credentials {
@@ -87,14 +100,15 @@ impl S3 {
             }
             options = certificates.into_iter().fold(options, ClientOptions::with_root_certificate);
         }
-        let build = |options| {
-            let built = builder.clone().with_client_options(options).build();
-            built.map_err(|error| Error::Invalid(format!("invalid S3 settings: {}", root_cause(&error))))
-        };
         Ok(Self {
-            client: build(options.clone().with_read_timeout(READ_TIMEOUT))?,
-            uploader: build(options)?,
+            client: build(builder.clone(), options.clone().with_read_timeout(READ_TIMEOUT))?,
+            uploader: build(builder.clone(), options.clone())?,
+            checksummed: OnceLock::new(),
+            builder,
+            options,
             bucket: bucket.into(),
+            bucket_url,
+            region: settings.region.clone(),
             prefix: if prefix.is_empty() { String::new() } else { format!("{prefix}/") },
             server: settings.endpoint.unwrap_or_else(|| format!("S3 in {}", settings.region)),
         })
@@ -136,6 +150,14 @@ impl S3 {
     }
 }
 
+fn build(builder: AmazonS3Builder, options: ClientOptions) -> Result<AmazonS3, Error> {
+    builder.with_client_options(options).build().map_err(|error| invalid_settings(&error))
+}
+
+fn invalid_settings(error: &object_store::Error) -> Error {
+    Error::Invalid(format!("invalid S3 settings: {}", root_cause(error)))
+}
+
 fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
     Some(xml.split_once(&format!("<{name}>"))?.1.split_once('<')?.0)
 }
@@ -153,7 +175,14 @@ impl Store for S3 {
     fn put<'a>(&'a self, path: &'a str, bytes: Bytes) -> Reply<'a, ()> {
         Box::pin(async move {
             let client = if bytes.len() > SMALL_OBJECT_BYTES { &self.uploader } else { &self.client };
-            match client.put(&self.key(path)?, bytes.into()).await {
+            let key = self.key(path)?;
+            let mut written = self.checksummed.get().unwrap_or(client).put(&key, bytes.clone().into()).await;
+            if written.as_ref().is_err_and(|error| error.to_string().contains("Content-MD5")) {
+                let builder = self.builder.clone().with_checksum_algorithm(Checksum::SHA256);
+                let built = build(builder, self.options.clone())?;
+                written = self.checksummed.get_or_init(|| built).put(&key, bytes.into()).await;
+            }
+            match written {
                 Ok(_) => Ok(()),
                 Err(object_store::Error::NotFound { .. }) => Err(Error::NoBucket(self.bucket.clone())),
                 Err(error) => Err(self.classify(path, &error)),

@@ -9,6 +9,7 @@ use super::store::Memory;
 use super::support::{CLUSTER, Cluster, id, key, noise, run};
 use crate::format::config::Geometry;
 use crate::format::names::Name;
+use crate::store::WithDeleted;
 use crate::{Error, Progress, Repository};
 
 /// Two batches.
@@ -243,4 +244,22 @@ fn add_only_copy_restores_deleted_backups() {
     }
     let held = run(cluster.repository.reader(CLUSTER, id(1), 0, Some(Uuid::max())));
     assert!(matches!(held, Err(Error::UnknownBackup(_))));
+}
+
+#[test]
+fn view_with_deleted_backups_lists_and_restores_them_and_changes_nothing() {
+    let (mut cluster, original) = Cluster::in_memory();
+    let copy = Arc::new(Memory::default());
+    run(cluster.backup(&noise(1, SIZE)));
+    copy_new_objects(&original, &copy);
+    run(cluster.delete(0));
+    run(cluster.prune()).unwrap();
+    copy_new_objects(&original, &copy);
+    let before = copy.paths("");
+    let view = Repository::new(Arc::new(WithDeleted(copy.clone())), Some(&key(1)), cluster.repository.geometry, 0);
+    assert_eq!(run(view.list()).unwrap().find("volume@latest").unwrap().0.id, id(0));
+    let reader = run(view.reader(CLUSTER, id(0), 0, Some(Uuid::max()))).unwrap();
+    run(cluster.check_reader(&reader)).unwrap();
+    assert!(matches!(run(view.delete(CLUSTER, id(0), true)), Err(Error::Denied(_))));
+    assert_eq!(copy.paths(""), before);
 }

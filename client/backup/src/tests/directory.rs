@@ -125,8 +125,8 @@ async fn wrong_key_is_refused() {
 async fn newer_damaged_or_missing_config_is_refused() {
     let directory = tempfile::tempdir().unwrap();
     assert!(matches!(open(&directory, None).await, Err(Error::NoRepository(_))));
-    fs::write(directory.path().join("config"), r#"{"format":2,"key_id":[]}"#).unwrap();
-    assert_eq!(open(&directory, None).await.err(), Some(Error::NewerFormat(2)));
+    fs::write(directory.path().join("config"), r#"{"format":3,"key_id":[]}"#).unwrap();
+    assert_eq!(open(&directory, None).await.err(), Some(Error::NewerFormat(3)));
     fs::write(directory.path().join("config"), r#"{"format":1,"#).unwrap();
     assert!(matches!(open(&directory, None).await, Err(Error::Invalid(_))));
 }

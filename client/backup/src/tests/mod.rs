@@ -7,13 +7,16 @@
 //! - `memory`: the memory of a large job;
 //! - `rules`: one scenario per rule of the format, and the planted faults;
 //! - `damage`, `space`: lost objects and copied repositories; full stores and lost readers;
+//! - `rounds`, `locks`: the verification of a repository; locked backups;
 //! - `simulation`, `standbys`: seeded runs of concurrent jobs in two clusters, and of switches among three.
 
 mod damage;
 mod directory;
 mod fixture;
 mod identity;
+mod locks;
 mod memory;
+mod rounds;
 mod rules;
 mod s3;
 mod server;
@@ -39,6 +42,8 @@ pub enum Fault {
     UnconfirmedHoldTrusted,
     DamagedPackReused,
     LostPackUnnoticed,
+    AlteredPackUnnoticed,
+    LockIgnored,
     FailedCopyIgnored,
     StandbyGoesBack,
     PromotedWithoutDemotion,

@@ -3,13 +3,17 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 use std::process::Command;
+use std::time::Duration;
 
 use bytes::Bytes;
+use object_store::ClientOptions;
+use object_store::aws::{AwsAuthorizer, AwsCredential};
+use object_store::client::{HttpConnector, HttpRequest, ReqwestConnector};
 
-use super::server::{ACCESS_KEY, BUCKET, Server};
-use super::support::{CLUSTER, Cluster, key, noise};
-use crate::format::names::PACKS;
-use crate::{Access, Error, Location, Repository};
+use super::server::{ACCESS_KEY, BUCKET, SECRET_KEY, Server};
+use super::support::{CLUSTER, Cluster, id, key, noise};
+use crate::format::names::{CONFIG, HOLDS, PACKS};
+use crate::{Access, Error, Location, Past, Repository, now_unix_ms};
 
 const SEGMENT: usize = 256 << 10;
 /// More requests than one call makes with all its retries.
@@ -97,6 +101,72 @@ async fn rclone_keeps_backups_and_its_refusals_are_explained() {
     check_refusals(&server).await;
 }
 
+/// Sends a request that md99 never sends. Returns the status and the body.
+async fn request(
+    server: &Server,
+    method: &str,
+    path: &str,
+    headers: &[(&'static str, &str)],
+    body: &str,
+) -> (u16, String) {
+    let mut request = HttpRequest::new(body.to_owned().into());
+    *request.method_mut() = method.parse().unwrap();
+    *request.uri_mut() = format!("{}/{path}", server.endpoint).parse().unwrap();
+    for &(name, value) in headers {
+        request.headers_mut().insert(name, value.parse().unwrap());
+    }
+    let credential = AwsCredential { key_id: ACCESS_KEY.into(), secret_key: SECRET_KEY.into(), token: None };
+    AwsAuthorizer::new(&credential, "s3", "us-east-1").try_authorize(&mut request, None).unwrap();
+    let options = ClientOptions::new().with_allow_http(true).with_no_system_certificates(true);
+    let response = ReqwestConnector::default().connect(&options).unwrap().execute(request).await.unwrap();
+    let status = response.status().as_u16();
+    (status, String::from_utf8(response.into_body().bytes().await.unwrap().to_vec()).unwrap())
+}
+
+#[tokio::test]
+async fn object_lock_keeps_a_backup_that_its_credentials_have_deleted() {
+    const RETENTION: &str = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule><DefaultRetention>\
+        <Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule></ObjectLockConfiguration>";
+    const RETENTION_MD5: &str = "bAtV4GhRHjlhyrqo+OfhYg==";
+    let Some(mut server) = Server::new("minio", 0) else { return };
+    server.start();
+    // This request is repeated while the server starts.
+    Repository::create(&location(BUCKET), &access(&server), None).await.unwrap();
+    let created = request(&server, "PUT", "locked", &[("x-amz-bucket-object-lock-enabled", "true")], "").await;
+    assert_eq!(created.0, 200, "{}", created.1);
+    let set = request(&server, "PUT", "locked?object-lock=", &[("content-md5", RETENTION_MD5)], RETENTION).await;
+    assert_eq!(set.0, 200, "{}", set.1);
+
+    let place = location("locked/a&b c");
+    let mut cluster = Cluster::new(Repository::create(&place, &access(&server), Some(&key(1))).await.unwrap());
+    cluster.backup(&noise(1, 2 * SEGMENT)).await;
+    cluster.lock(0, now_unix_ms() + 3_600_000).await.unwrap();
+    assert!(matches!(cluster.delete_in_job(0, true).await, Err(Error::Locked { .. })));
+    let past = place.clone().with_past(Past::as_of(now_unix_ms())).unwrap();
+    // A view has every version of its last second.
+    tokio::time::sleep(Duration::from_millis(1_100)).await;
+
+    // The credentials can remove md99's lock, and then the backup.
+    let store = &cluster.repository.store;
+    for hold in store.list(HOLDS).await.unwrap() {
+        store.delete(&hold.path).await.unwrap();
+    }
+    cluster.delete(0).await;
+    cluster.prune().await.unwrap();
+    assert!(store.list(PACKS).await.unwrap().is_empty());
+    store.put(CONFIG, Bytes::from_static(b"overwritten")).await.unwrap();
+    // They cannot remove a version.
+    let (_, versions) = request(&server, "GET", "locked?versions=&prefix=a%26b%20c%2Fconfig", &[], "").await;
+    let oldest = versions.rsplit_once("<VersionId>").unwrap().1.split_once('<').unwrap().0;
+    let refusal = request(&server, "DELETE", &format!("locked/a%26b%20c/config?versionId={oldest}"), &[], "").await;
+    assert!(refusal.0 >= 400 && refusal.1.contains("WORM"), "{refusal:?}");
+
+    let view = Repository::open(&past, &access(&server), Some(&key(1))).await.unwrap();
+    assert_eq!(view.list().await.unwrap().find("volume@latest").unwrap().0.id, id(0));
+    let reader = view.reader(CLUSTER, id(0), 0, Some(uuid::Uuid::max())).await.unwrap();
+    cluster.check_reader(&reader).await.unwrap();
+}
+
 /// A listener, and settings that lead to it with these credentials.
 fn listen(credentials: &str) -> (TcpListener, Access, tempfile::NamedTempFile) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -149,6 +219,15 @@ async fn refusals_name_their_cause() {
 async fn throttled_request_is_repeated() {
     let config = (206, r#"{"format":1,"key_id":null}"#.to_owned());
     open_scripted(vec![refusal(503, "SlowDown"), refusal(429, "TooManyRequests"), config]).await.unwrap();
+}
+
+#[tokio::test]
+async fn upload_is_repeated_with_a_checksum_if_the_bucket_requires_one() {
+    let config = (206, r#"{"format":1,"key_id":null}"#.to_owned());
+    let message = "Content-MD5 OR x-amz-checksum- HTTP header is required";
+    let required = (400, format!("<Error><Code>InvalidRequest</Code><Message>{message}</Message></Error>"));
+    let repository = open_scripted(vec![config, required, (200, " ".to_owned())]).await.unwrap();
+    repository.store.put("flag", Bytes::new()).await.unwrap();
 }
 
 #[tokio::test]

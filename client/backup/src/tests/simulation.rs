@@ -7,6 +7,8 @@
 //! 3. A backup that starts after the loss of a pack, or after a verification, is intact.
 //! 4. A cluster whose objects are intact meets no damage, whatever happens to the other cluster.
 //! 5. Deleting and pruning work in a full store, and remove every unused object in the end.
+//! 6. Half of the seeds also lock backups, and run rounds of verification. No locked backup is deleted, no round reports an
+//!    intact backup, and a pass reports every backup that does not restore.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,10 +17,11 @@ use std::sync::Arc;
 
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
+use proto::cluster::VerificationState;
 use uuid::Uuid;
 
 use super::store::Memory;
-use super::support::{Cluster, Random, noise, poll, run};
+use super::support::{Cluster, Random, noise, poll, run, schedule_of};
 use super::{Fault, assert_detected, run_seed, seeds};
 use crate::format::names::Name;
 use crate::{Backup, BackupId, Error, Progress};
@@ -27,6 +30,9 @@ const STEPS: usize = 300;
 /// The second cluster takes one step in this many.
 const NEIGHBOUR_INTERVAL: usize = 5;
 const MAX_JOBS: usize = 4;
+const ROUNDS_PER_PASS: u64 = 3;
+/// Every lock ends after the last step. The store's clock advances by a second in each.
+const LOCK_END_S: u64 = 2 * STEPS as u64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Task {
@@ -34,6 +40,7 @@ enum Task {
     /// The backup's number, and the holder.
     Restore(usize, Uuid),
     Prune,
+    Verify,
 }
 
 /// Returns whether it has found damage.
@@ -69,6 +76,11 @@ struct Simulation {
     published: BTreeSet<usize>,
     /// The number of restores that were compared.
     checked: usize,
+    /// The verification's progress, in the seeds that draw rounds and locks.
+    schedule: Option<VerificationState>,
+    /// The date that the last completed round has returned.
+    fresh_unix_s: Rc<Cell<Option<u64>>>,
+    locked: BTreeSet<usize>,
 }
 
 fn number(backup: &Backup) -> usize {
@@ -90,6 +102,9 @@ impl Simulation {
             opened: BTreeMap::new(),
             published: BTreeSet::new(),
             checked: 0,
+            schedule: (seed & 4 != 0).then(|| schedule_of(ROUNDS_PER_PASS)),
+            fresh_unix_s: Rc::default(),
+            locked: BTreeSet::new(),
         }
     }
 
@@ -109,6 +124,15 @@ impl Simulation {
                 backup.boxed_local()
             }
             Task::Prune => async move { cluster.prune().await.map(|it| !it.damaged_objects.is_empty()) }.boxed_local(),
+            Task::Verify => {
+                let (round, fresh_unix_s) = (self.schedule.as_ref().unwrap().next_round(), self.fresh_unix_s.clone());
+                let verify = async move {
+                    let result = cluster.verify_round(round).await?;
+                    fresh_unix_s.set(result.fresh_unix_s);
+                    Ok::<bool, Error>(!result.damaged.is_empty())
+                };
+                verify.boxed_local()
+            }
             Task::Restore(number, holder) => {
                 let opened = self.opened.entry(holder).or_default().clone();
                 let restore = async move {
@@ -142,7 +166,11 @@ impl Simulation {
 
     fn advance(&mut self, task: Task) {
         let attempt = self.tasks.get_mut(&task).unwrap();
-        let Some(result) = (0..=self.random.below(32)).find_map(|_| poll(attempt.as_mut())) else { return };
+        let polls = self.random.below(32);
+        let mut advance = || (0..=polls).find_map(|_| poll(attempt.as_mut()));
+        // A round makes too many requests to end between two failures.
+        let result = if task == Task::Verify { self.store.reliably(advance) } else { advance() };
+        let Some(result) = result else { return };
         self.tasks.remove(&task);
         match (task, result) {
             (_, Err(error)) if error.is_transient() => drop(self.spawn(task)),
@@ -153,6 +181,11 @@ impl Simulation {
                 self.cluster.end(number);
             }
             (Task::Prune, Ok(_)) => self.check(),
+            (Task::Verify, Ok(_)) => {
+                let schedule = self.schedule.as_mut().unwrap();
+                let round = schedule.next_round();
+                schedule.complete(&round, self.fresh_unix_s.get(), 0);
+            }
             (Task::Prune, Err(Error::PruningBlocked { .. })) if self.is_damaged() => {}
             (Task::Restore(number, holder), result) => {
                 if let Err(error) = result {
@@ -197,6 +230,13 @@ impl Simulation {
         self.check();
     }
 
+    fn lock(&mut self, number: usize) {
+        match self.store.reliably(|| run(self.cluster.lock(number, LOCK_END_S * 1_000))) {
+            Ok(()) => _ = self.locked.insert(number),
+            Err(error) => assert!(self.lost_markers.contains(&self.cluster.backup_id(number)), "{error}"),
+        }
+    }
+
     fn step(&mut self) {
         let task = self.tasks.keys().nth(self.random.below(self.tasks.len().max(1))).copied();
         let backup = self.published.iter().nth(self.random.below(self.published.len().max(1))).copied();
@@ -210,6 +250,10 @@ impl Simulation {
             (4..=6, ..) if !self.tasks.contains_key(&Task::Prune) => drop(self.spawn(Task::Prune)),
             (7..=8, _, Some(number)) if has_room => {
                 self.spawn(Task::Restore(number, Uuid::from_u128(self.opened.len() as u128)));
+            }
+            (9..=11, _, Some(number)) if self.locked.contains(&number) => {
+                let deletion = self.cluster.repository.delete(self.cluster.id, self.cluster.backup_id(number), true);
+                assert!(matches!(self.store.reliably(|| run(deletion)), Err(Error::Locked { .. })));
             }
             (9..=11, _, Some(number)) => {
                 self.published.remove(&number);
@@ -232,6 +276,11 @@ impl Simulation {
             }
             (21, ..) if self.hazard == Hazard::Fills => self.fill_or_free(),
             (22, _, Some(number)) if self.hazard == Hazard::Fills => self.delete_over_quota(number),
+            // A full store cannot tell its time, and this host's clock has passed the lock's end.
+            (23, _, Some(number)) if self.schedule.is_some() && self.hazard != Hazard::Fills => self.lock(number),
+            (24..=25, ..) if self.schedule.is_some() && !self.tasks.contains_key(&Task::Verify) => {
+                drop(self.spawn(Task::Verify));
+            }
             (17..=20, ..) if !self.stale.is_empty() => {
                 let at = self.random.below(self.stale.len());
                 if (0..=self.random.below(32)).any(|_| poll(self.stale[at].as_mut()).is_some()) {
@@ -310,6 +359,28 @@ impl Simulation {
         }
     }
 
+    /// A pass reports exactly the backups that do not restore.
+    fn check_pass(&self) {
+        let mut schedule = schedule_of(ROUNDS_PER_PASS);
+        let mut reported = BTreeSet::new();
+        for _ in 0..ROUNDS_PER_PASS {
+            let round = schedule.next_round();
+            let result = run(self.cluster.verify_round(round)).unwrap();
+            schedule.complete(&round, result.fresh_unix_s, 0);
+            reported.extend(result.damaged.iter().map(|(id, _)| *id));
+        }
+        // If a pack has two copies and one is damaged, the order of a reader's requests decides which it uses.
+        let copies = self.store.paths("compacted/");
+        let folders: BTreeSet<&str> = copies.iter().map(|path| path.rsplit_once('/').unwrap().0).collect();
+        if folders.len() < copies.len() {
+            return;
+        }
+        for number in self.listed() {
+            let is_reported = reported.contains(&self.cluster.backup_id(number));
+            assert_eq!(run(self.cluster.check(number)).is_err(), is_reported, "backup {number}");
+        }
+    }
+
     /// Verification agrees with restores, pruning spreads no damage, and the next backup is intact.
     fn check_corruption(&mut self) {
         let mut intact = self.listed();
@@ -350,6 +421,7 @@ fn simulate(seed: u64) -> usize {
     store.reliably(|| run(neighbour.cluster.backup(&neighbour.data)));
     neighbour.published.insert(0);
     for step in 0..STEPS {
+        store.state().unix_s = step as u64;
         simulation.step();
         if step % NEIGHBOUR_INTERVAL == 0 {
             neighbour.step();
@@ -367,8 +439,12 @@ fn simulate(seed: u64) -> usize {
     simulation.check();
     simulation.hazard = Hazard::Corrupts;
     simulation.corrupt();
+    if simulation.schedule.is_some() {
+        simulation.check_pass();
+    }
     simulation.check_corruption();
 
+    store.state().unix_s = LOCK_END_S;
     store.state().is_over_quota = hazard == Hazard::Fills;
     simulation.empty();
     neighbour.check();
@@ -377,7 +453,8 @@ fn simulate(seed: u64) -> usize {
     store.state().is_over_quota = false;
     simulation.prune();
     neighbour.prune();
-    let left: Vec<String> = store.paths("").into_iter().filter(|path| !path.ends_with(".deleted")).collect();
+    let may_stay = |path: &str| path.ends_with(".deleted") || path.ends_with("/clock") || path == "config";
+    let left: Vec<String> = store.paths("").into_iter().filter(|path| !may_stay(path)).collect();
     assert!(left.is_empty(), "objects are left: {left:?}");
     simulation.checked + neighbour.checked
 }

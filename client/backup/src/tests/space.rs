@@ -162,7 +162,7 @@ fn dry_run_predicts_a_deletion_and_changes_nothing() {
     run(cluster.backup(&noise(1, SIZE)));
     let before = store.paths("");
     let query = PruneQuery { cluster: CLUSTER, delete: Some((CLUSTER, id(0))), force: false };
-    let plan = run(cluster.repository.plan_pruning(query, Default::default(), Default::default())).unwrap();
+    let plan = run(cluster.repository.plan_pruning(query, Vec::new(), Default::default(), Default::default())).unwrap();
     assert_eq!(store.paths(""), before);
     assert_eq!(plan.deleted, [format!("volume@{}", id(0))]);
     assert_eq!(plan.pruned, [id(0).to_string()]);

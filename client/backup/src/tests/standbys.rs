@@ -363,7 +363,7 @@ fn seeds_detect_planted_faults() {
         (FormerPrimaryPublishes, 3),
     ];
     for (fault, first) in faults {
-        assert_detected(fault, || (first..first + 200).for_each(|seed| _ = run_seed(seed, simulate)));
+        assert_detected(fault, || (first..first + 1000).for_each(|seed| _ = run_seed(seed, simulate)));
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
-use proto::cluster::VolumeSpec;
+use proto::cluster::{VerificationPlan, VerificationRound, VerificationState, VolumeSpec};
 use proto::id::{ClusterId, Generation, VolumeId};
 use uuid::Uuid;
 
@@ -15,7 +15,7 @@ use super::store::{Memory, yield_once};
 use crate::format::config::Geometry;
 use crate::{
     Backup, BackupId, BackupRequest, Base, Coordinator, Destination, Error, Key, Listing, Progress, Pruned, Reader,
-    Reply, Repository, SnapshotRecord, Source, VolumeRecord,
+    Reply, Repository, SnapshotRecord, Source, VerifiedRound, VolumeRecord,
 };
 
 pub const CLUSTER: ClusterId = ClusterId(Uuid::from_u128(1));
@@ -130,6 +130,8 @@ pub struct Job {
 
 /// The id of every pruning job.
 const PRUNING: BackupId = BackupId(Uuid::nil());
+/// The id of every round of verification.
+pub const VERIFYING: BackupId = BackupId(Uuid::max());
 
 pub struct Attempt {
     jobs: Jobs,
@@ -206,6 +208,12 @@ pub fn record(volume: VolumeId, size: u64, layer: usize) -> VolumeRecord {
     };
     let snapshot = SnapshotRecord { name: format!("s{layer}"), layer: Generation(layer as u32), unix_ms: 0 };
     VolumeRecord { id: volume, lineage: volume, promotion: 0, spec, snapshot }
+}
+
+/// The state of a schedule whose pass has this many rounds.
+pub fn schedule_of(rounds: u64) -> VerificationState {
+    let plan = VerificationPlan { every_ms: Some(1), read_all_every_ms: Some(rounds), ..VerificationPlan::default() };
+    VerificationState { plan, ..VerificationState::default() }
 }
 
 pub async fn restored(reader: &Reader) -> Result<Vec<u8>, Error> {
@@ -315,6 +323,19 @@ impl Cluster {
 
     pub async fn prune(&self) -> Result<Pruned, Error> {
         self.repository.prune(self.id, &Attempt::pruning(&self.jobs), &Progress::default()).await
+    }
+
+    /// One attempt of a round. Success ends its job.
+    pub async fn verify_round(&self, round: VerificationRound) -> Result<VerifiedRound, Error> {
+        self.jobs.lock().unwrap().entry(VERIFYING).or_default();
+        let (attempt, progress) = (Attempt::new(&self.jobs, VERIFYING), Progress::default());
+        let result = self.repository.verify_round(self.id, round, &attempt, &progress).await?;
+        attempt.finish()?;
+        Ok(result)
+    }
+
+    pub async fn lock(&self, number: usize, until_unix_ms: u64) -> Result<(), Error> {
+        self.repository.lock(self.id, self.backup_id(number), until_unix_ms).await
     }
 
     pub async fn reader(&self, number: usize) -> Result<Reader, Error> {

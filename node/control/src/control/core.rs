@@ -548,7 +548,9 @@ impl ControlCore {
             Request::Backup(id, request) => {
                 self.plan_backups(now, id, request).and_then(|command| self.propose(now, ticket, id, scoped(command)))
             }
-            Request::JobReport(id, report) => self.propose(now, ticket, id, scoped(self.plan_job_report(now, report))),
+            Request::JobReport(id, report) => {
+                self.plan_job_report(now, report).and_then(|command| self.propose(now, ticket, id, scoped(command)))
+            }
             Request::Catalogue(volume) => {
                 self.start_round(now, ticket, AfterRound::Catalogue(volume, None));
                 Ok(())

@@ -28,6 +28,7 @@ pub(super) fn describe(request: &BackupRequest, view: &ClusterView) -> ClusterEv
                     format!("keep {} as a standby of {repository}", view.volume_names(&volumes))
                 }
                 JobTask::Verify { backup } => format!("verify {repository}/{}", backup.name),
+                JobTask::VerifyRepository { .. } => format!("verify {repository}"),
                 JobTask::Prune { delete: Some(backup), .. } => format!("delete {repository}/{}", backup.name),
                 JobTask::Prune { delete: None, .. } => format!("prune {repository}"),
             };
@@ -36,6 +37,16 @@ pub(super) fn describe(request: &BackupRequest, view: &ClusterView) -> ClusterEv
         BackupRequest::Cancel { job } => format!("cancelled job {}", short_id(*job)),
         BackupRequest::Demote { volumes, .. } => format!("demoted {}", view.volume_names(volumes)),
         BackupRequest::Promote { volume, .. } => format!("promoted {}", view.volume_names(&[*volume])),
+        BackupRequest::SetVerification { repository, plan } => match plan.every_ms {
+            Some(_) => format!("changed the scheduled verification of {repository}"),
+            None => format!("turned off the scheduled verification of {repository}"),
+        },
+        BackupRequest::RecordDrill { volume, repository, .. } => {
+            format!("ran a restore drill of {} from {repository}", view.volume_names(&[*volume]))
+        }
+        BackupRequest::SetMaxLag { volume, .. } => {
+            format!("changed the lag threshold of standby {}", view.volume_names(&[*volume]))
+        }
     };
     ClusterEvent::new(Info, EventKind::Command, message)
 }
@@ -47,9 +58,15 @@ pub(super) fn between<'a>(old: &'a ClusterView, new: &'a ClusterView) -> impl It
         if before.is_some_and(|before| !before.state.is_active()) {
             return None;
         }
+        let is_pruning = matches!(job.work, JobWork::Prune { delete: None, .. });
         let is_routine =
-            matches!(job.work, JobWork::Backup { scheduled: true, .. } | JobWork::Prune { delete: None, .. });
+            is_pruning || job.work.is_scheduled_round() || matches!(job.work, JobWork::Backup { scheduled: true, .. });
+        // `status` shows a pruning's failure for as long as it lasts.
+        let is_known = |failure: &JobFailure| {
+            is_pruning && old.repository_marks(&job.repository).pruning.as_ref().is_some_and(|it| it.1 == *failure)
+        };
         let (severity, outcome) = match (job.state, &job.failure, &job.warning) {
+            (JobState::Failed, Some(failure), _) if is_known(failure) => return None,
             (JobState::Failed, Some(failure), _) => (Error, format!("failed: {}", failure.message)),
             (JobState::Running, Some(failure), _) if before.is_none_or(|before| before.failure.is_none()) => {
                 (Warning, format!("is being retried: {}", failure.message))
@@ -62,6 +79,8 @@ pub(super) fn between<'a>(old: &'a ClusterView, new: &'a ClusterView) -> impl It
         let volume = job.work.volumes().first().and_then(|id| new.volume(*id)).map(|volume| volume.name.clone());
         let code = job.failure.as_ref().map(|failure| match failure.kind {
             FailureKind::Promoted => ReasonCode::VolumeSuperseded,
+            FailureKind::Damaged => ReasonCode::BackupFailing,
+            _ if job.work.is_scheduled_round() => ReasonCode::BackupUnverified,
             _ => ReasonCode::BackupFailing,
         });
         Some(ClusterEvent { volume, code, ..event })

@@ -41,7 +41,7 @@ impl Command {
             Self::Events(command) => command.needed_level(),
             Self::Reservations(_) => FeatureLevel::RESERVATIONS,
             Self::Partners(command) => command.needed_level(),
-            Self::Backups(_) => FeatureLevel::BACKUPS,
+            Self::Backups(command) => command.needed_level(),
             Self::Remote(_) => FeatureLevel::REMOTE_GATEWAYS,
             Self::ApiTokens(command) => command.needed_level(),
             Self::Access(command) => command.needed_level(),

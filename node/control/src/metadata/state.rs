@@ -202,6 +202,9 @@ impl Metadata {
             Command::Init { definition } => self.init(definition, change),
             Command::RaiseFeatureLevel { level } => {
                 let raised = self.feature_level.max(level);
+                if !self.keeps_marks() && raised >= FeatureLevel::BACKUP_VERIFICATION {
+                    self.backups.adopt_marks(self.cluster().unwrap_or_default());
+                }
                 change.set(&mut self.feature_level, raised);
                 Ok(Answer::Done)
             }
@@ -255,5 +258,7 @@ impl Metadata {
     }
 }
 
+#[cfg(test)]
+mod level_5_tests;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -6,6 +6,7 @@
 mod jobs;
 mod requests;
 mod standby;
+mod verification;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +17,11 @@ use uuid::Uuid;
 pub use self::jobs::*;
 pub use self::requests::*;
 pub use self::standby::*;
-use super::{ClusterView, CodedRefusal, NextStep, ObjectKind, Objects, Refusal, RefusalCode, SnapshotRef};
+pub use self::verification::*;
+use super::{
+    ClusterView, CodedRefusal, NextStep, ObjectKind, Objects, Refusal, RefusalCode, Schedule, SnapshotRef, is_default,
+};
+use crate::level::FeatureLevel;
 
 /// Most repositories. A further one is refused.
 pub const MAX_REPOSITORIES: usize = 16;
@@ -53,6 +58,12 @@ pub struct RepositoryInfo {
     pub gateways: BTreeSet<String>,
     /// When the last pruning job ended.
     pub pruned_unix_ms: Option<u64>,
+    /// Needs feature level 5, like the next field.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub verification: VerificationState,
+    /// [`ClusterView::repository_marks`] works at every level.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub marks: RepositoryMarks,
 }
 
 /// The state of one volume's backups in one repository.
@@ -65,6 +76,21 @@ pub struct BackupRecord {
     pub last: Option<LastBackup>,
     /// Why the last attempt failed, if none has succeeded since.
     pub failure: Option<JobFailure>,
+    /// The rules at the time of the last scheduled backup. They apply while the volume has no backup schedule. Needs feature
+    /// level 5, like the next fields.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub rules: Option<Schedule>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub proof: Option<RestoreProof>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub drill: Option<LastDrill>,
+}
+
+impl BackupRecord {
+    /// The record of a volume without a backup or a schedule.
+    pub fn new(volume: VolumeId, repository: String) -> Self {
+        Self { volume, repository, schedule: None, last: None, failure: None, rules: None, proof: None, drill: None }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -114,6 +140,19 @@ pub struct BackupRef {
 }
 
 impl Backups {
+    /// The lowest feature level that has every field that is set.
+    pub fn needed_level(&self) -> FeatureLevel {
+        let Self { repositories, jobs, records, standbys, lineages: _ } = self;
+        if repositories.values().any(|it| !is_default(&it.verification) || !is_default(&it.marks))
+            || records.iter().any(|it| it.rules.is_some() || it.proof.is_some() || it.drill.is_some())
+            || standbys.iter().any(|it| it.max_lag_ms.is_some())
+        {
+            return FeatureLevel::BACKUP_VERIFICATION;
+        }
+        let least = if is_default(self) { FeatureLevel::BASE } else { FeatureLevel::BACKUPS };
+        jobs.iter().map(|job| job.work.needed_level()).fold(least, FeatureLevel::max)
+    }
+
     /// Checks that a repository is new and allowed, or the one that is known by this name.
     ///
     /// # Errors
@@ -151,6 +190,10 @@ impl Backups {
         self.records.iter().filter(move |record| record.volume == volume)
     }
 
+    pub fn record_of(&self, volume: VolumeId, repository: &str) -> Option<&BackupRecord> {
+        self.records_of(volume).find(|record| record.repository == repository)
+    }
+
     /// The job that is filling this volume.
     pub fn restore_of(&self, volume: VolumeId) -> Option<&BackupJob> {
         self.active_jobs().find(|job| matches!(job.work, JobWork::Restore { volume: target, .. } if target == volume))
@@ -180,7 +223,9 @@ impl Backups {
     /// Whether a job, a standby or the next backup needs this snapshot.
     pub fn holds(&self, volume: VolumeId, layer: Generation) -> bool {
         let mut parents = self.records_of(volume).filter_map(|record| record.last.as_ref());
+        let mut drills = self.active_jobs().filter_map(|job| job.work.drill());
         self.reader_of(volume, layer).is_some()
+            || drills.any(|snapshot| (snapshot.volume, snapshot.layer) == (volume, layer))
             || self.is_applied(volume, layer)
             || parents.any(|last| last.snapshot.layer == layer)
     }
@@ -219,9 +264,11 @@ impl ClusterView {
         let (repository, volumes) = (&job.repository, self.volume_names(&job.work.volumes()));
         match &job.work {
             JobWork::Backup { .. } => format!("backup of {volumes} to {repository}"),
+            JobWork::Restore { backup, drill: Some(_), .. } => format!("restore drill of {repository}/{}", backup.name),
             JobWork::Restore { backup, .. } => format!("restore of {repository}/{} as {volumes}", backup.name),
             JobWork::Follow { .. } => format!("update of standby {volumes} from {repository}"),
             JobWork::Verify { backup } => format!("verification of {repository}/{}", backup.name),
+            JobWork::VerifyRepository { .. } => format!("verification of {repository}"),
             JobWork::Prune { delete: Some(backup), .. } => format!("deletion of {repository}/{}", backup.name),
             JobWork::Prune { delete: None, .. } => format!("pruning of {repository}"),
         }

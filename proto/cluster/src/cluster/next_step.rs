@@ -141,7 +141,7 @@ pub enum Objects {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RequestSetting {
-    /// The end of a snapshot's lock.
+    /// The end of a snapshot's or a backup's lock.
     LockEnd,
     /// A schedule's interval.
     Interval,

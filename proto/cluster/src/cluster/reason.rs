@@ -123,6 +123,7 @@ words! {
         // Backups.
         BackupFailing = "backup-failing",
         BackupLate = "backup-late",
+        BackupUnverified = "backup-unverified",
         RestoreStalled = "restore-stalled",
         StandbyLagging = "standby-lagging",
         VolumeSuperseded = "volume-superseded",

@@ -54,6 +54,7 @@ words! {
         HasSnapshots = "has-snapshots",
         SnapshotLocked = "snapshot-locked",
         SnapshotDamaged = "snapshot-damaged",
+        BackupLocked = "backup-locked",
         StillNeeded = "still-needed",
         Incomplete = "incomplete",
         Standby = "standby",

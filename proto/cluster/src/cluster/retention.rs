@@ -1,5 +1,8 @@
 //! Which of a schedule's snapshots or backups its rules no longer keep.
 
+mod backups;
+
+pub use self::backups::{BackupRules, expired_backups, expired_backups_of};
 use super::Schedule;
 
 const HOUR_MS: u64 = 3_600_000;
@@ -22,13 +25,7 @@ pub struct Dated {
 /// begins a new period early, so the rule also keeps a period's snapshot that is too young to be the oldest of N + 1.
 pub fn kept(plan: &Schedule, snapshots: &[Dated]) -> Vec<bool> {
     let mut kept: Vec<bool> = (0..snapshots.len()).map(|at| at == 0).collect();
-    let rules = [
-        (plan.keep_last, None),
-        (plan.keep_hourly, Some(HOUR_MS)),
-        (plan.keep_daily, Some(DAY_MS)),
-        (plan.keep_weekly, Some(WEEK_MS)),
-    ];
-    for (count, period_ms) in rules.into_iter().filter(|(count, _)| *count > 0) {
+    for (count, period_ms) in rules(plan) {
         let length_ms = period_ms.unwrap_or(plan.every_ms);
         let least_age_ms = u64::from(count - 1) * length_ms + plan.every_ms.min(length_ms) / 2;
         let period =
@@ -39,6 +36,25 @@ pub fn kept(plan: &Schedule, snapshots: &[Dated]) -> Vec<bool> {
         }
     }
     kept
+}
+
+/// The count and the period of each rule that keeps anything.
+fn rules(plan: &Schedule) -> impl Iterator<Item = (u32, Option<u64>)> {
+    let rules = [
+        (plan.keep_last, None),
+        (plan.keep_hourly, Some(HOUR_MS)),
+        (plan.keep_daily, Some(DAY_MS)),
+        (plan.keep_weekly, Some(WEEK_MS)),
+    ];
+    rules.into_iter().filter(|(count, _)| *count > 0)
+}
+
+/// The time after which a schedule that misses no snapshot keeps none of its present ones.
+pub fn span_ms(plan: &Schedule) -> u64 {
+    let span = |(count, period_ms): (u32, Option<u64>)| {
+        (u64::from(count) + 1).saturating_mul(period_ms.unwrap_or(0).max(plan.every_ms))
+    };
+    rules(plan).map(span).max().unwrap_or(0)
 }
 
 #[cfg(test)]

@@ -157,6 +157,22 @@ impl Schedule {
     }
 }
 
+/// The longest lock: 100 years. A lock cannot be undone, so a longer one is taken for a mistake.
+const MAX_LOCK_MS: u64 = 36_525 * 24 * 3_600_000;
+
+/// Checks the end of a snapshot's or a backup's lock against the leader's clock.
+///
+/// # Errors
+/// It has passed, or is too far away.
+pub fn check_lock_time(until_unix_ms: u64, now_unix_ms: u64) -> Result<(), CodedRefusal> {
+    if (1..=MAX_LOCK_MS).contains(&until_unix_ms.saturating_sub(now_unix_ms)) {
+        return Ok(());
+    }
+    let now = crate::wall_clock::utc(now_unix_ms);
+    let why = format!("must be within the next 100 years, and the leader's clock shows {now}");
+    Err(CodedRefusal::bad_setting(RequestSetting::LockEnd, why))
+}
+
 /// A volume's schedule and its progress. All times are the leader's wall clock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeSchedule {

@@ -40,6 +40,14 @@ fn a_volume_is_backed_up_restored_and_switched_through_the_api() {
     assert_eq!(viewer.get("/volumes/db/backups")["repositories"][0]["last_id"], first["id"]);
     let backup = format!("/repositories/offsite/backups/{}", first["name"].as_str().unwrap());
     run(&admin, "POST", &format!("{backup}/verify"), json!({}));
+    assert!(viewer.get("/volumes/db/backups")["repositories"][0]["proven_unix_ms"].is_u64());
+    run(&admin, "POST", "/repositories/offsite/verify", json!({"structure_only": true}));
+    let changed = admin.expect(200, "PUT", "/repositories/offsite/verification", json!({"every_ms": 3_600_000}));
+    let verification = &changed["verification"];
+    assert!(verification["read_all_every_ms"].is_null() && verification["last_unix_ms"].is_u64(), "{changed}");
+    let plan = admin.expect(200, "POST", &format!("{backup}/delete/dry-run"), Value::Null);
+    assert_eq!(plan["deleted"], json!([first["name"]]));
+    assert_eq!(admin.expect(200, "POST", "/repositories/offsite/prune/dry-run", Value::Null)["deleted_packs"], 0);
     for (name, live) in [("copy", false), ("live", true)] {
         run(&admin, "POST", &format!("{backup}/restore"), json!({"name": name, "live": live}));
         cluster.ok(&["export-image", name, &file(name)]);
@@ -50,14 +58,22 @@ fn a_volume_is_backed_up_restored_and_switched_through_the_api() {
     assert!(!cluster.ok(&["list-volumes"]).contains("md99-drill"));
 
     let schedule = json!({"every_ms": 3_600_000, "keep_last": 1, "backup_to": "offsite", "backup_limit": 1 << 30});
+    assert_eq!(admin.expect(200, "POST", "/volumes/db/schedule/dry-run", schedule.clone())["backups"], json!([]));
     admin.expect(200, "PUT", "/volumes/db/schedule", schedule);
     assert_eq!(viewer.get("/volumes/db/schedule")["backup_to"], "offsite");
     admin.expect(409, "DELETE", "/repositories/offsite", Value::Null);
     run(&admin, "POST", "/volumes/db/demote", json!({}));
     assert_eq!(viewer.get("/standbys")["items"][0]["volume"], "db");
+    assert_eq!(admin.expect(200, "PUT", "/standbys/db", json!({"max_lag_ms": 60_000}))["max_lag_ms"], 60_000);
     admin.expect(409, "PUT", "/volumes/db/export", json!({}));
     let promoted = admin.expect(200, "POST", "/volumes/db/promote", json!({}));
     assert_eq!((&promoted["lost_after_unix_ms"], &promoted["has_schedule"]), (&Value::Null, &json!(true)));
+    assert!(promoted["warnings"].is_array());
+    let latest = "/repositories/offsite/backups/db@latest";
+    let locked =
+        admin.expect(200, "PUT", &format!("{latest}/lock"), json!({"keep_until_unix_ms": 4_000_000_000_000_u64}));
+    let locked = format!("/repositories/offsite/backups/{}", locked["name"].as_str().unwrap());
+    assert_eq!(admin.expect(409, "DELETE", &locked, Value::Null)["reason"], "backup-locked");
     run(&admin, "DELETE", &backup, Value::Null);
     admin.expect(404, "POST", &format!("{backup}/verify"), json!({}));
 }

@@ -107,7 +107,7 @@ fn bad_input_and_damage_give_errors_and_no_volume_that_looks_whole() {
         cluster backup-volume db --to local
         cluster verify-backup local/db@latest
 
-        cp repo/config config; echo '{"format":2}' >repo/config
+        cp repo/config config; echo '{"format":3}' >repo/config
         refused 'upgrade md99' cluster backup-volume db --to local
         cp config repo/config
         cluster read-backup repo db@latest - --key-file key | cmp - image"#;

@@ -31,4 +31,18 @@ async fn live_restore_keeps_the_writes_of_hosts_through_a_gateway_crash() {
     });
     let expected = copy.close().await;
     assert_same("copy", &exported(&cluster, "copy"), &expected);
+
+    // This restore would take a minute. Until then, the replicas alone do not hold the volume.
+    let data = image(2, 4 * MIB, MIB / 4);
+    files.import(&cluster, &data, "big --replicas 1");
+    run(&cluster, "backup-volume big --to local");
+    run(&cluster, "restore-volume local/big@latest slow --live --limit 64KiB");
+    let mut slow = Disk::open(&cluster, "slow", data).await;
+    slow.write(3, 0, BLOCK).await;
+    drop(slow);
+    cluster.down();
+    let (node, image) = (cluster.home("node-1"), files.path("replicas.img"));
+    let read = ["read-replicas", node.to_str().unwrap(), "--volume", "slow", "--output", image.as_str()];
+    let said = stderr(&output(cluster.command(&read)));
+    says(&said, &["slow is an unfinished live restore", "only in backup local/big@"]);
 }

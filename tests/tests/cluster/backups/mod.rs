@@ -8,6 +8,7 @@ mod schedules;
 #[path = "../../../../client/backup/src/tests/server.rs"]
 mod server;
 mod standby;
+mod verification;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};

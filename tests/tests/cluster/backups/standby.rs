@@ -24,6 +24,12 @@ async fn switch_and_switch_back_lose_no_write_and_a_forced_promotion_has_the_las
     run(&west, "follow-volume shared/db db shared/log log");
     refused(&west, "export-volume db", "wrong-state", "standby");
     refused(&west, "promote-volume db", "needs-confirmation", "demote-volume");
+    // A refused command leaves both sides as they were.
+    refused(&west, "promote-volume db --force --gateway typo", "not-found", "typo");
+    refused(&east, "follow-volume shared/db db shared/log new --force --replicas 3", "no-space", "");
+    assert_eq!(run_json(&east, "show-volume db")["export"], "gateway-1");
+    run(&west, "set-standby log --max-lag 1h");
+    assert_eq!(run_json(&west, "status")["standbys"][0]["max_lag_ms"], 3_600_000);
 
     for (seed, primary, standby) in [(1, &east, &west), (2, &west, &east)] {
         db.resize(db.len() + MIB, 0);

@@ -21,6 +21,7 @@ fn an_admin_backs_up_and_restores_a_volume_and_a_changed_schedule_keeps_its_repo
 
     page.act("Back up", &[]);
     page.shows("[aria-label=Backups]", " ago");
+    page.shows("[aria-label=Backups]", "Not yet");
     page.open("backups/offsite", "db@");
     page.submit("main button[aria-label^='Restore db@']", &[("name", "copy")]);
     page.shows("main h1", "copy");

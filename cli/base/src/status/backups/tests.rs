@@ -1,5 +1,6 @@
 use proto::cluster::{self, *};
 use proto::id::Generation;
+use proto::level::{FeatureLevel, Software};
 use uuid::Uuid;
 
 use crate::status::tests::{finds, status};
@@ -23,6 +24,10 @@ fn with_repository() -> ClusterStatus {
     status
 }
 
+fn offsite(status: &mut ClusterStatus) -> &mut RepositoryInfo {
+    status.view.backups.repositories.get_mut("offsite").unwrap()
+}
+
 /// Volume `tank` is backed up every hour.
 fn scheduled(age_ms: Option<u64>) -> ClusterStatus {
     let mut status = with_repository();
@@ -38,11 +43,9 @@ fn scheduled(age_ms: Option<u64>) -> ClusterStatus {
         last_miss: None,
     });
     let record = BackupRecord {
-        volume: status.view.volumes[0].id,
-        repository: "offsite".into(),
         schedule: Some(BackupSchedule { since_unix_ms: 0, limit: None }),
         last: age_ms.map(|age_ms| LastBackup { id: Uuid::nil(), snapshot: held(&status, age_ms) }),
-        failure: None,
+        ..BackupRecord::new(status.view.volumes[0].id, "offsite".into())
     };
     status.view.backups.records.push(record);
     status
@@ -79,7 +82,12 @@ fn a_backup_is_late_after_two_intervals() {
 #[test]
 fn a_long_first_backup_is_reported_only_if_it_fails() {
     let mut status = scheduled(None);
-    let work = JobWork::Backup { snapshots: vec![held(&status, 0)], scheduled: true, is_final: false };
+    let work = JobWork::Backup {
+        snapshots: vec![held(&status, 0)],
+        scheduled: true,
+        is_final: false,
+        keep_until_unix_ms: None,
+    };
     status.view.backups.jobs.push(running(work));
     assert_eq!(judge(&status).health, Health::Healthy);
     let failure = JobFailure { kind: FailureKind::Unavailable, message: "connection refused".into() };
@@ -109,6 +117,7 @@ fn standby(age_ms: u64, is_final: bool) -> ClusterStatus {
         base: StandbyBase::Applied,
         schedule: None,
         schedule_limit: None,
+        max_lag_ms: None,
     });
     status.view.backups.jobs.push(running(JobWork::Follow { volumes: vec![volume] }));
     status
@@ -118,9 +127,14 @@ fn standby(age_ms: u64, is_final: bool) -> ClusterStatus {
 pub(crate) fn examples() -> [ClusterStatus; 3] {
     let mut restoring = with_repository();
     let backup = BackupRef { cluster: restoring.view.id, id: Uuid::nil(), index: 0, name: "db@0".into() };
-    let work = JobWork::Restore { backup, volume: restoring.view.volumes[0].id, gateways: Vec::new() };
+    let work = JobWork::Restore { backup, volume: restoring.view.volumes[0].id, gateways: Vec::new(), drill: None };
     restoring.view.backups.jobs.push(running(work));
-    [scheduled(Some(HOUR_MS)), standby(HOUR_MS, false), restoring]
+    let (mut proven, mut following) = (scheduled(Some(HOUR_MS)), standby(HOUR_MS, false));
+    let now_unix_ms = proven.now_unix_ms;
+    proven.view.backups.records[0].proof = Some(RestoreProof { backup: Uuid::nil(), unix_ms: now_unix_ms - HOUR_MS });
+    offsite(&mut proven).verification.done_unix_ms = Some(now_unix_ms);
+    following.view.backups.standbys[0].max_lag_ms = Some(2 * HOUR_MS);
+    [proven, following, restoring]
 }
 
 #[test]
@@ -146,9 +160,10 @@ fn failed(work: JobWork, kind: FailureKind) -> BackupJob {
 }
 
 #[test]
-fn a_failed_pruning_is_reported_until_one_succeeds() {
+fn below_level_5_a_failed_pruning_is_reported_until_one_succeeds() {
     for (kind, health) in [(FailureKind::Damaged, Health::Degraded), (FailureKind::Denied, Health::Healthy)] {
         let mut status = with_repository();
+        status.view.feature_level = FeatureLevel::BACKUPS;
         let work = JobWork::Prune { cluster: status.view.id, delete: None, force: false };
         status.view.backups.jobs.extend([failed(work.clone(), kind), running(work)]);
         finds(&status, health, &["pruning of repository offsite has failed: a pack", "prune-repository offsite"]);
@@ -158,14 +173,15 @@ fn a_failed_pruning_is_reported_until_one_succeeds() {
 }
 
 #[test]
-fn a_damaged_backup_does_not_count_until_it_is_replaced_or_verified() {
+fn below_level_5_a_damaged_backup_does_not_count_until_it_is_replaced_or_verified() {
     let mut status = scheduled(Some(HOUR_MS));
+    status.view.feature_level = FeatureLevel::BACKUPS;
     let backup = BackupRef { cluster: status.view.id, id: Uuid::nil(), index: 0, name: "tank@0".into() };
     let work = JobWork::Verify { backup };
     status.view.backups.jobs.push(failed(work.clone(), FailureKind::Denied));
     assert_eq!(judge(&status).health, Health::Healthy);
     status.view.backups.jobs.push(failed(work.clone(), FailureKind::Damaged));
-    finds(&status, Health::Degraded, &["tank@0 is damaged", "backup-volume tank --to offsite"]);
+    finds(&status, Health::Degraded, &["tank@000000000000 is damaged", "backup-volume tank --to offsite"]);
     assert!(as_json(&status)["backups"][0]["age_ms"].is_null());
     assert!(!summary(&status).contains("backed up to"), "{}", summary(&status));
 
@@ -174,4 +190,56 @@ fn a_damaged_backup_does_not_count_until_it_is_replaced_or_verified() {
     status.view.backups.records[0].last.as_mut().unwrap().id = Uuid::nil();
     status.view.backups.jobs.push(BackupJob { state: JobState::Done, ..running(work) });
     assert_eq!(judge(&status).health, Health::Healthy);
+}
+
+#[test]
+fn marks_need_no_job() {
+    let mut status = scheduled(Some(HOUR_MS));
+    offsite(&mut status).marks.damaged.push((Uuid::nil(), 1));
+    finds(&status, Health::Degraded, &["tank needs a new backup in offsite"]);
+    status.view.backups.records[0].last.as_mut().unwrap().id = Uuid::max();
+    finds(&status, Health::Healthy, &["repository offsite has 1 damaged backup", "list-backups offsite"]);
+    let failure = JobFailure { kind: FailureKind::Damaged, message: "a pack is missing".into() };
+    offsite(&mut status).marks = RepositoryMarks { damaged: Vec::new(), pruning: Some((0, failure)) };
+    finds(&status, Health::Degraded, &["pruning of repository offsite has failed: a pack"]);
+}
+
+#[test]
+fn status_says_when_a_volume_was_proven_restorable_and_why_its_drill_fails() {
+    assert!(summary(&scheduled(Some(0))).contains("not proven restorable yet"));
+    let [mut status, ..] = examples();
+    assert!(summary(&status).contains(", proven restorable 1 h"), "{}", summary(&status));
+    assert_eq!(as_json(&status)["backups"][0]["proven_age_ms"], HOUR_MS);
+    status.view.backups.records[0].drill = Some(LastDrill { unix_ms: 0, failure: Some("no room".into()) });
+    finds(&status, Health::Healthy, &["restore drill from offsite: no room", "drill restore tank --from offsite"]);
+}
+
+#[test]
+fn a_verification_that_is_late_fails_or_has_no_able_gateway_is_a_warning() {
+    let mut status = with_repository();
+    let now_unix_ms = status.now_unix_ms;
+    offsite(&mut status).verification.since_unix_ms = Some(now_unix_ms - 48 * HOUR_MS);
+    assert_eq!(judge(&status).why, Vec::<String>::new());
+    offsite(&mut status).verification.since_unix_ms = Some(now_unix_ms - 49 * HOUR_MS);
+    finds(&status, Health::Healthy, &["verification of repository offsite", "more than two intervals"]);
+    offsite(&mut status).verification.failure =
+        Some(JobFailure { kind: FailureKind::Denied, message: "denied".into() });
+    finds(&status, Health::Healthy, &["does not complete: denied"]);
+
+    let round = VerificationState::default().next_round();
+    status.view.backups.jobs.push(running(JobWork::VerifyRepository { round }));
+    let old = Software { level: FeatureLevel::BACKUPS, version: "0.4.0".into() };
+    status.gateways.iter_mut().for_each(|gateway| gateway.software = Some(old.clone()));
+    finds(&status, Health::Healthy, &["supports feature level 5"]);
+}
+
+#[test]
+fn a_standbys_own_threshold_replaces_the_default() {
+    let with_threshold = |age_ms: u64, max_lag_ms: u64| {
+        let mut status = standby(age_ms, false);
+        status.view.backups.standbys[0].max_lag_ms = Some(max_lag_ms);
+        status
+    };
+    finds(&with_threshold(2 * HOUR_MS, HOUR_MS), Health::Degraded, &["its lag exceeds 1 h"]);
+    assert_eq!(judge(&with_threshold(30 * HOUR_MS, 48 * HOUR_MS)).why, Vec::<String>::new());
 }

@@ -1,16 +1,17 @@
 //! Repositories, backups and standbys, as `status`, the commands, the metrics and the API describe them.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use proto::cluster::{
-    self, BackupRecord, ClusterStatus, ClusterView, FailureKind, JobState, JobWork, ListedBackup, VolumeInfo,
+    self, BackupRecord, ClusterStatus, FailureKind, JobWork, ListedBackup, RepositoryInfo, VerificationPlan, VolumeInfo,
 };
+use proto::level::FeatureLevel;
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::obstacle;
 
-/// A scheduled backup is late once the last one is older than two intervals and this.
+/// A scheduled backup or verification is late once the last one is older than two intervals and this.
 const LATE_MS: u64 = 60_000;
 
 /// A place that holds backups.
@@ -23,18 +24,71 @@ pub struct Repository {
     /// The gateways that have its key and credentials.
     pub gateways: Vec<String>,
     pub pruned_unix_ms: Option<u64>,
+    /// Why the last pruning has failed, or is being retried.
+    pub pruning_failure: Option<String>,
+    /// The ids of the backups in which a job of this cluster has found damage.
+    pub damaged_backups: Vec<String>,
+    /// It is null below feature level 5.
+    pub verification: Option<Verification>,
+}
+
+/// When the cluster verifies its backups in a repository. A null interval is never.
+#[derive(Serialize, ToSchema)]
+pub struct Verification {
+    /// The time between two checks of the structure.
+    pub every_ms: Option<u64>,
+    /// The time in which those checks read all data.
+    pub read_all_every_ms: Option<u64>,
+    /// The time between two restore drills of each volume.
+    pub drill_every_ms: Option<u64>,
+    /// Bytes per second.
+    pub limit: u64,
+    /// When the last verification of the whole repository ended.
+    pub last_unix_ms: Option<u64>,
+    /// Why the scheduled verification cannot run, has failed or is late.
+    pub failure: Option<String>,
 }
 
 impl Repository {
-    pub fn all(view: &ClusterView) -> Vec<Self> {
-        let all = view.backups.repositories.iter().map(|(name, info)| Self {
-            name: name.clone(),
+    pub fn all(status: &ClusterStatus) -> Vec<Self> {
+        status.view.backups.repositories.iter().map(|(name, info)| Self::of(status, name, info)).collect()
+    }
+
+    fn of(status: &ClusterStatus, name: &str, info: &RepositoryInfo) -> Self {
+        let (view, marks) = (&status.view, status.view.repository_marks(name));
+        let prunes =
+            |work: &JobWork| matches!(work, JobWork::Prune { cluster, delete: None, .. } if *cluster == view.id);
+        let mut active = view.backups.active_jobs().filter(|job| job.repository == name && prunes(&job.work));
+        let retried = active.find_map(|job| job.failure.as_ref());
+        let failure = retried.or(marks.pruning.as_ref().map(|(_, failure)| failure));
+        let damaged: BTreeSet<String> = marks.damaged.iter().map(|(id, _)| cluster::short_id(*id)).collect();
+        let is_verified = view.feature_level >= FeatureLevel::BACKUP_VERIFICATION;
+        Self {
+            name: name.to_owned(),
             location: info.location.clone(),
             encrypted: info.key_id.is_some(),
             gateways: info.gateways.iter().cloned().collect(),
             pruned_unix_ms: info.pruned_unix_ms,
+            pruning_failure: failure.map(|failure| failure.message.clone()),
+            damaged_backups: damaged.into_iter().collect(),
+            verification: is_verified.then(|| Verification::of(status, name, info)),
+        }
+    }
+}
+
+impl Verification {
+    fn of(status: &ClusterStatus, name: &str, info: &RepositoryInfo) -> Self {
+        let state = &info.verification;
+        let VerificationPlan { every_ms, read_all_every_ms, drill_every_ms, limit } = state.plan;
+        let job = status.view.backups.active_jobs().find(|job| job.repository == name && job.work.is_scheduled_round());
+        let is_late = every_ms.zip(state.done_unix_ms.max(state.since_unix_ms)).is_some_and(|(every_ms, then)| {
+            status.now_unix_ms.saturating_sub(then) > every_ms.saturating_mul(2).saturating_add(LATE_MS)
         });
-        all.collect()
+        let failure = job
+            .and_then(|job| obstacle(status, job))
+            .or_else(|| state.failure.as_ref().map(|failure| failure.message.clone()))
+            .or_else(|| is_late.then(|| "none has ended for more than two intervals".to_owned()));
+        Self { every_ms, read_all_every_ms, drill_every_ms, limit, last_unix_ms: state.done_unix_ms, failure }
     }
 }
 
@@ -100,8 +154,14 @@ pub struct BackupState {
     pub late: bool,
     /// Why the last attempt failed, if none has succeeded since. Otherwise it repeats `damage`.
     pub failure: Option<String>,
-    /// The damage that a verification or a restore has found in the last backup, which then does not count as good.
+    /// Says that a verification or a restore has found damage in the last backup, which then does not count as good.
     pub damage: Option<String>,
+    /// When a verification, a restore or a drill last found all data of one of its backups intact.
+    pub proven_unix_ms: Option<u64>,
+    /// The time since then.
+    pub proven_age_ms: Option<u64>,
+    /// Why its scheduled restore drill has failed or could not begin.
+    pub drill_failure: Option<String>,
     /// Another cluster has promoted its copy, so this volume is no longer backed up.
     pub superseded: bool,
 }
@@ -128,7 +188,10 @@ impl BackupState {
         });
         // The first backup copies everything, and may take many intervals.
         let is_seeding = last_unix_ms.is_none() && job.is_some() && failure.is_none();
-        let damage = damage(&status.view, record);
+        let damaged =
+            record.last.as_ref().filter(|last| status.view.repository_marks(&record.repository).is_damaged(last.id));
+        let damage = damaged.map(|last| format!("backup {}@{} is damaged", volume.name, cluster::short_id(last.id)));
+        let proven_unix_ms = record.proof.map(|proof| proof.unix_ms);
         let good = record.last.as_ref().filter(|_| damage.is_none());
         let last_unix_ms = good.map(|last| last.snapshot.unix_ms);
         Self {
@@ -141,28 +204,12 @@ impl BackupState {
             late: is_overdue && !is_seeding,
             failure: failure.or_else(|| damage.clone()),
             damage,
+            proven_unix_ms,
+            proven_age_ms: proven_unix_ms.map(|then| status.now_unix_ms.saturating_sub(then)),
+            drill_failure: record.drill.as_ref().and_then(|drill| drill.failure.clone()),
             superseded: record.failure.as_ref().is_some_and(|failure| failure.kind == FailureKind::Promoted),
         }
     }
-}
-
-/// The damage that the remembered jobs have found in the record's last backup. A group is restored as a whole, so damage to
-/// any of its volumes counts.
-fn damage(view: &ClusterView, record: &BackupRecord) -> Option<String> {
-    let last = record.last.as_ref()?;
-    let mut damaged = BTreeMap::new();
-    for job in view.backups.jobs.iter().filter(|job| job.repository == record.repository) {
-        let (JobWork::Verify { backup } | JobWork::Restore { backup, .. }) = &job.work else { continue };
-        if backup.id != last.id {
-            continue;
-        }
-        if job.state == JobState::Done {
-            damaged.remove(&backup.index);
-        } else if let Some(failure) = job.failure.as_ref().filter(|it| it.kind == FailureKind::Damaged) {
-            damaged.insert(backup.index, format!("backup {} is damaged: {}", backup.name, failure.message));
-        }
-    }
-    damaged.into_values().next().map(|text| proto::text::printable(&text))
 }
 
 /// `demoting`: its final backup is not published yet. `stopped`: no job updates it.
@@ -187,6 +234,8 @@ pub struct Standby {
     pub backup: Option<String>,
     /// The time since that backup's snapshot. It is 0 for a final backup, because no write followed.
     pub lag_ms: Option<u64>,
+    /// The highest acceptable lag. If it is null, the standby derives that from its primary's backups.
+    pub max_lag_ms: Option<u64>,
     /// That backup is the final one of a demoted primary.
     #[serde(rename = "final")]
     pub is_final: bool,
@@ -219,6 +268,7 @@ impl Standby {
             state,
             backup: applied.map(|applied| applied.backup.name.clone()),
             lag_ms: applied.map(|it| if it.is_final { 0 } else { status.now_unix_ms.saturating_sub(it.unix_ms) }),
+            max_lag_ms: group.max_lag_ms,
             is_final: applied.is_some_and(|applied| applied.is_final),
             failure,
         })

@@ -26,7 +26,7 @@ pub(in crate::api) struct Job {
     /// Such as `drain:node-4` or `flatten:db`.
     id: String,
     /// `drain`, `rebalance`, `move`, `replicas`, `flatten`, `import` or `enable-tls`; on a repository `backup`, `restore`,
-    /// `follow`, `verify`, `delete` or `prune`.
+    /// `follow`, `verify`, `verify-repository`, `delete` or `prune`.
     kind: &'static str,
     title: String,
     volume: Option<String>,

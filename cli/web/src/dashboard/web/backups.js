@@ -14,7 +14,7 @@ import { badge, card, empty, href, link, listing, numberColumn, prose, table } f
 
 /** A store may charge for each listing, so it is repeated only this often, or when a job ends. */
 const LISTING_REFRESH_MS = 300_000;
-const JOB_KINDS = ["backup", "restore", "follow", "verify", "delete", "prune"];
+const JOB_KINDS = ["backup", "restore", "follow", "verify", "verify-repository", "delete", "prune"];
 
 /** @type {import("./dialog.js").Field} */
 const LIMIT = { name: "limit", label: "Bytes per second", hint: "No limit", parse: parse.rate };
@@ -71,11 +71,40 @@ const deleteBackup = (repository, { name, volume, group_size: count }) => ({
 /** @param {string} repository @returns {Form} */
 const prune = (repository) => ({
   title: `Prune ${repository}`,
-  text: "This frees the space of this cluster's deleted backups and abandoned jobs.",
+  text: "This deletes this cluster's expired backups, and frees the space of deleted backups and abandoned jobs.",
   verb: "Prune",
   fields: [LIMIT],
   submit: async (values) => started(await call("POST", path`repositories/${repository}/prune`, values)),
 });
+
+/** @param {string} name @param {string} label @param {number | null} ms @returns {import("./dialog.js").Field} */
+const period = (name, label, ms) => ({ name, label, hint: "Never", half: true, parse: parse.duration, value: ms === null ? "" : parse.durationText(ms) });
+
+/** @param {string} repository @param {Verification} plan @returns {Form} */
+const editVerification = (repository, plan) => ({
+  title: `Verification of ${repository}`,
+  text: "Each check reads a share of the data, for which the store may charge. A drill needs room for a copy of the volume.",
+  verb: "Save",
+  fields: [
+    period("every_ms", "Check the structure every", plan.every_ms),
+    period("read_all_every_ms", "Read all data every", plan.read_all_every_ms),
+    period("drill_every_ms", "Rehearse a restore every", plan.drill_every_ms),
+    { ...LIMIT, required: true, half: true, hint: "Such as 50MiB", value: parse.bytesText(plan.limit) },
+  ],
+  async submit(values) {
+    await call("PUT", path`repositories/${repository}/verification`, values);
+    return `Saved the verification of ${repository}.`;
+  },
+});
+
+/** @param {Repository} repository */
+function verified({ verification }) {
+  if (verification?.last_unix_ms) return format.moment(verification.last_unix_ms);
+  return verification?.every_ms ? "Not yet" : "Off";
+}
+
+/** @param {string | null | undefined} failure */
+const failed = (failure) => typeof failure === "string" && [badge("failed"), h("span", prose(failure))];
 
 /** @param {string} repository @returns {Form} */
 const removeRepository = (repository) => ({
@@ -95,10 +124,21 @@ const REPOSITORY_COLUMNS = [
   { title: "Location", style: "wide", cell: (row) => h("code", h("bdi", row.location)) },
   { title: "Encrypted", cell: (row) => (row.encrypted ? "Yes" : "No") },
   { title: "Gateways", cell: (row) => row.gateways.join(", ") || format.UNKNOWN },
+  { title: "Verified", cell: verified },
+  {
+    title: "Notes",
+    cell: (row) => h("div.aside",
+      failed(row.damaged_backups.length ? format.plural(row.damaged_backups.length, "damaged backup") : null),
+      failed(row.verification?.failure), failed(row.pruning_failure)),
+  },
   {
     title: "",
     style: "actions",
-    cell: ({ name }) => [action("Prune", () => prune(name), name), action("Remove", () => removeRepository(name), name)],
+    cell: ({ name, verification }) => [
+      verification && action("Verification", () => editVerification(name, verification), name),
+      action("Prune", () => prune(name), name),
+      action("Remove", () => removeRepository(name), name),
+    ],
   },
 ];
 
@@ -112,7 +152,10 @@ const backupColumns = (repository) => [
   { title: "Volume id", key: (row) => row.volume_id, cell: (row) => h("code", row.volume_id.replace("-", "").slice(0, 12)) },
   {
     title: "Notes",
-    cell: (row) => [row.damaged && "Damaged", row.scheduled && "Scheduled", row.final && "Final", row.group_size > 1 && `Group of ${row.group_size}`].filter(Boolean).join(", "),
+    cell: (row) => [
+      row.damaged && "Damaged", row.scheduled && "Scheduled", row.final && "Final", row.group_size > 1 && `Group of ${row.group_size}`,
+      row.keep_until_unix_ms !== null && `Locked until ${format.moment(row.keep_until_unix_ms)}`,
+    ].filter(Boolean).join(", "),
   },
   {
     title: "",
@@ -165,11 +208,12 @@ export function backupsPage(view, repository) {
 const STATE_COLUMNS = [
   { title: "Repository", cell: (row) => link("backups", row.repository) },
   { title: "Last good backup", cell: (row) => (row.age_ms === null ? "None" : `${format.span(row.age_ms)} ago`) },
+  { title: "Proven restorable", cell: (row) => (row.proven_age_ms === null ? "Not yet" : `${format.span(row.proven_age_ms)} ago`) },
   { title: "Scheduled", cell: (row) => (row.scheduled ? "Yes" : "No") },
   {
     title: "Notes",
     style: "wide",
-    cell: (row) => h("div.aside", row.late && badge("late"), row.failure !== null && [badge("failed"), h("span", prose(row.failure))]),
+    cell: (row) => h("div.aside", row.late && badge("late"), failed(row.failure), failed(row.drill_failure)),
   },
 ];
 

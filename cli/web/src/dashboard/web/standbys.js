@@ -55,8 +55,9 @@ const promote = ({ volume }) => ({
   confirm: volume,
   fields: [{ name: "force", label: "Force it, and lose the primary's writes since its last backup", type: "checkbox" }],
   async submit(values) {
-    const { volumes, has_schedule: hasSchedule } = await call("POST", path`volumes/${volume}/promote`, values);
-    return `Promoted ${volumes.join(", ")}.${hasSchedule ? "" : " Add a schedule to keep it backed up."}`;
+    const { volumes, warnings, has_schedule: hasSchedule } = await call("POST", path`volumes/${volume}/promote`, values);
+    const warning = warnings.length ? ` Warning: ${warnings.join("; ")}.` : "";
+    return `Promoted ${volumes.join(", ")}.${warning}${hasSchedule ? "" : " Add a schedule to keep it backed up."}`;
   },
 });
 

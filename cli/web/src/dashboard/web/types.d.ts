@@ -196,8 +196,35 @@ interface Schedule {
   backup_limit: number | null;
 }
 
-interface Repository { name: string; location: string; encrypted: boolean; gateways: string[] }
-interface BackupState { repository: string; scheduled: boolean; age_ms: number | null; late: boolean; failure: string | null }
+interface Repository {
+  name: string;
+  location: string;
+  encrypted: boolean;
+  gateways: string[];
+  pruning_failure: string | null;
+  damaged_backups: string[];
+  verification: Verification | null;
+}
+
+interface Verification {
+  every_ms: number | null;
+  read_all_every_ms: number | null;
+  drill_every_ms: number | null;
+  limit: number;
+  last_unix_ms: number | null;
+  failure: string | null;
+}
+
+interface BackupState {
+  repository: string;
+  scheduled: boolean;
+  age_ms: number | null;
+  proven_age_ms: number | null;
+  late: boolean;
+  failure: string | null;
+  drill_failure: string | null;
+}
+
 interface Standby { volume: string; repository: string; source: string; state: string; lag_ms: number | null; final: boolean; failure: string | null }
 
 interface Backup {
@@ -206,6 +233,7 @@ interface Backup {
   volume_id: string;
   cluster: string;
   damaged: boolean;
+  keep_until_unix_ms: number | null;
   unix_ms: number;
   size_bytes: number;
   added_bytes: number;

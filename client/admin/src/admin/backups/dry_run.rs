@@ -1,9 +1,11 @@
 //! Says what a request would delete. No job is submitted, so an older gateway cannot take a dry run for the request itself.
 
+use std::collections::BTreeSet;
+
 use client_backup::{BackupId, PrunePlan, PruneQuery};
-use proto::cluster::retention::{self, Dated};
-use proto::cluster::{ListedBackup, Schedule};
-use proto::id::ClusterId;
+use proto::cluster::retention::{self, BackupRules, Dated};
+use proto::cluster::{BackupList, ClusterStatus, ClusterView, Schedule};
+use proto::id::{ClusterId, VolumeId};
 
 use super::BackupName;
 use super::repositories::Question;
@@ -27,7 +29,8 @@ impl Admin {
         Box::pin(self.ask_prune_plan(repository, query))
     }
 
-    /// The scheduled snapshots, and the scheduled backups in `to`, that `plan` does not keep beside its next snapshot.
+    /// The scheduled snapshots, and the scheduled backups, that `plan` does not keep beside its next snapshot. A backup outside
+    /// `to` is named with its repository.
     pub fn plan_retention<'a>(
         &'a self,
         names: &'a [String],
@@ -39,19 +42,17 @@ impl Admin {
             let status = self.status().await?;
             let (volumes, now) = (group(&status, names)?, status.now_unix_ms);
             let all = self.list_snapshots(names, false).await?;
-            let listed = match to {
-                Some(repository) => self.list_backups(repository).await?.backups,
-                None => Vec::new(),
-            };
-            // A schedule deletes only the backups of exactly its group.
-            let is_member = |it: &ListedBackup| volumes.iter().any(|volume| volume.id == it.volume);
-            let is_own = |backup: &&[ListedBackup]| {
-                let is_scheduled = backup[0].scheduled && backup[0].backup.cluster == status.view.id;
-                is_scheduled && backup.len() == volumes.len() && backup.iter().all(is_member)
-            };
-            let own = listed.chunk_by(|a, b| a.backup.id == b.backup.id).filter(is_own);
-            let expired = unkept(&plan, now, own.map(|backup| (backup, backup[0].unix_ms)).collect());
-            let backups: Vec<String> = expired.into_iter().flatten().map(|it| it.backup.name.clone()).collect();
+            let ids: Vec<VolumeId> = volumes.iter().map(|volume| volume.id).collect();
+            let mut backups = Vec::new();
+            if let Some(to) = to {
+                for repository in affected_repositories(&status.view, &ids, to) {
+                    let list = self.list_backups(&repository).await?;
+                    let rules = BackupRules { plan, newer_unix_ms: vec![now], is_preview: repository == to };
+                    let prefix = if rules.is_preview { String::new() } else { format!("{repository}/") };
+                    let expired = unkept_backups(&status, &repository, &list, &ids, &rules);
+                    backups.extend(expired.into_iter().map(|name| format!("{prefix}{name}")));
+                }
+            }
             let mut snapshots = Vec::new();
             for volume in &volumes {
                 let own = all.iter().filter(|it| it.volume == volume.name && it.scheduled && !it.pending);
@@ -69,6 +70,29 @@ impl Admin {
         let status = self.backup_status().await?;
         Ok(self.ask_repository::<PrunePlan>(&status, repository, None, Question::Pruning(query)).await??)
     }
+}
+
+/// `to`, and the repositories that earlier schedules of the volumes have used.
+fn affected_repositories(view: &ClusterView, volumes: &[VolumeId], to: &str) -> BTreeSet<String> {
+    let records = view.backups.records.iter().filter(|record| volumes.contains(&record.volume));
+    let used = records.filter(|record| record.schedule.is_some() || record.rules.is_some());
+    used.map(|record| record.repository.clone()).chain([to.to_owned()]).collect()
+}
+
+/// The names of the unlocked backups that expire if the volumes get these rules.
+fn unkept_backups(
+    status: &ClusterStatus,
+    repository: &str,
+    list: &BackupList,
+    volumes: &[VolumeId],
+    rules: &BackupRules,
+) -> Vec<String> {
+    let rules_of = |volume: VolumeId| {
+        if volumes.contains(&volume) { Some(rules.clone()) } else { BackupRules::of(&status.view, repository, volume) }
+    };
+    let mut expired = retention::expired_backups_of(volumes, status.view.id, &list.backups, &rules_of);
+    expired.retain(|id| list.locks.get(id).is_none_or(|until_unix_ms| *until_unix_ms <= status.now_unix_ms));
+    list.backups.iter().filter(|it| expired.contains(&it.backup.id)).map(|it| it.backup.name.clone()).collect()
 }
 
 /// The items that the rules do not keep once a snapshot is taken now. `items` has their times, oldest first. An item that is

@@ -6,6 +6,7 @@ use proto::text::printable;
 use proto::wall_clock::compact_utc;
 use uuid::Uuid;
 
+use super::locks::check_lock;
 use super::{BackupName, able_gateways, repository};
 use crate::admin::snapshots::group;
 use crate::admin::{Admin, CreateSnapshot, Error, ErrorKind, NewName, Operation, Result, Step};
@@ -44,6 +45,20 @@ pub(super) fn check_limit(limit: Option<u64>) -> Result {
     Ok(())
 }
 
+/// Refuses a further job before anything has been done for it.
+pub(super) fn check_room_for_job(backups: &Backups) -> Result {
+    if backups.active_jobs().count() < MAX_ACTIVE_JOBS {
+        return Ok(());
+    }
+    let error = ErrorKind::Invalid.error(format!("{MAX_ACTIVE_JOBS} jobs have not ended"));
+    Err(error.because(RefusalCode::LimitReached).step(NextStep::RemoveSome { objects: Objects::Jobs }))
+}
+
+/// Whether a failed request has certainly not taken effect.
+pub(super) fn is_definite(error: &Error) -> bool {
+    error.kind != ErrorKind::Unavailable || error.reason.is_some_and(|reason| reason != RefusalCode::Unavailable)
+}
+
 /// How far a job has come, and what it waits for.
 pub(super) fn step_of(status: &ClusterStatus, job: &BackupJob) -> Step {
     let obstacle = match (able_gateways(status, &job.repository), status.view.backups.predecessor(job), &job.failure) {
@@ -55,6 +70,13 @@ pub(super) fn step_of(status: &ClusterStatus, job: &BackupJob) -> Step {
     Step::Transferring { done_bytes: job.progress.done_bytes, total_bytes: job.progress.total_bytes, obstacle }
 }
 
+/// The request that sends the volume's scheduled backups where `backups` has them go.
+pub(super) fn previous_schedule(backups: &Backups, volume: VolumeId) -> BackupRequest {
+    let record = backups.records_of(volume).find(|record| record.schedule.is_some());
+    let (repository, limit) = (record.map(|it| it.repository.clone()), record.and_then(|it| it.schedule?.limit));
+    BackupRequest::SetSchedule { volumes: vec![volume], repository, limit }
+}
+
 impl Admin {
     pub(super) async fn submit(&self, repository: &str, limit: Option<u64>, task: JobTask) -> Result<Uuid> {
         let job = Uuid::new_v4();
@@ -64,16 +86,29 @@ impl Admin {
 
     /// Snapshots the volumes, and starts their backup. Returns the job's id, which is also the backup's.
     pub fn backup_volumes(&self, request: BackupVolumes) -> Operation<'_, Uuid> {
+        self.backup_and_lock(request, None)
+    }
+
+    /// Like [`Self::backup_volumes`], and the job locks the backup until that time.
+    #[doc(hidden)]
+    pub fn backup_and_lock(&self, request: BackupVolumes, keep_until_unix_ms: Option<u64>) -> Operation<'_, Uuid> {
         Box::pin(async move {
-            let started = self.start_backup(&request, false).await;
+            let started = self.start_backup(&request, false, keep_until_unix_ms).await;
             started.map_err(|error| error.while_doing(&format!("backing up {}", request.volumes.join(", "))))
         })
     }
 
-    pub(super) async fn start_backup(&self, request: &BackupVolumes, is_final: bool) -> Result<Uuid> {
+    pub(super) async fn start_backup(
+        &self,
+        request: &BackupVolumes,
+        is_final: bool,
+        keep_until_unix_ms: Option<u64>,
+    ) -> Result<Uuid> {
         check_limit(request.limit)?;
         let status = self.backup_status().await?;
         able_gateways(&status, &request.repository)?;
+        check_room_for_job(&status.view.backups)?;
+        keep_until_unix_ms.map_or(Ok(()), |until_unix_ms| check_lock(&status, &request.repository, until_unix_ms))?;
         let volumes = group(&status, &request.volumes)?;
         if let Some(standby) = volumes.iter().find(|it| !is_final && status.view.backups.standby_of(it.id).is_some()) {
             let error = ErrorKind::WrongState.error(format!("volume {} is a standby", standby.name));
@@ -85,7 +120,7 @@ impl Admin {
         };
         let snapshots: Vec<_> = volumes.iter().map(|it| SnapshotRef { volume: it.id, name: name.clone() }).collect();
         let is_temporary = request.snapshot.is_none();
-        let task = JobTask::Backup { snapshots: snapshots.clone(), is_temporary, is_final };
+        let task = JobTask::Backup { snapshots: snapshots.clone(), is_temporary, is_final, keep_until_unix_ms };
         let submitted = self.submit(&request.repository, request.limit, task).await;
         if submitted.is_err() && is_temporary {
             // This is refused if the job exists after all.
@@ -125,7 +160,8 @@ impl Admin {
         })
     }
 
-    /// Starts to free the space of deleted backups: this cluster's, or those of a `cluster` that no longer exists (B1).
+    /// Starts to delete expired backups, and to free the space of deleted ones: this cluster's, or those of a `cluster` that
+    /// no longer exists (B1).
     pub fn prune_repository<'a>(
         &'a self,
         name: &'a str,
@@ -192,15 +228,17 @@ impl Admin {
             if to.is_none() && !status.view.backups.records.iter().any(is_scheduled) {
                 return self.set_schedule(names, schedule).await;
             }
+            self.check_layouts(&status, &group(&status, names)?).await?;
             // This comes first, because a new schedule takes its first snapshot at once.
             let request =
                 BackupRequest::SetSchedule { volumes: volumes.clone(), repository: to.map(Into::into), limit };
             self.change_backups(request).await.map_err(|error| error.while_doing("setting the schedule"))?;
             let set = self.set_schedule(names, schedule).await;
-            let had_none = |id: &VolumeId| status.view.volume(*id).is_some_and(|it| it.snapshots.schedule.is_none());
-            if set.is_err() && volumes.iter().all(had_none) {
-                let _ =
-                    self.change_backups(BackupRequest::SetSchedule { volumes, repository: None, limit: None }).await;
+            // Without an answer, the new schedule may be in force.
+            if set.as_ref().is_err_and(is_definite) {
+                for volume in volumes {
+                    let _ = self.change_backups(previous_schedule(&status.view.backups, volume)).await;
+                }
             }
             set
         })

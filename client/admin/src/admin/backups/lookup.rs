@@ -5,6 +5,7 @@ use proto::cluster::*;
 use proto::id::ClusterId;
 
 use super::BackupName;
+use super::locks::locked;
 use super::repositories::Question;
 use crate::admin::{Admin, Error, ErrorKind, Operation, Result};
 
@@ -26,12 +27,31 @@ impl Admin {
     /// The backup to delete, which may be unreadable. `NAME@latest` never stands for another volume's backup.
     pub(super) async fn find_deletable(&self, name: &BackupName) -> Result<BackupRef> {
         let status = self.backup_status().await?;
-        let BackupList { mut backups, mut unreadable } = self.look_up(&status, name).await?;
-        let Some(found) = backups.pop() else {
-            return unreadable.pop().ok_or_else(|| ErrorKind::NotFound.error(format!("there is no backup {name}")));
+        let BackupList { mut backups, mut unreadable, locks } = self.look_up(&status, name).await?;
+        let backup = match backups.pop() {
+            Some(found) => {
+                check_deletable(&status.view, name, &found)?;
+                found.backup
+            }
+            None => unreadable.pop().ok_or_else(|| ErrorKind::NotFound.error(format!("there is no backup {name}")))?,
         };
-        check_deletable(&status.view, name, &found)?;
-        Ok(found.backup)
+        match locks.get(&backup.id).filter(|until_unix_ms| **until_unix_ms > status.now_unix_ms) {
+            Some(until_unix_ms) => Err(locked(&backup, *until_unix_ms).step(NextStep::AwaitLock)),
+            None => Ok(backup),
+        }
+    }
+
+    /// Like [`Self::find_own_backup`], with the end of its lock.
+    pub(super) async fn find_with_lock(
+        &self,
+        status: &ClusterStatus,
+        name: &BackupName,
+    ) -> Result<(ListedBackup, Option<u64>)> {
+        let mut list = self.look_up(status, name).await?;
+        let locks = std::mem::take(&mut list.locks);
+        let found = readable(list, name)?;
+        let until_unix_ms = locks.get(&found.backup.id).copied();
+        Ok((found, until_unix_ms))
     }
 
     /// A list of one backup, which may be unreadable.

@@ -7,17 +7,20 @@
 //! | `repositories` | adds and removes repositories, and asks a gateway about one |
 //! | `jobs` | starts, awaits and cancels jobs, and schedules backups |
 //! | `dry_run` | says what a request would delete |
+//! | `verification`, `locks` | verifies repositories, and sets their schedules; locks backups |
 //! | `restore` | creates a volume from a backup |
 //! | `standby`, `promote` | following and demotion; promotion |
 
 mod dry_run;
 mod jobs;
+mod locks;
 mod lookup;
 mod name;
 mod promote;
 mod repositories;
 mod restore;
 mod standby;
+mod verification;
 
 use client_backup::convert;
 use proto::cluster::{
@@ -38,6 +41,13 @@ impl Admin {
     async fn backup_status(&self) -> Result<ClusterStatus> {
         let status = self.status().await?;
         require_level(&status.view, FeatureLevel::BACKUPS, "a backup")?;
+        Ok(status)
+    }
+
+    /// The status of a cluster whose feature level allows `feature`, which came with level 5.
+    async fn verification_status(&self, feature: &str) -> Result<ClusterStatus> {
+        let status = self.status().await?;
+        require_level(&status.view, FeatureLevel::BACKUP_VERIFICATION, feature)?;
         Ok(status)
     }
 

@@ -11,9 +11,10 @@ use proto::id::{Generation, VolumeId};
 use proto::text::printable;
 use uuid::Uuid;
 
-use super::jobs::step_of;
+use super::jobs::{check_room_for_job, step_of};
 use super::repositories::Question;
 use super::{BackupVolumes, able_gateways};
+use crate::admin::exports::plan;
 use crate::admin::{
     Admin, Error, ErrorKind, Event, ExportVolume, GatewayRequest, Operation, Result, SnapshotName, Warning, state,
 };
@@ -58,7 +59,7 @@ fn is_superseded(backups: &Backups, record: &BackupRecord) -> bool {
 }
 
 /// The record of a former primary whose last backup was refused.
-fn superseded<'a>(view: &'a ClusterView, name: &str) -> Option<&'a BackupRecord> {
+pub(super) fn superseded<'a>(view: &'a ClusterView, name: &str) -> Option<&'a BackupRecord> {
     let id = view.volume_named(name)?.id;
     view.backups.records_of(id).find(|record| is_superseded(&view.backups, record))
 }
@@ -110,6 +111,7 @@ fn claim_query(view: &ClusterView, repository: &str, volumes: &[&VolumeInfo], li
         base: StandbyBase::Applied,
         schedule: None,
         schedule_limit: None,
+        max_lag_ms: None,
     };
     PromotionQuery { standby, lineages, force: true, must_be_current: false }
 }
@@ -124,6 +126,7 @@ impl Admin {
         }
         let (view, repository) = (&status.view, &record.repository);
         let group = superseded_group(view, record);
+        check_room_for_job(&view.backups)?;
         let list = self.list_backups(repository).await?;
         let query = claim_query(view, repository, &group, &list);
         let promotion = self.ask_repository::<u64>(status, repository, None, Question::Promotion(&query)).await??;
@@ -143,11 +146,33 @@ impl Admin {
             if let Some(record) = superseded(&status.view, &request.volume) {
                 return self.reinstate(&status, record, request.force).await.map_err(|it| it.while_doing(&attempt));
             }
+            self.check_promotion(&status, &request).await.map_err(|it| it.while_doing(&attempt))?;
             let (id, standby, promotion, job) =
                 self.commit_promotion(&request).await.map_err(|it| it.while_doing(&attempt))?;
             let finished = self.finish_promotion(&request, id, &standby, promotion, job).await;
             finished.map_err(|error| error.while_doing(&attempt).and("; the promotion itself is done"))
         })
+    }
+
+    /// Refuses what can be foreseen, because the claim in the repository stops the primary's backups for good.
+    async fn check_promotion(&self, status: &ClusterStatus, request: &PromoteVolume) -> Result {
+        let (id, backups) = (state::volume(status, &request.volume)?.id, &status.view.backups);
+        let Some(standby) = backups.standby_of(id) else { return Ok(()) };
+        check_room_for_job(backups)?;
+        for member in &standby.members {
+            let Some(volume) = status.view.volume(member.volume) else { continue };
+            if let Some(applied) = member.applied.as_ref().filter(|_| volume.snapshots.damaged > 0) {
+                self.check_intact(&SnapshotName { volume: volume.name.clone(), name: applied.snapshot.name.clone() })
+                    .await?;
+            }
+            if let Some(gateways) = request.gateways.clone() {
+                let status = self.status_with_gateways().await?;
+                let host = self.caller_host(&status.view).await;
+                let export = ExportVolume { gateways, accept_incomplete: true, ..ExportVolume::default() };
+                plan(&status, &host, volume, &export)?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the volume, its group as it was, the counter, and the id of the new primary's first job.

@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use proto::cluster::*;
 use proto::convert::{from_document, to_document};
 use proto::pb::repositories_client::RepositoriesClient;
-use proto::pb::{FindClusterRequest, ListBackupsRequest, PlanPruningRequest, RecordPromotionRequest};
+use proto::pb::{
+    FindClusterRequest, ListBackupsRequest, LockBackupRequest, PlanPruningRequest, RecordPromotionRequest,
+};
 use serde::de::DeserializeOwned;
 
 use super::{able_gateways, repository};
@@ -22,6 +24,8 @@ pub(super) enum Question<'a> {
     /// The cluster whose id begins with this.
     Cluster(&'a str),
     Pruning(client_backup::PruneQuery),
+    /// Locks the backup until this time.
+    Lock(&'a BackupRef, u64),
 }
 
 impl Admin {
@@ -115,6 +119,10 @@ impl Admin {
             Question::Pruning(query) => {
                 let request = PlanPruningRequest { repository: repository.into(), query: to_document(query) };
                 service.plan_pruning(request).await
+            }
+            Question::Lock(backup, until_unix_ms) => {
+                let (repository, backup) = (repository.to_owned(), to_document(backup));
+                service.lock_backup(LockBackupRequest { repository, backup, keep_until_unix_ms: *until_unix_ms }).await
             }
             Question::Promotion(query) => {
                 service.record_promotion(RecordPromotionRequest { query: to_document(query) }).await

@@ -1,13 +1,17 @@
 //! Makes volumes standbys: new ones, former primaries (B11), and primaries that hand over (B10).
 
 use proto::cluster::*;
+use proto::id::VolumeId;
 use uuid::Uuid;
 
-use super::jobs::{check_limit, step_of};
+use super::jobs::{check_limit, check_room_for_job, is_definite, previous_schedule, step_of};
+use super::promote::superseded;
 use super::restore::spec_of;
 use super::{BackupName, BackupVolumes};
 use crate::admin::snapshots::group;
-use crate::admin::{Admin, CreateVolume, Error, ErrorKind, Operation, Result, state};
+use crate::admin::{
+    Admin, Change, CreateSnapshot, CreateVolume, Error, ErrorKind, Event, NewName, Operation, Result, Warning, state,
+};
 
 /// A request to keep volumes equal to the newest backup of their primaries.
 #[derive(Clone, Debug)]
@@ -79,6 +83,53 @@ fn usual_repository(backups: &Backups, volume: &VolumeInfo) -> Result<String> {
     }
 }
 
+/// Checks what the members would refuse once the volumes are closed. They are to be in a group of `count`.
+fn check_grouping(view: &ClusterView, volumes: &[&VolumeInfo], count: usize, repository: &str) -> Result {
+    if count > MAX_GROUP_VOLUMES {
+        return Err(ErrorKind::Usage.error(format!("a group has at most {MAX_GROUP_VOLUMES} volumes")));
+    }
+    for volume in volumes {
+        if volume.snapshots.restore.is_some() {
+            let error = ErrorKind::WrongState.error(format!("volume {} is still being restored", volume.name));
+            return Err(error
+                .because(RefusalCode::Incomplete)
+                .step(NextStep::AwaitRestore { volume: volume.name.clone() }));
+        }
+        let Some(standby) = view.backups.standby_of(volume.id) else { continue };
+        let is_named = |member: &StandbyVolume| volumes.iter().any(|it| it.id == member.volume);
+        if standby.members.len() != count || !standby.members.iter().all(is_named) || standby.repository != repository {
+            let (name, names) = (&volume.name, view.volume_names(&standby.volumes()));
+            let cause = format!("volume {name} is in the standby group {names} of repository {}", standby.repository);
+            return Err(ErrorKind::WrongState.error(cause).because(RefusalCode::Standby).next("name that group"));
+        }
+    }
+    Ok(())
+}
+
+/// The final backup of a superseded primary would be refused.
+fn check_primary(view: &ClusterView, volume: &VolumeInfo, listed: &[ListedBackup]) -> Result {
+    let lineage = view.backups.lineage(volume.id);
+    let own = listed.iter().filter(|it| it.volume == volume.id).map(|it| it.lineage.promotion);
+    let promotion = own.fold(lineage.promotion, u64::max);
+    let is_later = |it: &ListedBackup| it.lineage.first == lineage.first && it.lineage.promotion > promotion;
+    if superseded(view, &volume.name).is_none() && !listed.iter().any(is_later) {
+        return Ok(());
+    }
+    let error = ErrorKind::WrongState.error(format!("another copy of volume {} has been promoted", volume.name));
+    Err(error.next("follow that copy; if it is gone, force this volume's promotion first"))
+}
+
+/// The primary of the existing standby `name` by its id, if `source` has the name under which it was followed.
+fn by_lineage(view: &ClusterView, source: &BackupName, name: &str) -> Option<BackupName> {
+    let id = view.volume_named(name)?.id;
+    let standby = view.backups.standby_of(id).filter(|standby| standby.repository == source.repository)?;
+    standby.member(id).filter(|member| source.name.strip_suffix("@latest") == Some(member.source.as_str()))?;
+    Some(BackupName {
+        repository: source.repository.clone(),
+        name: format!("{}@latest", view.backups.lineage(id).first),
+    })
+}
+
 impl Admin {
     /// Creates or converts the standbys, and starts their updates. It succeeds if they are being updated already.
     pub fn follow_volumes(&self, request: FollowVolumes) -> Operation<'_, Following> {
@@ -107,28 +158,53 @@ impl Admin {
                 let error = format!("the {} uses one of the volumes", status.view.job_title(job));
                 return Err(ErrorKind::InUse.error(error).next("name the volumes of that job, or other ones"));
             }
-            self.close_volumes(&existing).await?;
-            let mut saved_as = None;
-            if !to_save.is_empty() {
-                saved_as = Some(self.take_named_snapshot(&status, &to_save, "before-follow").await?);
+            check_room_for_job(backups)?;
+            check_grouping(&status.view, &existing, request.volumes.len(), &first.repository)?;
+            self.check_closable(&existing, &to_save).await?;
+            let mut created = Vec::new();
+            let started = self.start_following(&status, &request, &primaries, &existing, &to_save, &mut created).await;
+            if started.as_ref().is_err_and(is_definite) {
+                for volume in created {
+                    let _ = self.control.delete_volume(volume).await;
+                }
+                self.resume_service(&existing).await;
             }
-            let mut sources = Vec::new();
-            for ((_, name), primary) in request.volumes.iter().zip(&primaries) {
-                if status.view.volume_named(name).is_none() {
+            started
+        })
+    }
+
+    /// Creates the missing volumes before it closes the existing ones, and adds their ids to `created`.
+    async fn start_following(
+        &self,
+        status: &ClusterStatus,
+        request: &FollowVolumes,
+        primaries: &[ListedBackup],
+        existing: &[&VolumeInfo],
+        to_save: &[String],
+        created: &mut Vec<VolumeId>,
+    ) -> Result<Following> {
+        let mut sources = Vec::new();
+        for ((_, name), primary) in request.volumes.iter().zip(primaries) {
+            let volume = match status.view.volume_named(name) {
+                Some(volume) => volume.id,
+                None => {
                     let spec = spec_of(primary, name, request.replicas, request.stripes);
                     let spec = self.plan_volume(CreateVolume { spec, gateways: None, encrypted: false }).await?;
                     self.create_volume(spec, Box::pin(std::future::pending())).await?;
+                    let id = self.volume(name).await?.id;
+                    created.push(id);
+                    id
                 }
-                let volume = self.volume(name).await?.id;
-                sources.push(FollowedVolume {
-                    volume,
-                    source: primary.spec.name.clone(),
-                    lineage: primary.lineage.first,
-                });
-            }
-            let job = self.submit(&first.repository, request.limit, JobTask::Follow { sources }).await?;
-            Ok(Following { job, saved_as })
-        })
+            };
+            sources.push(FollowedVolume { volume, source: primary.spec.name.clone(), lineage: primary.lineage.first });
+        }
+        self.close_volumes(existing).await?;
+        let mut saved_as = None;
+        if !to_save.is_empty() {
+            saved_as = Some(self.take_named_snapshot(status, to_save, "before-follow").await?);
+        }
+        let job = self.submit(&request.volumes[0].0.repository, request.limit, JobTask::Follow { sources }).await?;
+        Ok(Following { job, saved_as })
     }
 
     /// The latest backup of each primary. Those of a group must be one backup.
@@ -143,7 +219,16 @@ impl Admin {
                 let rule = format!("a group has at most {MAX_GROUP_VOLUMES} different volumes of one repository");
                 return Err(ErrorKind::Usage.error(rule));
             }
-            let primary = self.find_backup(source).await?;
+            let primary = match self.find_backup(source).await {
+                Ok(primary) => primary,
+                // A standby knows its primary by id, whatever has become of the name.
+                Err(error) => match by_lineage(&self.status().await?.view, source, name) {
+                    Some(by_id) if matches!(error.kind, ErrorKind::NotFound | ErrorKind::Invalid) => {
+                        self.find_backup(&by_id).await?
+                    }
+                    _ => return Err(error),
+                },
+            };
             if primaries.first().is_some_and(|first| first.backup.id != primary.backup.id) {
                 let error = ErrorKind::Invalid.error("the volumes' latest backups were not made together");
                 return Err(error.next("back them up together, or with one schedule, or follow each by itself"));
@@ -153,8 +238,18 @@ impl Admin {
         Ok(primaries)
     }
 
-    /// Unexports volumes, unless an initiator or a program uses one of them.
-    async fn close_volumes(&self, volumes: &[&VolumeInfo]) -> Result {
+    /// Checks that the volumes can be closed, and that those of `to_snapshot` can then get a snapshot.
+    async fn check_closable(&self, volumes: &[&VolumeInfo], to_snapshot: &[String]) -> Result {
+        self.check_logged_out(volumes).await?;
+        if !to_snapshot.is_empty() {
+            let (volumes, name) = (to_snapshot.to_vec(), NewName::Suggested("trial".into()));
+            self.plan_snapshot(CreateSnapshot { volumes, name, keep_until_unix_ms: None, labels: Labels::new() })
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn check_logged_out(&self, volumes: &[&VolumeInfo]) -> Result {
         for volume in volumes {
             let status = self.status().await?;
             state::check_no_library_client(&status, state::volume(&status, &volume.name)?)?;
@@ -165,10 +260,46 @@ impl Admin {
                 return Err(error.step(NextStep::LogOut { volume: name.clone() }));
             }
         }
+        Ok(())
+    }
+
+    /// Unexports volumes, unless an initiator or a program uses one of them.
+    async fn close_volumes(&self, volumes: &[&VolumeInfo]) -> Result {
+        self.check_logged_out(volumes).await?;
         for volume in volumes {
             self.unexport_volume(volume).await?;
         }
         Ok(())
+    }
+
+    /// Exports the volumes as they were before a refused request. An unexported volume keeps its partner and its address.
+    async fn resume_service(&self, volumes: &[&VolumeInfo]) {
+        for volume in volumes {
+            let Some(gateway) = volume.export.as_deref() else { continue };
+            let resumed = async {
+                let is_exported = self.volume(&volume.name).await?.export.is_some();
+                if !is_exported {
+                    let exported = self.control.export_volume(volume.id, Some(gateway)).await;
+                    exported.map_err(|error| Error::control("exporting it", &error))?;
+                    self.wait_applied(Change::Exported { volume: &volume.name, gateway }).await?;
+                }
+                Ok::<(), Error>(())
+            };
+            if let Err(cause) = resumed.await {
+                self.emit(Event::Warning(Warning::NotResumed { volume: volume.name.clone(), cause }));
+            }
+        }
+    }
+
+    /// Sets the highest acceptable lag of a standby and its group. `None` derives it from the primary's backups again.
+    #[doc(hidden)]
+    pub fn set_max_lag<'a>(&'a self, name: &'a str, max_lag_ms: Option<u64>) -> Operation<'a> {
+        Box::pin(async move {
+            check_interval("the lag threshold", max_lag_ms).map_err(Error::usage)?;
+            let status = self.verification_status("a standby's lag threshold").await?;
+            let volume = state::volume(&status, name)?.id;
+            self.change_backups(BackupRequest::SetMaxLag { volume, max_lag_ms }).await
+        })
     }
 
     /// Waits until a standby holds the backup of a complete update. The wait has no time limit.
@@ -238,11 +369,38 @@ impl Admin {
             return Err(error.next("name the whole group, or give the volumes separate schedules first"));
         }
         // The volumes stay in service if the repository is unusable.
-        self.list_backups(&repository).await?;
-        self.close_volumes(&volumes).await?;
-        self.change_backups(BackupRequest::Demote { volumes: ids, repository: repository.clone() }).await?;
-        let request = BackupVolumes { volumes: names.to_vec(), repository, snapshot: None, limit };
-        let started = self.start_backup(&request, true).await;
-        started.map_err(|error| error.step(NextStep::FinishDemotion { volume: names[0].clone() }))
+        let listed = self.list_backups(&repository).await?.backups;
+        volumes.iter().try_for_each(|volume| check_primary(&status.view, volume, &listed))?;
+        check_room_for_job(backups)?;
+        check_grouping(&status.view, &volumes, volumes.len(), &repository)?;
+        self.check_closable(&volumes, names).await?;
+
+        let request = BackupVolumes { volumes: names.to_vec(), repository: repository.clone(), snapshot: None, limit };
+        let demoted = async {
+            self.close_volumes(&volumes).await?;
+            self.change_backups(BackupRequest::Demote { volumes: ids.clone(), repository }).await
+        };
+        let demoted = demoted.await;
+        if demoted.as_ref().is_err_and(is_definite) {
+            self.resume_service(&volumes).await;
+        }
+        demoted?;
+        let error = match self.start_backup(&request, true, None).await {
+            Ok(job) => return Ok(job),
+            Err(error) => error,
+        };
+        // An earlier attempt, or a job whose submission is in doubt, may publish a final backup.
+        if backups.standby_of(ids[0]).is_none() && is_definite(&error) {
+            let (volume, promotion) = (ids[0], backups.lineage(ids[0]).promotion);
+            let undo = BackupRequest::Promote { volume, applied: None, promotion, job: Uuid::new_v4() };
+            if self.change_backups(undo).await.is_ok() {
+                for volume in ids {
+                    let _ = self.change_backups(previous_schedule(backups, volume)).await;
+                }
+                self.resume_service(&volumes).await;
+                return Err(error.and("; the demotion was undone"));
+            }
+        }
+        Err(error.step(NextStep::FinishDemotion { volume: names[0].clone() }))
     }
 }

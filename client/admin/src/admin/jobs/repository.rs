@@ -1,6 +1,7 @@
 //! The progress of work on a backup repository, in words.
 
-use proto::cluster::{BackupJob, ClusterStatus, JobState, JobWork, VolumeInfo, short_id};
+use proto::cluster::{BackupJob, ClusterStatus, GatewayStatus, JobState, JobWork, VolumeInfo, short_id};
+use proto::level::FeatureLevel;
 use proto::size;
 use proto::text::printable;
 
@@ -17,6 +18,18 @@ pub fn job_obstacle(status: &ClusterStatus, job: &BackupJob) -> Option<String> {
     let awaits_gateways = status.leader_since_unix_ms.is_some() && state::is_new(status);
     if !status.stale && !awaits_gateways && !gateways.iter().any(|name| state::is_up(status, name)) {
         return Some(format!("no gateway that has repository {} is up", job.repository));
+    }
+    let needed = job.work.needed_level();
+    let is_able = |gateway: &GatewayStatus| {
+        gateways.contains(&gateway.name)
+            && state::may_be_up(status, &gateway.name)
+            && gateway.software.as_ref().is_none_or(|software| software.level >= needed)
+    };
+    if needed > FeatureLevel::BACKUPS && !status.stale && !awaits_gateways && !status.gateways.iter().any(is_able) {
+        return Some(format!(
+            "no running gateway that has repository {} supports feature level {needed}",
+            job.repository
+        ));
     }
     job.failure.as_ref().map(|failure| printable(&failure.message))
 }
@@ -48,5 +61,6 @@ pub fn restore_words(status: &ClusterStatus, volume: &VolumeInfo) -> Option<Stri
     }
     let job = status.view.backups.restore_of(volume.id)?;
     let done = percent(job.progress.done_bytes, volume.size);
-    Some(format!("restore from {}/{} ({done})", job.repository, job.work.backup()?.name))
+    let what = if job.work.drill().is_some() { "restore drill" } else { "restore" };
+    Some(format!("{what} from {}/{} ({done})", job.repository, job.work.backup()?.name))
 }

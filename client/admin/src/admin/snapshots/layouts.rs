@@ -50,7 +50,7 @@ impl Admin {
     }
 
     /// Refuses if a node reports an old layout. If a node does not answer this host, the volume's owner finds out later.
-    pub(super) async fn check_layouts(&self, status: &ClusterStatus, volumes: &[&VolumeInfo]) -> Result {
+    pub(in crate::admin) async fn check_layouts(&self, status: &ClusterStatus, volumes: &[&VolumeInfo]) -> Result {
         for volume in volumes.iter().filter(|volume| volume.snapshots.layers == 0) {
             if self.layouts(status, volume).await.values().any(|layout| *layout <= OLD_LAYOUT) {
                 return Err(old_layout(&volume.name));

@@ -22,7 +22,7 @@ mod rollback;
 use std::collections::BTreeSet;
 
 use proto::catalogue::{Catalogue, Layer, Snapshot};
-use proto::cluster::{ClusterStatus, NextStep, Objects, SnapshotRef, VolumeInfo};
+use proto::cluster::{ClusterStatus, NextStep, Objects, RefusalCode, SnapshotRef, VolumeInfo};
 use proto::level::FeatureLevel;
 
 pub use self::clones::{CloneVolume, PlannedClone};
@@ -45,6 +45,14 @@ impl Located {
     fn reference(&self) -> SnapshotRef {
         SnapshotRef { volume: self.volume.id, name: self.snapshot.name.clone() }
     }
+
+    fn check_intact(&self) -> Result {
+        if !self.layer.damaged {
+            return Ok(());
+        }
+        let cause = format!("snapshot {}@{} is damaged by a forced recovery", self.volume.name, self.snapshot.name);
+        Err(ErrorKind::WrongState.error(cause).because(RefusalCode::SnapshotDamaged).step(NextStep::ChooseSnapshot))
+    }
 }
 
 impl Admin {
@@ -61,6 +69,11 @@ impl Admin {
         }
         let catalogue = self.control.catalogue(volume.id).await;
         catalogue.map_err(|error| Error::control(&format!("reading the snapshots of volume {}", volume.name), &error))
+    }
+
+    /// Refuses a snapshot that is missing, or whose contents cannot be used.
+    pub(super) async fn check_intact(&self, name: &SnapshotName) -> Result {
+        self.locate(name).await?.check_intact()
     }
 
     async fn locate(&self, name: &SnapshotName) -> Result<Located> {

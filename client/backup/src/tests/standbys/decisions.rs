@@ -96,6 +96,7 @@ fn stall(listing: &Listing, applied: &Backup) -> Option<String> {
         base: StandbyBase::Applied,
         schedule: None,
         schedule_limit: None,
+        max_lag_ms: None,
     };
     let lineages: Vec<VolumeId> = applied.volumes.iter().map(|it| it.lineage).collect();
     assert!(listing.next_for(&convert::group(&standby, &lineages)).is_none());

@@ -249,6 +249,7 @@ impl ControlCore {
             let mut schedules = std::mem::take(&mut self.snapshots.schedules);
             commands.extend(schedules.step(stamp, &self.machine, self));
             self.snapshots.schedules = schedules;
+            self.tick_backups(now);
         }
         for (number, command) in commands.into_iter().enumerate() {
             let name = format!("snapshots {} {} {number}", self.snapshots.term, now.boot_ms);

@@ -1,6 +1,8 @@
-//! Backup repositories, the record of each volume's backups, and standby groups. `jobs` has the queue of jobs.
+//! Backup repositories, the record of each volume's backups, and standby groups. `jobs` has the queue of jobs, and
+//! `verification` what they find.
 
 mod jobs;
+mod verification;
 
 use std::collections::BTreeSet;
 use std::ops::Deref;
@@ -61,7 +63,7 @@ impl BackupState {
         Ok(())
     }
 
-    /// Removes a repository that nothing uses. Returns the snapshots that its records held.
+    /// Removes a repository that nothing but its verification schedule uses. Returns the snapshots that its records held.
     pub(crate) fn remove_repository(
         &mut self,
         name: &str,
@@ -69,7 +71,8 @@ impl BackupState {
     ) -> Result<Vec<HeldSnapshot>, CodedRefusal> {
         self.repository(name)?;
         let needed = |state: String| CodedRefusal::state(RefusalCode::StillNeeded, ObjectKind::Repository, name, state);
-        if let Some(job) = self.state.active_jobs().find(|job| job.repository == name) {
+        let is_routine = |job: &BackupJob| job.work.is_scheduled_round() || job.work.drill().is_some();
+        if let Some(job) = self.state.active_jobs().find(|job| job.repository == name && !is_routine(job)) {
             return Err(needed(format!("in use by job {}", short_id(job.id)))
                 .advising("wait for it, or run `cluster cancel-job`", NextStep::AwaitJob { job: job.id }));
         }
@@ -123,11 +126,14 @@ impl BackupState {
         let records = &mut self.state.records;
         let at =
             records.iter().position(|it| it.volume == volume && it.repository == repository).unwrap_or_else(|| {
-                let repository = repository.to_owned();
-                records.push(BackupRecord { volume, repository, schedule: None, last: None, failure: None });
+                records.push(BackupRecord::new(volume, repository.to_owned()));
                 records.len() - 1
             });
         &mut records[at]
+    }
+
+    pub(crate) fn record_mut(&mut self, volume: VolumeId, repository: &str) -> Option<&mut BackupRecord> {
+        self.state.records.iter_mut().find(|it| it.volume == volume && it.repository == repository)
     }
 
     /// Adds a standby group. Its volumes are no longer backed up, so their failures are cleared.
@@ -175,8 +181,9 @@ impl BackupState {
 
     /// Checks this part of a decoded snapshot.
     pub(crate) fn check(&self, level: FeatureLevel) -> Result<(), BadSnapshot> {
-        if !is_default(&self.state) && level < FeatureLevel::BACKUPS {
-            return Err(BadSnapshot::senseless(format!("backups need feature level {}", FeatureLevel::BACKUPS)));
+        let needed = self.state.needed_level();
+        if level < needed {
+            return Err(BadSnapshot::senseless(format!("backups need feature level {needed}")));
         }
         let Backups { repositories, jobs, standbys, .. } = &self.state;
         let follows_nothing = |job: &BackupJob| matches!(&job.work, JobWork::Follow { volumes } if volumes.is_empty());

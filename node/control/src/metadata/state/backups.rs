@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `jobs` | the life of a job |
 //! | `standby` | following, demotion and promotion |
+//! | `verification` | the rounds and drills of a repository's schedule |
 //! | `guard` | refuses other uses of the volumes that jobs write |
 
 mod guard;
@@ -11,12 +12,15 @@ mod jobs;
 mod standby;
 #[cfg(test)]
 mod tests;
+mod verification;
 
 use proto::cluster::*;
 use proto::convert::check_name;
 use proto::id::VolumeId;
+use proto::level::FeatureLevel;
 use serde::{Deserialize, Serialize};
 
+pub use self::verification::DrillStart;
 use super::snapshots::{Stamp, check_group, check_restored};
 use super::{Answer, Change, Metadata};
 use crate::metadata::command::PlannedMirror;
@@ -35,6 +39,26 @@ pub enum BackupCommand {
         report: JobReport,
         now: Stamp,
     },
+    /// Queues the round that follows [`VerificationState::slot_unix_ms`], if that is still `after_unix_ms`. Without such a
+    /// time, it only starts the first interval.
+    StartRound {
+        repository: String,
+        after_unix_ms: Option<u64>,
+        now: Stamp,
+    },
+    StartDrill(DrillStart),
+}
+
+impl BackupCommand {
+    pub(crate) fn needed_level(&self) -> FeatureLevel {
+        match self {
+            Self::Change { request, .. } => request.needed_level(),
+            Self::Report { report: JobReport { step: JobStep::Found(_), .. }, .. }
+            | Self::StartRound { .. }
+            | Self::StartDrill(_) => FeatureLevel::BACKUP_VERIFICATION,
+            Self::Report { .. } => FeatureLevel::BACKUPS,
+        }
+    }
 }
 
 impl Metadata {
@@ -51,12 +75,17 @@ impl Metadata {
         let before = self.backups.clone();
         match command {
             BackupCommand::Report { report, now } => self.apply_job_report(report, now, change)?,
+            BackupCommand::StartRound { repository, after_unix_ms, now } => {
+                self.start_round(repository, after_unix_ms, now)?;
+            }
+            BackupCommand::StartDrill(start) => self.start_drill(start, change)?,
             BackupCommand::Change { request, placed, now } => match request {
                 BackupRequest::AddRepository { name, location, key_id, gateways } => {
                     self.backups.add_repository(name, location, key_id, gateways, &self.gateways)?;
                 }
                 BackupRequest::RemoveRepository { name } => {
                     let held = self.backups.remove_repository(&name, &self.volumes)?;
+                    self.cancel_unplanned(&name, now, change);
                     self.release_snapshots(held, now, change);
                 }
                 BackupRequest::SetSchedule { volumes, repository, limit } => {
@@ -71,6 +100,17 @@ impl Metadata {
                 BackupRequest::Demote { volumes, repository } => self.demote(&volumes, &repository, now, change)?,
                 BackupRequest::Promote { volume, applied, promotion, job } => {
                     self.promote(volume, applied, promotion, job, now, change)?;
+                }
+                BackupRequest::SetVerification { repository, plan } => {
+                    self.backups.set_verification(&repository, plan, now.unix_ms)?;
+                    self.cancel_unplanned(&repository, now, change);
+                }
+                BackupRequest::RecordDrill { volume, repository, backup } => {
+                    self.record_drill(volume, &repository, RestoreProof { backup, unix_ms: now.unix_ms });
+                }
+                BackupRequest::SetMaxLag { volume, max_lag_ms } => {
+                    check_interval("lag threshold", max_lag_ms)?;
+                    self.standby_mut(volume)?.max_lag_ms = max_lag_ms;
                 }
             },
         }

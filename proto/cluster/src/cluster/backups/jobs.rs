@@ -4,7 +4,9 @@ use proto_base::id::{ClusterId, VolumeId};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{BackupRef, HeldSnapshot, short_id};
+use super::{BackupRef, HeldSnapshot, VerificationRound, short_id};
+use crate::cluster::is_default;
+use crate::level::FeatureLevel;
 
 const JOB_CLIENT_PREFIX: &str = "md99-job.";
 
@@ -16,12 +18,19 @@ pub enum JobWork {
         snapshots: Vec<HeldSnapshot>,
         scheduled: bool,
         is_final: bool,
+        /// The job locks the backup until then (B13).
+        #[serde(default, skip_serializing_if = "is_default")]
+        keep_until_unix_ms: Option<u64>,
     },
     /// Fills a new volume, which counts as incomplete until then, and exports it on `gateways`: the owner, then any partner.
     Restore {
         backup: BackupRef,
         volume: VolumeId,
         gateways: Vec<String>,
+        /// In a scheduled drill, the snapshot to compare with. The job then finds the volume's position in the backup by
+        /// itself, and its end deletes the new volume.
+        #[serde(default, skip_serializing_if = "is_default")]
+        drill: Option<HeldSnapshot>,
     },
     /// Applies each new backup to a standby group (B9). It runs until it is cancelled, or the group is promoted.
     Follow {
@@ -29,6 +38,10 @@ pub enum JobWork {
     },
     Verify {
         backup: BackupRef,
+    },
+    /// Verifies all of the cluster's backups (B12).
+    VerifyRepository {
+        round: VerificationRound,
     },
     /// Deletes a backup if one is named, and then prunes the data of `cluster`.
     Prune {
@@ -46,12 +59,33 @@ impl JobWork {
             Self::Restore { .. } => "restore",
             Self::Follow { .. } => "follow",
             Self::Verify { .. } => "verify",
+            Self::VerifyRepository { .. } => "verify-repository",
             Self::Prune { delete: Some(_), .. } => "delete",
             Self::Prune { delete: None, .. } => "prune",
         }
     }
 
-    /// The snapshots that the job reads.
+    /// The lowest feature level of a cluster that has this job, and of a gateway that runs it.
+    pub fn needed_level(&self) -> FeatureLevel {
+        match self {
+            Self::Backup { keep_until_unix_ms: Some(_), .. }
+            | Self::Restore { drill: Some(_), .. }
+            | Self::VerifyRepository { .. } => FeatureLevel::BACKUP_VERIFICATION,
+            _ => FeatureLevel::BACKUPS,
+        }
+    }
+
+    /// The snapshot that a scheduled drill compares with.
+    pub fn drill(&self) -> Option<&HeldSnapshot> {
+        if let Self::Restore { drill, .. } = self { drill.as_ref() } else { None }
+    }
+
+    /// Whether this is a round of a repository's verification schedule.
+    pub fn is_scheduled_round(&self) -> bool {
+        matches!(self, Self::VerifyRepository { round } if round.scheduled)
+    }
+
+    /// The snapshots that the job backs up.
     pub fn snapshots(&self) -> &[HeldSnapshot] {
         if let Self::Backup { snapshots, .. } = self { snapshots } else { &[] }
     }
@@ -73,7 +107,7 @@ impl JobWork {
     /// The existing backup that the job is about.
     pub fn backup(&self) -> Option<&BackupRef> {
         match self {
-            Self::Backup { .. } | Self::Follow { .. } => None,
+            Self::Backup { .. } | Self::Follow { .. } | Self::VerifyRepository { .. } => None,
             Self::Restore { backup, .. } | Self::Verify { backup } => Some(backup),
             Self::Prune { delete, .. } => delete.as_ref(),
         }

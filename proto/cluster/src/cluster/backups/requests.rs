@@ -1,13 +1,14 @@
 //! What administrators ask, what gateways report, and what gateways answer about a repository.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use proto_base::id::{ClusterId, Generation, VolumeId};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{BackupRef, FollowedVolume, JobFailure, JobProgress, Lineage, Standby};
+use super::{BackupFinding, BackupRef, FollowedVolume, JobFailure, JobProgress, Lineage, Standby, VerificationPlan};
 use crate::cluster::{SnapshotRef, VolumeSpec, is_default};
+use crate::level::FeatureLevel;
 
 /// An administrative request. Each is one raft entry, and changes nothing if it is refused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,6 +52,43 @@ pub enum BackupRequest {
         promotion: u64,
         job: Uuid,
     },
+    SetVerification {
+        repository: String,
+        plan: VerificationPlan,
+    },
+    /// A drill that a command has run found this backup equal to its snapshot.
+    RecordDrill {
+        volume: VolumeId,
+        repository: String,
+        backup: Uuid,
+    },
+    /// Sets the lag threshold of the volume's standby group.
+    SetMaxLag {
+        volume: VolumeId,
+        max_lag_ms: Option<u64>,
+    },
+}
+
+impl BackupRequest {
+    /// The lowest feature level that understands this request.
+    pub fn needed_level(&self) -> FeatureLevel {
+        match self {
+            Self::SetVerification { .. }
+            | Self::RecordDrill { .. }
+            | Self::SetMaxLag { .. }
+            | Self::Submit {
+                task: JobTask::Backup { keep_until_unix_ms: Some(_), .. } | JobTask::VerifyRepository { .. },
+                ..
+            } => FeatureLevel::BACKUP_VERIFICATION,
+            Self::AddRepository { .. }
+            | Self::RemoveRepository { .. }
+            | Self::SetSchedule { .. }
+            | Self::Submit { .. }
+            | Self::Cancel { .. }
+            | Self::Demote { .. }
+            | Self::Promote { .. } => FeatureLevel::BACKUPS,
+        }
+    }
 }
 
 /// The work of a new job.
@@ -60,6 +98,8 @@ pub enum JobTask {
         snapshots: Vec<SnapshotRef>,
         is_temporary: bool,
         is_final: bool,
+        #[serde(default, skip_serializing_if = "is_default")]
+        keep_until_unix_ms: Option<u64>,
     },
     /// Creates the volume together with the job. Its export takes effect at the end.
     Restore {
@@ -72,6 +112,10 @@ pub enum JobTask {
     },
     Verify {
         backup: BackupRef,
+    },
+    /// Checks the structure, and with `reads_data` also all data.
+    VerifyRepository {
+        reads_data: bool,
     },
     Prune {
         cluster: ClusterId,
@@ -115,6 +159,8 @@ pub enum JobStep {
     Snapshot,
     /// Those snapshots are complete (B9).
     Applied(Vec<ListedBackup>),
+    /// Needs feature level 5. It may be repeated.
+    Found(Vec<BackupFinding>),
     Done {
         progress: JobProgress,
         warning: Option<String>,
@@ -164,4 +210,7 @@ pub struct BackupList {
     pub backups: Vec<ListedBackup>,
     /// The backups whose markers are damaged.
     pub unreadable: Vec<BackupRef>,
+    /// The end of each backup's lock, which may have passed.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub locks: BTreeMap<Uuid, u64>,
 }

@@ -4,7 +4,7 @@ use proto_base::id::{Generation, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use super::{BackupRef, HeldSnapshot, short_id};
-use crate::cluster::{Schedule, SessionState, VolumeInfo};
+use crate::cluster::{Schedule, SessionState, VolumeInfo, is_default};
 
 /// The identity under which a volume is published (B10).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +28,9 @@ pub struct Standby {
     pub schedule: Option<Schedule>,
     /// The bandwidth limit of that schedule's backups, in bytes per second.
     pub schedule_limit: Option<u64>,
+    /// The highest acceptable lag. `None` derives it from the primary's backups. Needs feature level 5.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub max_lag_ms: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -88,7 +88,10 @@ impl BackupState {
                     replaced.extend(record.last.replace(LastBackup { id: job.id, snapshot: snapshot.clone() }));
                 }
             }
-            JobWork::Restore { .. } | JobWork::Verify { .. } | JobWork::Follow { .. } => {}
+            JobWork::Restore { .. }
+            | JobWork::Verify { .. }
+            | JobWork::VerifyRepository { .. }
+            | JobWork::Follow { .. } => {}
             JobWork::Prune { delete, .. } => {
                 let deleted = delete.as_ref().map(|backup| backup.id);
                 for record in self.state.records.iter_mut().filter(|record| record.repository == job.repository) {

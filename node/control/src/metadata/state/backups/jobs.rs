@@ -22,12 +22,18 @@ impl Metadata {
     ) -> Result<JobWork, CodedRefusal> {
         let check = |backup: BackupRef| check_text("backup name", &backup.name).map(|()| backup);
         Ok(match task {
-            JobTask::Backup { snapshots, is_temporary, is_final } => {
+            JobTask::Backup { snapshots, is_temporary, is_final, keep_until_unix_ms } => {
+                keep_until_unix_ms.map_or(Ok(()), |until| check_lock_time(until, now.unix_ms))?;
                 let volumes: Vec<VolumeId> = snapshots.iter().map(|snapshot| snapshot.volume).collect();
                 check_group(&volumes)?;
                 self.check_publishable(&volumes, repository, is_final)?;
                 let held = snapshots.iter().map(|snapshot| self.hold(snapshot, is_temporary));
-                JobWork::Backup { snapshots: held.collect::<Result<_, _>>()?, scheduled: false, is_final }
+                JobWork::Backup {
+                    snapshots: held.collect::<Result<_, _>>()?,
+                    scheduled: false,
+                    is_final,
+                    keep_until_unix_ms,
+                }
             }
             JobTask::Restore { backup, mut spec } => {
                 let backup = check(backup)?;
@@ -37,10 +43,13 @@ impl Metadata {
                 let (volume, mirrors) = placed.ok_or_else(|| CodedRefusal::invalid("restore", "has no placement"))?;
                 self.create_volume(volume, *spec, mirrors, VolumeSnapshots::default(), now.unix_ms, change)?;
                 self.volumes.get_mut(volume)?.healing.incomplete = true;
-                JobWork::Restore { backup, volume, gateways }
+                JobWork::Restore { backup, volume, gateways, drill: None }
             }
             JobTask::Follow { sources } => self.prepare_following(sources, repository, now, change)?,
             JobTask::Verify { backup } => JobWork::Verify { backup: check(backup)? },
+            JobTask::VerifyRepository { reads_data } => {
+                JobWork::VerifyRepository { round: VerificationRound::manual(reads_data) }
+            }
             JobTask::Prune { cluster, delete, force } => {
                 JobWork::Prune { cluster, delete: delete.map(check).transpose()?, force }
             }
@@ -68,7 +77,7 @@ impl Metadata {
             let snapshots: Vec<HeldSnapshot> = held.collect();
             let Some(first) = snapshots.first() else { continue };
             let (limit, unix_ms) = (schedule(first.volume).and_then(|it| it.limit), first.unix_ms);
-            let work = JobWork::Backup { snapshots, scheduled: true, is_final: false };
+            let work = JobWork::Backup { snapshots, scheduled: true, is_final: false, keep_until_unix_ms: None };
             self.backups.drop_waiting_scheduled(&repository, &work);
             let id = self.derived_id(&repository, unix_ms);
             let admitted = self.check_scheduled_backup(&work.volumes());
@@ -139,6 +148,13 @@ impl Metadata {
                 self.complete_update(&known, backups, now, change)?;
                 self.backups.job_mut(id)?.checkpoint = None;
             }
+            JobStep::Found(findings) => {
+                if findings.len() > MAX_REPORTED_FINDINGS {
+                    return Err(CodedRefusal::invalid("report", "has too many findings"));
+                }
+                let released = self.backups.apply_findings(&known, findings, now.unix_ms);
+                self.release_snapshots(released, now, change);
+            }
             JobStep::Done { progress, warning, has_expired } => {
                 let job = self.backups.job_mut(id)?;
                 (job.progress, job.failure, job.warning) = (progress, None, warning.as_deref().map(short_text));
@@ -152,9 +168,16 @@ impl Metadata {
                 self.release_snapshots(replaced, now, change);
                 match &known.work {
                     JobWork::Backup { is_final: true, .. } => self.complete_demotion(&known, now),
-                    JobWork::Backup { .. } if has_expired => self.queue_pruning_if_due(&known, now),
-                    JobWork::Restore { volume, gateways, .. } => self.export_restored(*volume, gateways, change),
+                    JobWork::Backup { .. } if has_expired => {
+                        self.queue_pruning_if_due(&known.repository, "prune", &known, now);
+                    }
+                    JobWork::Restore { volume, gateways, drill: None, .. } => {
+                        self.export_restored(*volume, gateways, change);
+                    }
                     _ => {}
+                }
+                if self.keeps_marks() && matches!(known.work, JobWork::Backup { scheduled: true, .. }) {
+                    self.extend_retention(&known, now);
                 }
                 return Ok(());
             }
@@ -188,18 +211,42 @@ impl Metadata {
         }
     }
 
-    fn queue_pruning_if_due(&mut self, backup: &BackupJob, now: Stamp) {
-        let name = &backup.repository;
+    /// Remembers the rules of a scheduled backup. It also prunes the repositories that the schedule has left, which deletes
+    /// their expired backups, until the rules can keep none of those any more.
+    fn extend_retention(&mut self, backup: &BackupJob, now: Stamp) {
+        for volume in backup.work.volumes() {
+            let plan = self.volumes.get(&volume).and_then(|it| Some(it.snapshots.schedule.as_ref()?.plan));
+            let Some(record) = self.backups.record_mut(volume, &backup.repository) else { continue };
+            let Some((plan, schedule)) = plan.zip(record.schedule) else { continue };
+            record.rules = Some(plan);
+            let end_unix_ms = schedule.since_unix_ms.saturating_add(retention::span_ms(&plan));
+            let left = self.backups.records_of(volume).filter(|it| it.schedule.is_none() && it.rules.is_some());
+            let names: Vec<String> = left.map(|record| record.repository.clone()).collect();
+            for name in names {
+                if self.last_pruning_unix_ms(&name).is_none_or(|then| then < end_unix_ms) {
+                    self.queue_pruning_if_due(&name, &format!("prune {name}"), backup, now);
+                }
+            }
+        }
+    }
+
+    /// A failed pruning counts too, so that lasting damage does not cause another after every backup.
+    fn last_pruning_unix_ms(&self, name: &str) -> Option<u64> {
+        let repository = self.backups.repositories.get(name)?;
+        repository.marks.pruning.as_ref().map(|(unix_ms, _)| *unix_ms).or(repository.pruned_unix_ms)
+    }
+
+    /// `purpose` makes the job's id unique within the entry.
+    fn queue_pruning_if_due(&mut self, name: &str, purpose: &str, backup: &BackupJob, now: Stamp) {
         let schedule = |volume| self.volumes.get(volume)?.snapshots.schedule.as_ref();
         let every_ms = backup.work.volumes().first().and_then(schedule).map_or(u64::MAX, |it| it.plan.every_ms);
         let interval_ms = every_ms.saturating_mul(PRUNE_INTERVALS).min(MAX_PRUNE_INTERVAL_MS);
-        let pruned_unix_ms = self.backups.repositories.get(name).and_then(|repository| repository.pruned_unix_ms);
-        let is_due = pruned_unix_ms.is_none_or(|then| now.unix_ms.abs_diff(then) >= interval_ms);
-        let is_pruning = |job: &BackupJob| job.repository == *name && matches!(job.work, JobWork::Prune { .. });
-        let id = self.derived_id("prune", now.unix_ms);
+        let is_due = self.last_pruning_unix_ms(name).is_none_or(|then| now.unix_ms.abs_diff(then) >= interval_ms);
+        let is_pruning = |job: &BackupJob| job.repository == name && matches!(job.work, JobWork::Prune { .. });
+        let id = self.derived_id(purpose, now.unix_ms);
         if is_due && !self.backups.active_jobs().any(is_pruning) && self.backups.check_new_job(id, name, None).is_ok() {
             let work = JobWork::Prune { cluster: self.cluster().unwrap_or_default(), delete: None, force: false };
-            self.backups.queue_job(id, name.clone(), work, backup.limit, now.unix_ms);
+            self.backups.queue_job(id, name.to_owned(), work, backup.limit, now.unix_ms);
         }
     }
 
@@ -208,11 +255,21 @@ impl Metadata {
         let Some(job) = self.backups.end_job(id, state, now.unix_ms) else { return };
         self.end_sessions_of(&job, change);
         self.release_snapshots(job.work.snapshots().to_vec(), now, change);
+        if self.keeps_marks() {
+            self.backups.note_outcome(&job, self.cluster().unwrap_or_default());
+        }
+        if let JobWork::Restore { volume, drill: Some(snapshot), .. } = job.work {
+            // `status` reports a scratch volume that stays.
+            if self.volumes.live(volume).is_ok() {
+                let _ = self.delete_volume(volume, change);
+            }
+            self.release_snapshots([snapshot], now, change);
+        }
         change.0 = true;
     }
 }
 
-fn short_text(text: &str) -> String {
+pub(super) fn short_text(text: &str) -> String {
     let mut text = printable(text);
     text.truncate(text.floor_char_boundary(MAX_BACKUP_TEXT));
     text

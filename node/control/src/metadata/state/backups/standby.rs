@@ -6,7 +6,7 @@ use super::*;
 use crate::metadata::state::snapshots::SnapshotCommand;
 
 impl Metadata {
-    fn standby_mut(&mut self, volume: VolumeId) -> Result<&mut Standby, CodedRefusal> {
+    pub(super) fn standby_mut(&mut self, volume: VolumeId) -> Result<&mut Standby, CodedRefusal> {
         let refusal = self.volume_is(volume, "not a standby");
         self.backups.standby_mut(volume).ok_or(refusal)
     }
@@ -63,7 +63,15 @@ impl Metadata {
         self.change_snapshots(SnapshotRequest::SetSchedule { volumes: volumes.clone(), schedule: None }, now, change)?;
         let member = |(volume, source)| StandbyVolume { volume, source, applied: None, target: None };
         let (repository, members) = (repository.to_owned(), sources.into_iter().map(member).collect());
-        self.backups.add_standby(Standby { repository, members, is_demoting: false, base, schedule, schedule_limit });
+        self.backups.add_standby(Standby {
+            repository,
+            members,
+            is_demoting: false,
+            base,
+            schedule,
+            schedule_limit,
+            max_lag_ms: None,
+        });
         self.standby_mut(volumes[0])
     }
 
@@ -312,7 +320,7 @@ impl Metadata {
                 let lineage = Lineage { promotion, ..self.backups.lineage(volume) };
                 self.backups.set_lineage(volume, lineage);
             }
-            let work = JobWork::Backup { snapshots, scheduled: false, is_final: false };
+            let work = JobWork::Backup { snapshots, scheduled: false, is_final: false, keep_until_unix_ms: None };
             self.backups.queue_job(job, repository.clone(), work, standby.schedule_limit, now.unix_ms);
         }
         if standby.schedule.is_some() {

@@ -1,5 +1,7 @@
 //! The jobs' commands, applied to the real metadata.
 
+mod verification;
+
 use uuid::Uuid;
 
 use super::*;
@@ -37,7 +39,12 @@ fn with_repository() -> Fixture {
 fn submit(fixture: &mut Fixture, name: &str) -> Uuid {
     fixture.take(VOLUME, name);
     let job = Uuid::new_v5(&Uuid::nil(), name.as_bytes());
-    let task = JobTask::Backup { snapshots: vec![at(VOLUME, name)], is_temporary: true, is_final: false };
+    let task = JobTask::Backup {
+        snapshots: vec![at(VOLUME, name)],
+        is_temporary: true,
+        is_final: false,
+        keep_until_unix_ms: None,
+    };
     fixture.ok(change(BackupRequest::Submit { job, repository: REPOSITORY.into(), limit: None, task }));
     job
 }
@@ -133,7 +140,12 @@ fn demoted() -> (Fixture, Uuid, Uuid) {
     fixture.take(VOLUME, "final");
     fixture.ok(change(BackupRequest::Demote { volumes: vec![VOLUME], repository: REPOSITORY.into() }));
     let job = Uuid::from_u128(1);
-    let task = JobTask::Backup { snapshots: vec![at(VOLUME, "final")], is_temporary: true, is_final: true };
+    let task = JobTask::Backup {
+        snapshots: vec![at(VOLUME, "final")],
+        is_temporary: true,
+        is_final: true,
+        keep_until_unix_ms: None,
+    };
     fixture.ok(change(BackupRequest::Submit { job, repository: REPOSITORY.into(), limit: None, task }));
     run(&mut fixture, job, DONE);
     let follower = state(&fixture).writer_of(VOLUME).unwrap().id;

@@ -8,17 +8,6 @@ use proto::wall_clock::utc;
 
 use super::*;
 
-/// The longest lock: 100 years. A lock cannot be undone, so a longer one is taken for a mistake.
-const MAX_LOCK_MS: u64 = 36_525 * 24 * 3_600_000;
-
-pub(super) fn check_lock_time(until_unix_ms: u64, now: Stamp) -> Result<(), CodedRefusal> {
-    if (1..=MAX_LOCK_MS).contains(&until_unix_ms.saturating_sub(now.unix_ms)) {
-        return Ok(());
-    }
-    let why = format!("must be within the next 100 years, and the leader's clock shows {}", utc(now.unix_ms));
-    Err(CodedRefusal::bad_setting(RequestSetting::LockEnd, why))
-}
-
 impl Metadata {
     /// Checks that a layer's snapshot has no lock that still holds.
     pub(crate) fn check_unlocked(&self, volume: VolumeId, layer: &Layer, now: Stamp) -> Result<(), CodedRefusal> {
@@ -51,7 +40,7 @@ impl Metadata {
         change: &mut Change,
     ) -> Result<(), CodedRefusal> {
         let (layer, snapshot) = self.snapshot(wanted)?;
-        check_lock_time(until_unix_ms, now)?;
+        check_lock_time(until_unix_ms, now.unix_ms)?;
         match snapshot.keep_until_unix_ms {
             Some(known) if known == until_unix_ms => return Ok(()),
             Some(known) if known > until_unix_ms => {

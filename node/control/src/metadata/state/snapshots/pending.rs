@@ -3,7 +3,6 @@
 use proto::catalogue::{Group, MAX_SNAPSHOTS};
 use proto::mutant::{self, Mutant};
 
-use super::locks::check_lock_time;
 use super::*;
 
 /// No layer is frozen beyond this generation, which leaves room for recoveries of the cluster.
@@ -27,7 +26,7 @@ impl Metadata {
         if !(1..=MAX_HOLD_MS).contains(&spec.hold_ms) {
             return Err(CodedRefusal::invalid("hold time", format!("must be from 1 to {MAX_HOLD_MS} ms")));
         }
-        spec.keep_until_unix_ms.map_or(Ok(()), |until_unix_ms| check_lock_time(until_unix_ms, now))?;
+        spec.keep_until_unix_ms.map_or(Ok(()), |until_unix_ms| check_lock_time(until_unix_ms, now.unix_ms))?;
         self.check_snapshot_labels(spec)?;
         let group = (spec.volumes.len() > 1).then_some(Group { id, hold_ms: spec.hold_ms });
         let mut drafts = Vec::new();

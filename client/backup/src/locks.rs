@@ -1,0 +1,102 @@
+//! Locks, which keep a backup from being deleted (B13).
+//!
+//! A lock is also a hold. If a deletion overtakes a new lock, the backup is deleted, but its data stays until the lock ends.
+
+use std::collections::BTreeMap;
+
+use proto::id::ClusterId;
+use uuid::Uuid;
+
+use crate::format::config::{self, LOCKED_FORMAT};
+use crate::format::names::{CONFIG, HOLDS, Name};
+use crate::{BackupId, Error, Reply, Repository, now_unix_ms};
+
+impl Repository {
+    /// Sets or extends the lock of a backup with all its volumes. md99 0.4.0 refuses the repository from then on.
+    ///
+    /// # Errors
+    /// [`Error::Locked`] if a longer lock exists, [`Error::UnknownBackup`], and those of the store.
+    #[doc(hidden)]
+    pub fn lock(&self, cluster: ClusterId, id: BackupId, until_unix_ms: u64) -> Reply<'_, ()> {
+        Box::pin(async move {
+            self.published(cluster, id).await?;
+            let known = self.lock_end(cluster, id).await?;
+            if let Some(known) = known.filter(|known| *known > until_unix_ms) {
+                return Err(Error::Locked { backup: id, until_unix_ms: known });
+            }
+            let name = Name::Lock(id, until_unix_ms);
+            self.store.put(CONFIG, config::encode(&self.keys, LOCKED_FORMAT).into()).await?;
+            self.put_flag(cluster, name).await?;
+            // B5: pruning sees the tombstone, and then looks for locks.
+            let published = self.published(cluster, id).await.map(drop);
+            if matches!(published, Err(Error::UnknownBackup(_))) && known != Some(until_unix_ms) {
+                self.store.delete(&name.path(cluster)).await?;
+            }
+            published
+        })
+    }
+
+    /// The end of each lock in the repository, by its backup's id. It may have passed.
+    ///
+    /// # Errors
+    /// Those of the store.
+    #[doc(hidden)]
+    pub fn locks(&self) -> Reply<'_, BTreeMap<Uuid, u64>> {
+        Box::pin(async move {
+            let mut locks: BTreeMap<Uuid, u64> = BTreeMap::new();
+            for object in self.store.list(HOLDS).await? {
+                if let Some((_, Name::Lock(id, until_unix_ms))) = Name::parse(&object.path) {
+                    let end = locks.entry(id.0).or_default();
+                    *end = until_unix_ms.max(*end);
+                }
+            }
+            Ok(locks)
+        })
+    }
+
+    async fn lock_end(&self, cluster: ClusterId, id: BackupId) -> Result<Option<u64>, Error> {
+        let mut end = None;
+        for (name, _) in self.objects(HOLDS, cluster).await? {
+            match name {
+                Name::Lock(locked, until_unix_ms) if locked == id => end = end.max(Some(until_unix_ms)),
+                _ => {}
+            }
+        }
+        Ok(end)
+    }
+
+    pub(crate) async fn check_unlocked(&self, cluster: ClusterId, id: BackupId) -> Result<(), Error> {
+        let Some(until_unix_ms) = self.lock_end(cluster, id).await? else { return Ok(()) };
+        if self.has_passed(cluster, until_unix_ms, &mut None).await? || planted!(LockIgnored) {
+            return Ok(());
+        }
+        Err(Error::Locked { backup: id, until_unix_ms })
+    }
+
+    /// Whether both this host's clock and the store's have passed the time, so that one wrong clock ends no lock. The caller
+    /// keeps the store's time for further calls.
+    pub(crate) async fn has_passed(
+        &self,
+        cluster: ClusterId,
+        unix_ms: u64,
+        store_unix_ms: &mut Option<u64>,
+    ) -> Result<bool, Error> {
+        if now_unix_ms() < unix_ms {
+            return Ok(false);
+        }
+        if store_unix_ms.is_none() {
+            *store_unix_ms = Some(self.store_clock_ms(cluster).await?);
+        }
+        Ok(*store_unix_ms >= Some(unix_ms))
+    }
+
+    /// The end of the store's present second. A full store cannot tell it, and must still be emptied.
+    async fn store_clock_ms(&self, cluster: ClusterId) -> Result<u64, Error> {
+        if !self.put_flag_if_writable(cluster, Name::Clock).await? {
+            return Ok(u64::MAX);
+        }
+        let holds = self.objects(HOLDS, cluster).await?;
+        let clock = holds.iter().find(|(name, _)| *name == Name::Clock);
+        Ok(clock.map_or(0, |(_, object)| object.unix_s.saturating_add(1).saturating_mul(1_000)))
+    }
+}

@@ -1,0 +1,160 @@
+//! The jobs that prove backups restorable: the verification of a backup or of a repository, and the scheduled drill.
+
+use client_backup::{BackupId, Error, Reader, Repository};
+use proto::cluster::{BackupFinding, BackupRef, ClusterView, HeldSnapshot, VerificationRound};
+use proto::id::VolumeId;
+use proto::limits::BLOCK_SIZE;
+use proto::size;
+use uuid::Uuid;
+
+use super::attempt::{Attempt, Outcome};
+use super::volumes::classify;
+use super::work::{fill, open_reader, release};
+use crate::api::{self, SnapshotHandle, VolumeHandle};
+
+/// A drill reads this much at once, and this much before it looks for the next hole.
+const PIECE_BYTES: u64 = 1 << 20;
+const WINDOW_BYTES: u64 = 64 << 20;
+
+/// The finding that all data of the reader's volume has been read.
+pub(super) fn intact(backup: &BackupRef, reader: &Reader) -> BackupFinding {
+    BackupFinding::Intact { backup: backup.id, index: backup.index, volume: reader.record().id }
+}
+
+pub(super) async fn verify(attempt: &Attempt, repository: &Repository, backup: &BackupRef) -> Result<Outcome, Error> {
+    let reader = open_reader(repository, backup, attempt.job.id).await?;
+    let result = reader.verify(&attempt.progress).await?;
+    release(attempt, repository, backup).await;
+    let Some(object) = result.damaged_objects.first() else {
+        attempt.report_findings(&[intact(backup, &reader)]).await?;
+        return Ok(Outcome::default());
+    };
+    let (bytes, count) = (size::show(result.damaged_bytes), result.damaged_objects.len());
+    let cause =
+        format!("{bytes} of the volume cannot be restored (damaged objects: {count}); {}", remedy(result.recorded));
+    Ok(Outcome { damage: Some(format!("object {object} is missing or damaged, and {cause}")), ..Outcome::default() })
+}
+
+fn remedy(is_recorded: bool) -> &'static str {
+    if is_recorded { "the next backup uploads that data again" } else { "the damage could not be recorded" }
+}
+
+pub(super) async fn run_round(
+    attempt: &Attempt,
+    repository: &Repository,
+    round: VerificationRound,
+) -> Result<Outcome, Error> {
+    // A backup that the cluster knows now has its marker in the round's listing, unless it is gone.
+    let (view, _) = attempt.read().await?;
+    let name = &attempt.job.repository;
+    let result = repository.verify_round(view.id, round, attempt, &attempt.progress).await?;
+    let findings = result.findings(&round, &view.repository_marks(name), &last_backups(&view, name));
+    attempt.report_findings(&findings).await?;
+    let damage = result.damaged_objects.first().map(|object| {
+        format!(
+            "some backups cannot be restored, and `cluster list-backups {name}` marks them (missing or damaged objects: \
+             {}, such as {object}); {}",
+            result.damaged_objects.len(),
+            remedy(result.fresh_unix_s.is_some())
+        )
+    });
+    Ok(Outcome { damage, ..Outcome::default() })
+}
+
+fn last_backups(view: &ClusterView, repository: &str) -> Vec<Uuid> {
+    let records = view.backups.records.iter().filter(|record| record.repository == repository);
+    records.filter_map(|record| Some(record.last.as_ref()?.id)).collect()
+}
+
+/// Restores the backup of `held` to the volume `scratch`, and compares the two as the replicas store them.
+pub(super) async fn drill(
+    attempt: &Attempt,
+    repository: &Repository,
+    backup: &BackupRef,
+    scratch: VolumeId,
+    held: &HeldSnapshot,
+) -> Result<Outcome, Error> {
+    let opened = open_reader(repository, backup, attempt.job.id).await;
+    if matches!(opened, Err(Error::UnknownBackup(_)))
+        && !last_backups(&attempt.read().await?.0, &attempt.job.repository).contains(&backup.id)
+    {
+        return Ok(Outcome { warning: Some("the backup was deleted before it began".into()), ..Outcome::default() });
+    }
+    let position = opened?.backup().volumes.iter().position(|volume| volume.id == held.volume);
+    let index = position.ok_or_else(|| Error::UnknownBackup(BackupId(backup.id).to_string()))?;
+    let backup = &BackupRef { index, ..backup.clone() };
+    let reader = open_reader(repository, backup, attempt.job.id).await?;
+    let mut outcome = Outcome::default();
+    match restore_and_compare(attempt, &reader, scratch, held).await {
+        Ok(Some(0)) => {}
+        Ok(Some(blocks)) => outcome.damage = Some(format!("{blocks} blocks differ from snapshot {}", held.name)),
+        Ok(None) => outcome.warning = Some(format!("snapshot {} is gone, so nothing was compared", held.name)),
+        Err(error) if error.is_damage() => outcome.damage = Some(error.to_string()),
+        Err(error) => return Err(error),
+    }
+    let finding = match outcome.damage {
+        Some(_) => BackupFinding::Damaged { backup: backup.id, index },
+        None => intact(backup, &reader),
+    };
+    attempt.report_findings(&[finding]).await?;
+    release(attempt, repository, backup).await;
+    Ok(outcome)
+}
+
+/// The number of blocks that differ, or `None` if a user has deleted the snapshot.
+async fn restore_and_compare(
+    attempt: &Attempt,
+    reader: &Reader,
+    scratch: VolumeId,
+    held: &HeldSnapshot,
+) -> Result<Option<u64>, Error> {
+    let copy = fill(attempt, reader, scratch).await?;
+    let mut different = None;
+    if let Some(original) = open_snapshot(attempt, held).await? {
+        match count_differences(&original, &copy, reader).await {
+            Ok(blocks) => different = Some(blocks),
+            Err(error) => {
+                if open_snapshot(attempt, held).await?.is_some() {
+                    return Err(error);
+                }
+            }
+        }
+    }
+    copy.close().await.map_err(classify)?;
+    Ok(different)
+}
+
+async fn open_snapshot(attempt: &Attempt, held: &HeldSnapshot) -> Result<Option<SnapshotHandle>, Error> {
+    let (view, _) = attempt.read().await?;
+    let Some(volume) = view.volume(held.volume).filter(|volume| !volume.is_deleted()) else { return Ok(None) };
+    let client = attempt.client();
+    match client.open_snapshot_raw(&volume.name, &held.name).await {
+        Ok(handle) => Ok((handle.layer_of(held.volume, &held.name) == Some(held.layer)).then_some(handle)),
+        Err(api::Error::UnknownSnapshot { .. } | api::Error::SnapshotDamaged { .. }) => Ok(None),
+        Err(error) => Err(classify(error)),
+    }
+}
+
+/// Skips the ranges in which neither the snapshot nor the backup has data.
+async fn count_differences(original: &SnapshotHandle, copy: &VolumeHandle, reader: &Reader) -> Result<u64, Error> {
+    let size = original.size();
+    let (mut at, mut different) = (0, 0);
+    while at < size {
+        let allocation = original.allocation(at..size).await.map_err(classify)?;
+        let hole_end = allocation.runs(at).next().filter(|(_, is_mapped)| !is_mapped).map_or(at, |(run, _)| run.end);
+        let start = hole_end.min(reader.next_data(at).await?.unwrap_or(size));
+        if start > at {
+            at = start;
+            continue;
+        }
+        let end = size.min(at + WINDOW_BYTES);
+        while at < end {
+            let len = (end - at).min(PIECE_BYTES) as usize;
+            let (a, b) = tokio::try_join!(original.read(at, len), copy.read(at, len)).map_err(classify)?;
+            let block = BLOCK_SIZE as usize;
+            different += a.chunks(block).zip(b.chunks(block)).filter(|(a, b)| a != b).count() as u64;
+            at += len as u64;
+        }
+    }
+    Ok(different)
+}

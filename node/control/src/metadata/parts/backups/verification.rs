@@ -1,0 +1,136 @@
+//! What jobs find out about a repository and its backups. Only a cluster at feature level 5 calls these methods.
+
+use proto::id::ClusterId;
+use uuid::Uuid;
+
+use super::*;
+
+impl BackupState {
+    pub(crate) fn verification_mut(&mut self, repository: &str) -> Result<&mut VerificationState, CodedRefusal> {
+        let found = self.state.repositories.get_mut(repository).map(|it| &mut it.verification);
+        found.ok_or_else(|| CodedRefusal::not_found(ObjectKind::Repository, repository))
+    }
+
+    pub(crate) fn set_verification(
+        &mut self,
+        repository: &str,
+        plan: VerificationPlan,
+        unix_ms: u64,
+    ) -> Result<(), CodedRefusal> {
+        self.repository(repository)?;
+        plan.check()?;
+        let state = self.verification_mut(repository)?;
+        if plan.every_ms != state.plan.every_ms {
+            state.since_unix_ms = Some(unix_ms);
+            state.slot_unix_ms = Some(unix_ms);
+        }
+        if plan.every_ms.is_none() {
+            state.failure = None;
+        }
+        // A pass that pauses for an unknown time would prove nothing.
+        if plan.every_ms.is_none() || plan.read_all_every_ms.is_none() {
+            state.position = 0;
+        }
+        state.plan = plan;
+        if plan.drill_every_ms.is_none() {
+            for record in self.state.records.iter_mut().filter(|record| record.repository == repository) {
+                record.drill = None;
+            }
+        }
+        Ok(())
+    }
+
+    /// Keeps the marks that followed from the remembered jobs at the lower level.
+    pub(crate) fn adopt_marks(&mut self, cluster: ClusterId) {
+        let names: Vec<String> = self.state.repositories.keys().cloned().collect();
+        for name in names {
+            let marks = self.state.marks_of_jobs(&name, cluster);
+            self.state.repositories.entry(name).and_modify(|repository| repository.marks = marks);
+        }
+    }
+
+    /// Records the outcome of a job that has ended.
+    pub(crate) fn note_outcome(&mut self, job: &BackupJob, cluster: ClusterId) {
+        let Some(repository) = self.state.repositories.get_mut(&job.repository) else { return };
+        repository.marks.note(job, cluster);
+        // A round that finds damage is complete.
+        let is_unfinished = |it: &&JobFailure| job.state == JobState::Failed && it.kind != FailureKind::Damaged;
+        if let Some(failure) = job.failure.as_ref().filter(is_unfinished)
+            && job.work.is_scheduled_round()
+        {
+            repository.verification.failure = Some(failure.clone());
+        }
+        if let Some(snapshot) = job.work.drill().filter(|_| job.state != JobState::Cancelled)
+            && let Some(drill) = self.record_mut(snapshot.volume, &job.repository).and_then(|it| it.drill.as_mut())
+        {
+            drill.failure = job.failure.as_ref().map(|failure| failure.message.clone());
+        }
+        self.withdraw_proofs(&job.repository);
+    }
+
+    pub(crate) fn record_proof(&mut self, volume: VolumeId, repository: &str, proof: RestoreProof) {
+        if let Some(record) = self.record_mut(volume, repository) {
+            record.proof = Some(proof);
+        }
+    }
+
+    /// Returns the snapshots that the records no longer hold.
+    pub(crate) fn apply_findings(
+        &mut self,
+        job: &BackupJob,
+        findings: Vec<BackupFinding>,
+        unix_ms: u64,
+    ) -> Vec<HeldSnapshot> {
+        let mut released = Vec::new();
+        for finding in findings {
+            let Some(repository) = self.state.repositories.get_mut(&job.repository) else { break };
+            match finding {
+                BackupFinding::Damaged { backup, index } => repository.marks.set_damaged(backup, index, true),
+                BackupFinding::Intact { backup, index, volume } => {
+                    repository.marks.set_damaged(backup, index, false);
+                    self.record_proof(volume, &job.repository, RestoreProof { backup, unix_ms });
+                }
+                BackupFinding::Gone { backup } => {
+                    repository.marks.forget(backup);
+                    released.append(&mut self.forget_last(&job.repository, backup));
+                }
+                BackupFinding::Round { fresh_unix_s } => {
+                    if let JobWork::VerifyRepository { round } = &job.work {
+                        repository.verification.complete(round, fresh_unix_s, unix_ms);
+                    }
+                }
+            }
+        }
+        self.withdraw_proofs(&job.repository);
+        released
+    }
+
+    /// A last backup that has vanished is a failure, unless one of the cluster's jobs is deleting it or may replace it.
+    fn forget_last(&mut self, repository: &str, backup: Uuid) -> Vec<HeldSnapshot> {
+        let deletes = |job: &BackupJob| matches!(&job.work, JobWork::Prune { delete: Some(it), .. } if it.id == backup);
+        if self.state.active_jobs().any(deletes) {
+            return Vec::new();
+        }
+        let running =
+            self.state.active_jobs().filter(|job| job.repository == repository && job.state == JobState::Running);
+        let busy: BTreeSet<VolumeId> = running.flat_map(|job| job.work.snapshots()).map(|it| it.volume).collect();
+        let mut released = Vec::new();
+        for record in self.state.records.iter_mut().filter(|it| it.repository == repository) {
+            if let Some(last) = record.last.take_if(|last| last.id == backup && !busy.contains(&last.snapshot.volume)) {
+                let message = format!("its last backup {} has vanished from the repository", short_id(backup));
+                record.failure.get_or_insert(JobFailure { kind: FailureKind::NotFound, message });
+                record.proof.take_if(|proof| proof.backup == backup);
+                released.push(last.snapshot);
+            }
+        }
+        released
+    }
+
+    /// A backup that is damaged now proves nothing.
+    fn withdraw_proofs(&mut self, name: &str) {
+        let Some(repository) = self.state.repositories.get(name) else { return };
+        for record in self.state.records.iter_mut().filter(|record| record.repository == name) {
+            record.proof.take_if(|proof| repository.marks.is_damaged(proof.backup));
+        }
+    }
+}
