@@ -28,7 +28,7 @@ use super::progress::Progress;
 use super::routes::Routes;
 use super::snapshot::Snapshots;
 use super::stripe::{Piece, Stripe};
-use super::throttle::{Submission, Throttle};
+use super::throttle::{Submission, Throttle, extent};
 use crate::allocation::Allocation;
 use crate::block::{BlockOutcome, BlockRequest};
 use crate::crypt::{Encryption, Layer, VolumeKey};
@@ -635,6 +635,10 @@ impl VolumeSession {
     // ---- splitting ------------------------------------------------------------------------------------------
 
     fn split(&mut self, now: u64, id: u64, request: BlockRequest, out: &mut Vec<SessionOutput>) {
+        // Two requests for zeroes have the same effect in either order.
+        if matches!(request, BlockRequest::Read { .. } | BlockRequest::Write { .. }) {
+            self.submit_zeroings(now, &extent(&request), out);
+        }
         let mut ops: Vec<PartOp> = Vec::new();
         match request {
             BlockRequest::Read { offset, len } => {

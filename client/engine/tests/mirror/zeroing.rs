@@ -106,6 +106,28 @@ fn discard_reaches_only_the_blocks_that_the_clone_or_its_origin_holds() {
 }
 
 #[test]
+fn r4_only_an_overlapping_write_ends_the_questions_of_an_earlier_discard() {
+    let write = |id, block: u64| {
+        let request = BlockRequest::Write { offset: block * BLOCK, data: vec![7; BLOCK as usize].into(), fua: false };
+        SessionInput::Submit { id, request }
+    };
+    let mut restore = Restore::served();
+    assert_eq!(restore.discard(100..200), []);
+    assert_eq!(restore.give(write(2, 200)), [DONE]);
+    assert!(restore.question.is_some() && restore.zeroed.is_empty());
+    assert_eq!(restore.give(write(3, 150)), [DONE, DONE]);
+    assert_eq!((restore.question, restore.zeroed.first()), (None, Some(&(100..200))));
+}
+
+#[test]
+fn r9_zeroes_with_fua_ask_no_questions() {
+    let mut restore = Restore::served();
+    let request = BlockRequest::WriteZeroes { offset: 100 * BLOCK, len: BLOCK, fua: true };
+    assert_eq!(restore.give(SessionInput::Submit { id: 1, request }), [DONE]);
+    assert_eq!(restore.question, None);
+}
+
+#[test]
 fn silent_origin_delays_only_the_first_discard() {
     let mut restore = Restore::served();
     assert_eq!(restore.discard(100..200), []);

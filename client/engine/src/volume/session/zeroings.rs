@@ -12,6 +12,7 @@ use crate::block::BlockOutcome;
 use crate::mirror::{Input, MirrorOp, OpOutcome};
 use crate::origin;
 use crate::volume::stripe::Piece;
+use crate::volume::throttle::overlap;
 use crate::volume::zeroing::{Step, Zeroing};
 
 /// The origin's answer only saves space, so a request waits no longer for it, and then zeroes all of its blocks.
@@ -60,7 +61,8 @@ impl Zeroings {
 
 impl VolumeSession {
     pub(super) fn zero(&mut self, now: u64, request: ZeroRequest, bytes: Range<u64>, out: &mut Vec<SessionOutput>) {
-        let may_ask = !bytes.is_empty() && now >= self.zeroings.paused_until;
+        // An older node's answer leaves out zeroes that are not durable yet, and FUA must make them so (R9).
+        let may_ask = !request.fua && !bytes.is_empty() && now >= self.zeroings.paused_until;
         let Some(origin) = self.snapshots.catalogue().origin.filter(|_| may_ask) else {
             let mut ops = Vec::new();
             self.zero_ops(bytes.start, bytes.end - bytes.start, request.fua, request.discard, &mut ops);
@@ -167,11 +169,18 @@ impl VolumeSession {
         true
     }
 
-    /// A closing mirror takes no new operation, so every request submits its remaining bytes now.
-    pub(super) fn close_zeroings(&mut self, now: u64, out: &mut Vec<SessionOutput>) {
-        self.zeroings.paused_until = u64::MAX;
-        for number in self.zeroings.open.keys().copied().collect::<Vec<_>>() {
+    /// The requests that have not examined all of `bytes` submit their remaining bytes now. A later write would otherwise pass
+    /// them, and then be zeroed (R4).
+    pub(super) fn submit_zeroings(&mut self, now: u64, bytes: &Range<u64>, out: &mut Vec<SessionOutput>) {
+        let overlapping = self.zeroings.open.iter().filter(|(_, (_, zeroing))| overlap(&zeroing.rest(), bytes));
+        for number in overlapping.map(|(number, _)| *number).collect::<Vec<_>>() {
             self.zero_rest(now, number, out);
         }
+    }
+
+    /// A closing mirror takes no new operation.
+    pub(super) fn close_zeroings(&mut self, now: u64, out: &mut Vec<SessionOutput>) {
+        self.zeroings.paused_until = u64::MAX;
+        self.submit_zeroings(now, &(0..u64::MAX), out);
     }
 }
