@@ -412,6 +412,7 @@ impl ReplicaCell {
             sample.snapshot_bytes = history.used_bytes;
             sample.area_bytes = history.area_bytes.max(reserved);
             sample.area_full = history.is_full;
+            sample.sweep_lacks_space = history.lacks_space;
         }
         sample
     }

@@ -89,7 +89,12 @@ impl Sweep {
     }
 
     pub fn set_share(&mut self, share: Option<PoolShare>) {
+        let was_short = self.lacks_space && self.loan.available() < REGION_BLOCKS;
         self.loan.set_share(share);
+        // The gap between the two bounds keeps a pool whose free space wavers from ending every pause.
+        if was_short && self.loan.available() >= 2 * REGION_BLOCKS {
+            (self.retry_ms, self.resume_at) = (0, 0);
+        }
     }
 
     /// Keeps only the versions that a fold may take space for, and visits the others later. See [`Loan::cover`].
