@@ -223,13 +223,16 @@ impl Layers {
         if outdated.is_empty() || mutant::is(Mutant::SwitchBeforeStored) {
             state.stored = self.catalogue.version;
             let affected = members | old_joiners(cx.replicas);
-            state.failure = affected.iter().find_map(|slot| match cx.replicas.attach(slot).stored.room {
+            let mut rooms = affected.iter().map(|slot| cx.replicas.attach(slot).stored.room);
+            let room = rooms.find(|room| *room != Room::Enough).unwrap_or(Room::Enough);
+            state.is_disk_error = room == Room::DiskError;
+            state.failure = match room {
                 Room::Enough => None,
                 Room::NoSpace => Some(Failure::NoSpace),
                 Room::OldLayout => Some(Failure::OldLayout),
-                // Raft knows no cause for it, and this one advises another attempt. The log has the replica.
+                // Older programs show this cause, which advises another attempt.
                 Room::DiskError => Some(Failure::TimedOut),
-            });
+            };
         }
         if let Some((version, Sealing::Raising)) = self.sealing
             && damaged.is_none()

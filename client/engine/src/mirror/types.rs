@@ -125,6 +125,8 @@ pub struct LayerState {
     pub stored: u64,
     /// Why an in-sync replica cannot take new layers under that catalogue.
     pub failure: Option<Failure>,
+    /// That failure stands for a disk error.
+    pub is_disk_error: bool,
     /// The version of the newest pending change that the mirror has sealed.
     pub sealed: u64,
     /// The best watermark of an in-sync replica, if that is less than the catalogue needs.

@@ -105,13 +105,13 @@ impl Snapshots {
 
     /// A mirror has lost acknowledged writes.
     pub fn on_data_loss(&mut self) {
-        self.fail(Failure::CacheLost);
+        self.fail(Failure::CacheLost, false);
     }
 
     /// A rollback has happened already, so it does not fail.
-    fn fail(&mut self, cause: Failure) {
+    fn fail(&mut self, cause: Failure, is_disk_error: bool) {
         if let Some(pending) = self.catalogue.pending.filter(|it| it.epoch().is_some() && self.stage != Stage::Ended) {
-            self.enter(Stage::Ended, Report::Failed { version: pending.version, cause });
+            self.enter(Stage::Ended, Report::Failed { version: pending.version, cause, is_disk_error });
         }
     }
 
@@ -148,8 +148,9 @@ impl Snapshots {
             let (version, is_snapshot) = (pending.version, matches!(pending.work, Work::Snapshot { .. }));
             match self.stage {
                 Stage::Storing if self.mirrors.iter().all(|mirror| self.has_stored(mirror)) => {
-                    if let Some(cause) = self.mirrors.iter().find_map(|mirror| mirror.failure).filter(|_| is_snapshot) {
-                        self.fail(cause);
+                    let failure = self.mirrors.iter().find_map(|mirror| Some((mirror.failure?, mirror.is_disk_error)));
+                    if let Some((cause, is_disk_error)) = failure.filter(|_| is_snapshot) {
+                        self.fail(cause, is_disk_error);
                     } else if pending.group().is_some() {
                         self.enter(Stage::Ready, Report::Ready { version });
                     } else {
@@ -157,7 +158,7 @@ impl Snapshots {
                         self.stage = Stage::Sealing;
                     }
                 }
-                Stage::Holding { until } if now >= until => self.fail(Failure::GroupTimedOut),
+                Stage::Holding { until } if now >= until => self.fail(Failure::GroupTimedOut, false),
                 Stage::Sealing if self.mirrors.iter().all(|mirror| mirror.sealed == version) => {
                     self.enter(Stage::Ended, Report::Sealed { version });
                 }
