@@ -13,6 +13,7 @@
 use std::ops::Range;
 
 use proto::limits::BLOCK_SIZE;
+use proto::mutant::{self, Mutant};
 
 use super::stripe::{Piece, Stripe};
 use crate::allocation::Allocation;
@@ -80,7 +81,8 @@ impl Zeroing {
             Stage::AskingMirrors { answers, left: 0 } => {
                 let written = self.stripe.merge(round.start, round.end - round.start, &answers);
                 let last_hole = holes(&written, round.start).last();
-                match last_hole.filter(|_| round.start < self.origin_bytes) {
+                match last_hole.filter(|_| round.start < self.origin_bytes && !mutant::is(Mutant::ZeroingIgnoresOrigin))
+                {
                     Some(hole) => {
                         self.stage = Stage::AskingOrigin { written, since: now };
                         Some(Step::AskOrigin(round.start..hole.end))
