@@ -76,7 +76,8 @@ pub async fn run(config: Option<&Path>, args: StatusArgs) -> Outcome {
 
 /// Asks the nodes that are up for their snapshot areas, if any volume has one.
 async fn sample_areas(sampler: &Sampler, status: &ClusterStatus) -> Areas {
-    let has_areas = |volume: &VolumeInfo| volume.snapshots.layers > 0 || volume.snapshots.schedule.is_some();
+    // An area outlasts the last snapshot until its sweep has ended.
+    let has_areas = |volume: &VolumeInfo| volume.snapshots.catalogue > 0 || volume.snapshots.schedule.is_some();
     if !status.view.volumes.iter().any(has_areas) {
         return Areas::default();
     }

@@ -161,6 +161,7 @@ mutants! {
     FillOverwrites: "S11", "replica/ops/home", "a block from the origin replaces one that the clone has written";
     MergeIgnoresOrigin: "S11", "mirror/foreground/requests", "a partial write to an absent block fills the rest with zeroes";
     AbsentIsUnmapped: "S11", "replica/ops/allocation", "blocks that the origin supplies are reported as unallocated";
+    ZeroingIgnoresOrigin: "S11", "volume/zeroing", "a discard in a clone leaves out blocks that the origin holds";
     RestoreSkipsPartial: "B8", "volume/session/layers", "a restore skips a range of which the volume has only some blocks";
     RestoreSkipsDamage: "B8", "volume/flatten", "a restore ends without the ranges that were damaged in its backup";
     SlotReusedEarly: "S12", "replica/history/space", "a freed slot is reused before the checkpoint is durable";

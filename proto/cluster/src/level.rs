@@ -86,6 +86,9 @@ impl FeatureLevel {
     /// A witness that joins without a gateway is added, however many hosts the cluster has.
     #[doc(hidden)]
     pub const LONE_WITNESS: Self = Self(5);
+    /// A disk error as the cause of a cancelled snapshot.
+    #[doc(hidden)]
+    pub const AREA_DISK_ERRORS: Self = Self(5);
     /// A provisioner's pool quota, backup quota, limit on locks and share of the cluster's counts.
     #[doc(hidden)]
     pub const TENANT_LIMITS: Self = Self(5);

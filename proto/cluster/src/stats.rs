@@ -207,4 +207,6 @@ pub struct ReplicaSample {
     pub area_bytes: u64,
     /// The snapshot area has no free space and could not grow, so writes that need space fail.
     pub area_full: bool,
+    /// The pool has too little free space to finish the deletion of a snapshot.
+    pub sweep_lacks_space: bool,
 }

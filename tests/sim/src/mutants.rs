@@ -262,6 +262,7 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::RestoreSkipsDamage => layered(&[Register]).scripted(World::restore_a_damaged_backup),
         Mutant::RestampDeallocates => layered(&[Register]).scripted(World::kill_a_clone_after_zeroing_sectors),
         Mutant::CatalogueDuringRun => layered(&[Quiet]).scripted(World::take_snapshots_without_a_node),
+        Mutant::ZeroingIgnoresOrigin => layered(&[Register]).scripted(World::discard_in_a_clone),
         Mutant::OriginMerged => layered(&[Catalogues]).scripted(World::write_to_clones),
         Mutant::FillOverwrites | Mutant::MergeIgnoresOrigin | Mutant::AbsentIsUnmapped => {
             layered(&[Register]).scripted(World::write_to_clones)

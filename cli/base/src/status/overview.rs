@@ -57,6 +57,7 @@ impl Overview {
         let mut report = Report::default();
         volumes::add_volume(status, volume, &mut report);
         snapshots::add_full(&status.view, volume, areas, &mut report);
+        snapshots::add_waiting_sweep(&status.view, volume, areas, &mut report);
         Self::of(report, with_provisional)
     }
 

@@ -34,12 +34,18 @@ pub struct Areas(BTreeMap<ReplicaId, Area>);
 struct Area {
     used_bytes: u64,
     is_full: bool,
+    sweep_lacks_space: bool,
 }
 
 impl<'a> FromIterator<&'a ReplicaSample> for Areas {
     fn from_iter<T: IntoIterator<Item = &'a ReplicaSample>>(samples: T) -> Self {
         let open = samples.into_iter().filter(|sample| sample.problem.is_empty());
-        Self(open.map(|it| (it.replica, Area { used_bytes: it.snapshot_bytes, is_full: it.area_full })).collect())
+        let area = |it: &ReplicaSample| Area {
+            used_bytes: it.snapshot_bytes,
+            is_full: it.area_full,
+            sweep_lacks_space: it.sweep_lacks_space,
+        };
+        Self(open.map(|it| (it.replica, area(it))).collect())
     }
 }
 
@@ -191,16 +197,31 @@ fn obstacle(status: &ClusterStatus, volume: &VolumeInfo) -> Option<(String, Stri
     }
 }
 
-/// Adds a finding if a snapshot area of the volume is full.
-pub(super) fn add_full(view: &ClusterView, volume: &VolumeInfo, areas: &Areas, report: &mut Report) {
+/// Lists the pools in which an area of the volume `is_affected`, if there are any.
+fn places(view: &ClusterView, volume: &VolumeInfo, areas: &Areas, is_affected: fn(&Area) -> bool) -> Option<String> {
     let replicas = volume.mirrors.iter().flat_map(|mirror| &mirror.replicas);
-    let full = replicas.filter(|replica| areas.0.get(&replica.id).is_some_and(|area| area.is_full));
-    let mut places: Vec<String> = full.map(|replica| place(view, replica)).collect();
+    let affected = replicas.filter(|replica| areas.0.get(&replica.id).is_some_and(is_affected));
+    let mut places: Vec<String> = affected.map(|replica| place(view, replica)).collect();
     places.sort();
     places.dedup();
-    if !places.is_empty() {
-        let places: Vec<&str> = places.iter().map(String::as_str).collect();
-        let cause = format!("there is no free space in {}, so new writes fail there", list(&places));
+    let places: Vec<&str> = places.iter().map(String::as_str).collect();
+    (!places.is_empty()).then(|| list(&places))
+}
+
+/// Warns if the deletion of a snapshot waits for space. That may have been the volume's last snapshot.
+pub(super) fn add_waiting_sweep(view: &ClusterView, volume: &VolumeInfo, areas: &Areas, report: &mut Report) {
+    if let Some(places) = places(view, volume, areas, |area| area.sweep_lacks_space) {
+        let cause = format!("the remaining free space in {places} is kept for the hosts' writes");
+        let next = "free or add space there, or move replicas; the deletion then continues by itself";
+        let finding = report.problem(Health::Healthy, ReasonCode::SnapshotSpaceLow, cause, next);
+        finding.affecting(&volume.name, Impact::state("cannot finish deleting a snapshot"));
+    }
+}
+
+/// Adds a finding if a snapshot area of the volume is full.
+pub(super) fn add_full(view: &ClusterView, volume: &VolumeInfo, areas: &Areas, report: &mut Report) {
+    if let Some(places) = places(view, volume, areas, |area| area.is_full) {
+        let cause = format!("there is no free space in {places}, so new writes fail there");
         let next = "run `cluster delete-snapshot VOLUME@NAME`, which works in a full pool, or add space";
         let finding = report.problem(Health::Degraded, ReasonCode::SnapshotSpaceFull, cause, next);
         finding.affecting(&volume.name, Impact::state("has a full snapshot area"));
@@ -210,6 +231,9 @@ pub(super) fn add_full(view: &ClusterView, volume: &VolumeInfo, areas: &Areas, r
 /// Adds each volume's snapshots, space and schedule.
 pub(super) fn add_usage(status: &ClusterStatus, areas: &Areas, report: &mut Report) {
     let view = &status.view;
+    for volume in view.volumes.iter().filter(|volume| volume.state == VolumeState::Ready) {
+        add_waiting_sweep(view, volume, areas, report);
+    }
     let is_listed = |volume: &&VolumeInfo| {
         let snapshots = &volume.snapshots;
         volume.state == VolumeState::Ready && (snapshots.layers > 0 || snapshots.schedule.is_some())

@@ -76,7 +76,7 @@ pub(super) fn between(old: &VolumeInfo, new: &VolumeInfo) -> Vec<ClusterEvent> {
             if let Some(cancelled) = after.failure.filter(|_| after.failure != before.failure) {
                 let is_flattening = before.pending.is_some_and(|pending| matches!(pending.work, Work::Flatten { .. }));
                 let what = if is_flattening { "the last step of flattening" } else { "a snapshot of" };
-                add(Warning, None, format!("{what} {name} was cancelled: {}", cancelled.cause));
+                add(Warning, None, format!("{what} {name} was cancelled: {cancelled}"));
             }
         }
     }

@@ -19,7 +19,7 @@ impl Command {
             Self::RegisterGateway { gateway } if gateway.nvme_portal.is_some() => FeatureLevel::NVME,
             Self::OpenSession { gateway, .. } if is_library_client(gateway) => FeatureLevel::LIBRARY_SESSIONS,
             Self::Library(_) => FeatureLevel::LIBRARY_SESSIONS,
-            Self::Snapshots(_) => FeatureLevel::SNAPSHOTS,
+            Self::Snapshots(command) => command.needed_level(),
             Self::Init { .. }
             | Self::UpdateMember { .. }
             | Self::RegisterGateway { .. }

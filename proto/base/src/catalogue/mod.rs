@@ -154,7 +154,13 @@ pub enum Report {
     /// The change is durable on every in-sync replica, and their watermarks cover it (S3).
     Sealed { version: u64 },
     /// The change must be cancelled.
-    Failed { version: u64, cause: Failure },
+    Failed {
+        version: u64,
+        cause: Failure,
+        /// A disk error is the true cause, and `cause` is for older programs. Raft stores it from feature level 5.
+        #[serde(default, skip_serializing_if = "is_default")]
+        is_disk_error: bool,
+    },
     /// No in-sync replica of some mirror has a higher watermark, although the catalogue needs one.
     Damaged { watermark: u64 },
     /// Every block of the origin is in the root (S11).

@@ -91,6 +91,20 @@ pub struct CancelledChange {
     /// [`Pending::version`].
     pub version: u64,
     pub cause: Failure,
+    /// A disk error is the true cause, and `cause` is for older programs. From feature level 5.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_disk_error: bool,
+}
+
+impl fmt::Display for CancelledChange {
+    /// Writes the cause.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.is_disk_error {
+            f.write_str("a disk error kept a replica from creating its snapshot area")
+        } else {
+            write!(f, "{}", self.cause)
+        }
+    }
 }
 
 /// When snapshots are taken, and which of them are kept. A snapshot stays if any of the `keep_` rules keeps it.

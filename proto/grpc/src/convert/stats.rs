@@ -94,5 +94,8 @@ messages! {
     MemberSample { id, name, started_unix_ms, uptime_us, pools, replicas }
     DiskStats { read, write, sync, checksum_errors }
     PoolSample { name, capacity, free, disk }
-    ReplicaSample { replica, volume, pool, problem, dirty_regions, disk, layout, snapshot_bytes, area_bytes, area_full }
+    ReplicaSample {
+        replica, volume, pool, problem, dirty_regions, disk, layout, snapshot_bytes, area_bytes, area_full,
+        sweep_lacks_space
+    }
 }

@@ -447,6 +447,7 @@ impl World {
     }
 
     pub(crate) fn replica_step(&mut self, replica: usize, input: Input) {
+        let share = self.pool_share(self.replicas[replica].node);
         let now = self.env.clock(Party::Node(self.replicas[replica].node));
         let r = &mut self.replicas.all[replica];
         let Some(core) = &mut r.core else { return };
@@ -459,6 +460,7 @@ impl World {
         let may_plug = r.disk.format.has_log() && !matches!(input, Input::Unplug);
         let (plugged, boot) = (may_plug && self.env.rng.chance(200) && core.plug(), r.boot);
         let mut out = std::mem::take(&mut self.replicas.outputs);
+        core.set_pool_share(Some(share));
         core.step(now, input, &mut out);
         if plugged {
             let micros = self.env.rng.below(200);

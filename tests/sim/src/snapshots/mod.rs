@@ -25,6 +25,7 @@ mod orders;
 mod outage;
 mod readers;
 mod scenarios;
+mod space;
 mod teardown;
 
 use node::control::agent::ReplicaAssignment;
@@ -63,6 +64,8 @@ pub struct SnapshotSetup {
     pub layout_3: bool,
     /// The last snapshots are deleted while every pool is full.
     pub ends_full: bool,
+    /// The free space that the sweeps see until the faults heal, in blocks. `None` sets them no limit.
+    pub free_blocks: Option<u64>,
 }
 
 impl Setup {
@@ -76,6 +79,7 @@ impl Setup {
             small_areas: rng.chance(850),
             layout_3: rng.chance(50),
             ends_full: rng.chance(500),
+            free_blocks: rng.pick(&[None, None, None, Some(0), Some(32), Some(200)]),
             restores: false,
         };
         let pool_bytes = self.pool_bytes * 2 * MAX_VOLUMES as u64 + AREA_ROOM;
@@ -101,6 +105,7 @@ impl Setup {
             small_areas: true,
             layout_3: false,
             ends_full: true,
+            free_blocks: None,
         };
         Self { snapshots: Some(snapshots), blocks: 600, moves: false, ..Self::quiet(seed).with_snapshots() }
     }

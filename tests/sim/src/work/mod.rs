@@ -398,6 +398,7 @@ impl World {
             86..91 => {
                 let discard = self.env.rng.chance(500);
                 if self.env.rng.chance(700) {
+                    let count = if discard { self.discard_length(count).min(blocks - block) } else { count };
                     self.zero(client, gateway, block, count, fua, discard);
                 } else {
                     let (first, sectors) = odd_range(&mut self.env, block, count);

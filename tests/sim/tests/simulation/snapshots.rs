@@ -28,6 +28,11 @@ fn a_rollback_can_be_undone() {
 }
 
 #[test]
+fn a_clones_discard_stores_only_the_blocks_that_held_data() {
+    assert_eq!(scenario(Setup::for_snapshots(1), World::discard_in_a_clone).clones, 1);
+}
+
+#[test]
 fn clones_of_clones_outlive_their_origins_snapshots() {
     for encrypted in [false, true] {
         let counters = scenario(Setup { encrypted, ..Setup::for_snapshots(1) }, World::write_to_clones);

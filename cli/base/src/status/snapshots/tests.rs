@@ -27,8 +27,12 @@ fn has(status: &ClusterStatus, code: ReasonCode) -> bool {
 
 /// The areas of `tank`, which use 1, 2 and 3 MiB.
 fn areas(is_full: bool) -> Areas {
-    let area =
-        |n: u64| (ReplicaId(Uuid::from_u128(n.into())), Area { used_bytes: n * MIB, is_full: is_full && n == 2 });
+    let area = |n: u64| {
+        (
+            ReplicaId(Uuid::from_u128(n.into())),
+            Area { used_bytes: n * MIB, is_full: is_full && n == 2, sweep_lacks_space: false },
+        )
+    };
     Areas((1..=3).map(area).collect())
 }
 
@@ -60,6 +64,15 @@ fn every_view_has_the_count_and_the_space_of_one_copy() {
     assert!(text_with(&status, &areas(false)).contains("SNAPSHOTS"));
     let json = json_with(&status, &areas(false));
     assert_eq!((&json["health"], &json["snapshots"][0]["bytes"]), (&json!("HEALTHY"), &json!(3 * MIB)));
+}
+
+#[test]
+fn a_deletion_that_waits_for_space_shows_after_the_last_snapshot_is_gone() {
+    let replica = ReplicaId(Uuid::from_u128(2));
+    let samples = [ReplicaSample { replica, sweep_lacks_space: true, ..Default::default() }];
+    let finding = &json_with(&status(), &samples.iter().collect())["findings"][0];
+    assert_eq!((&finding["code"], &finding["health"]), (&json!("snapshot-space-low"), &json!("HEALTHY")));
+    assert!(finding["cause"].as_str().unwrap().contains("in node-2/pool-1 "), "{finding}");
 }
 
 #[test]

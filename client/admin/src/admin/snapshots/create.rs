@@ -1,7 +1,7 @@
 //! Takes snapshots.
 
 use proto::catalogue::{Failure, Snapshot};
-use proto::cluster::{ClusterStatus, DEFAULT_HOLD_MS, Labels, NextStep, SnapshotSpec, VolumeInfo};
+use proto::cluster::{CancelledChange, ClusterStatus, DEFAULT_HOLD_MS, Labels, NextStep, SnapshotSpec, VolumeInfo};
 
 use super::caretakers::{Caretakers, check_stand_in};
 use super::layouts::old_layout;
@@ -69,7 +69,8 @@ impl Admin {
 
     async fn take_snapshot<'a>(&'a self, plan: &PlannedSnapshot, caretakers: &mut Caretakers<'a>) -> Result<Snapshot> {
         let volumes: Vec<_> = plan.volumes.iter().map(|volume| volume.id).collect();
-        let mut last = (plan.volumes[0].name.clone(), Failure::SessionEnded);
+        let unknown = CancelledChange { version: 0, cause: Failure::SessionEnded, is_disk_error: false };
+        let mut last = (plan.volumes[0].name.clone(), unknown);
         for hold_ms in HOLDS_MS {
             let (volumes, name) = (volumes.clone(), plan.name.clone());
             let spec = SnapshotSpec {
@@ -88,9 +89,9 @@ impl Admin {
             if let Some((_, snapshot)) = catalogue.named(&plan.name) {
                 return Ok(snapshot.clone());
             }
-            let causes = members.iter().filter_map(|it| Some((it.name.clone(), it.snapshots.failure?.cause)));
-            last = causes.min_by_key(|(_, cause)| is_transient(*cause)).unwrap_or(last);
-            if !is_transient(last.1) {
+            let causes = members.iter().filter_map(|it| Some((it.name.clone(), it.snapshots.failure?)));
+            last = causes.min_by_key(|(_, failure)| is_transient(failure.cause)).unwrap_or(last);
+            if !is_transient(last.1.cause) {
                 break;
             }
         }
@@ -102,9 +103,11 @@ fn is_transient(cause: Failure) -> bool {
     matches!(cause, Failure::SessionEnded | Failure::GroupTimedOut)
 }
 
-fn cancelled(volume: &str, cause: Failure) -> Error {
-    let error = |kind: ErrorKind| kind.error(format!("the snapshot of volume {volume} was cancelled: {cause}"));
-    match cause {
+fn cancelled(volume: &str, failure: CancelledChange) -> Error {
+    let error = |kind: ErrorKind| kind.error(format!("the snapshot of volume {volume} was cancelled: {failure}"));
+    match failure.cause {
+        _ if failure.is_disk_error => error(ErrorKind::Unavailable)
+            .next("find the replica in the gateway's log, check its node's log and `dmesg`, then try again"),
         Failure::OldLayout => old_layout(volume),
         Failure::NoSpace => error(ErrorKind::NoSpace).step(NextStep::FreeSpace { can_shrink: false }),
         Failure::CacheLost => error(ErrorKind::Interrupted).next("check the volume's file system, then try again"),

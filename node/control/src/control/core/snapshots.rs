@@ -181,8 +181,12 @@ impl ControlCore {
         ticket: Ticket,
         request: RequestId,
         (volume, epoch): (VolumeId, Epoch),
-        report: Report,
+        mut report: Report,
     ) -> Result<(), CodedRefusal> {
+        if let Report::Failed { is_disk_error, .. } = &mut report {
+            // An older member would refuse the entry.
+            *is_disk_error &= self.machine.feature_level() >= FeatureLevel::AREA_DISK_ERRORS;
+        }
         let (version, stage) = match report {
             Report::Ready { version } => (version, Stage::Ready),
             Report::Switched { version } => (version, Stage::Switched),

@@ -54,7 +54,10 @@ impl Rig {
             for &volume in &self.volumes {
                 match self.fixture.info(volume).snapshots.pending.map(|pending| pending.version) {
                     Some(version) if self.owner_fails => {
-                        self.fixture.report(volume, Report::Failed { version, cause: Failure::CacheLost });
+                        self.fixture.report(
+                            volume,
+                            Report::Failed { version, cause: Failure::CacheLost, is_disk_error: false },
+                        );
                     }
                     Some(_) => self.fixture.seal(volume),
                     None => {}

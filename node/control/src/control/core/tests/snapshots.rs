@@ -88,8 +88,17 @@ fn report_waits_for_its_group_and_ends_with_the_snapshot() {
     assert!(both.iter().all(|ticket| matches!(rig.answers[ticket], Ok(Reply::Done(_)))));
     let switched = rig.report(volumes[0], Report::Switched { version: 1 });
     assert!(!rig.answers.contains_key(&switched));
-    rig.report(volumes[1], Report::Failed { version: 1, cause: Failure::NoSpace });
+    rig.report(volumes[1], Report::Failed { version: 1, cause: Failure::NoSpace, is_disk_error: false });
     assert!(matches!(rig.answers[&switched], Err(Refusal::WrongState { .. })));
+}
+
+#[test]
+fn disk_error_counts_as_a_timeout_below_level_5() {
+    let (mut rig, volumes) = leader();
+    rig.begin(SnapshotSpec::new(volumes, "a"));
+    rig.report(VOLUME, Report::Failed { version: 1, cause: Failure::TimedOut, is_disk_error: true });
+    let failure = rig.core.machine().volumes()[&VOLUME].snapshots.failure.unwrap();
+    assert_eq!((failure.cause, failure.is_disk_error), (Failure::TimedOut, false));
 }
 
 #[test]

@@ -1,12 +1,22 @@
 //! Changes that are pending until a session's owner has sealed them (S3): how they begin, complete and are cancelled.
 
 use proto::catalogue::{Group, MAX_SNAPSHOTS};
+use proto::level::FeatureLevel;
 use proto::mutant::{self, Mutant};
 
 use super::*;
 
 /// No layer is frozen beyond this generation, which leaves room for recoveries of the cluster.
 const MAX_GENERATION: u32 = u32::MAX - (1 << 28);
+
+impl SnapshotCommand {
+    pub(in crate::metadata) fn needed_level(&self) -> FeatureLevel {
+        match self {
+            Self::Report { report: Report::Failed { is_disk_error: true, .. }, .. } => FeatureLevel::AREA_DISK_ERRORS,
+            _ => FeatureLevel::SNAPSHOTS,
+        }
+    }
+}
 
 impl Metadata {
     /// The volumes whose pending changes complete together with that of `volume`, including itself.
@@ -166,7 +176,9 @@ impl Metadata {
                 return Err(CodedRefusal::invalid("report", "is for the leader, not for the log"));
             }
             Report::Sealed { version } if pending == Some(version) => self.seal(volume, change),
-            Report::Failed { version, cause } if pending == Some(version) => self.cancel(volume, cause, change),
+            Report::Failed { version, cause, is_disk_error } if pending == Some(version) => {
+                self.cancel_group(volume, cause, is_disk_error, change);
+            }
             Report::Sealed { .. } | Report::Failed { .. } => {}
             Report::Damaged { watermark } => self.mark_damaged(volume, watermark, change),
             Report::Restoring { done_bytes, failure } => {
@@ -206,16 +218,21 @@ impl Metadata {
 
     /// Cancels the volume's pending change, and those of its group. A rollback cannot be cancelled.
     pub(super) fn cancel(&mut self, volume: VolumeId, cause: Failure, change: &mut Change) {
+        self.cancel_group(volume, cause, false, change);
+    }
+
+    fn cancel_group(&mut self, volume: VolumeId, cause: Failure, is_disk_error: bool, change: &mut Change) {
         for member in self.group_of(volume) {
             let Some(pending) = self.volumes.pending(member).filter(|pending| pending.epoch().is_some()) else {
                 continue;
             };
             let mut catalogue = self.draft(member);
+            let cancelled = CancelledChange { version: pending.version, cause, is_disk_error };
             if scheduled_time(&catalogue).is_some() {
-                self.record_attempt(member, Err(cause));
+                self.record_attempt(member, Err(cancelled));
             }
             catalogue.cancel();
-            self.volumes.summary_mut(member).failure = Some(CancelledChange { version: pending.version, cause });
+            self.volumes.summary_mut(member).failure = Some(cancelled);
             self.store(member, catalogue, change);
         }
     }

@@ -16,6 +16,11 @@ impl Metadata {
         if is_used && self.feature_level < FeatureLevel::SNAPSHOTS {
             return Err(BadSnapshot::senseless(format!("snapshots need feature level {}", FeatureLevel::SNAPSHOTS)));
         }
+        let has_disk_error = |it: &VolumeInfo| it.snapshots.failure.is_some_and(|failure| failure.is_disk_error);
+        if self.feature_level < FeatureLevel::AREA_DISK_ERRORS && self.volumes.iter().any(has_disk_error) {
+            let level = FeatureLevel::AREA_DISK_ERRORS;
+            return Err(BadSnapshot::senseless(format!("a snapshot's disk error needs feature level {level}")));
+        }
         self.catalogues.check(&self.volumes)?;
         let (clones, plain) = (self.catalogues.clone_counts(), Catalogue::default());
         for (id, VolumeInfo { snapshots: known, .. }) in self.volumes.by_id() {

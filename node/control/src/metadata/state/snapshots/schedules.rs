@@ -106,7 +106,7 @@ impl Metadata {
     }
 
     /// Records how a scheduled snapshot has ended: with its time, or with the cause of its failure.
-    pub(super) fn record_attempt(&mut self, volume: VolumeId, outcome: Result<u64, Failure>) {
+    pub(super) fn record_attempt(&mut self, volume: VolumeId, outcome: Result<u64, CancelledChange>) {
         let Some(schedule) = &mut self.volumes.summary_mut(volume).schedule else { return };
         match outcome {
             Ok(unix_ms) => (schedule.is_taken, schedule.last_unix_ms, schedule.failure) = (true, Some(unix_ms), None),

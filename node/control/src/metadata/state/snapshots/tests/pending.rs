@@ -55,7 +55,9 @@ fn snapshot_is_complete_once_its_own_session_has_sealed_it() {
     fixture.refuses(delete(VOLUME, &["a"]), "still being taken");
     let sealed = SnapshotCommand::Report { volume: VOLUME, epoch: Epoch(2), report: Report::Sealed { version: 1 } };
     assert!(fixture.refusal(Command::Snapshots(sealed)).contains("session epoch 1"));
-    for report in [Report::Sealed { version: 1 }, Report::Failed { version: 1, cause: Failure::NoSpace }] {
+    for report in
+        [Report::Sealed { version: 1 }, Report::Failed { version: 1, cause: Failure::NoSpace, is_disk_error: false }]
+    {
         fixture.report(VOLUME, Report::Sealed { version: 1 });
         fixture.report(VOLUME, report);
     }
@@ -86,6 +88,21 @@ fn pending_snapshot_ends_with_its_session_or_its_time() {
 }
 
 #[test]
+fn disk_error_is_stored_beside_a_cause_that_older_programs_know() {
+    let mut fixture = Fixture::new();
+    fixture.open(VOLUME);
+    fixture.ask(create(&[VOLUME], "a"));
+    let report = Report::Failed { version: 1, cause: Failure::TimedOut, is_disk_error: true };
+    let command = Command::Snapshots(SnapshotCommand::Report { volume: VOLUME, epoch: Epoch(1), report });
+    assert_eq!(command.needed_level(), FeatureLevel(5));
+    fixture.ok(Command::RaiseFeatureLevel { level: FeatureLevel::AREA_DISK_ERRORS });
+    fixture.ok(command);
+    let failure = fixture.info(VOLUME).snapshots.failure.unwrap();
+    assert_eq!(failure.cause, Failure::TimedOut);
+    assert!(failure.to_string().starts_with("a disk error"), "{failure}");
+}
+
+#[test]
 fn group_completes_or_fails_as_a_whole() {
     let mut fixture = Fixture::new();
     let group = [VOLUME, fixture.create("logs")];
@@ -93,7 +110,7 @@ fn group_completes_or_fails_as_a_whole() {
     fixture.ask(create(&group, "a"));
     fixture.seal(group[0]);
     assert_eq!(group.map(|volume| fixture.info(volume).snapshots.count), [0, 0]);
-    fixture.report(group[1], Report::Failed { version: 1, cause: Failure::GroupTimedOut });
+    fixture.report(group[1], Report::Failed { version: 1, cause: Failure::GroupTimedOut, is_disk_error: false });
     assert_eq!(group.map(|volume| fixture.cause(volume)), [Some(Failure::GroupTimedOut); 2]);
     fixture.ask(create(&group, "a"));
     fixture.seal(group[1]);
