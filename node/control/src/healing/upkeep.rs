@@ -11,7 +11,8 @@ use proto::wall_clock;
 use super::observed::{ObservedCluster, Presence, volumes};
 use crate::metadata::state::healing::HealingCommand;
 
-/// Most maintenance sessions for repairs, moves and scrubs, and as many again for storing catalogues. Further volumes wait.
+/// Most maintenance sessions for repairs, moves and scrubs, and as many again for storing catalogues. Further volumes wait,
+/// but never for one provisioner: see [`has_free_slot`].
 const MAX_SESSIONS: usize = 16;
 /// Most maintenance sessions for flattening. Further clones wait.
 const MAX_FLATTENING: usize = 4;
@@ -42,12 +43,8 @@ impl Caretakers {
         let scrubbed = all().filter(|volume| volume.healing.scrub.is_some());
         // Only a session finds out whether a pool's problem affects the volume.
         let doubtful = all().filter(|volume| any_replica(volume, &|_, replica| !is_sound(cluster.view, replica)));
-        let mut wanted: Vec<VolumeId> = Vec::new();
-        for volume in changing.into_iter().chain(scrubbed).chain(behind).chain(doubtful) {
-            if volume.export.is_none() && wanted.len() < MAX_SESSIONS && !wanted.contains(&volume.id) {
-                wanted.push(volume.id);
-            }
-        }
+        let in_need = changing.into_iter().chain(scrubbed).chain(behind).chain(doubtful);
+        let mut wanted = admit(cluster.view, in_need.filter(|volume| volume.export.is_none()).collect(), MAX_SESSIONS);
         wanted.extend(catalogue_work(cluster.view));
         self.unserved_since.retain(|volume, _| wanted.contains(volume) && !cluster.sessions.contains_key(volume));
         for volume in all() {
@@ -71,6 +68,27 @@ impl Caretakers {
     }
 }
 
+/// The first of the volumes that `limit` sessions have room for.
+fn admit(view: &ClusterView, volumes: Vec<&VolumeInfo>, limit: usize) -> Vec<VolumeId> {
+    let mut admitted = Vec::new();
+    let mut holders = Vec::new();
+    // A further session frees no slot, so an owner is refused only once.
+    let mut refused = Vec::new();
+    for volume in volumes {
+        let owner = view.owner_token(volume.id);
+        if admitted.contains(&volume.id) || refused.contains(&owner) {
+            continue;
+        }
+        if has_free_slot(&holders, owner, limit) {
+            admitted.push(volume.id);
+            holders.push(owner);
+        } else {
+            refused.push(owner);
+        }
+    }
+    admitted
+}
+
 /// The unexported volumes whose catalogues need an owner. A pending change never waits, because it would time out.
 fn catalogue_work(view: &ClusterView) -> impl Iterator<Item = VolumeId> {
     let idle = volumes(view).filter(|it| it.snapshots.needs_owner() && it.export.is_none() && it.borrower().is_none());
@@ -78,8 +96,8 @@ fn catalogue_work(view: &ClusterView) -> impl Iterator<Item = VolumeId> {
     // A volume that has a caretaker keeps it, because a flattening starts again in each session.
     rest.sort_by_key(|volume| volume.caretaker().is_none());
     let (flattening, unstored): (Vec<_>, Vec<_>) = rest.into_iter().partition(|it| it.snapshots.is_flattening());
-    let limited = unstored.into_iter().take(MAX_SESSIONS).chain(flattening.into_iter().take(MAX_FLATTENING));
-    pending.into_iter().chain(limited).map(|volume| volume.id)
+    let pending = pending.into_iter().map(|volume| volume.id);
+    pending.chain(admit(view, unstored, MAX_SESSIONS)).chain(admit(view, flattening, MAX_FLATTENING))
 }
 
 fn is_sound(view: &ClusterView, replica: &ReplicaInfo) -> bool {

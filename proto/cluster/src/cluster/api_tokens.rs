@@ -1,5 +1,6 @@
 //! API tokens: their roles, their quotas and the volumes that they own.
 
+mod fairness;
 mod tenancy;
 
 use std::collections::BTreeSet;
