@@ -1,6 +1,6 @@
 //! The cluster's recent events.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use proto::cluster::*;
 use proto::level::FeatureLevel;
@@ -8,8 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::metadata::snapshot::BadSnapshot;
 
-/// Most commands in the list. A further one displaces the oldest, or the oldest of its own API token if that token has
-/// half of the list. No number of other events displaces a command.
+/// Most commands in the list. A further one displaces an older one. No number of other events displaces a command.
 pub const MAX_COMMANDS: usize = 500;
 /// Most other events in the list.
 pub const MAX_OBSERVATIONS: usize = 2_000;
@@ -23,6 +22,9 @@ pub struct EventLog {
     observations: VecDeque<ClusterEvent>,
     last_seq: u64,
     through: u64,
+    /// The provisioner that each observation is charged to, by its number.
+    #[serde(default, skip_serializing_if = "is_default")]
+    owners: BTreeMap<u64, String>,
 }
 
 impl EventLog {
@@ -45,17 +47,19 @@ impl EventLog {
         self.last_seq
     }
 
-    /// Numbers and appends events. With these, every change up to the revision `through` has been recorded.
+    /// Numbers and appends events. With these, every change up to the revision `through` has been recorded. `owner_of` names
+    /// the provisioner that is charged for the observations about a volume.
     pub(crate) fn record(
         &mut self,
         events: Vec<ClusterEvent>,
         through: u64,
         level: FeatureLevel,
+        owner_of: &dyn Fn(&str) -> Option<String>,
     ) -> Result<(), CodedRefusal> {
         if events.len() > MAX_BATCH || !events.iter().all(ClusterEvent::is_valid) {
             return Err(CodedRefusal::invalid("events", "are too many, or one has an invalid text"));
         }
-        events.into_iter().for_each(|event| self.append(event, level));
+        events.into_iter().for_each(|event| self.append(event, level, owner_of));
         self.through = self.through.max(through);
         Ok(())
     }
@@ -65,6 +69,8 @@ impl EventLog {
         let is_valid = (level >= FeatureLevel::EVENTS || is_default(self))
             && self.commands.len() <= MAX_COMMANDS
             && self.observations.len() <= MAX_OBSERVATIONS
+            && (level >= FeatureLevel::TENANT_LIMITS || self.owners.is_empty())
+            && self.owners.len() <= self.observations.len()
             && self.last_seq <= u64::MAX / 2
             && self
                 .commands
@@ -74,22 +80,47 @@ impl EventLog {
         is_valid.then_some(()).ok_or_else(|| BadSnapshot::senseless("the list of events is invalid"))
     }
 
-    fn append(&mut self, event: ClusterEvent, level: FeatureLevel) {
+    fn append(&mut self, event: ClusterEvent, level: FeatureLevel, owner_of: &dyn Fn(&str) -> Option<String>) {
+        let has_limits = level >= FeatureLevel::TENANT_LIMITS;
+        self.last_seq += 1;
+        let event = ClusterEvent { seq: self.last_seq, ..event };
+        let volume = event.volume.as_deref().filter(|_| has_limits && event.kind != EventKind::Command);
+        if let Some(owner) = volume.and_then(owner_of) {
+            self.owners.insert(event.seq, owner);
+        }
         let (list, most) = match event.kind {
             EventKind::Command => (&mut self.commands, MAX_COMMANDS),
             _ => (&mut self.observations, MAX_OBSERVATIONS),
         };
         if list.len() == most {
-            let is_own = |known: &ClusterEvent| known.caller == event.caller;
-            let is_flooding = level >= FeatureLevel::TENANT_LIMITS
-                && event.caller.as_ref().is_some_and(|caller| caller.starts_with(TOKEN_CALLER_PREFIX))
-                && list.iter().filter(|known| is_own(known)).count() >= most / 2;
-            let displaced = if is_flooding { list.iter().position(is_own) } else { None };
-            list.remove(displaced.unwrap_or(0));
+            let is_charged = has_limits && holder(&self.owners, &event).is_some();
+            let position = if is_charged { oldest_of_largest_holder(&self.owners, list) } else { None };
+            if let Some(displaced) = list.remove(position.unwrap_or(0)) {
+                self.owners.remove(&displaced.seq);
+            }
         }
-        self.last_seq += 1;
-        list.push_back(ClusterEvent { seq: self.last_seq, ..event });
+        list.push_back(event);
     }
+}
+
+/// The token that an event is charged to. `None` is the cluster itself.
+fn holder<'a>(owners: &'a BTreeMap<u64, String>, event: &'a ClusterEvent) -> Option<&'a str> {
+    match event.kind {
+        EventKind::Command => event.caller.as_deref()?.strip_prefix(TOKEN_CALLER_PREFIX),
+        _ => owners.get(&event.seq).map(String::as_str),
+    }
+}
+
+/// The position of the event that a token's event displaces, so that a flood leaves the smaller holders alone. Returns `None`
+/// if no holder has an eighth of the list, because the events of former tokens must age out.
+fn oldest_of_largest_holder(owners: &BTreeMap<u64, String>, list: &VecDeque<ClusterEvent>) -> Option<usize> {
+    // Each holder's count, and the position of its oldest event.
+    let mut held: BTreeMap<Option<&str>, (usize, usize)> = BTreeMap::new();
+    for (position, event) in list.iter().enumerate() {
+        held.entry(holder(owners, event)).or_insert((0, position)).0 += 1;
+    }
+    let (count, oldest) = held.into_values().max()?;
+    (count >= list.len() / 8).then_some(oldest)
 }
 
 /// The lowest feature level that can store the event.

@@ -34,7 +34,13 @@ impl Metadata {
 
     pub(super) fn apply_events(&mut self, command: EventsCommand, _: &mut Change) -> Result<Answer, CodedRefusal> {
         let EventsCommand::Record { events, through } = command;
-        self.events.record(events, through.min(self.revision), self.feature_level)?;
+        let owner_of = |name: &str| {
+            let named = self.volumes.iter().filter(|volume| volume.name == name);
+            // Volumes that are already gone share one unnamed owner, so that deleting a volume does not evade the charge.
+            let Some(volume) = named.min_by_key(|volume| volume.is_deleted()) else { return Some(String::new()) };
+            self.api_tokens.iter().find(|token| token.volumes.contains(&volume.id)).map(|token| token.name.clone())
+        };
+        self.events.record(events, through.min(self.revision), self.feature_level, &owner_of)?;
         Ok(Answer::Done)
     }
 }

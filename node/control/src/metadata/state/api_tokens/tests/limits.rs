@@ -9,7 +9,7 @@ use crate::metadata::command::LeaseVerdict;
 use crate::metadata::parts::volumes::{MAX_ALL_MIRRORS, MAX_VOLUMES};
 use crate::metadata::state::access::{AccessCommand, MAX_ALL_ENTRIES};
 use crate::metadata::state::backups::BackupCommand;
-use crate::metadata::state::events::{EventsCommand, MAX_BATCH, MAX_COMMANDS};
+use crate::metadata::state::events::{EventsCommand, MAX_BATCH, MAX_COMMANDS, MAX_OBSERVATIONS};
 use crate::metadata::state::healing::HealingCommand;
 use crate::metadata::state::snapshots::tests::{Fixture, HOUR_MS, at};
 use crate::metadata::state::snapshots::{ScheduledRun, SnapshotCommand};
@@ -253,6 +253,24 @@ fn a_flood_of_commands_displaces_only_those_of_its_token() {
     });
     tenants.fixture.ok(by(GREEDY, Command::RenameVolume { volume, name: "payroll".into() }));
     assert_eq!(tenants.token().tenancy.accounts[&volume].events_after, all[MAX_COMMANDS - 1].seq);
+}
+
+#[test]
+fn a_flood_of_events_about_a_volume_displaces_only_those_of_its_owner() {
+    let mut tenants = Tenants::new();
+    let other = tenants.create(OTHER).unwrap();
+    let [quiet, noisy] = [other, tenants.own].map(|volume| tenants.fixture.info(volume).name.clone());
+    let record = |volume: &str, count| {
+        let event = ClusterEvent::new(Severity::Info, EventKind::Session, "was opened").of_volume(volume);
+        Command::Events(EventsCommand::Record { events: vec![event; count], through: 0 })
+    };
+    tenants.run(record(&quiet, 1)).unwrap();
+    (0..=MAX_OBSERVATIONS / MAX_BATCH).for_each(|_| tenants.run(record(&noisy, MAX_BATCH)).unwrap());
+    tenants.run(record("already-deleted", 1)).unwrap();
+    let machine = tenants.machine();
+    let all = machine.events().list(EventQuery { after: 0, limit: u64::MAX });
+    assert_eq!((all.len(), all[0].volume.as_ref()), (MAX_OBSERVATIONS, Some(&quiet)));
+    assert_eq!(Metadata::decode(&machine.encode()).unwrap().events(), machine.events());
 }
 
 #[test]
