@@ -1,6 +1,6 @@
 //! Adds pools to running nodes, and removes them.
 
-use proto::cluster::{ClusterStatus, ClusterView, Pool, PoolSettings, Reason, ReasonCode};
+use proto::cluster::{ClusterStatus, ClusterView, NextStep, Pool, PoolSettings, Reason, ReasonCode};
 use proto::id::NodeId;
 
 use super::membership::{TIMEOUT, failed, removable_member};
@@ -33,7 +33,7 @@ impl Admin {
             let id = removable_member(&before.view, &node)?.id;
             if state::is_member_up(&before, id) != Some(true) {
                 let error = ErrorKind::Unavailable.error(format!("{node} is down, so it cannot check the pool"));
-                return Err(error.next("start it first"));
+                return Err(error.step(NextStep::StartNode { node }));
             }
             let name = name.unwrap_or_else(|| default_name(&before.view, id, &settings));
             let failed = |error| failed(&format!("adding a pool to {node}"), &error);
@@ -71,9 +71,8 @@ impl Admin {
                 let node = state::name(&status.view, node);
                 return Err(ErrorKind::TimedOut
                     .error(format!("{node} has not reported pool {name} yet; a disk may be hung"))
-                    .next(format!(
-                        "check `cluster show-node {node}` later, or run `cluster remove-pool {node} {name}`"
-                    )));
+                    .next("check again later, or remove the pool")
+                    .step(NextStep::ShowNode { node }));
             }
         }
     }
@@ -83,7 +82,7 @@ fn unusable(node: &str, parts: &[Pool]) -> Error {
     let problem = parts.iter().find_map(|pool| pool.detail.as_ref()?.problem_reasons().next());
     let Reason { code, cause, next } = problem.unwrap_or_else(|| {
         Reason::new(ReasonCode::PoolFull, "its file system is full or promised to other pools")
-            .with_next("free some space, or give --capacity")
+            .with_next("free some space, or give the pool a capacity")
     });
     let kind = match code {
         ReasonCode::PoolFull | ReasonCode::PoolNoInodes => ErrorKind::NoSpace,

@@ -214,7 +214,8 @@ fn check_token(token: &ApiToken) -> Result<(), CodedRefusal> {
     } else if token.role != ApiRole::Provisioner && !is_default(&token.tenancy) {
         "only a provisioner has limits"
     } else if token.role != ApiRole::Provisioner && !token.volumes.is_empty() {
-        "it owns volumes, so it must stay a provisioner; `cluster give-volume` changes their owner"
+        return Err(invalid(&token.name, "it owns volumes, so it must stay a provisioner")
+            .advising("`cluster give-volume` changes their owner", NextStep::RemoveCause));
     } else {
         return Ok(());
     };
