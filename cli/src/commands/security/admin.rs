@@ -71,7 +71,7 @@ pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
         let rows = names.map(|name| [name.clone(), if is_own(name) { "yes" } else { "no" }.into()]);
         render::line(render::table(["NAME", "CURRENT"], rows));
     }
-    if status.view.security.secure && status.view.was_recovered() && status.view.security.rotation.is_none() {
+    if status.view.may_have_lost_revocations() {
         render::aside("the cluster was recovered, so unlisted admins may work; `cluster rotate-ca` locks them out");
     }
     Ok(())

@@ -11,4 +11,9 @@ impl ClusterView {
     pub fn was_recovered(&self) -> bool {
         self.revision >= LEAST_RECOVERED_REVISION
     }
+
+    /// Whether a recovery may have lost revocations, and no new CA has been introduced to lock those identities out.
+    pub fn may_have_lost_revocations(&self) -> bool {
+        self.security.secure && self.was_recovered() && self.security.rotation.is_none()
+    }
 }
