@@ -6,12 +6,13 @@ use super::Health;
 use super::report::Report;
 use crate::size;
 
-/// Warns about each provisioner that holds more than one of its quotas allows.
+/// Warns about each provisioner that holds more than one of its quotas allows, or that a quota has stopped.
 pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
     let view = &status.view;
     for token in view.security.api_tokens.iter().filter(|token| !token.volumes.is_empty()) {
         let shown = token.status(view, status.now_unix_ms);
-        // The reserve for future writes is left out, because it can exceed the quota briefly after each change of a snapshot.
+        let name = &token.name;
+        let raise = |flag: &str| format!("have its user free space, or run `cluster set-api-token {name} {flag} SIZE`");
         let allotted = token.pool_use(&view.volumes, first_area_charge(&view.pools)).allotted_bytes;
         for (kind, flag, used, quota) in [
             ("quota", "--quota", shown.used_bytes, shown.quota_bytes),
@@ -19,11 +20,67 @@ pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
             ("backup quota", "--backup-quota", shown.backup_used_bytes, shown.backup_quota_bytes),
         ] {
             let Some(quota) = quota.filter(|quota| used > *quota) else { continue };
-            let name = &token.name;
             let cause =
                 format!("API token {name} is over its {kind}: it uses {} of {}", size::show(used), size::show(quota));
-            let next = format!("have its user free space, or run `cluster set-api-token {name} {flag} SIZE`");
-            report.problem(Health::Healthy, ReasonCode::OverQuota, cause, next);
+            report.problem(Health::Healthy, ReasonCode::OverQuota, cause, raise(flag));
         }
+        if let Some(quota) = shown.pool_quota_bytes.filter(|quota| allotted <= *quota)
+            && let Some(volume) = token.volume_without_pool_room(view)
+        {
+            let cause = format!(
+                "API token {name} has no room for a snapshot of volume {}: it is charged {} of its pool quota of {}",
+                volume.name,
+                size::show(shown.pool_used_bytes),
+                size::show(quota)
+            );
+            report.problem(Health::Healthy, ReasonCode::OverQuota, cause, raise("--pool-quota"));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::cluster::{ApiRole, ApiToken, MeasuredArea};
+
+    use super::*;
+    use crate::status::judge;
+    use crate::status::tests::{finds, status};
+
+    const GIB: u64 = 1 << 30;
+
+    /// Volume `tank` takes the whole quota of token `csi`. It has four snapshots, which hold `area_bytes` on each replica.
+    fn tenant(replicas: u32, area_bytes: u64) -> ClusterStatus {
+        let mut status = status();
+        let volume = &mut status.view.volumes[0];
+        volume.replicas = replicas;
+        volume.snapshots.layers = 4;
+        let mut token = ApiToken {
+            name: "csi".into(),
+            role: ApiRole::Provisioner,
+            hash: String::new(),
+            quota_bytes: Some(GIB),
+            created_unix_ms: 0,
+            expires_unix_ms: None,
+            revoked: false,
+            volumes: [volume.id].into(),
+            tenancy: Default::default(),
+        };
+        let area = MeasuredArea { bytes: area_bytes, catalogue: 0 };
+        token.tenancy.accounts.entry(volume.id).or_default().areas.insert(0, area);
+        status.view.security.api_tokens.push(token);
+        status
+    }
+
+    #[test]
+    fn the_default_pool_quota_has_room_for_snapshots_of_three_to_five_replicas() {
+        for replicas in 3..=5 {
+            let why = judge(&tenant(replicas, 2 * GIB)).why;
+            assert!(why.iter().all(|why| !why.contains("API token")), "{replicas}: {why:?}");
+        }
+    }
+
+    #[test]
+    fn status_names_a_token_whose_snapshots_are_refused() {
+        finds(&tenant(3, 3 * GIB), Health::Healthy, &["API token csi has no room for a snapshot of volume tank"]);
     }
 }

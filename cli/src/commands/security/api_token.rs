@@ -24,7 +24,7 @@ pub struct CreateArgs {
     #[arg(long, value_parser = PossibleValuesParser::new(ApiRole::WORDS).try_map(|word| word.parse::<ApiRole>()))]
     role: ApiRole,
     /// Limit the total size of a provisioner's volumes
-    #[arg(long, value_parser = size::parse, value_name = "SIZE")]
+    #[arg(long, value_parser = parse_bytes, value_name = "SIZE")]
     quota: Option<u64>,
     /// With --replace, drop the old token's quota
     #[arg(long, requires = "replace", conflicts_with = "quota")]
@@ -51,7 +51,7 @@ struct Limit(Option<u64>);
 
 #[derive(Debug, Args)]
 struct LimitArgs {
-    /// Limit the space of its replicas and snapshots; `default` is 16 times --quota
+    /// Limit the space of its replicas and snapshots; `default` is 16 times --quota, or more above 3 replicas
     #[arg(long, value_parser = parse_quota, value_name = "SIZE")]
     pool_quota: Option<Limit>,
     /// Limit the space of its scheduled backups; `default` is 64 times --quota
@@ -88,7 +88,7 @@ pub struct SetArgs {
     /// The token's name
     name: String,
     /// Limit the total size of its volumes
-    #[arg(long, value_parser = size::parse, value_name = "SIZE")]
+    #[arg(long, value_parser = parse_bytes, value_name = "SIZE")]
     quota: Option<u64>,
     /// Remove the quota
     #[arg(long, conflicts_with = "quota")]
@@ -129,11 +129,15 @@ fn parse_ttl(text: &str) -> Result<Duration, String> {
     parse_lifetime(text, Duration::from_millis(MAX_API_TOKEN_TTL_MS))
 }
 
+/// A quota of 0 allows no growth, as in the REST API.
+fn parse_bytes(text: &str) -> Result<u64, String> {
+    if text == "0" { Ok(0) } else { size::parse(text).map_err(|bad| bad.to_string()) }
+}
+
 fn parse_quota(text: &str) -> Result<Limit, String> {
     match text {
         "default" => Ok(Limit(None)),
-        "0" => Ok(Limit(Some(0))),
-        _ => size::parse(text).map(|bytes| Limit(Some(bytes))).map_err(|bad| bad.to_string()),
+        _ => parse_bytes(text).map(|bytes| Limit(Some(bytes))),
     }
 }
 

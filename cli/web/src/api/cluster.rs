@@ -76,7 +76,7 @@ struct Status {
 #[derive(Serialize, ToSchema)]
 struct Capacity {
     total_bytes: u64,
-    /// What new replicas can still be given.
+    /// What new replicas can still be given, within the token's pool quota.
     available_bytes: u64,
     /// What is left of the token's quota, or null if it has none.
     quota_left_bytes: Option<u64>,
@@ -110,9 +110,10 @@ async fn get_capacity(State(api): State<Arc<Api>>, Caller { token, .. }: Caller)
     // A provisioner's view lacks the volumes that take the rest of the space.
     let view = api.admin.status().await?.view;
     let rooms = node::metadata::placement::rooms(&view).into_values().flat_map(|pools| pools.into_values());
+    let pool_quota_left = token.pool_quota_bytes.map_or(u64::MAX, |quota| quota.saturating_sub(token.pool_used_bytes));
     Ok(Json(Capacity {
         total_bytes: view.pools.iter().map(|pool| pool.capacity).fold(0, u64::saturating_add),
-        available_bytes: rooms.map(|room| room.bytes).fold(0, u64::saturating_add),
+        available_bytes: rooms.map(|room| room.bytes).fold(0, u64::saturating_add).min(pool_quota_left),
         quota_left_bytes: token.quota_bytes.map(|quota| quota.saturating_sub(token.used_bytes)),
     }))
 }

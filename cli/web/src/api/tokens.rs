@@ -15,7 +15,7 @@ use super::input::{Body, Path, Query};
 use super::page::{Paging, page};
 use super::values::{LockMs, Name, QuotaBytes, TtlMs};
 use super::volumes::{self, Volume};
-use super::{Answer, Routes};
+use super::{Answer, Code, Problem, Routes};
 
 pub(super) fn routes() -> Routes {
     Routes::new()
@@ -175,6 +175,14 @@ async fn create_token(
     ClusterCaller(admin): ClusterCaller,
     Body(body): Body<NewToken>,
 ) -> Answer<(StatusCode, Json<TokenSecret>)> {
+    for (contradicts, fields) in [
+        (body.no_quota == Some(true) && body.quota_bytes.is_some(), "quota_bytes and no_quota"),
+        (body.no_expiry == Some(true) && body.ttl_ms.is_some(), "ttl_ms and no_expiry"),
+    ] {
+        if contradicts {
+            return Err(Problem::new(Code::Invalid, format!("{fields} contradict each other")).next("send only one"));
+        }
+    }
     let name = body.name.0;
     let request = NewApiToken {
         name: name.clone(),

@@ -10,6 +10,7 @@ use std::str::FromStr;
 use proto_base::id::VolumeId;
 use serde::{Deserialize, Serialize};
 
+pub use self::fairness::has_free_slot;
 pub use self::tenancy::*;
 use super::events::words;
 use super::{ClusterView, VolumeInfo, VolumeState, is_default};
@@ -99,7 +100,7 @@ impl ApiToken {
             volumes,
             created_unix_ms: self.created_unix_ms,
             expires_unix_ms: self.expires_unix_ms,
-            pool_quota_bytes: self.pool_quota_bytes().filter(|_| has_limits),
+            pool_quota_bytes: self.pool_quota_bytes(&view.volumes).filter(|_| has_limits),
             pool_used_bytes: self.pool_use(&view.volumes, first_area_charge(&view.pools)).charged_bytes,
             backup_quota_bytes: self.backup_quota_bytes().filter(|_| has_limits),
             backup_used_bytes: self.tenancy.backup_bytes(),

@@ -62,6 +62,9 @@ async fn a_provisioner_at_its_pool_quota_leaves_room_for_another() {
     let limits = json!({"quota_bytes": 16 * MIB, "pool_quota_bytes": 32 * MIB, "max_lock_ms": 0});
     assert_eq!(root.expect(200, "PATCH", "/tokens/greedy", limits)["max_lock_ms"], 0);
     cluster.wait_status_says("API token greedy is over its pool quota");
+    assert_eq!(greedy.get("/capacity")["available_bytes"], 0);
+    let both = json!({"name": "other", "role": "provisioner", "replace": true, "quota_bytes": MIB, "no_quota": true});
+    root.expect(409, "POST", "/tokens", both);
     greedy.expect(403, "PUT", "/volumes/scratch/snapshots/s1/lock", json!({"keep_until_unix_ms": until + 1}));
 
     other.expect(200, "POST", "/volumes/payroll/rename", json!({"name": "moved"}));

@@ -62,6 +62,19 @@ const give = ({ name }) => ({
 });
 
 /** @param {ApiToken} token @returns {Form} */
+const replaceSecret = ({ name, role }) => ({
+  title: `New secret for ${name}`,
+  text: "The old secret stops working at once. The token keeps its volumes and limits, and its lifetime starts again.",
+  verb: "Replace",
+  confirm: name,
+  lasting: true,
+  async submit() {
+    const { secret } = await call("POST", "tokens", { name, role, replace: true });
+    return `Store the secret of ${name} now, because it cannot be shown again: \`${secret}\``;
+  },
+});
+
+/** @param {ApiToken} token @returns {Form} */
 const revoke = ({ name }) => ({
   title: `Revoke ${name}`,
   text: "Its secret stops working at once. Its volumes stay in service.",
@@ -91,6 +104,7 @@ const COLUMNS = [
     style: "actions",
     cell: (token) => token.state !== "revoked" && [
       isProvisioner(token) && [action("Edit limits", () => editLimits(token), token.name), action("Give volume", () => give(token), token.name)],
+      action("New secret", () => replaceSecret(token), token.name),
       action("Revoke", () => revoke(token), token.name),
     ],
   },

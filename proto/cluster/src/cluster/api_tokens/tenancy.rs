@@ -8,12 +8,14 @@ use proto_base::id::VolumeId;
 use serde::{Deserialize, Serialize};
 
 use super::ApiToken;
-use crate::cluster::{Pool, VolumeInfo, VolumeState, is_default};
+use crate::cluster::{ClusterView, Pool, VolumeInfo, VolumeState, is_default};
 
 const MIB: u64 = 1 << 20;
-/// The default pool quota, as a multiple of the quota. Volumes of three replicas can then keep snapshots that hold about three
-/// times their size.
+/// The default pool quota for [`USUAL_REPLICAS`], as a multiple of the quota. Volumes can then take snapshots while their
+/// earlier ones hold up to twice their size.
 const POOL_QUOTA_FACTOR: u64 = 16;
+/// The default pool quota grows in proportion if a volume has more replicas than this.
+const USUAL_REPLICAS: u64 = 3;
 /// The least default pool quota. The fixed costs of a replica would otherwise use up a small one.
 const MIN_DEFAULT_POOL_QUOTA: u64 = 256 * MIB;
 /// The default backup quota, as a multiple of the quota.
@@ -110,6 +112,13 @@ pub fn first_area_charge<'a>(pools: impl IntoIterator<Item = &'a Pool>) -> u64 {
     }
 }
 
+/// Changes a volume as a snapshot or a rollback does, as far as its charge is concerned.
+#[doc(hidden)]
+pub fn add_layer(volume: &mut VolumeInfo) {
+    volume.snapshots.layers += 1;
+    volume.snapshots.catalogue = volume.snapshots.catalogue.saturating_add(2);
+}
+
 /// How many of a resource's `total` one provisioner may hold while others hold `others`: seven eighths of the rest.
 pub fn tenant_share(total: usize, others: usize) -> usize {
     let rest = total.saturating_sub(others);
@@ -139,6 +148,13 @@ impl Tenancy {
     /// The charge against the backup quota.
     pub fn backup_bytes(&self) -> u64 {
         self.accounts.values().map(|account| account.backup_bytes).fold(self.orphaned_backup_bytes, u64::saturating_add)
+    }
+
+    /// The further charge for a volume after `grow` has changed it.
+    pub fn growth(&self, volume: &VolumeInfo, first_area: u64, grow: &dyn Fn(&mut VolumeInfo)) -> u64 {
+        let mut grown = volume.clone();
+        grow(&mut grown);
+        self.pool_use(&grown, first_area).charged_bytes.saturating_sub(self.pool_use(volume, first_area).charged_bytes)
     }
 
     /// The space of one volume. `first_area` is from [`first_area_charge`]. A clone counts in full, because hosts can fill it.
@@ -176,10 +192,23 @@ impl Tenancy {
 }
 
 impl ApiToken {
-    /// The limit on [`PoolCharge::charged_bytes`].
-    pub fn pool_quota_bytes(&self) -> Option<u64> {
-        let derived = self.quota_bytes.map(|quota| quota.saturating_mul(POOL_QUOTA_FACTOR).max(MIN_DEFAULT_POOL_QUOTA));
-        self.tenancy.pool_quota_bytes.or(derived)
+    /// The limit on [`PoolCharge::charged_bytes`]. Its default depends on the token's volumes among `all`.
+    pub fn pool_quota_bytes<'a>(&self, all: impl IntoIterator<Item = &'a VolumeInfo>) -> Option<u64> {
+        self.tenancy.pool_quota_bytes.or_else(|| {
+            let usual = self.quota_bytes?.saturating_mul(POOL_QUOTA_FACTOR).max(MIN_DEFAULT_POOL_QUOTA);
+            let owned = all.into_iter().filter(|it| self.volumes.contains(&it.id) && it.state != VolumeState::Deleting);
+            let replicas = owned.map(|volume| u64::from(volume.replicas)).fold(USUAL_REPLICAS, u64::max);
+            Some(usual.saturating_add((usual / USUAL_REPLICAS).saturating_mul(replicas - USUAL_REPLICAS)))
+        })
+    }
+
+    /// A volume of which the pool quota would refuse the next snapshot, at feature level 5.
+    pub fn volume_without_pool_room<'a>(&self, view: &'a ClusterView) -> Option<&'a VolumeInfo> {
+        let first_area = first_area_charge(&view.pools);
+        let charged = self.pool_use(&view.volumes, first_area).charged_bytes;
+        let available = self.pool_quota_bytes(&view.volumes)?.saturating_sub(charged);
+        let mut owned = view.volumes.iter().filter(|volume| self.volumes.contains(&volume.id) && !volume.is_deleted());
+        owned.find(|volume| self.tenancy.growth(volume, first_area, &add_layer) > available)
     }
 
     /// The limit on [`Tenancy::backup_bytes`].

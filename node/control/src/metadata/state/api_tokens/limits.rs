@@ -103,7 +103,8 @@ impl Metadata {
                 check_lock(token, *keep_until_unix_ms, now)?;
                 // An admin's snapshots may exceed the pool quota, and a lock would make that permanent.
                 let allotted = token.pool_use(self.volumes.iter(), self.first_area()).allotted_bytes;
-                let excess = token.pool_quota_bytes().map_or(0, |quota| allotted.saturating_sub(quota));
+                let excess =
+                    token.pool_quota_bytes(self.volumes.iter()).map_or(0, |quota| allotted.saturating_sub(quota));
                 self.check_pool_quota(token, excess)
             }
             SnapshotRequest::SetSchedule { volumes, schedule: Some(_) } => {
@@ -162,10 +163,7 @@ impl Metadata {
 
     fn check_new_layers(&self, token: &ApiToken, volumes: &[VolumeId]) -> Result<(), CodedRefusal> {
         self.check_count(token, Count::Snapshots, volumes.len())?;
-        self.check_growth(token, volumes, &|volume| {
-            volume.snapshots.layers += 1;
-            volume.snapshots.catalogue = volume.snapshots.catalogue.saturating_add(2);
-        })
+        self.check_growth(token, volumes, &add_layer)
     }
 
     /// Checks that the pool quota has room for what `grow` does to each of the volumes.
@@ -175,18 +173,15 @@ impl Metadata {
         volumes: &[VolumeId],
         grow: &dyn Fn(&mut VolumeInfo),
     ) -> Result<(), CodedRefusal> {
-        let charge = |volume: &VolumeInfo| token.tenancy.pool_use(volume, self.first_area()).charged_bytes;
         let mut wanted: u64 = 0;
         for volume in volumes.iter().filter_map(|volume| self.volumes.get(volume)) {
-            let mut grown = volume.clone();
-            grow(&mut grown);
-            wanted = wanted.saturating_add(charge(&grown).saturating_sub(charge(volume)));
+            wanted = wanted.saturating_add(token.tenancy.growth(volume, self.first_area(), grow));
         }
         self.check_pool_quota(token, wanted)
     }
 
     fn check_pool_quota(&self, token: &ApiToken, wanted: u64) -> Result<(), CodedRefusal> {
-        let Some(quota) = token.pool_quota_bytes().filter(|_| wanted > 0) else { return Ok(()) };
+        let Some(quota) = token.pool_quota_bytes(self.volumes.iter()).filter(|_| wanted > 0) else { return Ok(()) };
         let available = quota.saturating_sub(token.pool_use(self.volumes.iter(), self.first_area()).charged_bytes);
         if wanted <= available {
             return Ok(());
