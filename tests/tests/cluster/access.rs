@@ -163,8 +163,17 @@ async fn revocation_succeeds_once_a_frozen_gateway_has_lost_its_lease() {
     let session = wait_login(cluster.portal("gateway-1"), &options).await;
     cluster.signal("gateway-1", "STOP");
     cluster.ok(&["revoke-initiator", "tank", HOST]);
-    let said = cluster.ok(&["show-volume", "tank"]);
-    assert!(said.contains("closed with regions left to reconcile by gateway-1"), "{said}");
+
+    // The gateway finds this write in its socket when it wakes, before it learns of the revocation.
+    let mut late = Box::pin(session.write(0, vec![7; 512].into(), true));
+    let early = futures::FutureExt::now_or_never(&mut late);
     cluster.signal("gateway-1", "CONT");
-    assert!(session.read(0, 8).await.is_err());
+    let outcome = match early {
+        Some(outcome) => outcome,
+        None => late.await,
+    };
+    assert!(outcome.is_err());
+    cluster.ok(&["allow-initiator", "tank", HOST]);
+    let session = wait_login(cluster.portal("gateway-1"), &options).await;
+    assert_eq!(session.read(0, 1).await.unwrap(), vec![0; 512]);
 }

@@ -257,7 +257,7 @@ impl Admin {
 
     /// Waits until the volume's gateways enforce the access list of `revision`, and the sessions that they have ended have
     /// no command in flight. Returns the remaining sessions. A gateway that is stopped has none, and reads the list when it
-    /// starts. A gateway that stays silent until its lease has ended loses its session.
+    /// starts. A gateway that stays silent until its lease has ended is fenced at the replicas.
     pub fn enforced_sessions<'a>(&'a self, name: &'a str, revision: u64) -> Operation<'a, Vec<InitiatorSession>> {
         Box::pin(async move {
             self.enforced_by(Enforcer::FormerOwner, name, revision).await?;
@@ -275,11 +275,11 @@ impl Admin {
             let gateway = role.of(volume);
             let Some(gateway) = gateway.and_then(|gateway| status.view.gateway(gateway)) else { return Ok(Vec::new()) };
             let (target, gateway_name) = (status.view.target_name(volume), &gateway.name);
+            let mut unfenced = String::new();
             if is_gone(&status, gateway_name) {
-                // A frozen gateway could renew its lease before it learns of the change. A remote one ignores access lists.
-                let may_resume = volume.session.owner() == Some(gateway_name.as_str()) && !gateway.is_remote();
-                if !may_resume || self.end_session(volume, gateway_name).await.is_ok() {
-                    return Ok(Vec::new());
+                match self.fence_gateway(&status, volume, gateway).await {
+                    Ok(()) => return Ok(Vec::new()),
+                    Err(error) => unfenced = format!("; {}", error.message),
                 }
             }
             let why = match self.ask_sessions(gateway, None).await {
@@ -303,7 +303,7 @@ impl Admin {
             };
             if poller.waited() >= ENFORCE_TIMEOUT {
                 return Err(ErrorKind::TimedOut
-                    .error(format!("the change to volume {name} is accepted, but not confirmed: {why}"))
+                    .error(format!("the change to volume {name} is accepted, but not confirmed: {why}{unfenced}"))
                     .step(NextStep::list_of(Objects::Sessions, name)));
             }
         }

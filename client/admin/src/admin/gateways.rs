@@ -1,5 +1,7 @@
 //! Requests to gateways, and the removal of a gateway.
 
+mod fence;
+
 use std::error::Error as _;
 use std::io;
 use std::time::Duration;
