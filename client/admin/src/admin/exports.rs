@@ -277,10 +277,14 @@ pub(super) fn check_named_owner(volume: &VolumeInfo, request: &GatewayRequest) -
     }
 }
 
-/// The gateway that should serve this host in place of the volume's own. An encrypted volume stays, because its key does not
-/// move with it. So does the volume of a remote gateway, which is expected to be away.
+/// The gateway that should serve this host in place of the volume's own, unless the volume has to stay.
 fn successor(status: &ClusterStatus, host: &CallerHost, volume: &VolumeInfo) -> Option<String> {
-    if volume.options.encryption.is_encrypted() || volume.gateways().any(|gateway| status.view.is_remote(gateway)) {
+    // Neither the volume's key nor the repository of a live restore moves with the export.
+    let needs_its_gateway = volume.options.encryption.is_encrypted() || volume.snapshots.restore.is_some();
+    // NVMe has no redirect, so the other hosts would wait at the old portal for good.
+    let strands_hosts = volume.protocol() == Protocol::Nvme && volume.access.entries.len() > 1;
+    // A remote gateway is expected to be away.
+    if needs_its_gateway || strands_hosts || volume.gateways().any(|gateway| status.view.is_remote(gateway)) {
         return None;
     }
     let (owner, _) = plan(status, host, volume, &ExportVolume::default()).ok()?;
@@ -379,6 +383,19 @@ mod tests {
             let mut status = cluster(&[("a", "10.0.0.1", "10.0.0.1"), ("b", "10.0.0.2", portal)]);
             status.view.volumes[0].export = Some("a".into());
             status.gateways[0].heard_unix_ms = None;
+            assert_eq!(successor(&status, &CallerHost::default(), &status.view.volumes[0]).as_deref(), expected);
+        }
+    }
+
+    #[test]
+    fn a_login_does_not_take_a_shared_nvme_volume_from_its_other_hosts() {
+        let mut status = cluster(&[("a", "10.0.0.1", "10.0.0.1"), ("b", "10.0.0.2", "10.0.0.2")]);
+        status.view.gateways[1].nvme_portal = Some("10.0.0.2:4420".into());
+        status.view.volumes[0].export = Some("a".into());
+        status.view.volumes[0].options.protocol = Protocol::Nvme;
+        status.gateways[0].heard_unix_ms = None;
+        for expected in [Some("b"), None] {
+            status.view.volumes[0].access.entries.push(AccessEntry::default());
             assert_eq!(successor(&status, &CallerHost::default(), &status.view.volumes[0]).as_deref(), expected);
         }
     }

@@ -7,8 +7,8 @@
 //! | the owner of another NVMe volume, because NVMe has no redirect | never |
 //! | the partner of an owner that is up | `rebuild-after` |
 //!
-//! An owner whose partner is up is left to that partner. An encrypted volume is left alone, because no gateway can pass on
-//! its key. So is the volume of a remote gateway, which is expected to be away.
+//! An owner whose partner is up is left to that partner. An encrypted volume and a live restore are left alone, because no
+//! gateway can pass on a key or a repository. So is the volume of a remote gateway, which is expected to be away.
 
 use std::collections::BTreeMap;
 
@@ -62,7 +62,8 @@ impl GatewayReplacer {
         let owner = volume.export.as_deref()?;
         let kept = volume.partner().filter(|_| !self.down_ms.contains_key(owner));
         let lost = kept.unwrap_or(owner);
-        if !self.is_down_for(lost, LOST_AFTER_MS) || volume.options.encryption.is_encrypted() {
+        let needs_its_gateway = volume.options.encryption.is_encrypted() || volume.snapshots.restore.is_some();
+        if !self.is_down_for(lost, LOST_AFTER_MS) || needs_its_gateway {
             return None;
         }
         let lost = view.gateway(lost).filter(|gateway| !gateway.is_remote())?;
@@ -212,6 +213,21 @@ mod tests {
         assert_eq!(outcome(&status).unwrap(), "b to c at 60 s");
         status.view.members[0].control_addr = "10.9.0.2:7400".into();
         status.view.healing.maintenance.insert(NodeId(1));
+        assert_eq!(outcome(&status), None);
+    }
+
+    #[test]
+    fn a_live_restore_stays_with_the_gateway_that_has_its_repository() {
+        let mut status = cluster("a");
+        let backup = proto::catalogue::BackupOrigin {
+            repository: "local".into(),
+            cluster: status.view.id,
+            id: uuid::Uuid::nil(),
+            position: 0,
+            name: "db".into(),
+            bytes_per_second: None,
+        };
+        status.view.volumes[0].snapshots.restore = Some(Box::new(LiveRestore { backup, done_bytes: 0, failure: None }));
         assert_eq!(outcome(&status), None);
     }
 

@@ -160,5 +160,8 @@ fn needs_stand_in(status: &ClusterStatus, volume: &VolumeInfo, waited: Duration)
 /// Refuses if the volume's gateways are down, and no stand-in would complete a snapshot for them.
 pub(super) fn check_stand_in(status: &ClusterStatus, volume: &VolumeInfo) -> Result {
     let Some(owner) = volume.session.owner() else { return Ok(()) };
-    if status.view.is_remote(owner) || volume.snapshots.is_flattening() { check_owner(status, volume) } else { Ok(()) }
+    if status.view.is_remote(owner) || volume.snapshots.is_flattening() || volume.snapshots.restore.is_some() {
+        return check_owner(status, volume);
+    }
+    Ok(())
 }
