@@ -1,10 +1,13 @@
 //! Holds the commands and the REST API to the tables in `docs/design/interfaces.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
 
 use serde_json::Value;
 
-const PAGE: &str = include_str!("../../docs/design/interfaces.md");
+static PAGE: LazyLock<String> = LazyLock::new(|| {
+    std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/design/interfaces.md")).unwrap()
+});
 
 /// The backquoted words in the first two cells of each row of the table under `heading`.
 fn table(heading: &str) -> Vec<[Vec<&'static str>; 2]> {

@@ -2,12 +2,13 @@
 
 use axum::Json;
 use cli_base::backup_list::BackupRow;
-use client::admin::{BackupName, BackupVolumes, GatewayRequest, PartnerRequest, RestoreVolume, state};
+use client::admin::{BackupName, BackupVolumes, RestoreVolume, state};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use utoipa_axum::routes;
 
 use super::caller::{Caller, ClusterCaller};
+use super::exports::gateways;
 use super::input::{Body, Path, Query};
 use super::jobs::{Job, JobId, Started, started, started_on_repository};
 use super::page::{Paging, list_query, page};
@@ -83,6 +84,10 @@ struct NewRestore {
     stripes: Option<StripeCount>,
     /// Also export it from a partner gateway.
     ha: Option<bool>,
+    /// If false, no gateway serves it yet. The default is true.
+    export: Option<bool>,
+    /// The default is the running gateway with the fewest exports.
+    gateway: Option<Name>,
     limit: Option<JobLimit>,
 }
 
@@ -103,11 +108,6 @@ struct VolumeBackups {
 
 fn backup_name((repository, backup): (String, String)) -> Answer<BackupName> {
     format!("{repository}/{backup}").parse::<BackupName>().map_err(Problem::usage)
-}
-
-pub(super) fn gateways(ha: Option<bool>) -> Option<GatewayRequest> {
-    let partner = if ha == Some(true) { PartnerRequest::Any } else { PartnerRequest::Keep };
-    Some(GatewayRequest { partner, ..GatewayRequest::default() })
 }
 
 /// List a repository's backups
@@ -203,7 +203,7 @@ async fn restore_backup(
         live: body.live == Some(true),
         replicas: body.replicas.map(|it| narrow(it.0)),
         stripes: body.stripes.map(|it| narrow(it.0)),
-        gateways: gateways(body.ha),
+        gateways: gateways(body.export, body.gateway, body.ha)?,
         limit: body.limit.map(|it| it.0),
     };
     let admin = admin.requiring_all_replicas(body.require_all_replicas == Some(true));

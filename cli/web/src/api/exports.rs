@@ -136,7 +136,23 @@ impl Connection {
     }
 }
 
-pub(super) fn gateway_request(gateway: Option<Name>, ha: Option<bool>) -> GatewayRequest {
+/// The gateways for a volume that is about to be served, or `None` if it is to stay unexported.
+pub(super) fn gateways(
+    export: Option<bool>,
+    gateway: Option<Name>,
+    ha: Option<bool>,
+) -> Answer<Option<GatewayRequest>> {
+    let ha = ha.filter(|ha| *ha);
+    if export != Some(false) {
+        return Ok(Some(gateway_request(gateway, ha)));
+    }
+    if gateway.is_some() || ha.is_some() {
+        return Err(Problem::new(Code::Invalid, "gateway and ha need an export").next("leave them out, or export"));
+    }
+    Ok(None)
+}
+
+fn gateway_request(gateway: Option<Name>, ha: Option<bool>) -> GatewayRequest {
     let partner = match ha {
         Some(true) => PartnerRequest::Any,
         Some(false) => PartnerRequest::Drop,

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use utoipa_axum::routes;
 
-use super::backups::gateways;
 use super::caller::ClusterCaller;
+use super::exports::gateways;
 use super::input::{Body, Path, Query};
 use super::jobs::{Job, Started, started_on_repository};
 use super::page::{Paging, page};
@@ -77,6 +77,10 @@ struct Promotion {
     force: Option<bool>,
     /// Also export the volumes from a partner gateway.
     ha: Option<bool>,
+    /// If false, no gateway serves it yet. The default is true.
+    export: Option<bool>,
+    /// The default is the running gateway with the fewest exports.
+    gateway: Option<Name>,
 }
 
 /// The result of a promotion.
@@ -167,7 +171,11 @@ async fn promote_volume(
     Path(volume): Path<String>,
     Body(body): Body<Promotion>,
 ) -> Answer<Json<Promoted>> {
-    let request = PromoteVolume { volume, force: body.force == Some(true), gateways: gateways(body.ha) };
+    let request = PromoteVolume {
+        volume,
+        force: body.force == Some(true),
+        gateways: gateways(body.export, body.gateway, body.ha)?,
+    };
     let warnings: Arc<Mutex<Vec<String>>> = Arc::default();
     let sink = warnings.clone();
     let admin = admin.with_listener(move |event| {

@@ -2,19 +2,19 @@
 //!
 //! Each conversion names every field on both sides, so a new setting does not compile until the API offers or declines it.
 
-use client::admin::{CloneVolume, CreateVolume, GatewayRequest, SnapshotName};
+use client::admin::{CloneVolume, CreateVolume, SnapshotName};
 use proto::cluster::*;
 use serde::Deserialize;
 use utoipa::ToSchema;
 
 use super::choices::{ReadFrom, WritePath};
-use crate::api::exports::{Protocol, gateway_request};
+use crate::api::Answer;
+use crate::api::exports::{Protocol, gateways};
 use crate::api::keys::Secret;
 use crate::api::values::{
     Bandwidth, BurstMs, ChunkBytes, InitiatorTimeoutSecs, Iops, Labels, Name, NodeTimeoutMs, ReplicaCount, SizeBytes,
     StripeCount, narrow,
 };
-use crate::api::{Answer, Code, Problem};
 
 /// New limits on a volume's I/O. A limit that is left out keeps its value.
 #[derive(Default, Deserialize, ToSchema)]
@@ -320,17 +320,6 @@ fn failover_change(timeout: Option<InitiatorTimeoutSecs>) -> FailoverChange {
 
 fn labels_change(set: Option<Labels>, remove: Option<Vec<String>>) -> LabelsChange {
     LabelsChange { set: set.map(|it| it.0).unwrap_or_default(), remove: remove.into_iter().flatten().collect() }
-}
-
-fn gateways(export: Option<bool>, gateway: Option<Name>, ha: Option<bool>) -> Answer<Option<GatewayRequest>> {
-    let ha = ha.filter(|ha| *ha);
-    if export != Some(false) {
-        return Ok(Some(gateway_request(gateway, ha)));
-    }
-    if gateway.is_some() || ha.is_some() {
-        return Err(Problem::new(Code::Invalid, "gateway and ha need an export").next("leave them out, or export"));
-    }
-    Ok(None)
 }
 
 #[cfg(test)]
