@@ -4,6 +4,7 @@ use std::path::Path;
 
 use clap::Args;
 use client::admin::Upgraded;
+use proto::level::FeatureLevel;
 use serde_json::json;
 
 use crate::config::Cluster;
@@ -23,7 +24,20 @@ pub struct FinishUpgradeArgs {
 /// # Errors
 /// While a member is too old or down, or when the cluster does not answer.
 pub async fn run(config: Option<&Path>, args: FinishUpgradeArgs) -> Outcome {
-    let Upgraded { previous, level } = Cluster::find(config)?.admin().finish_upgrade().await?;
+    let admin = Cluster::find(config)?.admin();
+    let Upgraded { previous, level } = admin.finish_upgrade().await?;
+    // The upgrade is done, so a missing status is no error.
+    if previous < FeatureLevel::TENANT_LIMITS
+        && let Ok(status) = admin.status().await
+    {
+        let tokens = status.view.security.api_tokens.iter();
+        for name in tokens.filter(|token| token.volume_without_pool_room(&status.view).is_some()).map(|it| &it.name) {
+            render::aside(format!(
+                "warning: the new pool quota may refuse snapshots and volumes of API token {name}; if `cluster status` \
+                 still names it once the nodes have measured them, run `cluster set-api-token {name} --pool-quota SIZE`"
+            ));
+        }
+    }
     if args.json {
         render::json(&json!({ "previous_feature_level": previous, "feature_level": level }));
     } else if level > previous {

@@ -41,18 +41,16 @@ pub enum Error {
     NewerFormat(u32),
 
     // Choose another backup.
-    #[error("the repository has no backup {0}; `cluster list-backups` shows the names")]
+    #[error("the repository has no backup {0}; list its backups to see their names")]
     UnknownBackup(String),
-    #[error(
-        "object {object} of the repository is damaged: {cause}; `cluster verify-backup` shows which data is affected"
-    )]
+    #[error("object {object} of the repository is damaged: {cause}; verifying the backup shows which data is affected")]
     Damaged { object: String, cause: String },
-    #[error("object {0} is missing from the repository; `cluster verify-backup` shows which data is affected")]
+    #[error("object {0} is missing from the repository; verifying the backup shows which data is affected")]
     Missing(String),
     #[error("backup {backup} is locked until {}, and a lock can only be extended", proto::wall_clock::utc(*until_unix_ms))]
     Locked { backup: crate::BackupId, until_unix_ms: u64 },
     /// Pruning cannot tell which data this backup needs (B4).
-    #[error("pruning stopped because backup {backup} is unreadable ({object}); delete that backup with --force")]
+    #[error("pruning stopped because backup {backup} is unreadable ({object}); force the deletion of that backup")]
     PruningBlocked { backup: String, object: String },
 
     #[error(transparent)]
@@ -64,7 +62,7 @@ pub enum Error {
     /// Another cluster has published the volume with a higher promotion counter.
     #[error(
         "volume {volume} has been promoted in cluster {cluster}, so this copy is no longer backed up; follow the \
-         promoted copy, or if that is gone, run `cluster promote-volume --force {volume}`"
+         promoted copy, or if that is gone, force the promotion of {volume}"
     )]
     Promoted { volume: String, cluster: proto::id::ClusterId, promotion: u64 },
 }

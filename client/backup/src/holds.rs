@@ -131,7 +131,7 @@ impl Repository {
         };
         for holder in &holders {
             let cause = match holder {
-                Holder::Reader(_) if !force => "a reader holds it (--force removes that hold)",
+                Holder::Reader(_) if !force => "a reader holds it (a forced deletion removes that hold)",
                 Holder::Job(job) if *job != id && running.as_ref().is_none_or(|running| running.contains(job)) => {
                     "a backup job holds it (end that job, and prune in its cluster)"
                 }

@@ -41,18 +41,20 @@ pub struct Applied {
 /// Why a standby cannot be promoted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotPromotable {
-    #[error("the standby has not applied a backup yet; wait for its first one, which `cluster status` shows")]
+    #[error("the standby has not applied a backup yet; wait for its first one, which the cluster's status shows")]
     Empty,
     #[error("the standbys hold different backups, so they are not one consistent group; promote them one at a time")]
     Mixed,
     #[error(
-        "the primary has not published a final backup; run `cluster demote-volume` in its cluster, or pass --force and \
+        "the primary has not published a final backup; demote it in its cluster, or force the promotion and \
          lose the writes since its last backup"
     )]
     NotDemoted,
-    #[error("the standby has not applied the final backup yet; wait for it, or pass --force and lose its writes")]
+    #[error(
+        "the standby has not applied the final backup yet; wait for it, or force the promotion and lose its writes"
+    )]
     Behind,
-    #[error("another copy has been promoted in cluster {cluster}; demote that copy first, or pass --force")]
+    #[error("another copy has been promoted in cluster {cluster}; demote that copy first, or force the promotion")]
     Taken { cluster: ClusterId },
 }
 

@@ -148,5 +148,5 @@ async fn wait(attempt: &Attempt, doing: &str, is_done: &(dyn Fn(&ClusterView) ->
         }
         sleep(WAIT_INTERVAL).await;
     }
-    Err(Error::transient(format!("the standby is still {doing}; `cluster status` says why")))
+    Err(Error::transient(format!("the standby is still {doing}; the cluster's status says why")))
 }

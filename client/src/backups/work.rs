@@ -69,8 +69,7 @@ async fn back_up(
     }
     let mut warnings = Vec::new();
     if attempt.progress.has_repaired() {
-        warnings
-            .push("lost or damaged data was uploaded again; check earlier backups with `cluster verify-backup`".into());
+        warnings.push("lost or damaged data was uploaded again; verify the earlier backups".into());
     }
     let mut has_expired = false;
     if scheduled {
@@ -130,7 +129,7 @@ async fn prune(
         if readers > 0 {
             warnings.push(
                 "its data stays for as long as a restore or a standby reads it; if that reader is lost, repeat the \
-                 command with the backup's id and --force"
+                 deletion with the backup's id, and force it"
                     .into(),
             );
         }
@@ -160,7 +159,7 @@ async fn prune(
     }
     let mut damage = pruned.damaged_objects.first().map(|object| {
         format!(
-            "some backups cannot be restored, and `cluster verify-backup` shows which; make new ones, and delete those \
+            "some backups cannot be restored, and verifying them shows which; make new ones, and delete those \
              (missing or damaged objects: {}, such as {object})",
             pruned.damaged_objects.len()
         )

@@ -238,7 +238,8 @@ async fn lock(shared: &Shared, name: &str, force: bool, forget: bool) -> Result<
         && let Some(session) = open.await.unwrap_or_default().first()
     {
         let initiator = &session.initiator;
-        return Err(failed(format!("{initiator} is logged in")).with_next("disconnect it, or cut it off with --force"));
+        return Err(failed(format!("{initiator} is logged in"))
+            .with_next("disconnect it, or force the lock, which cuts it off"));
     }
     let (key, deadline) = (shared.keys.lock(name, forget).await?, Instant::now() + WIPE_TIMEOUT);
     while key.strong_count() > 0 {

@@ -11,6 +11,11 @@ pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
     let secure = status.view.security.secure;
     report.json("tls", secure.into());
     report.detail(if secure { "TLS: required" } else { "TLS: off; `cluster enable-tls` turns it on" });
+    if status.view.may_have_lost_revocations() {
+        let cause = "the cluster was recovered, so revoked admins and removed gateways may work again";
+        let next = "lock them out with `cluster finish-upgrade && cluster rotate-ca`";
+        report.problem(Health::Healthy, ReasonCode::RevocationsLost, cause, next);
+    }
     if let Some(rotation) = &status.view.security.rotation {
         add_rotation(status, rotation, report);
     }

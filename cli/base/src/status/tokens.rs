@@ -1,16 +1,37 @@
 //! What `status` says about API tokens.
 
-use proto::cluster::{ClusterStatus, ReasonCode, first_area_charge};
+use proto::cluster::{ApiToken, ClusterStatus, ReasonCode, first_area_charge};
 
 use super::Health;
 use super::report::Report;
-use crate::size;
+use crate::{render, size};
+
+/// The earliest warning of a token's expiry. A short-lived token gets it in the last tenth of its lifetime.
+const EXPIRY_NOTICE_MS: u64 = 14 * 86_400_000;
+
+fn add_expiry(token: &ApiToken, now_unix_ms: u64, report: &mut Report) {
+    let Some(end) = token.expires_unix_ms.filter(|_| !token.revoked) else { return };
+    let name = &token.name;
+    let notice_ms = EXPIRY_NOTICE_MS.min(end.saturating_sub(token.created_unix_ms) / 10);
+    let cause = if end <= now_unix_ms {
+        format!("API token {name} has expired, so its user cannot manage its volumes")
+    } else if end - now_unix_ms <= notice_ms {
+        format!("API token {name} expires in {}", render::ago(end, now_unix_ms))
+    } else {
+        return;
+    };
+    let next = format!("renew it with `cluster create-api-token {name} --role provisioner --replace`, or revoke it");
+    report.problem(Health::Healthy, ReasonCode::TokenExpiring, cause, next);
+}
 
 /// Warns about each provisioner that holds more than one of its quotas allows, or that a quota has stopped.
 pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
     let view = &status.view;
     for token in view.security.api_tokens.iter().filter(|token| !token.volumes.is_empty()) {
         let shown = token.status(view, status.now_unix_ms);
+        if !shown.volumes.is_empty() {
+            add_expiry(token, status.now_unix_ms, report);
+        }
         let name = &token.name;
         let raise = |flag: &str| format!("have its user free space, or run `cluster set-api-token {name} {flag} SIZE`");
         let allotted = token.pool_use(&view.volumes, first_area_charge(&view.pools)).allotted_bytes;
@@ -40,7 +61,7 @@ pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
 
 #[cfg(test)]
 mod tests {
-    use proto::cluster::{ApiRole, ApiToken, MeasuredArea};
+    use proto::cluster::{ApiRole, MeasuredArea};
 
     use super::*;
     use crate::status::judge;
@@ -76,6 +97,15 @@ mod tests {
         for replicas in 3..=5 {
             let why = judge(&tenant(replicas, 2 * GIB)).why;
             assert!(why.iter().all(|why| !why.contains("API token")), "{replicas}: {why:?}");
+        }
+    }
+
+    #[test]
+    fn status_names_a_token_before_and_after_its_expiry() {
+        let mut status = tenant(3, 0);
+        for (left_ms, words) in [(5_000, "API token csi expires in"), (0, "API token csi has expired")] {
+            status.view.security.api_tokens[0].expires_unix_ms = Some(status.now_unix_ms + left_ms);
+            finds(&status, Health::Healthy, &[words]);
         }
     }
 

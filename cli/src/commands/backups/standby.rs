@@ -135,7 +135,13 @@ pub(super) async fn promote(admin: &Admin, args: PromoteArgs) -> Outcome {
     args.gateways.check(false)?;
     let gateways = (!args.no_export).then(|| args.gateways.request(false));
     let request = PromoteVolume { volume: args.volume.clone(), force: args.force, gateways };
-    let promoted = admin.promote_volume(request).await?;
+    let promoted = admin.promote_volume(request).await.map_err(|error| {
+        if error.kind == client::admin::ErrorKind::NeedsConfirmation && error.next.is_none() && error.step.is_none() {
+            error.next("`cluster demote-volume` demotes a primary, and --force forces the promotion")
+        } else {
+            error
+        }
+    })?;
     let (names, backup) = (promoted.volumes.join(", "), promoted.backup.as_ref());
     render::result(&json!({
         "volumes": promoted.volumes,

@@ -34,8 +34,8 @@ pub(super) fn words(step: &NextStep) -> String {
         UseAdminIdentity => "the operator must give this server an admin identity".into(),
         UseOtherToken => "send `Authorization: Bearer SECRET`, with a valid token whose role allows this".into(),
         RaiseQuota { token } => format!(
-            "free some of the quota, or ask the operator to raise the quota of token {token}; GET /api/v1/capacity \
-             shows what is left"
+            "free some of the quota, or ask the operator to raise the quota of token {token}; GET /api/v1/whoami \
+             shows its quotas and their use"
         ),
         GetJoinToken | Rejoin => "the operator must join the host with a new join token".into(),
         AddAdmin => "the operator must create another admin first".into(),

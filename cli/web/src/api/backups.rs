@@ -107,7 +107,10 @@ struct VolumeBackups {
 }
 
 fn backup_name((repository, backup): (String, String)) -> Answer<BackupName> {
-    format!("{repository}/{backup}").parse::<BackupName>().map_err(Problem::usage)
+    format!("{repository}/{backup}").parse::<BackupName>().map_err(|_| {
+        Problem::usage("a backup is written VOLUME@ID or VOLUME@latest, in a repository with a valid name")
+            .next("GET /api/v1/repositories/{repository}/backups lists them")
+    })
 }
 
 /// List a repository's backups

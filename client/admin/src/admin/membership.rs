@@ -109,10 +109,11 @@ impl Admin {
                 return Err(ErrorKind::NeedsConfirmation
                     .error(format!("{name} was not removed, because {} would lose data", damaged.join(", ")))
                     .next(format!(
-                        "if its disks survive, keep them and run `cluster join TOKEN --name {name} --pool POOL` on the \
-                         reinstalled host; otherwise bring it back and run `cluster drain-node {name}`, or accept the \
-                         loss with --yes"
-                    )));
+                        "only the operator can keep its disks, with `cluster join TOKEN --name {name} --pool POOL` on \
+                         the reinstalled host, or accept the loss, with `cluster remove-node {name} --force --yes`; \
+                         otherwise bring it back with its replicas"
+                    ))
+                    .step(NextStep::Drain { node: name, pool: None }));
             }
             let removed = self.control.remove_member(id, force).await;
             removed.map_err(|error| failed(&format!("removing {name}"), &error))?;
@@ -131,9 +132,8 @@ impl Admin {
                 let name = state::name(&status.view, id);
                 return Err(ErrorKind::TimedOut
                     .error(format!("{name} keeps its vote, because no other member is ready to take it"))
-                    .next(
-                        "start the members that `cluster status` shows as down; the removal then completes by itself",
-                    ));
+                    .next("the removal completes by itself once the members that are down have started")
+                    .step(NextStep::CheckStatus));
             }
         }
     }

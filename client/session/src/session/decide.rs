@@ -150,11 +150,8 @@ pub fn mirror_configs(
 pub fn desired(view: &ClusterView, volume: VolumeId, epoch: Epoch) -> Option<Vec<Desired>> {
     let volume = view.volume(volume).filter(|volume| volume.session.epoch == epoch)?;
     let is_filling = |mirror: &MirrorInfo| mirror.added().is_some_and(|added| !mirror.is_in_sync(added.id));
-    // Every owner derives the same equal shares from the metadata.
-    let share = |limit: u64| {
-        let filling = view.volumes.iter().flat_map(|volume| &volume.mirrors).filter(|mirror| is_filling(mirror));
-        (limit / filling.count() as u64).max(1)
-    };
+    // Every owner derives the same shares from the metadata.
+    let share = |limit: u64| view.rebuild_share(volume.id, limit);
     let mirrors = volume.mirrors.iter().map(|mirror| Desired {
         add: mirror.healing.incoming.as_ref().filter(|incoming| incoming.ready).and_then(|incoming| {
             let data_addr = view.member(incoming.node)?.data_addr.clone();

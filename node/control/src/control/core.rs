@@ -720,7 +720,11 @@ impl ControlCore {
                 self.by_request.remove(&request);
             }
         }
-        out.push(Output::Answer(ticket, answer.map_err(|coded| self.refusals.note(coded))));
+        let answer = answer.map_err(|mut coded| {
+            coded.refusal.name_members(|id| self.machine.members().get(&id).map(|member| member.name.as_str()));
+            self.refusals.note(coded)
+        });
+        out.push(Output::Answer(ticket, answer));
     }
 
     /// Handles raft's outputs until there are none left.

@@ -22,7 +22,7 @@ use super::{jobs, rebalance};
 use crate::metadata::command::PlannedReplica;
 use crate::metadata::state::healing::{HealingCommand, MAX_RETIRED};
 
-/// Most copies at once that read from or write to one node. Further changes wait.
+/// Most copies at once that read from or write to one node. Further changes wait, but never for one provisioner.
 pub(super) const MAX_PER_NODE: usize = 4;
 /// The same for one pool.
 pub(super) const MAX_PER_POOL: usize = 2;
@@ -168,7 +168,7 @@ impl Scheduler {
                 continue;
             }
             if let Some(spot) = &spot {
-                if !load.admit(places(cluster, volume, mirror, spot.clone())) {
+                if !load.admit(cluster.view.owner_token(volume.id), places(cluster, volume, mirror, spot.clone())) {
                     continue;
                 }
                 layout.take(spot, mirror, remove);
@@ -247,28 +247,32 @@ fn places(cluster: &ObservedCluster, volume: &VolumeInfo, mirror: &MirrorInfo, t
     cluster.copies(volume, mirror).into_iter().map(|copy| (copy.node, copy.pool.clone())).chain([target]).collect()
 }
 
-/// The pools that each copy in progress keeps busy.
-struct Load(Vec<BTreeSet<Spot>>);
+/// The token that owns each copy in progress, and the pools that the copy keeps busy.
+struct Load<'a>(Vec<(Option<&'a str>, BTreeSet<Spot>)>);
 
-impl Load {
+impl<'a> Load<'a> {
     /// A change that cannot proceed does not count, so that it holds up no other volume.
-    fn of(cluster: &ObservedCluster) -> Self {
+    fn of(cluster: &ObservedCluster<'a>) -> Self {
         let copying = mirrors(cluster.view).filter_map(|(volume, mirror)| {
             let added = mirror.added().filter(|added| cluster.up.contains(&added.node))?;
             let target = (added.node, added.pool.clone());
-            cluster.obstacle(volume, mirror).is_none().then(|| places(cluster, volume, mirror, target))
+            let owner = cluster.view.owner_token(volume.id);
+            cluster.obstacle(volume, mirror).is_none().then(|| (owner, places(cluster, volume, mirror, target)))
         });
         Self(copying.collect())
     }
 
     /// Adds a copy if the limits allow it.
-    fn admit(&mut self, places: BTreeSet<Spot>) -> bool {
+    fn admit(&mut self, owner: Option<&'a str>, places: BTreeSet<Spot>) -> bool {
+        let has_room = |is_counted: &dyn Fn(&Spot) -> bool, limit: usize| {
+            let copies = self.0.iter().filter(|(_, busy)| busy.iter().any(is_counted));
+            has_free_slot(&Vec::from_iter(copies.map(|(holder, _)| *holder)), owner, limit)
+        };
         let fits = places.iter().all(|spot| {
-            let on_node = self.0.iter().filter(|copy| copy.iter().any(|(node, _)| *node == spot.0)).count();
-            on_node < MAX_PER_NODE && self.0.iter().filter(|copy| copy.contains(spot)).count() < MAX_PER_POOL
+            has_room(&|busy| busy.0 == spot.0, MAX_PER_NODE) && has_room(&|busy| busy == spot, MAX_PER_POOL)
         });
         if fits {
-            self.0.push(places);
+            self.0.push((owner, places));
         }
         fits
     }

@@ -2,7 +2,7 @@
 
 use proto_base::id::NodeId;
 
-use super::{ClusterView, SessionReport};
+use super::{ClusterView, ObjectKind, Refusal, SessionReport};
 
 /// Replaces each `node N` by the name of that member, if it has one.
 fn with_names<'a>(text: &str, name_of: impl Fn(NodeId) -> Option<&'a str>) -> String {
@@ -28,6 +28,25 @@ impl ClusterView {
     }
 }
 
+impl Refusal {
+    /// Names the members in a refusal of a placement. Raft stores it with their numbers.
+    #[doc(hidden)]
+    pub fn name_members<'a>(&mut self, name_of: impl Fn(NodeId) -> Option<&'a str>) {
+        match self {
+            Self::NoSpace { place, .. } => *place = with_names(place, name_of),
+            Self::Invalid { what, why } if what == "plan" => *why = with_names(why, name_of),
+            Self::NotFound { kind: ObjectKind::Pool, name } => {
+                if let Some((number, pool)) = name.split_once('/')
+                    && let Some(node) = number.parse().ok().and_then(|id| name_of(NodeId(id)))
+                {
+                    *name = format!("{pool} on {node}");
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
 impl SessionReport {
     /// The report with the members' names in place of their numbers.
     #[doc(hidden)]
@@ -46,6 +65,18 @@ impl SessionReport {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_refused_placement_names_its_node() {
+        for mut refusal in [
+            Refusal::NoSpace { place: "pool a of node 3".into(), wanted: 2, available: 1 },
+            Refusal::invalid("plan", "the mirror cannot take a replica on node 3"),
+            Refusal::not_found(ObjectKind::Pool, "3/a"),
+        ] {
+            refusal.name_members(|id| (id == NodeId(3)).then_some("server"));
+            assert!(refusal.to_string().contains(" server"), "{refusal}");
+        }
+    }
 
     #[test]
     fn only_the_number_of_a_known_member_becomes_a_name() {

@@ -33,6 +33,8 @@ words! {
         Unanswered = "unanswered",
         UpgradeNeeded = "upgrade-needed",
         OverQuota = "over-quota",
+        TokenExpiring = "token-expiring",
+        RevocationsLost = "revocations-lost",
 
         // A daemon's host.
         StateDiskFull = "state-disk-full",

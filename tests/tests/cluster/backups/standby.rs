@@ -104,7 +104,7 @@ async fn primary_takes_its_role_back_from_a_discarded_promotion() {
     wait_backed_up(&cluster).await;
     run(&cluster, "delete-volume trial --with-snapshots --yes");
     let data = check_and_write(&cluster, "db", data, 1).await;
-    refused(&cluster, "backup-volume db --to shared", "wrong-state", "promote-volume --force db");
+    refused(&cluster, "backup-volume db --to shared", "wrong-state", "force the promotion of db");
     refused(&cluster, "promote-volume db", "needs-confirmation", "another copy has been promoted");
     run(&cluster, "promote-volume db --force");
     run(&cluster, "backup-volume db --to shared");

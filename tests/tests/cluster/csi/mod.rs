@@ -12,6 +12,7 @@ macro_rules! call {
 
 mod controller;
 mod failures;
+mod moving;
 mod node;
 mod worker;
 

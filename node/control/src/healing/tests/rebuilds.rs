@@ -74,6 +74,28 @@ fn mirrors_with_the_fewest_copies_go_first_within_the_limits() {
 }
 
 #[test]
+fn a_provisioners_slow_copies_delay_no_other_rebuild() {
+    use crate::metadata::state::api_tokens::ApiTokenCommand;
+
+    let mut rig = Rig::new(4);
+    let (slow, other) = (rig.create("slow", 8, 2, 2), rig.create("other", 1, 3, 3));
+    rig.ok(Command::RaiseFeatureLevel { level: FeatureLevel::API_TOKENS });
+    let role = ApiRole::Provisioner;
+    let spec = ApiTokenSpec { name: "ci".into(), role, quota_bytes: None, ttl_ms: None, replace: false };
+    for request in [
+        ApiTokenRequest::Create { spec, hash: "a".repeat(64), limits: Vec::new() },
+        ApiTokenRequest::Give { volume: slow, name: Some("ci".into()) },
+    ] {
+        rig.ok(Command::ApiTokens(ApiTokenCommand::Change { request, unix_ms: 1 }));
+    }
+    rig.rebuild_after(1);
+    (rig.down, rig.copies_finish) = ([NodeId(1)].into(), false);
+    rig.run(10);
+    assert!(rig.volume(slow).mirrors.iter().any(|mirror| mirror.healing.change.is_none()), "it is at its own limit");
+    assert!(rig.volume(other).mirrors[0].healing.change.is_some());
+}
+
+#[test]
 fn a_replacement_whose_node_dies_is_made_again_elsewhere() {
     let mut rig = Rig::new(7);
     let volume = rig.create("tank", 1, 3, 3);

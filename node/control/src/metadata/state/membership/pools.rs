@@ -39,10 +39,8 @@ impl Metadata {
         });
         for (other, location) in added.chain(reported) {
             if other == name {
-                return refuse(
-                    RefusalCode::AlreadyExists,
-                    "the node has a pool of that name; choose another with --name".into(),
-                );
+                return refuse(RefusalCode::AlreadyExists, "the node has a pool of that name".into())
+                    .map_err(|refusal| refusal.advising("choose another with --name", NextStep::ChooseName));
             }
             if Path::new(location) == Path::new(&settings.location) {
                 return refuse(RefusalCode::InUse, format!("pool {other} already uses {location}"));
