@@ -106,14 +106,11 @@ fn describe(page: &mut [u8], namespace: &Namespace, is_host_read_only: bool) {
     for at in [0, 8, 16] {
         put(page, at, (namespace.bytes / u64::from(namespace.block_bytes)).to_le_bytes()); // NSZE, NCAP, NUSE
     }
-    page[24] = 0b1_0010; // NSFEAT: atomic sizes, preferred sizes
+    // No atomic sizes: a power cut can tear a 4 KiB block on every replica, and equalising then keeps one of the copies (R7).
+    page[24] = 1 << 4; // NSFEAT: preferred sizes
     page[30] = 1; // NMIC: shared
     page[31] = 0xff; // RESCAP: all types, persistent
     page[33] = 0b1001; // DLFEAT: deallocated blocks read as zeroes, and Write Zeroes deallocates
-    // Linux takes the lesser of NAWUPF and NPWG as the physical block size.
-    for at in [34, 36, 38, 40, 44] {
-        put(page, at, blocks_less_one(namespace, proto::limits::BLOCK_SIZE)); // NAWUN, NAWUPF, NACWU, NABSN, NABSPF
-    }
     for at in [64, 66, 68, 70] {
         put(page, at, blocks_less_one(namespace, proto::limits::BLOCK_SIZE)); // NPWG, NPWA, NPDG, NPDA
     }

@@ -225,10 +225,13 @@ fn host_of_an_earlier_volume_must_finish_a_scan_or_connect_afresh() {
 }
 
 #[test]
-fn physical_block_has_4096_bytes() {
-    let page = Bench::new(true).identify_namespace().data.concat();
-    // NSFEAT makes NAWUPF and NPWG valid. Both count from 0.
-    assert_eq!((page[24] & 0b1_0010, page[36], page[64]), (0b1_0010, 7, 7));
+fn writes_of_4096_bytes_are_preferred_but_not_promised_to_be_atomic() {
+    let mut bench = Bench::new(true);
+    let page = bench.identify_namespace().data.concat();
+    // NSFEAT makes NPWG and NPWA valid, but not NAWUPF. All sizes count from 0.
+    assert_eq!((page[24] & 0b1_0010, page[64], page[66]), (0b1_0000, 7, 7));
+    let controller = bench.complete(0, 0x06, &[(8, 4096), (10, 1)]).data.concat();
+    assert_eq!(controller[528..530], [0, 0], "AWUPF");
 }
 
 #[test]
