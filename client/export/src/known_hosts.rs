@@ -27,6 +27,9 @@ pub struct HostPath {
     pub isid: [u8; 6],
     /// The host's address.
     pub address: IpAddr,
+    /// The gateway's address, for NVMe. Nothing else may tell two of a host's controllers apart, and each must identify the
+    /// volume itself.
+    pub portal: Option<IpAddr>,
 }
 
 impl HostPath {
@@ -180,7 +183,8 @@ mod tests {
     use super::*;
 
     fn path(isid: u8, address: u8) -> HostPath {
-        HostPath { target: "tank".into(), initiator: "a".into(), isid: [isid; 6], address: [10, 0, 0, address].into() }
+        let address = [10, 0, 0, address].into();
+        HostPath { target: "tank".into(), initiator: "a".into(), isid: [isid; 6], address, portal: None }
     }
 
     fn volume(number: u8) -> VolumeId {
@@ -215,6 +219,16 @@ mod tests {
         let hosts = cut_off();
         hosts.enter(path(2, 1), volume(2)).identified();
         assert_eq!([3, 2, 1].map(|isid| hosts.enter(path(isid, 1), volume(2)).is_stray()), [false, false, true]);
+    }
+
+    #[test]
+    fn identification_at_one_of_the_gateways_addresses_does_not_admit_the_path_to_another() {
+        let hosts = KnownHosts::default();
+        let to = |portal: u8| HostPath { portal: Some([10, 0, 1, portal].into()), ..path(0, 1) };
+        hosts.enter(to(1), volume(1));
+        hosts.enter(to(2), volume(1));
+        hosts.enter(to(1), volume(2)).identified();
+        assert_eq!([1, 2].map(|portal| hosts.enter(to(portal), volume(2)).is_stray()), [false, true]);
     }
 
     #[test]

@@ -241,7 +241,7 @@ impl Targets for Registry {
 /// The path of a normal session.
 pub(super) fn host_path(Identity { initiator, isid, target, .. }: &Identity, peer: SocketAddr) -> HostPath {
     let target = target.clone().unwrap_or_default();
-    HostPath { target, initiator: initiator.clone(), isid: *isid, address: peer.ip() }
+    HostPath { target, initiator: initiator.clone(), isid: *isid, address: peer.ip(), portal: None }
 }
 
 /// The terms on which the other gateway has admitted an initiator.

@@ -205,7 +205,13 @@ impl<'a> Association<'a> {
             controller.expect_session();
         }
         let NexusId { initiator, isid, .. } = NexusId::nvme(&connect.host_name, host_id);
-        let path = HostPath { target: connect.subsystem.clone(), initiator, isid, address: peer.ip() };
+        let path = HostPath {
+            target: connect.subsystem.clone(),
+            initiator,
+            isid,
+            address: peer.ip(),
+            portal: Some(admin.local),
+        };
         let visit = table.known_hosts().enter(path, VolumeId(namespace.borrow().id));
         if visit.is_stray() {
             let Connect { subsystem, host, .. } = &connect;

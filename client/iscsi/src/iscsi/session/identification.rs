@@ -82,7 +82,7 @@ mod tests {
         ];
         for (what, commands, expected) in table {
             let (hosts, address) = (KnownHosts::default(), [10, 0, 0, 1].into());
-            let path = HostPath { target: "tank".into(), initiator: "a".into(), isid: [0; 6], address };
+            let path = HostPath { target: "tank".into(), initiator: "a".into(), isid: [0; 6], address, portal: None };
             hosts.enter(path.clone(), VolumeId::from_bytes([1; 16]));
             let mut session = Identification::new(Rc::new(hosts.enter(path, VolumeId::from_bytes([2; 16]))));
             let mut admits = |bytes: &[u8]| {

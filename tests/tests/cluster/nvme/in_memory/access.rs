@@ -92,7 +92,8 @@ async fn host_that_skips_authentication_gains_nothing_and_evicts_no_host() {
 async fn host_of_an_earlier_volume_cannot_write_before_it_has_scanned_the_namespace() {
     let table = SessionTable::default();
     let NexusId { initiator, isid, .. } = NexusId::nvme(OTHER_HOST, pdu::HOST_ID);
-    let path = HostPath { target: nqn("tank"), initiator, isid, address: [127, 0, 0, 1].into() };
+    let address = [127, 0, 0, 1].into();
+    let path = HostPath { target: nqn("tank"), initiator, isid, address, portal: Some(address) };
     table.known_hosts().enter(path, VolumeId::from_bytes([7; 16]));
     let (_target, portal) = Target::with_table(table);
     let write = Command::write_zeroes(1, 0, 8, false);
