@@ -134,6 +134,11 @@ fn is_stray(records: &[Record], path: &HostPath, volume: VolumeId) -> bool {
     related.peek().is_some() && related.all(|record| record.volume != volume)
 }
 
+/// Whether a process that starts with the records `stored` would take a session in `current` for a stray.
+pub fn would_refuse(stored: &[Record], current: &[Record]) -> bool {
+    current.iter().any(|record| is_stray(stored, &record.path, record.volume))
+}
+
 /// One session's part in the records. Its record stays if the session ends without a word from the host.
 pub struct Visit {
     hosts: KnownHosts,

@@ -1,11 +1,12 @@
 //! Keeps the gateway's [`KnownHosts`] in its state directory. The hosts that were cut off by the end of a process are the
 //! ones that the next process must know.
 
+use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use client_export::known_hosts::{KnownHosts, MAX_RECORDS, Record};
+use client_export::known_hosts::{KnownHosts, MAX_RECORDS, Record, would_refuse};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -25,27 +26,81 @@ pub(super) fn keep(hosts: &KnownHosts, state: &Path) -> JoinHandle<()> {
         tracing::warn!(path = %path.display(), %error, "cannot read the hosts that were connected; starting without them");
         Vec::new()
     });
-    tokio::spawn(store(hosts.restore(records), path))
+    let changes = hosts.restore(records.clone());
+    tokio::spawn(store(changes, RecordFile { path, stored: records }))
 }
 
 fn read(path: &Path) -> io::Result<Vec<Record>> {
-    match proto::file::read_at_most(path, MAX_FILE_BYTES) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        bytes => Ok(serde_json::from_slice(&bytes?)?),
+    // A file that cannot be written may be out of date, and would refuse the same hosts after every start.
+    match File::options().append(true).open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        opened => drop(opened?),
+    }
+    Ok(serde_json::from_slice(&proto::file::read_at_most(path, MAX_FILE_BYTES)?)?)
+}
+
+struct RecordFile {
+    path: PathBuf,
+    /// What the next process would read.
+    stored: Vec<Record>,
+}
+
+impl RecordFile {
+    /// After a failure, as on a full disk, the old file stays unless it would refuse a host that now has the right volume.
+    fn write(&mut self, records: Vec<Record>) -> io::Result<()> {
+        let bytes = serde_json::to_vec(&records).expect("plain values");
+        let written = proto::file::replace(&self.path, &bytes, 0o600);
+        if written.is_ok() {
+            self.stored = records;
+        } else if would_refuse(&self.stored, &records) && fs::remove_file(&self.path).is_ok() {
+            self.stored.clear();
+        }
+        written
     }
 }
 
-async fn store(mut records: watch::Receiver<Vec<Record>>, path: PathBuf) {
-    while records.changed().await.is_ok() {
-        let bytes = serde_json::to_vec(&*records.borrow_and_update()).expect("plain values");
-        let file = path.clone();
-        let written = tokio::task::spawn_blocking(move || proto::file::replace(&file, &bytes, 0o600)).await;
+async fn store(mut changes: watch::Receiver<Vec<Record>>, mut file: RecordFile) {
+    while changes.changed().await.is_ok() {
+        let records = changes.borrow_and_update().clone();
+        let write = move || {
+            let written = file.write(records);
+            (file, written)
+        };
+        let Ok((returned, written)) = tokio::task::spawn_blocking(write).await else { return };
+        file = returned;
         let mut pause = WRITE_INTERVAL;
-        if let Ok(Err(error)) = written {
-            tracing::warn!(path = %path.display(), %error, "cannot store the hosts that are connected");
-            records.mark_changed();
+        if let Err(error) = written {
+            tracing::warn!(path = %file.path.display(), %error, "cannot store the hosts that are connected");
+            changes.mark_changed();
             pause = RETRY_DELAY;
         }
         tokio::time::sleep(pause).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use client_export::known_hosts::HostPath;
+    use proto::id::VolumeId;
+
+    use super::*;
+
+    #[test]
+    fn file_that_cannot_be_replaced_stays_until_it_would_refuse_an_entitled_host() {
+        let (dir, hosts) = (tempfile::tempdir().unwrap(), KnownHosts::default());
+        let changes = hosts.restore(Vec::new());
+        let mut file = RecordFile { path: dir.path().join(FILE), stored: Vec::new() };
+        let mut identify = |initiator: &str, volume: u8| {
+            let (initiator, address) = (initiator.to_owned(), [10, 0, 0, 1].into());
+            let path = HostPath { target: "tank".into(), initiator, isid: [0; 6], address, portal: None };
+            hosts.enter(path, VolumeId::from_bytes([volume; 16])).identified();
+            let is_written = file.write(changes.borrow().clone()).is_ok();
+            (is_written, read(&file.path).unwrap().len())
+        };
+        assert_eq!(identify("a", 1), (true, 1));
+        // This takes the temporary file's name.
+        fs::create_dir(dir.path().join(FILE).with_extension("new")).unwrap();
+        assert_eq!(identify("b", 2), (false, 1));
+        assert_eq!(identify("a", 2), (false, 0));
     }
 }

@@ -207,7 +207,8 @@ async fn login(
                     && let Body::Login(body) = &mut response.body
                 {
                     refuse(body, status::NOT_FOUND);
-                    (redirect, reason) = (Bytes::new(), "the session was using an earlier volume of this name");
+                    redirect = Bytes::new();
+                    reason = "the session was using an earlier volume of this name; log in at the new volume's gateway";
                 }
                 connection.send(response, redirect.clone()).await?;
                 return Err(if redirect.is_empty() { Failure::Refused(reason) } else { Failure::Redirected });
