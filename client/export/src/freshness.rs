@@ -100,9 +100,16 @@ impl Freshness {
             return true;
         }
         let number = self.request();
-        let left_ms = self.0.borrow().stale_at.map_or(0, |at| at.saturating_sub(now_ms()));
-        // The extra millisecond covers rounding, so that `is_stale` agrees with a failure.
-        tokio::time::timeout(Duration::from_millis(left_ms + 1), self.await_round(number)).await.is_ok()
+        // Callers go by `is_stale`, so a failure must agree with it. The end of the round before this one defers that once.
+        loop {
+            let left_ms = self.0.borrow().stale_at.map_or(0, |at| at.saturating_sub(now_ms()));
+            if tokio::time::timeout(Duration::from_millis(left_ms + 1), self.await_round(number)).await.is_ok() {
+                return true;
+            }
+            if self.is_stale() {
+                return false;
+            }
+        }
     }
 
     /// Whether a request has been waiting for too long.
