@@ -85,6 +85,8 @@ impl Directory {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::command::Command;
+    use crate::controller::logs::{DISCOVERY, Logs};
 
     fn text(field: &[u8]) -> &str {
         std::str::from_utf8(field).unwrap().trim_end_matches('\0')
@@ -119,5 +121,25 @@ mod tests {
             let entry = log.chunks(RECORD_BYTES).nth(2).map(|entry| (entry[1], text(&entry[512..768])));
             assert_eq!((entry, log[8]), (expected, 1 + u8::from(expected.is_some())), "{addresses}");
         }
+    }
+
+    /// nvme-cli reads the header first, and then the entries in pieces of 4 KiB.
+    #[test]
+    fn long_log_is_complete_when_it_is_read_in_pieces() {
+        let names: Vec<String> = (0..11).map(|number| format!("volume-{number}")).collect();
+        let record = |name: &String| Record { subsystem: name.clone(), tag: 1, is_local: true, host: None, port: None };
+        let records = names.iter().map(record).map(Arc::new).collect();
+        let mut logs = Logs::default();
+        logs.set_directory(Directory::new(records, SocketAddr::from(([10, 0, 0, 1], 8009)), BTreeMap::new()));
+        let mut entries = Vec::new();
+        for offset in [1024_u64, 5120, 9216] {
+            let mut command = [0; 64];
+            put(&mut command, 32, 4096_u32.to_le_bytes());
+            put(&mut command, 40, [DISCOVERY, 0, 0xff, 3]);
+            put(&mut command, 48, offset.to_le_bytes());
+            entries.extend(logs.read(&Command(command), true).unwrap());
+        }
+        let listed: Vec<_> = entries.chunks(RECORD_BYTES).skip(1).map(|entry| text(&entry[256..512])).collect();
+        assert_eq!(listed, names);
     }
 }

@@ -241,3 +241,20 @@ fn temperature_is_between_freezing_and_its_threshold() {
     let threshold = bench.complete(0, 0x0a, &[(10, 0x04)]).result;
     assert!((273..threshold).contains(&u64::from(u16::from_le_bytes([health[1], health[2]]))));
 }
+
+#[test]
+fn partner_announces_each_growth_once_the_host_has_read_the_last_change() {
+    let mut bench = Bench::new(false);
+    assert_eq!(bench.run(0, 0x09, &[(10, 0x0b), (11, 1 << 8)]), Status::SUCCESS);
+    for bytes in [2 * BYTES, 3 * BYTES] {
+        // An Asynchronous Event Request.
+        let (mut command, mut out) = ([0; 64], Vec::new());
+        command[0] = 0x0c;
+        bench.0.submit(0, Submission::new(Command(command), Bytes::new()), &mut out);
+        bench.0.describe(namespace(bytes), &mut out);
+        let [Output::Complete { completion, .. }] = &out[..] else { panic!("{out:?}") };
+        assert_eq!(completion.result, 0x04_0002, "a notice that names the changed-namespace log");
+        assert_eq!(bench.complete(0, 0x02, &[(8, 4096), (10, 1023 << 16 | 4)]).data[0][0], 1);
+        assert_eq!(bench.identify_namespace().data[0][..8], (bytes / 512).to_le_bytes());
+    }
+}
