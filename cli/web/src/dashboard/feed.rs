@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use proto::id::VolumeId;
 use tokio::time::MissedTickBehavior;
 
 use crate::live::snapshot::Io;
@@ -18,7 +19,7 @@ const UNREAD_POINTS: u64 = 10;
 const READER_LASTS: Duration = Duration::from_secs(60);
 /// Five minutes. Older points are dropped.
 const MAX_POINTS: usize = 301;
-/// The key of the cluster's history, which is no volume's name.
+/// The name of the cluster's history, which is no volume's name.
 const CLUSTER: &str = "";
 
 /// The time, and the fields of [`Io`] in their order. NaN is an unknown figure, and becomes null in JSON.
@@ -28,7 +29,33 @@ pub(crate) struct Feed {
     watch: Arc<Watch>,
     read_at: Mutex<Option<Instant>>,
     latest: Mutex<Option<(Instant, Bytes)>>,
-    history: Mutex<BTreeMap<String, VecDeque<Point>>>,
+    history: Mutex<History>,
+}
+
+/// The points of each volume and of the cluster. They follow a rename, and a new volume of the same name does not inherit them.
+#[derive(Default)]
+struct History {
+    /// The cluster's key is `None`.
+    points: BTreeMap<Option<VolumeId>, VecDeque<Point>>,
+    keys: BTreeMap<String, Option<VolumeId>>,
+}
+
+impl History {
+    fn of(&self, name: &str) -> Option<&VecDeque<Point>> {
+        self.points.get(self.keys.get(name)?)
+    }
+
+    /// Adds `count` points to each of these histories, and drops the others.
+    fn record(&mut self, latest: Vec<(&str, Option<VolumeId>, Point)>, count: u64) {
+        let mut before = std::mem::take(self);
+        for (name, key, last) in latest {
+            // If a deleted volume has the same name, it comes second.
+            self.keys.entry(name.to_owned()).or_insert(key);
+            let mut points = before.points.remove(&key).unwrap_or_default();
+            append(&mut points, last, count);
+            self.points.insert(key, points);
+        }
+    }
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -90,22 +117,14 @@ impl Feed {
 
     /// The points of a volume, or with an empty name those of the cluster.
     pub fn history(&self, volume: &str) -> Bytes {
-        json(lock(&self.history).get(volume).unwrap_or(&VecDeque::new()))
+        json(lock(&self.history).of(volume).unwrap_or(&VecDeque::new()))
     }
 
     /// Adds `count` points to each history.
     fn record(&self, snapshot: &Snapshot, count: u64) {
-        let mut history = lock(&self.history);
-        let mut before = std::mem::take(&mut *history);
-        let volumes = snapshot.volumes.iter().map(|volume| (&*volume.name, volume.io));
-        for (name, io) in volumes.chain([(CLUSTER, snapshot.io)]) {
-            // If a deleted volume has the same name, it comes second and is skipped.
-            history.entry(name.to_owned()).or_insert_with(|| {
-                let mut points = before.remove(name).unwrap_or_default();
-                append(&mut points, point(snapshot.unix_ms, io), count);
-                points
-            });
-        }
+        let last = |io: Option<Io>| point(snapshot.unix_ms, io);
+        let volumes = snapshot.volumes.iter().map(|volume| (&*volume.name, Some(volume.id), last(volume.io)));
+        lock(&self.history).record(volumes.chain([(CLUSTER, None, last(snapshot.io))]).collect(), count);
     }
 }
 
@@ -150,5 +169,14 @@ mod tests {
         assert!(points.iter().map(|point| point.0).eq([7_000, 8_000, 8_500]));
         append(&mut points, point(900_000, None), 400);
         assert_eq!((points.len(), points[0].0), (MAX_POINTS, 600_000));
+    }
+
+    #[test]
+    fn history_follows_a_renamed_volume_and_not_its_name() {
+        let id = |digit: &str| digit.repeat(32).parse::<VolumeId>().ok();
+        let mut history = History::default();
+        history.record(vec![("db", id("1"), point(9_000, None))], 3);
+        history.record(vec![("db", id("2"), point(10_000, None)), ("old", id("1"), point(10_000, None))], 1);
+        assert_eq!(["db", "old", "other"].map(|name| history.of(name).map(VecDeque::len)), [Some(1), Some(4), None]);
     }
 }

@@ -1,6 +1,7 @@
 //! Everything that the live views show at one moment. The dashboard serves it as JSON, whose types are repeated in
 //! `dashboard/web/types.d.ts`. `None` means that a figure is unknown.
 
+use proto::id::VolumeId;
 use serde::{Serialize, Serializer};
 
 pub(crate) use super::rates::Io;
@@ -139,6 +140,8 @@ pub(crate) enum VolumeState {
 
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Volume {
+    #[serde(skip)]
+    pub id: VolumeId,
     pub name: String,
     /// The Kubernetes claim, as `NAMESPACE/NAME`.
     pub claim: Option<String>,

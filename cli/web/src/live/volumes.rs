@@ -68,6 +68,7 @@ impl<'a> Context<'a> {
         let mirrors = volume.mirrors.iter().map(|mirror| self.mirror(volume, mirror, session, &mut copies)).collect();
         let overview = Overview::of_volume(self.status, volume, self.areas, self.with_provisional);
         snapshot.volumes.push(Volume {
+            id: volume.id,
             name: volume.name.clone(),
             claim: Claim::of(volume).map(|claim| claim.to_string()),
             size: volume.size,
