@@ -2,11 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use proto::cluster::{SnapshotRequest, SnapshotSpec};
+use proto::id::{NodeId, VolumeId};
 use proto::level::FeatureLevel;
 use serde::Deserialize;
 use serde_json::Value;
+use uuid::Uuid;
 
 use super::snapshots::tests::{Fixture, VOLUME};
+use super::tests::rid;
 use crate::metadata::{Command, Metadata, strict};
 
 #[derive(Deserialize)]
@@ -17,11 +21,28 @@ struct Stored {
     state: BTreeMap<String, Value>,
 }
 
+/// The cluster to which the file's commands apply.
+fn at_level_4() -> Fixture {
+    let mut fixture = Fixture::new();
+    fixture.take(VOLUME, "one");
+
+    let logs = fixture.create("logs");
+    fixture.ok(Command::ExportVolume { volume: logs, gateway: Some("a".into()) });
+    fixture.open(logs);
+    fixture.ask(SnapshotRequest::Create(SnapshotSpec::new(vec![logs], "pending")));
+
+    let create = fixture.bench.create(VolumeId(Uuid::from_u128(200)), "new", 300);
+    fixture.ok(create);
+    for node in 1..=2 {
+        fixture.ok(Command::ReplicaReady { node: NodeId(node), replica: rid(300 + u128::from(node)) });
+    }
+    fixture
+}
+
 #[test]
 fn commands_and_state_of_level_5_keep_their_stored_form() {
     let stored: Stored = serde_json::from_str(include_str!("../../../../../tests/fixtures/raft-level-5.json")).unwrap();
-    let mut fixture = Fixture::new();
-    fixture.take(VOLUME, "one");
+    let mut fixture = at_level_4();
     let older = fixture.bench.machine.clone();
     fixture.ok(Command::RaiseFeatureLevel { level: FeatureLevel(5) });
     for (level, json) in stored.commands {
