@@ -81,6 +81,21 @@ impl Repository {
         self.prune_packs(cluster, coordinator, progress, false)
     }
 
+    /// Whether the cluster has packs, but neither a marker nor a tombstone. Pruning would delete all those packs.
+    ///
+    /// # Errors
+    /// Those of the store.
+    #[doc(hidden)]
+    pub fn has_only_packs(&self, cluster: ClusterId) -> Reply<'_, bool> {
+        Box::pin(async move {
+            let listed = self.objects(BACKUPS, cluster).await?;
+            if listed.iter().any(|(name, _)| matches!(name, Name::Marker(_) | Name::Tombstone(_))) {
+                return Ok(false);
+            }
+            Ok(!self.objects(PACKS, cluster).await?.is_empty())
+        })
+    }
+
     /// With `estimates`, sparse packs are counted instead of being downloaded and compacted.
     pub(crate) fn prune_packs<'a>(
         &'a self,

@@ -56,8 +56,9 @@ impl Service {
         let repository = self.0.repositories.open(name).await?;
         let mut expired = Vec::new();
         if query.delete.is_none() && query.cluster == view.id {
+            retention::check_markers(&view, name, &repository).await?;
             let listing = repository.list().await?;
-            expired = retention::expired(&view, (name, &repository), &listing, None).await?;
+            expired = retention::expired(&view, &self.0.repositories, (name, &repository), &listing, None).await?;
         }
         repository.plan_pruning(query, expired, running, holds).await
     }

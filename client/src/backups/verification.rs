@@ -1,7 +1,7 @@
 //! The jobs that prove backups restorable: the verification of a backup or of a repository, and the scheduled drill.
 
 use client_backup::{BackupId, Error, Reader, Repository};
-use proto::cluster::{BackupFinding, BackupRef, ClusterView, HeldSnapshot, VerificationRound};
+use proto::cluster::{BackupFinding, BackupRef, ClusterView, HeldSnapshot, RepositoryMarks, VerificationRound};
 use proto::id::VolumeId;
 use proto::limits::BLOCK_SIZE;
 use proto::size;
@@ -48,7 +48,10 @@ pub(super) async fn run_round(
     let (view, _) = attempt.read().await?;
     let name = &attempt.job.repository;
     let result = repository.verify_round(view.id, round, attempt, &attempt.progress).await?;
-    let findings = result.findings(&round, &view.repository_marks(name), &last_backups(&view, name));
+    let (later, _) = attempt.read().await?;
+    let marks = view.repository_marks(name);
+    let mut findings = result.findings(&round, &marks, &last_backups(&view, name));
+    drop_outdated_proofs(&mut findings, &marks, &later.repository_marks(name));
     attempt.report_findings(&findings).await?;
     let damage = result.damaged_objects.first().map(|object| {
         format!(
@@ -59,6 +62,14 @@ pub(super) async fn run_round(
         )
     });
     Ok(Outcome { damage, ..Outcome::default() })
+}
+
+/// Another job may have found damage after the round had read the data.
+fn drop_outdated_proofs(findings: &mut Vec<BackupFinding>, before: &RepositoryMarks, after: &RepositoryMarks) {
+    findings.retain(|finding| match finding {
+        BackupFinding::Intact { backup, .. } => before.is_damaged(*backup) || !after.is_damaged(*backup),
+        _ => true,
+    });
 }
 
 fn last_backups(view: &ClusterView, repository: &str) -> Vec<Uuid> {
@@ -157,4 +168,20 @@ async fn count_differences(original: &SnapshotHandle, copy: &VolumeHandle, reade
         }
     }
     Ok(different)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn round_clears_no_mark_that_appeared_while_it_ran() {
+        let [repaired, rotten, sound] = [1, 2, 3].map(Uuid::from_u128);
+        let proof = |backup| BackupFinding::Intact { backup, index: 0, volume: VolumeId::default() };
+        let before = RepositoryMarks { damaged: vec![(repaired, 0)], pruning: None };
+        let after = RepositoryMarks { damaged: vec![(repaired, 0), (rotten, 0)], pruning: None };
+        let mut findings = vec![proof(repaired), proof(rotten), proof(sound)];
+        drop_outdated_proofs(&mut findings, &before, &after);
+        assert_eq!(findings, [proof(repaired), proof(sound)]);
+    }
 }

@@ -136,6 +136,8 @@ async fn prune(
     }
     let own_cluster = attempt.context.views.borrow().id;
     if delete.is_none() && cluster == own_cluster {
+        let (view, _) = attempt.read().await?;
+        retention::check_markers(&view, &attempt.job.repository, repository).await?;
         match retention::delete_expired(attempt, repository, None).await {
             // Pruning may make the room that a deletion needs.
             Err(error @ Error::Full(_)) => warnings.push(format!("expired backups remain: {error}")),

@@ -41,6 +41,9 @@ async fn schedule_drills_a_restore_and_marks_damage_until_the_store_is_repaired(
         cluster add-repository plain "$PWD/plain" --no-key
         cluster backup-volume db --to plain
         cp -r plain vault
+        mv plain/backups markers
+        refused "lists none of its backups" cluster prune-repository plain
+        mv markers plain/backups
         cluster delete-backup plain/db@latest
         cp -r plain/backups vault
         cluster list-backups ./vault 2>&1 | grep -F -- --with-deleted
