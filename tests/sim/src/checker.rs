@@ -57,7 +57,8 @@ checkers! {
     SnapshotServed: "S8: an in-sync replica serves every snapshot, and a read fails only on a damaged block";
     Sealed: "S3, S7, S12: every in-sync replica's watermark covers the completed snapshots, and its medium holds them";
     Changes: "a changed-block list has every block in which its two snapshots differ";
-    Catalogues: "S3, S4, S9: no change is pending beyond its session, a group completes at once, and an origin stays";
+    Catalogues: "S3, S4, S9: no change is pending beyond its session, a group completes at once, and an origin stays, as \
+        does the snapshot of a backup job";
     Areas: "S9, S12: no slot is leaked or owned twice, replicas share the same versions, deletion works in a full pool, \
         and the last deletion removes the area";
     Atomic: "COMPARE AND WRITE is atomic across nexuses and owners, and writes nothing if it reports a miscompare";

@@ -57,6 +57,9 @@ pub struct Counters {
     pub rollbacks: u64,
     pub clones: u64,
     pub flattenings: u64,
+    /// Backups that were compared with their snapshots, and those of them that built on an earlier backup.
+    pub backups: u64,
+    pub incremental_backups: u64,
     /// Live restores, which count as clones too.
     pub restores: u64,
     /// Changed-block lists that were checked.
@@ -116,6 +119,8 @@ impl Counters {
             (&mut self.rollbacks, other.rollbacks),
             (&mut self.clones, other.clones),
             (&mut self.flattenings, other.flattenings),
+            (&mut self.backups, other.backups),
+            (&mut self.incremental_backups, other.incremental_backups),
             (&mut self.restores, other.restores),
             (&mut self.change_lists, other.change_lists),
             (&mut self.damaged_histories, other.damaged_histories),

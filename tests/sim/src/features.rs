@@ -11,10 +11,6 @@ const RARE_FAULT: u64 = 100;
 const PAIR_FAULT: u64 = 600;
 /// The probability that a seed injects its faults one at a time, if all its features have bounded delays.
 const SINGLE_FAULTS: u64 = 800;
-/// The probability of snapshots.
-const SNAPSHOTS: u64 = 400;
-/// The probability of NVMe hosts.
-const NVME: u64 = 300;
 
 /// A feature of the product, or of the load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,11 +33,13 @@ pub enum Feature {
     MinInSync,
     Snapshots,
     Nvme,
+    Backups,
+    LiveRestores,
 }
 
 impl Feature {
     /// Each feature with its name and its probability in parts per thousand.
-    pub(super) const TABLE: [(Self, &'static str, u64); 17] = [
+    pub(super) const TABLE: [(Self, &'static str, u64); 19] = [
         (Self::TwoGateways, "two gateways", 300),
         (Self::RemoteGateway, "remote gateway", 200),
         (Self::Moves, "moves", 350),
@@ -57,9 +55,38 @@ impl Feature {
         (Self::Stripes, "stripes", 500),
         (Self::NoWriteCache, "write cache off", 150),
         (Self::MinInSync, "min-in-sync 2", 150),
-        (Self::Snapshots, "snapshots", SNAPSHOTS),
-        (Self::Nvme, "NVMe", NVME),
+        (Self::Snapshots, "snapshots", 400),
+        (Self::Nvme, "NVMe", 300),
+        (Self::Backups, "backups", 200),
+        (Self::LiveRestores, "live restores", 200),
     ];
+
+    /// The feature with this name in the coverage report.
+    ///
+    /// # Errors
+    /// A message that lists the names.
+    pub fn named(name: &str) -> Result<Self, String> {
+        let found = Self::TABLE.into_iter().find(|row| row.1.eq_ignore_ascii_case(name));
+        let names = Self::TABLE.map(|row| row.1);
+        found.map(|row| row.0).ok_or_else(|| format!("unknown feature {name:?}; choose from: {}", names.join(", ")))
+    }
+
+    /// The random stream of a feature that has its own. A new feature needs one, so that the fixed seeds keep their events.
+    fn stream(self) -> Option<u64> {
+        match self {
+            Self::Snapshots => Some(0x5a8),
+            Self::Nvme => Some(0x4e7),
+            Self::Backups => Some(0xbab),
+            Self::LiveRestores => Some(0x11e),
+            _ => None,
+        }
+    }
+
+    /// Whether the seed draws this feature from its own stream.
+    fn is_drawn_by(self, seed: u64) -> bool {
+        let permille = Self::TABLE.into_iter().find(|row| row.0 == self).map_or(0, |row| row.2);
+        self.stream().is_some_and(|stream| Rng::new(seed ^ stream << 32).chance(permille))
+    }
 
     /// Whether the deadlines of `liveness` hold with this feature.
     fn has_bounded_delays(self) -> bool {
@@ -87,6 +114,8 @@ impl Feature {
             Self::MinInSync => setup.min_in_sync > 1,
             Self::Snapshots => counters.snapshots > 0,
             Self::Nvme => setup.nvme && counters.forwarded > 0,
+            Self::Backups => counters.backups > 0,
+            Self::LiveRestores => counters.restores > 0,
         }
     }
 }
@@ -95,32 +124,43 @@ impl Feature {
 const LARGE_BLOCKS: (u64, u64) = (1_600, 4_000);
 
 impl Setup {
-    /// The parameters that a seed selects, with iSCSI as the protocol.
+    /// The parameters of an ordinary seed, which draws every feature and the tuning. It always has the `required` features.
+    pub fn drawn(seed: u64, ops: u64, required: &[Feature]) -> Self {
+        let is_remote = Self::without_snapshots(seed, ops, required).remote;
+        let is_drawn = |feature: &Feature| feature.is_drawn_by(seed) && !(*feature == Feature::Nvme && is_remote);
+        let drawn = Feature::TABLE.into_iter().map(|row| row.0).filter(is_drawn);
+        let features: Vec<Feature> = drawn.chain(required.iter().copied()).collect();
+        Self::with_features(seed, ops, &features).with_drawn_tuning()
+    }
+
+    /// The parameters of a fixed seed, which draws no NVMe hosts, backups, live restores or tuning, and so keeps its events.
     pub fn of_seed(seed: u64, ops: u64) -> Self {
         Self::with_features(seed, ops, &[])
     }
 
     /// Like [`Self::of_seed`], but always with the `required` features.
     pub fn with_features(seed: u64, ops: u64, required: &[Feature]) -> Self {
-        let setup = Self::without_snapshots(seed, ops, required);
-        let has_snapshots = Rng::new(seed ^ 0x5a8u64 << 32).chance(SNAPSHOTS) || required.contains(&Feature::Snapshots);
-        let setup = if has_snapshots { setup.with_snapshots() } else { setup };
-        if required.contains(&Feature::Nvme) { setup.with_nvme() } else { setup }
+        let mut setup = Self::without_snapshots(seed, ops, required);
+        if Feature::Snapshots.is_drawn_by(seed) || required.contains(&Feature::Snapshots) {
+            setup = setup.with_snapshots();
+        }
+        let additions = [
+            (Feature::Nvme, Self::with_nvme as fn(Self) -> Self),
+            (Feature::Backups, Self::with_backups),
+            (Feature::LiveRestores, Self::with_restores),
+        ];
+        for (_, add) in additions.into_iter().filter(|(feature, _)| required.contains(feature)) {
+            setup = add(setup);
+        }
+        setup
     }
 
-    /// Lets the seed draw the protocol. The tests' fixed seeds and the planted faults do not, and so keep their events.
-    #[must_use]
-    pub fn with_drawn_protocol(self) -> Self {
-        if Rng::new(self.seed ^ 0x4e7u64 << 32).chance(NVME) && !self.remote { self.with_nvme() } else { self }
-    }
-
-    /// Everything else that a seed draws, which does not depend on whether it draws snapshots or NVMe.
+    /// The faults, and the features that have no random stream of their own.
     pub fn without_snapshots(seed: u64, ops: u64, required: &[Feature]) -> Self {
         let mut rng = Rng::new(seed ^ 0xfea7u64 << 32);
         let is_drawn =
             |(feature, _, permille)| (rng.chance(permille) || required.contains(&feature)).then_some(feature);
-        let others =
-            Feature::TABLE.into_iter().filter(|(feature, ..)| !matches!(feature, Feature::Snapshots | Feature::Nvme));
+        let others = Feature::TABLE.into_iter().filter(|(feature, ..)| feature.stream().is_none());
         let features: Vec<Feature> = others.filter_map(is_drawn).collect();
         let has = |feature| features.contains(&feature);
 

@@ -15,7 +15,7 @@
 //! | `gateway` | `Gateway` | the gateways and their sessions |
 //! | `operator` | `Operator` | administrative commands: exports, moves, changes of membership and resizes |
 //! | `work` | `Work` | initiators, and clustered hosts with COMPARE AND WRITE and persistent reservations |
-//! | `snapshots` | `Snapshots` | orders for snapshots, clones and rollbacks, and the readers of snapshots |
+//! | `snapshots` | `Snapshots` | orders for snapshots, clones and rollbacks; readers, backups and live restores |
 //! | `faults` | `Injector` | the progress of fault injection |
 //! | `model` | `Model` | what the cluster must hold, and the checks against it |
 //!

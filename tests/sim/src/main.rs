@@ -9,8 +9,8 @@ use std::time::Instant;
 
 use sim::{Counters, Coverage, Feature, Outcome, Setup, run_seed};
 
-const USAGE: &str = "usage: sim [--seeds N] [--from SEED] [--ops K] [--threads T] [--pairs] [--snapshots] [--restores] \
-                     [--nvme] [--fixed] [--coverage] [--replay SEED [--trace]] [--mutants | --mutant NAME [--replay SEED [--healthy]]]";
+const USAGE: &str = "usage: sim [--seeds N] [--from SEED] [--ops K] [--threads T] [--with FEATURE]... \
+                     [--fixed] [--coverage] [--replay SEED [--trace]] [--mutants | --mutant NAME [--replay SEED [--healthy]]]";
 #[cfg(not(feature = "mutants"))]
 const NO_MUTANTS: &str = "no faults are planted in this program; build and run one that has them:\n  \
                           cargo run --release -p sim --features mutants -- --mutants";
@@ -22,15 +22,9 @@ struct Args {
     threads: usize,
     replay: Option<u64>,
     trace: bool,
-    /// Every seed runs a volume with two gateways.
-    pairs: bool,
-    /// Every seed takes snapshots.
-    snapshots: bool,
-    /// Every seed also has live restores. No other seed has any.
-    restores: bool,
-    /// Every seed has NVMe hosts.
-    nvme: bool,
-    /// No seed draws NVMe hosts or the tuning, as in the tests' fixed seeds.
+    /// Every seed has these features.
+    required: Vec<Feature>,
+    /// The seeds draw only what the tests' fixed seeds draw.
     fixed: bool,
     /// List every pair of features and faults with its number of runs.
     coverage: bool,
@@ -52,10 +46,7 @@ fn parse() -> Result<Args, String> {
         threads,
         replay,
         trace: false,
-        pairs: false,
-        snapshots: false,
-        restores: false,
-        nvme: false,
+        required: Vec::new(),
         fixed: false,
         coverage: false,
         mutants: false,
@@ -69,6 +60,10 @@ fn parse() -> Result<Args, String> {
             args.mutants = true;
             continue;
         }
+        if word == "--with" {
+            args.required.push(Feature::named(&words.next().ok_or_else(|| format!("{word} needs a feature"))?)?);
+            continue;
+        }
         let mut number = || {
             let text = words.next().ok_or_else(|| format!("{word} needs a number"))?;
             text.parse().map_err(|e| format!("{word} {text}: {e}"))
@@ -79,10 +74,6 @@ fn parse() -> Result<Args, String> {
             "--ops" => ops = Some(number()?),
             "--threads" => args.threads = (number()? as usize).max(1),
             "--replay" => args.replay = Some(number()?),
-            "--pairs" => args.pairs = true,
-            "--snapshots" => args.snapshots = true,
-            "--restores" => (args.snapshots, args.restores) = (true, true),
-            "--nvme" => args.nvme = true,
             "--fixed" => args.fixed = true,
             "--coverage" => args.coverage = true,
             "--trace" => args.trace = true,
@@ -183,15 +174,8 @@ fn run_all(args: &Args, seeds: Range<u64>, mut tell: impl FnMut(u64, Ran)) {
                     if seed >= seeds.end {
                         return;
                     }
-                    let required = [
-                        (args.pairs, Feature::TwoGateways),
-                        (args.snapshots, Feature::Snapshots),
-                        (args.nvme, Feature::Nvme),
-                    ];
-                    let required: Vec<Feature> = required.into_iter().filter(|it| it.0).map(|it| it.1).collect();
-                    let setup = Setup { trace: args.trace, ..Setup::with_features(seed, args.ops, &required) };
-                    let setup = if args.fixed { setup } else { setup.with_drawn_protocol().with_drawn_tuning() };
-                    let setup = if args.restores { setup.with_restores() } else { setup };
+                    let draw = if args.fixed { Setup::with_features } else { Setup::drawn };
+                    let setup = Setup { trace: args.trace, ..draw(seed, args.ops, &args.required) };
                     if seeds.end - seeds.start == 1 {
                         println!("{setup:?}");
                     }
@@ -216,8 +200,8 @@ fn run_all(args: &Args, seeds: Range<u64>, mut tell: impl FnMut(u64, Ran)) {
 fn report_coverage(args: &Args, coverage: &Coverage, seeds: u64) -> bool {
     const RAREST: usize = 5;
     let (pairs, missing) = (coverage.pairs(), coverage.missing().len());
-    // With `--pairs` or `--nvme` no gateway is remote, and with `--fixed` no host uses NVMe.
-    let is_complete = missing == 0 || seeds < Coverage::LONG_RUN || args.pairs || args.nvme || args.fixed;
+    // A required feature may exclude another, and `--fixed` omits some.
+    let is_complete = missing == 0 || seeds < Coverage::LONG_RUN || !args.required.is_empty() || args.fixed;
     let listed = if args.coverage {
         pairs.len()
     } else if is_complete {

@@ -169,6 +169,7 @@ impl World {
         }
         self.work.set_paused(true);
         self.write_damaged_again();
+        self.await_backup();
         self.settle_equal();
     }
 

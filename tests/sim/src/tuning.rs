@@ -25,7 +25,7 @@ pub struct Tuning {
 impl Setup {
     /// Draws each part of the [`Tuning`].
     #[must_use]
-    pub fn with_drawn_tuning(self) -> Self {
+    pub(super) fn with_drawn_tuning(self) -> Self {
         let mut rng = Rng::new(self.seed ^ 0x7a9u64 << 32);
         let tuning = Tuning {
             nearby_reads: rng.chance(500),

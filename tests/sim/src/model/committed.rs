@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use node::metadata::Metadata;
 use proto::catalogue::Catalogue;
-use proto::cluster::{SnapshotRef, VolumeInfo, VolumeState};
+use proto::cluster::{Backups, SnapshotRef, VolumeInfo, VolumeState};
 use proto::id::{NodeId, ReplicaId, VolumeId};
 use proto::limits::{BLOCK_SIZE, MAX_REPLICAS};
 
@@ -30,6 +30,7 @@ pub struct Committed {
     pub catalogues: BTreeMap<VolumeId, Arc<Catalogue>>,
     /// The volumes that a newer one has displaced; see `snapshots`.
     pub aside: BTreeSet<VolumeId>,
+    pub backups: Backups,
     pub gateways: usize,
     pub pools: usize,
 }
@@ -75,6 +76,7 @@ impl Model {
                 .filter_map(|id| Some((*id, machine.catalogue(*id)?.clone())))
                 .collect(),
             aside: self.committed.aside.iter().copied().chain(displaced).collect(),
+            backups: machine.backups().clone(),
             gateways: machine.gateways().len(),
             pools: (0..setup.nodes).filter(|n| machine.pools_of(NodeId(*n as u64 + 1)).next().is_some()).count(),
         };

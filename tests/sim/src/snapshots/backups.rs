@@ -1,209 +1,289 @@
-//! Live restores (B8). A backup is the image of a snapshot, and outlives that snapshot. Its store answers in any order, and is
-//! sometimes unreachable.
+//! Backup jobs, one at a time. Raft records each job and holds its snapshot (B2). The production reader copies the blocks that
+//! have changed since the volume's last backup, and the result must equal the snapshot.
+//!
+//! The operator sends the gateways' reports. A backup is a list of blocks: `client_backup` simulates the repository itself.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use client::allocation::Allocation;
-use client::origin::{Fetch, Output, ReadError};
-use client::volume::SessionInput;
-use proto::catalogue::BackupOrigin;
-use proto::cluster::{SnapshotRef, SnapshotRequest, VolumeSpec};
-use proto::id::{ClusterId, VolumeId};
+use client::origin::{self, Input, Output, ReadError, Reader};
+use node::control::core::Request;
+use proto::cluster::{
+    BackupJob, BackupRequest, FailureKind, HeldSnapshot, JobFailure, JobProgress, JobReport, JobState, JobStep, JobTask,
+};
 use proto::limits::BLOCK_SIZE;
 use uuid::Uuid;
 
-use super::Snapshots;
-use super::orders::Order;
+use super::links::LinkOwner;
+use super::readers::{blocks_in, check_export_error, newest_view};
 use crate::checker::Checker;
-use crate::env::Env;
-use crate::event::Event;
-use crate::faults::Injector;
-use crate::model::{Content, Image, Model};
-use crate::operator::volume_spec;
+use crate::gateway::Gateway;
+use crate::model::{Content, Model};
 use crate::rng::Rng;
 use crate::setup::Setup;
 use crate::world::{MS, SECOND, World};
 
-/// The most blocks that one answer maps.
-const MAPPED_BLOCKS: u64 = 400;
+pub(super) const REPOSITORY: &str = "offsite";
+/// The most blocks of one read.
+const READ_BLOCKS: u64 = 200;
+/// The longest pause between the submissions of two jobs.
+const LONGEST_PAUSE: u64 = 2 * SECOND;
 
-#[derive(Debug)]
+/// A snapshot's blocks, as a job has copied them.
+struct Backup {
+    image: usize,
+    blocks: Vec<Content>,
+}
+
+/// The work on a job under one epoch.
+struct Attempt {
+    job: Uuid,
+    epoch: u64,
+    backup: Backup,
+    /// The image of the backup that this one builds on.
+    base: Option<usize>,
+    /// A read has the id `2 * first`, and a changed-block list `2 * first + 1`, where `first` is its first block.
+    reader: Reader,
+    /// Of the view that the reader's sources come from.
+    revision: u64,
+    error: Option<ReadError>,
+}
+
+impl Attempt {
+    /// Asks which blocks to copy, from `first` on.
+    fn survey(&self, model: &Model, first: u64) -> Option<Input> {
+        let (id, bytes) = (2 * first + 1, first * BLOCK_SIZE..self.backup.blocks.len() as u64 * BLOCK_SIZE);
+        (!bytes.is_empty()).then(|| match self.base {
+            Some(base) => Input::Changes { id, since: model.images().all[base].layer, bytes },
+            None => Input::Mapped { id, bytes },
+        })
+    }
+}
+
 pub(super) struct Backups {
     rng: Rng,
-    /// The requests in flight, by volume, epoch and id.
-    fetches: BTreeMap<(VolumeId, u64, u64), Fetch>,
-    unreachable_until: u64,
-    /// The longest delay of a background read, which keeps a restore going while faults strike.
-    background_delay: u64,
-    /// The offset of a block that a scenario has damaged in the repository.
-    damaged: Option<u64>,
+    due_at: u64,
+    /// The images that have had a job.
+    submitted: BTreeSet<usize>,
+    attempt: Option<Attempt>,
+    /// The last report of an attempt that has ended, with its job and epoch.
+    result: Option<(Uuid, u64, JobStep)>,
+    published: BTreeMap<Uuid, Backup>,
 }
 
 impl Backups {
     pub fn new(setup: &Setup) -> Self {
-        let mut rng = Rng::new(setup.seed ^ 0xbacu64 << 32);
-        let background_delay = rng.pick(&[SECOND / 2, 3 * SECOND]);
-        Self { rng, fetches: BTreeMap::new(), unreachable_until: 0, background_delay, damaged: None }
-    }
-}
-
-impl Snapshots {
-    /// Usually a live restore of `snapshot`, if the run has any and every block of the snapshot is known.
-    pub(super) fn maybe_restore(
-        &mut self,
-        setup: &Setup,
-        model: &Model,
-        snapshot: &SnapshotRef,
-        name: &str,
-    ) -> Option<SnapshotRequest> {
-        setup.snapshots.filter(|it| it.restores && self.backups.rng.chance(700))?;
-        restore_request(setup, model, snapshot, name)
-    }
-
-    pub(crate) fn fetch_from_backup(
-        &mut self,
-        env: &mut Env,
-        setup: &Setup,
-        injector: &Injector,
-        gateway: usize,
-        volume: VolumeId,
-        epoch: u64,
-        fetch: Fetch,
-    ) {
-        let (now, has_faults) = (env.now(), !injector.has_healed() && !setup.faults.is_empty());
-        let backups = &mut self.backups;
-        let (id, longest) = match fetch {
-            // The answer may be on its way.
-            Fetch::Cancel { .. } if backups.rng.chance(500) => return,
-            Fetch::Cancel { id } => {
-                backups.fetches.remove(&(volume, epoch, id));
-                return;
-            }
-            Fetch::Read { id, is_background: true, .. } => (id, backups.background_delay),
-            Fetch::Read { id, .. } | Fetch::Mapped { id, .. } => (id, 20 * MS),
-        };
-        if has_faults && now >= backups.unreachable_until && backups.rng.chance(10) {
-            backups.unreachable_until = now + backups.rng.below(3 * SECOND);
+        Self {
+            rng: Rng::new(setup.seed ^ 0xbadu64 << 32),
+            due_at: 0,
+            submitted: BTreeSet::new(),
+            attempt: None,
+            result: None,
+            published: BTreeMap::new(),
         }
-        let delay = backups.unreachable_until.saturating_sub(now) + backups.rng.between(longest / 10, longest);
-        backups.fetches.insert((volume, epoch, id), fetch);
-        env.after(delay, Event::BackupAnswers { gateway, volume, epoch, id });
+    }
+
+    /// The volume's last backup, if its snapshot still exists and is not larger.
+    fn base_of(&self, model: &Model, held: &HeldSnapshot) -> Option<&Backup> {
+        let record = model.committed().backups.records.iter().find(|record| record.volume == held.volume)?;
+        let last = record.last.as_ref().filter(|it| exists(model, &it.snapshot) && it.snapshot.size <= held.size)?;
+        self.published.get(&last.id)
     }
 }
 
-fn restore_request(setup: &Setup, model: &Model, snapshot: &SnapshotRef, name: &str) -> Option<SnapshotRequest> {
-    let position = model.images().named(snapshot)?;
-    let image = &model.images().all[position];
-    if image.is_damaged || (0..image.blocks).any(|block| *image.content(block) == Content::Unseen) {
-        return None;
-    }
-    let backup = BackupOrigin {
-        repository: "offsite".into(),
-        cluster: ClusterId::default(),
-        id: Uuid::nil(),
-        position: position as u32,
-        name: snapshot.name.clone(),
-        bytes_per_second: None,
-    };
-    let spec = VolumeSpec { name: name.into(), size: image.blocks * BLOCK_SIZE, ..volume_spec(setup, model) };
-    Some(SnapshotRequest::Restore { backup: Box::new(backup), spec: Box::new(spec) })
+fn exists(model: &Model, held: &HeldSnapshot) -> bool {
+    model.committed().catalogues.get(&held.volume).is_some_and(|catalogue| catalogue.named(&held.name).is_some())
+}
+
+/// The job that has not ended, with its snapshot.
+fn active_job(model: &Model) -> Option<(&BackupJob, &HeldSnapshot)> {
+    model.committed().backups.active_jobs().find_map(|job| Some((job, job.work.snapshots().first()?)))
 }
 
 impl World {
-    pub(crate) fn backup_answers(&mut self, gateway: usize, volume: VolumeId, epoch: u64, id: u64) {
-        let Some(fetch) = self.snapshots.backups.fetches.remove(&(volume, epoch, id)) else { return };
-        if self.gateways[gateway].session(volume).is_none_or(|session| session.epoch.0 != epoch) {
+    /// The next request about backups, from the operator or from the gateway that runs the job.
+    pub(super) fn backup_request(&mut self) -> Option<Request> {
+        self.setup.snapshots.filter(|snapshots| snapshots.backups)?;
+        let since = self.model.committed().applied;
+        if active_job(&self.model).is_some() {
+            let report = self.job_report()?;
+            self.env.log(|| format!("backup job: {report:?}"));
+            return Some(Request::JobReport(self.env.new_request(since), report));
+        }
+        let order = self.backup_order()?;
+        self.env.log(|| format!("operator: {order:?}"));
+        Some(Request::Backup(self.env.new_request(since), order))
+    }
+
+    fn backup_order(&mut self) -> Option<BackupRequest> {
+        let (now, backups) = (self.now(), &mut self.snapshots.backups);
+        if self.injector.has_healed() || now < backups.due_at {
+            return None;
+        }
+        backups.due_at = now + backups.rng.below(LONGEST_PAUSE);
+        let mut listed = self.model.listed_snapshots();
+        listed.retain(|it| self.model.images().named(it).is_some_and(|image| !backups.submitted.contains(&image)));
+        if listed.is_empty() {
+            return None;
+        }
+        if self.model.committed().backups.repositories.is_empty() {
+            backups.due_at = now;
+            return Some(BackupRequest::AddRepository {
+                name: REPOSITORY.into(),
+                location: "/backups".into(),
+                key_id: None,
+                gateways: (0..self.setup.gateways).map(Gateway::name).collect(),
+            });
+        }
+        let snapshot = listed.swap_remove(backups.rng.below(listed.len() as u64) as usize);
+        backups.submitted.extend(self.model.images().named(&snapshot));
+        let task = JobTask::Backup {
+            snapshots: vec![snapshot],
+            // The cluster deletes a temporary snapshot once the next backup has replaced it as the base.
+            is_temporary: backups.rng.chance(300),
+            is_final: false,
+            keep_until_unix_ms: None,
+        };
+        let job = Uuid::from_u64_pair(backups.rng.next(), backups.rng.next());
+        Some(BackupRequest::Submit { job, repository: REPOSITORY.into(), limit: None, task })
+    }
+
+    /// Starts or ends the job. Under faults, a new attempt sometimes supersedes the current one.
+    fn job_report(&mut self) -> Option<JobReport> {
+        let ((job, _), backups) = (active_job(&self.model)?, &mut self.snapshots.backups);
+        let (gateway, step) = if job.state == JobState::Waiting
+            || self.injector.is_injecting() && backups.rng.chance(20)
+        {
+            (Gateway::name(backups.rng.below(self.setup.gateways as u64) as usize), JobStep::Start)
+        } else {
+            let (.., step) = backups.result.as_ref().filter(|(id, epoch, _)| (*id, *epoch) == (job.id, job.epoch))?;
+            (job.gateway.clone()?, step.clone())
+        };
+        Some(JobReport { job: job.id, gateway, epoch: job.epoch, step })
+    }
+
+    /// Keeps one attempt going for the running job's epoch.
+    pub(super) fn tend_backup(&mut self) {
+        let active = active_job(&self.model).map(|(job, held)| (job.id, job.epoch, job.state, held.clone()));
+        let running = active.as_ref().filter(|it| it.2 == JobState::Running).map(|it| (it.0, it.1));
+        if self.snapshots.backups.attempt.take_if(|it| Some((it.job, it.epoch)) != running).is_some() {
+            self.drop_links(LinkOwner::Backup);
+        }
+        let Some((job, epoch, state, held)) = active else { return };
+        if !exists(&self.model, &held) {
+            return self.env.fail(Checker::Catalogues, format!("{held:?} is gone, although a backup job holds it"));
+        }
+        let backups = &self.snapshots.backups;
+        if state != JobState::Running || backups.result.as_ref().is_some_and(|it| (it.0, it.1) == (job, epoch)) {
             return;
         }
-        let image = self.model.images().origin_of(volume).expect("a restore has an image");
-        let damaged = self.snapshots.backups.damaged;
-        let answer = match &fetch {
-            Fetch::Read { offset, len, .. }
-                if damaged.is_some_and(|at| (*offset..offset + u64::from(*len)).contains(&at)) =>
-            {
-                Output::Read { id, result: Err(ReadError::Medium { offset: damaged.unwrap_or_default() }) }
-            }
-            Fetch::Read { offset, len, .. } => {
-                let mut data = vec![0; *len as usize];
-                for (block, bytes) in (offset / BLOCK_SIZE..).zip(data.chunks_mut(BLOCK_SIZE as usize)) {
-                    data_of(image, block).into_iter().for_each(|stored| bytes.copy_from_slice(stored));
-                }
-                Output::Read { id, result: Ok(data.into()) }
-            }
-            Fetch::Mapped { bytes, .. } => {
-                let (first, mut ends) = (bytes.start / BLOCK_SIZE, vec![bytes.start]);
-                for block in first..(bytes.end / BLOCK_SIZE).min(first + MAPPED_BLOCKS) {
-                    // Like a repository, it maps groups of blocks.
-                    let group = block / 16 * 16;
-                    let is_mapped = (group..group + 16).any(|block| data_of(image, block).is_some());
-                    if is_mapped != ends.len().is_multiple_of(2) {
-                        ends.pop();
-                    }
-                    ends.push((block + 1) * BLOCK_SIZE);
-                }
-                Output::Mapped { id, result: Ok(Allocation { ends }) }
-            }
-            Fetch::Cancel { .. } => unreachable!("it is not kept"),
-        };
-        self.env.log(|| format!("  gateway {gateway} <- backup: {fetch:?}"));
-        self.session_step(gateway, volume, SessionInput::Fetched(answer));
-    }
-}
-
-/// Scripted scenarios. See `scenarios` for what they need.
-impl World {
-    /// Fills a volume, and begins a live restore of its snapshot. Returns that snapshot.
-    fn begin_live_restore(&mut self) -> SnapshotRef {
-        self.open();
-        (0..5).for_each(|part| self.write_blocks(part * 100, 64));
-        let origin = self.take_snapshot();
-        self.snapshots.backups.background_delay = 3 * SECOND;
-        if let Some(request) = restore_request(&self.setup, &self.model, &origin, "restored") {
-            self.give_order(Order::Request(request));
+        if backups.attempt.is_none() {
+            self.start_attempt(job, epoch, &held);
         }
-        self.until("the restore is served", |w| w.current().id != origin.volume && w.is_serving());
-        origin
+        self.dial_links(LinkOwner::Backup);
+        let attempt = self.snapshots.backups.attempt.as_mut().expect("it has started");
+        if let Some(view) = newest_view(&self.gateways).filter(|view| view.revision > attempt.revision) {
+            attempt.revision = view.revision;
+            let sources = origin::sources(view, self.model.images().all[attempt.backup.image].as_origin());
+            self.backup_step(Input::Sources(sources));
+        }
+        self.backup_step(Input::Tick);
+        if let Some(attempt) = self.snapshots.backups.attempt.take_if(|it| it.error.is_some() || it.reader.is_idle()) {
+            self.drop_links(LinkOwner::Backup);
+            self.end_attempt(attempt);
+        }
     }
 
-    fn is_restoring(&self) -> bool {
-        self.model.committed().volumes[&self.current().id].snapshots.restore.is_some()
+    fn start_attempt(&mut self, job: Uuid, epoch: u64, held: &HeldSnapshot) {
+        let image = self.model.images().find(held.volume, held.layer).expect("a job holds a completed snapshot");
+        let base = self.snapshots.backups.base_of(&self.model, held);
+        let mut blocks = base.map(|base| base.blocks.clone()).unwrap_or_default();
+        blocks.resize((held.size / BLOCK_SIZE) as usize, Content::Zero);
+        let attempt = Attempt {
+            job,
+            epoch,
+            backup: Backup { image, blocks },
+            base: base.map(|base| base.image),
+            reader: Reader::default(),
+            revision: 0,
+            error: None,
+        };
+        let survey = attempt.survey(&self.model, 0);
+        self.snapshots.backups.attempt = Some(attempt);
+        survey.into_iter().for_each(|input| self.backup_step(input));
     }
 
-    fn await_restore(&mut self) {
-        self.await_that(Checker::Waits, "a live restore does not end", |w| !w.is_restoring());
+    pub(super) fn backup_step(&mut self, input: Input) {
+        let (now, mut outputs) = (self.now() / MS, Vec::new());
+        let Some(attempt) = &mut self.snapshots.backups.attempt else { return };
+        attempt.reader.step(now, input, &mut outputs);
+        let mut requests = Vec::new();
+        for output in outputs {
+            let attempt = self.snapshots.backups.attempt.as_mut().expect("only a tick ends an attempt");
+            match output {
+                Output::Link(output) => self.link_output(LinkOwner::Backup, output),
+                Output::Read { id, result: Ok(data) } => {
+                    for (stored, bytes) in attempt.backup.blocks[id as usize / 2..].iter_mut().zip(blocks_in(&data)) {
+                        *stored = Content::of(&bytes);
+                    }
+                }
+                Output::Mapped { id, result: Ok(allocation) } => {
+                    let mut surveyed = id / 2;
+                    for (bytes, is_listed) in allocation.runs(surveyed * BLOCK_SIZE) {
+                        surveyed = bytes.end / BLOCK_SIZE;
+                        let firsts = (bytes.start / BLOCK_SIZE..surveyed).step_by(READ_BLOCKS as usize);
+                        for first in firsts.filter(|_| is_listed) {
+                            let len = ((surveyed - first).min(READ_BLOCKS) * BLOCK_SIZE) as u32;
+                            requests.push(Input::Read { id: 2 * first, offset: first * BLOCK_SIZE, len });
+                        }
+                    }
+                    requests.extend(attempt.survey(&self.model, surveyed));
+                }
+                Output::Read { result: Err(error), .. } | Output::Mapped { result: Err(error), .. } => {
+                    attempt.error = Some(error);
+                }
+                Output::Measured { .. } => unreachable!("no backup asks for that"),
+            }
+        }
+        requests.into_iter().for_each(|request| self.backup_step(request));
     }
 
-    /// Writes to a live restore in every way while it is being filled, and kills its owner before the end.
-    pub fn write_during_a_live_restore(&mut self) {
-        let origin = self.begin_live_restore();
-        self.write_blocks(0, 4);
-        self.discard_blocks(8, 4);
-        self.request(|w, gateway| w.merge(0, gateway, 16, 2, 3, false));
-        self.write_blocks(410, 4);
-        self.request(|w, gateway| w.flush(0, gateway));
-        assert!(self.is_restoring(), "the restore has not ended yet");
-        self.kill_gateway(0);
-        self.start_gateway(0);
-        self.until("the restore is served again", |w| w.is_serving());
-        self.read_blocks(0, 80);
-        self.delete_snapshot(&origin);
-        self.await_restore();
+    fn end_attempt(&mut self, Attempt { job, epoch, mut backup, base, error, .. }: Attempt) {
+        let step = match (error, base) {
+            // The next attempt has no base, and reads everything.
+            (Some(error @ ReadError::Deleted), Some(base)) => {
+                return check_export_error(&mut self.env, &self.replicas, &self.model, base, &error);
+            }
+            (Some(error), _) => {
+                check_export_error(&mut self.env, &self.replicas, &self.model, backup.image, &error);
+                JobStep::Failed(JobFailure { kind: FailureKind::Failed, message: format!("{error:?}") })
+            }
+            (None, _) => {
+                self.check_backup(&mut backup, base);
+                self.counters.backups += 1;
+                self.counters.incremental_backups += u64::from(base.is_some());
+                self.snapshots.backups.published.insert(job, backup);
+                JobStep::Done { progress: JobProgress::default(), warning: None, has_expired: false }
+            }
+        };
+        self.snapshots.backups.result = Some((job, epoch, step));
     }
 
-    /// One block of a backup is damaged until long after the rest has been restored.
-    pub fn restore_a_damaged_backup(&mut self) {
-        self.snapshots.backups.damaged = Some(220 * BLOCK_SIZE);
-        self.begin_live_restore();
-        self.run_for(30 * SECOND);
-        self.snapshots.backups.damaged = None;
-        self.await_restore();
-        self.read_blocks(200, 64);
+    /// Compares a backup with its snapshot. A block that the checker has given up stays so until a later backup reads it.
+    fn check_backup(&mut self, backup: &mut Backup, base: Option<usize>) {
+        let place = format!("in a backup that builds on {:?}", base.map(|base| &self.model.images().all[base].name));
+        for (block, stored) in (0..).zip(&mut backup.blocks) {
+            if *self.model.images().all[backup.image].content(block) == Content::Unchecked {
+                *stored = Content::Unchecked;
+            } else if *stored != Content::Unchecked {
+                self.model.observe_block(&mut self.env, backup.image, block, Some(stored.clone()), &place);
+            }
+        }
     }
-}
 
-fn data_of(image: &Image, block: u64) -> Option<&[u8]> {
-    match image.content(block) {
-        Content::Data(bytes) if block < image.blocks => Some(bytes),
-        _ => None,
+    /// Requires that a backup of the current volume ends. The cluster must be healed.
+    pub(crate) fn await_backup(&mut self) {
+        self.await_that(Checker::Waits, "a backup does not end after healing", |w| {
+            active_job(&w.model).is_none_or(|(_, held)| held.volume != w.current().id)
+        });
     }
 }

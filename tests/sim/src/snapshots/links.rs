@@ -23,6 +23,8 @@ pub enum LinkOwner {
     Export,
     /// The checker's requests to single replicas.
     Probes,
+    /// The reader of a backup job.
+    Backup,
 }
 
 impl LinkOwner {
@@ -128,6 +130,7 @@ impl World {
         match owner {
             LinkOwner::Session { gateway, volume } => self.session_step(gateway, volume, SessionInput::Origin(input)),
             LinkOwner::Export => self.export_step(client::origin::Input::Link(input)),
+            LinkOwner::Backup => self.backup_step(client::origin::Input::Link(input)),
             LinkOwner::Probes => self.probe_input(input),
         }
     }

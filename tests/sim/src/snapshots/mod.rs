@@ -12,7 +12,8 @@
 //! | A changed-block list has every block in which two snapshots differ | `readers` |
 //! | No slot is leaked or owned twice, replicas share the same versions, and the last deletion removes the area | `teardown` |
 //! | A snapshot of one volume delays no request, and deletion works in a full pool | `scenarios`, `teardown` |
-//! | A live restore never overwrites a host's write, and misses no block | `backups` serves an image, and the volume's history begins with it |
+//! | A full or incremental backup equals its snapshot, which stays until the job ends | `backups` |
+//! | A live restore never overwrites a host's write, and misses no block | `restores` serves an image, and the volume's history begins with it |
 //! | Each rule has a planted fault that these checks catch | `mutants` |
 //!
 //! `orders` is the operator, `links` has the readers' connections, and `faults` damages snapshot areas.
@@ -24,6 +25,7 @@ mod links;
 mod orders;
 mod outage;
 mod readers;
+mod restores;
 mod scenarios;
 mod space;
 mod teardown;
@@ -36,6 +38,7 @@ pub(crate) use self::links::LinkOwner;
 use self::links::Links;
 use self::orders::Orders;
 use self::readers::Readers;
+use self::restores::Restores;
 use crate::env::Env;
 use crate::faults::Injector;
 use crate::model::Model;
@@ -56,6 +59,8 @@ pub struct SnapshotSetup {
     pub order_every: Option<u64>,
     /// The orders include rollbacks, clones and further volumes.
     pub branches: bool,
+    /// The operator backs up the snapshots.
+    pub backups: bool,
     /// The operator begins a live restore as soon as it can, and most later clones are live restores too.
     pub restores: bool,
     /// The replicas use `AreaLimits::SMALL`.
@@ -80,6 +85,7 @@ impl Setup {
             layout_3: rng.chance(50),
             ends_full: rng.chance(500),
             free_blocks: rng.pick(&[None, None, None, Some(0), Some(32), Some(200)]),
+            backups: false,
             restores: false,
         };
         let pool_bytes = self.pool_bytes * 2 * MAX_VOLUMES as u64 + AREA_ROOM;
@@ -88,12 +94,25 @@ impl Setup {
         Self { snapshots: Some(snapshots), pool_bytes, moves, single_faults: self.single_faults && !moves, ..self }
     }
 
-    /// Adds live restores to a set-up with snapshots. Their choices come from a separate random stream.
+    /// Changes how the run uses snapshots, and adds them first if it has none.
+    fn with_changed_snapshots(self, change: fn(SnapshotSetup) -> SnapshotSetup) -> Self {
+        let setup = if self.snapshots.is_some() { self } else { self.with_snapshots() };
+        Self { snapshots: setup.snapshots.map(change), ..setup }
+    }
+
+    /// Adds backups, and the snapshots that they need. Their choices come from a separate random stream.
+    #[must_use]
+    pub fn with_backups(self) -> Self {
+        self.with_changed_snapshots(|it| SnapshotSetup { backups: true, ..it })
+    }
+
+    /// Adds live restores, and the snapshots that they need. Their choices come from a separate random stream. A host's
+    /// read waits while the repository is unreachable, so the deadlines of `liveness` do not hold.
     #[must_use]
     pub fn with_restores(self) -> Self {
         let add =
             |it| SnapshotSetup { order_every: Some(200 * MS), branches: true, restores: true, layout_3: false, ..it };
-        Self { snapshots: self.snapshots.map(add), single_faults: false, ..self }
+        Self { single_faults: false, ..self.with_changed_snapshots(add) }
     }
 
     /// A quiet cluster in which a scenario gives the orders.
@@ -101,6 +120,7 @@ impl Setup {
         let snapshots = SnapshotSetup {
             order_every: None,
             branches: false,
+            backups: false,
             restores: false,
             small_areas: true,
             layout_3: false,
@@ -115,10 +135,10 @@ impl Setup {
 pub struct Snapshots {
     rng: Rng,
     orders: Orders,
-
     links: Links,
     readers: Readers,
     backups: Backups,
+    restores: Restores,
     /// The volume that is set aside but still exported, and its gateway.
     companion: Option<(VolumeId, usize)>,
     /// The current volume, if the end of the run has found that its origin has lost a block.
@@ -130,10 +150,10 @@ impl Snapshots {
         Self {
             rng: Rng::new(setup.seed ^ 0x5aau64 << 32),
             orders: Orders::default(),
-
             links: Links::default(),
             readers: Readers::default(),
             backups: Backups::new(setup),
+            restores: Restores::new(setup),
             companion: None,
             unflattenable: None,
         }

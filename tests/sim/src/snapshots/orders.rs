@@ -129,12 +129,15 @@ impl Snapshots {
 }
 
 impl World {
-    /// The operator's next request about snapshots, or about the volumes that are set aside. `is_open`: a gateway serves
-    /// `current`.
+    /// The operator's next request about snapshots, backups or the volumes that are set aside. `is_open`: a gateway
+    /// serves `current`.
     pub(crate) fn snapshot_order(&mut self, current: &VolumeInfo, is_open: bool) -> Option<Request> {
         self.setup.snapshots?;
         if let Some(command) = self.snapshots.export_aside(&self.model) {
             return Some(Request::Lead(self.env.new_request(self.model.committed().applied), command));
+        }
+        if let Some(request) = self.backup_request() {
+            return Some(request);
         }
         if self.snapshots.orders.next.is_none() && self.is_order_due() {
             self.snapshots.orders.next = self.draw_order(current.id);

@@ -6,6 +6,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use client::origin::{self, Input, LinkInput, LinkOutput, Output, ReadError, Reader};
+use proto::cluster::ClusterView;
 use proto::frame::{Code, ReaderQuery, Reply, Request, block_sum};
 use proto::id::{BlockIndex, NodeId};
 use proto::limits::{BLOCK_SIZE, REGION_BLOCKS};
@@ -15,6 +16,7 @@ use crate::checker::Checker;
 use crate::counters::Counters;
 use crate::env::Env;
 use crate::event::Event;
+use crate::gateway::Gateway;
 use crate::model::{Content, Model};
 use crate::node::{Replicas, data_addr};
 use crate::world::{MS, SECOND, World};
@@ -61,7 +63,12 @@ pub(super) struct Readers {
     last_tag: u64,
 }
 
-fn blocks_in(data: &Bytes) -> impl Iterator<Item = Bytes> {
+/// The newest view that a gateway has.
+pub(super) fn newest_view(gateways: &[Gateway]) -> Option<&ClusterView> {
+    gateways.iter().filter_map(|gateway| gateway.view()).max_by_key(|view| view.revision).map(|view| &**view)
+}
+
+pub(super) fn blocks_in(data: &Bytes) -> impl Iterator<Item = Bytes> {
     data.chunks(BLOCK_SIZE as usize).map(|block| data.slice_ref(block))
 }
 
@@ -154,7 +161,7 @@ fn check_changes(
     }
 }
 
-fn check_export_error(env: &mut Env, replicas: &Replicas, model: &Model, image: usize, error: &ReadError) {
+pub(super) fn check_export_error(env: &mut Env, replicas: &Replicas, model: &Model, image: usize, error: &ReadError) {
     let image = &model.images().all[image];
     let may_lack = |offset: u64| model.may_lack_block(replicas, image.volume, offset / BLOCK_SIZE);
     let is_bad = matches!(error, ReadError::Medium { offset } if may_lack(*offset));
@@ -169,6 +176,7 @@ impl World {
         self.dial_links(LinkOwner::Probes);
         self.dial_links(LinkOwner::Export);
         self.tend_export();
+        self.tend_backup();
         let images = &self.model.images().all;
         if self.injector.has_healed() || images.is_empty() || !self.snapshots.rng.chance(300) {
             return;
@@ -289,8 +297,7 @@ impl World {
             self.snapshots.readers.export = None;
             return self.drop_links(LinkOwner::Export);
         }
-        let views = self.gateways.iter().filter_map(|gateway| gateway.view());
-        if let Some(view) = views.max_by_key(|view| view.revision).filter(|view| view.revision > export.revision) {
+        if let Some(view) = newest_view(&self.gateways).filter(|view| view.revision > export.revision) {
             let (sources, revision) = (origin::sources(view, image.as_origin()), view.revision);
             self.snapshots.readers.export.iter_mut().for_each(|export| export.revision = revision);
             self.export_step(Input::Sources(sources));

@@ -18,7 +18,7 @@ fn a_pair_is_missing_until_both_occur_in_one_run() {
 #[test]
 fn seeds_draw_every_possible_pair() {
     let mut coverage = Coverage::default();
-    for setup in (1..=Coverage::LONG_RUN).map(|seed| Setup::of_seed(seed, 0).with_drawn_protocol()) {
+    for setup in (1..=Coverage::LONG_RUN).map(|seed| Setup::drawn(seed, 0, &[])) {
         let relay = setup.relay.iter().flat_map(|relay| {
             let rates = [relay.lost, relay.corrupt, relay.late, relay.duplicated];
             ["relay lost", "relay corrupt", "relay late", "relay duplicated"]
@@ -43,6 +43,8 @@ fn seeds_draw_every_possible_pair() {
             ("min-in-sync 2", setup.min_in_sync > 1),
             ("snapshots", setup.snapshots.is_some()),
             ("NVMe", setup.nvme),
+            ("backups", setup.snapshots.is_some_and(|it| it.backups)),
+            ("live restores", setup.snapshots.is_some_and(|it| it.restores)),
         ];
         let mut drawn: BTreeSet<_> = relay.chain(features).filter(|(_, is_drawn)| *is_drawn).map(|it| it.0).collect();
         drawn.extend(setup.faults.iter().copied().map(Fault::name));

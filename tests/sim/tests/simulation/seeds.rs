@@ -102,6 +102,12 @@ fn nvme_hosts_fail_over_and_reconnect_under_faults() {
 }
 
 #[test]
+fn backups_equal_their_snapshots_and_restore_live_under_faults() {
+    let total = run((1..=6).collect(), |seed| Setup::drawn(seed, 300, &[Feature::Backups, Feature::LiveRestores]));
+    assert!(total.backups > 0 && total.restores > 0, "{total:?}");
+}
+
+#[test]
 fn a_seed_always_gives_the_same_run() {
     for seed in [3, 7, 11, 23] {
         let digest = || run_seed(Setup::of_seed(seed, OPS)).map_err(|f| f.to_string()).expect("passes").digest;
