@@ -80,6 +80,16 @@ impl World {
         self.request(|w, gateway| w.read(0, gateway, block, count));
     }
 
+    /// Serves the current volume on gateway 0, and a companion on gateway 1.
+    fn open_two_volumes(&mut self) -> [VolumeId; 2] {
+        self.open();
+        let first = self.current().id;
+        self.branch(Order::NewVolume);
+        self.snapshots.companion = Some((first, 1));
+        self.until("the companion is served", |w| w.gateways[1].session(first).is_some_and(|it| it.is_serving()));
+        [self.current().id, first]
+    }
+
     /// Keeps four clients writing single blocks of each volume until the snapshot is complete. Returns the longest wait.
     fn write_until_complete(&mut self, snapshot: &SnapshotRef, volumes: &[VolumeId]) -> u64 {
         let (mut longest, mut writes) = (0, 0);
@@ -129,17 +139,31 @@ impl World {
 
     /// Takes snapshots of two volumes under writes. The second gateway hears from the leader much later than the first.
     pub fn take_group_snapshots(&mut self) {
-        self.open();
-        let first = self.current().id;
-        self.branch(Order::NewVolume);
-        self.snapshots.companion = Some((first, 1));
-        self.until("the companion is served", |w| w.gateways[1].session(first).is_some_and(|it| it.is_serving()));
+        let volumes = self.open_two_volumes();
         self.net.set_slow(Party::Gateway(1), true);
-        let volumes = [self.current().id, first];
         for _ in 0..2 {
             let snapshot = self.begin_snapshot(volumes.to_vec());
             self.write_until_complete(&snapshot, &volumes);
         }
+    }
+
+    /// A volume grows while its snapshot waits for the rest of its group, so the snapshot's layer gets a write beyond the
+    /// snapshot's size. The next incremental backup must have that write. It needs backups and resizes.
+    pub fn grow_during_a_snapshot(&mut self) {
+        let volumes = self.open_two_volumes();
+        // The operator grows a volume only after the first random request.
+        self.allow(1);
+        self.until("that request is answered", |w| w.spent() && w.idle());
+        self.freeze(Party::Gateway(1));
+        let snapshot = self.begin_snapshot(volumes.to_vec());
+        let old_blocks = self.current().blocks;
+        self.await_that(Checker::Waits, "the volume does not grow", |w| w.blocks_at(0) > old_blocks);
+        self.write_blocks(old_blocks, 1);
+        assert!(!self.is_complete(&snapshot), "the snapshot is still pending");
+        self.thaw(Party::Gateway(1));
+        self.await_that(Checker::Waits, "the group is not backed up", |w| w.counters.backups == 2);
+        self.take_snapshot();
+        self.await_that(Checker::Waits, "the second snapshot is not backed up", |w| w.counters.backups == 3);
     }
 
     /// Overwrites and discards between snapshots, rolls back, undoes that, and deletes the branch.
