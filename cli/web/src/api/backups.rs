@@ -11,7 +11,7 @@ use super::caller::{Caller, ClusterCaller};
 use super::exports::gateways;
 use super::input::{Body, Path, Query};
 use super::jobs::{Job, JobId, Started, started, started_on_repository};
-use super::page::{Paging, list_query, page};
+use super::page::{list_query, page};
 use super::repositories::PruningPlan;
 use super::values::{JobLimit, Name, ReplicaCount, StripeCount, UnixMs, narrow};
 use super::{Answer, Problem, Routes};

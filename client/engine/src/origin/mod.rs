@@ -68,6 +68,19 @@ pub enum Input {
     Tick,
 }
 
+impl Input {
+    /// Asks which blocks at the start of `bytes` may differ from the snapshot `since`, given as its layer and its size, or
+    /// else from zeroes. A snapshot counts as zeroes beyond its size. Its layer may still have data there, if the volume grew
+    /// while the snapshot was pending.
+    #[doc(hidden)]
+    pub fn survey(id: u64, bytes: Range<u64>, since: Option<(Generation, u64)>) -> Self {
+        match since.filter(|(_, size)| bytes.start < *size) {
+            Some((since, size)) => Self::Changes { id, since, bytes: bytes.start..bytes.end.min(size) },
+            None => Self::Mapped { id, bytes },
+        }
+    }
+}
+
 /// What a session asks of the backup that is its origin (B8). The driver answers with the [`Output`] of the same name. It keeps
 /// trying while the repository is unreachable (R12).
 #[derive(Clone, Debug, PartialEq, Eq)]

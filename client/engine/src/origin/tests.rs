@@ -240,6 +240,14 @@ proptest! {
 }
 
 #[test]
+fn blocks_beyond_the_old_snapshots_size_are_compared_with_zeroes() {
+    let (size, end) = (4 * BLOCK_SIZE, 9 * BLOCK_SIZE);
+    let survey = |start| Input::survey(0, start..end, Some((Generation(1), size)));
+    assert!(matches!(survey(0), Input::Changes { bytes, .. } if bytes == (0..size)));
+    assert!(matches!(survey(size), Input::Mapped { bytes, .. } if bytes == (size..end)));
+}
+
+#[test]
 fn reads_are_spread_over_the_in_sync_replicas() {
     let mut volume = fake(1, 4096, 1, 0..4096);
     volume.source.mirrors[0][2].1 = false;

@@ -52,10 +52,8 @@ impl Attempt {
     /// Asks which blocks to copy, from `first` on.
     fn survey(&self, model: &Model, first: u64) -> Option<Input> {
         let (id, bytes) = (2 * first + 1, first * BLOCK_SIZE..self.backup.blocks.len() as u64 * BLOCK_SIZE);
-        (!bytes.is_empty()).then(|| match self.base {
-            Some(base) => Input::Changes { id, since: model.images().all[base].layer, bytes },
-            None => Input::Mapped { id, bytes },
-        })
+        let base = self.base.map(|base| model.images().all[base].as_origin());
+        (!bytes.is_empty()).then(|| Input::survey(id, bytes, base.map(|base| (base.layer, base.size))))
     }
 }
 

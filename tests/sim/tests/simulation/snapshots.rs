@@ -23,6 +23,12 @@ fn a_group_keeps_the_order_of_writes_across_gateways() {
 }
 
 #[test]
+fn an_incremental_backup_has_the_writes_beyond_the_size_of_its_base() {
+    let setup = Setup::for_snapshots(1).with_backups().with_resizes();
+    assert_eq!(scenario(setup, World::grow_during_a_snapshot).incremental_backups, 1);
+}
+
+#[test]
 fn a_rollback_can_be_undone() {
     assert_eq!(scenario(Setup::for_snapshots(1), World::roll_back_and_forth).rollbacks, 2);
 }

@@ -43,7 +43,7 @@ impl Changes {
         let size = self.thread.subject().top.size;
         // A range that reaches the end of what is known may continue.
         while self.known_end < size && self.found.front().is_none_or(|range| range.end == self.known_end) {
-            let part = self.thread.survey(self.known_end..size, Some(self.old_layer)).await;
+            let part = self.thread.survey(self.known_end..size, Some((self.old_layer, self.old_size))).await;
             for (run, has_changed) in part.map_err(|error| self.name_both(error))?.runs(self.known_end) {
                 self.known_end = run.end;
                 match self.found.back_mut() {
@@ -67,7 +67,7 @@ impl Changes {
             return Ok(Allocation::default());
         }
         let blocks = bytes.start / BLOCK_SIZE * BLOCK_SIZE..end.next_multiple_of(BLOCK_SIZE);
-        self.thread.survey(blocks, Some(self.old_layer)).await.map_err(|error| self.name_both(error))
+        self.thread.survey(blocks, Some((self.old_layer, self.old_size))).await.map_err(|error| self.name_both(error))
     }
 
     /// A replica does not say which of the two snapshots it lacks.

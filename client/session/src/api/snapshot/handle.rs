@@ -109,6 +109,8 @@ impl SnapshotHandle {
     /// The ranges in `window` that may differ from the layer `since`, or else from zeroes.
     #[doc(hidden)]
     pub async fn differences(&self, since: Option<Generation>, window: Range<u64>) -> Result<Vec<Range<u64>>, Error> {
+        let size_of = |layer| Some(self.catalogue.layer(layer)?.snapshot.as_ref()?.size);
+        let since = since.map(|layer| (layer, size_of(layer).unwrap_or(u64::MAX)));
         let (mut known_end, end) = (window.start, window.end.min(self.size()));
         let mut found = Vec::new();
         while known_end < end {

@@ -89,13 +89,9 @@ impl ReaderThread {
         result.map_err(|error| self.error(error))
     }
 
-    /// The blocks at the start of `bytes` that have changed since a layer, or else those that hold data.
-    pub(super) async fn survey(&self, bytes: Range<u64>, since: Option<Generation>) -> Result<Allocation, Error> {
-        let request = move |id| match since {
-            Some(since) => Input::Changes { id, since, bytes },
-            None => Input::Mapped { id, bytes },
-        };
-        let output = self.ask(Box::new(request)).await?;
+    /// See [`Input::survey`].
+    pub(super) async fn survey(&self, bytes: Range<u64>, old: Option<(Generation, u64)>) -> Result<Allocation, Error> {
+        let output = self.ask(Box::new(move |id| Input::survey(id, bytes, old))).await?;
         let Output::Mapped { result, .. } = output else { unreachable!("an output has its request's kind") };
         result.map_err(|error| self.error(error))
     }
