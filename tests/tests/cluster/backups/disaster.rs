@@ -93,7 +93,7 @@ fn bad_input_and_damage_give_errors_and_no_volume_that_looks_whole() {
         cluster add-repository local "$PWD/repo" --key-file key
         cluster backup-volume db --to local
         refused 'does not open' cluster read-backup repo db@latest out --key-file other
-        refused 'list-backups' cluster restore-volume local/absent@latest copy --replicas 1
+        refused 'list its backups' cluster restore-volume local/absent@latest copy --replicas 1
         refused 'exists' cluster restore-volume local/db@latest db --replicas 1
 
         printf damage | dd of="$(echo repo/packs/*/*)" bs=1 seek=1000000 conv=notrunc status=none

@@ -180,7 +180,7 @@ fn change_settings(cluster: &TestCluster, page: &Page) {
 
     cluster.ok(&["set-volume", "tank", "--label", &format!("note={HOSTILE}")]);
     page.shows(".labels", HOSTILE);
-    page.act("Edit labels", &[("labels", "\nteam=db")]);
+    page.act("Edit labels", &[("labels", "\nteam=db\n")]);
     page.shows(".labels", "team=db");
     assert!(cluster.ok(&["list-volumes", "--label", &format!("note={HOSTILE}")]).contains("tank"));
 }

@@ -63,7 +63,8 @@ async fn a_known_load_is_counted_exactly() {
     const WRITTEN: u64 = 100 * 4096 + (1 << 20) + 512;
     let gateway = Scrape::of(&cluster, "gateway-1");
     let of = |name, op: &str| gateway.sum(name, &["volume=\"tank\"", &format!("op=\"{op}\"")]) as u64;
-    for (op, count) in [("read", 37), ("write", 102), ("flush", 1), ("discard", 1)] {
+    // A second flush has confirmed the refusal (R3).
+    for (op, count) in [("read", 37), ("write", 102), ("flush", 2), ("discard", 1)] {
         let names = ["volume_operations_total", "volume_latency_seconds_count", "volume_errors_total"];
         assert_eq!(names.map(|name| of(name, op)), [count, count, 0], "{op}");
     }
