@@ -1,6 +1,6 @@
 // The forms that create, change and delete a volume.
 
-import { call, path } from "./api.js";
+import { Problem, call, path } from "./api.js";
 import * as format from "./format.js";
 import * as parse from "./parse.js";
 import { protocolField, secretField } from "./settings.js";
@@ -27,11 +27,15 @@ export const createVolume = () => ({
     { name: "size_bytes", label: "Size", hint: "Such as 75G or 1.5T", required: true, parse: parse.size },
     { name: "replicas", label: "Replicas per mirror", hint: "3", half: true, parse: parse.count },
     { name: "stripes", label: "Mirrors in the stripe", hint: "5", half: true, parse: parse.count },
-    { ...protocolField(), half: true },
     { ...secretField("Passphrase", "Not encrypted"), half: true },
+    { name: "repeated", label: "Repeat it", type: "password", half: true },
+    protocolField(),
     { name: "ha", label: "Also export it from a partner gateway", type: "checkbox" },
   ],
-  submit: async (values) => showCreated(await call("POST", "volumes", values)),
+  async submit({ repeated, ...values }) {
+    if (values.secret?.passphrase !== repeated) throw new Problem("the passphrases differ", "type the same one in both fields");
+    return showCreated(await call("POST", "volumes", values));
+  },
 });
 
 /** @param {Volume} volume @returns {Form} */

@@ -25,7 +25,7 @@ const stateOf = ({ kind, state, progress }) => (kind === "follow" && state === "
 
 /** @type {import("./widgets.js").Column<Job>[]} */
 const JOB_COLUMNS = [
-  { title: "Job", key: (job) => job.title, cell: (job) => h("b", format.capital(job.title.replace(/^the /, ""))) },
+  { title: "Job", style: "job", key: (job) => job.title, cell: (job) => h("b", format.capital(job.title.replace(/^the /, ""))) },
   { title: "State", key: (job) => urgency(stateOf(job)), cell: (job) => badge(stateOf(job)) },
   {
     title: "Progress",
