@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use proto_base::id::{ClusterId, VolumeId};
 use uuid::Uuid;
 
-use super::{Dated, kept, rules};
+use super::{Dated, kept};
 use crate::cluster::{ClusterView, ListedBackup, Schedule};
 
 /// The rules for one volume's backups in one repository.
@@ -23,17 +23,10 @@ pub struct BackupRules {
 impl BackupRules {
     /// The rules of the volume's backup schedule. Without one, those of its last scheduled backup in this repository.
     pub fn of(view: &ClusterView, repository: &str, volume: VolumeId) -> Option<Self> {
-        let scheduled = view.backups.records_of(volume).find_map(|record| Some((record, record.schedule?)));
+        let is_scheduled = view.backups.records_of(volume).any(|record| record.schedule.is_some());
         let plan = view.volume(volume).and_then(|volume| Some(volume.snapshots.schedule.as_ref()?.plan));
-        let Some(((record, schedule), plan)) = scheduled.zip(plan) else {
-            let plan = view.backups.record_of(volume, repository)?.rules?;
-            return Some(Self { plan, newer_unix_ms: Vec::new(), is_preview: false });
-        };
-        let mut newer_unix_ms = Vec::new();
-        if let Some(last) = record.last.as_ref().filter(|_| record.repository != repository) {
-            newer_unix_ms = kept_times(&plan, schedule.since_unix_ms, last.snapshot.unix_ms);
-        }
-        Some(Self { plan, newer_unix_ms, is_preview: false })
+        let plan = plan.filter(|_| is_scheduled).or_else(|| view.backups.record_of(volume, repository)?.rules)?;
+        Some(Self { plan, newer_unix_ms: Vec::new(), is_preview: false })
     }
 
     /// Whether each of a volume's backups is kept. `own_unix_ms` has their times, newest first.
@@ -50,18 +43,6 @@ impl BackupRules {
         }
         own
     }
-}
-
-/// The times that a schedule keeps if it has run between these two times, newest first. A gateway may be unable to list the
-/// repository that has those backups.
-fn kept_times(plan: &Schedule, since_unix_ms: u64, last_unix_ms: u64) -> Vec<u64> {
-    let mut times = BTreeSet::new();
-    for (count, period_ms) in rules(plan) {
-        let step_ms = period_ms.unwrap_or(0).max(plan.every_ms);
-        let steps = (0..u64::from(count)).map(|step| last_unix_ms.saturating_sub(step.saturating_mul(step_ms)));
-        times.extend(steps.filter(|time| *time >= since_unix_ms));
-    }
-    times.into_iter().rev().collect()
 }
 
 /// The scheduled backups of `cluster` that no rule keeps. `backups` is oldest first. A volume without rules, such as a
@@ -179,7 +160,7 @@ mod tests {
     #[test]
     fn backups_in_an_earlier_repository_expire_as_the_schedule_goes_on_but_not_the_newest() {
         let until = |slot: u64| {
-            let newer_unix_ms = kept_times(&plan(4), 4 * EVERY_MS, slot * EVERY_MS);
+            let newer_unix_ms = (4..=slot).rev().take(4).map(|slot| slot * EVERY_MS).collect();
             let rules = BackupRules { newer_unix_ms, ..keeping(4) };
             expired(&[(1, 1), (2, 1), (3, 1)], &|_| Some(rules.clone()))
         };
