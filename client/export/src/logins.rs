@@ -4,7 +4,7 @@
 //! A session is stale if its host logs in again on the same path. It is also stale if its keep-alive is overdue when
 //! its host logs in from the same address under another port.
 //!
-//! An NVMe host has one identity on all its paths, so a path is told by its route. Its sessions on different routes take turns;
+//! An NVMe host has one identity on all its paths, so its route identifies a path. Its sessions on different routes take turns;
 //! see [`Admitted::must_stand_by`].
 
 use std::cell::{Cell, RefCell};

@@ -266,7 +266,7 @@ impl World {
         self.snapshots.backups.result = Some((job, epoch, step));
     }
 
-    /// Compares a backup with its snapshot. A block that the checker has given up stays so until a later backup reads it.
+    /// Compares a backup with its snapshot. A block that the checker no longer tracks stays untracked until a later backup reads it.
     fn check_backup(&mut self, backup: &mut Backup, base: Option<usize>) {
         let place = format!("in a backup that builds on {:?}", base.map(|base| &self.model.images().all[base].name));
         for (block, stored) in (0..).zip(&mut backup.blocks) {
