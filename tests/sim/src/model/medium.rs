@@ -107,7 +107,7 @@ impl Replica {
     }
 
     /// The catalogue and the watermark on the medium.
-    fn stored_catalogue(&self) -> Result<(Arc<Catalogue>, u64), String> {
+    pub(crate) fn stored_catalogue(&self) -> Result<(Arc<Catalogue>, u64), String> {
         let stored = self.with_history(true, |history, catalogue| Ok((catalogue.clone(), history.watermark())))?;
         Ok(stored.unwrap_or_default())
     }

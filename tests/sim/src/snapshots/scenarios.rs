@@ -247,6 +247,36 @@ impl World {
         }
     }
 
+    /// A node returns from an old image that has the snapshot, and the next owner finds that it needs a full resync. It keeps
+    /// its watermark for as long as raft counts it as in sync.
+    pub fn take_over_with_an_old_image(&mut self) {
+        self.open();
+        self.write_blocks(0, 40);
+        self.take_snapshot();
+        for round in 0..4 {
+            self.write_blocks(8, 8);
+            self.until("everything is clean", |w| w.is_clean());
+            if round == 0 {
+                self.back_up_replicas(2);
+            }
+        }
+        self.kill_gateway(0);
+        self.kill_node(2, true);
+        self.roll_back_replicas(2);
+        self.start_node(2);
+        self.run_for(2 * SECOND);
+        self.want_on(1, false);
+        let replica = self.replicas_of(2)[0];
+        self.until("node 2 has left", |w| {
+            let is_member = w.in_sync().contains(&2);
+            if is_member && w.replicas[replica].stored_catalogue().is_ok_and(|(_, watermark)| watermark == 0) {
+                w.env.fail(Checker::Sealed, "S7: a replica loses its watermark while it is in sync".to_owned());
+            }
+            !is_member
+        });
+        self.until("node 2 is back", |w| w.in_sync() == [0, 1, 2]);
+    }
+
     /// The owner dies with a write that one node lacks. A snapshot is requested long before the next owner reaches that region.
     pub fn take_a_snapshot_during_reconciliation(&mut self) {
         self.open();
