@@ -22,6 +22,21 @@ const ERRORS: [(&str, &str, &str); 10] = [
 #[openapi(components(schemas(Problem)))]
 struct Shared;
 
+/// A malformed name of a backup is refused before anything is looked up.
+fn describe_backup_name(operation: &mut Value) {
+    let Some(parameters) = operation.get_mut("parameters").and_then(Value::as_array_mut) else { return };
+    if parameters.iter().any(|parameter| parameter["name"] == "backup") {
+        let name = format!("[A-Za-z0-9][A-Za-z0-9._-]{{0,{}}}", proto::convert::MAX_NAME - 1);
+        for parameter in parameters {
+            match parameter["name"].as_str() {
+                Some("repository") => parameter["schema"]["pattern"] = json!(format!("^{name}$")),
+                Some("backup") => parameter["schema"]["pattern"] = json!(format!("^{name}@{name}$")),
+                _ => {}
+            }
+        }
+    }
+}
+
 pub(super) fn complete(paths: utoipa::openapi::OpenApi) -> Value {
     let mut document = json!(Shared::openapi().merge_from(paths));
     document["info"] = json!({
@@ -40,6 +55,7 @@ pub(super) fn complete(paths: utoipa::openapi::OpenApi) -> Value {
     }
     let paths = document["paths"].as_object_mut().into_iter().flat_map(|paths| paths.values_mut());
     for operation in paths.filter_map(Value::as_object_mut).flat_map(|methods| methods.values_mut()) {
+        describe_backup_name(operation);
         for (status, name, _) in ERRORS {
             operation["responses"][status] = json!({"$ref": format!("#/components/responses/{name}")});
         }

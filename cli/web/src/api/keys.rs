@@ -31,20 +31,22 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(remove_key))
 }
 
-/// What opens a key slot: a `passphrase`, or as `key` the whole text of a key file.
+/// What opens a key slot. It has exactly one of its fields.
 #[derive(Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub(super) enum Secret {
-    Passphrase(String),
-    Key(String),
+#[serde(deny_unknown_fields)]
+pub(super) struct Secret {
+    passphrase: Option<String>,
+    /// The whole text of a key file.
+    key: Option<String>,
 }
 
 impl Secret {
     fn read(self) -> Answer<crypt::Secret> {
         crypt::forbid_core_dumps();
-        let secret = match self {
-            Self::Passphrase(text) => crypt::Secret::passphrase(text),
-            Self::Key(text) => crypt::Secret::new(SecretKind::KeyFile, text.into_bytes()),
+        let secret = match (self.passphrase, self.key) {
+            (Some(text), None) => crypt::Secret::passphrase(text),
+            (None, Some(text)) => crypt::Secret::new(SecretKind::KeyFile, text.into_bytes()),
+            _ => return Err(Problem::new(Code::Invalid, "a secret has either a passphrase or a key")),
         };
         secret.map_err(|error| Problem::new(Code::Invalid, error))
     }
