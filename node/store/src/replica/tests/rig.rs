@@ -84,6 +84,11 @@ impl SimFile {
             change.apply(&mut self.current, 0, change.len);
             change.ended = true;
         }
+        self.unsynced.iter_mut().for_each(|change| change.syncs.clear());
+    }
+    /// A killed process may have left a change with the same id, which has ended.
+    fn end(&mut self, op: OpId) {
+        self.unsynced.iter_mut().find(|c| c.op == op && !c.ended).expect("was begun").ended = true;
     }
 }
 
@@ -441,7 +446,7 @@ impl Rig {
                 let file = self.file(*file);
                 let at = *offset as usize;
                 file.current[at..at + bytes.len()].copy_from_slice(bytes);
-                file.unsynced.iter_mut().find(|c| c.op == op).expect("was begun").ended = true;
+                file.end(op);
             }
             DiskIo::Commit { offset, bytes } => {
                 let range = *offset as usize..*offset as usize + bytes.len();
@@ -453,7 +458,7 @@ impl Rig {
             DiskIo::Punch { offset, len } => {
                 let (at, len) = (*offset as usize, *len as usize);
                 self.data.current[at..at + len].fill(fill_of(self.format));
-                self.data.unsynced.iter_mut().find(|c| c.op == op).expect("was begun").ended = true;
+                self.data.end(op);
             }
             DiskIo::Provide { offset, len } | DiskIo::Release { offset, len } => {
                 let range = *offset as usize..(offset + len) as usize;

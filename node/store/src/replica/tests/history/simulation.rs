@@ -8,6 +8,8 @@ use super::*;
 
 /// A window of the sweep in a small area, and one step of the area's growth, in pages.
 const EIGHT_CHUNKS: usize = 8 * CHUNK;
+/// The area keeps a chunk that holds an index page. The test's small chunks make that far likelier than it is on a node.
+const KEPT_BY_INDEX: usize = 4 * CHUNK;
 
 /// Random changes, snapshots, rollbacks and deletions, with crashes between any two disk operations.
 fn survive_crashes(seed: u64) {
@@ -140,7 +142,8 @@ impl Bound {
         let mut state = pool.borrow_mut();
         state.peak = state.pages.len();
         state.provided = 0;
-        let extra = (windows * window + EIGHT_CHUNKS).min(state.free().map_or(usize::MAX, |free| free / 2));
+        let extra =
+            (windows * window + EIGHT_CHUNKS + KEPT_BY_INDEX).min(state.free().map_or(usize::MAX, |free| free / 2));
         Self { pool: pool.clone(), pages: state.peak + extra, allows_growth: false }
     }
 
