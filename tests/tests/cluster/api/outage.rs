@@ -17,5 +17,9 @@ fn a_new_volume_starts_degraded_unless_it_requires_all_replicas() {
     assert_eq!(problem["reason"], "too-few-nodes");
     says(problem["detail"].as_str().unwrap(), &["node-3 is down"]);
     client.expect(201, "POST", "/volumes", volume(false));
-    says(&client.get("/volumes/a").to_string(), &["2 of its 3 replicas"]);
+    // A stale status lacks this finding, and either remaining node can stall the quorum.
+    wait_until("the finding", || {
+        let shown = client.get("/volumes/a").to_string();
+        if shown.contains("2 of its 3 replicas") { Ok(()) } else { Err(shown) }
+    });
 }
