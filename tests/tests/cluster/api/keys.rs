@@ -12,9 +12,11 @@ fn a_provisioner_creates_clones_renames_locks_and_rekeys_an_encrypted_volume() {
     let new =
         |secret: &Value| json!({"name": "db", "size_bytes": 1 << 20, "replicas": 1, "stripes": 1, "secret": secret});
     let is_locked = |name: &str| !cluster.volume(name)["report"]["locked"].is_null();
+    // A request does not wait for the report of a gateway that the leader has not heard lately.
+    let wait_unlocked = |name: &str| wait_for(&format!("{name} to be unlocked"), || (!is_locked(name)).then_some(()));
 
     assert_eq!(api.expect(201, "POST", "/volumes", new(&first))["encrypted"], true);
-    assert!(!is_locked("db"));
+    wait_unlocked("db");
     api.expect(200, "POST", "/volumes", new(&first));
     assert_eq!(api.expect(409, "POST", "/volumes", new(&second))["code"], "already-exists");
 
@@ -32,7 +34,8 @@ fn a_provisioner_creates_clones_renames_locks_and_rekeys_an_encrypted_volume() {
     api.expect(201, "POST", "/volumes/db/snapshots", json!({"name": "s"}));
     api.expect(201, "POST", "/volumes/db/snapshots/s/clones", json!({"name": "copy", "secret": second}));
     api.expect(200, "POST", "/volumes/copy/rename", json!({"name": "test", "secret": second}));
-    assert!(!is_locked("db") && !is_locked("test"));
+    wait_unlocked("db");
+    wait_unlocked("test");
 
     // The gateway has forgotten that this name was encrypted.
     api.expect(204, "DELETE", "/volumes/test", Value::Null);
