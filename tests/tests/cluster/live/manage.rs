@@ -190,6 +190,8 @@ fn clone_and_delete(cluster: &TestCluster, page: &Page) {
     page.shows("main h1", "copy");
     page.shows("main button", "Edit limits");
     page.act("Flatten", &[]);
+    // The button goes when the job ends, and the next button then takes its element.
+    page.browser.wait(&format!("all({:?}).length === 0", button("Flatten")));
     page.act("Rename", &[("name", "fast")]);
     page.shows("main h1", "fast");
     page.act("Edit export", &[("protocol", "NVMe")]);
