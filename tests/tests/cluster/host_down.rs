@@ -152,6 +152,8 @@ const SCRIPTS: &[Script] = &[
             "finish-upgrade",
             "enable-tls",
             "rebalance --no-wait",
+            // The job could outlast the scripts, and fill the pool that `LAST` removes.
+            "rebalance --cancel",
             "create-token",
             "join {token} --pool {dir}/spare-pool --name spare --dir {dir}/spare --address 127.0.0.1 --port {port}",
             "maintenance spare on",
@@ -323,6 +325,12 @@ async fn run_without(choose: fn(&Value) -> &str) -> TestCluster {
     let mut runner = Runner::new(&cluster);
     let failures = runner.run_all(&scripts().map(set_up).collect::<Vec<_>>());
     assert!(failures.is_empty(), "the set-up failed: {failures:#?}");
+    // A node that stalled during the set-up may lack a replica, or have a stale one. The kill must be the only fault.
+    for volume in scripts().flat_map(|script| script.volumes) {
+        let count = || cluster.volume(volume)["mirrors"][0]["replicas"].as_array().map(Vec::len);
+        wait_for("the third replica", || (count() == Some(3)).then_some(()));
+        cluster.wait_in_sync(volume);
+    }
 
     let victim = choose(&cluster.wait_status("a leader", |status| status["leader"].is_string())).to_owned();
     let (kind, list) = if victim.starts_with("node") { ("node", "members") } else { ("gateway", "gateways") };
