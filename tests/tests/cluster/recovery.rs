@@ -8,6 +8,7 @@ use client::initiator::{Options, Session};
 use client::iscsi::iqn;
 
 use crate::support::*;
+use crate::upgrade::finish_upgrade;
 
 const VOLUME: &str = "tank";
 const SIZE: usize = 24 << 20;
@@ -176,7 +177,7 @@ async fn a_cluster_with_tls_recovers_from_the_loss_of_every_raft_log() {
     volume.cluster.wait_status_says("revoked admins and removed gateways may work again");
     volume.cluster.ok(&["revoke-admin", &former.name]);
     wait_for("the revocation to reach every member", || (!former.is_admitted()).then_some(()));
-    volume.cluster.ok(&["finish-upgrade"]);
+    finish_upgrade(&volume.cluster);
     volume.cluster.ok(&["rotate-ca"]);
     volume.cluster.wait_status("the warning to end", |status| !status.to_string().contains("revocations-lost"));
     wait_for("every member to drop the old CA", || (!unknown.is_admitted()).then_some(()));
