@@ -85,7 +85,11 @@ fn three_servers_with_gateways_follow_the_manual() {
             printed += &hosts.ok(&format!("server{number}"), &block);
         }
     }
-    says(&printed, &["HEALTHY", "survives 1 host failure", ", partner)"]);
+    says(&printed, &[", partner)"]);
+    wait_until("a healthy cluster that survives a host failure", || {
+        let said = stdout(&hosts.run("server1", "cluster status"));
+        if said.contains("HEALTHY") && said.contains("survives 1 host failure") { Ok(()) } else { Err(said) }
+    });
     // The token is used up, so this repetition must need none.
     let again = format!("cluster join {} --pool /run/pool --gateway --json", tokens(&printed)[0]);
     says(&hosts.ok("server3", &again), &["server3-gw"]);
