@@ -49,7 +49,9 @@ impl Rotation for Services {
         let peer = caller(&rpc);
         self.list_forgotten_admins(&peer, None).await?;
         authenticated(&rpc)?;
-        let (seen, creator, view) = (rpc.into_inner().generation, self.config.id, self.local_view()?);
+        let (seen, creator) = (rpc.into_inner().generation, self.config.id);
+        // A follower may not have applied a `finish-upgrade` that has just returned.
+        let view = self.view_with(|view| view.feature_level >= FeatureLevel::CA_ROTATION).await?;
         view.feature_level.require_coded(FeatureLevel::CA_ROTATION, "replacing the CA").map_err(coded_status)?;
         let rotation = view.security.rotation.clone().unwrap_or_default();
         if seen > rotation.generation {
