@@ -73,7 +73,7 @@ fn a_directory_belongs_to_one_pool_under_any_path() {
     says(&cluster.fails(&["add-pool", "node-1", &link], 1), &["symbolic link to", &dir]);
     cluster.ok(&["add-pool", "node-1", &dir, "--name", "a"]);
     for (node, path) in [("node-2", &dir), ("node-2", &link), ("node-1", &link)] {
-        says(&cluster.fails(&["add-pool", node, path], 1), &["in use as pool a of node 1"]);
+        says(&cluster.fails(&["add-pool", node, path], 1), &["in use as pool a of node-1"]);
     }
     cluster.ok(&["remove-pool", "node-1", "a"]);
     wait_for("the directory to be free", || {
@@ -86,7 +86,7 @@ fn a_directory_belongs_to_one_pool_under_any_path() {
     let text = std::fs::read_to_string(&config).unwrap();
     std::fs::write(&config, format!("{text}\n[[pools]]\nname = \"c\"\npath = {dir:?}\n")).unwrap();
     cluster.start("node-1");
-    cluster.wait_status_says("in use as pool b of node 2");
+    cluster.wait_status_says("in use as pool b of node-2");
     cluster.wait_health("DEGRADED");
 }
 

@@ -4,6 +4,7 @@ use proto::cluster::{ClusterStatus, ClusterView, NextStep, Pool, PoolSettings, R
 use proto::id::NodeId;
 
 use super::membership::{TIMEOUT, failed, removable_member};
+use super::volumes::DOWN_TIMEOUT;
 use super::{Admin, Change, Error, ErrorKind, Operation, Result, state};
 
 /// A request for a new pool.
@@ -29,12 +30,7 @@ impl Admin {
     pub fn add_pool(&self, request: AddPool) -> Operation<'_, AddedPool> {
         Box::pin(async move {
             let AddPool { node, name, settings } = request;
-            let before = self.status().await?;
-            let id = removable_member(&before.view, &node)?.id;
-            if state::is_member_up(&before, id) != Some(true) {
-                let error = ErrorKind::Unavailable.error(format!("{node} is down, so it cannot check the pool"));
-                return Err(error.step(NextStep::StartNode { node }));
-            }
+            let (before, id) = self.wait_up(&node).await?;
             let name = name.unwrap_or_else(|| default_name(&before.view, id, &settings));
             let failed = |error| failed(&format!("adding a pool to {node}"), &error);
             self.control.add_pool(id, &name, settings).await.map_err(failed)?;
@@ -44,10 +40,26 @@ impl Admin {
             let is_closed = added.iter().all(|pool| pool.detail.as_ref().is_some_and(|detail| detail.closed));
             if (capacity_bytes == 0 || is_closed) && parts(&before.view, id, &name).is_empty() {
                 self.control.remove_pool(id, &name).await.map_err(failed)?;
-                return Err(unusable(&node, &added));
+                return Err(unusable(&after.view, &node, &added));
             }
             Ok(AddedPool { name, capacity_bytes, parts: added })
         })
+    }
+
+    /// Returns a status in which the node is up, and its id.
+    async fn wait_up(&self, node: &str) -> Result<(ClusterStatus, NodeId)> {
+        let mut poller = self.poller();
+        loop {
+            let status = poller.status().await?;
+            let id = removable_member(&status.view, node)?.id;
+            if state::is_member_up(&status, id) == Some(true) {
+                return Ok((status, id));
+            }
+            if poller.waited() > DOWN_TIMEOUT {
+                let error = ErrorKind::Unavailable.error(format!("{node} is down, so it cannot check the pool"));
+                return Err(error.step(NextStep::StartNode { node: node.to_owned() }));
+            }
+        }
     }
 
     /// Removes a pool that holds no replica. Its directory or volume group is left as it is.
@@ -78,12 +90,13 @@ impl Admin {
     }
 }
 
-fn unusable(node: &str, parts: &[Pool]) -> Error {
+fn unusable(view: &ClusterView, node: &str, parts: &[Pool]) -> Error {
     let problem = parts.iter().find_map(|pool| pool.detail.as_ref()?.problem_reasons().next());
     let Reason { code, cause, next } = problem.unwrap_or_else(|| {
         Reason::new(ReasonCode::PoolFull, "its file system is full or promised to other pools")
             .with_next("free some space, or give the pool a capacity")
     });
+    let cause = state::with_owners_named(view, cause);
     let kind = match code {
         ReasonCode::PoolFull | ReasonCode::PoolNoInodes => ErrorKind::NoSpace,
         ReasonCode::PoolShared | ReasonCode::PoolLocked => ErrorKind::InUse,

@@ -12,6 +12,8 @@ use super::{Admin, Error, ErrorKind, Operation, Result, Step, state};
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(60);
 /// The leader cannot tell whether a program with an admin identity runs, so such programs get this long.
 const ADMIN_GRACE: Duration = Duration::from_secs(3);
+/// A member that counts as down may only have stalled, so it gets this long before it is locked out.
+const MEMBER_GRACE: Duration = Duration::from_secs(5);
 
 impl Admin {
     /// Begins a rotation of the CA or continues the running one, and waits until every running daemon has switched.
@@ -38,7 +40,9 @@ impl Admin {
             let status = poller.status().await?;
             let rotation = rotation_of(&status);
             let is_awaited = |pending: &&Principal| match pending {
-                Principal::Node(id) | Principal::Witness(id) => state::is_member_up(&status, *id) != Some(false),
+                Principal::Node(id) | Principal::Witness(id) => {
+                    state::is_member_up(&status, *id) != Some(false) || poller.waited() < MEMBER_GRACE
+                }
                 Principal::Gateway(name) => state::may_be_up(&status, name),
                 Principal::Admin(_) => own.as_ref() == Some(*pending) || poller.waited() < ADMIN_GRACE,
             };

@@ -200,7 +200,15 @@ pub fn pool_problems(view: &ClusterView, pool: &Pool) -> Vec<Reason> {
 
 /// Prefixes a reason with the pool that it is about.
 pub fn of_pool(view: &ClusterView, pool: &Pool, reason: Reason) -> Reason {
-    Reason { cause: format!("pool {} of {}: {}", pool.name, name(view, pool.node), reason.cause), ..reason }
+    let cause = with_owners_named(view, reason.cause);
+    Reason { cause: format!("pool {} of {}: {cause}", pool.name, name(view, pool.node)), ..reason }
+}
+
+/// A directory records its owner by number. If that is a member of this cluster, its name takes the number's place.
+pub(super) fn with_owners_named(view: &ClusterView, cause: String) -> String {
+    view.members
+        .iter()
+        .fold(cause, |cause, member| cause.replace(&format!("node {} of cluster {}", member.id, view.id), &member.name))
 }
 
 /// Below this level, raft has no field for a pool's problems.

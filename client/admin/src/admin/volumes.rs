@@ -19,7 +19,7 @@ use super::{Admin, Change, Error, ErrorKind, Event, GatewayRequest, Operation, P
 /// Timeout for nodes to create the next replica.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to keep waiting once all remaining replicas are on nodes that are down.
-const DOWN_TIMEOUT: Duration = Duration::from_secs(4);
+pub(super) const DOWN_TIMEOUT: Duration = Duration::from_secs(4);
 /// The same for a new volume that the leader can start without those nodes, perhaps after an election.
 const DEGRADED_TIMEOUT: Duration = Duration::from_secs(12);
 /// Timeout for nodes to delete the next replica.
