@@ -209,7 +209,10 @@ fn clone_and_delete(cluster: &TestCluster, page: &Page) {
     page.act("Create token", &[("name", "ci"), ("role", "Provisioner"), ("quota_bytes", "1G")]);
     page.shows("#messages", "cannot be shown again");
     page.act("Revoke ci", &[("confirm", "ci")]);
-    page.shows("[aria-label='API tokens']", "Revoked");
+    assert!(
+        cluster.fails(&["set-api-token", "ci", "--no-quota"], 1).contains("ci"),
+        "a token without volumes is forgotten"
+    );
 }
 
 fn drain(cluster: &TestCluster, page: &Page) {

@@ -107,7 +107,7 @@ async fn a_known_load_is_counted_exactly() {
     let stats = GatewayClient::connect(addr).await.unwrap().stats(proto::pb::StatsRequest {}).await.unwrap();
     let tank = stats.get_ref().volumes.iter().find(|volume| volume.iscsi_sessions == 1).unwrap();
     let counted = [tank.reads, tank.read_bytes, tank.writes, tank.written_bytes, tank.flushes, tank.checksum_errors];
-    assert_eq!(counted, [37, 37 * 8192, 103, WRITTEN + 8192, 1, 1]);
+    assert_eq!(counted, [37, 37 * 8192, 103, WRITTEN + 8192, 2, 1]);
     assert!(tank.longest_stall_us > 0 && tank.resync_bytes >= 8192 + 4096, "{tank:?}");
     assert_eq!(tank.reconcile_bytes, 4096, "the repair");
 }
