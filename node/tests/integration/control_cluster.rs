@@ -196,7 +196,8 @@ impl Cluster {
     async fn pools(&self) {
         self.until("pools", |status| {
             let nodes = status.view.members.iter().filter(|m| m.role == Role::Node).count();
-            (status.view.pools.len() == nodes * 5).then_some(())
+            // Before its first command, a cluster has no members and no id.
+            (!status.view.members.is_empty() && status.view.pools.len() == nodes * 5).then_some(())
         })
         .await;
     }
