@@ -257,7 +257,7 @@ pub fn plan(mutant: Mutant) -> Plan {
         | Mutant::SkipByHighestWatermark
         | Mutant::JoinWithoutWatermark
         | Mutant::UncoveredServed => layered(FROZEN).scripted(World::take_snapshots_without_a_node),
-        Mutant::WatermarkResetInSet => layered(&[Sealed]).scripted(World::take_over_with_an_old_image),
+        Mutant::WatermarkResetInSet => layered(&[Sealed]).scripted(World::take_over_with_a_stale_node),
         Mutant::RestoreSkipsPartial => layered(&[Register]).scripted(World::write_during_a_live_restore),
         Mutant::RestoreSkipsDamage => layered(&[Register]).scripted(World::restore_a_damaged_backup),
         Mutant::RestampDeallocates => layered(&[Register]).scripted(World::kill_a_clone_after_zeroing_sectors),

@@ -247,9 +247,9 @@ impl World {
         }
     }
 
-    /// A node returns from an old image that has the snapshot, and the next owner finds that it needs a full resync. It keeps
+    /// A node returns with a stale replica that has the snapshot, and the next owner finds that it needs a full resync. It keeps
     /// its watermark for as long as raft counts it as in sync.
-    pub fn take_over_with_an_old_image(&mut self) {
+    pub fn take_over_with_a_stale_node(&mut self) {
         self.open();
         self.write_blocks(0, 40);
         self.take_snapshot();

@@ -68,7 +68,7 @@ fn a_returning_node_gets_the_snapshots_that_it_missed() {
 
 #[test]
 fn a_replica_keeps_its_watermark_until_raft_has_removed_it() {
-    assert_eq!(scenario(Setup::for_snapshots(1), World::take_over_with_an_old_image).joins, 1);
+    assert_eq!(scenario(Setup::for_snapshots(1), World::take_over_with_a_stale_node).joins, 1);
 }
 
 #[test]
