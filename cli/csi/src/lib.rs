@@ -12,6 +12,7 @@ mod capability;
 mod controller;
 mod credentials;
 mod identity;
+pub mod kubernetes;
 mod labels;
 mod locks;
 mod names;

@@ -1,4 +1,4 @@
-//! One HTTP exchange with one server of the REST API.
+//! One HTTP exchange with one server: of the REST API, or of Kubernetes.
 
 use std::error::Error;
 use std::fmt;
@@ -25,6 +25,8 @@ use tokio_rustls::TlsConnector;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A page of 1,000 volumes is far smaller. A longer response fails the request.
 const MAX_RESPONSE_BYTES: usize = 32 << 20;
+
+pub(crate) const JSON: &str = "application/json";
 
 type Exchanged = Result<(StatusCode, Bytes), Box<dyn Error + Send + Sync>>;
 
@@ -65,21 +67,22 @@ impl fmt::Display for Address {
 }
 
 impl Address {
-    /// Sends a request on a new connection. `route` follows `/api/v1`.
-    pub(super) async fn exchange(
+    /// Sends a request on a new connection. `route` follows the address's own path.
+    pub(crate) async fn exchange(
         &self,
         ca_file: Option<&Path>,
         token: &str,
         method: Method,
         route: &str,
+        media_type: &str,
         body: Bytes,
     ) -> Exchanged {
         let request = Request::builder()
             .method(method)
-            .uri(format!("{}/api/v1{route}", self.path))
+            .uri(format!("{}{route}", self.path))
             .header(header::HOST, &self.authority)
             .header(header::AUTHORIZATION, format!("Bearer {token}"))
-            .header(header::CONTENT_TYPE, "application/json")
+            .header(header::CONTENT_TYPE, media_type)
             .body(Full::new(body))?;
         let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect((self.host.as_str(), self.port))).await??;
         stream.set_nodelay(true)?;
@@ -121,7 +124,7 @@ pub(super) fn connector(ca_file: Option<&Path>) -> Outcome<TlsConnector> {
 }
 
 /// Percent-encodes a path segment or a query value.
-pub(super) fn escape(text: &str) -> String {
+pub fn escape(text: &str) -> String {
     let escape = |byte: u8| match byte {
         b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' => char::from(byte).to_string(),
         _ => format!("%{byte:02X}"),

@@ -1,7 +1,7 @@
 //! A client of md99's REST API. Every request that it makes can be repeated at another server.
 
 mod advice;
-mod http;
+pub mod http;
 mod objects;
 
 use std::path::PathBuf;
@@ -201,10 +201,12 @@ impl Api {
         let limit = if method == Method::GET { READ_TIMEOUT } else { CHANGE_TIMEOUT };
         let ApiConfig { addresses, ca_file, .. } = &self.config;
         let first = self.preferred.load(Ordering::Relaxed);
+        let route = format!("/api/v1{route}");
         let mut failures = Vec::new();
         for index in (first..addresses.len()).chain(0..first) {
             let address = &addresses[index];
-            let exchange = address.exchange(ca_file.as_deref(), &token, method.clone(), route, body.clone());
+            let exchange =
+                address.exchange(ca_file.as_deref(), &token, method.clone(), &route, http::JSON, body.clone());
             let answer = match timeout(limit, exchange).await {
                 Ok(Ok((status, response))) => interpret(status, response),
                 Ok(Err(error)) => Err(Outage::Unreachable(error.to_string())),
