@@ -113,6 +113,8 @@ mutants! {
     ReplayNotBelieved: "R9", "mirror/replay", "data loss is reported although the replay buffer is complete";
     KeptTooShort: "R9", "mirror/replay", "a write leaves the replay buffer once one member has flushed it";
     LastMemberCaches: "R9", "mirror/in_sync", "the last member's writes are acknowledged before they are durable";
+    FlushSkipsWrites: "R9", "mirror/coordinator", "a flush leaves out a mirror that has unflushed writes";
+    CachesInOldLease: "R9", "volume/flushes", "a new owner caches writes while the previous owner can still complete a flush";
     FlushCountsFromHeader: "R9", "mirror/foreground/write", "a flush covers a write whose header, but not payload, preceded it";
     RelayedSumsRecomputed: "R10", "data/matcher", "a relayed payload is not verified against its header's checksums";
     SumsUnchecked: "R10", "replica/io, mirror/foreground/read", "reads are not verified against their checksums";

@@ -187,7 +187,8 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::StoreSetEarly => plan(&[MetadataOld]),
         Mutant::OneLeftOut => plan(&[Quiet]).only(&[TakeOver]).single(),
         Mutant::SilentLoss => plan(&[Register]).wants(&[PowerCutAll, TakeOver]),
-        Mutant::FlushAtOnce => plan(&[Durable]),
+        Mutant::FlushAtOnce | Mutant::FlushSkipsWrites => plan(&[Durable]),
+        Mutant::CachesInOldLease => plan(&[Durable]).scripted(World::flush_through_a_superseded_owner),
         Mutant::FuaIgnored => plan(&[Durable]),
         Mutant::FlushPastLog => plan(&[DirtyLeft, CleanMeansEqual]),
         Mutant::LogBypassed | Mutant::OldLapReplayed => plan(&[Acknowledged, Durable]),
@@ -345,7 +346,8 @@ impl Hunt {
 /// The set-up of a seed, adjusted to include the faults that the mutant needs.
 pub fn setup_for(mutant: Mutant, seed: u64, ops: u64) -> Setup {
     let plan = plan(mutant);
-    let setup = faults_for(plan, seed, ops);
+    let mut setup = faults_for(plan, seed, ops);
+    setup.tuning.skips_flushes |= matches!(mutant, Mutant::FlushSkipsWrites | Mutant::CachesInOldLease);
     if plan.moves {
         // Every node is a founder that holds pools, and a spare one can receive replicas.
         return Setup { nodes: 4, witnesses: 1, founders: 0, bad_node: 0, replicas: 3, ..setup }.with_moving_replicas();
