@@ -72,6 +72,8 @@ mutants! {
     ReleasedTwice: "R4", "mirror/foreground/requests", "a read's lock is released twice";
     SecondCopyWritten: "R4", "data/matcher", "a late copy of a relayed payload is written again";
     DirtyWithoutSync: "R5", "replica/dirty_log", "a region is changed when its dirty bit is written but not synced";
+    ReleasedExtentWritable: "R5", "replica/dirty_log", "a region of a released extent changes without being marked again";
+    ExtentHidesChange: "R6", "replica/dirty_log", "a change in a held extent leaves its region clean in memory";
     FlushPastLog: "R6", "replica/write_log", "a flush begins before the logged blocks are written in place";
     CleanAsBoolean: "R6", "mirror/dirty, replica/dirty_log", "a dirty bit is cleared regardless of the flush number";
     CleanWithoutAll: "R6", "mirror/dirty", "dirty bits are cleared while a replica is out of sync";

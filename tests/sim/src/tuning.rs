@@ -1,4 +1,4 @@
-//! Nearby reads, a short node timeout, worker threads, skipped flushes, and elections that start when the leader's streams end.
+//! Nearby reads, a short node timeout, worker threads, skipped flushes, held extents, and elections that start when the leader's streams end.
 
 use client::mirror::Reach;
 use client::volume::{SessionInput, Surroundings};
@@ -23,6 +23,8 @@ pub struct Tuning {
     pub worker_bytes: Option<usize>,
     /// Flushes leave out idle mirrors, and a new owner writes through during the old lease. Gateways of 0.4.0 do neither.
     pub skips_flushes: bool,
+    /// One bit per node: its replicas hold extents, although they are small. Nodes of 0.4.0 hold none.
+    pub extent_nodes: u64,
 }
 
 impl Setup {
@@ -36,6 +38,7 @@ impl Setup {
             quick_elections: rng.chance(800),
             worker_bytes: rng.chance(700).then(|| rng.pick(&[512, 8 << 10, 32 << 10])),
             skips_flushes: rng.chance(700),
+            extent_nodes: rng.pick(&[0, 0b0101, u64::MAX, u64::MAX]),
         };
         let relay = match self.relay {
             // Every node is on the gateway's host.
