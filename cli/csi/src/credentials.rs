@@ -3,15 +3,16 @@
 use proto::cluster::{Chap, ChapIdentity, ChapSecret, Protocol, chap_user};
 use tonic::Status;
 
+use crate::encryption::SECRET_KEY;
 use crate::{Answer, Map};
 
 const KEYS: [&str; 6] =
     ["chapUser", "chapSecret", "mutualChapUser", "mutualChapSecret", "dhchapSecret", "dhchapControllerSecret"];
 
-/// The credentials for a protocol, or `None` if the class has no Secret. A Secret that lacks them is refused, because
-/// the volume would silently go without authentication.
+/// The credentials for a protocol, or `None` if the class has no Secret or one with only an encryption key. Any other
+/// Secret that lacks them is refused, because the volume would silently go without authentication.
 pub fn parse(secrets: &Map, protocol: Protocol) -> Answer<Option<Chap>> {
-    if secrets.is_empty() {
+    if secrets.keys().all(|key| key == SECRET_KEY) {
         return Ok(None);
     }
     read(secrets, protocol).map(Some)
@@ -22,8 +23,8 @@ fn unusable(why: String) -> Status {
 }
 
 fn read(secrets: &Map, protocol: Protocol) -> Answer<Chap> {
-    if let Some(key) = secrets.keys().find(|key| !KEYS.contains(&key.as_str())) {
-        return Err(unusable(format!("the key {key:?} is unknown; the keys are {}", KEYS.join(", "))));
+    if let Some(key) = secrets.keys().find(|key| *key != SECRET_KEY && !KEYS.contains(&key.as_str())) {
+        return Err(unusable(format!("the key {key:?} is unknown; the keys are {}, {SECRET_KEY}", KEYS.join(", "))));
     }
     let value = |key: &str| secrets.get(key).filter(|value| !value.is_empty());
     let lacks = |key: &str| unusable(format!("it has no {key}, which a volume with the protocol {protocol} needs"));
@@ -60,6 +61,7 @@ mod tests {
         };
         let good = [("chapUser", "k"), ("chapSecret", "0123456789ab")];
         assert_eq!(parsed(&[], Protocol::Iscsi).unwrap(), None);
+        assert_eq!(parsed(&[(SECRET_KEY, "k")], Protocol::Iscsi).unwrap(), None);
         assert_eq!(parsed(&good, Protocol::Iscsi).unwrap().unwrap().initiator.user, "k");
         assert!(parsed(&good, Protocol::Nvme).unwrap_err().message().contains("dhchapSecret"));
         for bad in [("chapsecret", "0123456789ab"), ("chapSecret", "0123456789ab\n"), ("chapSecret", "0123")] {

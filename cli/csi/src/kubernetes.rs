@@ -53,6 +53,16 @@ pub fn found<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
     }
 }
 
+/// A string field, or the empty string if it is absent.
+pub(crate) fn text(field: &Value) -> &str {
+    field.as_str().unwrap_or_default()
+}
+
+/// A list field, or the empty list if it is absent.
+pub(crate) fn items(field: &Value) -> &[Value] {
+    field.as_array().map(Vec::as_slice).unwrap_or_default()
+}
+
 /// Reads the token and the CA for each request, because Kubernetes rotates them.
 #[derive(Clone, Debug)]
 pub struct Client {

@@ -10,6 +10,8 @@ pub const CONTENTS: &str = "csi/contents";
 pub const BLANK: &str = "blank";
 /// No pod has used the volume, and a worker has begun to format it.
 pub const FORMATTING: &str = "formatting";
+/// A Kubernetes Secret holds the volume's key, so the driver unlocks it.
+pub const ENCRYPTED: &str = "csi/encrypted";
 /// Kubernetes has deleted the volume. It remains only for its snapshots.
 pub const DELETED: &str = "csi/deleted";
 /// A snapshot that belongs to the group snapshot with this id.

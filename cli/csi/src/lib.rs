@@ -11,6 +11,9 @@ mod calls;
 mod capability;
 mod controller;
 mod credentials;
+mod encryption;
+mod events;
+mod fencing;
 mod identity;
 pub mod kubernetes;
 mod labels;
@@ -20,6 +23,7 @@ mod node;
 mod server;
 mod target;
 mod transport;
+mod watchers;
 
 pub use self::api::{Address, ApiConfig};
 pub use self::names::{driver_name, node_name};

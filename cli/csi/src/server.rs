@@ -21,6 +21,7 @@ use crate::pb::identity_client::IdentityClient;
 use crate::pb::identity_server::IdentityServer;
 use crate::pb::node_server::NodeServer;
 use crate::transport::Host;
+use crate::watchers::Watchers;
 use crate::{calls, pb};
 
 /// How long calls in progress may delay a shutdown. Kubernetes kills a pod after 30 s.
@@ -33,6 +34,10 @@ pub struct Config {
     pub api: ApiConfig,
     /// Whether to serve the controller and group controller services.
     pub controller: bool,
+    /// How long a node must be unreachable before the controller fences it. `None` leaves lost nodes alone.
+    pub fence_after: Option<Duration>,
+    /// Whether the controller reads the Secrets of encrypted volumes, and keeps those volumes unlocked.
+    pub unlock_volumes: bool,
     /// The worker for which to serve the node service.
     pub node: Option<Host>,
 }
@@ -46,7 +51,9 @@ pub fn socket_path(endpoint: &str) -> Result<PathBuf, String> {
 /// Serves until `stop` completes.
 pub async fn serve(config: Config, stop: impl Future<Output = ()>) -> Outcome {
     let api = Arc::new(Api::new(config.api)?);
-    let controller = config.controller.then(|| Arc::new(Controller::new(api.clone())));
+    let watchers = Watchers::new(&config.driver_name, config.fence_after, config.unlock_volumes)?;
+    let controller = config.controller.then(|| Arc::new(Controller::new(api.clone(), watchers)));
+    let watching = Box::pin(crate::watchers::run(controller.clone(), api.clone()));
     let router = Server::builder()
         .add_service(IdentityServer::new(Identity { name: config.driver_name }))
         .add_optional_service(controller.clone().map(ControllerServer::from_arc))
@@ -58,6 +65,7 @@ pub async fn serve(config: Config, stop: impl Future<Output = ()>) -> Outcome {
         served = router.serve_with_incoming(UnixListenerStream::new(listener)) => {
             served.map_err(|error| Failure::path(&config.socket, "cannot serve", error))?;
         }
+        () = watching => {}
         () = stop => {}
     }
     if timeout(SHUTDOWN_TIMEOUT, calls::finished()).await.is_err() {

@@ -1,6 +1,7 @@
 //! `cluster csi` and its probe.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 use cli_csi::{Address, ApiConfig, Config, Host};
@@ -32,6 +33,15 @@ pub(crate) struct CsiArgs {
     /// Serve the controller service, which creates, attaches and snapshots volumes
     #[arg(long)]
     controller: bool,
+    /// Fence unreachable Kubernetes nodes at the gateways, and delete their pods that use md99
+    #[arg(long, requires = "controller")]
+    fence_lost_nodes: bool,
+    /// How long Kubernetes must report a node as unreachable before it is fenced, from 0 to 3600
+    #[arg(long, default_value_t = 12, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(..=3600))]
+    fence_after: u64,
+    /// Read the keys of encrypted claims from Kubernetes, and unlock their volumes whenever a gateway needs it
+    #[arg(long, requires = "controller")]
+    unlock_volumes: bool,
     /// Serve the node service, which mounts volumes, on the worker with this name
     #[arg(long, env = "MD99_CSI_NODE", value_name = "NAME", value_parser = cli_csi::node_name)]
     node: Option<String>,
@@ -51,6 +61,8 @@ pub(crate) async fn run(args: CsiArgs) -> Outcome {
         driver_name: args.driver_name,
         api: ApiConfig { addresses: args.api, token_file: args.token_file, ca_file: args.ca_file },
         controller: args.controller,
+        fence_after: args.fence_lost_nodes.then_some(Duration::from_secs(args.fence_after)),
+        unlock_volumes: args.unlock_volumes,
         node: args.node.map(|node| Host { node, is_contained: args.enter_host }),
     };
     Ok(cli_csi::serve(config, signals.stop()).await?)

@@ -36,6 +36,8 @@ pub struct Address {
     is_tls: bool,
     authority: String,
     host: String,
+    /// The host to connect to, if it is not the one that the certificate must name.
+    via: Option<String>,
     port: u16,
     path: String,
 }
@@ -56,17 +58,24 @@ impl FromStr for Address {
         };
         let port = authority.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
         let path = uri.path().trim_end_matches('/').trim_end_matches("/api/v1").to_owned();
-        Ok(Self { is_tls, authority: authority.to_string(), host, port, path })
+        Ok(Self { is_tls, authority: authority.to_string(), host, via: None, port, path })
     }
 }
 
 impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}://{}{}", if self.is_tls { "https" } else { "http" }, self.authority, self.path)
+        write!(f, "{}://{}{}", if self.is_tls { "https" } else { "http" }, self.authority, self.path)?;
+        self.via.as_ref().map_or(Ok(()), |host| write!(f, " at {host}"))
     }
 }
 
 impl Address {
+    /// This URL, served by the host in `HOST:PORT`. Without TLS, nothing would show that the host is the API's.
+    pub(super) fn at_host_of(&self, endpoint: &str) -> Option<Self> {
+        let host = endpoint.rsplit_once(':')?.0.trim_matches(['[', ']']);
+        self.is_tls.then(|| Self { via: Some(host.to_owned()), ..self.clone() })
+    }
+
     /// Sends a request on a new connection. `route` follows the address's own path.
     pub(crate) async fn exchange(
         &self,
@@ -84,7 +93,8 @@ impl Address {
             .header(header::AUTHORIZATION, format!("Bearer {token}"))
             .header(header::CONTENT_TYPE, media_type)
             .body(Full::new(body))?;
-        let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect((self.host.as_str(), self.port))).await??;
+        let host = self.via.as_deref().unwrap_or(&self.host);
+        let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect((host, self.port))).await??;
         stream.set_nodelay(true)?;
         if !self.is_tls {
             return send(stream, request).await;
@@ -135,6 +145,13 @@ pub fn escape(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_tls_address_is_tried_at_a_gateways_host() {
+        let moved = |url: &str| url.parse::<Address>().unwrap().at_host_of("[fd00::8]:4420").map(|it| it.to_string());
+        assert_eq!(moved("https://md99-api:8099").as_deref(), Some("https://md99-api:8099 at fd00::8"));
+        assert_eq!(moved("http://127.0.0.1:8099"), None);
+    }
 
     #[test]
     fn address_needs_tls_unless_it_is_loopback() {

@@ -2,6 +2,7 @@
 
 mod advice;
 pub mod http;
+mod keys;
 mod objects;
 
 use std::path::PathBuf;
@@ -117,6 +118,12 @@ impl Api {
     /// Without `ha`, the volume keeps its partner, if any.
     pub async fn export(&self, volume: &str, ha: bool) -> Answer<Connection> {
         self.call(Method::PUT, &format!("/volumes/{volume}/export"), Some(json!({"ha": ha.then_some(true)}))).await
+    }
+
+    /// Makes `gateway` the owner. With `ha`, the partner is a gateway that runs.
+    pub async fn export_at(&self, volume: &str, gateway: &str, ha: bool) -> Answer<Connection> {
+        let body = json!({"gateway": gateway, "ha": ha.then_some(true)});
+        self.call(Method::PUT, &format!("/volumes/{volume}/export"), Some(body)).await
     }
 
     pub async fn unexport(&self, volume: &str) -> Answer {

@@ -80,10 +80,14 @@ pub struct Connection {
     pub nqn: Option<String>,
     pub serial: Uuid,
     pub portals: Vec<Portal>,
+    /// An earlier server names none.
+    #[serde(default)]
+    pub possible_gateways: Vec<String>,
 }
 
 #[derive(Deserialize)]
 pub struct Portal {
+    pub gateway: String,
     pub address: String,
     pub tag: u16,
     pub role: String,

@@ -5,9 +5,10 @@ use serde_json::{Value, json};
 use tonic::Status;
 
 use super::Controller;
-use crate::api::Volume;
+use crate::api::{Connection, Volume};
 use crate::calls::required;
 use crate::capability::{Access, Capability};
+use crate::encryption::{self, Key};
 use crate::names::{self, Worker};
 use crate::target::{Attachment, Target};
 use crate::{Answer, Map, credentials, labels, pb};
@@ -35,15 +36,23 @@ fn wants_ha(volume: &Volume, attributes: &Map) -> Answer<bool> {
 
 /// Refuses to take a volume from its dead gateway if that would strand its key or another worker. A gateway that returns
 /// redirects only iSCSI initiators.
-fn check_movable(volume: &Volume, initiator: &str) -> Answer {
+fn check_movable(volume: &Volume, initiator: &str, has_key: bool) -> Answer {
     let is_shared = volume.initiators.iter().any(|other| other != initiator);
-    if volume.encrypted || is_shared && volume.protocol == Protocol::Nvme {
+    if volume.encrypted && !has_key || is_shared && volume.protocol == Protocol::Nvme {
         let name = &volume.name;
         return Err(Status::unavailable(format!(
             "the gateway of volume {name} is down; start it, or move the volume with `cluster export-volume {name}`"
         )));
     }
     Ok(())
+}
+
+/// Whether to export an unused volume from the gateway `local`. That also replaces a partner that is down.
+fn should_move(connection: &Connection, local: &str, ha: bool) -> bool {
+    let Connection { portals, possible_gateways: possible, .. } = connection;
+    let is_owner = portals.iter().any(|portal| portal.role == "owner" && portal.gateway == local);
+    let is_in_place = is_owner && portals.iter().all(|portal| portal.up != Some(false));
+    !is_in_place && possible.iter().any(|gateway| gateway == local) && (!ha || possible.len() > 1)
 }
 
 fn terms(read_only: bool, exclusive: bool, protocol: Protocol, chap: Option<Chap>) -> Value {
@@ -82,19 +91,29 @@ impl Controller {
             Status::failed_precondition(format!("worker {} has no iSCSI initiator; {next}", worker.node))
         })?;
         let read_only = request.readonly || capability.is_read_only();
+        if let Some(fencer) = &self.watchers.fencer {
+            fencer.check_admissible(&worker.node, name).await?;
+        }
+        let key = self.key_of(&volume, &request.secrets).await?;
 
         self.check_other_entries(&volume, &initiator, &capability, read_only).await?;
         self.record_worker(&volume, &worker, &initiator).await?;
         // Raft refuses an exclusive grant beside another entry, whatever the checks above have seen.
         self.api.admit(name, &initiator, terms(read_only, !capability.is_multi_node(), volume.protocol, chap)).await?;
-        let is_exported = volume.gateway.is_some() && (volume.partner.is_some() || !ha);
-        let connection = if is_exported { self.api.connection(name).await? } else { self.api.export(name, ha).await? };
-        let connection = if is_exported && connection.portals.iter().all(|portal| portal.up == Some(false)) {
-            check_movable(&volume, &initiator)?;
-            self.api.export(name, false).await?
-        } else {
-            connection
+        // A volume without an access list may have had hosts that the driver does not know.
+        let is_unused = volume.initiators.is_empty() && (volume.restricted || volume.gateway.is_none());
+        let may_move = is_unused && (key.is_some() || !volume.encrypted);
+        let local = if may_move { self.export_locally(&volume, &worker.node, ha).await? } else { None };
+        let connection = match local {
+            Some(connection) => connection,
+            None => self.export_anywhere(&volume, &initiator, ha, key.is_some()).await?,
         };
+        if let Some(key) = &key {
+            encryption::unlock(&self.api, name, &connection, key).await?;
+            if !volume.labels.contains_key(labels::ENCRYPTED) {
+                self.api.set_label(name, labels::ENCRYPTED, "true").await?;
+            }
+        }
         tracing::info!(volume = name, worker = worker.node, read_only, "volume attached");
         let attachment = Attachment {
             target: Target::of(connection),
@@ -102,6 +121,58 @@ impl Controller {
             used: !volume.labels.contains_key(labels::CONTENTS),
         };
         Ok(pb::ControllerPublishVolumeResponse { publish_context: attachment.context() })
+    }
+
+    /// `None` for a plain volume, and for a volume that md99's operator unlocks.
+    async fn key_of(&self, volume: &Volume, secrets: &Map) -> Answer<Option<Key>> {
+        if !volume.encrypted {
+            return Ok(None);
+        }
+        let given = Key::among(secrets)?;
+        if given.is_some() || !volume.labels.contains_key(labels::ENCRYPTED) {
+            return Ok(given);
+        }
+        let keeper = self.watchers.keeper.as_ref().ok_or_else(|| {
+            Status::failed_precondition(format!(
+                "volume {} is encrypted, but the request has no {}; start the controller with --unlock-volumes",
+                volume.name,
+                encryption::SECRET_KEY
+            ))
+        })?;
+        keeper.key_of(&volume.name).await.map(Some)
+    }
+
+    /// Exports the volume from the gateway that has the worker's name, which saves each request a network hop. Returns
+    /// `None` if that is unnecessary or fails.
+    async fn export_locally(&self, volume: &Volume, node: &str, ha: bool) -> Answer<Option<Connection>> {
+        let (name, ha) = (volume.name.as_str(), ha || volume.partner.is_some());
+        if !should_move(&self.api.connection(name).await?, node, ha) {
+            return Ok(None);
+        }
+        let exported = self.api.export_at(name, node, ha).await;
+        if let Err(status) = &exported {
+            tracing::warn!(volume = name, "cannot use the gateway on worker {node}: {}", status.message());
+        }
+        Ok(exported.ok())
+    }
+
+    async fn export_anywhere(&self, volume: &Volume, initiator: &str, ha: bool, has_key: bool) -> Answer<Connection> {
+        let name = &volume.name;
+        if volume.gateway.is_none() || ha && volume.partner.is_none() {
+            return self.api.export(name, ha).await;
+        }
+        let connection = self.api.connection(name).await?;
+        if connection.portals.iter().all(|portal| portal.up == Some(false)) {
+            check_movable(volume, initiator, has_key)?;
+            return self.api.export(name, false).await;
+        }
+        Ok(connection)
+    }
+
+    /// Detaches a volume from a lost worker before Kubernetes asks for it.
+    pub(crate) async fn fence(&self, volume: &str, node_id: &str) -> Answer {
+        let request = pb::ControllerUnpublishVolumeRequest { volume_id: volume.into(), node_id: node_id.into() };
+        self.detach(request).await.map(drop)
     }
 
     async fn check_other_entries(
@@ -188,4 +259,25 @@ fn to_revoke(volume: &Volume, node_id: &str) -> Vec<String> {
     let node = names::short_node_name(&worker.node);
     let is_own = |initiator: &String| volume.labels.get(&worker_label(initiator)).is_none_or(|holder| *holder == node);
     worker.initiator(volume.protocol).into_iter().filter(is_own).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn volume_moves_only_to_a_possible_gateway_and_keeps_two_paths() {
+        let connection = |is_partner_up: bool, possible: &[&str]| -> Connection {
+            let portal = |gateway: &str, role: &str, up: bool| json!({"gateway": gateway, "address": "", "tag": 1, "role": role, "up": up});
+            let portals = [portal("a", "owner", true), portal("b", "partner", is_partner_up)];
+            let mut fields = json!({"protocol": "nvme", "iqn": "", "serial": uuid::Uuid::nil(), "portals": portals});
+            fields["possible_gateways"] = json!(possible);
+            serde_json::from_value(fields).unwrap()
+        };
+        assert!(should_move(&connection(true, &["a", "b"]), "b", true));
+        assert!(should_move(&connection(false, &["a", "c"]), "a", true));
+        assert!(!should_move(&connection(true, &["a", "b"]), "a", true));
+        assert!(!should_move(&connection(true, &["a", "b"]), "c", true));
+        assert!(!should_move(&connection(false, &["a"]), "a", true));
+    }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use tokio::time::{Instant, sleep};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::Controller;
 use super::attach::HA_ATTRIBUTE;
@@ -12,6 +12,7 @@ use super::parameters::{Class, RESERVED_PREFIX, SizeRange};
 use crate::api::{Snapshot, Volume};
 use crate::calls::{is_uncertain, missing, required, signed};
 use crate::capability::Capability;
+use crate::encryption::{Key, SECRET_KEY};
 use crate::pb::volume_content_source::Type;
 use crate::{Answer, Map, labels, names, pb};
 
@@ -34,6 +35,22 @@ struct Order<'a> {
     min_bytes: u64,
     source: Source<'a>,
     labels: Map,
+    key: Option<Key>,
+}
+
+/// The key of a class that encrypts. A key in another class is refused, because its volumes would silently be plain.
+fn class_key(class: &Class, secrets: &Map) -> Answer<Option<Key>> {
+    let key = Key::among(secrets)?;
+    if class.encrypted == key.is_some() {
+        return Ok(key);
+    }
+    Err(Status::invalid_argument(if class.encrypted {
+        format!(
+            "an encrypted class needs a Secret with {SECRET_KEY}; name it in {RESERVED_PREFIX}provisioner-secret-name"
+        )
+    } else {
+        format!("the class's Secret has an {SECRET_KEY}, so the class needs the parameter encrypted: \"true\"")
+    }))
 }
 
 impl<'a> Order<'a> {
@@ -59,10 +76,15 @@ impl<'a> Order<'a> {
                 labels.insert(key.to_owned(), names::label_value(value));
             }
         }
+        let class = Class::parse(&request.parameters, &request.mutable_parameters)?;
+        if class.encrypted {
+            labels.insert(labels::ENCRYPTED.to_owned(), "true".to_owned());
+        }
         Ok(Self {
             name,
             min_bytes: min_bytes.ok_or_else(|| missing("volume_capabilities"))?,
-            class: Class::parse(&request.parameters, &request.mutable_parameters)?,
+            key: class_key(&class, &request.secrets)?,
+            class,
             range: SizeRange::parse(request.capacity_range)?,
             source,
             labels,
@@ -75,7 +97,7 @@ impl<'a> Order<'a> {
         if let Some(contents) = contents {
             labels.insert(labels::CONTENTS.to_owned(), contents.to_owned());
         }
-        json!({
+        let mut body = json!({
             "name": self.name,
             "size_bytes": size_bytes,
             "replicas": self.class.replicas,
@@ -87,7 +109,11 @@ impl<'a> Order<'a> {
             "labels": labels,
             "restricted": true,
             "export": false,
-        })
+        });
+        if let Some(key) = &self.key {
+            body["secret"] = key.secret();
+        }
+        body
     }
 
     fn check_repeats(&self, volume: &Volume) -> Answer {
@@ -101,6 +127,22 @@ impl<'a> Order<'a> {
             return Ok(());
         };
         Err(Status::already_exists(format!("volume {} {conflict}", self.name)))
+    }
+
+    /// A copy shares its source's blocks, and therefore its encryption and its key.
+    fn check_encryption(&self, source: &Volume) -> Answer {
+        let name = &source.name;
+        if self.class.encrypted && !source.encrypted {
+            let next = "use a class without encryption, and copy the files to an encrypted claim";
+            return Err(Status::invalid_argument(format!(
+                "volume {name} is not encrypted, nor are its copies; {next}"
+            )));
+        }
+        if !self.class.encrypted && source.labels.contains_key(labels::ENCRYPTED) {
+            let next = "use an encrypted class with the same key";
+            return Err(Status::invalid_argument(format!("volume {name} is encrypted, as are its copies; {next}")));
+        }
+        Ok(())
     }
 
     /// The name of the snapshot through which a volume is cloned.
@@ -181,10 +223,20 @@ impl Controller {
                 self.api.create_snapshot(&source.name, body).await?
             }
         };
+        if let Some(source) = self.api.find_volume(&origin.volume).await? {
+            order.check_encryption(&source)?;
+        }
         let size_bytes = order.range.choose(order.min_bytes.max(origin.size_bytes), origin.size_bytes)?;
         let mut body = order.body(size_bytes, self.contents_of(&origin).await?.as_deref());
         body["read_only"] = false.into();
-        self.api.create_clone(&origin, body).await
+        self.api.create_clone(&origin, body).await.map_err(|status| match status.code() {
+            Code::InvalidArgument if order.class.encrypted => Status::invalid_argument(format!(
+                "cannot copy volume {} with the {SECRET_KEY} of this class: {}",
+                origin.volume,
+                status.message()
+            )),
+            _ => status,
+        })
     }
 
     /// A copy of a volume that was never used must be formatted too. A volume that is unused now has always been.

@@ -49,6 +49,7 @@ pub struct Class {
     stripes: Option<u64>,
     pub write_cache: bool,
     pub ha: bool,
+    pub encrypted: bool,
     pub protocol: Protocol,
     /// It has every field, so that a clone inherits no limit from its source.
     pub limits: Limits,
@@ -73,6 +74,7 @@ impl Class {
             stripes: reader.number("stripes", COUNT, 1..=MAX_MIRRORS as u64)?,
             write_cache: reader.parsed("writeCache", "true or false")?.unwrap_or(VolumeSpec::DEFAULT_WRITE_CACHE),
             ha: reader.parsed("ha", "true or false")?.unwrap_or(false),
+            encrypted: reader.parsed("encrypted", "true or false")?.unwrap_or(false),
             protocol: reader.parsed("protocol", "iscsi or nvme")?.unwrap_or_default(),
             limits,
             schedule: reader.schedule()?,
@@ -252,6 +254,7 @@ mod tests {
             ("replicas=0", "replicas"),
             ("replicas=2 minInSync=3", "minInSync"),
             ("ha=yes", "ha"),
+            ("encrypted=yes", "encrypted"),
             ("protocol=fc", "protocol"),
             ("bandwidth=100", "bandwidth"),
             ("iops=99999999999999999Gi", "iops"),

@@ -1,4 +1,4 @@
-{{- /* Only the controller's sidecars call Kubernetes. The node pods have no role and no token. */ -}}
+{{- /* Of the driver's pods, only the controller calls Kubernetes. The node pods have no role and no token. */ -}}
 {{- $clusterRole := printf "%s-%s-controller" .Release.Namespace .Release.Name -}}
 apiVersion: v1
 kind: ServiceAccount
@@ -37,6 +37,22 @@ rules:
   - apiGroups: [storage.k8s.io]
     resources: [volumeattachments/status]
     verbs: [patch]
+  {{- $fence := toString (dig "fence" "auto" (.Values.lostNodes | default dict)) }}
+  {{- if or (eq $fence "true") (and (ne $fence "false") (dig "enabled" false (.Values.storage | default dict))) }}
+  # The driver taints a lost node, deletes its pods that use md99, and releases their volumes.
+  - apiGroups: [""]
+    resources: [nodes]
+    verbs: [get, list, patch]
+  - apiGroups: [""]
+    resources: [nodes/status]
+    verbs: [patch]
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [list, delete]
+  - apiGroups: [storage.k8s.io]
+    resources: [volumeattachments]
+    verbs: [delete]
+  {{- end }}
   {{- if include "md99.snapshots" . }}
   # The provisioner puts a finalizer on the snapshot that it restores.
   - apiGroups: [snapshot.storage.k8s.io]
@@ -85,6 +101,17 @@ rules:
     resources: [secrets]
     resourceNames: {{ list (printf "%s-authentication" .Release.Name) (include "md99.authenticationSecret" .) | uniq | toJson }}
     verbs: [get]
+  {{- $keys := dig "secrets" list (.Values.encryption | default dict) }}
+  {{- range .Values.storageClasses }}
+  {{- if kindIs "map" . }}{{ with .encryptionSecret }}{{ $keys = append $keys . }}{{ end }}{{ end }}
+  {{- end }}
+  {{- with $keys }}
+  # The keys of encrypted claims.
+  - apiGroups: [""]
+    resources: [secrets]
+    resourceNames: {{ uniq . | toJson }}
+    verbs: [get]
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

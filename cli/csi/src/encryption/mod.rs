@@ -1,0 +1,74 @@
+//! Encrypted claims. A Kubernetes Secret holds what opens a volume's key slot, and the driver stores it nowhere.
+//!
+//! A gateway forgets its keys when it stops. Attaching unlocks a volume, and `keeper` unlocks it again.
+
+mod keeper;
+
+use serde_json::{Value, json};
+use tonic::{Code, Status};
+
+pub use self::keeper::Keeper;
+use crate::api::{Api, Connection};
+use crate::{Answer, Map};
+
+/// The key's name in a Secret.
+pub const SECRET_KEY: &str = "encryptionKey";
+/// md99 would stretch a shorter key like a passphrase, with 256 MiB for each unlocking.
+const MIN_KEY_BYTES: usize = 32;
+const MAX_KEY_BYTES: usize = 4096;
+
+/// It has neither `Debug` nor `Display`, so that it cannot reach a log.
+pub struct Key(String);
+
+impl Key {
+    fn new(text: &str) -> Answer<Self> {
+        if !(MIN_KEY_BYTES..=MAX_KEY_BYTES).contains(&text.len()) {
+            return Err(Status::invalid_argument(format!(
+                "the Secret's {SECRET_KEY} must have {MIN_KEY_BYTES} to {MAX_KEY_BYTES} bytes; make one with \
+                 `openssl rand -hex 32`"
+            )));
+        }
+        Ok(Self(text.to_owned()))
+    }
+
+    /// The key among the secrets of a request.
+    pub fn among(secrets: &Map) -> Answer<Option<Self>> {
+        secrets.get(SECRET_KEY).map(|text| Self::new(text)).transpose()
+    }
+
+    /// The API's `secret` object.
+    pub fn secret(&self) -> Value {
+        json!({"key": self.0})
+    }
+
+    pub fn wrong(volume: &str) -> Status {
+        Status::invalid_argument(format!(
+            "the Secret's {SECRET_KEY} does not open volume {volume}; restore the key with which it was created"
+        ))
+    }
+}
+
+/// Unlocks a volume on each of its gateways that runs. Returns their failures, each with whether the gateway is the owner.
+async fn unlock_each(api: &Api, volume: &str, connection: &Connection, key: &Key) -> Vec<(bool, Status)> {
+    let mut failures = Vec::new();
+    for portal in &connection.portals {
+        if portal.role != "floating"
+            && portal.up != Some(false)
+            && let Err(status) = api.unlock(volume, portal, key).await
+        {
+            failures.push((portal.role == "owner", status));
+        }
+    }
+    failures
+}
+
+/// Unlocks a volume for an attachment. A locked partner does not keep a pod from starting, and shows in md99's status.
+pub async fn unlock(api: &Api, volume: &str, connection: &Connection, key: &Key) -> Answer {
+    for (is_owner, status) in unlock_each(api, volume, connection, key).await {
+        if is_owner || status.code() == Code::InvalidArgument {
+            return Err(status);
+        }
+        tracing::warn!(volume, "{}", status.message());
+    }
+    Ok(())
+}

@@ -1,0 +1,57 @@
+//! Reports the controller's own actions as Kubernetes events, and in the log.
+
+use serde_json::{Value, json};
+
+use crate::kubernetes::Client;
+
+/// Kubernetes' limit is 1 KiB. A longer message is cut.
+const MAX_MESSAGE_BYTES: usize = 1000;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Severity {
+    Normal,
+    Warning,
+}
+
+/// Refers to an object of the core API group. The items of a list do not state their kind.
+pub fn reference(kind: &str, object: &Value) -> Value {
+    let metadata = &object["metadata"];
+    json!({
+        "apiVersion": "v1",
+        "kind": kind,
+        "namespace": metadata["namespace"],
+        "name": metadata["name"],
+        "uid": metadata["uid"],
+    })
+}
+
+/// A failure is only logged, because no action depends on an event.
+pub async fn emit(client: &Client, about: &Value, severity: Severity, reason: &str, message: &str) {
+    let object = about["name"].as_str().unwrap_or_default();
+    if severity == Severity::Warning {
+        tracing::warn!(object, reason, "{message}");
+    } else {
+        tracing::info!(object, reason, "{message}");
+    }
+    let end = (0..=message.len().min(MAX_MESSAGE_BYTES)).rfind(|end| message.is_char_boundary(*end)).unwrap_or(0);
+    let now = proto::wall_clock::utc(proto::tls::unix_ms()).replace(" UTC", "Z").replace(' ', "T");
+    let kind = if severity == Severity::Warning { "Warning" } else { "Normal" };
+    let event = json!({
+        "apiVersion": "v1",
+        "kind": "Event",
+        "metadata": {"generateName": "md99-"},
+        "involvedObject": about,
+        "type": kind,
+        "reason": reason,
+        "message": message[..end],
+        "source": {"component": "md99-controller"},
+        "firstTimestamp": now,
+        "lastTimestamp": now,
+        "count": 1,
+    });
+    // The events of an object without a namespace belong in `default`.
+    let namespace = about["namespace"].as_str().unwrap_or("default");
+    if let Err(error) = client.create(&format!("/api/v1/namespaces/{namespace}/events"), &event).await {
+        tracing::warn!("cannot create an event: {error}");
+    }
+}
