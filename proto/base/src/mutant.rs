@@ -72,6 +72,8 @@ mutants! {
     ReleasedTwice: "R4", "mirror/foreground/requests", "a read's lock is released twice";
     SecondCopyWritten: "R4", "data/matcher", "a late copy of a relayed payload is written again";
     DirtyWithoutSync: "R5", "replica/dirty_log", "a region is changed when its dirty bit is written but not synced";
+    ReleasedExtentWritable: "R5", "replica/dirty_log", "a region of a released extent changes without being marked again";
+    ExtentHidesChange: "R6", "replica/dirty_log", "a change in a held extent leaves its region clean in memory";
     FlushPastLog: "R6", "replica/write_log", "a flush begins before the logged blocks are written in place";
     CleanAsBoolean: "R6", "mirror/dirty, replica/dirty_log", "a dirty bit is cleared regardless of the flush number";
     CleanWithoutAll: "R6", "mirror/dirty", "dirty bits are cleared while a replica is out of sync";
@@ -113,6 +115,8 @@ mutants! {
     ReplayNotBelieved: "R9", "mirror/replay", "data loss is reported although the replay buffer is complete";
     KeptTooShort: "R9", "mirror/replay", "a write leaves the replay buffer once one member has flushed it";
     LastMemberCaches: "R9", "mirror/in_sync", "the last member's writes are acknowledged before they are durable";
+    FlushSkipsWrites: "R9", "mirror/coordinator", "a flush leaves out a mirror that has unflushed writes";
+    CachesInOldLease: "R9", "volume/flushes", "a new owner caches writes while the previous owner can still complete a flush";
     FlushCountsFromHeader: "R9", "mirror/foreground/write", "a flush covers a write whose header, but not payload, preceded it";
     RelayedSumsRecomputed: "R10", "data/matcher", "a relayed payload is not verified against its header's checksums";
     SumsUnchecked: "R10", "replica/io, mirror/foreground/read", "reads are not verified against their checksums";

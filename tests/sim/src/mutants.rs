@@ -159,7 +159,8 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::EqualiseWithoutLock => plan(DIFFER),
         Mutant::AbortAtOnce => plan(&[Answered]),
         Mutant::ReleasedTwice => plan(&[Assertion]),
-        Mutant::DirtyWithoutSync => plan(&[DirtyFirst]),
+        Mutant::DirtyWithoutSync | Mutant::ReleasedExtentWritable => plan(&[DirtyFirst]),
+        Mutant::ExtentHidesChange => plan(&[DirtyFirst, CleanMeansEqual, Register, Acknowledged, Entered]),
         Mutant::CleanAsBoolean => plan(&[CleanMeansEqual, DirtyFirst]).wants(&[Close]),
         Mutant::CleanWithoutAll => plan(&[CleanMeansEqual]),
         Mutant::CleanUnsettled => plan(&[CleanMeansEqual]).scripted(World::clear_dirty_bits_during_reconciliation),
@@ -187,7 +188,8 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::StoreSetEarly => plan(&[MetadataOld]),
         Mutant::OneLeftOut => plan(&[Quiet]).only(&[TakeOver]).single(),
         Mutant::SilentLoss => plan(&[Register]).wants(&[PowerCutAll, TakeOver]),
-        Mutant::FlushAtOnce => plan(&[Durable]),
+        Mutant::FlushAtOnce | Mutant::FlushSkipsWrites => plan(&[Durable]),
+        Mutant::CachesInOldLease => plan(&[Durable]).scripted(World::flush_through_a_superseded_owner),
         Mutant::FuaIgnored => plan(&[Durable]),
         Mutant::FlushPastLog => plan(&[DirtyLeft, CleanMeansEqual]),
         Mutant::LogBypassed | Mutant::OldLapReplayed => plan(&[Acknowledged, Durable]),
@@ -345,7 +347,11 @@ impl Hunt {
 /// The set-up of a seed, adjusted to include the faults that the mutant needs.
 pub fn setup_for(mutant: Mutant, seed: u64, ops: u64) -> Setup {
     let plan = plan(mutant);
-    let setup = faults_for(plan, seed, ops);
+    let mut setup = faults_for(plan, seed, ops);
+    setup.tuning.skips_flushes |= matches!(mutant, Mutant::FlushSkipsWrites | Mutant::CachesInOldLease);
+    if matches!(mutant, Mutant::ReleasedExtentWritable | Mutant::ExtentHidesChange) {
+        (setup.tuning.extent_nodes, setup.lulls) = (u64::MAX, true);
+    }
     if plan.moves {
         // Every node is a founder that holds pools, and a spare one can receive replicas.
         return Setup { nodes: 4, witnesses: 1, founders: 0, bad_node: 0, replicas: 3, ..setup }.with_moving_replicas();

@@ -1,14 +1,15 @@
-//! Nearby reads, a short node timeout, worker threads, and elections that start when the leader's streams end.
+//! Nearby reads, a short node timeout, worker threads, skipped flushes, held extents, and elections that start when the leader's streams end.
 
 use client::mirror::Reach;
 use client::volume::{SessionInput, Surroundings};
 use proto::cluster::{NODE_TIMEOUTS_MS, ReadFrom, WritePath};
 use proto::id::{NodeId, VolumeId};
 
+use super::net::Party;
 use super::relay::RelaySetup;
 use super::rng::Rng;
 use super::setup::Setup;
-use super::world::World;
+use super::world::{MS, World};
 
 /// The default has none of these, as in the tests' fixed seeds.
 #[derive(Clone, Copy, Debug, Default)]
@@ -20,6 +21,10 @@ pub struct Tuning {
     pub quick_elections: bool,
     /// Requests of this size go to workers, which finish in any order.
     pub worker_bytes: Option<usize>,
+    /// Flushes leave out idle mirrors, and a new owner writes through during the old lease. Gateways of 0.4.0 do neither.
+    pub skips_flushes: bool,
+    /// One bit per node: its replicas hold extents, although they are small. Nodes of 0.4.0 hold none.
+    pub extent_nodes: u64,
 }
 
 impl Setup {
@@ -32,6 +37,8 @@ impl Setup {
             node_timeout_ms: rng.chance(400).then_some(u64::from(*NODE_TIMEOUTS_MS.start())),
             quick_elections: rng.chance(800),
             worker_bytes: rng.chance(700).then(|| rng.pick(&[512, 8 << 10, 32 << 10])),
+            skips_flushes: rng.chance(700),
+            extent_nodes: rng.pick(&[0, 0b0101, u64::MAX, u64::MAX]),
         };
         let relay = match self.relay {
             // Every node is on the gateway's host.
@@ -47,6 +54,27 @@ impl Setup {
 }
 
 impl World {
+    /// A host writes through the new owner, and flushes through the old one, which does not know of the take-over.
+    ///
+    /// # Panics
+    /// The scenario does not unfold as scripted.
+    pub fn flush_through_a_superseded_owner(&mut self) {
+        self.open();
+        // A reply shows that the owner has its first lease.
+        self.read(0, 0, 10, 2);
+        self.await_replies();
+        self.cut(Party::Gateway(0), Party::Control);
+        self.cut(Party::Control, Party::Gateway(0));
+        self.want_on(1, true);
+        self.until("the new owner serves", |w| w.session(1).is_some_and(|session| session.is_serving()));
+        self.write(1, 1, 10, 2, false);
+        self.await_replies();
+        if self.session(0).is_some() {
+            self.flush(0, 0);
+        }
+        self.run_for(100 * MS);
+    }
+
     /// Tells a session how near the node of its new link is.
     pub(super) fn announce_proximity(&mut self, gateway: usize, volume: VolumeId, node: usize) {
         if !self.setup.tuning.nearby_reads {

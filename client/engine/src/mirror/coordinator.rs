@@ -154,6 +154,15 @@ impl Mirror {
         !self.replay.is_empty()
     }
 
+    /// Whether every write that this session or an earlier one acknowledged is durable on every in-sync replica (R9).
+    pub(crate) fn has_nothing_to_flush(&self) -> bool {
+        self.is_settled()
+            && self.replay.is_complete()
+            && (self.replay.is_empty() || mutant::is(Mutant::FlushSkipsWrites))
+            && !self.set.is_changing()
+            && self.set.all_required_attached(&self.replicas)
+    }
+
     /// The number of requests in flight to replicas, not counting attaches. For tests and assertions.
     pub fn sent_requests(&self) -> usize {
         self.replicas.in_flight().count(|sent| sent.purpose != Purpose::Attach)

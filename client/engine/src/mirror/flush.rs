@@ -11,6 +11,10 @@ use super::mask::Mask;
 use super::replicas::{Purpose, Replicas};
 use super::step::Step;
 
+/// Acknowledged, unflushed writes at which the mirror starts a flush by itself (R9). Each can cost the flush a map page and a
+/// seek, so their bytes do not bound its work.
+const MAX_UNFLUSHED_WRITES: u32 = 1024;
+
 #[derive(Debug)]
 pub struct Flusher {
     next: FlushNo,
@@ -20,11 +24,19 @@ pub struct Flusher {
     /// Volatile bytes acknowledged since the last flush began, and when the first write that needs a flush was.
     unflushed_bytes: u64,
     unflushed_since: Option<u64>,
+    unflushed_writes: u32,
 }
 
 impl Flusher {
     pub fn new() -> Self {
-        Self { next: FlushNo(1), requested: false, pending: Mask::EMPTY, unflushed_bytes: 0, unflushed_since: None }
+        Self {
+            next: FlushNo(1),
+            requested: false,
+            pending: Mask::EMPTY,
+            unflushed_bytes: 0,
+            unflushed_since: None,
+            unflushed_writes: 0,
+        }
     }
 
     /// The number of the next flush to begin. It covers everything that has been answered so far.
@@ -41,6 +53,7 @@ impl Flusher {
     /// Accounts for an acknowledged write, so that a flush follows within the limits even if no initiator asks for one.
     pub fn add_unflushed(&mut self, now: u64, bytes: u64) {
         self.unflushed_bytes += bytes;
+        self.unflushed_writes += u32::from(bytes > 0);
         self.unflushed_since.get_or_insert(now);
     }
 
@@ -68,7 +81,9 @@ impl Flusher {
     /// flush from the moment that it began to join.
     pub fn advance(&mut self, step: &mut Step, replicas: &mut Replicas, required: Mask) {
         let overdue = self.unflushed_since.is_some_and(|since| step.now >= since + limits::MAX_UNFLUSHED_MS);
-        self.requested |= overdue || self.unflushed_bytes >= limits::MAX_UNFLUSHED_BYTES;
+        self.requested |= overdue
+            || self.unflushed_bytes >= limits::MAX_UNFLUSHED_BYTES
+            || self.unflushed_writes >= MAX_UNFLUSHED_WRITES;
         if !self.requested || !(self.pending & required).is_empty() {
             return;
         }

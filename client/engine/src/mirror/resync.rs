@@ -21,9 +21,14 @@ use super::flush::Flusher;
 use super::in_sync::InSyncSet;
 use super::mask::Mask;
 use super::reconcile::Reconciler;
+use super::region_set::RegionSet;
 use super::replicas::{JoinStage, Purpose, RegionLists, Replicas};
 use super::step::Step;
 use super::types::Event;
+
+/// The most regions that are compared although only a restarted replica lists them as dirty. A few such regions may lie
+/// under damaged map pages. More are the unchanged parts of the extents that it held (R5).
+const MAX_UNEXPLAINED_REGIONS: usize = 64;
 
 /// The volume's writes in flight, as far as a join waits for them.
 pub trait OpenWrites {
@@ -168,8 +173,9 @@ impl Resync<'_> {
         let mut lists = RegionLists::union(counted.iter().filter_map(|lister| self.replicas.attach(lister).lists()));
         // A region that a scrub was about to repair may be clean on every disk.
         self.dirty.iter().for_each(|region| _ = lists.dirty.insert(region));
+        let unexplained = self.unexplained_regions(&lists, members);
         self.dirty.add_listed(step.now, &lists.dirty, self.flusher.next());
-        let backlog = self.differing_regions(slot, &lists);
+        let backlog = self.differing_regions(slot, &lists, &unexplained);
         self.replicas.attach_mut(slot).load_suspects();
         listers.iter().for_each(|lister| self.replicas.attach_mut(lister).drop_listing());
 
@@ -181,12 +187,31 @@ impl Resync<'_> {
         true
     }
 
+    /// The listed regions that are dirty neither on a member nor in this session's record.
+    fn unexplained_regions(&self, lists: &RegionLists, members: Mask) -> RegionSet {
+        let known = RegionLists::union(members.iter().filter_map(|member| self.replicas.attach(member).lists()));
+        let mut regions = RegionSet::new();
+        for region in lists.dirty.iter().filter(|r| !known.dirty.contains(*r) && !self.dirty.contains(*r)) {
+            regions.insert(region);
+        }
+        regions
+    }
+
     /// The dirty regions in which the replica may differ, and whether it is stale in each.
-    fn differing_regions(&mut self, slot: usize, lists: &RegionLists) -> Vec<(RegionIndex, bool)> {
+    fn differing_regions(
+        &mut self,
+        slot: usize,
+        lists: &RegionLists,
+        unexplained: &RegionSet,
+    ) -> Vec<(RegionIndex, bool)> {
         let absence = self.replicas[slot].take_absence();
+        // The replica has lost no data, and this session has recorded each of its changes since the last clear (R6).
+        let skips_unexplained =
+            unexplained.len() > MAX_UNEXPLAINED_REGIONS && absence.as_ref().is_some_and(|it| it.process_restarted());
         let suspect = &self.replicas.attach(slot).lists().expect("the listing is complete").suspect;
         // A region that is unallocated everywhere reads as zeroes everywhere.
         (lists.dirty.iter().filter(|region| lists.allocated.contains(*region)))
+            .filter(|region| !(skips_unexplained && unexplained.contains(*region)))
             .filter(|region| absence.as_ref().is_none_or(|absence| absence.may_differ(*region, suspect)))
             .map(|region| (region, absence.as_ref().is_none_or(|absence| absence.is_stale(region))))
             .collect()

@@ -97,6 +97,9 @@ pub enum VolumeCommand {
     /// The shortest silence after which a node counts as failed, in milliseconds.
     #[doc(hidden)]
     NodeTimeout(u64),
+    /// See [`SessionInput::SkipIdleFlushes`].
+    #[doc(hidden)]
+    SkipIdleFlushes,
     /// The volume's committed size, and that of each mirror. A size that is not larger is ignored.
     Grow {
         bytes: u64,
@@ -217,6 +220,7 @@ impl Volume {
         let links = replicas.map(|r| (r.node, Rc::new(LinkQueue::to(r.data_addr.clone())))).collect();
         let (origin_links, origin_inputs) = origin::Links::new(config.cluster, config.gateway.clone(), tls.clone());
         let mut session = VolumeSession::new(now_ms(), config.stripe, config.mirrors.clone())
+            .after_lease(config.mirrors.iter().map(|mirror| mirror.old_lease_until).max().unwrap_or(0))
             .with_encryption(config.encryption.clone())
             .with_workers(workers::exist().then_some(workers::LARGE_BYTES));
         if let Some(catalogue) = &config.catalogue {
@@ -381,6 +385,7 @@ impl Volume {
             VolumeCommand::WritePath(path) => self.step(SessionInput::WritePath(path), true),
             VolumeCommand::Surroundings(surroundings) => self.step(SessionInput::Surroundings(surroundings), true),
             VolumeCommand::NodeTimeout(timeout_ms) => self.node_timeout_ms.set(timeout_ms),
+            VolumeCommand::SkipIdleFlushes => self.step(SessionInput::SkipIdleFlushes, true),
             VolumeCommand::Desire(desired) => self.step(SessionInput::Desire(desired), true),
             VolumeCommand::Grow { bytes, blocks } if bytes > self.bytes.get() => {
                 tracing::info!(volume = %self.config.device.name, bytes, "volume has grown");
@@ -600,6 +605,11 @@ impl BlockDevice for Volume {
             requester: sink.requester(tag),
             request,
         });
+    }
+
+    fn confirm(&self, sink: &Rc<dyn CompletionSink>, tag: u64) {
+        let counted = self.inner.borrow_mut().counters.begin(now_us, &BlockRequest::Flush);
+        self.begin(sink, tag, Some(counted), |id| SessionInput::Confirm { id });
     }
 
     fn query_allocation(&self, sink: &Rc<dyn CompletionSink>, tag: u64, bytes: Range<u64>) {

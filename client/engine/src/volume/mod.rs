@@ -7,6 +7,7 @@
 //!   only under a live lease (R3);
 //! - `snapshot`, `flatten`: take a snapshot with all mirrors at once, and copy a clone's origin;
 //! - `zeroing`: leaves out the blocks of a clone's discard that read as zeroes already;
+//! - `flushes`: which flushes need no frame, and which writes get FUA for that reason;
 //! - `throttle`: holds requests to the limits on IOPS and bandwidth;
 //! - `offload`: the requests that worker threads encrypt, decrypt or checksum;
 //! - `distance`: read-ahead and other savings for a remote gateway;
@@ -18,6 +19,7 @@ mod counters;
 mod distance;
 mod driver;
 mod flatten;
+mod flushes;
 mod nearby;
 mod offload;
 mod progress;

@@ -22,6 +22,7 @@ use rustc_hash::FxHashMap;
 use self::layers::OriginUse;
 use self::zeroings::{ZeroRequest, Zeroings};
 use super::distance::{Action, Distance};
+use super::flushes::FlushPolicy;
 use super::nearby::Surroundings;
 use super::offload::{Offload, Work};
 use super::progress::Progress;
@@ -53,6 +54,14 @@ pub enum SessionInput {
         requester: u64,
         request: BlockRequest,
     },
+    /// A flush that reaches every replica, and so proves that no other session has attached (R3).
+    #[doc(hidden)]
+    Confirm {
+        id: u64,
+    },
+    /// Every later owner will write through during this session's lease, so flushes may leave out mirrors (R9).
+    #[doc(hidden)]
+    SkipIdleFlushes,
     /// Replaces the limits on IOPS and bandwidth.
     Limit(QosOptions),
     /// Starts the throttled requests that are due; see [`VolumeSession::release_at`].
@@ -275,6 +284,7 @@ pub struct VolumeSession {
     routes: Routes,
     surroundings: Surroundings,
     throttle: Throttle,
+    flushes: FlushPolicy,
     snapshots: Snapshots,
     origin: OriginUse,
     zeroings: Zeroings,
@@ -311,6 +321,7 @@ impl VolumeSession {
             surroundings: Surroundings::default(),
             mirrors: mirrors.into_iter().map(|config| Mirror::new(now, config)).collect(),
             throttle: Throttle::default(),
+            flushes: FlushPolicy::default(),
             distance: None,
             requests: FxHashMap::default(),
             parts: FxHashMap::default(),
@@ -325,6 +336,13 @@ impl VolumeSession {
     #[must_use]
     pub fn with_encryption(self, encryption: Encryption) -> Self {
         Self { encryption: encryption.into(), ..self }
+    }
+
+    /// Makes every change durable until the previous owner's lease ends (R9).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn after_lease(self, old_lease_until: u64) -> Self {
+        Self { flushes: FlushPolicy::after_lease(old_lease_until), ..self }
     }
 
     /// Turns on read-ahead and the other savings for a distant link. The session must be
@@ -347,6 +365,8 @@ impl VolumeSession {
             SessionInput::SubmitFor { id, requester, request } => {
                 self.admit(now, Submission { id, requester, request }, out)
             }
+            SessionInput::Confirm { id } => self.flush(now, id, false, out),
+            SessionInput::SkipIdleFlushes => self.flushes.allow_skipping(),
             SessionInput::Limit(limits) => {
                 self.throttle.set(now, &limits);
                 self.release(now, out);
@@ -639,6 +659,7 @@ impl VolumeSession {
         if matches!(request, BlockRequest::Read { .. } | BlockRequest::Write { .. }) {
             self.submit_zeroings(now, &extent(&request), out);
         }
+        let writes_through = self.flushes.writes_through(now);
         let mut ops: Vec<PartOp> = Vec::new();
         match request {
             BlockRequest::Read { offset, len } => {
@@ -650,6 +671,7 @@ impl VolumeSession {
                 }
             }
             BlockRequest::Write { offset, data, fua } => {
+                let fua = fua || self.flushes.on_cached_write(data.len()) || writes_through;
                 let mut at = 0;
                 for piece in self.request_pieces(offset, data.len() as u64) {
                     let mut data = data.slice(at..at + piece.len as usize);
@@ -661,13 +683,26 @@ impl VolumeSession {
                 }
             }
             BlockRequest::Discard { offset, len } => {
-                return self.zero(now, ZeroRequest { id, fua: false, discard: true }, offset..offset + len, out);
+                let request = ZeroRequest { id, fua: writes_through, discard: true };
+                return self.zero(now, request, offset..offset + len, out);
             }
             BlockRequest::WriteZeroes { offset, len, fua } => {
-                return self.zero(now, ZeroRequest { id, fua, discard: false }, offset..offset + len, out);
+                let request = ZeroRequest { id, fua: fua || writes_through, discard: false };
+                return self.zero(now, request, offset..offset + len, out);
             }
-            BlockRequest::Flush => ops.extend((0..self.mirrors.len()).map(|m| (m, MirrorOp::Flush, (0, 0)))),
+            BlockRequest::Flush => {
+                self.flushes.on_flush();
+                return self.flush(now, id, self.flushes.may_skip(), out);
+            }
         }
+        self.start(now, id, Pending::new(ops.len()), ops, out);
+    }
+
+    /// A flush that needs no mirror ends at once, but its reply still waits for the lease (R3).
+    fn flush(&mut self, now: u64, id: u64, may_skip: bool, out: &mut Vec<SessionOutput>) {
+        let is_needed = |mirror: &usize| !(may_skip && self.mirrors[*mirror].has_nothing_to_flush());
+        let ops: Vec<PartOp> =
+            (0..self.mirrors.len()).filter(is_needed).map(|m| (m, MirrorOp::Flush, (0, 0))).collect();
         self.start(now, id, Pending::new(ops.len()), ops, out);
     }
 

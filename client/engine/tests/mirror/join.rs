@@ -2,7 +2,7 @@
 
 use client_engine::mirror::{Event, FaultReason, Input, Standing, TICK_MS};
 use proto::frame::{Code, Kind, RegionWindow, Reply, Request, block_sum};
-use proto::id::{BlockIndex, RegionIndex};
+use proto::id::{BlockIndex, FlushNo, RegionIndex};
 
 use super::replica::{Block, filled};
 use super::rig::{Rig, replica_id};
@@ -1087,4 +1087,25 @@ fn read_in_flight_at_disconnect_does_not_count_as_a_missed_write() {
     let read = rig.read(7);
     rig.run(100);
     assert_eq!(rig.got(read), Some(7));
+}
+
+#[test]
+fn extents_of_a_restarted_replica_are_compared_only_after_a_cache_loss() {
+    for (loses_cache, compared) in [(false, 2), (true, 100)] {
+        let mut rig = Rig::before(3, 100 * 256);
+        rig.open();
+        (0..100).for_each(|region| _ = rig.write(region * 256, 1));
+        rig.must_heal();
+        rig.write(7, 2);
+        rig.replicas[2].dirty = (0..100).map(|region| (region, FlushNo(0))).collect();
+        if loses_cache {
+            rig.replicas[2].cut_power();
+        } else {
+            rig.replicas[2].kill();
+        }
+        rig.down(2);
+        rig.write(300, 3);
+        rig.must_heal();
+        assert_eq!(joins(&rig, 2), [compared]);
+    }
 }

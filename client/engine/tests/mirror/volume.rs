@@ -201,3 +201,45 @@ fn closing_completes_the_writes_that_workers_have() {
     offloaded_write(&mut session, 1);
     assert_eq!(give(&mut session, &mut rig, SessionInput::Close), [WRITTEN]);
 }
+
+/// The kinds of the frames that a request sends at once. The replicas then answer them.
+fn frames(session: &mut VolumeSession, rig: &mut Rig, input: SessionInput) -> Vec<Kind> {
+    let (mut out, mut kinds) = (Vec::new(), Vec::new());
+    session.step(1_000, u64::MAX, input, &mut out);
+    for output in out {
+        if let SessionOutput::Send { node, channel, attach, tag, request } = output {
+            kinds.push(request.kind());
+            let reply = rig.replicas[node.0 as usize - 1].answer(attach, &request);
+            give(session, rig, SessionInput::Reply { node, channel, tag, attach, reply });
+        }
+    }
+    kinds
+}
+
+#[test]
+fn a_write_and_a_flush_take_six_frames_and_soon_three() {
+    let (mut rig, mut session) = served();
+    give(&mut session, &mut rig, SessionInput::SkipIdleFlushes);
+    let mut counts = Vec::new();
+    for byte in 1..=20 {
+        let write = BlockRequest::Write { offset: 0, data: vec![byte; 4096].into(), fua: false };
+        let mut count = 0;
+        for request in [write, BlockRequest::Flush] {
+            count += frames(&mut session, &mut rig, SessionInput::Submit { id: 1, request }).len();
+        }
+        assert!(rig.replicas.iter().all(|replica| replica.disk[&0].data[0] == byte));
+        counts.push(count);
+    }
+    assert_eq!(counts, [[6; 13].as_slice(), [3; 7].as_slice()].concat());
+}
+
+#[test]
+fn a_flush_without_frames_waits_for_the_lease_and_a_confirmation_reaches_every_replica() {
+    let (mut rig, mut session) = served();
+    give(&mut session, &mut rig, SessionInput::SkipIdleFlushes);
+    let mut out = Vec::new();
+    session.step(1_000, 0, SessionInput::Submit { id: 1, request: BlockRequest::Flush }, &mut out);
+    assert!(out.is_empty(), "{out:?}");
+    assert_eq!(give(&mut session, &mut rig, SessionInput::Tick), [Ended::Block(BlockOutcome::Done(Vec::new()))]);
+    assert_eq!(frames(&mut session, &mut rig, SessionInput::Confirm { id: 2 }), [Kind::Flush; 3]);
+}

@@ -1305,3 +1305,13 @@ fn write_that_fails_its_checksum_on_every_replica_is_an_error() {
     rig.run(60_000);
     assert_eq!(rig.ended.get(&write), Some(&OpOutcome::WriteFailed));
 }
+
+#[test]
+fn many_small_writes_start_a_flush_before_their_bytes_would() {
+    let mut rig = Rig::new(3);
+    let before = rig.count(0, Kind::Flush);
+    (0..1_023).for_each(|block| _ = rig.write(block, 7));
+    assert_eq!(rig.count(0, Kind::Flush), before);
+    rig.write(1_023, 7);
+    assert_eq!(rig.count(0, Kind::Flush), before + 1);
+}

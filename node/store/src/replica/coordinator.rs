@@ -9,6 +9,7 @@ use super::attach::Attaches;
 use super::changes::Changes;
 use super::dirty_log::{DirtyLog, Shortage, Waiter};
 use super::disk::{Disk, Io};
+use super::extents::Extents;
 use super::flush::{Flushed, Flusher};
 use super::format::{Format, PageCodec};
 use super::growth::Growth;
@@ -18,7 +19,7 @@ use super::interface::{
     FileLengths, GrowError, Input, Notice, OpId, Output,
 };
 use super::journal::Journal;
-use super::layout::{BITMAP_BITS, Layout, MAP_REGIONS};
+use super::layout::{BITMAP_BITS, Layout, MAP_REGIONS, PAGE};
 use super::map::MapCache;
 use super::open::{Opener, Opening};
 use super::ops::{
@@ -167,6 +168,13 @@ impl ReplicaCore {
         self.repairs.hashed().set_bulk_blocks(blocks);
     }
 
+    /// Holds extents of two regions from the first miss on, so that a test with a small replica uses them. Call it before the
+    /// first request.
+    #[doc(hidden)]
+    pub fn use_small_extents(&mut self) {
+        self.dirty.set_extents(Extents::new(2, 1));
+    }
+
     /// Replaces the sizes of the snapshot area's parts. Call it before the first input.
     #[doc(hidden)]
     pub fn set_area_limits(&mut self, limits: AreaLimits) {
@@ -225,6 +233,7 @@ impl ReplicaCore {
             Input::Grown(result) => self.grown(result, out),
             Input::Tick => {
                 if let Phase::Open { last_request_ms } = self.phase {
+                    self.dirty.release_idle_extents(self.now);
                     self.map.retry_reads(&mut self.disk, out);
                     self.map.trim(self.now - last_request_ms, &mut self.flush, &self.requests, &mut self.disk, out);
                 }
@@ -232,6 +241,7 @@ impl ReplicaCore {
             }
             Input::Ending => {
                 self.is_ending = true;
+                self.dirty.release_all_extents();
                 self.flush.want();
                 self.log.want_checkpoint();
                 self.history.want_checkpoint();
@@ -738,6 +748,15 @@ impl ReplicaCore {
             (Io::MapLoad { page, unread_since }, result) => {
                 let damaged = map.loaded(*now, page, unread_since, result.ok(), dirty, requests, disk, out);
                 damaged.into_iter().for_each(|region| self.attaches.found_damage(region));
+            }
+            (Io::MapReadAhead { first, count }, result) => {
+                let bytes = if let Ok(DiskData::Read(bytes)) = result { bytes } else { Vec::new() };
+                let mut pages = bytes.chunks(PAGE as usize);
+                for page in first..first + count {
+                    let data = pages.next().map(|bytes| DiskData::Read(bytes.to_vec()));
+                    let damaged = map.loaded(*now, page, None, data, dirty, requests, disk, out);
+                    damaged.into_iter().for_each(|region| self.attaches.found_damage(region));
+                }
             }
             (Io::MapWrite { first, count, flush: by_pass }, Ok(_)) => {
                 map.written(first, count, by_pass);

@@ -9,6 +9,7 @@
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 use proto::frame::RegionWindow;
@@ -17,6 +18,7 @@ use proto::mutant::{self, Mutant};
 
 use super::bitset::{BitSet, runs};
 use super::disk::{Disk, Io};
+use super::extents::Extents;
 use super::format::PageCodec;
 use super::interface::{DiskError, DiskIo, FaultReason, FileKind, Output};
 use super::layout::{BITMAP_BITS, BITMAP_WORDS, Layout, MAP_REGIONS, MapPage, PAGE, PageKind};
@@ -32,6 +34,7 @@ const STREAMS: usize = 8;
 #[derive(Debug)]
 pub(super) struct DirtyLog {
     regions: Regions,
+    extents: Extents,
     queued: Queued,
     running: Option<Pass>,
     /// End blocks of recent writes, as a ring whose oldest entry is at `next_stream`.
@@ -44,12 +47,25 @@ struct Regions {
     count: u64,
     /// Replicas may differ here.
     dirty: BitSet,
-    /// The dirty bit is known to be durable, so the region may be changed (R5).
+    /// The region's extent is held, so its bit on the disk is set even if the region is not dirty.
+    held: BitSet,
+    /// The bit on the disk is known to be set durably, so the region may be changed (R5).
     durable: BitSet,
     /// The region was dirty at start-up or is damaged, and has not been equalised since.
     suspect: BitSet,
     /// Indexed by map page: the page has been written, so a missing page is a lost one.
     present: BitSet,
+}
+
+impl Regions {
+    /// A page of the dirty bitmap as the disk is to hold it.
+    fn marks(&self, page: u64) -> impl Iterator<Item = u64> + '_ {
+        let first = page as usize * BITMAP_WORDS;
+        self.dirty
+            .words(first, BITMAP_WORDS)
+            .zip(self.held.words(first, BITMAP_WORDS))
+            .map(|(dirty, held)| dirty | held)
+    }
 }
 
 /// The work for the next pass.
@@ -58,6 +74,8 @@ struct Queued {
     dirty_pages: BTreeSet<u64>,
     presence_pages: BTreeSet<u64>,
     init_pages: BTreeSet<u64>,
+    /// The pass marks a new extent. It marks only one, which bounds the map pages that its waiters wait for.
+    has_extent: bool,
     /// Woken after the first sync.
     waiters: Vec<Waiter>,
     /// Woken when both superblock copies are durable.
@@ -149,18 +167,26 @@ impl DirtyLog {
         let regions = Regions {
             count: layout.regions,
             dirty: BitSet::new(layout.regions),
+            held: BitSet::new(layout.regions),
             durable: BitSet::new(layout.regions),
             suspect: BitSet::new(layout.regions),
             present: BitSet::new(layout.map_pages),
         };
-        Self { regions, queued: Queued::default(), running: None, streams: [u64::MAX; STREAMS], next_stream: 0 }
+        Self {
+            regions,
+            extents: Extents::default(),
+            queued: Queued::default(),
+            running: None,
+            streams: [u64::MAX; STREAMS],
+            next_stream: 0,
+        }
     }
 
     /// Adds clean regions without map pages.
     pub(super) fn grow(&mut self, layout: &Layout) {
-        let Regions { count, dirty, durable, suspect, present } = &mut self.regions;
+        let Regions { count, dirty, held, durable, suspect, present } = &mut self.regions;
         *count = layout.regions;
-        [dirty, durable, suspect].into_iter().for_each(|set| set.grow(layout.regions));
+        [dirty, held, durable, suspect].into_iter().for_each(|set| set.grow(layout.regions));
         present.grow(layout.map_pages);
     }
 
@@ -204,14 +230,26 @@ impl DirtyLog {
             return false;
         }
         // From here on a write waits until the bit is durable again (R5).
-        self.regions.durable.clear(region);
+        if !self.regions.held.get(region) {
+            self.regions.durable.clear(region);
+        }
         self.queued.dirty_pages.insert(region / BITMAP_BITS);
+        if self.regions.dirty.ones() == 0 {
+            self.release_all_extents();
+        }
         true
     }
 
     /// Clears a dirty bit that no gateway knows of, and starts a pass for it.
     pub(super) fn clear_own(&mut self, region: u64) {
-        if self.clear(region) && !self.queued.waiters.contains(&Waiter::Nobody) {
+        if self.clear(region) {
+            self.want_pass();
+        }
+    }
+
+    /// Lets the next pass run without a waiter. Something must be queued for it.
+    fn want_pass(&mut self) {
+        if !self.queued.waiters.contains(&Waiter::Nobody) {
             self.queued.waiters.push(Waiter::Nobody);
         }
     }
@@ -270,6 +308,9 @@ impl DirtyLog {
         let mut last = 0;
         for region in regions {
             last = region;
+            if self.regions.held.get(region) && !mutant::is(Mutant::ExtentHidesChange) {
+                self.regions.dirty.set(region);
+            }
             if self.may_change(region) {
                 continue;
             }
@@ -324,7 +365,10 @@ impl DirtyLog {
     /// Queues the region's dirty bit and, if needed, its initial map page.
     fn mark(&mut self, region: u64) {
         self.mark_dirty(region);
-        let map_page = region / MAP_REGIONS;
+        self.init_map_page(region / MAP_REGIONS);
+    }
+
+    fn init_map_page(&mut self, map_page: u64) {
         let initialising = self.running.as_ref().is_some_and(|p| p.init.contains(&map_page));
         if !self.regions.present.get(map_page) && !initialising {
             self.queued.init_pages.insert(map_page);
@@ -361,6 +405,49 @@ impl DirtyLog {
     }
 }
 
+/// Extents.
+impl DirtyLog {
+    pub(super) fn set_extents(&mut self, extents: Extents) {
+        self.extents = extents;
+    }
+
+    /// Records a gateway's write to `region`. `is_miss`: it waits for a pass, and is not part of a stream. If that makes the
+    /// replica hold an extent, returns the extent's map pages.
+    pub(super) fn on_write(&mut self, now: u64, region: u64, is_miss: bool) -> Option<Range<u64>> {
+        self.extents.on_write(now, region);
+        if !is_miss || self.regions.held.get(region) || self.queued.has_extent {
+            return None;
+        }
+        let Range { start, end } = self.extents.on_miss(now, region, self.regions.count)?;
+        self.regions.held.set_range(start, end);
+        self.queued.dirty_pages.extend(start / BITMAP_BITS..end.div_ceil(BITMAP_BITS));
+        let map_pages = start / MAP_REGIONS..end.div_ceil(MAP_REGIONS);
+        map_pages.clone().for_each(|page| self.init_map_page(page));
+        self.queued.has_extent = true;
+        self.want_pass();
+        Some(map_pages)
+    }
+
+    /// Queues the clearing of the bits that only idle extents need. No other replica has to agree, because those regions
+    /// have not changed (R6).
+    pub(super) fn release_idle_extents(&mut self, now: u64) {
+        for extent in self.extents.take_idle(now, self.regions.count) {
+            self.queued.dirty_pages.extend(extent.start / BITMAP_BITS..extent.end.div_ceil(BITMAP_BITS));
+            for region in extent {
+                self.regions.held.clear(region);
+                if !self.regions.dirty.get(region) && !mutant::is(Mutant::ReleasedExtentWritable) {
+                    self.regions.durable.clear(region);
+                }
+            }
+            self.want_pass();
+        }
+    }
+
+    pub(super) fn release_all_extents(&mut self) {
+        self.release_idle_extents(u64::MAX);
+    }
+}
+
 /// Creating and opening.
 impl DirtyLog {
     /// Sets every bit of a bitmap in memory.
@@ -389,8 +476,12 @@ impl DirtyLog {
 
     /// Appends a page of a bitmap.
     pub(super) fn encode(&self, codec: &PageCodec, bytes: &mut BytesMut, kind: PageKind, index: u64) {
-        let set = if kind == PageKind::Dirty { &self.regions.dirty } else { &self.regions.present };
-        codec.encode_bitmap(bytes, kind, index, set.words(index as usize * BITMAP_WORDS, BITMAP_WORDS));
+        if kind == PageKind::Dirty {
+            codec.encode_bitmap(bytes, kind, index, self.regions.marks(index));
+        } else {
+            let words = self.regions.present.words(index as usize * BITMAP_WORDS, BITMAP_WORDS);
+            codec.encode_bitmap(bytes, kind, index, words);
+        }
     }
 
     /// Takes the queued pages of the dirty bitmap, as (index, encoded bytes).
@@ -442,9 +533,10 @@ impl DirtyLog {
             waiters: std::mem::take(&mut self.queued.waiters),
             superblock_waiters: std::mem::take(&mut self.queued.superblock_waiters),
         };
+        self.queued.has_extent = false;
         let mut writes = Vec::new();
         for (page, bytes) in self.take_dirty_pages(codec) {
-            pass.dirty.insert(page, self.regions.dirty.words(page as usize * BITMAP_WORDS, BITMAP_WORDS).collect());
+            pass.dirty.insert(page, self.regions.marks(page).collect());
             writes.push((PassWrite::Dirty(page), layout.dirty(page), bytes));
         }
         for page in std::mem::take(&mut self.queued.presence_pages) {
@@ -525,6 +617,7 @@ impl DirtyLog {
         for (page, words) in &pass.dirty {
             // A region whose bit was cleared during the pass, and not set again, stays clear.
             self.regions.durable.add_common(*page as usize * BITMAP_WORDS, words, &self.regions.dirty);
+            self.regions.durable.add_common(*page as usize * BITMAP_WORDS, words, &self.regions.held);
         }
         let initialised = std::mem::take(&mut pass.init);
         initialised.iter().for_each(|page| self.mark_present(*page));

@@ -18,6 +18,7 @@ pub(super) enum Io {
     PassWrite(PassWrite),
     PassSync,
     MapLoad { page: u64, unread_since: Option<u64> },
+    MapReadAhead { first: u64, count: u64 },
     MapWrite { first: u64, count: u64, flush: bool },
     Sweep { page: u64, at: u64, count: u64 },
     FlushSync(FileKind),

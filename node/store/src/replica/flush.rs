@@ -15,6 +15,8 @@
 //!
 //! A pass may also run without a request, to free map cache or journal pages or to shut down. See `map` and `journal`.
 
+use std::collections::VecDeque;
+
 use bytes::Bytes;
 use proto::id::FlushNo;
 use proto::mutant::{self, Mutant};
@@ -25,6 +27,9 @@ use super::history::History;
 use super::interface::{DiskIo, FileKind, Output};
 use super::journal::Journal;
 use super::map::{MapCache, write_pages};
+
+/// The most map writes that a pass has in flight (R11). Requests that arrive meanwhile queue behind no more than these.
+const MAX_MAP_WRITES: u32 = 32;
 
 /// The state of flushes and FUA writes.
 #[derive(Debug)]
@@ -71,7 +76,7 @@ struct FlushPass {
     journal: u64,
     requests: Vec<u64>,
     /// Snapshots of map pages that are not submitted yet, as (first page, count, bytes).
-    held: Vec<(u64, u64, Bytes)>,
+    held: VecDeque<(u64, u64, Bytes)>,
     /// The held pages allocate blocks, so the data sync must complete first.
     data_first: bool,
     /// The pass covers released blocks, which older journal records may name.
@@ -178,7 +183,7 @@ impl Flusher {
             number: self.begun,
             journal,
             requests,
-            held,
+            held: held.into(),
             data_first,
             released: std::mem::take(&mut self.released),
             writing: 0,
@@ -231,9 +236,12 @@ impl Flusher {
         // cut, and would bring those blocks back if the presence page were lost later.
         let may_allocate = pass.data_synced && (pass.presence_stored || !disk.has_old_contents());
         if !pass.data_first || may_allocate || mutant::is(Mutant::AllocatedAhead) {
-            let held = std::mem::take(&mut pass.held);
-            pass.writing += held.len() as u32;
-            held.into_iter().for_each(|(first, count, bytes)| write_pages(first, count, bytes, true, disk, out));
+            while pass.writing < MAX_MAP_WRITES
+                && let Some((first, count, bytes)) = pass.held.pop_front()
+            {
+                pass.writing += 1;
+                write_pages(first, count, bytes, true, disk, out);
+            }
         }
         if self.running.as_ref().is_some_and(|pass| pass.writing == 0) {
             self.sync_data(disk, out);

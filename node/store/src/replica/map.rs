@@ -19,6 +19,7 @@
 //! Layout 4 does not sweep, because it never trusts a block whose allocation is unknown (see `format`).
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 use proto::frame::KnownSum;
@@ -409,6 +410,19 @@ impl MapCache {
         self.insert(page, SlotState::Loading);
         Self::read(page, None, disk, out);
         true
+    }
+
+    /// Starts loading those of these pages that exist, in as few reads as possible, if they fit without an eviction.
+    pub(super) fn read_ahead(&mut self, pages: Range<u64>, dirty: &DirtyLog, disk: &mut Disk, out: &mut Vec<Output>) {
+        let missing = runs(pages.filter(|page| dirty.has_map_page(*page) && !self.index.contains_key(page)));
+        for (first, count) in missing {
+            if self.index.len() + count as usize > self.limit {
+                return;
+            }
+            (first..first + count).for_each(|page| self.insert(page, SlotState::Loading));
+            let (offset, len) = (disk.layout().map(first), (count * PAGE) as u32);
+            disk.submit(Io::MapReadAhead { first, count }, DiskIo::Read { file: FileKind::Meta, offset, len }, out);
+        }
     }
 
     fn read(page: u64, unread_since: Option<u64>, disk: &mut Disk, out: &mut Vec<Output>) {

@@ -12,6 +12,7 @@
 //! | `open` | creating and opening |
 //! | `attach` | fencing (R1) |
 //! | `dirty_log` | dirty bits, and the metadata pass that makes them durable (R5) |
+//! | `extents` | which dirty bits are set on the disk ahead of scattered writes (R5) |
 //! | `changes` | when a dirty bit may be cleared (R6) |
 //! | `map` | the cache of allocation bits and checksums (R10) |
 //! | `journal` | allocations since the last flush |
@@ -53,6 +54,7 @@ mod changes;
 mod coordinator;
 mod dirty_log;
 mod disk;
+mod extents;
 mod flush;
 pub mod format;
 mod growth;

@@ -379,6 +379,9 @@ impl World {
         });
         core.set_log_pages(LOG_PAGES);
         core.set_bulk_copy_blocks(1);
+        if (self.setup.tuning.extent_nodes >> r.node) & 1 == 1 {
+            core.use_small_extents();
+        }
         if self.setup.snapshots.is_some_and(|snapshots| snapshots.small_areas) {
             core.set_area_limits(AreaLimits::SMALL);
         }

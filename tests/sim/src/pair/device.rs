@@ -44,7 +44,12 @@ impl Device {
         };
         let number = session.begin_request(UNIT);
         self.requests.insert(number, id);
-        world.session_step(self.gateway, self.volume, SessionInput::Submit { id: number, request });
+        // The hosts send no flush, so each one is a confirmation.
+        let input = match request {
+            BlockRequest::Flush => SessionInput::Confirm { id: number },
+            request => SessionInput::Submit { id: number, request },
+        };
+        world.session_step(self.gateway, self.volume, input);
     }
 
     /// Checks the refusal of a command that arrived at `arrived_at`, on the gateway's clock. The session must have had a

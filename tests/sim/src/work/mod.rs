@@ -541,13 +541,17 @@ impl World {
     }
 
     pub fn flush(&mut self, client: usize, gateway: usize) {
+        self.flush_as(client, gateway, |id| SessionInput::Submit { id, request: BlockRequest::Flush });
+    }
+
+    fn flush_as(&mut self, client: usize, gateway: usize, input: fn(u64) -> SessionInput) {
         // The flush covers writes from before a POWER ON only if the mirror has been reconciled since.
         self.model.note_reconciled(&mut self.replicas, &self.gateways, gateway, self.model.current().id);
         let number = self.model.ask(Asked::Flush, 0, 0, false);
         self.env.log(|| format!("client {client} on gateway {gateway}: {number} flush"));
         let mut out = self.out(gateway, number, 0, 0);
         out.covers = self.model.unflushed(out.volume);
-        self.submit(client, out, |id| SessionInput::Submit { id, request: BlockRequest::Flush });
+        self.submit(client, out, input);
     }
 
     pub fn compare(&mut self, client: usize, gateway: usize, mirror: usize, region: u32, repair: bool) {

@@ -13,7 +13,7 @@ use client::scsi::arbiter::{Arbiter, Input, Output, Request};
 use client::scsi::sense::Key;
 use client::scsi::status;
 use client::scsi::unit::{self, Nexus, Operation, Reply, Start, Step};
-use client::volume::Ended;
+use client::volume::{Ended, SessionInput};
 use node::control::core::{Reply as ControlReply, Request as ControlRequest};
 use node::metadata::Command as RaftCommand;
 use node::metadata::state::reservations::ReservationsCommand;
@@ -420,7 +420,7 @@ impl World {
             BlockRequest::Write { offset, fua, .. } => {
                 self.write_sectors(client, gateway, offset / SECTOR, SECTORS, *fua)
             }
-            _ => self.flush(client, gateway),
+            _ => self.flush_as(client, gateway, |id| SessionInput::Confirm { id }),
         }
     }
 

@@ -70,6 +70,13 @@ fn logged_writes_survive_power_cuts_and_a_corrupted_record() {
 }
 
 #[test]
+fn a_flush_that_a_superseded_owner_completes_covers_the_new_owners_writes() {
+    let mut setup = Setup::quiet(1);
+    setup.tuning.skips_flushes = true;
+    run_scenario(setup, World::flush_through_a_superseded_owner).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+#[test]
 fn replicas_move_under_faults() {
     let total = run((1..=12).collect(), |seed| Setup::mixed(seed, OPS).with_moving_replicas());
     assert!(total.replicas_added > 20 && total.replicas_removed > 20, "{total:?}");

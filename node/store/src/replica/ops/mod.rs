@@ -19,7 +19,7 @@ mod version;
 mod write;
 mod zero;
 
-use proto::frame::{Code, Reply};
+use proto::frame::{Code, Kind, Reply};
 use proto::id::{BlockIndex, RegionIndex};
 use proto::limits::{BLOCK_SIZE, MAX_REQUEST_BLOCKS};
 
@@ -48,7 +48,7 @@ use super::flush::Flusher;
 use super::history::History;
 use super::interface::{DiskData, DiskError, DiskIo, FaultReason, Notice, Output};
 use super::map::{Entries, MapCache};
-use super::requests::OpState;
+use super::requests::{OpState, Owner};
 use super::write_log::WriteLog;
 
 /// The contents of unallocated blocks.
@@ -245,7 +245,15 @@ impl Context<'_> {
 
     /// Returns whether all regions that the request changes are durably dirty (R5). Otherwise the request resumes later.
     fn dirty_or_wait(&mut self, op: &OpState, ahead: bool) -> bool {
-        self.dirty.may_change_or_wait(op.changing.regions().map(u64::from), ahead, Waiter::Op(op.id))
+        let is_ready = self.dirty.may_change_or_wait(op.changing.regions().map(u64::from), ahead, Waiter::Op(op.id));
+        if op.owner == Owner::Attach
+            && op.kind == Kind::Write
+            && let Some(region) = op.changing.regions().next()
+            && let Some(pages) = self.dirty.on_write(self.now, region.into(), !is_ready && !ahead)
+        {
+            self.map.read_ahead(pages, self.dirty, self.disk, self.out);
+        }
+        is_ready
     }
 
     /// The gateway does not know of the sweep, so the sweep clears a dirty bit that only it is about to need (S9).

@@ -178,3 +178,73 @@ fn r5_no_data_is_written_if_the_dirty_bit_write_fails() {
     assert_eq!(failed(&rig.ask(write(0, 1, 1))), Code::Faulted);
     assert_eq!(rig.faulted, Some(FaultReason::MetaWrite(DiskError::Io)));
 }
+
+/// Region 0 has been written, so its extent of two regions is held.
+fn holding_an_extent() -> Rig {
+    let mut rig = Rig::attached();
+    rig.core.use_small_extents();
+    rig.done(write(0, 1, 1));
+    rig
+}
+
+#[test]
+fn r5_a_write_to_a_held_extent_needs_no_sync_and_lists_only_its_region() {
+    let mut rig = holding_an_extent();
+    assert_eq!(rig.regions().0, 0b01);
+    rig.trace.clear();
+    rig.done(write(300, 1, 1));
+    assert!(rig.trace.iter().all(|io| is_data(io) || is_journal(io)), "{:?}", rig.trace);
+    rig.flush(1);
+    rig.clean(1, &[(0, 1)]);
+    assert_eq!(rig.regions().0, 0b10);
+    rig.trace.clear();
+    rig.done(write(0, 1, 2));
+    assert_eq!((rig.trace.len(), rig.regions().0), (1, 0b11));
+}
+
+#[test]
+fn r5_a_held_extent_is_dirty_after_a_crash() {
+    let mut rig = holding_an_extent();
+    rig.kill();
+    assert_eq!(rig.attach(1, 2).dirty, 2);
+}
+
+#[test]
+fn r5_extents_are_released_when_idle_and_at_shutdown() {
+    for input in [Input::Tick, Input::Ending] {
+        let mut rig = holding_an_extent();
+        rig.now += if matches!(input, Input::Tick) { 30_000 } else { 0 };
+        rig.step(input);
+        rig.run();
+        rig.kill();
+        assert_eq!(rig.attach(1, 2).dirty, 1);
+    }
+}
+
+#[test]
+fn r5_extents_are_released_with_the_last_dirty_region_and_then_marked_again() {
+    let mut rig = holding_an_extent();
+    rig.flush(1);
+    rig.clean(1, &[(0, 1)]);
+    let at = Layout::new(BLOCKS).dirty(0) as usize;
+    let words = layout::decode_bitmap(&rig.meta.durable[at..at + B], layout::PageKind::Dirty, 0, ids().replica);
+    assert_eq!(words.unwrap().next(), Some(0));
+    // The rig checks R5 for every submitted write.
+    rig.done(write(300, 1, 1));
+}
+
+#[test]
+fn the_map_pages_of_a_new_extent_are_read_together() {
+    let mut rig = Rig::attached();
+    [0, 768].into_iter().for_each(|block| rig.done(write(block, 1, 1)));
+    rig.flush(1);
+    rig.clean(1, &[(0, 1), (3, 1)]);
+    rig.kill();
+    rig.attach(1, 2);
+    rig.core.use_small_extents();
+    rig.trace.clear();
+    // Regions 2 and 3 lie in different map pages.
+    [600, 768].into_iter().for_each(|block| rig.done(write(block, 1, 2)));
+    assert_eq!(rig.trace.iter().filter(|io| matches!(io, DiskIo::Read { .. })).count(), 1, "{:?}", rig.trace);
+    assert_eq!(rig.bytes(768, 1).unwrap(), pattern(768, 1, 2));
+}
