@@ -268,7 +268,9 @@ mod tests {
     #[test]
     fn volume_moves_only_to_a_possible_gateway_and_keeps_two_paths() {
         let connection = |is_partner_up: bool, possible: &[&str]| -> Connection {
-            let portal = |gateway: &str, role: &str, up: bool| json!({"gateway": gateway, "address": "", "tag": 1, "role": role, "up": up});
+            let portal = |name: &str, role: &str, up: bool| -> Value {
+                json!({"gateway": name, "address": "", "tag": 1, "role": role, "up": up})
+            };
             let portals = [portal("a", "owner", true), portal("b", "partner", is_partner_up)];
             let mut fields = json!({"protocol": "nvme", "iqn": "", "serial": uuid::Uuid::nil(), "portals": portals});
             fields["possible_gateways"] = json!(possible);
