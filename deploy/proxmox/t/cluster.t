@@ -103,7 +103,10 @@ my $disk = 'vm-100-disk-0';
 subtest 'allocation' => sub {
     is call(alloc_image => 100, 'raw', undef, 4096), $disk, 'a disk gets the first free name';
     call(alloc_image => 100, 'raw', 'vm-100-state-a_b', 529);
-    is scalar call(volume_size_info => 'vm-100-state-a_b'), 532 * 1024, 'a size is rounded up to whole blocks only';
+    is scalar call(volume_size_info => 'vm-100-state-a_b'), 529 * 1024, 'a disk has exactly its size';
+    is_deeply [qemu('vm-100-state-a_b')->@{qw(exact_bytes size_bytes)}], [529 * 1024, 532 * 1024], 'its device is cut to that';
+    call(volume_resize => 'vm-100-state-a_b', 530 * 1024);
+    is scalar call(volume_size_info => 'vm-100-state-a_b'), 532 * 1024, 'a resized disk has whole blocks';
     refused sub { call(alloc_image => 100, 'raw', $disk, 4) }, qr/already exists/, 'a name is used once';
     refused sub { call(alloc_image => 101, 'raw', $disk, 4) }, qr/must be vm-101-/, "a name has its guest's id";
     refused sub { call(alloc_image => 100, 'qcow2', undef, 4) }, qr/choose raw/, 'only raw is supported';
@@ -153,13 +156,24 @@ subtest 'snapshots' => sub {
 subtest 'templates' => sub {
     refused sub { call(clone_image => $disk, 101) }, qr/needs a template/, 'a plain disk has no linked clones';
     my $base = call(create_base => $disk);
+    call(activate_volume => $base);
     is call(clone_image => $base, 101), 'vm-101-disk-0', 'a template is cloned';
+    ok !$attached{a}{ call(path => $base) }, 'and is then detached';
     holds(2, ['vm-101-disk-0'], "the clone has the template's contents");
     fill(4, 'vm-101-disk-0');
     holds(2, [$base], 'the template keeps them');
     is_deeply [map { $_->{labels}{'proxmox/disk'} } grep { $_->{read_only} } $admin->()->list('/volumes')], ['base-100-disk-0'],
         'only the template is write-protected';
-    call(free_image => $base);
+    my @warnings;
+    {
+        local $SIG{__WARN__} = sub ($text) { push @warnings, $text };
+        on b => sub { call(free_image => $base) };
+    }
+    like "@warnings", qr/a was still admitted/, 'a session that a full clone has left does not prevent the deletion';
+    # Its target is gone, so it would try to log in again instead of ending.
+    my $reader = delete $attached{a}{ call(path => $base) };
+    kill KILL => $reader->{pid};
+    waitpid $reader->{pid}, 0;
     is call(rename_volume => 'vm-101-disk-0', 102), 'tank:vm-102-disk-0', 'a disk is given to another guest';
     holds(4, ['vm-102-disk-0'], 'the clone outlives its template');
     call(free_image => 'vm-102-disk-0');

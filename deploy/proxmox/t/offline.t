@@ -105,6 +105,12 @@ subtest 'uses of a device' => sub {
     $put->('proc/self/mountinfo', '30 1 253:2 / /mnt rw - vfat /dev/dm-2 rw');
     is_deeply [MD99::Device::uses('dm-1')], ['/dev/dm-2 is mounted'], 'its mounted partition counts';
 
+    $put->('sys/block/sdd/holders/dm-3');
+    $put->('sys/block/dm-3/dm/uuid', 'md99-cut-tank');
+    is_deeply [MD99::Device::uses('sdd')], [], 'an idle cut does not count';
+    $put->('sys/fs/ext4/dm-3');
+    is_deeply [MD99::Device::uses('sdd')], ['/dev/dm-3 is mounted'], 'a mounted cut counts';
+
     $put->('sys/block/sdc/holders/dm-1');
     $put->('sys/block/dm-1/dm/uuid', 'mpath-33');
     $put->('proc/8/comm', 'multipathd');

@@ -135,3 +135,15 @@ fn plugin_changes_nothing_while_a_path_is_held() {
     actions.retain(|action| seen.insert(action.clone()));
     assert_eq!(actions, refusal(DetachStep::CheckPaths, Layout::Multipath));
 }
+
+#[test]
+fn plugin_cuts_a_disk_of_an_odd_size_and_removes_the_cut_first() {
+    for (layout, device) in [(Layout::Plain, "sdb"), (Layout::Multipath, "dm-0")] {
+        let mut actions = trace(layout, "cut");
+        actions.retain(|line| {
+            line.starts_with("dmsetup") || line.starts_with("multipath -f") || line.contains("--logout")
+        });
+        let create = format!("dmsetup create md99-cut-tank --uuid md99-cut-tank --table 0 2042 linear /dev/{device} 0");
+        assert_eq!(actions[..2], [create.as_str(), "dmsetup remove --retry md99-cut-tank"]);
+    }
+}

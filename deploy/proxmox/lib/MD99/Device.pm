@@ -48,15 +48,22 @@ sub map_of ($disk) {
     return first { attribute($_, 'dm/uuid') =~ /\Ampath-/ } children("$ROOT/sys/block/$disk/holders");
 }
 
+# The linear map that cuts the device to its disk's exact size, if any.
+sub cut_of ($device) {
+    return first { attribute($_, 'dm/uuid') =~ /\Amd99-cut-/ } children("$ROOT/sys/block/$device/holders");
+}
+
 sub map_name ($map) { return checked('name of a multipath map', attribute($map, 'dm/name'), qr/\w[\w.:+-]*/a) }
 
-# One sentence for each use of the device or of a partition. multipathd and a path's map do not count.
+# One sentence for each use of the device or of a partition. multipathd, a path's map and an idle cut do not count.
 sub uses ($device) {
     my $map = map_of($device) // q{};
+    my $cut = cut_of($device) // q{};
     my $dir = "$ROOT/sys/block/$device";
     my $is_partition = sub ($holder) { attribute($holder, 'dm/uuid') =~ /\Apart[0-9]+-mpath-/ };
     my %dirs = (
         $device => $dir,
+        ($cut ? ($cut => "$ROOT/sys/block/$cut") : ()),
         (map { $_ => "$dir/$_" } grep { -e "$dir/$_/partition" } children($dir)),
         (map { $_ => "$ROOT/sys/block/$_" } grep { $is_partition->($_) } children("$dir/holders")),
     );
@@ -67,7 +74,7 @@ sub uses ($device) {
         my $has_file_system = any { -e "$ROOT/sys/fs/$_/$name" } qw(ext4 xfs);
         push @uses, "/dev/$name is mounted" if $has_file_system || $is_mounted{ read_file("$dirs{$name}/dev") // q{} };
         push @uses, map { "/dev/$name is held by " . (attribute($_, 'dm/name') || $_) }
-            grep { $_ ne $map && !$is_partition->($_) } children("$dirs{$name}/holders");
+            grep { $_ ne $map && $_ ne $cut && !$is_partition->($_) } children("$dirs{$name}/holders");
     }
     for my $pid (grep { /\A[0-9]+\z/ } children("$ROOT/proc")) {
         my @open = map { (readlink("$ROOT/proc/$pid/fd/$_") // q{}) =~ m{\A/dev/(.+)} } children("$ROOT/proc/$pid/fd");

@@ -55,6 +55,18 @@ my sub disks ($iqn) { return grep { defined } map { $_->{disk} } sessions($iqn) 
 
 my sub map_of ($iqn) { return first { defined } map { MD99::Device::map_of($_) } disks($iqn) }
 
+my sub device_of ($iqn) { return map_of($iqn) // (disks($iqn))[0] }
+
+my sub cut_of ($iqn) { return first { defined } map { MD99::Device::cut_of($_) } map_of($iqn) // (), disks($iqn) }
+
+my sub cut_name ($iqn) { return 'md99-cut-' . $iqn =~ s/.*://r }
+
+# The arguments that make dmsetup map the start of the volume's device.
+my sub cut_table ($iqn, $bytes) {
+    my ($device, $sectors) = (device_of($iqn), checked('size', $bytes / 512, qr/[0-9]+/));
+    return ('--table', "0 $sectors linear /dev/$device 0", MD99::Device::attribute($device, 'ro') ? '--readonly' : ());
+}
+
 # Without a filter, the host's LVM may take a path before the map exists.
 my sub uses ($iqn) { return map { MD99::Device::uses($_) } map_of($iqn) // (), disks($iqn) }
 
@@ -132,6 +144,7 @@ my sub log_out ($iqn) {
     my @uses;
     await($RELEASE_TIMEOUT_S, sub { !(@uses = uses($iqn)) })
         or die "md99: cannot detach $iqn: " . join(', ', @uses) . "; stop the guest or task that uses it, and repeat this\n";
+    run(['dmsetup', 'remove', '--retry', cut_name($iqn)]) if cut_of($iqn);
     if (my $map = map_of($iqn)) { remove_map($iqn, $map) }
     run(['systemctl', 'stop', login_unit($iqn)], 5) if record_files($iqn) > 1;
     unlink "$LINK_DIR/$iqn";
@@ -210,25 +223,30 @@ sub path ($storage, $name) { return "$LINK_DIR/$storage/$name" }
 # The target that a path was attached from, if any.
 sub target_of ($path) { return (readlink($path) // q{}) =~ m{\A\Q$LINK_DIR\E/([\w.:-]+)\z}a ? $1 : undef }
 
-# Makes an attached volume's device show this size. It does nothing if the volume is not attached.
-sub grow ($iqn, $size_bytes) {
+# Makes an attached volume's device show this size, and its cut `exact_bytes`. It does nothing if the volume is not attached.
+sub grow ($iqn, $size_bytes, $exact_bytes = $size_bytes) {
     my $has_size = sub ($device) { MD99::Device::size_bytes($device) == $size_bytes };
     my @disks = grep { defined } map { $_->{disk} } grep { $_->{is_up} } sessions($iqn);
     for my $disk (grep { !$has_size->($_) } @disks) {
         await($DEVICE_TIMEOUT_S, sub { MD99::Device::set_attribute($disk, 'device/rescan', 1); $has_size->($disk) })
             or die "md99: /dev/$disk does not show the new size of $iqn; check `cluster status`, and repeat this\n";
     }
-    my $device = map_of($iqn) // (disks($iqn))[0] // return;
+    my $device = device_of($iqn) // return;
     if ($device =~ /\Adm-/ && !$has_size->($device)) {
         run(['multipathd', 'resize', 'map', MD99::Device::map_name($device)], 1);
     }
     die "md99: $iqn has grown, but /dev/$device cannot while a gateway is down; repeat this when `cluster status` is HEALTHY\n"
         if !$has_size->($device);
+    my $cut = cut_of($iqn) // return;
+    return if MD99::Device::size_bytes($cut) == $exact_bytes;
+    run(['dmsetup', 'reload', cut_name($iqn), cut_table($iqn, $exact_bytes)]);
+    run(['dmsetup', 'resume', cut_name($iqn)]);
     return;
 }
 
-# Makes `path` a block device of the target, which has `iqn`, `portals`, `serial`, `wwid` and `size_bytes`. Before a login,
-# `admit` is called with two new CHAP secrets. It returns the terms of this host's access entry.
+# Makes `path` a block device of the target, which has `iqn`, `portals`, `serial`, `wwid` and `size_bytes`. With a smaller
+# `exact_bytes`, a linear map cuts the device to that size. Before a login, `admit` is called with two new CHAP secrets. It
+# returns the terms of this host's access entry.
 sub attach ($path, $target, $admit) {
     my $iqn = $target->{iqn};
     my $lock = lock_target($iqn);
@@ -243,8 +261,13 @@ sub attach ($path, $target, $admit) {
         log_in($target, $admit->(random_hex(16), random_hex(16)));
     }
     set_link($path, "$LINK_DIR/$iqn");
-    set_link("$LINK_DIR/$iqn", prepare_device($target, $is_new));
-    grow($iqn, $target->{size_bytes});
+    my $device = prepare_device($target, $is_new);
+    my $exact_bytes = $target->{exact_bytes} // $target->{size_bytes};
+    grow($iqn, $target->{size_bytes}, $exact_bytes);
+    if ($exact_bytes < $target->{size_bytes} && !cut_of($iqn)) {
+        run(['dmsetup', 'create', cut_name($iqn), '--uuid', cut_name($iqn), cut_table($iqn, $exact_bytes)]);
+    }
+    set_link("$LINK_DIR/$iqn", cut_of($iqn) ? '/dev/mapper/' . cut_name($iqn) : $device);
     return;
 }
 

@@ -20,15 +20,27 @@ my $STORAGE_LABEL = 'proxmox/storage';
 my $DISK_LABEL = 'proxmox/disk';
 my $VIEW_LABEL = 'proxmox/view-of';
 my $SNAPSHOT_LABEL = 'proxmox/snapshot';
+# The bytes of a disk that ends inside its volume's last block. qemu moves a running disk only to one of exactly its size.
+my $SIZE_LABEL = 'proxmox/size';
 # Proxmox allows no dot in the name of a snapshot, so these cannot collide.
 my $BASE_SNAPSHOT = 'proxmox.base';
 my $UNDO_PREFIX = 'proxmox.undo-';
 
 my $BLOCK_BYTES = 4096;
+my $SECTOR_BYTES = 512;
 # A smaller disk, such as one for EFI variables or cloud-init, gets one mirror.
 my $MIN_STRIPED_BYTES = 1 << 30;
 
 my sub whole_blocks ($bytes) { return $bytes + -$bytes % $BLOCK_BYTES }
+
+# The label no longer applies once the volume has grown.
+my sub with_exact_size ($volume) {
+    my ($bytes) = ($volume->{labels}{$SIZE_LABEL} // q{}) =~ /\A([0-9]{1,16})\z/;
+    my $applies = $bytes && $bytes % $SECTOR_BYTES == 0 && whole_blocks($bytes) == $volume->{size_bytes};
+    return { %$volume, exact_bytes => 0 + ($applies ? $bytes : $volume->{size_bytes}) };
+}
+
+my sub size_label ($origin) { return map { ($SIZE_LABEL => "$_") } $origin->{labels}{$SIZE_LABEL} // () }
 
 my sub this_host () { return hostname() =~ s/\..*//r }
 
@@ -66,7 +78,7 @@ sub space ($self) {
     return ($self->{api}->request(GET => '/whoami')->{used_bytes} + $available, $available);
 }
 
-# Every disk's volume, with the disk's name under `disk`.
+# Every disk's volume, with the disk's name under `disk` and its size under `exact_bytes`.
 sub disks ($self) {
     return map { +{ %$_, disk => $_->{labels}{$DISK_LABEL} } } $self->_volumes($DISK_LABEL);
 }
@@ -84,15 +96,18 @@ sub get ($self, $disk) {
 
 sub create ($self, $disk, $size_bytes) {
     my $stripes = $size_bytes < $MIN_STRIPED_BYTES ? 1 : $self->{config}{'md99-stripes'} // 1;
-    my %volume = ($self->_new_disk($disk), size_bytes => whole_blocks($size_bytes), stripes => 0 + $stripes);
+    my $is_odd = $size_bytes % $SECTOR_BYTES == 0 && $size_bytes % $BLOCK_BYTES != 0;
+    my @labels = $is_odd ? ($SIZE_LABEL => sprintf '%d', $size_bytes) : ();
+    my %volume = ($self->_new_disk($disk, @labels), size_bytes => whole_blocks($size_bytes), stripes => 0 + $stripes);
     $self->{api}->request(POST => '/volumes', \%volume);
     return;
 }
 
 # Clones a snapshot, or else a template.
 sub clone ($self, $origin, $snapshot, $disk) {
-    my $url = url($self->get($origin), snapshots => $snapshot || $BASE_SNAPSHOT, 'clones');
-    $self->{api}->request(POST => $url, { $self->_new_disk($disk), read_only => JSON::PP::false });
+    my $volume = $self->get($origin);
+    my $url = url($volume, snapshots => $snapshot || $BASE_SNAPSHOT, 'clones');
+    $self->{api}->request(POST => $url, { $self->_new_disk($disk, size_label($volume)), read_only => JSON::PP::false });
     return;
 }
 
@@ -104,7 +119,10 @@ sub remove ($self, $disk) {
 
 sub resize ($self, $disk, $size_bytes) {
     my $volume = $self->get($disk);
+    # A resized disk has whole blocks. Otherwise the label stays, for the snapshots of the earlier size.
+    my @unlabel = size_label($volume) && whole_blocks($size_bytes) == $volume->{size_bytes} ? $SIZE_LABEL : ();
     $self->{api}->request(PATCH => url($volume), { size_bytes => whole_blocks($size_bytes) });
+    $self->{api}->request(PATCH => url($volume), { remove_labels => \@unlabel }) if @unlabel;
     MD99::Initiator::grow(iqn($volume), whole_blocks($size_bytes));
     return;
 }
@@ -170,7 +188,8 @@ sub activate ($self, $disk, $snapshot = undef) {
     $volume = $self->_view($volume, $snapshot) if $snapshot;
     my $connection = $self->{api}->request(GET => url($volume, 'connection'));
     # Exporting moves the volume to a running gateway. The key of an encrypted volume would stay behind.
-    if ($connection->{portals}->@* && !$volume->{encrypted} && !grep { $_->{up} // 1 } $connection->{portals}->@*) {
+    my $is_movable = !$volume->{encrypted} && !$volume->{pinned};
+    if ($connection->{portals}->@* && $is_movable && !grep { $_->{up} // 1 } $connection->{portals}->@*) {
         $connection = $self->{api}->request(PUT => url($volume, 'export'), {});
     }
     my @gateways = grep { $_->{role} ne 'floating' } $connection->{portals}->@*;
@@ -185,6 +204,7 @@ sub activate ($self, $disk, $snapshot = undef) {
         serial => $connection->{serial},
         wwid => checked('WWID', $connection->{wwid}, qr/[0-9a-f]+/),
         size_bytes => $volume->{size_bytes},
+        exact_bytes => with_exact_size($volume)->{exact_bytes},
     );
     MD99::Initiator::attach(path($self->{id}, $disk, $snapshot), \%target, sub (@secrets) { $self->_admit($volume, @secrets) });
     return;
@@ -206,7 +226,8 @@ sub deactivate ($path, $connect) {
 sub _replicas ($self) { return 0 + ($self->{config}{'md99-replicas'} // 3) }
 
 sub _volumes ($self, @labels) {
-    return $self->{api}->list('/volumes', map { (label => $_) } "$STORAGE_LABEL=$self->{id}", @labels);
+    my @volumes = $self->{api}->list('/volumes', map { (label => $_) } "$STORAGE_LABEL=$self->{id}", @labels);
+    return map { with_exact_size($_) } @volumes;
 }
 
 sub _check_free ($self, $disk) {
@@ -219,9 +240,9 @@ sub _new_volume ($self, $name, %labels) {
     return (name => $name, replicas => $self->_replicas, ha => $ha, labels => { $STORAGE_LABEL => "$self->{id}", %labels });
 }
 
-sub _new_disk ($self, $disk) {
+sub _new_disk ($self, $disk, @labels) {
     $self->_check_free($disk);
-    return $self->_new_volume('pve-' . random_hex(6), $DISK_LABEL => $disk);
+    return $self->_new_volume('pve-' . random_hex(6), $DISK_LABEL => $disk, @labels);
 }
 
 sub _views ($self, $volume, $snapshot = undef) {
@@ -231,7 +252,8 @@ sub _views ($self, $volume, $snapshot = undef) {
 # The name includes the snapshot's time, so concurrent tasks share a view, and a later snapshot of this name gets its own.
 sub _view ($self, $volume, $snapshot) {
     my $taken_ms = $self->{api}->request(GET => url($volume, snapshots => $snapshot))->{created_unix_ms};
-    my %view = $self->_new_volume("$volume->{name}.$taken_ms", $VIEW_LABEL => $volume->{name}, $SNAPSHOT_LABEL => "$snapshot");
+    my %labels = ($VIEW_LABEL => $volume->{name}, $SNAPSHOT_LABEL => "$snapshot", size_label($volume));
+    my %view = $self->_new_volume("$volume->{name}.$taken_ms", %labels);
     my $existing = first { $_->{name} eq $view{name} && $_->{ready} } $self->_views($volume, $snapshot);
     return $existing
         // $self->{api}->request(POST => url($volume, snapshots => $snapshot, 'clones'), { %view, read_only => JSON::PP::true });
@@ -261,8 +283,22 @@ sub _detach ($self, $volume) {
     return;
 }
 
+# Proxmox leaves the source of a full clone attached. No guest runs from a template or a view, so their sessions can be ended.
+sub _evict_readers ($self, $volume) {
+    my $labels = $volume->{labels};
+    return if !$volume->{read_only} || !($labels->{$VIEW_LABEL} || $labels->{$DISK_LABEL} =~ /\Abase-/);
+    my $access = $self->{api}->request(GET => url($volume, 'access'), undef, allow => ['not-found']) // return;
+    for my $entry ($access->{initiators}->@*) {
+        $self->{api}->request(DELETE => url($volume, access => $entry->{initiator}), undef, allow => ['not-found']);
+        my $host = $entry->{chap_user} // $entry->{initiator};
+        warn "md99: $host was still admitted to $volume->{name}; `md99-release $volume->{name}` there removes its device\n";
+    }
+    return;
+}
+
 sub _delete ($self, $volume) {
     $self->_detach($volume);
+    $self->_evict_readers($volume);
     $self->{api}->request(
         DELETE => url($volume) . '?with_snapshots=true', undef,
         allow => ['not-found'], advice => { 'in-use' => sub { $self->_release_advice($volume) } },

@@ -159,7 +159,7 @@ sub list_images ($class, $storeid, $scfg, $vmid = undef, $vollist = undef, @) {
         my (undef, $name, $owner) = eval { $class->parse_volname($volume->{disk}) } or next;
         my $volid = "$storeid:$name";
         next if $vollist ? !any { $_ eq $volid } @$vollist : defined $vmid && $owner ne $vmid;
-        my ($size, $ctime) = ($volume->{size_bytes}, int($volume->{created_unix_ms} / 1000));
+        my ($size, $ctime) = ($volume->{exact_bytes}, int($volume->{created_unix_ms} / 1000));
         push @images, { volid => $volid, format => 'raw', vmid => $owner, size => $size, ctime => $ctime };
     }
     return \@images;
@@ -194,7 +194,7 @@ sub free_image ($class, $storeid, $scfg, $volname, @) {
 
 sub volume_size_info ($class, $scfg, $storeid, $volname, $timeout_s = undef, @) {
     my $volume = storage($storeid, $scfg, $timeout_s ? (timeout_s => $timeout_s) : ())->get(disk($volname));
-    my $size = 0 + checked('size', $volume->{size_bytes}, qr/[0-9]+/);
+    my $size = 0 + checked('size', $volume->{exact_bytes}, qr/[0-9]+/);
     return wantarray ? ($size, 'raw', $size, undef, int($volume->{created_unix_ms} / 1000)) : $size;
 }
 
@@ -269,6 +269,8 @@ sub clone_image ($class, $scfg, $storeid, $volname, $vmid, $snapname = undef, @)
         if !$class->volume_has_feature($scfg, 'clone', $storeid, $volname, $snapname);
     my $name = $class->find_free_diskname($storeid, $scfg, $vmid);
     storage($storeid, $scfg)->clone(disk($volname), $snapname, $name);
+    # Proxmox activates the origin for a clone, and never deactivates it. Another task may still be reading it.
+    eval { $class->deactivate_volume($storeid, $scfg, $volname, $snapname) } or warn $@;
     return $name;
 }
 
