@@ -43,6 +43,8 @@ spec:
             - {name: sys, mountPath: /sys}
         - {{ include "md99.sidecar" (list . "csi-node-driver-registrar") | indent 10 | trim }}
           {{- include "md99.unprivileged" . | nindent 10 }}
+            # SELinux keeps a confined container from the kubelet's directories and from a privileged driver's socket.
+            seLinuxOptions: {type: spc_t}
           args:
             - --csi-address=/csi/csi.sock
             - --kubelet-registration-path={{ $plugin }}/csi.sock
