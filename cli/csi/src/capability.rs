@@ -57,6 +57,24 @@ impl Capability {
         Self::parse(given.ok_or_else(|| missing("volume_capability"))?)
     }
 
+    /// Like [`Self::required`], with the code that staging and publishing have for a capability that is not supported.
+    pub fn required_on_worker(given: Option<&pb::VolumeCapability>) -> Answer<Self> {
+        let is_unsupported = given.is_some_and(Self::is_unsupported);
+        Self::required(given)
+            .map_err(|status| if is_unsupported { Status::failed_precondition(status.message()) } else { status })
+    }
+
+    /// Checks a capability that a request may omit.
+    pub fn check_supported(given: Option<&pb::VolumeCapability>) -> Answer {
+        given.filter(|given| Self::is_unsupported(given)).map_or(Ok(()), |given| Self::parse(given).map(drop))
+    }
+
+    /// Whether the capability is complete, and no volume has it.
+    pub fn is_unsupported(given: &pb::VolumeCapability) -> bool {
+        let has_mode = given.access_mode.as_ref().is_some_and(|it| it.mode() != Mode::Unknown);
+        has_mode && given.access_type.is_some() && Self::parse(given).is_err()
+    }
+
     pub fn parse(given: &pb::VolumeCapability) -> Answer<Self> {
         let access = match given.access_type.as_ref().ok_or_else(|| missing("access_type"))? {
             AccessType::Block(_) => Access::Block,
@@ -83,6 +101,12 @@ impl Capability {
 
     pub fn is_read_only(&self) -> bool {
         matches!(self.mode, Mode::SingleNodeReaderOnly | Mode::MultiNodeReaderOnly)
+    }
+
+    /// Whether the access mode or a mount flag forbids writing.
+    pub fn mounts_read_only(&self) -> bool {
+        let has_flag = |flags: &[String]| flags.iter().flat_map(|flag| flag.split(',')).any(|flag| flag == "ro");
+        self.is_read_only() || matches!(&self.access, Access::Mount { flags, .. } if has_flag(flags))
     }
 
     pub fn is_multi_node(&self) -> bool {

@@ -9,13 +9,23 @@ use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
 use super::disk::{Disk, KernelSession};
 use crate::failure::{Failure, Outcome};
+use crate::root::Root;
 
 /// The mounts that this process sees, oldest first.
 pub struct Mounts(Vec<MountInfo>);
 
 impl Mounts {
     pub fn read() -> Outcome<Self> {
-        let table = Process::myself().and_then(|process| process.mountinfo());
+        Self::read_in(Root::Own)
+    }
+
+    /// The mounts that the processes of `root` see.
+    pub fn read_in(root: Root) -> Outcome<Self> {
+        let process = match root {
+            Root::Own => Process::myself(),
+            Root::Of(pid) => Process::new(pid),
+        };
+        let table = process.and_then(|process| process.mountinfo());
         Ok(Self(table.map_err(|error| Failure::new(format!("cannot read the mount table: {error}")))?.0))
     }
 

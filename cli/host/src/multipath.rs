@@ -13,6 +13,7 @@ use crate::failure::{Failure, Outcome};
 
 const CONFIG: &str = include_str!("../../../deploy/multipath/md99.conf");
 const CONFIG_DIR: &str = "/etc/multipath/conf.d";
+const WWIDS_DIR: &str = "/etc/multipath";
 const DEFERRED_DIR: &str = "/var/lib/md99/multipath";
 
 /// The programs of multipath-tools.
@@ -44,8 +45,21 @@ impl Multipath {
         if path.exists() {
             return Ok(());
         }
+        if self.root.is_read_only(CONFIG_DIR) {
+            return self.check_settings().await;
+        }
         install(&path, CONFIG)?;
         self.daemon.run(&["reconfigure"], &[]).await.map(drop)
+    }
+
+    /// Fails unless the host's own configuration has a section for md99. Without it, I/O would fail in a take-over.
+    async fn check_settings(&self) -> Outcome {
+        let config = self.daemon.run(&["show", "config"], &[]).await?;
+        if config.lines().any(|line| line.trim_start().starts_with("vendor") && line.contains("md99")) {
+            return Ok(());
+        }
+        Err(Failure::new(format!("multipathd has no settings for md99, and {CONFIG_DIR} is read-only"))
+            .next("add deploy/multipath/md99.conf to the host's configuration, or use NVMe/TCP, which needs none"))
     }
 
     pub(crate) async fn is_running(&self) -> bool {
@@ -115,7 +129,9 @@ impl Multipath {
 
     /// Makes dm-multipath claim the volume of `disk` from now on.
     pub(crate) async fn remember(&self, disk: &Disk) -> Outcome {
-        self.tool.run(&["-a", &disk.node().to_string_lossy()], &[]).await.map(drop)
+        // A host that cannot store WWIDs claims paths by its setting `find_multipaths` alone.
+        let harmless: &[i32] = if self.root.is_read_only(WWIDS_DIR) { &[1] } else { &[] };
+        self.tool.run(&["-a", &disk.node().to_string_lossy()], harmless).await.map(drop)
     }
 
     /// Keeps dm-multipath from claiming the volume of `disk` again.

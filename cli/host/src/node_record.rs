@@ -26,6 +26,12 @@ fn files(root: Root, iqn: &str) -> Vec<(&'static str, PathBuf)> {
     DATABASES.into_iter().flat_map(in_database).collect()
 }
 
+/// The names of the targets in the databases of `root`. Unlike `iscsiadm`, this needs no working open-iscsi.
+pub fn targets(root: Root) -> Vec<String> {
+    let dirs = DATABASES.into_iter().flat_map(|database| root.path(database).join("nodes").read_dir());
+    dirs.flatten().flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
+}
+
 fn read(file: &Path) -> Outcome<Zeroizing<String>> {
     proto::file::read_text(file).map(Zeroizing::new).map_err(|error| Failure::path(file, "cannot read", error))
 }

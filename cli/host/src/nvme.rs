@@ -147,10 +147,8 @@ impl Fabrics {
     /// Loads the driver with the `modprobe` of `root`. Fails unless this process is root and the kernel joins paths itself.
     pub async fn open(root: Root) -> Outcome<Self> {
         require_root()?;
-        if let Some(modprobe) = Tool::find_in(root, "modprobe").filter(|_| !Path::new("/sys/module/nvme_tcp").exists())
-        {
-            let loaded = modprobe.run(&["nvme-tcp"], &[]).await;
-            loaded.map_err(|failure| failure.next("install the kernel's module nvme-tcp"))?;
+        if !Path::new("/sys/module/nvme_tcp").exists() {
+            load_module(Tool::find_in(root, "modprobe")).await?;
         }
         if !Path::new(DEVICE).exists() {
             return Err(Failure::new(format!("{DEVICE} does not exist")).next("run `modprobe nvme-tcp` on the host"));
@@ -186,6 +184,17 @@ impl Fabrics {
             _ => Err(ConnectError::Unreachable(error)),
         }
     }
+}
+
+async fn load_module(modprobe: Option<Tool>) -> Outcome {
+    let loaded = match modprobe {
+        Some(modprobe) => modprobe.run(&["nvme-tcp"], &[]).await.map(drop),
+        None => Err(Failure::new("the host has no modprobe")),
+    };
+    loaded.map_err(|cause| {
+        Failure::new(format!("the kernel module nvme-tcp is not loaded, and cannot be loaded: {cause}"))
+            .next("install the kernel's module nvme-tcp on the host; Ubuntu has it in linux-modules-extra")
+    })
 }
 
 /// Fails unless this process may control the initiator.
@@ -343,6 +352,15 @@ mod tests {
         assert_eq!(HostIdentity::of_host(dir.path()).unwrap(), made);
         std::fs::write(dir.path().join("hostnqn"), "nqn.a,traddr=10.0.0.1\n").unwrap();
         assert!(HostIdentity::of_host(dir.path()).unwrap_err().message.contains("no valid NQN"));
+    }
+
+    #[test]
+    fn module_that_cannot_be_loaded_is_named() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        for modprobe in [None, Tool::find("false")] {
+            let failure = runtime.block_on(load_module(modprobe)).unwrap_err();
+            assert!(failure.message.starts_with("the kernel module nvme-tcp is not loaded"), "{failure}");
+        }
     }
 
     #[test]

@@ -2,6 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{StatVfsMountFlags, statvfs};
+
+/// Most symbolic links that a path may pass, as in Linux. Further ones are not followed.
+const MAX_LINKS: usize = 40;
+
 /// A root file system with its mount, network and IPC namespaces.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Root {
@@ -33,6 +38,38 @@ impl Root {
             Self::Of(pid) => Path::new(&format!("/proc/{pid}/root")).join(path.strip_prefix("/").unwrap_or(path)),
         }
     }
+
+    /// The absolute `path` without symbolic links, as the root's mount table has it. It need not exist.
+    ///
+    /// The kernel would resolve an absolute link under [`Self::path`] in this process's root instead.
+    pub fn resolve(self, path: &Path) -> PathBuf {
+        let reversed = |path: &Path| path.iter().rev().map(PathBuf::from).collect::<Vec<_>>();
+        let (mut real, mut rest) = (PathBuf::new(), reversed(path));
+        let mut links = 0;
+        while let Some(part) = rest.pop() {
+            if part == Path::new("..") {
+                real.pop();
+                continue;
+            }
+            real.push(&part);
+            // The root itself is a link in /proc.
+            if part.is_relative()
+                && links < MAX_LINKS
+                && let Ok(target) = self.path(&real).read_link()
+            {
+                links += 1;
+                real.pop();
+                rest.extend(reversed(&target));
+            }
+        }
+        real
+    }
+
+    /// Whether `dir` is on a read-only mount, or would be if it existed.
+    pub(crate) fn is_read_only(self, dir: &str) -> bool {
+        let found = Path::new(dir).ancestors().find_map(|dir| statvfs(self.path(dir)).ok());
+        found.is_some_and(|found| found.f_flag.contains(StatVfsMountFlags::RDONLY))
+    }
 }
 
 /// Where this process runs.
@@ -58,5 +95,25 @@ impl Place {
             Self::Host => Root::Own,
             Self::Container => Root::of_daemon("iscsid"),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn links_are_resolved_in_the_root_and_a_loop_ends() {
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = temporary.path().canonicalize().unwrap();
+        std::fs::create_dir(dir.join("data")).unwrap();
+        symlink(dir.join("data"), dir.join("absolute")).unwrap();
+        symlink("../absolute", dir.join("data/relative")).unwrap();
+        symlink("loop", dir.join("loop")).unwrap();
+        let root = Root::Of(std::process::id().cast_signed());
+        assert_eq!(root.resolve(&dir.join("absolute/relative/missing")), dir.join("data/missing"));
+        assert_eq!(root.resolve(&dir.join("loop")), dir.join("loop"));
     }
 }

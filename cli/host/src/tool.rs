@@ -51,12 +51,17 @@ impl Tool {
 
     /// Returns the program's standard output. Exit statuses in `harmless` count as success.
     pub async fn run(&self, args: &[&str], harmless: &[i32]) -> Outcome<String> {
+        self.run_within(TIMEOUT, args, harmless).await
+    }
+
+    /// Like [`Self::run`], for a program that needs another time limit.
+    pub async fn run_within(&self, limit: Duration, args: &[&str], harmless: &[i32]) -> Outcome<String> {
         let failed = |why: String| Failure::new(format!("`{} {}` {why}", self.path.display(), args.join(" ")));
         let mut command = Command::from(self.command());
         command.args(args).stdin(Stdio::null()).kill_on_drop(true);
-        let output = tokio::time::timeout(TIMEOUT, command.output())
+        let output = tokio::time::timeout(limit, command.output())
             .await
-            .map_err(|_| failed(format!("did not finish within {} s", TIMEOUT.as_secs())))?
+            .map_err(|_| failed(format!("did not finish within {} s", limit.as_secs())))?
             .map_err(|error| failed(format!("could not be started: {error}")))?;
         if output.status.code().is_some_and(|code| code == 0 || harmless.contains(&code)) {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());

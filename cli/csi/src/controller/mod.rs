@@ -2,6 +2,7 @@
 
 mod attach;
 mod create;
+mod former_names;
 mod parameters;
 mod snapshots;
 mod volumes;

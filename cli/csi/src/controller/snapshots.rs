@@ -13,6 +13,8 @@ use crate::{Answer, Map, labels, names, pb};
 
 /// md99's limit.
 const MAX_GROUP_VOLUMES: usize = 32;
+/// A longer name is hashed. A volume's name has up to 64 bytes, and CSI allows an id 128.
+const MAX_NAME_BYTES: usize = 63;
 
 fn describe(snapshot: &Snapshot) -> pb::Snapshot {
     let ms = snapshot.created_unix_ms;
@@ -59,7 +61,10 @@ impl Controller {
 
     /// Snapshots distinct volumes at one moment, unless an earlier call has done so.
     async fn take(&self, csi_name: &str, volumes: &[&str], is_group: bool) -> Answer<Vec<Snapshot>> {
-        let name = names::object_name(csi_name)?;
+        let mut name = names::object_name(csi_name)?;
+        if name.len() > MAX_NAME_BYTES {
+            name = format!("csi-{}", names::digest(csi_name));
+        }
         let (first, others) = volumes.split_first().ok_or_else(|| missing("source_volume_ids"))?;
         let _locks = self.locks.take(&[volumes, &[format!("@{name}").as_str()]].concat()).await?;
         let label = names::label_value(csi_name);
@@ -120,8 +125,13 @@ impl Controller {
     ) -> Answer<pb::DeleteVolumeGroupSnapshotResponse> {
         let group = required("group_snapshot_id", &request.group_snapshot_id)?;
         let mut ids: BTreeSet<_> = self.members(group, &request.snapshot_ids).await?.iter().map(Snapshot::id).collect();
+        let (own, foreign): (Vec<&String>, Vec<&String>) =
+            request.snapshot_ids.iter().partition(|id| id.ends_with(&format!("@{group}")));
+        if let Some(id) = foreign.first().filter(|_| !ids.is_empty()) {
+            return Err(Status::invalid_argument(format!("the group snapshot {group} has no member {id}")));
+        }
         // An earlier call may have deleted a member, but not yet its deleted volume.
-        ids.extend(request.snapshot_ids.iter().filter(|id| id.ends_with(&format!("@{group}"))).cloned());
+        ids.extend(own.into_iter().cloned());
         for id in ids {
             self.remove(&id).await?;
         }
@@ -149,7 +159,9 @@ impl Controller {
         } else {
             self.api.snapshots(None).await?
         };
-        all.retain(|it| !it.labels.contains_key(labels::FOR_CLONE) && (source.is_empty() || it.volume == *source));
+        // CSI forbids listing a snapshot that has not been cut.
+        all.retain(|it| !it.pending && !it.labels.contains_key(labels::FOR_CLONE));
+        all.retain(|it| source.is_empty() || it.volume == *source);
         let (snapshots, next_token) = page(all, Snapshot::id, request.max_entries, &request.starting_token)?;
         let entries = snapshots.iter().map(|it| pb::list_snapshots_response::Entry { snapshot: Some(describe(it)) });
         Ok(pb::ListSnapshotsResponse { entries: entries.collect(), next_token })

@@ -25,6 +25,18 @@ fn outlives_volume(snapshot: &Snapshot) -> bool {
     !snapshot.scheduled && !snapshot.labels.contains_key(labels::FOR_CLONE)
 }
 
+/// Refuses a capability that the driver supports, but this volume does not.
+fn check_usable(volume: &Volume, capability: &Capability) -> Answer {
+    let name = &volume.name;
+    if volume.read_only && !capability.mounts_read_only() {
+        return Err(Status::invalid_argument(format!("volume {name} is read-only")));
+    }
+    if volume.labels.contains_key(labels::CONTENTS) && volume.size_bytes < capability.min_bytes() {
+        return Err(Status::invalid_argument(format!("volume {name} is too small for that file system")));
+    }
+    Ok(())
+}
+
 impl Controller {
     pub(super) async fn delete(&self, request: pb::DeleteVolumeRequest) -> Answer<pb::DeleteVolumeResponse> {
         let name = required("volume_id", &request.volume_id)?;
@@ -64,6 +76,7 @@ impl Controller {
     ) -> Answer<pb::ControllerExpandVolumeResponse> {
         let name = required("volume_id", &request.volume_id)?;
         let range = SizeRange::parse(Some(request.capacity_range.ok_or_else(|| missing("capacity_range"))?))?;
+        Capability::check_supported(request.volume_capability.as_ref())?;
         let _lock = self.locks.take(&[name]).await?;
         let old_bytes = self.api.volume(name).await?.size_bytes;
         let size_bytes = range.choose(old_bytes, old_bytes)?;
@@ -94,9 +107,9 @@ impl Controller {
         if volume_capabilities.is_empty() {
             return Err(missing("volume_capabilities"));
         }
-        self.api.volume(&volume_id).await?;
+        let volume = self.api.volume(&volume_id).await?;
         let checked = Class::parse(&request.parameters, &request.mutable_parameters)
-            .and_then(|_| volume_capabilities.iter().try_for_each(|it| Capability::parse(it).map(drop)));
+            .and_then(|_| volume_capabilities.iter().try_for_each(|it| check_usable(&volume, &Capability::parse(it)?)));
         if let Err(status) = checked {
             return Ok(pb::ValidateVolumeCapabilitiesResponse {
                 confirmed: None,
@@ -132,6 +145,9 @@ impl Controller {
 
     pub(super) async fn capacity(&self, request: pb::GetCapacityRequest) -> Answer<pb::GetCapacityResponse> {
         let class = Class::parse(&request.parameters, &Map::new())?;
+        if request.volume_capabilities.iter().any(Capability::is_unsupported) {
+            return Ok(pb::GetCapacityResponse { available_capacity: 0 });
+        }
         let capacity = self.api.capacity().await?;
         let bytes = (capacity.available_bytes / class.replicas).min(capacity.quota_left_bytes.unwrap_or(u64::MAX));
         Ok(pb::GetCapacityResponse { available_capacity: signed(bytes) })

@@ -8,9 +8,13 @@ use cli_host::{Failure, Outcome};
 
 use crate::capability::FileSystem;
 
-pub async fn run(program: &str, args: &[&str]) -> Outcome {
+pub fn tool(program: &str) -> Outcome<Tool> {
     let missing = || Failure::new(format!("{program} is not installed")).next("add it to the driver's image");
-    Tool::find(program).ok_or_else(missing)?.run(args, &[]).await.map(drop)
+    Tool::find(program).ok_or_else(missing)
+}
+
+pub async fn run(program: &str, args: &[&str]) -> Outcome {
+    tool(program)?.run(args, &[]).await.map(drop)
 }
 
 /// The volume reads as zeroes, so nothing needs to be discarded or cleared.

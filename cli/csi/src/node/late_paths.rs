@@ -27,6 +27,7 @@ pub struct Incomplete {
     pub host: Host,
     pub target: Target,
     pub chap: Option<Chap>,
+    pub io_timeout: Option<Duration>,
 }
 
 /// The staged volumes that lacked a path, by name. The caller of each method holds the volume's lock.
@@ -86,6 +87,7 @@ async fn attempt(locks: &Locks, volume: &str, wanted: &Weak<Incomplete>) -> Answ
         return Ok(true);
     }
     transport.connect(&wanted.target, wanted.chap.as_ref()).await.map_err(calls::internal)?;
+    transport.raise_io_timeout(wanted.io_timeout).await.map_err(calls::internal)?;
     let is_complete = transport.paths().all >= wanted.target.portals.len();
     if is_complete {
         tracing::info!(volume, "missing path added");

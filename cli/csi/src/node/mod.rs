@@ -4,15 +4,18 @@
 //! bound to a file in that directory instead. Publishing binds either one into a pod's directory.
 
 mod contents;
+mod ext4;
 mod filesystem;
 mod late_paths;
 mod mount_point;
+mod propagation;
 mod publish;
 mod stage;
 mod unstage;
 mod usage;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use cli_host::disk::Disk;
 use cli_host::mounts::MountInfo;
@@ -20,11 +23,14 @@ use tonic::Status;
 
 use self::late_paths::LatePaths;
 use crate::api::Api;
-use crate::calls::{internal, service};
+use crate::calls::service;
 use crate::locks::Locks;
 use crate::names::{MAX_NODE_ID_BYTES, Worker};
 use crate::transport::{self, Host, Transport};
 use crate::{Answer, pb};
+
+/// How long a call waits for an answer of the API that it can do without.
+const OPTIONAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub struct Node {
     api: Arc<Api>,
@@ -68,7 +74,7 @@ impl Node {
         if transport::has_connections() {
             transport::guard_shutdown(&self.host).await;
         }
-        let iqn = transport::initiator_name(&self.host).await.map_err(internal)?;
+        let iqn = transport::initiator_name(&self.host).await;
         let node_id = Worker { node: self.host.node.clone(), iqn }.to_string();
         if node_id.len() > MAX_NODE_ID_BYTES {
             return Err(Status::failed_precondition(format!(

@@ -64,7 +64,10 @@ impl MountPoint {
 
     pub async fn mount_disk(&self, disk: &Disk, kind: &str, options: &[&str]) -> Answer {
         self.create(false)?;
-        self.run_mount(&["-t", kind, "-o", &options.join(",")], &disk.node()).await
+        let options = options.join(",");
+        let mounted = self.run_mount(&["-t", kind, "-o", &options], &disk.node()).await;
+        // CSI treats mount flags as secret, and the message reaches logs and events.
+        mounted.map_err(|status| Status::internal(status.message().replace(&format!("-o {options}"), "-o OPTIONS")))
     }
 
     /// Binds a directory, or a device node if `is_file`.

@@ -3,22 +3,19 @@
 use std::time::Duration;
 
 use cli_host::disk::Disk;
-use proto::cluster::Chap;
+use proto::cluster::{Chap, Protocol};
 use tokio::time::timeout;
 use tonic::Status;
 
 use super::contents::{self, Contents};
 use super::late_paths::Incomplete;
 use super::mount_point::{MountPoint, is_read_only, other_use};
-use super::{Node, filesystem};
+use super::{Node, OPTIONAL_TIMEOUT, ext4, filesystem};
 use crate::calls::{internal, is_uncertain, required};
 use crate::capability::{Access, Capability, FileSystem};
 use crate::target::{Attachment, Target};
 use crate::transport::{self, Transport};
 use crate::{Answer, credentials, labels, pb};
-
-/// How long staging waits for the current portals. It then uses those that the volume had when it was attached.
-const PORTALS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A request that has been checked.
 struct Staging<'a> {
@@ -34,12 +31,10 @@ impl<'a> Staging<'a> {
     fn parse(request: &'a pb::NodeStageVolumeRequest) -> Answer<Self> {
         let volume = required("volume_id", &request.volume_id)?;
         let directory = MountPoint::parse("staging_target_path", &request.staging_target_path)?;
-        let capability = Capability::required(request.volume_capability.as_ref())?;
+        let capability = Capability::required_on_worker(request.volume_capability.as_ref())?;
         let attachment = Attachment::parse(volume, &request.publish_context)?;
         let chap = credentials::parse(&request.secrets, attachment.target.protocol)?;
-        let has_flag =
-            matches!(&capability.access, Access::Mount { flags, .. } if flags.iter().any(|flag| flag == "ro"));
-        let read_only = attachment.read_only || capability.is_read_only() || has_flag;
+        let read_only = attachment.read_only || capability.mounts_read_only();
         Ok(Self { volume, directory, access: capability.access, attachment, chap, read_only })
     }
 
@@ -55,16 +50,18 @@ impl Node {
         let _lock = self.locks.take(&[volume]).await?;
         transport::guard_shutdown(&self.host).await;
         let transport = transport::for_target(&self.host, &staging.attachment.target);
-        if self.keep_or_clear(&staging, &*transport).await? {
-            return Ok(pb::NodeStageVolumeResponse {});
-        }
+        let is_kept = self.keep_or_clear(&staging, &*transport).await?;
         let staged = async {
-            let disk = self.open(&staging, &*transport).await?;
-            match &staging.access {
-                Access::Block => self.stage_device(&staging, &disk).await?,
-                Access::Mount { kind, flags } => self.stage_file_system(&staging, &disk, *kind, flags).await?,
+            if !is_kept {
+                let disk = self.open(&staging, &*transport).await?;
+                match &staging.access {
+                    Access::Block => self.stage_device(&staging, &disk).await?,
+                    Access::Mount { kind, flags } => self.stage_file_system(&staging, &disk, *kind, flags).await?,
+                }
+                tracing::info!(volume, device = disk.name(), "volume mounted at its staging path");
             }
-            tracing::info!(volume, device = disk.name(), "volume staged");
+            self.check_propagated(&staging.directory.device_file()).await?;
+            self.check_propagated(&staging.directory).await?;
             Ok(pb::NodeStageVolumeResponse {})
         };
         let staged: Answer<_> = staged.await;
@@ -147,17 +144,33 @@ impl Node {
         let target = self.current_target(staging).await?;
         let connected = transport.connect(&target, staging.chap.as_ref()).await;
         let disk = connected.map_err(|failure| Status::unavailable(failure.to_string()))?;
+        let io_timeout = self.io_timeout(staging).await;
+        if let Err(failure) = transport.raise_io_timeout(io_timeout).await {
+            tracing::warn!(volume = staging.volume, "a path keeps the kernel's I/O timeout: {failure}");
+        }
         if transport.paths().all < target.portals.len() {
             let (volume, host, chap) = (staging.volume.to_owned(), self.host.clone(), staging.chap.clone());
-            self.late_paths.start(self.locks.clone(), Incomplete { volume, host, target, chap });
+            self.late_paths.start(self.locks.clone(), Incomplete { volume, host, target, chap, io_timeout });
         }
         Ok(disk)
+    }
+
+    /// The timeout that the volume's limits need, or `None` for the kernel's default.
+    async fn io_timeout(&self, staging: &Staging<'_>) -> Option<Duration> {
+        if staging.attachment.target.protocol != Protocol::Nvme {
+            return None;
+        }
+        let Ok(Ok(volume)) = timeout(OPTIONAL_TIMEOUT, self.api.volume(staging.volume)).await else {
+            tracing::warn!(volume = staging.volume, "the API does not answer; keeping the kernel's I/O timeout");
+            return None;
+        };
+        transport::io_timeout(&volume.limits)
     }
 
     /// Kubernetes keeps a publish context across reboots, and the volume may have moved to other gateways since.
     async fn current_target(&self, staging: &Staging<'_>) -> Answer<Target> {
         let attached = &staging.attachment.target;
-        let current = match timeout(PORTALS_TIMEOUT, self.api.connection(staging.volume)).await {
+        let current = match timeout(OPTIONAL_TIMEOUT, self.api.connection(staging.volume)).await {
             Ok(Ok(connection)) => Target::of(connection),
             Ok(Err(status)) if !is_uncertain(&status) => return Err(status),
             _ => return Ok(attached.clone()),
@@ -232,20 +245,30 @@ impl Node {
         if label.is_some() {
             self.api.remove_label(volume, labels::CONTENTS).await?;
         }
+        let is_existing_ext4 = contents == Contents::FileSystem(FileSystem::Ext4);
+        if is_existing_ext4 && !staging.read_only && other_use(std::slice::from_ref(disk), &[])?.is_none() {
+            ext4::repair(disk, ext4::State::of(&head)).await.map_err(|failure| {
+                Status::failed_precondition(format!(
+                    "volume {volume} has file system errors that were not repaired: {failure}; take a snapshot, and \
+                     run e2fsck by hand on a host that has the volume, or mount it with the option ro"
+                ))
+            })?;
+        }
         let mut options: Vec<&str> = flags.iter().map(String::as_str).collect();
         if kind == FileSystem::Xfs {
             // A clone has the UUID of its source, which may be mounted on this worker too.
             options.push("nouuid");
         }
         options.push(if staging.read_only { "ro" } else { "rw" });
-        staging.directory.mount_disk(disk, kind.name(), &options).await.map_err(|status| {
-            let hint = "a read-only volume cannot replay its journal, so attach it writable once";
-            if staging.attachment.read_only {
-                Status::internal(format!("{}; {hint}", status.message()))
-            } else {
-                status
+        if let Err(status) = staging.directory.mount_disk(disk, kind.name(), &options).await {
+            if !staging.attachment.read_only {
+                return Err(status);
             }
-        })?;
+            // A copy of a file system in use has a journal to replay, and the gateways refuse this worker's writes.
+            options.push("norecovery");
+            staging.directory.mount_disk(disk, kind.name(), &options).await?;
+            tracing::warn!(volume, "mounted without replaying the journal, so the last changes may be missing");
+        }
         if contents != Contents::Unused {
             fill_disk(staging, kind, disk).await;
         }

@@ -6,9 +6,9 @@ use cli_host::mounts::{MountInfo, Mounts, mount_point};
 use tonic::Status;
 
 use super::mount_point::{MountPoint, is_device_node, is_read_only};
-use super::{Node, filesystem};
+use super::{Node, ext4, filesystem};
 use crate::calls::{internal, required, signed};
-use crate::capability::FileSystem;
+use crate::capability::{Capability, FileSystem};
 use crate::pb::volume_usage::Unit;
 use crate::transport::Paths;
 use crate::{Answer, pb};
@@ -66,7 +66,8 @@ impl Node {
             }
             return Err(absent(volume, &request.volume_path));
         };
-        let fault = point.fault(&mount).or_else(|| path_fault(transport.paths()));
+        let fault =
+            point.fault(&mount).or_else(|| path_fault(transport.paths())).or_else(|| ext4::recorded_errors(&disk));
         if is_device_node(&mount) {
             return Ok(report(size_only(disk.size_bytes()), fault));
         }
@@ -86,13 +87,20 @@ impl Node {
 
     pub(super) async fn expand(&self, request: pb::NodeExpandVolumeRequest) -> Answer<pb::NodeExpandVolumeResponse> {
         let volume = required("volume_id", &request.volume_id)?;
-        let min_bytes = u64::try_from(request.capacity_range.unwrap_or_default().required_bytes)
-            .map_err(|_| Status::invalid_argument("the capacity_range is negative"))?;
+        let range = request.capacity_range.unwrap_or_default();
+        let (Ok(min_bytes), Ok(max_bytes)) = (u64::try_from(range.required_bytes), u64::try_from(range.limit_bytes))
+        else {
+            return Err(Status::invalid_argument("the capacity_range is negative"));
+        };
+        Capability::check_supported(request.volume_capability.as_ref())?;
         let _lock = self.locks.take(&[volume]).await?;
         let (_, mount) = locate(volume, &request.volume_path)?;
         let (transport, disk) = self.source_of(volume, &mount).ok_or_else(|| absent(volume, &request.volume_path))?;
         let stuck = |failure| Status::unavailable(format!("cannot expand volume {volume}: {failure}"));
         transport.grow(min_bytes).await.map_err(stuck)?;
+        if max_bytes > 0 && disk.size_bytes() > max_bytes {
+            return Err(Status::out_of_range(format!("volume {volume} has more than {max_bytes} bytes")));
+        }
         if let Some(kind) = FileSystem::named(&mount.fs_type) {
             // The pod's own mount may be read-only.
             let mounts = Mounts::read().map_err(internal)?;
@@ -102,7 +110,10 @@ impl Node {
                         "volume {volume} is mounted read-only, so its file system cannot grow"
                     ))
                 })?;
-            filesystem::grow(kind, &disk, &writable).await.map_err(internal)?;
+            filesystem::grow(kind, &disk, &writable).await.map_err(|failure| match ext4::recorded_errors(&disk) {
+                Some(fault) => Status::failed_precondition(format!("volume {volume} cannot grow, because {fault}")),
+                None => internal(failure),
+            })?;
         }
         tracing::info!(volume, bytes = disk.size_bytes(), "volume expanded on the worker");
         Ok(pb::NodeExpandVolumeResponse { capacity_bytes: signed(disk.size_bytes()) })

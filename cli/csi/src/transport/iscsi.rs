@@ -5,26 +5,24 @@ use cli_host::disk::{Disk, KernelSession};
 use cli_host::iscsiadm::{Iscsiadm, Startup};
 use cli_host::tool::Tool;
 use cli_host::wait::wait_for;
-use cli_host::{Failure, Outcome};
+use cli_host::{Failure, Outcome, node_record};
 use proto::cluster::Chap;
 use uuid::Uuid;
 
 use super::{Host, Paths, RESIZE_TIMEOUT, Transport, resolve, warn_of_missing_paths};
 use crate::target::{Target, is_of_volume};
 
-/// The host's initiator name, or `None` without open-iscsi.
-pub async fn initiator_name(host: &Host) -> Outcome<Option<String>> {
-    let root = host.place().iscsid_root();
-    if Tool::find_in(root, "iscsiadm").is_none() {
-        return Ok(None);
-    }
-    Iscsiadm::in_root(root, String::new())?.initiator_name().await.map(Some)
+/// The host's initiator name, or `None` without a usable open-iscsi. Such a host can still use NVMe/TCP.
+pub async fn initiator_name(host: &Host) -> Option<String> {
+    let name = Iscsiadm::in_root(host.place().iscsid_root(), String::new()).ok()?.initiator_name().await;
+    name.inspect_err(|failure| tracing::warn!("the worker cannot use iSCSI: {failure}")).ok()
 }
 
 /// Deletes the node records of a volume that has no session. They hold its secrets.
 pub async fn forget_records(host: &Host, volume: &str) -> Outcome {
     let root = host.place().iscsid_root();
-    if Tool::find_in(root, "iscsiadm").is_none() {
+    let has_records = node_record::targets(root).iter().any(|iqn| is_of_volume(iqn, volume));
+    if !has_records || Tool::find_in(root, "iscsiadm").is_none() {
         return Ok(());
     }
     let mut targets = Iscsiadm::in_root(root, String::new())?.recorded_targets().await?;

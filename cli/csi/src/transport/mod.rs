@@ -3,14 +3,15 @@
 mod iscsi;
 mod nvme;
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use cli_host::attach::any_path;
+use cli_host::attach::{any_path, nvme_io_timeout};
 use cli_host::disk::{Disk, KernelSession};
 use cli_host::root::Place;
 use cli_host::{Failure, Outcome};
-use proto::cluster::{Chap, Protocol};
+use proto::cluster::{Chap, LimitKind, Protocol, QosOptions};
 use uuid::Uuid;
 
 use self::iscsi::Iscsi;
@@ -49,6 +50,11 @@ pub trait Transport {
     /// Logs in at every portal that answers, and returns the device to use. Its I/O waits through outages.
     async fn connect(&self, target: &Target, chap: Option<&Chap>) -> Outcome<Disk>;
 
+    /// Gives the commands on each path at least `limit`. Only NVMe's default is too short for a throttled volume.
+    async fn raise_io_timeout(&self, _limit: Option<Duration>) -> Outcome {
+        Ok(())
+    }
+
     /// The devices that lead to the target. A multipath map precedes its paths.
     fn disks(&self) -> Vec<Disk>;
 
@@ -72,6 +78,14 @@ pub async fn guard_shutdown(host: &Host) {
     if let Err(failure) = cli_host::shutdown::arm(host.place().root()).await {
         tracing::warn!("the worker may hang if it shuts down with a staged volume: {failure}");
     }
+}
+
+/// The time that `connect-volume` gives an NVMe command under a volume's `limits`, which are as the API names them.
+pub fn io_timeout(limits: &BTreeMap<String, u64>) -> Option<Duration> {
+    let fields = ["iops", "read_iops", "write_iops", "bandwidth", "read_bandwidth", "write_bandwidth"];
+    let rates = fields.map(|field| limits.get(field).copied().unwrap_or(0));
+    let limits = LimitKind::ALL.into_iter().zip(rates).filter(|(_, rate)| *rate > 0).collect();
+    nvme_io_timeout(&QosOptions { limits, ..QosOptions::default() })
 }
 
 /// Whether the worker is connected to any target.
@@ -124,5 +138,20 @@ async fn resolve(target: &Target) -> Outcome<Vec<(SocketAddr, u16)>> {
 fn warn_of_missing_paths(target: &Target, failures: &[Failure]) {
     for failure in failures {
         tracing::warn!(target_name = target.name, "continuing with one path: {failure}");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn io_timeout_follows_the_limits_that_are_set() {
+        let timeout_s = |limits: &[(&str, u64)]| {
+            let limits = limits.iter().map(|(field, rate)| (field.to_string(), *rate)).collect();
+            io_timeout(&limits).map(|timeout| timeout.as_secs())
+        };
+        assert_eq!(timeout_s(&[("iops", 0), ("burst_ms", 5)]), None);
+        assert_eq!(timeout_s(&[("iops", 0), ("write_bandwidth", 4 << 20)]), Some(30 + 1024));
     }
 }

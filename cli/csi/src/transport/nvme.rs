@@ -1,5 +1,7 @@
 //! The kernel's NVMe/TCP initiator, which joins the paths itself.
 
+use std::time::Duration;
+
 use cli_host::attach::NvmeSubsystem;
 use cli_host::disk::Disk;
 use cli_host::nvme::{Controller, Fabrics, HostIdentity, Login};
@@ -33,6 +35,11 @@ impl Transport for Nvme {
         let attached = self.subsystem.attach(&fabrics, &login, &portals, None, Some(target.id)).await?;
         warn_of_missing_paths(target, &attached.failures);
         Ok(attached.device)
+    }
+
+    async fn raise_io_timeout(&self, limit: Option<Duration>) -> Outcome {
+        let portals: Vec<_> = self.subsystem.controllers().iter().filter_map(|controller| controller.portal).collect();
+        self.subsystem.raise_io_timeout(&portals, limit).await
     }
 
     fn disks(&self) -> Vec<Disk> {

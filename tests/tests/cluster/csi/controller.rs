@@ -165,7 +165,16 @@ fn capacity_follows_the_quota() {
     let claim = driver.create(raw("counted", &[])).unwrap();
     assert_eq!(capacity(), 184 * MIB);
     refused(driver.expand(&claim, 201), Code::ResourceExhausted, "quota");
+
+    // The leader flattens the restored claim, which frees its deleted origin.
+    let snapshot_id = driver.snapshot(&claim, "monday").unwrap().snapshot_id;
+    let restore =
+        pb::CreateVolumeRequest { volume_content_source: from_snapshot(&snapshot_id), ..raw("restored", &[]) };
+    let restored = driver.create(restore).unwrap();
+    driver.delete_snapshot(&snapshot_id).unwrap();
     driver.delete(&claim).unwrap();
+    wait_for("the origin to be freed", || (capacity() == 184 * MIB).then_some(()));
+    driver.delete(&restored).unwrap();
     assert_eq!(capacity(), 200 * MIB);
 }
 
@@ -279,6 +288,7 @@ fn attachments_set_the_terms_of_access() {
     let storage = Storage::one_node();
     let driver = storage.controller();
     only_raw_block_has_several_writers(&storage, &driver);
+    renamed_initiator_loses_its_former_entry(&storage, &driver);
     secret_is_required_at_login_and_stays_out_of_the_context(&storage, &driver);
     encrypted_volume_is_attached_cloned_and_reported_when_locked(&storage, &driver);
 }
@@ -295,6 +305,18 @@ fn only_raw_block_has_several_writers(storage: &Storage, driver: &Driver) {
     assert!(reader.write(3).is_err());
     assert_eq!(reader.read(), 2);
     refused(driver.attach(&claim, "not a node"), Code::NotFound, "");
+}
+
+fn renamed_initiator_loses_its_former_entry(storage: &Storage, driver: &Driver) {
+    let [before, between, after] = ["before", "between", "after"].map(|name| format!("w9,{}", initiator_name(name)));
+    let claim = driver.create(raw("renamed", &[])).unwrap();
+    driver.attach(&claim, &before).unwrap();
+    driver.attach(&claim, &between).unwrap();
+    assert!(storage.log_in("gateway-1", &claim, "before", None).is_err());
+    driver.detach(&claim, &node_id("other")).unwrap();
+    storage.disk(&claim, "between").write(1).unwrap();
+    driver.detach(&claim, &after).unwrap();
+    driver.delete(&claim).unwrap();
 }
 
 fn secret_is_required_at_login_and_stays_out_of_the_context(storage: &Storage, driver: &Driver) {

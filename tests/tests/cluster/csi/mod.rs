@@ -14,6 +14,7 @@ mod controller;
 mod failures;
 mod moving;
 mod node;
+mod specification;
 mod worker;
 
 use std::collections::BTreeMap;

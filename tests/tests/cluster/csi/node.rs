@@ -16,6 +16,11 @@ fn volumes_are_staged_published_measured_and_removed() {
     assert_eq!(info.node_id, node_id(NODE));
     file_system_has_its_flags_and_reports_its_usage(&driver, &worker);
     raw_block_uses_its_secret_and_grows(&storage, &driver, &worker);
+    snapshot_of_a_mounted_claim_mounts_read_only(&driver, &worker);
+    ext4_errors_are_reported_and_repaired(&driver, &worker);
+    mount_that_the_host_cannot_see_is_refused(&driver, &worker);
+    super::specification::node_calls_have_the_specified_codes(&driver, &worker);
+    read_only_etc_needs_the_hosts_multipath_settings(&driver, &worker);
     two_gateways_give_one_device(&driver, &worker);
     assert_eq!(worker.sessions(), 0);
     assert_eq!(worker.sh("find pods staging /etc/iscsi/nodes ! -type d; ls pods"), "");
@@ -61,6 +66,56 @@ fn raw_block_uses_its_secret_and_grows(storage: &Storage, driver: &Driver, worke
     assert_eq!(worker.bytes(&claim).total, 24 * MIB);
     worker.sh("test -b pods/raw; dd if=/dev/zero of=pods/raw bs=1M seek=23 count=1 oflag=direct");
     worker.stop_pod(&claim);
+}
+
+fn snapshot_of_a_mounted_claim_mounts_read_only(driver: &Driver, worker: &Worker) {
+    let claim = driver.attached(request("live", file_system("ext4"), &[]), NODE);
+    worker.start_pod(&claim);
+    worker.sh("echo data >pods/live/file; sync -f pods/live");
+    let volume_content_source = from_snapshot(&driver.snapshot(&claim, "monday").unwrap().snapshot_id);
+    worker.stop_pod(&claim);
+    let access_mode = Some(AccessMode { mode: Mode::MultiNodeReaderOnly.into() });
+    let reader = request("copy", VolumeCapability { access_mode, ..file_system("ext4") }, &[]);
+    let copy = driver.attached(pb::CreateVolumeRequest { volume_content_source, ..reader }, NODE);
+    worker.start_pod(&copy);
+    assert_eq!(worker.sh("cat pods/copy/file"), "data");
+    worker.stop_pod(&copy);
+}
+
+fn ext4_errors_are_reported_and_repaired(driver: &Driver, worker: &Worker) {
+    let mount = MountVolume { fs_type: "ext4".into(), mount_flags: vec!["errors=continue".into()] };
+    let claim =
+        driver.attached(request("hurt", capability(AccessType::Mount(mount), Mode::SingleNodeWriter), &[]), NODE);
+    worker.start_pod(&claim);
+    worker.sh("echo test >/sys/fs/ext4/$(basename $(findmnt -no SOURCE pods/hurt))/trigger_fs_error");
+    wait_for("an abnormal condition", || worker.is_abnormal(&claim).then_some(()));
+    worker.stop_pod(&claim);
+    worker.start_pod(&claim);
+    assert!(!worker.is_abnormal(&claim));
+    worker.stop_pod(&claim);
+}
+
+fn mount_that_the_host_cannot_see_is_refused(driver: &Driver, worker: &Worker) {
+    // Only the container has mounts under its own /etc/iscsi.
+    let claim = driver.attached(request("hidden", file_system("ext4"), &[]), NODE);
+    let staging =
+        pb::NodeStageVolumeRequest { staging_target_path: "/etc/iscsi/staging".into(), ..worker.staging(&claim) };
+    refused(call!(worker.driver, NodeClient.node_stage_volume(staging)), Code::FailedPrecondition, "node.kubeletDir");
+    assert_eq!(worker.sessions(), 0);
+    worker.stage(&claim).unwrap();
+    let publishing = pb::NodePublishVolumeRequest { target_path: "/etc/iscsi/pod".into(), ..worker.publishing(&claim) };
+    refused(call!(worker.driver, NodeClient.node_publish_volume(publishing)), Code::FailedPrecondition, "cannot see");
+    worker.unstage(&claim).unwrap();
+}
+
+fn read_only_etc_needs_the_hosts_multipath_settings(driver: &Driver, worker: &Worker) {
+    let claim = driver.attached(request("sealed", file_system("ext4"), &[("ha", "true")]), NODE);
+    worker.sh("mkdir -p /etc/multipath; mount -t tmpfs -o ro sealed /etc/multipath");
+    refused(worker.stage(&claim), Code::Unavailable, "no settings for md99");
+    worker.sh(r#"echo '  vendor "md99"' >$STATE/multipath.conf"#);
+    worker.stage(&claim).unwrap();
+    worker.unstage(&claim).unwrap();
+    worker.sh("umount /etc/multipath");
 }
 
 fn two_gateways_give_one_device(driver: &Driver, worker: &Worker) {

@@ -118,21 +118,24 @@ impl Worker {
         format!("{}/kubelet/{kind}/{}", self.host.dir.display(), claim.id)
     }
 
-    pub fn stage(&self, claim: &Claim) -> Reply {
-        self.sh(&format!("mkdir -p staging/{}", claim.id));
-        let request = pb::NodeStageVolumeRequest {
+    pub fn staging(&self, claim: &Claim) -> pb::NodeStageVolumeRequest {
+        pb::NodeStageVolumeRequest {
             volume_id: claim.id.clone(),
             publish_context: claim.publish_context.clone(),
             staging_target_path: self.path("staging", claim),
             volume_capability: claim.capability.clone(),
             secrets: claim.secrets.clone(),
             volume_context: claim.volume_context.clone(),
-        };
-        call!(self.driver, NodeClient.node_stage_volume(request)).map(drop)
+        }
     }
 
-    pub fn publish(&self, claim: &Claim) -> Reply {
-        let request = pb::NodePublishVolumeRequest {
+    pub fn stage(&self, claim: &Claim) -> Reply {
+        self.sh(&format!("mkdir -p staging/{}", claim.id));
+        call!(self.driver, NodeClient.node_stage_volume(self.staging(claim))).map(drop)
+    }
+
+    pub fn publishing(&self, claim: &Claim) -> pb::NodePublishVolumeRequest {
+        pb::NodePublishVolumeRequest {
             volume_id: claim.id.clone(),
             publish_context: claim.publish_context.clone(),
             staging_target_path: self.path("staging", claim),
@@ -140,8 +143,11 @@ impl Worker {
             volume_capability: claim.capability.clone(),
             readonly: claim.is_read_only,
             volume_context: claim.volume_context.clone(),
-        };
-        call!(self.driver, NodeClient.node_publish_volume(request)).map(drop)
+        }
+    }
+
+    pub fn publish(&self, claim: &Claim) -> Reply {
+        call!(self.driver, NodeClient.node_publish_volume(self.publishing(claim))).map(drop)
     }
 
     pub fn unpublish(&self, claim: &Claim) -> Reply {
