@@ -72,6 +72,17 @@ subtest 'status while the API does not answer' => sub {
     waitpid $server, 0;
 };
 
+subtest 'a server without an admin identity' => sub {
+    my $problem = '{"code":"denied","reason":"denied","detail":"access denied","next":"give it one"}';
+    no warnings qw(once redefine);    ## no critic (ProhibitNoWarnings)
+    local *HTTP::Tiny::request = sub ($, $, $url, @) {
+        return $url =~ m{:1/} ? { status => 403, content => $problem } : { status => 201, content => '{"name":"new"}' };
+    };
+    my $servers = 'http://127.0.0.1:1,http://127.0.0.1:2';
+    my $api = MD99::Api->new(storage => 'pair', servers => $servers, token => 'token', timeout_s => 60);
+    is $api->request(POST => '/volumes')->{name}, 'new', 'the next server is asked';
+};
+
 subtest 'too few storage nodes' => sub {
     my $problem = '{"code":"unavailable","reason":"too-few-nodes","detail":"node-3 is down","next":"start it"}';
     no warnings qw(once redefine);    ## no critic (ProhibitNoWarnings)
