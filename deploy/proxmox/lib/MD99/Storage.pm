@@ -97,8 +97,8 @@ sub get ($self, $disk) {
 sub create ($self, $disk, $size_bytes) {
     my $stripes = $size_bytes < $MIN_STRIPED_BYTES ? 1 : $self->{config}{'md99-stripes'} // 1;
     my $is_odd = $size_bytes % $SECTOR_BYTES == 0 && $size_bytes % $BLOCK_BYTES != 0;
-    my @labels = $is_odd ? ($SIZE_LABEL => sprintf '%d', $size_bytes) : ();
-    my %volume = ($self->_new_disk($disk, @labels), size_bytes => whole_blocks($size_bytes), stripes => 0 + $stripes);
+    my %volume = ($self->_new_disk($disk), size_bytes => whole_blocks($size_bytes), stripes => 0 + $stripes);
+    $volume{labels}{$SIZE_LABEL} = sprintf '%d', $size_bytes if $is_odd;
     $self->{api}->request(POST => '/volumes', \%volume);
     return;
 }
@@ -107,7 +107,9 @@ sub create ($self, $disk, $size_bytes) {
 sub clone ($self, $origin, $snapshot, $disk) {
     my $volume = $self->get($origin);
     my $url = url($volume, snapshots => $snapshot || $BASE_SNAPSHOT, 'clones');
-    $self->{api}->request(POST => $url, { $self->_new_disk($disk, size_label($volume)), read_only => JSON::PP::false });
+    my %clone = ($self->_new_disk($disk), read_only => JSON::PP::false);
+    $clone{labels} = { $clone{labels}->%*, size_label($volume) };
+    $self->{api}->request(POST => $url, \%clone);
     return;
 }
 
@@ -240,9 +242,9 @@ sub _new_volume ($self, $name, %labels) {
     return (name => $name, replicas => $self->_replicas, ha => $ha, labels => { $STORAGE_LABEL => "$self->{id}", %labels });
 }
 
-sub _new_disk ($self, $disk, @labels) {
+sub _new_disk ($self, $disk) {
     $self->_check_free($disk);
-    return $self->_new_volume('pve-' . random_hex(6), $DISK_LABEL => $disk, @labels);
+    return $self->_new_volume('pve-' . random_hex(6), $DISK_LABEL => $disk);
 }
 
 sub _views ($self, $volume, $snapshot = undef) {
