@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use clap::Args;
+use node::control::service::Services;
 use node::control::{self as member, NodeConfig};
 use proto::cluster::Role;
 use serde_json::{Value, json};
@@ -12,7 +13,7 @@ use crate::daemon::{DaemonArgs, StopSignals, end_on_panic, open_many_files, read
 use crate::failure::{Failure, Outcome};
 use crate::metrics::{self, Source};
 pub use crate::render::warn_stale;
-use crate::{render, size, status};
+use crate::{notify, render, size, status};
 
 /// `cluster list-nodes`.
 #[derive(Debug, Args)]
@@ -52,7 +53,10 @@ pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
     open_many_files();
     let host = (config.role == Role::Node).then(node::data::host::start_host);
     let listen = config.metrics_listen;
-    let shutdown = |services| metrics::serve_until(listen, Source::Member(services), stop.ready_until_stopped());
+    let shutdown = |services: Services| {
+        tokio::spawn(notify::run(services.clone(), path.to_owned()));
+        metrics::serve_until(listen, Source::Member(services), stop.ready_until_stopped())
+    };
     member::daemon::run_observed(config, host, shutdown).await.map_err(|error| {
         let failure = Failure::new(format!("{name}: {error}"));
         match error {

@@ -1,11 +1,13 @@
 //! `cluster status`.
 
+mod check;
+
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use client::stats::Sampler;
-use proto::cluster::{ClusterStatus, ClusterView, Member, Role, VolumeInfo};
+use proto::cluster::{Alert, ClusterStatus, ClusterView, Member, Role, VolumeInfo};
 
 use crate::config::Cluster;
 use crate::failure::Outcome;
@@ -35,6 +37,9 @@ pub struct StatusArgs {
     /// Print JSON (with --watch one document per line)
     #[arg(long)]
     json: bool,
+    /// Print one line and exit like a monitoring plugin: 0 OK, 1 warning, 2 critical, 3 unknown
+    #[arg(long, conflicts_with_all = ["all", "watch", "json"])]
+    check: bool,
 }
 
 /// `cluster status`.
@@ -42,6 +47,13 @@ pub struct StatusArgs {
 /// # Errors
 /// If no member answers.
 pub async fn run(config: Option<&Path>, args: StatusArgs) -> Outcome {
+    if args.check {
+        let (code, line) = check::verdict(read_alerts(config).await);
+        render::line(line);
+        crate::log::finish();
+        // A `Failure` has only the statuses 1 and 2, and is printed to standard error.
+        std::process::exit(code);
+    }
     let cluster = Cluster::with_patience(config, QUORUM_TIMEOUT)?;
     let sampler = Sampler::new(cluster.control.tls().clone());
     loop {
@@ -72,6 +84,13 @@ pub async fn run(config: Option<&Path>, args: StatusArgs) -> Outcome {
         }
         tokio::time::sleep(WATCH_INTERVAL).await;
     }
+}
+
+async fn read_alerts(config: Option<&Path>) -> Outcome<Vec<Alert>> {
+    let cluster = Cluster::with_patience(config, QUORUM_TIMEOUT)?;
+    let status = fetch(&cluster).await?;
+    let areas = sample_areas(&Sampler::new(cluster.control.tls().clone()), &status).await;
+    Ok(cli_base::status::alerts(&status, &areas))
 }
 
 /// Asks the nodes that are up for their snapshot areas, if any volume has one.

@@ -1,0 +1,58 @@
+//! Sends notifications from a node or a witness.
+//!
+//! The leader sends a webhook's messages, and a command's own member runs it. The sender compares the findings of `status`
+//! with what raft says that the receiver knows, delivers the difference, and records it. Any later sender continues there.
+//!
+//! | Part | Job |
+//! |---|---|
+//! | `tracker` | decides which faults and recoveries are due, without I/O |
+//! | `outage` | decides which member reports a lost quorum, and when, without I/O |
+//! | `message` | the message and its formats |
+//! | `deliver` | makes the request, or runs the program |
+//! | `sender` | the task of one notifier, which drives the other parts |
+
+mod deliver;
+mod message;
+mod outage;
+mod sender;
+mod tracker;
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use node::control::service::Services;
+use uuid::Uuid;
+
+/// How often a member without a cluster checks whether it has one.
+const FORMED_POLL: Duration = Duration::from_secs(1);
+
+/// The file that names the program of a command notifier. It lies beside the member's configuration, which no request
+/// can write.
+pub(crate) fn program_file(member_config: &Path, notifier: Uuid) -> PathBuf {
+    member_config.with_extension(format!("notifier-{notifier}"))
+}
+
+/// Starts a task for each notifier. Without notifiers, it only waits for the next view.
+pub(crate) async fn run(services: Services, member_config: PathBuf) {
+    let mut shown = loop {
+        match services.follow() {
+            Some(shown) => break shown,
+            None => tokio::time::sleep(FORMED_POLL).await,
+        }
+    };
+    let mut started = BTreeSet::new();
+    loop {
+        let view = shown.borrow_and_update().view.clone();
+        started.retain(|id| view.notifier(*id).is_some());
+        for id in view.security.notifiers.iter().map(|notifier| notifier.spec.id) {
+            if started.insert(id) {
+                tokio::spawn(sender::run(services.clone(), id, program_file(&member_config, id)));
+            }
+        }
+        drop(view);
+        if shown.changed().await.is_err() {
+            return;
+        }
+    }
+}

@@ -1,0 +1,21 @@
+//! Requests to the `Notifiers` service.
+
+use proto::convert::to_document;
+use proto::pb::notifiers_client::NotifiersClient;
+
+use super::*;
+
+impl ControlClient {
+    #[doc(hidden)]
+    pub fn change_notifier<'a>(&'a self, change: &'a NotifierRequest) -> Reply<'a, u64> {
+        Box::pin(async move {
+            let request = Some(self.new_request().await?.into());
+            let message = pb::ChangeNotifierRequest { request, change: to_document(change) };
+            let done = self.ask(self.deadline(), |channel| {
+                let message = message.clone();
+                async move { NotifiersClient::new(channel).change_notifier(message).await }
+            });
+            Ok(self.done(done.await?))
+        })
+    }
+}

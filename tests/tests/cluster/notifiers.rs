@@ -1,0 +1,131 @@
+//! Notifications reach a receiver on loopback, once for each fault and once for each recovery.
+
+use std::fs;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::os::unix::fs::PermissionsExt;
+use std::sync::{Arc, Mutex};
+
+use serde_json::Value;
+
+use crate::support::*;
+
+const SECRET: &str = "s3cret-of-the-hook";
+const MAX_REQUESTS: usize = 1000;
+
+/// Accepts messages at any path but `/broken`.
+struct Receiver {
+    origin: String,
+    messages: Arc<Mutex<Vec<Value>>>,
+}
+
+impl Receiver {
+    fn start() -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let origin = format!("http://{}", listener.local_addr().unwrap());
+        let messages = Arc::<Mutex<Vec<Value>>>::default();
+        let received = messages.clone();
+        std::thread::spawn(move || {
+            for stream in listener.incoming().take(MAX_REQUESTS).flatten() {
+                Self::serve(&stream, &received);
+            }
+        });
+        Self { origin, messages }
+    }
+
+    fn serve(mut stream: &TcpStream, received: &Mutex<Vec<Value>>) -> Option<()> {
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).ok()?;
+        let mut reader = BufReader::new(stream);
+        let lines = reader.by_ref().lines().map_while(Result::ok);
+        let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+        let length: usize = head.iter().find_map(|line| line.strip_prefix("content-length: "))?.parse().ok()?;
+        let mut body = vec![0; length];
+        reader.read_exact(&mut body).ok()?;
+        let mut status = "500 Internal Server Error";
+        if !head[0].contains("/broken") {
+            received.lock().unwrap().push(serde_json::from_slice(&body).unwrap());
+            status = "200 OK";
+        }
+        write!(stream, "HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n").ok()
+    }
+
+    /// What the messages say about node-3 and the quorum. A loaded host may add findings of its own.
+    fn story(&self) -> Vec<String> {
+        let mut story = Vec::new();
+        for message in self.messages.lock().unwrap().iter() {
+            for change in ["raised", "resolved"] {
+                for alert in message[change].as_array().unwrap() {
+                    let (code, cause) = (alert["code"].as_str().unwrap(), alert["cause"].as_str().unwrap());
+                    if code == "no-quorum" || code == "member-down" && cause.contains("node-3") {
+                        assert!(alert["next"].is_string(), "{message}");
+                        story.push(format!("{change} {code}"));
+                    }
+                }
+            }
+        }
+        story
+    }
+
+    fn await_story(&self, expected: &[&str]) {
+        wait_for(&format!("{expected:?}"), || (self.story().len() >= expected.len()).then_some(()));
+        assert_eq!(self.story(), expected);
+    }
+}
+
+fn await_check(cluster: &TestCluster, code: i32, start: &str) {
+    wait_for(start, || {
+        let checked = output(cluster.command(&["status", "--check"]));
+        let line = stdout(&checked);
+        assert_eq!(line.lines().count(), 1, "{line}");
+        (checked.status.code() == Some(code) && line.starts_with(start)).then_some(())
+    });
+}
+
+#[test]
+fn a_dead_node_and_a_lost_quorum_give_one_message_each_and_so_do_their_recoveries() {
+    let (cluster, receiver) = (TestCluster::three_nodes(&["--tls"]), Receiver::start());
+    cluster.create("first", "4MiB");
+    cluster.create("second", "4MiB");
+    let mut shown = cluster.fails(&["add-notifier", "ops", "--webhook", SECRET], 2);
+    says(&shown, &["must begin with https://"]);
+    let (good, broken) = (format!("{}/{SECRET}", receiver.origin), format!("{}/broken?{SECRET}", receiver.origin));
+    shown += &cluster.ok(&["add-notifier", "ops", "--webhook", &good, "--delay", "4s"]);
+
+    // This receiver stays broken throughout, and must not hold up the other.
+    cluster.ok(&["add-notifier", "pager", "--webhook", &broken, "--delay", "4s"]);
+    shown += &cluster.fails(&["test-notifier", "pager"], 1);
+    says(&shown, &["HTTP status 500"]);
+    cluster.wait_status_says("notifier pager cannot deliver");
+
+    let script = cluster.dir().join("record");
+    fs::write(&script, "#!/bin/sh\ncat >\"$0.$MD99_KIND\"\n").unwrap();
+    fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
+    cluster.ok(&["add-notifier", "script", "--command", script.to_str().unwrap(), "--heartbeat", "1h"]);
+    cluster.ok(&["test-notifier", "script"]);
+    says(&fs::read_to_string(script.with_extension("test")).unwrap(), &[r#""sender":"node-1""#]);
+
+    let story = ["raised member-down", "raised no-quorum", "resolved no-quorum", "resolved member-down"];
+    cluster.kill("node-3");
+    receiver.await_story(&story[..1]);
+    // A sender that dies before raft has recorded its message would cause a repeat.
+    wait_for("the record of the message", || {
+        let listed = cluster.json(&["list-notifiers", "--json"]);
+        listed["notifiers"][0]["open"].as_array()?.iter().any(|key| key == "member/3").then_some(())
+    });
+    await_check(&cluster, 1, "MD99 WARNING - DEGRADED: ");
+
+    cluster.kill("node-2");
+    await_check(&cluster, 2, "MD99 CRITICAL - NO QUORUM: ");
+    receiver.await_story(&story[..2]);
+    cluster.start("node-2");
+    receiver.await_story(&story[..3]);
+    cluster.start("node-3");
+    receiver.await_story(&story);
+    assert!(script.with_extension("heartbeat").exists());
+
+    for args in [&["list-notifiers"][..], &["status", "--json"], &["events"]] {
+        shown += &cluster.ok(args);
+    }
+    shown.extend(["node-1", "node-2", "node-3", "gateway-1"].map(|part| cluster.log(part)));
+    assert!(!shown.contains(SECRET), "{shown}");
+}
