@@ -30,7 +30,9 @@ pub(crate) async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
             "up" if view.healing.drain_of(pool.node, &pool.name).is_some() => "drain",
             state => state,
         };
+        let class = view.pool_class(pool).name();
         documents.push(json!({
+            "class": class, "detected_class": pool.detected_class().name(),
             "node": node, "name": pool.name, "kind": pool.kind, "path": pool.path, "state": state,
             "capacity": pool.capacity, "allotted": allotted, "free": pool.free, "problems": problems,
         }));
@@ -44,6 +46,7 @@ pub(crate) async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
             allotted,
             free,
             pool.path.clone(),
+            class.unwrap_or("-").into(),
         ]);
         findings.extend(problems);
     }
@@ -51,7 +54,10 @@ pub(crate) async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
         render::json(&json!({"stale": status.stale, "pools": documents}));
     } else {
         render::warn_stale(status.stale);
-        render::line(render::table(["NODE", "POOL", "KIND", "STATE", "CAPACITY", "ALLOTTED", "FREE", "PATH"], rows));
+        render::line(render::table(
+            ["NODE", "POOL", "KIND", "STATE", "CAPACITY", "ALLOTTED", "FREE", "PATH", "CLASS"],
+            rows,
+        ));
         findings.iter().for_each(|finding| render::line(format!("  - {finding}")));
     }
     Ok(())

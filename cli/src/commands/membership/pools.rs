@@ -1,8 +1,8 @@
-//! `cluster add-pool` and `remove-pool`.
+//! `cluster add-pool`, `set-pool` and `remove-pool`.
 
 use clap::Args;
-use client::admin::{AddPool, AddedPool, Admin};
-use proto::cluster::PoolSettings;
+use client::admin::{AddPool, AddedPool, Admin, state};
+use proto::cluster::{Place, PoolClass, PoolSettings};
 use serde_json::json;
 
 use crate::failure::{Failure, Outcome};
@@ -31,6 +31,24 @@ pub struct AddArgs {
     /// Use the directory only while it is a mount point
     #[arg(long)]
     require_mount: bool,
+    /// The kind of its disks: nvme, ssd or hdd; auto detects it
+    #[arg(long, default_value_t)]
+    class: PoolClass,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// Arguments of `set-pool`.
+#[derive(Debug, Args)]
+pub struct SetArgs {
+    /// The storage node; it may be down
+    node: String,
+    /// The pool's name, as `cluster list-pools` prints it; without a disk's number, every disk of a volume group
+    pool: String,
+    /// The kind of its disks: nvme, ssd or hdd; auto detects it
+    #[arg(long)]
+    class: PoolClass,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -71,11 +89,31 @@ impl AddArgs {
 pub(super) async fn add(admin: &Admin, args: AddArgs) -> Outcome {
     let (node, settings) = (&args.node, args.settings()?);
     let AddedPool { name, capacity_bytes, parts } =
-        admin.add_pool(AddPool { node: node.clone(), name: args.name, settings }).await?;
+        admin.add_pool_of_class(AddPool { node: node.clone(), name: args.name, settings }, args.class).await?;
     if args.json {
         render::json(&json!({"node": node, "name": name, "capacity": capacity_bytes, "pools": parts}));
     } else {
         render::line(format!("pool {name} of {node} is ready, with {}", size::show(capacity_bytes)));
+    }
+    Ok(())
+}
+
+pub(super) async fn set(admin: &Admin, args: SetArgs) -> Outcome {
+    let SetArgs { node, pool, class, json } = args;
+    admin.set_pool_class(&node, &pool, class).await?;
+    let view = admin.status().await?.view;
+    let place = Place { node: state::member(&view, &node)?.id, pool: Some(pool) };
+    let mut documents = Vec::new();
+    for pool in view.pools.iter().filter(|pool| place.covers(pool.node, &pool.name)) {
+        let class = view.pool_class(pool).name();
+        documents.push(json!({"name": pool.name, "class": class}));
+        if !json {
+            let words = class.map_or("no class".to_owned(), |class| format!("class {class}"));
+            render::line(format!("pool {} of {node} has {words}", pool.name));
+        }
+    }
+    if json {
+        render::json(&json!({"node": node, "pools": documents}));
     }
     Ok(())
 }

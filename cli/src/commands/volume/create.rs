@@ -207,6 +207,9 @@ pub(crate) fn print_created(status: &ClusterStatus, volume: &VolumeInfo) {
     let encrypted = if volume.options.encryption.is_encrypted() { ", encrypted" } else { "" };
     let (name, size) = (&volume.name, size::show_exactly(volume.size));
     render::line(format!("volume {name}: {size}, {mirrors} mirrors of {replicas} {copies}{encrypted}"));
+    if let Some(mixture) = status.view.pool_classes().mixture(volume) {
+        render::aside(format!("volume {name} is on pools of several classes: {mixture}"));
+    }
     if volume.export.is_some() {
         print_target(status, volume);
     } else {

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use clap::{ArgGroup, Args, value_parser};
 use client::admin::Change;
-use proto::cluster::{OptionsChange, is_default};
+use proto::cluster::{OptionsChange, PoolClass, is_default};
 use proto::limits::MAX_REPLICAS;
 
 use super::options;
@@ -18,6 +18,7 @@ use crate::{output, render, size, status};
 /// `cluster set-volume`.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("setting").required(true).multiple(true))]
+#[command(group = ArgGroup::new("moving").args(["replicas", "class"]).multiple(true))]
 pub struct SetArgs {
     /// The volume
     name: String,
@@ -30,8 +31,8 @@ pub struct SetArgs {
     /// Writes wait while a mirror has fewer in-sync replicas than this
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=MAX_REPLICAS as i64), group = "setting")]
     min_in_sync: Option<u32>,
-    /// Do not wait until replicas have been added or removed
-    #[arg(long, requires = "replicas")]
+    /// Do not wait until replicas have been added, removed or moved
+    #[arg(long, requires = "moving")]
     no_wait: bool,
     #[command(flatten)]
     options: options::Set,
@@ -85,6 +86,12 @@ pub async fn set(config: Option<&Path>, args: SetArgs) -> Outcome {
             render::line(format!("volume {name}: replicas is {count}"));
         }
         None => {}
+    }
+    if change.class.is_some_and(|class| class != PoolClass::Auto) && !args.no_wait {
+        let left = admin.wait_class(&volume, SchedulerEstimator::of_class).await?;
+        if left.replicas > 0 {
+            render::aside(format!("volume {name} has not moved completely: {}; it continues by itself", left.summary));
+        }
     }
     if output::is_json() {
         let status = admin.status().await?;

@@ -1,9 +1,9 @@
-//! Removes members and gateways, and adds and removes pools.
+//! Removes members and gateways, and adds, changes and removes pools.
 
 use axum::Json;
 use axum::http::StatusCode;
 use client::admin::{AddPool, RemoveNode};
-use proto::cluster::PoolSettings;
+use proto::cluster::{self, PoolSettings};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::routes;
@@ -17,7 +17,7 @@ pub(super) fn routes() -> Routes {
     Routes::new()
         .routes(routes!(remove_node))
         .routes(routes!(add_pool))
-        .routes(routes!(remove_pool))
+        .routes(routes!(change_pool, remove_pool))
         .routes(routes!(remove_gateway))
 }
 
@@ -26,6 +26,45 @@ pub(super) fn routes() -> Routes {
 struct RemovalQuery {
     /// Remove a node that still holds replicas. That is still refused if a volume would lose data.
     force: Option<bool>,
+}
+
+/// A kind of disk. With `auto`, a pool has its detected class, and a new volume takes the fastest class that has room.
+#[derive(Clone, Copy, Deserialize, Serialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum PoolClass {
+    Auto,
+    Nvme,
+    Ssd,
+    Hdd,
+}
+
+impl From<PoolClass> for cluster::PoolClass {
+    fn from(class: PoolClass) -> Self {
+        match class {
+            PoolClass::Auto => Self::Auto,
+            PoolClass::Nvme => Self::Nvme,
+            PoolClass::Ssd => Self::Ssd,
+            PoolClass::Hdd => Self::Hdd,
+        }
+    }
+}
+
+impl From<cluster::PoolClass> for PoolClass {
+    fn from(class: cluster::PoolClass) -> Self {
+        match class {
+            cluster::PoolClass::Auto => Self::Auto,
+            cluster::PoolClass::Nvme => Self::Nvme,
+            cluster::PoolClass::Ssd => Self::Ssd,
+            cluster::PoolClass::Hdd => Self::Hdd,
+        }
+    }
+}
+
+/// A change of a pool.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct PoolChange {
+    class: PoolClass,
 }
 
 /// A pool to add to a running node.
@@ -42,6 +81,8 @@ struct NewPool {
     direct_io: Option<bool>,
     /// Use the directory only while it is a mount point.
     require_mount: Option<bool>,
+    /// The default is `auto`.
+    class: Option<PoolClass>,
 }
 
 /// A pool that its node has opened.
@@ -73,7 +114,7 @@ async fn add_pool(
     Path(node): Path<String>,
     Body(body): Body<NewPool>,
 ) -> Answer<Json<AddedPool>> {
-    let NewPool { pool, name, capacity_bytes, direct_io, require_mount } = body;
+    let NewPool { pool, name, capacity_bytes, direct_io, require_mount, class } = body;
     let (location, lvm) = pool.strip_prefix("lvm:").map_or((pool.as_str(), false), |target| (target, true));
     if !lvm && (!pool.starts_with('/') || pool.starts_with("/dev/") && !pool.starts_with("/dev/shm/")) {
         let problem = Problem::new(Code::Invalid, format!("{pool:?} is not a pool"));
@@ -86,8 +127,24 @@ async fn add_pool(
         require_mount: !lvm && require_mount == Some(true),
         capacity: capacity_bytes.map(|size| size.0),
     };
-    let added = admin.add_pool(AddPool { node, name: name.map(|name| name.0), settings }).await?;
+    let class = class.map(Into::into).unwrap_or_default();
+    let added = admin.add_pool_of_class(AddPool { node, name: name.map(|name| name.0), settings }, class).await?;
     Ok(Json(AddedPool { name: added.name, capacity_bytes: added.capacity_bytes }))
+}
+
+/// Set a pool's class
+///
+/// The replicas of volumes that ask for another class then move away.
+#[utoipa::path(patch, path = "/nodes/{node}/pools/{pool}", tag = "nodes",
+    params(("node" = String, Path), ("pool" = String, Path)), request_body = PoolChange,
+    responses((status = 204, description = "The class is set")))]
+async fn change_pool(
+    ClusterCaller(admin): ClusterCaller,
+    Path((node, pool)): Path<(String, String)>,
+    Body(change): Body<PoolChange>,
+) -> Answer<StatusCode> {
+    admin.set_pool_class(&node, &pool, change.class.into()).await?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 /// Remove an empty pool

@@ -73,6 +73,8 @@ struct Pool {
     name: String,
     /// `file` or `lvm`.
     kind: String,
+    /// `nvme`, `ssd` or `hdd`. Null if it was neither set nor detected.
+    class: Option<String>,
     path: String,
     capacity_bytes: u64,
     /// What new replicas can still be given. It is 0 while the pool is closed or drained.
@@ -141,6 +143,7 @@ async fn list_pools(ClusterCaller(admin): ClusterCaller, Query(paging): Query<Pa
         node: status::name(&view, pool.node),
         name: pool.name.clone(),
         kind: pool.kind.clone(),
+        class: view.pool_class(pool).name().map(str::to_owned),
         path: pool.path.clone(),
         capacity_bytes: pool.capacity,
         available_bytes: rooms.get(&pool.node).and_then(|pools| pools.get(&pool.name)).map_or(0, |room| room.bytes),

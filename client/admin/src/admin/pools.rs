@@ -1,8 +1,12 @@
 //! Adds pools to running nodes, and removes them.
 
-use proto::cluster::{ClusterStatus, ClusterView, NextStep, Pool, PoolSettings, Reason, ReasonCode};
-use proto::id::NodeId;
+mod classes;
 
+use proto::cluster::{ClusterStatus, ClusterView, NextStep, Pool, PoolClass, PoolSettings, Reason, ReasonCode};
+use proto::id::NodeId;
+use proto::level::FeatureLevel;
+
+use super::error::require_level;
 use super::membership::{TIMEOUT, failed, removable_member};
 use super::volumes::DOWN_TIMEOUT;
 use super::{Admin, Change, Error, ErrorKind, Operation, Result, state};
@@ -28,12 +32,25 @@ pub struct AddedPool {
 impl Admin {
     /// Adds a pool and waits for the node's report. A pool that the node cannot use is removed again.
     pub fn add_pool(&self, request: AddPool) -> Operation<'_, AddedPool> {
+        self.add_pool_of_class(request, PoolClass::Auto)
+    }
+
+    /// Like [`Self::add_pool`], but `class` overrides the detected class.
+    #[doc(hidden)]
+    pub fn add_pool_of_class(&self, request: AddPool, class: PoolClass) -> Operation<'_, AddedPool> {
         Box::pin(async move {
             let AddPool { node, name, settings } = request;
             let (before, id) = self.wait_up(&node).await?;
             let name = name.unwrap_or_else(|| default_name(&before.view, id, &settings));
             let failed = |error| failed(&format!("adding a pool to {node}"), &error);
+            let has_class = class != PoolClass::Auto;
+            if has_class {
+                require_level(&before.view, FeatureLevel::POOL_CLASSES, "a class")?;
+            }
             self.control.add_pool(id, &name, settings).await.map_err(failed)?;
+            if has_class {
+                self.control.set_pool_class(id, &name, class).await.map_err(failed)?;
+            }
             let after = self.wait_applied(Change::PoolAdded { node: id, pool: &name }).await?;
             let added = parts(&after.view, id, &name);
             let capacity_bytes: u64 = added.iter().map(|pool| pool.capacity).sum();

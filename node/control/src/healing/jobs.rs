@@ -88,7 +88,7 @@ fn no_target(
     leaving: &ReplicaInfo,
 ) -> CodedRefusal {
     let refuse = |why: String| refusal(volume, mirror, why);
-    let size = format!("{} MiB", mirror.size.div_ceil(1 << 20));
+    let size = format!("{} MiB{}", mirror.size.div_ceil(1 << 20), volume.options.class.qualifier());
     let chosen = match goal {
         Goal::Move { to, .. } => Some(to.node),
         // If the new node already holds this mirror, any other node would have done.
@@ -186,10 +186,11 @@ pub(crate) fn check_redundancy_coded(
     let mut layout = Layout::new(cluster.view, |_, _| true);
     for mut mirror in volume.mirrors.iter().map(projected) {
         while mirror.replicas.len() < wanted as usize {
-            let Some(spot) = layout.target(&mirror, None, |_, _| true) else {
+            let Some(spot) = layout.target(&mirror, None, |node, pool| layout.is_in_class(&mirror, node, pool)) else {
                 let why = format!(
-                    "{wanted} replicas need as many nodes, each with {} MiB unassigned, and only {} qualify",
+                    "{wanted} replicas need as many nodes, each with {} MiB{} unassigned, and only {} qualify",
                     mirror.size.div_ceil(1 << 20),
+                    volume.options.class.qualifier(),
                     mirror.replicas.len()
                 );
                 return Err(refusal(volume, &mirror, why).advising("add a node", NextStep::AddNodes { replicas: None }));

@@ -30,6 +30,7 @@ struct PoolUse<'a> {
     pool: &'a Pool,
     fill: Fill,
     room: Room,
+    class: PoolClass,
     has_problems: bool,
 }
 
@@ -51,6 +52,25 @@ impl PoolUse<'_> {
     }
 }
 
+/// The class that a volume belongs in.
+#[derive(Clone, Copy, Debug, Default)]
+struct Home {
+    class: PoolClass,
+    /// The volume asks for the class. Otherwise it is only the class of most of its replicas.
+    is_required: bool,
+}
+
+impl Home {
+    /// Ranks a pool's class: the volume's own comes first, and hard disks come last.
+    fn distance(self, class: PoolClass) -> u8 {
+        match class {
+            _ if class == self.class => 0,
+            PoolClass::Hdd => 2,
+            _ => 1,
+        }
+    }
+}
+
 /// The pools that take replicas.
 #[derive(Debug)]
 pub(super) struct Layout<'a> {
@@ -59,6 +79,9 @@ pub(super) struct Layout<'a> {
     nodes: BTreeMap<NodeId, BTreeMap<String, PoolUse<'a>>>,
     /// The volumes that have a catalogue, by mirror.
     layered: BTreeMap<MirrorId, &'a VolumeInfo>,
+    pub classes: PoolClasses<'a>,
+    /// The class that each mirror belongs in, unless that is [`PoolClass::Auto`].
+    homes: BTreeMap<MirrorId, Home>,
 }
 
 /// The mirror as it will be after its change.
@@ -73,7 +96,15 @@ impl<'a> Layout<'a> {
     pub fn new(view: &'a ClusterView, usable: impl Fn(NodeId, &str) -> bool) -> Self {
         let layered = view.volumes.iter().filter(|volume| volume.snapshots.catalogue > 0);
         let layered = layered.flat_map(|volume| volume.mirrors.iter().map(move |mirror| (mirror.id, volume))).collect();
-        let mut layout = Self { healing: &view.healing, level: view.feature_level, nodes: BTreeMap::new(), layered };
+        let (classes, mut homes) = (view.pool_classes(), BTreeMap::new());
+        for volume in &view.volumes {
+            let home = Home { class: classes.home(volume), is_required: volume.options.class != PoolClass::Auto };
+            if home.class != PoolClass::Auto {
+                homes.extend(volume.mirrors.iter().map(|mirror| (mirror.id, home)));
+            }
+        }
+        let (healing, level) = (&view.healing, view.feature_level);
+        let mut layout = Self { healing, level, nodes: BTreeMap::new(), layered, classes, homes };
         let rooms = rooms(view);
         for pool in view.pools.iter().filter(|pool| pool.capacity > 0 && usable(pool.node, &pool.name)) {
             let detail = pool.detail.as_ref();
@@ -84,6 +115,7 @@ impl<'a> Layout<'a> {
                 pool,
                 fill: Fill { used: 0, capacity: pool.capacity },
                 room: rooms[&pool.node][&pool.name],
+                class: view.pool_class(pool),
                 has_problems: detail.is_some_and(|detail| !detail.problems.is_empty()),
             };
             layout.nodes.entry(pool.node).or_default().insert(pool.name.clone(), known);
@@ -107,12 +139,29 @@ impl<'a> Layout<'a> {
         Some(self.nodes.get(&node)?.get(pool)?.fill)
     }
 
-    pub fn node_fill(&self, node: NodeId) -> Fill {
-        let fills = self.nodes.get(&node).into_iter().flat_map(BTreeMap::values).map(|pool| pool.fill);
+    /// The fill of the node's pools that have the same class as `pool`.
+    pub fn node_fill(&self, node: NodeId, pool: &str) -> Fill {
+        let class = self.class(node, pool);
+        let pools = self.nodes.get(&node).into_iter().flat_map(BTreeMap::values);
+        let fills = pools.filter(|pool| pool.class == class).map(|pool| pool.fill);
         fills.fold(Fill::default(), |sum, fill| Fill {
             used: sum.used + fill.used,
             capacity: sum.capacity.saturating_add(fill.capacity),
         })
+    }
+
+    pub fn class(&self, node: NodeId, pool: &str) -> PoolClass {
+        self.classes.get(node, pool).unwrap_or_default()
+    }
+
+    fn home(&self, mirror: &MirrorInfo) -> Home {
+        self.homes.get(&mirror.id).copied().unwrap_or_default()
+    }
+
+    /// Whether the pool is in the class that the mirror's volume asks for, if it asks for one.
+    pub fn is_in_class(&self, mirror: &MirrorInfo, node: NodeId, pool: &str) -> bool {
+        let home = self.home(mirror);
+        !home.is_required || self.class(node, pool) == home.class
     }
 
     /// How many of the mirror's replicas, apart from `except`, are in the zone of `node`.
@@ -122,8 +171,9 @@ impl<'a> Layout<'a> {
 
     /// The best `allowed` pool for a new replica of the mirror, which may replace `leaving`.
     ///
-    /// It is in the zone with the fewest of the mirror's replicas, has no problems, and is on the emptiest node. The
-    /// node of the replica that leaves comes last.
+    /// It is in the volume's class, is in the zone with the fewest of the mirror's replicas, has no problems, and is on the
+    /// emptiest node. The node of the replica that leaves comes last. Redundancy matters more than speed, so a pool of
+    /// another class is better than none.
     pub fn target(
         &self,
         mirror: &MirrorInfo,
@@ -141,14 +191,16 @@ impl<'a> Layout<'a> {
         leaving: Option<&ReplicaInfo>,
         allowed: impl Fn(NodeId, &str) -> bool,
     ) -> Option<Spot> {
-        let volume = self.layered.get(&mirror.id).copied();
+        let (volume, home) = (self.layered.get(&mirror.id).copied(), self.home(mirror));
         let is_free = |node: NodeId| mirror.replicas.iter().all(|r| r.node != node || Some(r) == leaving);
         let best_of_node = |(&node, pools): (&NodeId, &BTreeMap<String, PoolUse>)| {
             let stays = leaving.filter(|leaving| leaving.node == node);
             let fitting = pools.iter().filter(|(name, pool)| pool.fits(volume, mirror) && allowed(node, name));
-            let (name, pool) = fitting.min_by_key(|(_, pool)| (pool.has_problems, pool.fill.with(mirror.size)))?;
+            let (name, pool) = fitting
+                .min_by_key(|(_, pool)| (home.distance(pool.class), pool.has_problems, pool.fill.with(mirror.size)))?;
             let neighbours = self.neighbours(mirror, leaving, node);
-            let rank = (neighbours, pool.has_problems, stays.is_some(), self.node_fill(node).with(mirror.size));
+            let fill = self.node_fill(node, name).with(mirror.size);
+            let rank = (home.distance(pool.class), neighbours, pool.has_problems, stays.is_some(), fill);
             Some((rank, (node, name.clone())))
         };
         self.nodes.iter().filter(|(node, _)| is_free(**node)).filter_map(best_of_node).min().map(|(_, spot)| spot)
@@ -172,20 +224,42 @@ impl<'a> Layout<'a> {
         own.or_else(|| self.target(mirror, Some(leaving), |_, _| true))
     }
 
-    /// Where a job puts the replacement of `leaving`.
+    /// Where a replica goes that is outside the class that its volume asks for. It stays on its node if it can, and never
+    /// joins more of the mirror's replicas in one zone.
+    pub fn target_in_class(&self, mirror: &MirrorInfo, leaving: &ReplicaInfo) -> Option<Spot> {
+        let neighbours = |node| self.neighbours(mirror, Some(leaving), node);
+        let suits = |node: NodeId, pool: &str| {
+            self.is_in_class(mirror, node, pool) && neighbours(node) <= neighbours(leaving.node)
+        };
+        let near = self.target(mirror, Some(leaving), |node, pool| node == leaving.node && suits(node, pool));
+        near.or_else(|| self.target(mirror, Some(leaving), suits))
+    }
+
+    /// Where a job puts the replacement of `leaving`. It takes an in-sync replica no further from the class that its volume
+    /// asks for.
     pub fn target_for(&self, goal: &Goal, mirror: &MirrorInfo, leaving: &ReplicaInfo) -> Option<Spot> {
-        let on = |wanted: NodeId| self.target(mirror, Some(leaving), |node, _| node == wanted);
-        let anywhere = || self.target(mirror, Some(leaving), |_, _| true);
+        let keeps_class = |node: NodeId, pool: &str| {
+            self.is_in_class(mirror, node, pool)
+                || self.class(node, pool) == self.class(leaving.node, &leaving.pool)
+                || !mirror.is_in_sync(leaving.id)
+        };
+        let on =
+            |wanted: NodeId| self.target(mirror, Some(leaving), |node, pool| node == wanted && keeps_class(node, pool));
         let own = Place { node: leaving.node, pool: Some(leaving.pool.clone()) };
         match goal {
             // A replica that is recreated in its own pool gets the current layout.
             Goal::Move { to, .. } if *to == own && self.level >= FeatureLevel::SNAPSHOTS => {
                 self.best(mirror, Some(leaving), |node, pool| own.covers(node, pool))
             }
-            Goal::Move { to, .. } => self.target(mirror, Some(leaving), |node, pool| to.covers(node, pool)),
+            Goal::Move { to, .. } => {
+                self.target(mirror, Some(leaving), |node, pool| to.covers(node, pool) && keeps_class(node, pool))
+            }
             Goal::Drain { to: Some(to), .. } if mirror.replicas.iter().all(|r| r.node != *to) => on(*to),
             // A drained pool's replicas stay on their node if they can, which keeps the nodes in balance.
-            Goal::Drain { .. } | Goal::Rebalance => on(leaving.node).or_else(anywhere),
+            Goal::Drain { .. } | Goal::Rebalance => {
+                let choices = on(leaving.node).into_iter().chain(self.target(mirror, Some(leaving), keeps_class));
+                choices.min_by_key(|(node, pool)| self.home(mirror).distance(self.class(*node, pool)))
+            }
         }
     }
 }

@@ -3,8 +3,9 @@
 use std::cmp::Reverse;
 
 use proto::cluster::*;
+use proto::limits::MAX_REPLICAS;
 
-use super::jobs::is_subject;
+use super::jobs::{is_subject, name};
 use super::layout::Layout;
 use super::observed::{ObservedCluster, Presence};
 
@@ -27,6 +28,8 @@ pub(super) enum Addition<'a> {
     At(Place),
     /// In the pool of the replica that leaves if it has room, or else anywhere.
     InPlace,
+    /// In the class that the volume asks for.
+    InClass,
 }
 
 /// The needs of a mirror without a change, most urgent first. The scheduler plans the first one that has room.
@@ -67,7 +70,35 @@ pub(super) fn of_mirror<'a>(
         let subjects = mirror.replicas.iter().filter(|replica| is_subject(goal, replica));
         needs.extend(subjects.map(|replica| need(cause, Some(replica), Addition::For(goal))));
     }
+    let misplaced = mirror.replicas.iter().filter(|replica| layout.classes.is_misplaced(volume, replica));
+    let movable = misplaced.filter(|replica| class_move_obstacle(cluster, volume, mirror, replica).is_none());
+    needs.extend(movable.map(|replica| need(Cause::Move, Some(replica), Addition::InClass)));
     needs
+}
+
+/// Why a replica does not move to its volume's class now, even if that has room.
+pub(super) fn class_move_obstacle(
+    cluster: &ObservedCluster,
+    volume: &VolumeInfo,
+    mirror: &MirrorInfo,
+    replica: &ReplicaInfo,
+) -> Option<String> {
+    let node = || name(cluster.view, replica.node);
+    if mirror.replicas.len() >= MAX_REPLICAS {
+        Some(format!("a mirror of {MAX_REPLICAS} replicas has no room for another"))
+    } else if !cluster.takes_replicas(replica.node) {
+        Some(format!("{} is down or in maintenance", node()))
+    } else if cluster.presence(volume, mirror, replica) != Presence::InSync {
+        Some(format!("a replica on {} is not in sync", node()))
+    } else {
+        None
+    }
+}
+
+/// Whether replacing `leaving` with `added` brings a replica into the class that its volume asks for.
+fn enters_class(view: &ClusterView, volume: &VolumeInfo, leaving: &ReplicaInfo, added: &ReplicaInfo) -> bool {
+    let classes = view.pool_classes();
+    classes.is_misplaced(volume, leaving) && !classes.is_misplaced(volume, added)
 }
 
 /// The mirror's other replicas on the same node.
@@ -88,8 +119,9 @@ fn dispensability(
         !mirror.is_in_sync(replica.id),
         twins(mirror, replica).count(),
         cluster.view.healing.jobs.iter().any(|job| is_subject(&job.goal, replica)),
+        layout.classes.is_misplaced(volume, replica),
         layout.neighbours(mirror, None, replica.node),
-        layout.node_fill(replica.node).with(0),
+        layout.node_fill(replica.node, &replica.pool).with(0),
     )
 }
 
@@ -137,7 +169,7 @@ pub(super) fn should_end(
         Cause::Rebuild | Cause::Count => {
             cluster.presence(volume, mirror, leaving) == Presence::InSync && cluster.view.member(leaving.node).is_some()
         }
-        Cause::Move => !has_job(true),
+        Cause::Move => !has_job(true) && !enters_class(cluster.view, volume, leaving, added),
         Cause::Drain => !has_job(false),
         Cause::Rebalance => healing.jobs.iter().all(|job| job.goal != Goal::Rebalance),
     }

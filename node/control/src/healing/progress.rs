@@ -66,8 +66,8 @@ pub fn of_change(
 pub fn of_job(status: &ClusterStatus, cluster: &ObservedCluster, job: &Job) -> Progress {
     let view = cluster.view;
     let layout = Layout::new(view, |node, _| cluster.takes_replicas(node));
-    let waiting = |volume, mirror, has_target: bool| {
-        let no_room = (!has_target).then(|| "no running node has room for a replica".to_owned());
+    let waiting = |volume: &VolumeInfo, mirror: &MirrorInfo, has_target: bool| {
+        let no_room = (!has_target).then(|| no_room(volume));
         Progress { replicas_left: 1, waits: cluster.obstacle(volume, mirror).or(no_room), ..Progress::default() }
     };
     let mut parts: Vec<(&VolumeInfo, u64, Progress)> = Vec::new();
@@ -95,6 +95,34 @@ pub fn of_job(status: &ClusterStatus, cluster: &ObservedCluster, job: &Job) -> P
     let elapsed_ms = wall_clock::age_ms(cluster.unix_ms, job.started_unix_ms).filter(|_| done > 0.0 && !is_stuck);
     let eta_ms = elapsed_ms.map(|elapsed_ms| (elapsed_ms as f64 * (1.0 - done) / done) as u64);
     Progress { replicas_left: parts.len(), done, eta_ms, waits }
+}
+
+fn no_room(volume: &VolumeInfo) -> String {
+    format!("no running node has room for a replica{}", volume.options.class.qualifier())
+}
+
+/// The progress of the volume's replicas towards the class that it asks for.
+#[doc(hidden)]
+pub fn of_class(status: &ClusterStatus, cluster: &ObservedCluster, volume: &VolumeInfo) -> Progress {
+    let layout = Layout::new(cluster.view, |node, _| cluster.takes_replicas(node));
+    let mut parts = Vec::new();
+    for mirror in &volume.mirrors {
+        for replica in mirror.replicas.iter().filter(|replica| layout.classes.is_misplaced(volume, replica)) {
+            let mut part = of_change(status, cluster, volume, mirror);
+            match mirror.healing.change {
+                Some(change) if change.remove == Some(replica.id) => {}
+                Some(_) => (part.done, part.eta_ms) = (0.0, None),
+                None if part.waits.is_some() => {}
+                None => {
+                    let lacks_room = || layout.target_in_class(mirror, replica).is_none().then(|| no_room(volume));
+                    part.waits = needs::class_move_obstacle(cluster, volume, mirror, replica).or_else(lacks_room);
+                }
+            }
+            parts.push(part);
+        }
+    }
+    // Each estimate covers only one copy, and the others follow it.
+    Progress { eta_ms: None, ..Progress::of_parts(&parts, volume.stripes() * volume.replicas as usize) }
 }
 
 /// Why a mirror without a change will not regain its redundancy by itself, if something is in the way. `None` also if

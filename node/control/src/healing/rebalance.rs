@@ -1,7 +1,7 @@
 //! Plans the moves of `cluster rebalance`: first over zones, then between nodes, then between the pools of a node.
 //!
 //! A move must leave its target clearly emptier than its source was. Each move therefore lowers the higher of the two
-//! fills, so the plan ends and no replica moves back.
+//! fills, so the plan ends and no replica moves back. A replica stays in its class, and each class is balanced by itself.
 
 use std::cmp::Reverse;
 
@@ -58,7 +58,7 @@ pub fn plan(view: &ClusterView, most: usize) -> Vec<PlannedMove> {
 /// mirror that is not busy with another move.
 fn next_move(layout: &Layout, movable: &[(VolumeId, MirrorInfo, bool)], scope: Scope) -> Option<(usize, usize, Spot)> {
     let fill = |node, pool: &str| {
-        layout.pool_fill(node, pool).map(|fill| if scope == Scope::Pools { fill } else { layout.node_fill(node) })
+        layout.pool_fill(node, pool).map(|fill| if scope == Scope::Pools { fill } else { layout.node_fill(node, pool) })
     };
     let mut sources = Vec::new();
     for (at, (_, mirror, is_busy)) in movable.iter().enumerate() {
@@ -72,7 +72,10 @@ fn next_move(layout: &Layout, movable: &[(VolumeId, MirrorInfo, bool)], scope: S
         let mirror = &movable[at].1;
         let from = &mirror.replicas[slot];
         let neighbours = |node| layout.neighbours(mirror, Some(from), node);
-        let to = layout.target(mirror, Some(from), |node, _| (node == from.node) == (scope == Scope::Pools))?;
+        let class = layout.class(from.node, &from.pool);
+        let to = layout.target(mirror, Some(from), |node, pool| {
+            (node == from.node) == (scope == Scope::Pools) && layout.class(node, pool) == class
+        })?;
         let is_emptier = fill(to.0, &to.1)?.with(mirror.size) * 100 < before * (100 - TOLERANCE_PERCENT);
         let is_better = match scope {
             Scope::Zones => neighbours(to.0) < neighbours(from.node),

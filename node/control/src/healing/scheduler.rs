@@ -147,6 +147,7 @@ impl Scheduler {
                 Addition::Anywhere => layout.target(mirror, remove, |_, _| true),
                 Addition::For(goal) => remove.and_then(|leaving| layout.target_for(goal, mirror, leaving)),
                 Addition::InPlace => remove.and_then(|leaving| layout.target_in_place(mirror, leaving)),
+                Addition::InClass => remove.and_then(|leaving| layout.target_in_class(mirror, leaving)),
                 Addition::At(place) => layout.target(mirror, remove, |node, pool| place.covers(node, pool)),
             };
             if let (None, None, Some(returned)) = (&spot, remove, &returned)

@@ -7,8 +7,11 @@
 //! - Within a node, the pool with the fewest replicas of this volume is chosen, so that the stripe spans all disks.
 //!   Ties go to the most free space, then to the first name.
 //! - Nodes without room for all remaining mirrors are used last.
+//!
+//! `classes` chooses the pools to which these rules apply.
 
 mod areas;
+mod classes;
 mod outage;
 
 use std::collections::BTreeMap;

@@ -10,7 +10,8 @@ mod write_path;
 
 use clap::Args;
 use proto::cluster::{
-    EncryptionChange, EncryptionOptions, LabelsChange, OptionsChange, Protocol, VolumeInfo, VolumeOptions, is_default,
+    EncryptionChange, EncryptionOptions, LabelsChange, OptionsChange, PoolClass, Protocol, VolumeInfo, VolumeOptions,
+    is_default,
 };
 
 use crate::commands::labels;
@@ -22,6 +23,9 @@ pub struct Create {
     /// How hosts reach it: iSCSI or NVMe/TCP
     #[arg(long, default_value_t, value_parser = protocol::parser())]
     protocol: Protocol,
+    /// The class of its pools: nvme, ssd or hdd; auto takes the fastest that has room
+    #[arg(long, default_value_t)]
+    class: PoolClass,
     #[command(flatten)]
     pub qos: qos::Create,
     #[command(flatten)]
@@ -49,6 +53,7 @@ impl Create {
             failover: self.failover.options(),
             labels: self.labels.labels()?,
             protocol: self.protocol,
+            class: self.class,
             encryption: EncryptionOptions::default(),
             // `allow-initiator` restricts a volume.
             restricted: false,
@@ -60,6 +65,9 @@ impl Create {
 #[derive(Debug, Args)]
 #[group(skip)]
 pub struct Set {
+    /// The class of its pools: nvme, ssd or hdd, or auto for no requirement; existing replicas move while it serves
+    #[arg(long, group = "setting")]
+    class: Option<PoolClass>,
     #[command(flatten)]
     qos: qos::Set,
     #[command(flatten)]
@@ -79,6 +87,7 @@ impl Set {
             qos: self.qos.change(volume)?,
             write_path: self.write_path.change(),
             links: self.links.change(),
+            class: self.class,
             scsi: self.scsi.change(),
             failover: self.failover.change(),
             encryption: EncryptionChange::default(),
@@ -94,12 +103,14 @@ type Describe = fn(&VolumeInfo) -> Vec<String>;
 
 /// The groups of options in the order of their display, each with whether `change` leaves it alone. The protocol and the
 /// access list are shown with the volume's target.
-fn groups(change: &OptionsChange) -> [(bool, Describe); 7] {
-    let OptionsChange { qos, write_path, scsi, failover, encryption, labels, protocol: _, restrict: _, links } = change;
+fn groups(change: &OptionsChange) -> [(bool, Describe); 8] {
+    let OptionsChange { qos, write_path, scsi, failover, encryption, labels, protocol: _, restrict: _, links, class } =
+        change;
     [
         (is_default(qos), qos::describe),
         (is_default(write_path), write_path::describe),
         (is_default(links), links::describe),
+        (class.is_none(), class_lines),
         (is_default(scsi), scsi::describe),
         (is_default(failover), failover::describe),
         (is_default(encryption), encryption::describe),
@@ -110,6 +121,10 @@ fn groups(change: &OptionsChange) -> [(bool, Describe); 7] {
 /// A volume's options in words, one line each.
 pub fn describe(volume: &VolumeInfo) -> Vec<String> {
     groups(&OptionsChange::default()).into_iter().flat_map(|(_, describe)| describe(volume)).collect()
+}
+
+fn class_lines(volume: &VolumeInfo) -> Vec<String> {
+    vec![format!("{:<12} {}", "class", volume.options.class)]
 }
 
 fn label_lines(volume: &VolumeInfo) -> Vec<String> {

@@ -11,6 +11,7 @@ use super::choices::{ReadFrom, WritePath};
 use crate::api::Answer;
 use crate::api::exports::{Protocol, gateways};
 use crate::api::keys::Secret;
+use crate::api::membership::PoolClass;
 use crate::api::values::{
     Bandwidth, BurstMs, ChunkBytes, InitiatorTimeoutSecs, Iops, Labels, Name, NodeTimeoutMs, ReplicaCount, SizeBytes,
     StripeCount, narrow,
@@ -67,6 +68,8 @@ pub(super) struct NewVolume {
     gateway: Option<Name>,
     /// Also serve it from a partner gateway, which takes over if the first is lost. The default is false.
     ha: Option<bool>,
+    /// The default is `auto`.
+    class: Option<PoolClass>,
     /// The default is `iscsi`.
     protocol: Option<Protocol>,
     /// If true, the volume admits only the initiators on its access list, which is empty at first. A cluster with TLS
@@ -107,6 +110,7 @@ impl NewVolume {
             restricted,
             limits,
             write_path,
+            class,
             read_from,
             node_timeout_ms,
             initiator_timeout_secs,
@@ -123,6 +127,7 @@ impl NewVolume {
             protocol: protocol.map(Into::into).unwrap_or_default(),
             restricted: restricted == Some(true),
             links: LinkOptions::default().changed(link_change(read_from, node_timeout_ms)),
+            class: class.map(Into::into).unwrap_or_default(),
             // `ha` chooses the partner.
             failover: FailoverOptions {
                 initiator_timeout_secs: initiator_timeout_secs.map(|it| narrow(it.0)),
@@ -159,6 +164,7 @@ pub(super) struct NewClone {
     /// The default is the fewest that the size allows.
     stripes: Option<StripeCount>,
     chunk_size_bytes: Option<ChunkBytes>,
+    class: Option<PoolClass>,
     write_cache: Option<bool>,
     read_only: Option<bool>,
     protocol: Option<Protocol>,
@@ -201,6 +207,7 @@ impl NewClone {
             ha,
             limits,
             write_path,
+            class,
             read_from,
             node_timeout_ms,
             initiator_timeout_secs,
@@ -227,6 +234,7 @@ impl NewClone {
             protocol: protocol.map(Into::into),
             restrict: restricted == Some(true),
             links: link_change(read_from, node_timeout_ms),
+            class: class.map(Into::into),
             failover: failover_change(initiator_timeout_secs),
             encryption: EncryptionChange::default(),
         };
@@ -249,6 +257,8 @@ pub(super) struct VolumeChange {
     read_from: Option<ReadFrom>,
     node_timeout_ms: Option<NodeTimeoutMs>,
     initiator_timeout_secs: Option<InitiatorTimeoutSecs>,
+    /// The replicas then move to pools of this class, while the volume stays in service.
+    class: Option<PoolClass>,
     /// Limits what a resync compares.
     resync_limit: Option<Bandwidth>,
     /// The labels to add or replace.
@@ -276,6 +286,7 @@ impl VolumeChange {
             read_only,
             limits,
             write_path,
+            class,
             read_from,
             node_timeout_ms,
             initiator_timeout_secs,
@@ -289,6 +300,7 @@ impl VolumeChange {
             scsi: ScsiChange { read_only },
             labels: labels_change(labels, remove_labels),
             links: link_change(read_from, node_timeout_ms),
+            class: class.map(Into::into),
             // The routes for the export and the access list change these.
             protocol: None,
             restrict: false,
@@ -333,6 +345,7 @@ mod tests {
     fn tuned<T: DeserializeOwned>(mut body: Value) -> T {
         body["write_path"] = json!("relay");
         body["read_from"] = json!("any");
+        body["class"] = json!("hdd");
         body["node_timeout_ms"] = json!(700);
         serde_json::from_value(body).unwrap()
     }
@@ -345,6 +358,7 @@ mod tests {
         let change = tuned::<VolumeChange>(json!({})).steps();
         let plain = VolumeOptions::default();
         let expected = [
+            "the class is hdd, not auto",
             "the write path is relay, not auto",
             "read-from is any, not nearby",
             "the node timeout in ms is 700, not 1450",

@@ -3,7 +3,7 @@
 import { Problem, call, path } from "./api.js";
 import * as format from "./format.js";
 import * as parse from "./parse.js";
-import { protocolField, secretField } from "./settings.js";
+import { classField, protocolField, secretField } from "./settings.js";
 import { href } from "./widgets.js";
 
 /** @typedef {import("./dialog.js").Form} Form */
@@ -29,7 +29,8 @@ export const createVolume = () => ({
     { name: "stripes", label: "Mirrors in the stripe", hint: "5", half: true, parse: parse.count },
     { ...secretField("Passphrase", "Not encrypted"), half: true },
     { name: "repeated", label: "Repeat it", type: "password", half: true },
-    protocolField(),
+    { ...protocolField(), half: true },
+    { ...classField("auto", "The fastest with room"), half: true },
     { name: "ha", label: "Also export it from a partner gateway", type: "checkbox" },
   ],
   async submit({ repeated, ...values }) {

@@ -1,9 +1,12 @@
 // Nodes, witnesses and gateways, and the nodes' pools.
 
 import { findings, mentions, rebuilds, recentEvents } from "./activity.js";
+import { call, path } from "./api.js";
+import { action } from "./dialog.js";
 import { h } from "./dom.js";
 import * as format from "./format.js";
 import { jobsCard, nodeActions } from "./jobs.js";
+import { classField } from "./settings.js";
 import { volumeList } from "./volumes.js";
 import {
   IO_COLUMNS, badge, card, empty, fact, fullness, gauge, href, iops, link, listing, meter, numberColumn, stateName, table, tone,
@@ -77,6 +80,22 @@ const poolsOf = (node) => node.pools.map((pool) => ({ ...pool, node }));
 /** @param {NodePool} pool */
 const poolState = (pool) => (pool.node.state !== "up" ? pool.node.state : pool.has_problem ? "degraded" : "healthy");
 
+/** @param {NodePool} pool @returns {import("./dialog.js").Form} */
+const setClass = (pool) => ({
+  title: `Class of ${pool.node.name}/${pool.name}`,
+  text: "The replicas of volumes that ask for another class then move away.",
+  verb: "Save",
+  fields: [classField(pool.class ?? "auto", "As detected")],
+  async submit(values) {
+    await call("PATCH", path`nodes/${pool.node.name}/pools/${pool.name}`, values);
+    return `Saved the class of ${pool.node.name}/${pool.name}.`;
+  },
+});
+
+/** @param {NodePool} pool */
+const classCell = (pool) =>
+  [pool.class ?? format.UNKNOWN, " ", action("Set class", () => setClass(pool), `${pool.node.name}/${pool.name}`)];
+
 /** @type {import("./widgets.js").Column<NodePool>[]} */
 const POOL_COLUMNS = [
   { title: "Node", key: (pool) => pool.node.name, cell: (pool) => link("nodes", pool.node.name) },
@@ -86,12 +105,13 @@ const POOL_COLUMNS = [
   ...IO_COLUMNS,
   numberColumn("Allotted", (pool) => pool.space.allotted, format.bytes),
   { title: "Used", style: "number", key: (pool) => usedShare(pool.space), cell: (pool) => usage(pool.space) },
+  { title: "Class", key: (pool) => pool.class ?? "", cell: classCell },
 ];
 
 /** @param {View} view */
 export const poolsPage = (view) =>
   listing(view, "Pools", POOL_COLUMNS, view.snapshot.members.flatMap(poolsOf),
-    (pool) => `${pool.node.name}/${pool.name} ${pool.kind} ${poolState(pool)}`, "No node has reported a pool.");
+    (pool) => `${pool.node.name}/${pool.name} ${pool.kind} ${pool.class ?? ""} ${poolState(pool)}`, "No node has reported a pool.");
 
 /** @param {View} view @param {string} name */
 export function nodePage(view, name) {

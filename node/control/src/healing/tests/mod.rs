@@ -1,6 +1,7 @@
 //! The scheduler and the real metadata, with ideal nodes and an ideal gateway.
 
 mod changes;
+mod classes;
 mod jobs;
 mod rebuilds;
 mod snapshots;

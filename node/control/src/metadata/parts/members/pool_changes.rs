@@ -28,7 +28,19 @@ impl Members {
         change.0 |= self.state.pool_changes.extract_if(.., is_closed).count() > 0;
     }
 
+    /// Replaces the classes that were set for a pool and for its disks. [`PoolClass::Auto`] only removes them.
+    pub(crate) fn assign_class(&mut self, new: AssignedClass, change: &mut Change) {
+        let place = Place { node: new.node, pool: Some(new.pool.clone()) };
+        let mut classes = self.state.pool_classes.clone();
+        classes.retain(|known| !place.covers(known.node, &known.pool));
+        if new.class != PoolClass::Auto {
+            classes.push(new);
+        }
+        change.set(&mut self.state.pool_classes, classes);
+    }
+
     pub(super) fn forget_pool_changes(&mut self, node: NodeId) {
+        self.state.pool_classes.retain(|known| known.node != node);
         self.state.pool_changes.retain(|known| known.node != node);
     }
 }

@@ -12,6 +12,8 @@ use crate::metadata::state::{Change, MAX_POOLS, Metadata};
 
 /// Longest name of an added pool. The rest of a name's length is for the number of a disk.
 const MAX_POOL_NAME: usize = 48;
+/// Most classes that are set on one node: one for each disk, and one for its volume group. A further one is refused.
+const MAX_ASSIGNED_CLASSES: usize = 2 * MAX_POOLS;
 
 impl Metadata {
     pub(super) fn add_pool(
@@ -76,7 +78,27 @@ impl Metadata {
         self.volumes.check_vacant(&what, owner, Some(&name), is_here)?;
         self.volumes.drop_tombstones(is_here, change);
         self.pools.remove(node, |pool| parts.contains(&pool.name));
+        self.members.assign_class(AssignedClass { node, pool: name.clone(), class: PoolClass::Auto }, change);
         self.members.set_pool_change(PoolChange { node, name, added: None }, change);
+        Ok(())
+    }
+
+    /// The pool may be one that its node has yet to open.
+    pub(super) fn set_pool_class(&mut self, new: AssignedClass, change: &mut Change) -> Result<(), CodedRefusal> {
+        let (node, name) = (new.node, new.pool.as_str());
+        let owner = &self.members.require(node)?.name;
+        let assigned = || self.members.view().pool_classes.iter().filter(|known| known.node == node);
+        let is_assigned = assigned().any(|known| known.pool == name);
+        let exists = self.pools_of(node).any(|pool| pool.name == name || pool.configured_name() == name)
+            || self.members.pool_change(node, name).is_some_and(|known| known.added.is_some());
+        if !exists && !is_assigned {
+            return Err(CodedRefusal::not_found(ObjectKind::Pool, format!("{name} on {owner}")));
+        }
+        if !is_assigned && new.class != PoolClass::Auto && assigned().count() >= MAX_ASSIGNED_CLASSES {
+            let why = format!("at most {MAX_ASSIGNED_CLASSES} pools and disks of a node can have a class set");
+            return Err(CodedRefusal::new(RefusalCode::LimitReached, format!("pool {name} of {owner}"), why));
+        }
+        self.members.assign_class(new, change);
         Ok(())
     }
 }
