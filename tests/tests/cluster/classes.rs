@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use cli::load::Load;
 
-use crate::support::{TestCluster, answered, finish, light, says};
+use crate::support::{TestCluster, answered, finish, light, output, says, stdout};
 
 /// The pools that hold the volume's replicas.
 fn pools(cluster: &TestCluster, name: &str) -> Vec<String> {
@@ -22,6 +22,12 @@ async fn a_volume_keeps_to_one_class_and_moves_to_another_under_load() {
     says(&run("set-pool node-1 pool-1 --class ssd"), &["has class ssd"]);
     cluster.ok(&["add-pool", "node-1", &slow, "--name", "slow", "--capacity", "1GiB", "--class", "hdd"]);
     assert_eq!(cluster.json(&["list-pools", "--json"])["pools"][1]["class"], "hdd");
+
+    // `command` would give it the tests' wide stripe.
+    let mut plain = cluster.command(&[]);
+    plain.args(["create-volume", "plain", "--size", "8MiB", "--replicas", "1", "--no-export"]);
+    says(&stdout(&output(plain)), &["1 mirror of 1 replica"]);
+    assert_eq!(cluster.volume("plain")["chunk_size"], 1 << 20);
 
     run("create-volume tank --size 8MiB --replicas 1 --stripes 2");
     assert_eq!(pools(&cluster, "tank"), ["pool-1"]);

@@ -1,7 +1,7 @@
 //! `cluster create-volume`.
 
 use std::path::Path;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use clap::{ArgAction, Args, ValueEnum};
 use client::admin::{Admin, CreateVolume, create_unless_found};
@@ -17,10 +17,6 @@ use crate::failure::{Failure, Outcome};
 use crate::keys::{self, LocalGateways, SecretArgs};
 use crate::volume::find;
 use crate::{render, size, status};
-
-/// As it is typed, without a space before the unit.
-static DEFAULT_CHUNK: LazyLock<String> =
-    LazyLock::new(|| size::show(VolumeSpec::DEFAULT_CHUNK_BYTES.into()).replace(' ', ""));
 
 /// `on` or `off`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -60,12 +56,12 @@ pub(crate) struct Settings {
     /// Replicas per mirror, each on a different node
     #[arg(long, default_value_t = VolumeSpec::DEFAULT_REPLICAS, value_parser = clap::value_parser!(u32).range(1..=MAX_REPLICAS as i64))]
     replicas: u32,
-    /// Mirrors in the stripe
-    #[arg(long, default_value_t = VolumeSpec::DEFAULT_STRIPES, value_parser = clap::value_parser!(u32).range(1..=MAX_MIRRORS as i64))]
-    stripes: u32,
-    /// Stripe unit: a power of two from 4KiB to 16MiB
-    #[arg(long, default_value = DEFAULT_CHUNK.as_str(), value_parser = size::parse_chunk)]
-    chunk_size: u32,
+    /// Mirrors in the stripe [default: one for each pool of a node, up to 5; more if the size needs them]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=MAX_MIRRORS as i64))]
+    stripes: Option<u32>,
+    /// Stripe unit: a power of two from 4KiB to 16MiB [default: 1MiB]
+    #[arg(long, value_parser = size::parse_chunk)]
+    chunk_size: Option<u32>,
     /// Block writes to a mirror that has fewer replicas in sync
     #[arg(long, default_value_t = VolumeSpec::DEFAULT_MIN_IN_SYNC, value_parser = clap::value_parser!(u32).range(1..=MAX_REPLICAS as i64))]
     min_in_sync: u32,
@@ -111,8 +107,8 @@ impl Settings {
             name: name.into(),
             size,
             replicas: self.replicas,
-            stripes: self.stripes,
-            chunk_size: self.chunk_size,
+            stripes: self.stripes.unwrap_or(VolumeSpec::AUTO),
+            chunk_size: self.chunk_size.unwrap_or(VolumeSpec::AUTO),
             min_in_sync: self.min_in_sync,
             write_cache: self.write_cache == Switch::On,
             export: None,
@@ -203,10 +199,11 @@ pub(super) fn created_json(status: &ClusterStatus, volume: &VolumeInfo, created:
 
 pub(crate) fn print_created(status: &ClusterStatus, volume: &VolumeInfo) {
     let (mirrors, replicas) = (volume.stripes(), volume.replicas);
+    let stripe = if mirrors == 1 { "mirror" } else { "mirrors" };
     let copies = if replicas == 1 { "replica" } else { "replicas" };
     let encrypted = if volume.options.encryption.is_encrypted() { ", encrypted" } else { "" };
     let (name, size) = (&volume.name, size::show_exactly(volume.size));
-    render::line(format!("volume {name}: {size}, {mirrors} mirrors of {replicas} {copies}{encrypted}"));
+    render::line(format!("volume {name}: {size}, {mirrors} {stripe} of {replicas} {copies}{encrypted}"));
     if let Some(mixture) = status.view.pool_classes().mixture(volume) {
         render::aside(format!("volume {name} is on pools of several classes: {mixture}"));
     }

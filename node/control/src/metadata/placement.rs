@@ -8,11 +8,12 @@
 //!   Ties go to the most free space, then to the first name.
 //! - Nodes without room for all remaining mirrors are used last.
 //!
-//! `classes` chooses the pools to which these rules apply.
+//! `classes` chooses the pools to which these rules apply, and `width` the number of mirrors if the request leaves it open.
 
 mod areas;
 mod classes;
 mod outage;
+mod width;
 
 use std::collections::BTreeMap;
 

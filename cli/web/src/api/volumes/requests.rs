@@ -50,9 +50,9 @@ pub(super) struct NewVolume {
     size_bytes: SizeBytes,
     /// The default is 3.
     replicas: Option<ReplicaCount>,
-    /// The default is 5.
+    /// The default is one for each pool of a node, up to 5, or more if the size needs them.
     stripes: Option<StripeCount>,
-    /// The default is 262144.
+    /// The default is 1048576.
     chunk_size_bytes: Option<ChunkBytes>,
     /// Writes wait while a mirror has fewer replicas in sync. The default is 1.
     min_in_sync: Option<ReplicaCount>,
@@ -140,8 +140,8 @@ impl NewVolume {
             name: name.0,
             size: size_bytes.0,
             replicas: replicas.map_or(VolumeSpec::DEFAULT_REPLICAS, |it| narrow(it.0)),
-            stripes: stripes.map_or(VolumeSpec::DEFAULT_STRIPES, |it| narrow(it.0)),
-            chunk_size: chunk_size_bytes.map_or(VolumeSpec::DEFAULT_CHUNK_BYTES, |it| narrow(it.0)),
+            stripes: stripes.map_or(VolumeSpec::AUTO, |it| narrow(it.0)),
+            chunk_size: chunk_size_bytes.map_or(VolumeSpec::AUTO, |it| narrow(it.0)),
             min_in_sync: min_in_sync.map_or(VolumeSpec::DEFAULT_MIN_IN_SYNC, |it| narrow(it.0)),
             write_cache: write_cache.unwrap_or(VolumeSpec::DEFAULT_WRITE_CACHE),
             export: None,
@@ -382,8 +382,7 @@ mod tests {
         let schema = json!(NewVolume::schema());
         for (field, default) in [
             ("replicas", spec.replicas.to_string()),
-            ("stripes", spec.stripes.to_string()),
-            ("chunk_size_bytes", spec.chunk_size.to_string()),
+            ("chunk_size_bytes", VolumeSpec::DEFAULT_CHUNK_BYTES.to_string()),
             ("min_in_sync", spec.min_in_sync.to_string()),
             ("write_cache", spec.write_cache.to_string()),
             ("protocol", format!("`{}`", spec.options.protocol)),

@@ -26,7 +26,7 @@ export const createVolume = () => ({
     NEW_NAME,
     { name: "size_bytes", label: "Size", hint: "Such as 75G or 1.5T", required: true, parse: parse.size },
     { name: "replicas", label: "Replicas per mirror", hint: "3", half: true, parse: parse.count },
-    { name: "stripes", label: "Mirrors in the stripe", hint: "5", half: true, parse: parse.count },
+    { name: "stripes", label: "Mirrors in the stripe", hint: "One per disk, up to 5", half: true, parse: parse.count },
     { ...secretField("Passphrase", "Not encrypted"), half: true },
     { name: "repeated", label: "Repeat it", type: "password", half: true },
     { ...protocolField(), half: true },

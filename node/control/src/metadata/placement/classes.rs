@@ -1,8 +1,9 @@
 //! Chooses the class of pools for a new volume.
 
 use proto::cluster::{ClusterView, CodedRefusal, PoolClass, PoolClasses, Refusal, VolumeSpec};
+use proto::limits::MAX_MIRRORS;
 
-use super::{MirrorPlan, Rooms, check_spec, place_in_zones_coded};
+use super::{MirrorPlan, Rooms, check_spec, width};
 use crate::metadata::Metadata;
 
 /// The sets of classes to try, in order: the requested class alone; or else each class from the fastest, then all but hard
@@ -40,21 +41,23 @@ impl Metadata {
         up: &Rooms,
         view: &ClusterView,
     ) -> Result<Vec<MirrorPlan>, CodedRefusal> {
-        check_spec(spec)?;
+        let stripes = if spec.stripes == VolumeSpec::AUTO { MAX_MIRRORS as u32 } else { spec.stripes };
+        check_spec(&VolumeSpec { stripes, ..spec.clone() })?;
         let (classes, wanted) = (view.pool_classes(), spec.options.class);
         classes.require(wanted, spec.replicas)?;
         let sets = candidates(wanted, &classes);
         let mut last_refusal = None;
         for rooms in [up, all] {
             for set in &sets {
-                match place_in_zones_coded(spec, &restricted(rooms, &classes, set), &view.healing) {
+                match width::place(spec, &restricted(rooms, &classes, set), &view.healing) {
                     Ok(plans) => return Ok(plans),
                     Err(refusal) => last_refusal = Some(refusal),
                 }
             }
         }
         for set in &sets {
-            if let Some(plans) = self.place_without_absent(spec, &restricted(all, &classes, set), up, &view.healing) {
+            let rooms = restricted(all, &classes, set);
+            if let Some(plans) = self.place_without_absent(&width::preferred(spec, &rooms), &rooms, up, &view.healing) {
                 return Ok(plans);
             }
         }
