@@ -3,9 +3,8 @@
 use std::io;
 
 use proto_base::id::AttachId;
-use proto_frame::frame::{Capabilities, Code, FrameError, FrameReader, Kind, Reply, Request};
+use proto_frame::frame::{Capabilities, Code, FrameError, Kind, Reply, Request};
 use proto_frame::runtime::wire::{ReceiveError, Wire};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::tls::{Denied, Expect, Peer, Tls, TlsError};
@@ -83,26 +82,23 @@ pub async fn handshake(
     expected: &Expect,
     hello: &Request,
 ) -> Result<Connected, HandshakeError> {
-    let (mut stream, node) = tls.connect(socket, expected).await?;
-    stream.write_all(&hello.encode(0, AttachId::default(), 0).head).await?;
-    stream.flush().await?;
-    let mut reader = FrameReader::default();
+    let (mut greeting, node) = tls.connect_for_frames(socket, expected).await?;
+    greeting.send(hello.encode(0, AttachId::default(), 0).head).await?;
     let (header, reply) = loop {
         // Under TLS 1.3, this is where a client learns that its certificate was refused.
-        let read = stream.read_buf(&mut reader.space()).await;
-        if read.map_err(|error| {
-            if node == Peer::Plaintext { HandshakeError::Io(error) } else { HandshakeError::Tls(error.into()) }
-        })? == 0
-        {
-            return Err(ReceiveError::Closed.into());
-        }
-        if let Some(reply) = reader.reply().map_err(ReceiveError::Frame)? {
+        greeting.receive().await.map_err(|error| match error {
+            ReceiveError::Tls(error) => TlsError::from(io::Error::new(io::ErrorKind::InvalidData, error)).into(),
+            ReceiveError::Io(error) if node == Peer::Plaintext => HandshakeError::Io(error),
+            ReceiveError::Io(error) => TlsError::from(error).into(),
+            other => other.into(),
+        })?;
+        if let Some(reply) = greeting.reader.reply().map_err(ReceiveError::Frame)? {
             break reply;
         }
     };
     match reply {
         Reply::Done(Kind::Hello) => {
-            Ok(Connected { wire: Wire::new(stream, reader)?, node, capabilities: Capabilities::negotiate(&header) })
+            Ok(Connected { wire: greeting.into_wire()?, node, capabilities: Capabilities::negotiate(&header) })
         }
         Reply::Failed { code, .. } => {
             Err(Rejection::of_reply(&reply).map_or(HandshakeError::Refused(code), HandshakeError::Rejected))

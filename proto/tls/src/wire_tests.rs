@@ -6,15 +6,18 @@ use bytes::Bytes;
 use proto_base::id::{AttachId, BlockIndex, ClusterId, NodeId};
 use proto_cluster::cluster::Principal;
 use proto_frame::frame::{FrameReader, Outgoing, Request, block_sums};
-use proto_frame::runtime::wire::{ReceiveError, Receiver, Sender, Wire};
+use proto_frame::runtime::wire::{Greeting, ReceiveError, Receiver, Sender, Wire};
 use proto_frame::runtime::workers;
+use tempfile::TempDir;
+use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::tls::{Authority, Expect, Tls};
+use crate::tls::{Authority, Expect, Stream, Tls};
 
 type End = (Receiver, Sender);
 
-async fn connection(is_secure: bool) -> (End, End) {
+/// Returns the identity of both ends, the directory that holds it, and the sockets.
+async fn sockets(is_secure: bool) -> (Tls, TempDir, TcpStream, TcpStream) {
     workers::configure(Some(4));
     let (dir, mut tls) = (tempfile::tempdir().unwrap(), Tls::default());
     if is_secure {
@@ -25,9 +28,17 @@ async fn connection(is_secure: bool) -> (End, End) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let near = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     let (far, _) = listener.accept().await.unwrap();
-    let (near, far) = tokio::join!(tls.connect(near, &Expect::AnyNode), tls.accept(far));
-    let end = |stream| Wire::new(stream, FrameReader::default()).unwrap().split(0).unwrap();
+    (tls, dir, near, far)
+}
+
+async fn connection(is_secure: bool) -> (End, End) {
+    let (tls, _dir, near, far) = sockets(is_secure).await;
+    let (near, far) = tokio::join!(tls.connect_for_frames(near, &Expect::AnyNode), tls.accept_for_frames(far));
     (end(near.unwrap().0), end(far.unwrap().0))
+}
+
+fn end(greeting: Greeting) -> End {
+    greeting.into_wire().unwrap().split(0).unwrap()
 }
 
 fn writes(blocks: &[usize]) -> Vec<Request> {
@@ -91,4 +102,47 @@ async fn large_frames_before_an_invalid_one_are_delivered() {
     frames.push(proto_frame::frame::Encoded { head: vec![7; 64].into(), payload: Bytes::new() });
     let (_, (received, error, _)) = tokio::join!(exchange(&mut near, frames, 0), exchange(&mut far, queue(&[]), 7));
     assert!(received == sent && matches!(error, Some(ReceiveError::Frame(_))), "{error:?}");
+}
+
+/// Earlier releases leave the records to rustls.
+#[tokio::test]
+async fn records_and_key_updates_agree_with_rustls() {
+    let sent = writes(&[1, 256, 5, 64]);
+    for rustls_is_client in [false, true] {
+        let (tls, _dir, near, far) = sockets(true).await;
+        let (theirs, ours) = match rustls_is_client {
+            true => tokio::join!(tls.connect(near, &Expect::AnyNode), tls.accept_for_frames(far)),
+            false => tokio::join!(tls.accept(far), tls.connect_for_frames(near, &Expect::AnyNode)),
+        };
+        let Stream::Tls(mut stream) = theirs.unwrap().0 else { panic!("the connection is secure") };
+        // This replaces the key of rustls, and asks for ours to be replaced.
+        match &mut *stream {
+            tokio_rustls::TlsStream::Client(stream) => stream.get_mut().1.refresh_traffic_keys().unwrap(),
+            tokio_rustls::TlsStream::Server(stream) => stream.get_mut().1.refresh_traffic_keys().unwrap(),
+        }
+        let mut theirs = Wire::new(Stream::Tls(stream), FrameReader::default()).unwrap().split(0).unwrap();
+        let mut ours = end(ours.unwrap().0);
+        let (_, forth) = tokio::join!(exchange(&mut theirs, queue(&sent), 0), exchange(&mut ours, queue(&[]), 4));
+        assert!(forth.0 == sent, "{:?}", forth.1);
+
+        let small = writes(&[1]);
+        let (_, back) = tokio::join!(exchange(&mut ours, queue(&small), 0), exchange(&mut theirs, queue(&[]), 1));
+        assert!(back.0 == small, "{:?}", back.1);
+        assert_eq!(ours.1.sent(), (queue(&small).bytes() + 5 + 2 * 22) as u64, "a key update precedes the frame");
+        let (_, back) = tokio::join!(exchange(&mut ours, queue(&sent), 0), exchange(&mut theirs, queue(&[]), 4));
+        assert!(back.0 == sent, "{:?}", back.1);
+    }
+}
+
+#[tokio::test]
+async fn a_record_that_the_peer_did_not_seal_ends_the_connection() {
+    let forged = [&[23, 3, 3, 0, 40][..], &[7; 40]].concat();
+    for injected in [&forged[..], &[23, 3, 3, 0, 0], &[23, 3, 3, 255, 255], &[21, 3, 3, 0, 2, 1, 0]] {
+        let (tls, _dir, near, far) = sockets(true).await;
+        let (near, far) = tokio::join!(tls.connect(near, &Expect::AnyNode), tls.accept_for_frames(far));
+        let Stream::Tls(mut stream) = near.unwrap().0 else { panic!("the connection is secure") };
+        stream.get_mut().0.write_all(injected).await.unwrap();
+        let (received, error, _) = exchange(&mut end(far.unwrap().0), queue(&[]), 1).await;
+        assert!(received.is_empty() && matches!(error, Some(ReceiveError::Tls(_))), "{error:?}");
+    }
 }

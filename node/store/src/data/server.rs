@@ -6,11 +6,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use proto::frame::{Capabilities, Code, FrameError, FrameReader, Header, Kind, Reply, Request};
+use proto::frame::{Capabilities, Code, FrameError, Header, Kind, Reply, Request};
 use proto::id::{AttachId, ClusterId};
-use proto::runtime::wire::{Rejection, Wire};
-use proto::tls::{Denied, Stream, TlsError};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use proto::runtime::wire::{Greeting, ReceiveError, Rejection};
+use proto::tls::{Denied, TlsError};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::SendTimeoutError;
@@ -47,8 +46,8 @@ enum HandshakeError {
     OtherCluster(ClusterId),
     #[error("no handshake within {} s", HANDSHAKE_TIMEOUT.as_secs())]
     Late,
-    #[error("the peer closed the connection")]
-    Closed,
+    #[error(transparent)]
+    Receive(#[from] ReceiveError),
     #[error("the volume's data thread does not respond; a disk may be hung")]
     Hangs,
 }
@@ -97,7 +96,9 @@ async fn accept(listener: TcpListener, cluster: ClusterId, trust: Trust, threads
 fn log(peer: SocketAddr, error: &HandshakeError) {
     match error {
         // Probably a port check.
-        HandshakeError::Closed => tracing::debug!(%peer, %error, "connection closed before the handshake"),
+        HandshakeError::Receive(ReceiveError::Closed) => {
+            tracing::debug!(%peer, %error, "connection closed before the handshake")
+        }
         _ => tracing::warn!(%peer, %error, "connection refused"),
     }
 }
@@ -109,13 +110,10 @@ async fn read_handshake(
     threads: &[mpsc::Sender<Command>],
 ) -> Result<(), HandshakeError> {
     proto::socket::tune(&socket)?;
-    let (mut stream, identity) = trust.tls.accept(socket).await?;
-    let mut reader = FrameReader::default();
+    let (mut greeting, identity) = trust.tls.accept_for_frames(socket).await?;
     let (header, request) = loop {
-        if stream.read_buf(&mut reader.space()).await? == 0 {
-            return Err(HandshakeError::Closed);
-        }
-        if let Some(header) = reader.peek()? {
+        greeting.receive().await?;
+        if let Some(header) = greeting.reader.peek()? {
             if header.kind != Kind::Hello || header.is_reply {
                 return Err(HandshakeError::NotHello(header.kind));
             }
@@ -123,7 +121,7 @@ async fn read_handshake(
                 return Err(FrameError::Malformed("handshake").into());
             }
         }
-        if let Some(request) = reader.request()? {
+        if let Some(request) = greeting.reader.request()? {
             break request;
         }
     };
@@ -131,26 +129,24 @@ async fn read_handshake(
         return Err(HandshakeError::NotHello(header.kind));
     };
     if let Err(denied) = trust.authorise(&identity, role, &name) {
-        refuse(stream, &header, &Rejection::from(&denied).reply()).await;
+        refuse(greeting, &header, &Rejection::from(&denied).reply()).await;
         return Err(HandshakeError::Denied(denied));
     }
     if theirs != cluster {
-        refuse(stream, &header, &Reply::Failed { kind: Kind::Hello, code: Code::UnknownReplica, block: 0 }).await;
+        refuse(greeting, &header, &Reply::Failed { kind: Kind::Hello, code: Code::UnknownReplica, block: 0 }).await;
         return Err(HandshakeError::OtherCluster(theirs));
     }
     tracing::debug!(?name, %volume, capabilities = ?Capabilities::negotiate(&header), "connection accepted");
     let thread = &threads[thread_of(volume, threads.len())];
     let hello = Hello { role, volume, name, tag: header.tag };
-    let adopt = Command::Adopt { wire: Wire::new(stream, reader)?, hello, identity };
+    let adopt = Command::Adopt { wire: greeting.into_wire()?, hello, identity };
     thread.send_timeout(adopt, HANDOVER_TIMEOUT).await.map_err(|error| match error {
         SendTimeoutError::Timeout(_) => HandshakeError::Hangs,
-        SendTimeoutError::Closed(_) => HandshakeError::Closed,
+        SendTimeoutError::Closed(_) => ReceiveError::Closed.into(),
     })
 }
 
 /// Tells the peer why it is refused, if it still listens.
-async fn refuse(mut stream: Stream, hello: &Header, reply: &Reply) {
-    if stream.write_all(&reply.encode(hello.channel, AttachId::default(), hello.tag).head).await.is_ok() {
-        let _ = stream.shutdown().await;
-    }
+async fn refuse(mut greeting: Greeting, hello: &Header, reply: &Reply) {
+    let _ = greeting.send(reply.encode(hello.channel, AttachId::default(), hello.tag).head).await;
 }

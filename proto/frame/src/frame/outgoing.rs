@@ -54,6 +54,22 @@ impl Outgoing {
         }
     }
 
+    /// Moves the first `bytes` bytes, which must be queued, to the end of `out`.
+    pub(crate) fn move_to(&mut self, out: &mut Vec<u8>, mut bytes: usize) {
+        self.bytes -= bytes;
+        while bytes > 0 {
+            let first = self.chunks.front_mut().expect("that much is queued");
+            let taken = first.len().min(bytes);
+            out.extend_from_slice(&first[..taken]);
+            bytes -= taken;
+            if taken < first.len() {
+                first.advance(taken);
+            } else {
+                self.chunks.pop_front();
+            }
+        }
+    }
+
     /// Drops all frames, after the connection is lost.
     pub fn clear(&mut self) {
         *self = Self::default();

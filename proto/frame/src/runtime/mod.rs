@@ -4,6 +4,7 @@
 pub mod allocator;
 pub mod buffer;
 pub mod busy_poll;
+mod demand;
 pub mod dial;
 pub mod redirect;
 pub mod socket;

@@ -4,14 +4,19 @@
 //! A data thread gives a job everything that it needs, and serves other requests until it gets the result. A job decides
 //! nothing, and never waits for a peer or a disk. Each connection has at most one job per direction, and each request
 //! at most one, which bounds the queue (R11).
+//!
+//! Unless `threads` is set, a data thread runs its jobs itself while [workers would not help](super::demand).
 
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
+
+use super::demand::{self, Meter};
 
 /// The smallest payload that goes to a worker. For a smaller one, the two wake-ups would cost more than the work.
 pub const LARGE_BYTES: usize = 128 << 10;
@@ -24,10 +29,13 @@ const MAX_DEFAULT_THREADS: usize = 4;
 
 /// Only the runtime's blocking pool is used.
 static POOL: OnceLock<Option<Runtime>> = OnceLock::new();
+/// Every job goes to a worker.
+static IS_FIXED: AtomicBool = AtomicBool::new(false);
 
 /// Returns the number of data threads for a daemon's `threads` setting, and gives the process as many workers, or none
 /// for a single thread. The first call in a process sizes the pool.
 pub fn configure(threads: Option<usize>) -> usize {
+    IS_FIXED.fetch_or(threads.is_some(), Ordering::Relaxed);
     let threads = threads.unwrap_or_else(default_threads).max(1);
     POOL.get_or_init(|| start(threads));
     threads
@@ -69,22 +77,31 @@ pub fn take(payload_bytes: usize) -> bool {
     payload_bytes >= LARGE_BYTES && exist()
 }
 
-/// Runs `work` on a worker.
+/// Runs `work` on a worker, or at once.
 ///
 /// # Panics
 /// If the process has no workers.
 pub fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Job<T> {
-    Job(pool().expect("the caller has checked that workers exist").spawn_blocking(work))
+    let meter = if IS_FIXED.load(Ordering::Relaxed) { Some(Meter::default()) } else { demand::worker() };
+    let Some(meter) = meter else { return Job(State::Ended(Some(Box::new(work())))) };
+    let pool = pool().expect("the caller has checked that workers exist");
+    Job(State::AtWorker(pool.spawn_blocking(move || meter.measure(work))))
 }
 
 /// The result of a job. Dropping this cancels a job that has not started.
 #[derive(Debug)]
-pub struct Job<T>(JoinHandle<T>);
+pub struct Job<T>(State<T>);
+
+#[derive(Debug)]
+enum State<T> {
+    AtWorker(JoinHandle<T>),
+    Ended(Option<Box<T>>),
+}
 
 impl<T> Job<T> {
     /// The result, if the job has ended. Otherwise a task that awaits the job is still woken.
     pub(super) fn try_take(&mut self) -> Option<T> {
-        if !self.0.is_finished() {
+        if matches!(&self.0, State::AtWorker(job) if !job.is_finished()) {
             return None;
         }
         match Pin::new(&mut tokio::task::unconstrained(self)).poll(&mut Context::from_waker(Waker::noop())) {
@@ -100,12 +117,17 @@ impl<T> Future for Job<T> {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
         // The pool never shuts down, so a job fails only by a panic.
         let resume = |error: tokio::task::JoinError| std::panic::resume_unwind(error.into_panic());
-        Pin::new(&mut self.0).poll(cx).map(|result| result.unwrap_or_else(resume))
+        match &mut self.0 {
+            State::AtWorker(job) => Pin::new(job).poll(cx).map(|result| result.unwrap_or_else(resume)),
+            State::Ended(result) => Poll::Ready(*result.take().expect("a job's result is taken once")),
+        }
     }
 }
 
 impl<T> Drop for Job<T> {
     fn drop(&mut self) {
-        self.0.abort();
+        if let State::AtWorker(job) = &self.0 {
+            job.abort();
+        }
     }
 }

@@ -1,6 +1,8 @@
-//! The part of TLS that handles every byte. `proto_tls` has the identities and the handshakes.
+//! The part of TLS that handles every byte. `proto_tls` has the identities and the configurations.
 
-mod vaes;
+mod handshake;
+mod key;
+pub(crate) mod records;
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -10,7 +12,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 
-pub use self::vaes::aes_128_gcm;
+pub use self::handshake::Handshake;
+pub(crate) use self::handshake::invalid;
 
 /// A connection with or without TLS.
 #[derive(Debug)]

@@ -1,9 +1,14 @@
 //! Handshakes on TCP connections.
 
 use std::io;
+use std::sync::Arc;
 
+use proto_frame::runtime::wire::Greeting;
+use proto_frame::tls::Handshake;
+use rustls::client::UnbufferedClientConnection;
 use rustls::pki_types::ServerName;
-use rustls::{AlertDescription, CertificateError};
+use rustls::server::UnbufferedServerConnection;
+use rustls::{AlertDescription, CertificateError, ServerConfig};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
@@ -58,6 +63,13 @@ fn secured(stream: TlsStream<TcpStream>) -> (Stream, Peer) {
     (Stream::Tls(Box::new(stream)), peer)
 }
 
+async fn greet(mut tcp: TcpStream, handshake: Option<Handshake>) -> Result<(Greeting, Peer), TlsError> {
+    let Some(mut handshake) = handshake else { return Ok((Greeting::new(tcp, None)?, Peer::Plaintext)) };
+    handshake.run(&mut tcp).await?;
+    let peer = Peer::of(handshake.state());
+    Ok((Greeting::new(tcp, Some(handshake))?, peer))
+}
+
 impl Tls {
     /// Secures an outgoing connection if the mode says so. It never falls back to plaintext. The caller sets a timeout.
     ///
@@ -78,12 +90,36 @@ impl Tls {
     /// # Errors
     /// If the handshake fails, which includes a certificate from another CA.
     pub async fn accept(&self, tcp: TcpStream) -> Result<(Stream, Peer), TlsError> {
-        let mut first = [0];
-        match self.server_config() {
-            Some(config) if tcp.peek(&mut first).await? == 1 && first == [HANDSHAKE_BYTE] => {
-                Ok(secured(TlsAcceptor::from(config).accept(tcp).await?.into()))
-            }
-            _ => Ok((Stream::Plain(tcp), Peer::Plaintext)),
+        match self.config_for(&tcp).await? {
+            Some(config) => Ok(secured(TlsAcceptor::from(config).accept(tcp).await?.into())),
+            None => Ok((Stream::Plain(tcp), Peer::Plaintext)),
         }
+    }
+
+    /// Like [`Self::connect`], for a connection that carries frames.
+    pub(crate) async fn connect_for_frames(
+        &self,
+        tcp: TcpStream,
+        expected: &Expect,
+    ) -> Result<(Greeting, Peer), TlsError> {
+        let client = self.client_config().map(|config| UnbufferedClientConnection::new(config, server_name()));
+        let client = client.transpose().map_err(io::Error::other)?;
+        let (greeting, peer) = greet(tcp, client.map(|client| Handshake::Client(client.into()))).await?;
+        self.check_server(&peer, expected).map_err(TlsError::Denied)?;
+        Ok((greeting, peer))
+    }
+
+    /// Like [`Self::accept`], for a connection that carries frames.
+    #[doc(hidden)]
+    pub async fn accept_for_frames(&self, tcp: TcpStream) -> Result<(Greeting, Peer), TlsError> {
+        let server = self.config_for(&tcp).await?.map(UnbufferedServerConnection::new);
+        let server = server.transpose().map_err(io::Error::other)?;
+        greet(tcp, server.map(|server| Handshake::Server(server.into()))).await
+    }
+
+    /// The server's configuration, if it has one and the client begins a handshake.
+    async fn config_for(&self, tcp: &TcpStream) -> io::Result<Option<Arc<ServerConfig>>> {
+        let (Some(config), mut first) = (self.server_config(), [0]) else { return Ok(None) };
+        Ok((tcp.peek(&mut first).await? == 1 && first == [HANDSHAKE_BYTE]).then_some(config))
     }
 }

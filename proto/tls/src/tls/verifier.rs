@@ -24,7 +24,7 @@ use super::{Hash, Identity, sha256};
 
 /// AES-128-GCM comes first, because it is the fastest suite on processors with AES instructions.
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
-    let cipher_suites = vec![proto_frame::tls::aes_128_gcm(), cipher_suite::TLS13_AES_256_GCM_SHA384];
+    let cipher_suites = vec![cipher_suite::TLS13_AES_128_GCM_SHA256, cipher_suite::TLS13_AES_256_GCM_SHA384];
     Arc::new(CryptoProvider { cipher_suites, ..default_provider() })
 });
 
@@ -45,6 +45,7 @@ pub(super) fn client_config(cas: Vec<Hash>, own: Option<Certified>) -> Result<Ar
     };
     config.resumption = Resumption::disabled();
     config.enable_sni = false;
+    config.enable_secret_extraction = true;
     Ok(Arc::new(config))
 }
 
@@ -54,6 +55,7 @@ pub(super) fn server_config(cas: Vec<Hash>, (chain, key): Certified) -> Result<A
         .with_client_cert_verifier(Arc::new(Verifier { cas }))
         .with_single_cert(chain, key)?;
     config.send_tls13_tickets = 0;
+    config.enable_secret_extraction = true;
     // md99's own clients offer no protocol, but general gRPC clients insist on this one.
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(Arc::new(config))

@@ -3,12 +3,15 @@
 //! Both halves count the socket's own bytes, so pacing and liveness work the same with and without TLS. Each half
 //! lends its state to a worker thread for large payloads, one job at a time, so frames keep their order.
 
+mod greeting;
 mod receiver;
 mod sender;
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard};
 
+#[doc(hidden)]
+pub use greeting::Greeting;
+use receiver::Decryption;
 pub use receiver::{ReceiveError, Receiver};
 pub use sender::Sender;
 use tokio::net::TcpStream;
@@ -17,27 +20,13 @@ use tokio_rustls::TlsStream;
 use crate::frame::FrameReader;
 use crate::runtime::socket::{self, TcpStats};
 use crate::tls::Stream;
-
-/// The TLS session that the two halves of a connection share.
-#[derive(Clone, Debug)]
-struct Session(Arc<Mutex<rustls::Connection>>);
-
-impl Session {
-    fn lock(&self) -> MutexGuard<'_, rustls::Connection> {
-        self.0.lock().expect("no job has panicked")
-    }
-
-    /// Whether the other half's worker is using the session. A data thread does not wait for it, but uses a worker too.
-    fn is_busy(&self) -> bool {
-        self.0.try_lock().is_err()
-    }
-}
+use crate::tls::records::{self, Sealer};
 
 /// A connection after its handshake. It may still move to another thread.
 #[derive(Debug)]
 pub struct Wire {
     socket: std::net::TcpStream,
-    tls: Option<Box<rustls::Connection>>,
+    tls: Option<Box<(Sealer, Decryption)>>,
     /// Holds the bytes that followed the handshake.
     reader: FrameReader,
 }
@@ -50,8 +39,9 @@ impl Wire {
     pub fn new(stream: Stream, reader: FrameReader) -> io::Result<Self> {
         fn parts<C: Into<rustls::Connection>>(
             (socket, session): (TcpStream, C),
-        ) -> (TcpStream, Option<Box<rustls::Connection>>) {
-            (socket, Some(Box::new(session.into())))
+        ) -> (TcpStream, Option<Box<(Sealer, Decryption)>>) {
+            let (sealer, opener) = records::of_connection(session.into());
+            (socket, Some(Box::new((sealer, opener.into()))))
         }
         let (socket, tls) = match stream {
             Stream::Plain(socket) => (socket, None),
@@ -76,7 +66,7 @@ impl Wire {
     /// A system error.
     pub fn split(self, now: u64) -> io::Result<(Receiver, Sender)> {
         let (incoming, outgoing) = TcpStream::from_std(self.socket)?.into_split();
-        let tls = self.tls.map(|session| Session(Arc::new(Mutex::new(*session))));
-        Ok((Receiver::new(incoming, tls.clone(), self.reader), Sender::new(now, outgoing, tls)))
+        let (sealer, decryption) = self.tls.map(|tls| *tls).unzip();
+        Ok((Receiver::new(incoming, decryption, self.reader), Sender::new(now, outgoing, sealer)))
     }
 }

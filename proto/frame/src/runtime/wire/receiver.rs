@@ -1,7 +1,7 @@
 //! The receiving half of a data connection.
 
 use std::cell::RefCell;
-use std::io::{self, BufRead};
+use std::io;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker, ready};
 
@@ -9,17 +9,17 @@ use bytes::BufMut;
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 use tokio::net::tcp::OwnedReadHalf;
 
-use super::Session;
 use crate::frame::{FrameError, FrameReader};
 use crate::runtime::socket;
 use crate::runtime::workers::{self, Job, MAX_JOB_BYTES, MIN_JOB_BYTES};
+use crate::tls::records::{MAX_RECORD_BYTES, Opener};
 
-/// The size of a read under TLS. Left to itself, rustls makes a system call for every 4 KiB.
+/// The size of a read under TLS.
 const CIPHERTEXT_BYTES: usize = 128 << 10;
 
 thread_local! {
-    /// Every read is decrypted at once, so a thread's connections share one buffer.
-    static CIPHERTEXT: RefCell<Vec<u8>> = RefCell::new(vec![0; CIPHERTEXT_BYTES]);
+    /// Every read is decrypted at once, so a thread's connections share one buffer. An incomplete record precedes the read.
+    static CIPHERTEXT: RefCell<Vec<u8>> = RefCell::new(vec![0; MAX_RECORD_BYTES + CIPHERTEXT_BYTES]);
 }
 
 /// [`FrameReader::request`] or [`FrameReader::reply`].
@@ -55,13 +55,13 @@ pub struct Receiver {
 #[derive(Debug)]
 struct Input {
     socket: OwnedReadHalf,
-    tls: Option<Session>,
+    tls: Option<Decryption>,
     reader: FrameReader,
     received: u64,
 }
 
 impl Receiver {
-    pub(super) fn new(socket: OwnedReadHalf, tls: Option<Session>, reader: FrameReader) -> Self {
+    pub(super) fn new(socket: OwnedReadHalf, tls: Option<Decryption>, reader: FrameReader) -> Self {
         Self { input: Some(Box::new(Input { socket, tls, reader, received: 0 })), job: None, fresh: true, received: 0 }
     }
 
@@ -111,7 +111,8 @@ impl Receiver {
         if let Some(input) = &mut self.input {
             if std::mem::take(&mut self.fresh) {
                 drain(&mut input.reader)?;
-                return Poll::Ready(input.decrypt(&[], drain));
+                let Input { tls, reader, .. } = &mut **input;
+                return Poll::Ready(tls.as_mut().map_or(Ok(()), |tls| tls.decrypt(&mut [], reader, drain).map(drop)));
             }
             ready!(input.socket.as_ref().poll_read_ready(cx))?;
             if !input.needs_worker() {
@@ -134,11 +135,8 @@ impl Receiver {
 }
 
 impl Input {
-    /// Whether the socket holds much of a large payload, or holds records while a worker has the TLS session.
+    /// Whether the socket holds much of a large payload.
     fn needs_worker(&self) -> bool {
-        if self.tls.as_ref().is_some_and(Session::is_busy) {
-            return socket::unread(self.socket.as_ref()) > 0;
-        }
         self.reader.is_bulk() && workers::exist() && socket::unread(self.socket.as_ref()) >= MIN_JOB_BYTES
     }
 
@@ -151,12 +149,8 @@ impl Input {
 
     /// Tokio treats a short read as a drained socket, which saves the system call that would return `EAGAIN`.
     fn poll_read(&mut self, cx: &mut Context<'_>, drain: Drain) -> Poll<Result<(), ReceiveError>> {
-        let bytes = if self.tls.is_some() {
-            ready!(CIPHERTEXT.with_borrow_mut(|buffer| {
-                let mut buffer = ReadBuf::new(buffer);
-                ready!(Pin::new(&mut self.socket).poll_read(cx, &mut buffer))?;
-                Poll::Ready(self.decrypt(buffer.filled(), drain).map(|()| buffer.filled().len()))
-            }))?
+        let bytes = if let Some(tls) = &mut self.tls {
+            ready!(tls.poll_read(cx, &mut self.socket, &mut self.reader, drain))?
         } else {
             let bytes = ready!(pin!(self.socket.read_buf(&mut self.reader.space())).poll(cx))?;
             drain(&mut self.reader)?;
@@ -165,29 +159,54 @@ impl Input {
         self.received += bytes as u64;
         Poll::Ready(if bytes == 0 { Err(ReceiveError::Closed) } else { Ok(()) })
     }
+}
 
-    /// Passes all of `ciphertext` through the TLS session, if there is one, and into the reader.
-    fn decrypt(&mut self, mut ciphertext: &[u8], drain: Drain) -> Result<(), ReceiveError> {
-        let Some(mut session) = self.tls.as_ref().map(Session::lock) else { return Ok(()) };
-        loop {
-            let state = session.process_new_packets()?;
-            let mut left = state.plaintext_bytes_to_read();
-            while left > 0 {
-                let (mut plaintext, mut space) = (session.reader(), self.reader.space());
-                let chunk = plaintext.fill_buf()?;
-                let bytes = chunk.len().min(space.remaining_mut());
-                space.put_slice(&chunk[..bytes]);
-                plaintext.consume(bytes);
-                left -= bytes;
-                drain(&mut self.reader)?;
+/// Reads TLS records into a [`FrameReader`].
+#[derive(Debug)]
+pub(super) struct Decryption {
+    opener: Opener,
+    /// The start of a record.
+    incomplete: Vec<u8>,
+}
+
+impl From<Opener> for Decryption {
+    fn from(opener: Opener) -> Self {
+        Self { opener, incomplete: Vec::new() }
+    }
+}
+
+impl Decryption {
+    /// Reads once, and returns the number of bytes that the socket gave.
+    pub fn poll_read(
+        &mut self,
+        cx: &mut Context<'_>,
+        socket: &mut (impl AsyncRead + Unpin),
+        reader: &mut FrameReader,
+        drain: Drain,
+    ) -> Poll<Result<usize, ReceiveError>> {
+        CIPHERTEXT.with_borrow_mut(|buffer| {
+            let mut read = ReadBuf::new(&mut buffer[MAX_RECORD_BYTES..]);
+            ready!(Pin::new(socket).poll_read(cx, &mut read))?;
+            let (bytes, kept) = (read.filled().len(), self.incomplete.len());
+            let input = &mut buffer[MAX_RECORD_BYTES - kept..MAX_RECORD_BYTES + bytes];
+            input[..kept].copy_from_slice(&self.incomplete);
+            let used = self.decrypt(input, reader, drain)?;
+            self.incomplete.clear();
+            self.incomplete.extend_from_slice(&input[used..]);
+            Poll::Ready(Ok(bytes))
+        })
+    }
+
+    fn decrypt(&mut self, input: &mut [u8], reader: &mut FrameReader, drain: Drain) -> Result<usize, ReceiveError> {
+        self.opener.open(input, &mut |mut plaintext| {
+            while !plaintext.is_empty() {
+                let mut space = reader.space();
+                let (first, rest) = plaintext.split_at(plaintext.len().min(space.remaining_mut()));
+                space.put_slice(first);
+                plaintext = rest;
+                drain(reader)?;
             }
-            if state.peer_has_closed() {
-                return Err(ReceiveError::Closed);
-            }
-            if ciphertext.is_empty() {
-                return Ok(());
-            }
-            session.read_tls(&mut ciphertext)?;
-        }
+            Ok(())
+        })
     }
 }

@@ -1,7 +1,7 @@
 //! The sending half of a data connection.
 
 use std::cell::{Cell, RefCell};
-use std::io::{self, IoSlice, Write};
+use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,14 +12,19 @@ use tokio::io::Interest;
 use tokio::net::tcp::OwnedWriteHalf;
 use tokio::time::Instant;
 
-use super::Session;
 use crate::flow::Pacer;
 use crate::frame::Outgoing;
 use crate::runtime::socket::{self, TcpStats};
 use crate::runtime::workers::{self, Job, MAX_JOB_BYTES, MIN_JOB_BYTES};
+use crate::tls::records::Sealer;
 
 /// The most bytes that are encrypted ahead of a write, so that they are still in the CPU's cache for it.
 const ENCRYPTED_BYTES: usize = 256 << 10;
+
+thread_local! {
+    /// The socket usually takes all records at once, so a thread's connections share one buffer for them.
+    static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+}
 
 /// The connections of this process that are in [`Stall::Paced`].
 static PACED: AtomicU64 = AtomicU64::new(0);
@@ -41,7 +46,7 @@ enum Stall {
 /// milliseconds.
 #[derive(Debug)]
 pub struct Sender {
-    output: Arc<Output>,
+    socket: Arc<OwnedWriteHalf>,
     batch: RefCell<Batch>,
     /// Has the batch while it runs.
     job: RefCell<Option<Job<Batch>>>,
@@ -49,18 +54,14 @@ pub struct Sender {
     stall: Cell<Stall>,
 }
 
-#[derive(Debug)]
-struct Output {
-    socket: OwnedWriteHalf,
-    tls: Option<Session>,
-}
-
 /// The bytes that have left the caller's queue. They precede those that are still in it.
 #[derive(Debug, Default)]
 struct Batch {
     frames: Outgoing,
-    /// The TLS session holds records that the socket has not taken.
-    has_records: bool,
+    tls: Option<Sealer>,
+    /// Records, and how much of them the socket has taken.
+    records: Vec<u8>,
+    taken: usize,
     /// Bytes that were written, and that the pacer has yet to count.
     written: usize,
     /// Why the last write has failed, which includes a full socket.
@@ -69,13 +70,13 @@ struct Batch {
 
 impl Batch {
     fn is_empty(&self) -> bool {
-        self.frames.is_empty() && !self.has_records
+        self.frames.is_empty() && self.records.is_empty()
     }
 
     /// Writes until the batch is empty, a write fails, or `room` bytes are written.
-    fn write_to(&mut self, output: &Output, room: usize) {
+    fn write_to(&mut self, socket: &OwnedWriteHalf, room: usize) {
         while !self.is_empty() && self.error.is_none() && self.written < room {
-            match self.write_once(output, room - self.written) {
+            match self.write_once(socket, room - self.written) {
                 Ok(0) => self.error = Some(io::ErrorKind::WriteZero.into()),
                 Ok(bytes) => self.written += bytes,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -84,27 +85,32 @@ impl Batch {
         }
     }
 
-    fn write_once(&mut self, output: &Output, room: usize) -> io::Result<usize> {
-        let mut socket = Limited { socket: &output.socket, room };
-        let Some(mut tls) = output.tls.as_ref().map(Session::lock) else {
-            return self.frames.write_with(|slices| socket.write_vectored(slices));
+    fn write_once(&mut self, socket: &OwnedWriteHalf, room: usize) -> io::Result<usize> {
+        let Some(tls) = &mut self.tls else {
+            return self.frames.write_with(|slices| write_at_most(socket, slices, room));
         };
-        // One call for many frames packs them into full records.
-        tls.set_buffer_limit(Some(room.min(ENCRYPTED_BYTES)));
-        self.frames.write_with(|slices| tls.writer().write_vectored(slices))?;
-        let written = tls.write_tls(&mut socket);
-        self.has_records = tls.wants_write();
-        written
+        if self.records.is_empty() {
+            (self.records, self.taken) = (SPARE.take(), 0);
+            tls.seal(&mut self.frames, room.min(ENCRYPTED_BYTES), &mut self.records)?;
+        }
+        let unsent = &self.records[self.taken..];
+        let written = socket.try_write(&unsent[..unsent.len().min(room)])?;
+        self.taken += written;
+        if self.taken == self.records.len() {
+            self.records.clear();
+            SPARE.set(std::mem::take(&mut self.records));
+        }
+        Ok(written)
     }
 }
 
 impl Sender {
-    pub(super) fn new(now: u64, socket: OwnedWriteHalf, tls: Option<Session>) -> Self {
+    pub(super) fn new(now: u64, socket: OwnedWriteHalf, tls: Option<Sealer>) -> Self {
         let unix_ms = UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64);
         Self {
             pacer: Pacer::new(now, unix_ms, &stats_of(&socket)).into(),
-            output: Arc::new(Output { socket, tls }),
-            batch: RefCell::default(),
+            socket: Arc::new(socket),
+            batch: Batch { tls, ..Batch::default() }.into(),
             job: RefCell::default(),
             stall: Cell::new(Stall::None),
         }
@@ -120,7 +126,7 @@ impl Sender {
             let Some(ended) = running.try_take() else { return Ok(()) };
             (*batch, *job) = (ended, None);
         }
-        let Output { socket, tls } = &*self.output;
+        let socket = &*self.socket;
         let stall = loop {
             if batch.written > 0 {
                 pacer.on_sent(now, std::mem::take(&mut batch.written) as u64);
@@ -146,16 +152,15 @@ impl Sender {
             }
             let room = usize::try_from(room).unwrap_or(usize::MAX);
             batch.frames.fill_from(frames, room.min(MAX_JOB_BYTES));
-            let is_bulk = batch.frames.is_bulk() && room >= MIN_JOB_BYTES && workers::exist();
-            if is_bulk || tls.as_ref().is_some_and(Session::is_busy) {
-                let (mut batch, output) = (std::mem::take(&mut *batch), self.output.clone());
+            if batch.frames.is_bulk() && room >= MIN_JOB_BYTES && workers::exist() {
+                let (mut batch, socket) = (std::mem::take(&mut *batch), self.socket.clone());
                 *job = Some(workers::spawn(move || {
-                    batch.write_to(&output, room);
+                    batch.write_to(&socket, room);
                     batch
                 }));
                 break Stall::Worker(now);
             }
-            batch.write_to(&self.output, room);
+            batch.write_to(socket, room);
         };
         self.set_stall(stall);
         Ok(())
@@ -178,7 +183,7 @@ impl Sender {
         match self.stall.get() {
             Stall::None => std::future::pending().await,
             // The next write reports the error.
-            Stall::Full => _ = self.output.socket.writable().await,
+            Stall::Full => _ = self.socket.writable().await,
             Stall::Worker(_) => std::future::poll_fn(|cx| self.poll_job(cx)).await,
             Stall::Paced(Some(at)) => tokio::time::sleep_until(at).await,
             Stall::Paced(None) => {
@@ -201,7 +206,7 @@ impl Sender {
     /// Reads TCP's statistics, which also updates [`acknowledged`](Self::acknowledged).
     pub fn stats(&self, now: u64) -> TcpStats {
         // A running job's bytes count only as unacknowledged, so the pacer underestimates what has arrived.
-        let stats = stats_of(&self.output.socket);
+        let stats = stats_of(&self.socket);
         self.pacer.borrow_mut().observe(now, &stats, self.sharers());
         stats
     }
@@ -241,30 +246,14 @@ fn stats_of(socket: &OwnedWriteHalf) -> TcpStats {
     socket::stats(socket.as_ref()).unwrap_or_default()
 }
 
-/// A socket that accepts at most `room` bytes in a write.
-struct Limited<'a> {
-    socket: &'a OwnedWriteHalf,
-    room: usize,
-}
-
-impl Write for Limited<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.write_vectored(&[IoSlice::new(bytes)])
+fn write_at_most(socket: &OwnedWriteHalf, slices: &[IoSlice<'_>], room: usize) -> io::Result<usize> {
+    if slices.iter().map(|slice| slice.len()).sum::<usize>() <= room {
+        return socket.try_write_vectored(slices);
     }
-
-    fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        if slices.iter().map(|slice| slice.len()).sum::<usize>() <= self.room {
-            return self.socket.try_write_vectored(slices);
-        }
-        let clipped = slices.iter().scan(self.room, |room, slice| {
-            let bytes = slice.len().min(*room);
-            *room -= bytes;
-            Some(IoSlice::new(&slice[..bytes]))
-        });
-        self.socket.try_write_vectored(&clipped.collect::<Vec<_>>())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
+    let clipped = slices.iter().scan(room, |room, slice| {
+        let bytes = slice.len().min(*room);
+        *room -= bytes;
+        Some(IoSlice::new(&slice[..bytes]))
+    });
+    socket.try_write_vectored(&clipped.collect::<Vec<_>>())
 }

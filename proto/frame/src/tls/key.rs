@@ -1,0 +1,121 @@
+//! The key of one direction of a TLS 1.3 connection (RFC 8446 §5.2 and §5.3).
+
+use rustls::crypto::cipher::{Iv, Nonce};
+use rustls::{ConnectionTrafficSecrets, Error};
+
+pub(super) const TAG_BYTES: usize = 16;
+
+/// AES-GCM from the library that is faster on this processor. AWS-LC uses VAES only together with AVX-512.
+enum Cipher {
+    Ring(Box<ring::aead::LessSafeKey>),
+    AwsLc(aws_lc_rs::aead::LessSafeKey),
+}
+
+pub(super) struct Key {
+    cipher: Cipher,
+    iv: Iv,
+    /// The number of the next record.
+    sequence: u64,
+}
+
+fn is_ring_faster() -> bool {
+    #[cfg(target_arch = "x86_64")]
+    return is_x86_feature_detected!("vaes") && !is_x86_feature_detected!("avx512f");
+    #[cfg(not(target_arch = "x86_64"))]
+    false
+}
+
+impl Key {
+    pub fn new(secrets: (u64, ConnectionTrafficSecrets)) -> Result<Self, Error> {
+        Self::of_library(secrets, is_ring_faster())
+    }
+
+    fn of_library((sequence, secrets): (u64, ConnectionTrafficSecrets), use_ring: bool) -> Result<Self, Error> {
+        let unusable = || Error::General("the cipher is not AES-GCM".into());
+        let (key, iv, is_short) = match secrets {
+            ConnectionTrafficSecrets::Aes128Gcm { key, iv } => (key, iv, true),
+            ConnectionTrafficSecrets::Aes256Gcm { key, iv } => (key, iv, false),
+            _ => return Err(unusable()),
+        };
+        macro_rules! keyed {
+            ($library:ident) => {{
+                use $library::aead::{AES_128_GCM, AES_256_GCM, LessSafeKey, UnboundKey};
+                let algorithm = if is_short { &AES_128_GCM } else { &AES_256_GCM };
+                LessSafeKey::new(UnboundKey::new(algorithm, key.as_ref()).map_err(|_| unusable())?)
+            }};
+        }
+        let cipher = if use_ring { Cipher::Ring(Box::new(keyed!(ring))) } else { Cipher::AwsLc(keyed!(aws_lc_rs)) };
+        Ok(Self { cipher, iv, sequence })
+    }
+
+    /// The records that this key has protected.
+    pub fn records(&self) -> u64 {
+        self.sequence
+    }
+
+    fn next_nonce(&mut self) -> [u8; 12] {
+        self.sequence += 1;
+        Nonce::new(&self.iv, self.sequence - 1).0
+    }
+
+    /// Encrypts the next record's `body` in place, and returns its tag.
+    pub fn seal(&mut self, header: &[u8], body: &mut [u8]) -> Result<[u8; TAG_BYTES], Error> {
+        let nonce = self.next_nonce();
+        macro_rules! seal {
+            ($library:ident, $key:ident) => {{
+                use $library::aead::{Aad, Nonce};
+                let tag = $key.seal_in_place_separate_tag(Nonce::assume_unique_for_key(nonce), Aad::from(header), body);
+                tag.ok().and_then(|tag| tag.as_ref().try_into().ok())
+            }};
+        }
+        let tag = match &self.cipher {
+            Cipher::Ring(key) => seal!(ring, key),
+            Cipher::AwsLc(key) => seal!(aws_lc_rs, key),
+        };
+        tag.ok_or(Error::EncryptError)
+    }
+
+    /// Verifies and decrypts the next record's `body` in place, and returns it without its tag.
+    pub fn open<'a>(&mut self, header: &[u8], body: &'a mut [u8]) -> Result<&'a [u8], Error> {
+        let nonce = self.next_nonce();
+        macro_rules! open {
+            ($library:ident, $key:ident) => {{
+                use $library::aead::{Aad, Nonce};
+                $key.open_in_place(Nonce::assume_unique_for_key(nonce), Aad::from(header), body).ok()
+            }};
+        }
+        let plain = match &self.cipher {
+            Cipher::Ring(key) => open!(ring, key),
+            Cipher::AwsLc(key) => open!(aws_lc_rs, key),
+        };
+        plain.map(|plain| &*plain).ok_or(Error::DecryptError)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// This uses AES-256, because only rustls itself can make a shorter key.
+    fn key(sequence: u64, use_ring: bool) -> Key {
+        let secrets = ConnectionTrafficSecrets::Aes256Gcm { key: [1; 32].into(), iv: [2; 12].into() };
+        Key::of_library((sequence, secrets), use_ring).unwrap()
+    }
+
+    #[test]
+    fn each_library_opens_the_others_records_and_refuses_forgeries() {
+        for use_ring in [false, true] {
+            let mut record = vec![5; 1000];
+            let tag = key(7, !use_ring).seal(b"head", &mut record).unwrap();
+            record.extend(tag);
+            let open = |sequence, header: &[u8], record: &[u8]| {
+                key(sequence, use_ring).open(header, &mut record.to_vec()).map(<[u8]>::to_vec)
+            };
+            assert_eq!(open(7, b"head", &record), Ok(vec![5; 1000]));
+            assert!(open(8, b"head", &record).is_err() && open(7, b"hand", &record).is_err());
+            assert!(open(7, b"head", &record[..4]).is_err());
+            record[100] ^= 1;
+            assert_eq!(open(7, b"head", &record), Err(Error::DecryptError));
+        }
+    }
+}

@@ -1,0 +1,232 @@
+//! TLS 1.3 records after the handshake (RFC 8446 §5), encrypted and decrypted in place, without I/O.
+//!
+//! rustls does the handshake and derives every key. Its own record layer would copy each received byte three times, and
+//! would make both directions share a lock.
+
+use std::io::{self, BufRead, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use rustls::client::ClientConnectionData;
+use rustls::kernel::KernelConnection;
+use rustls::server::ServerConnectionData;
+use rustls::{AlertDescription, Connection, Error, ExtractedSecrets, InvalidMessage};
+
+use super::key::{Key, TAG_BYTES};
+use crate::frame::Outgoing;
+use crate::runtime::wire::ReceiveError;
+
+pub(super) const HEADER_BYTES: usize = 5;
+const MAX_PLAIN_BYTES: usize = 16 << 10;
+pub(crate) const MAX_RECORD_BYTES: usize = HEADER_BYTES + MAX_PLAIN_BYTES + 256;
+/// The header, the content type and the tag.
+const OVERHEAD_BYTES: usize = HEADER_BYTES + 1 + TAG_BYTES;
+/// A key is replaced after half of what §5.5 allows for AES-GCM.
+const RECORDS_PER_KEY: u64 = 1 << 23;
+
+// Content types.
+const ALERT: u8 = 21;
+const HANDSHAKE: u8 = 22;
+const DATA: u8 = 23;
+/// The start of a KeyUpdate message. One more byte says whether the peer must update its key too.
+const KEY_UPDATE: [u8; 4] = [24, 0, 0, 1];
+
+/// Takes the next bytes of the plaintext.
+pub(crate) type Deliver<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), ReceiveError>;
+
+/// The key schedule, which rustls keeps.
+pub(super) enum Schedule {
+    Client(KernelConnection<ClientConnectionData>),
+    Server(KernelConnection<ServerConnectionData>),
+}
+
+/// What the two directions share.
+struct Shared {
+    schedule: Mutex<Schedule>,
+    /// The peer has asked for a new key, which must precede the next data.
+    is_update_owed: AtomicBool,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("no job has panicked")
+}
+
+enum Direction {
+    Own {
+        key: Key,
+        shared: Arc<Shared>,
+    },
+    /// A connection that a caller has made with tokio-rustls, and that therefore keeps its keys.
+    Rustls(Arc<Mutex<Connection>>),
+}
+
+/// Makes the records of one connection.
+pub(crate) struct Sealer(Direction);
+
+/// Reads the records of one connection.
+pub(crate) struct Opener(Direction);
+
+pub(super) fn of_secrets(secrets: ExtractedSecrets, schedule: Schedule) -> Result<(Sealer, Opener), Error> {
+    let shared = Arc::new(Shared { schedule: schedule.into(), is_update_owed: false.into() });
+    let own = |secrets| Key::new(secrets).map(|key| Direction::Own { key, shared: shared.clone() });
+    Ok((Sealer(own(secrets.tx)?), Opener(own(secrets.rx)?)))
+}
+
+pub(crate) fn of_connection(connection: Connection) -> (Sealer, Opener) {
+    let connection = Arc::new(Mutex::new(connection));
+    (Sealer(Direction::Rustls(connection.clone())), Opener(Direction::Rustls(connection)))
+}
+
+/// The length of the record with this header, including the header.
+pub(super) fn record_bytes(header: &[u8; HEADER_BYTES]) -> usize {
+    HEADER_BYTES + usize::from(u16::from_be_bytes([header[3], header[4]]))
+}
+
+impl Sealer {
+    /// Moves up to `most` bytes of `frames` into full records at the end of `out`.
+    pub fn seal(&mut self, frames: &mut Outgoing, most: usize, out: &mut Vec<u8>) -> io::Result<()> {
+        let mut left = frames.bytes().min(most);
+        out.reserve(left + (left / MAX_PLAIN_BYTES + 2) * OVERHEAD_BYTES + KEY_UPDATE.len() + 1);
+        let (key, shared) = match &mut self.0 {
+            Direction::Own { key, shared } => (key, shared),
+            Direction::Rustls(connection) => {
+                let mut connection = lock(connection);
+                connection.set_buffer_limit(None);
+                let mut plain = Vec::with_capacity(left);
+                frames.move_to(&mut plain, left);
+                connection.writer().write_all(&plain)?;
+                while connection.wants_write() {
+                    connection.write_tls(out)?;
+                }
+                return Ok(());
+            }
+        };
+        while left > 0 {
+            let is_owed = &shared.is_update_owed;
+            if key.records() >= RECORDS_PER_KEY
+                || is_owed.load(Ordering::Relaxed) && is_owed.swap(false, Ordering::Relaxed)
+            {
+                update_key(key, shared, out).map_err(io::Error::other)?;
+            }
+            let bytes = left.min(MAX_PLAIN_BYTES);
+            push_record(key, DATA, bytes, out, |out| frames.move_to(out, bytes)).map_err(io::Error::other)?;
+            left -= bytes;
+        }
+        Ok(())
+    }
+}
+
+/// `fill` appends `bytes` bytes of content.
+fn push_record(
+    key: &mut Key,
+    kind: u8,
+    bytes: usize,
+    out: &mut Vec<u8>,
+    fill: impl FnOnce(&mut Vec<u8>),
+) -> Result<(), Error> {
+    let [high, low] = ((bytes + 1 + TAG_BYTES) as u16).to_be_bytes();
+    let header = [DATA, 3, 3, high, low];
+    out.extend_from_slice(&header);
+    let start = out.len();
+    fill(out);
+    out.push(kind);
+    let tag = key.seal(&header, &mut out[start..])?;
+    out.extend_from_slice(&tag);
+    Ok(())
+}
+
+#[cold]
+fn update_key(key: &mut Key, shared: &Shared, out: &mut Vec<u8>) -> Result<(), Error> {
+    push_record(key, HANDSHAKE, KEY_UPDATE.len() + 1, out, |out| out.extend(KEY_UPDATE.into_iter().chain([0])))?;
+    *key = Key::new(match &mut *lock(&shared.schedule) {
+        Schedule::Client(schedule) => schedule.update_tx_secret()?,
+        Schedule::Server(schedule) => schedule.update_tx_secret()?,
+    })?;
+    Ok(())
+}
+
+impl Opener {
+    /// Decrypts the whole records at the start of `input`, and returns their length. After an error, the connection must
+    /// be closed.
+    pub fn open(&mut self, input: &mut [u8], deliver: Deliver) -> Result<usize, ReceiveError> {
+        let (key, shared) = match &mut self.0 {
+            Direction::Own { key, shared } => (key, shared),
+            Direction::Rustls(connection) => return pass_through(&mut lock(connection), input, deliver),
+        };
+        let mut used = 0;
+        while let Some((header, rest)) = input[used..].split_first_chunk_mut::<HEADER_BYTES>() {
+            let bytes = record_bytes(header);
+            if header[0] != DATA {
+                return Err(Error::InvalidMessage(InvalidMessage::InvalidContentType).into());
+            }
+            if bytes > MAX_RECORD_BYTES {
+                return Err(Error::PeerSentOversizedRecord.into());
+            }
+            let Some(body) = rest.get_mut(..bytes - HEADER_BYTES) else { break };
+            used += bytes;
+            let plain = key.open(header, body)?;
+            // Zeroes may pad a record after its content type.
+            let end = plain.iter().rposition(|byte| *byte != 0);
+            match end.map(|end| (plain[end], &plain[..end])) {
+                Some((DATA, content)) => deliver(content)?,
+                other => on_control(key, shared, other)?,
+            }
+        }
+        Ok(used)
+    }
+}
+
+/// md99's servers send no session tickets, so an alert and a KeyUpdate are the only other records.
+#[cold]
+fn on_control(key: &mut Key, shared: &Shared, record: Option<(u8, &[u8])>) -> Result<(), ReceiveError> {
+    match record {
+        Some((ALERT, &[_, description])) => Err(match AlertDescription::from(description) {
+            AlertDescription::CloseNotify => ReceiveError::Closed,
+            description => Error::AlertReceived(description).into(),
+        }),
+        Some((HANDSHAKE, &[ref start @ .., asks @ (0 | 1)])) if *start == KEY_UPDATE => {
+            *key = Key::new(match &mut *lock(&shared.schedule) {
+                Schedule::Client(schedule) => schedule.update_rx_secret()?,
+                Schedule::Server(schedule) => schedule.update_rx_secret()?,
+            })?;
+            shared.is_update_owed.fetch_or(asks == 1, Ordering::Relaxed);
+            Ok(())
+        }
+        _ => Err(Error::General("the peer sent an unexpected record".into()).into()),
+    }
+}
+
+fn pass_through(connection: &mut Connection, mut input: &[u8], deliver: Deliver) -> Result<usize, ReceiveError> {
+    let all = input.len();
+    loop {
+        let state = connection.process_new_packets()?;
+        let mut left = state.plaintext_bytes_to_read();
+        while left > 0 {
+            let mut plaintext = connection.reader();
+            let chunk = plaintext.fill_buf()?;
+            let bytes = chunk.len();
+            deliver(chunk)?;
+            plaintext.consume(bytes);
+            left -= bytes;
+        }
+        if state.peer_has_closed() {
+            return Err(ReceiveError::Closed);
+        }
+        if input.is_empty() {
+            return Ok(all);
+        }
+        connection.read_tls(&mut input)?;
+    }
+}
+
+impl std::fmt::Debug for Sealer {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("Sealer")
+    }
+}
+
+impl std::fmt::Debug for Opener {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("Opener")
+    }
+}
