@@ -11,6 +11,7 @@ mod handshake;
 mod listener;
 mod reply;
 mod request;
+mod unix;
 
 use std::ops::Range;
 use std::time::Duration;

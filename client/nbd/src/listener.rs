@@ -14,6 +14,7 @@ use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
 use crate::connection::Stream;
+use crate::unix::Unix;
 use crate::{ConnectionError, Disk, MAX_CONNECTIONS, serve_connection};
 
 /// The kernel probes a TCP client after this much silence, so that a client that has vanished frees its connection.
@@ -103,7 +104,7 @@ impl Listener {
             Socket::Unix { listener, .. } => {
                 let (stream, _) = listener.accept().await?;
                 let client = format!("pid {}", stream.peer_cred()?.pid().unwrap_or_default());
-                Ok((Box::new(stream), client, None))
+                Ok((Box::new(Unix::new(stream)?), client, None))
             }
             Socket::Tcp { listener, tls } => {
                 let (stream, address) = listener.accept().await?;

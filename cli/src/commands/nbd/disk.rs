@@ -41,6 +41,14 @@ impl Served {
         (Arc::new(Self { export, source, ended }), receiver)
     }
 
+    /// Runs the server on the volume's own thread, so that a request crosses no thread. Returns why it has ended.
+    pub async fn beside_volume(&self, server: impl Future<Output = Option<Error>> + Send + 'static) -> Option<Error> {
+        match &self.source {
+            Source::Volume(handle) => handle.run_local(|_| server).await.unwrap_or_else(Some),
+            Source::Snapshot { .. } => server.await,
+        }
+    }
+
     /// Flushes a volume, and releases its session.
     pub async fn close(&self) -> Result<(), Error> {
         match &self.source {

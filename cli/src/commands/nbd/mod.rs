@@ -6,6 +6,7 @@ use std::fmt::Write;
 use std::net::SocketAddr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::sync::Arc;
 
 use clap::{ArgGroup, Args};
@@ -15,6 +16,7 @@ use client::crypt::VolumeKey;
 use client::{Client, Error};
 use client_nbd::{Export, Listener};
 use proto::cluster::VolumeInfo;
+use tokio::sync::oneshot;
 
 use self::disk::{Served, Source};
 use crate::config::Cluster;
@@ -97,14 +99,23 @@ pub(crate) async fn run(config: Option<&Path>, args: ServeArgs) -> Outcome {
     render::line(uri);
     let access = if is_read_only { "read-only" } else { "read-write" };
     render::aside(format!("serving {} {access} until you press Ctrl-C", args.name));
-    let serving = async {
+    let (stop, stopped) = oneshot::channel::<()>();
+    let disk = served.clone();
+    let mut serving = pin!(served.beside_volume(async move {
         tokio::select! {
-            never = listener.serve(served.clone()) => match never {},
-            error = ended.recv() => Ok(error),
+            never = listener.serve(disk) => match never {},
+            error = ended.recv() => error,
+            _ = stopped => None,
+        }
+    }));
+    let error = match interrupts.during(async { Ok(serving.as_mut().await) }).await {
+        Ok(error) => error,
+        // A signal is the normal way to stop.
+        Err(_) => {
+            drop(stop);
+            serving.await
         }
     };
-    // A signal is the normal way to stop.
-    let error = interrupts.during(serving).await.ok().flatten();
     let closed = served.close().await;
     Ok(error.map_or(closed, Err)?)
 }

@@ -3,12 +3,11 @@
 #[cfg(test)]
 mod tests;
 
-use std::io;
-
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use client_block::block::BlockRequest;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use proto_frame::runtime::buffer;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, BufWriter};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -104,13 +103,9 @@ async fn receive<'a>(
             return Ok(());
         }
         let slots = slots.acquire_many(header.slots()).await.expect("the semaphore is never closed");
-        let mut payload = Vec::with_capacity(header.payload_bytes()).limit(header.payload_bytes());
-        while payload.has_remaining_mut() {
-            if reader.read_buf(&mut payload).await? == 0 {
-                return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
-            }
-        }
-        drop(requests.send(Request { header, payload: payload.into_inner().into(), slots }));
+        let mut payload = buffer::take_filled(header.payload_bytes());
+        reader.read_exact(&mut payload).await?;
+        drop(requests.send(Request { header, payload: buffer::freeze(payload), slots }));
     }
 }
 
