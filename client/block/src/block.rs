@@ -92,6 +92,11 @@ pub trait BlockDevice {
     /// Asks to abort the request submitted with this sink and tag. A request that may already have an effect runs to
     /// completion (R4). Either way, the sink receives exactly one outcome.
     fn abort(&self, sink: &Rc<dyn CompletionSink>, tag: u64);
+    /// Submits a flush whose completion also proves that no other owner had the device when it was submitted (R3).
+    #[doc(hidden)]
+    fn confirm(&self, sink: &Rc<dyn CompletionSink>, tag: u64) {
+        self.submit(sink, tag, BlockRequest::Flush);
+    }
     /// Subscribes to the device's state.
     fn watch(&self) -> tokio::sync::watch::Receiver<DeviceState>;
     /// Bytes in one whole stripe, which has a chunk on every mirror.

@@ -8,7 +8,7 @@ use proto::cluster::{ScsiOptions, UnitRecord};
 use tokio::sync::{mpsc, watch};
 
 use crate::arbiter::{Arbiter, Input, Output, Request};
-use crate::block::{BlockDevice, BlockOutcome, CompletionSink, DeviceState};
+use crate::block::{BlockDevice, BlockOutcome, BlockRequest, CompletionSink, DeviceState};
 use crate::losses::{Histories, LossHistory};
 use crate::{Host, HostSession, Refusal};
 
@@ -124,6 +124,11 @@ impl Export {
         self.arbiter.borrow_mut().step(input, &mut outputs);
         for output in outputs.drain(..) {
             match output {
+                Output::Submit { session, id, request: BlockRequest::Flush }
+                    if self.arbiter.borrow_mut().is_confirming(id) =>
+                {
+                    self.device.confirm(&self.sink(session), id);
+                }
                 Output::Submit { session, id, request } => self.device.submit(&self.sink(session), id, request),
                 Output::Query { session, id, bytes } => self.device.query_allocation(&self.sink(session), id, bytes),
                 Output::Abort { session, id } => self.device.abort(&self.sink(session), id),

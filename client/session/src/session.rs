@@ -28,6 +28,7 @@ use client_engine::mirror::{Desired, MirrorStatus, SetDecision};
 use client_engine::volume::{Stripe, Surroundings, VolumeCommand, VolumeConfig};
 use proto::cluster::{ClusterView, LinkOptions, OpenedSession, QosOptions, Redefinition, Refusal, WritePath};
 use proto::id::{Epoch, MirrorId, NodeId, ReplicaId, SetVersion, VolumeId};
+use proto::level::FeatureLevel;
 use proto::limits::BLOCK_SIZE;
 use tokio::sync::mpsc;
 
@@ -73,6 +74,7 @@ struct MetadataFollower {
     resync_limit: Option<u64>,
     qos: QosOptions,
     write_path: Option<WritePath>,
+    skips_flushes: bool,
     links: LinkOptions,
     surroundings: Surroundings,
     desired: Vec<Desired>,
@@ -89,6 +91,7 @@ impl MetadataFollower {
             resync_limit: None,
             qos: QosOptions::default(),
             write_path: None,
+            skips_flushes: false,
             links: LinkOptions::default(),
             surroundings: Surroundings { zone, ..Surroundings::default() },
             desired: Vec::new(),
@@ -108,6 +111,10 @@ impl MetadataFollower {
             let _ = commands.send(VolumeCommand::NodeAt { node: member.id, addr: member.data_addr.clone() });
         }
         let volume = view.volume(self.lease.volume);
+        if !self.skips_flushes && view.feature_level >= FeatureLevel::SKIPPED_FLUSHES {
+            self.skips_flushes = true;
+            let _ = commands.send(VolumeCommand::SkipIdleFlushes);
+        }
         let limit = volume.map_or(self.resync_limit, |volume| volume.resync_limit);
         if limit != self.resync_limit {
             self.resync_limit = limit;

@@ -80,6 +80,9 @@ impl FeatureLevel {
     /// A new volume starts without the replicas of nodes that are down.
     #[doc(hidden)]
     pub const DEGRADED_CREATION: Self = Self(5);
+    /// A flush leaves out the mirrors that have nothing to flush.
+    #[doc(hidden)]
+    pub const SKIPPED_FLUSHES: Self = Self(5);
     /// The leader replaces lost gateways.
     #[doc(hidden)]
     pub const GATEWAY_REPLACEMENT: Self = Self(5);

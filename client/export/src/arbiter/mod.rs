@@ -233,6 +233,11 @@ impl Arbiter {
         }
     }
 
+    /// Whether the flush that job `id` has submitted must confirm the volume's owner (R3).
+    pub(crate) fn is_confirming(&mut self, id: u64) -> bool {
+        self.jobs.get_mut(id).is_some_and(|job| matches!(job.stage, Stage::Confirming { .. }))
+    }
+
     fn job(&mut self, id: u64) -> &mut Job {
         self.jobs.get_mut(id).expect("the job has not ended")
     }

@@ -31,8 +31,8 @@ use crate::store::{self, EngineKind, FileProblem, Found, LayoutVersion, ReplicaF
 
 /// The block-map caches of all replicas get the host's memory divided by this, within the byte limits that follow. One
 /// MiB of map describes 768 MiB of data, and random writes over a larger range must read a map page first.
-const MAP_MEMORY_DIVISOR: u64 = 64;
-const MAP_BYTES: (u64, u64) = (32 << 20, 256 << 20);
+const MAP_MEMORY_DIVISOR: u64 = 32;
+const MAP_BYTES: (u64, u64) = (32 << 20, 1 << 30);
 /// How long a data thread may take for a command.
 const THREAD_TIMEOUT: Duration = Duration::from_secs(20);
 /// Commands and connections queued for a data thread. Further senders wait.
