@@ -7,6 +7,7 @@ mod backups;
 mod encryption;
 mod events;
 mod failover;
+mod flattening;
 mod healing;
 mod iqn;
 mod labels;

@@ -7,6 +7,7 @@ mod advice;
 pub mod backups;
 mod claim;
 mod finding;
+mod flattening;
 pub mod healing;
 mod health;
 mod hosts;

@@ -47,6 +47,7 @@ pub(super) fn add_volume(status: &ClusterStatus, volume: &VolumeInfo, report: &m
     add_reach(&status.view, volume, report);
     add_replicas(status, volume, report);
     snapshots::add_volume(status, volume, report);
+    super::flattening::add_volume(status, volume, report);
     backups::add_volume(status, volume, report);
 }
 

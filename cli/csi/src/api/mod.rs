@@ -275,6 +275,8 @@ fn interpret(status: StatusCode, response: Bytes) -> Result<Answer<Bytes>, Outag
     let code = match problem.code.as_str() {
         // Storage nodes are down, so another server would answer the same.
         "unavailable" if problem.reason.as_deref() == Some("too-few-nodes") => Code::Unavailable,
+        // The cluster refuses this server's own identity, and may accept another's.
+        "denied" if problem.reason.as_deref() == Some("denied") => return Err(Outage::Declared(message)),
         "unavailable" | "too-many-requests" => return Err(Outage::Declared(message)),
         "usage" | "invalid" | "too-large" => Code::InvalidArgument,
         "unauthenticated" => Code::Unauthenticated,
@@ -309,6 +311,9 @@ mod tests {
         assert_eq!(code(StatusCode::GATEWAY_TIMEOUT, problem("timed-out")), Ok(Code::Unavailable));
         assert!(code(StatusCode::NOT_FOUND, Bytes::from("<html>")).is_err());
         assert!(code(StatusCode::SERVICE_UNAVAILABLE, problem("unavailable")).is_err());
+        let no_identity = json!({"code": "denied", "reason": "denied", "detail": "d", "next": "n"});
+        assert!(code(StatusCode::FORBIDDEN, Bytes::from(no_identity.to_string())).is_err());
+        assert_eq!(code(StatusCode::FORBIDDEN, problem("denied")), Ok(Code::PermissionDenied));
         let too_few = json!({"code": "unavailable", "reason": "too-few-nodes", "detail": "d", "next": "n"});
         assert_eq!(code(StatusCode::SERVICE_UNAVAILABLE, Bytes::from(too_few.to_string())), Ok(Code::Unavailable));
     }

@@ -38,6 +38,12 @@ pub struct Volume {
     pub restricted: bool,
     pub initiators: Vec<String>,
     pub snapshot_count: u32,
+    /// It must stay on its gateways. An earlier server does not say.
+    #[serde(default)]
+    pub pinned: bool,
+    /// The rates by their names in the API. 0 is no limit.
+    #[serde(default)]
+    pub limits: std::collections::BTreeMap<String, u64>,
     #[serde(default)]
     pub encrypted: bool,
     pub labels: Map,

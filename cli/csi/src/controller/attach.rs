@@ -18,7 +18,7 @@ pub const HA_ATTRIBUTE: &str = "ha";
 /// Most workers that a volume's labels name. Further ones are attached without a label.
 const MAX_LABELLED_WORKERS: usize = 16;
 
-fn worker_label(initiator: &str) -> String {
+pub(super) fn worker_label(initiator: &str) -> String {
     format!("{}{}", labels::WORKER_PREFIX, &names::digest(initiator)[..16])
 }
 
@@ -38,7 +38,7 @@ fn wants_ha(volume: &Volume, attributes: &Map) -> Answer<bool> {
 /// redirects only iSCSI initiators.
 fn check_movable(volume: &Volume, initiator: &str, has_key: bool) -> Answer {
     let is_shared = volume.initiators.iter().any(|other| other != initiator);
-    if volume.encrypted && !has_key || is_shared && volume.protocol == Protocol::Nvme {
+    if volume.pinned || volume.encrypted && !has_key || is_shared && volume.protocol == Protocol::Nvme {
         let name = &volume.name;
         return Err(Status::unavailable(format!(
             "the gateway of volume {name} is down; start it, or move the volume with `cluster export-volume {name}`"
@@ -96,13 +96,14 @@ impl Controller {
         }
         let key = self.key_of(&volume, &request.secrets).await?;
 
+        let volume = self.revoke_former_names(volume, &worker).await?;
         self.check_other_entries(&volume, &initiator, &capability, read_only).await?;
         self.record_worker(&volume, &worker, &initiator).await?;
         // Raft refuses an exclusive grant beside another entry, whatever the checks above have seen.
         self.api.admit(name, &initiator, terms(read_only, !capability.is_multi_node(), volume.protocol, chap)).await?;
         // A volume without an access list may have had hosts that the driver does not know.
         let is_unused = volume.initiators.is_empty() && (volume.restricted || volume.gateway.is_none());
-        let may_move = is_unused && (key.is_some() || !volume.encrypted);
+        let may_move = is_unused && !volume.pinned && (key.is_some() || !volume.encrypted);
         let local = if may_move { self.export_locally(&volume, &worker.node, ha).await? } else { None };
         let connection = match local {
             Some(connection) => connection,
@@ -158,7 +159,7 @@ impl Controller {
 
     async fn export_anywhere(&self, volume: &Volume, initiator: &str, ha: bool, has_key: bool) -> Answer<Connection> {
         let name = &volume.name;
-        if volume.gateway.is_none() || ha && volume.partner.is_none() {
+        if volume.gateway.is_none() || ha && volume.partner.is_none() && !volume.pinned {
             return self.api.export(name, ha).await;
         }
         let connection = self.api.connection(name).await?;
@@ -258,12 +259,26 @@ fn to_revoke(volume: &Volume, node_id: &str) -> Vec<String> {
     // A worker that was refused for its duplicate name must not fence the worker that has the volume.
     let node = names::short_node_name(&worker.node);
     let is_own = |initiator: &String| volume.labels.get(&worker_label(initiator)).is_none_or(|holder| *holder == node);
-    worker.initiator(volume.protocol).into_iter().filter(is_own).collect()
+    let former = super::former_names::former_names(volume, &worker);
+    worker.initiator(volume.protocol).into_iter().filter(is_own).chain(former).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pinned_volume_stays_on_its_dead_gateway() {
+        let volume = |pinned: bool| -> Volume {
+            let fields = json!({
+                "id": uuid::Uuid::nil(), "name": "db", "size_bytes": 0, "ready": true, "health": "", "findings": [],
+                "read_only": false, "protocol": "iscsi", "restricted": true, "initiators": [], "snapshot_count": 0,
+                "labels": {}, "pinned": pinned,
+            });
+            serde_json::from_value(fields).unwrap()
+        };
+        assert_eq!([false, true].map(|pinned| check_movable(&volume(pinned), "", true).is_ok()), [true, false]);
+    }
 
     #[test]
     fn volume_moves_only_to_a_possible_gateway_and_keeps_two_paths() {

@@ -121,7 +121,8 @@ async fn authenticate(api: &Api, peer: &Peer, request: &Parts) -> Answer<Caller>
             api.logins.accept(hash, token.clone(), Instant::now());
             Ok(Caller { admin, token })
         }
-        Err(error) if error.kind == ErrorKind::Denied => {
+        // A refusal of this server's own identity says nothing about the token.
+        Err(error) if error.kind == ErrorKind::Denied && error.step != Some(NextStep::UseAdminIdentity) => {
             if api.logins.refuse(address, hash, Instant::now()) {
                 tracing::warn!(%address, cause = error.message, "refused an API token");
             }

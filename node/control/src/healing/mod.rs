@@ -12,11 +12,13 @@
 //! | `needs` | the change that each mirror needs next |
 //! | `upkeep` | maintenance sessions and scheduled scrubs |
 //! | `gateways` | which lost gateways to replace |
+//! | `flattening` | which clones of provisioners to flatten; the control core proposes it |
 //! | `schedule` | when to take scheduled snapshots, and which to delete; the control core runs them |
 //! | `scheduler` | [`Scheduler`], the state machine that starts and ends changes |
 //! | `driver` | [`run`], the only part with a clock |
 
 mod driver;
+pub(crate) mod flattening;
 mod gateways;
 pub mod jobs;
 mod layout;

@@ -38,6 +38,8 @@ pub(in crate::api) struct Volume {
     encrypted: bool,
     /// The gateway that serves it, or null if it is not exported.
     gateway: Option<String>,
+    /// It is in a live restore or on a remote gateway, so a client must not move it to another gateway unasked.
+    pinned: bool,
     /// The gateway that takes over.
     partner: Option<String>,
     protocol: Protocol,
@@ -114,6 +116,8 @@ impl Volume {
             read_only: *read_only,
             encrypted: encryption.is_encrypted(),
             gateway: volume.export.clone(),
+            pinned: volume.export.is_some() && volume.snapshots.restore.is_some()
+                || volume.gateways().any(|gateway| view.is_remote(gateway)),
             partner: volume.partner().map(str::to_owned),
             iqn: view.iqn(&volume.name),
             protocol: (*protocol).into(),

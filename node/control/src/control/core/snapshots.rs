@@ -253,6 +253,7 @@ impl ControlCore {
             let mut schedules = std::mem::take(&mut self.snapshots.schedules);
             commands.extend(schedules.step(stamp, &self.machine, self));
             self.snapshots.schedules = schedules;
+            commands.extend(crate::healing::flattening::next(&self.machine, stamp));
             self.tick_backups(now);
         }
         for (number, command) in commands.into_iter().enumerate() {
