@@ -93,6 +93,10 @@ pub(crate) const GROUPS: &[Group] = &[
             "prune-repository",
         ],
     },
+    Group {
+        title: "Get notified of faults",
+        commands: &["add-notifier", "list-notifiers", "test-notifier", "remove-notifier"],
+    },
     Group { title: "Watch and stop long work", commands: &["list-jobs", "cancel-job"] },
     Group {
         title: "Keep a standby in another cluster",
@@ -164,6 +168,7 @@ const UNCHANGING: &[&str] = &[
     "list-repositories",
     "list-backups",
     "list-jobs",
+    "list-notifiers",
     "list-nodes",
     "show-node",
     "list-gateways",

@@ -8,6 +8,7 @@ mod guess;
 mod help;
 mod host;
 mod image;
+mod notify;
 #[cfg(test)]
 mod parity;
 mod released;
@@ -132,6 +133,8 @@ enum Command {
     Monitoring(commands::monitoring::Verb),
     #[command(flatten)]
     Events(commands::events::Verb),
+    #[command(flatten)]
+    Notifiers(commands::notifiers::Verb),
     #[command(flatten)]
     Encryption(commands::encryption::Verb),
     #[command(flatten)]
@@ -265,6 +268,7 @@ fn run(config: Option<&Path>, verb: Command) -> LocalBoxFuture<'_, Outcome> {
         Command::Security(verb) => Box::pin(commands::security::run(config, verb)),
         Command::Monitoring(verb) => cli_web::run(config, verb),
         Command::Events(verb) => Box::pin(commands::events::run(config, verb)),
+        Command::Notifiers(verb) => Box::pin(commands::notifiers::run(config, verb)),
         Command::Encryption(verb) => Box::pin(commands::encryption::run(config, verb)),
         Command::Image(verb) => Box::pin(commands::image::run(config, verb)),
         Command::Snapshots(verb) => Box::pin(commands::snapshots::run(config, verb)),

@@ -23,6 +23,7 @@ mod labels;
 pub mod membership;
 pub(crate) mod nbd;
 pub mod node;
+pub(crate) mod notifiers;
 pub(crate) mod pools;
 #[doc(hidden)]
 pub mod portal;

@@ -16,6 +16,7 @@ mod links;
 mod membership;
 mod names;
 mod next_step;
+mod notifiers;
 mod nvme;
 mod options;
 mod qos;
@@ -61,6 +62,8 @@ pub use self::links::*;
 pub use self::membership::*;
 #[doc(hidden)]
 pub use self::next_step::*;
+#[doc(hidden)]
+pub use self::notifiers::*;
 #[doc(hidden)]
 pub use self::nvme::*;
 pub use self::options::*;

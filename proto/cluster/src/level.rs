@@ -89,6 +89,9 @@ impl FeatureLevel {
     /// A witness that joins without a gateway is added, however many hosts the cluster has.
     #[doc(hidden)]
     pub const LONE_WITNESS: Self = Self(5);
+    /// Notifiers, and what their receivers have been told.
+    #[doc(hidden)]
+    pub const NOTIFIERS: Self = Self(5);
     /// A disk error as the cause of a cancelled snapshot.
     #[doc(hidden)]
     pub const AREA_DISK_ERRORS: Self = Self(5);

@@ -36,6 +36,7 @@ mod manual;
 mod membership;
 mod monitoring;
 mod nbd;
+mod notifiers;
 mod nvme;
 mod operations;
 mod partners;

@@ -119,6 +119,16 @@ impl Finding {
         Reason { code: self.reason.code, cause: printable(&parts.join(": ")), next }
     }
 
+    /// Identifies the cause from one status to the next, if it has an origin or a key.
+    pub fn identity(&self) -> Option<String> {
+        Some(match &self.origin {
+            Some(Origin::Member(id)) => format!("member/{}", id.0),
+            Some(Origin::Gateway(name)) => format!("gateway/{name}"),
+            Some(Origin::Pool(node, name)) => format!("pool/{}/{name}", node.0),
+            None => format!("{}/{}", self.reason.code, self.key.as_ref()?),
+        })
+    }
+
     pub fn as_json(&self) -> Value {
         let Reason { code, cause, next } = self.worded();
         let volumes = volumes(&self.impacts);

@@ -75,6 +75,7 @@ pub(super) fn examine_with(status: &ClusterStatus, areas: &Areas) -> Report {
         super::zones::add,
         security::add,
         super::tokens::add,
+        super::alerts::add,
         healing::add,
         backups::add,
     ];

@@ -4,6 +4,7 @@
 //! one cause. `summary`, `text` and `json` render the result. The parts decide by reason codes, never by texts.
 
 mod advice;
+mod alerts;
 pub mod backups;
 mod claim;
 mod finding;
@@ -28,6 +29,7 @@ mod tokens;
 mod volumes;
 mod zones;
 
+pub use alerts::alerts;
 pub use claim::Claim;
 pub use client::admin::state::{is_serving, name, owner_words, place, place_of};
 pub use health::last_report;

@@ -10,6 +10,7 @@ use std::path::Path;
 
 use clap::Subcommand;
 
+pub(crate) use self::token::parse_lifetime;
 use crate::failure::Outcome;
 
 #[derive(Debug, Subcommand)]

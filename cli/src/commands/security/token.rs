@@ -66,7 +66,7 @@ fn parse_ttl(text: &str) -> Result<Duration, String> {
     parse_lifetime(text, TokenSpec::MAX_TTL)
 }
 
-pub(super) fn parse_lifetime(text: &str, longest: Duration) -> Result<Duration, String> {
+pub(crate) fn parse_lifetime(text: &str, longest: Duration) -> Result<Duration, String> {
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
     let unit_s = match unit.trim() {
         "" | "s" => Some(1),

@@ -25,6 +25,7 @@ mod keys;
 mod logins;
 mod membership;
 mod nodes;
+mod notifiers;
 mod page;
 mod problem;
 mod repositories;
@@ -89,6 +90,7 @@ fn resources() -> Routes {
         settings::routes,
         jobs::routes,
         events::routes,
+        notifiers::routes,
     ];
     resources.into_iter().fold(Routes::new(), |all, routes| all.merge(routes()))
 }

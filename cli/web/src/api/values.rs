@@ -64,6 +64,8 @@ numbers! {
     KeepCount: 0..=Schedule::MAX_KEPT, 1, "A number of snapshots to keep.";
     QuotaBytes: 0..=(1 << 53) - 1, 1, "A quota in bytes.";
     LockMs: 0..=cluster::MAX_API_TOKEN_TTL_MS, 1, "The longest snapshot lock. 0 forbids locks.";
+    NotifierDelayMs: cluster::NOTIFIER_DELAYS_MS, 1, "How long a fault or a recovery lasts before it is reported.";
+    HeartbeatMs: cluster::NOTIFIER_HEARTBEATS_MS, 1, "The time between two heartbeats.";
     UnixMs: 0..=MAX_UNIX_MS, 1, "Milliseconds since 1970 in UTC.";
 }
 

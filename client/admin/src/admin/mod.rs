@@ -34,6 +34,7 @@ mod in_use;
 mod jobs;
 mod keys;
 mod membership;
+mod notifiers;
 mod pools;
 mod recover;
 mod recover_cluster;

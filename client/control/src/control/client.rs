@@ -9,6 +9,7 @@ mod hosts;
 mod iqn;
 mod library;
 mod membership;
+mod notifiers;
 mod options;
 mod partners;
 mod remote;

@@ -8,6 +8,7 @@ mod healing;
 mod hosts;
 mod library;
 mod membership;
+mod notifiers;
 mod partners;
 mod recovery;
 mod remote;
@@ -33,6 +34,8 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request as Rpc, Response, Status, Streaming};
 
+#[doc(hidden)]
+pub use self::notifiers::PeerOutage;
 use super::config::NodeConfig;
 use super::core::{Reply, Request};
 use super::driver::ControlHandle;
@@ -67,6 +70,7 @@ pub struct Services {
     sources: Arc<stats::Sources>,
     switchboard: remote::Switchboard,
     hosts: Arc<hosts::HostTable>,
+    notifiers: Arc<notifiers::NotifierTable>,
     pub(crate) raft_streams: InboundStreams,
 }
 
@@ -83,6 +87,7 @@ impl Services {
             sources,
             switchboard,
             hosts: Arc::default(),
+            notifiers: Arc::default(),
             raft_streams: InboundStreams::default(),
         }
     }

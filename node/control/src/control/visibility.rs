@@ -19,6 +19,7 @@ pub(super) fn restrict_status(status: &mut ClusterStatus, token: &ApiToken) {
     }
     view.security.admins.clear();
     view.security.revoked.clear();
+    view.security.notifiers.clear();
     view.security.api_tokens.retain(|known| known.hash == token.hash);
     // The status may be newer than `token`.
     let owned = view.security.api_tokens.first().map(|current| current.volumes.clone()).unwrap_or_default();

@@ -16,6 +16,7 @@ use proto::pb::hosts_server::HostsServer;
 use proto::pb::library_server::LibraryServer;
 use proto::pb::member_statistics_server::MemberStatisticsServer;
 use proto::pb::membership_server::MembershipServer;
+use proto::pb::notifiers_server::NotifiersServer;
 use proto::pb::partners_server::PartnersServer;
 use proto::pb::raft_server::RaftServer;
 use proto::pb::recovery_server::RecoveryServer;
@@ -72,6 +73,7 @@ pub(super) fn serve(
         .add_service(Relay::new(AccessServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(ApiTokensServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(EventsServer::new(services.clone()), way.clone()))
+        .add_service(Relay::new(NotifiersServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(HostsServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(ReservationsServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(PartnersServer::new(services.clone()), way.clone()))

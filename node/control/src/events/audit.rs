@@ -181,6 +181,7 @@ impl Names<'_> {
             Command::RaiseFeatureLevel { level } => did(format!("raised the feature level to {level}")),
             Command::SetIqnPrefix { prefix } => did(format!("set the IQN prefix to {prefix}")),
             Command::ApiTokens(ApiTokenCommand::Change { request, .. }) => self.api_token(request),
+            Command::Notifiers(crate::metadata::NotifierCommand::Change(request)) => self.notifier(request)?,
             Command::Library(command) => self.library(command),
             Command::Membership(command) => self.membership(command)?,
             Command::Healing(command) => self.healing(command)?,
@@ -197,6 +198,15 @@ impl Names<'_> {
             }),
             _ => return None,
         })
+    }
+
+    fn notifier(&self, request: &proto::cluster::NotifierRequest) -> Option<ClusterEvent> {
+        use proto::cluster::NotifierRequest::{Add, Remove, Test};
+        Some(did(match request {
+            Add(spec) => format!("added notifier {}", spec.name),
+            Remove { id } => format!("removed notifier {}", self.0.notifier(*id)?.spec.name),
+            Test { id } => format!("tested notifier {}", self.0.notifier(*id)?.spec.name),
+        }))
     }
 
     fn api_token(&self, request: &ApiTokenRequest) -> ClusterEvent {

@@ -270,6 +270,9 @@ pub enum Command {
     Backups(BackupCommand),
     /// The list of events in the cluster.
     Events(EventsCommand),
+    /// Notifiers, and what their receivers have been told.
+    #[doc(hidden)]
+    Notifiers(super::NotifierCommand),
     /// Changes the options of a volume.
     ChangeOptions { volume: VolumeId, change: Box<OptionsChange> },
     /// Renames a volume that is closed, or open only for maintenance.

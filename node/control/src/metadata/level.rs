@@ -39,6 +39,7 @@ impl Command {
             Self::ReportPools { pools, .. } => pools.iter().map(Pool::needed_level).max().unwrap_or_default(),
             Self::SetIqnPrefix { .. } => FeatureLevel::IQN_PREFIX,
             Self::Events(command) => command.needed_level(),
+            Self::Notifiers(_) => FeatureLevel::NOTIFIERS,
             Self::Reservations(_) => FeatureLevel::RESERVATIONS,
             Self::Partners(command) => command.needed_level(),
             Self::Backups(command) => command.needed_level(),

@@ -14,6 +14,8 @@ pub mod state;
 mod strict;
 
 pub use command::{Command, Proposal};
+#[doc(hidden)]
+pub use parts::notifiers::NotifierCommand;
 pub use state::{Answer, Metadata};
 
 /// The advice in every error about an entry or snapshot that this build cannot read.

@@ -65,6 +65,7 @@ pub struct Metadata {
     security: SecurityState,
     api_tokens: ApiTokens,
     events: EventLog,
+    notifiers: super::parts::Notifiers,
     backups: BackupState,
     catalogues: Catalogues,
     answers: Answers,
@@ -145,7 +146,10 @@ impl Metadata {
             backups: self.backups().clone(),
             volumes,
             iqn_prefix: self.settings.iqn_prefix(),
-            security: self.security.view(&self.members, &self.gateways, &self.api_tokens),
+            security: SecurityView {
+                notifiers: self.notifiers.view(),
+                ..self.security.view(&self.members, &self.gateways, &self.api_tokens)
+            },
             membership: self.members.view().clone(),
             healing: self.healing.view().clone(),
         }
@@ -247,6 +251,7 @@ impl Metadata {
             Command::Resize(command) => self.apply_resize(command, change),
             Command::Healing(command) => self.apply_healing(command, change),
             Command::Events(command) => self.apply_events(command, change),
+            Command::Notifiers(command) => self.notifiers.apply(command, &self.members, change).map(done),
             Command::Reservations(command) => self.apply_reservations(command, change),
             Command::Partners(command) => self.apply_partners(command, change),
             Command::Library(command) => self.apply_library(command, change),

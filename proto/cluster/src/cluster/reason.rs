@@ -34,6 +34,7 @@ words! {
         UpgradeNeeded = "upgrade-needed",
         OverQuota = "over-quota",
         TokenExpiring = "token-expiring",
+        NotifierFailing = "notifier-failing",
         RevocationsLost = "revocations-lost",
 
         // A daemon's host.

@@ -22,6 +22,10 @@ pub struct SecurityView {
     #[doc(hidden)]
     #[serde(skip)]
     pub api_tokens: Vec<super::ApiToken>,
+    /// By name. Only a member's own view has the whole URLs.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub notifiers: Vec<super::Notifier>,
     /// `None` while the cluster has its first CA.
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]

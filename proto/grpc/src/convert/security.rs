@@ -9,6 +9,7 @@ impl TryFrom<pb::SecurityView> for SecurityView {
         let api_tokens = pb.api_tokens.iter().map(|token| from_document("API token", token)).collect::<Checked<_>>()?;
         Ok(Self {
             secure: pb.secure,
+            notifiers: pb.notifiers.iter().map(|it| from_document("notifier", it)).collect::<Checked<_>>()?,
             api_tokens,
             rotation: pb.rotation.map(TryInto::try_into).transpose()?,
             tokens: all(pb.tokens)?,
@@ -23,6 +24,7 @@ impl From<SecurityView> for pb::SecurityView {
         let api_tokens = v.api_tokens.into_iter().map(without_hash).collect();
         Self {
             secure: v.secure,
+            notifiers: v.notifiers.into_iter().map(|it| to_document(&it.without_secret())).collect(),
             api_tokens,
             rotation: v.rotation.map(Into::into),
             tokens: into_all(v.tokens),

@@ -26,6 +26,7 @@ pub enum Callers {
 pub fn callers(path: &str) -> Callers {
     match path.strip_prefix("/md99.v1.").unwrap_or_default() {
         "Raft/Messages" => Callers::Members,
+        "Notifiers/GetOutage" => Callers::Members,
 
         "Admin/Identify" | "Admin/Status" | "Control/Watch" => Callers::Identities,
         // What `events`, `iostat`, `top` and `list-sessions` read. None of it is secret.

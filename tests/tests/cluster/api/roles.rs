@@ -32,6 +32,11 @@ const ROUTES: &[(&str, &str, &str, u16, Provisioner)] = &[
     ("GET", "/tokens", "", 200, Denied),
     ("PATCH", "/tokens/{token}", r#"{"quota_bytes": 1048576}"#, 200, Denied),
     ("DELETE", "/tokens/{token}", "", 204, Denied),
+    // The notifier is gone before its delay ends, so it sends nothing.
+    ("POST", "/notifiers", r#"{"name": "ops", "webhook": "http://127.0.0.1/", "delay_ms": 3600000}"#, 201, Denied),
+    ("GET", "/notifiers", "", 200, Denied),
+    ("DELETE", "/notifiers/{notifier}", "", 204, Denied),
+    ("POST", "/notifiers/{notifier}/test", "", 404, Denied),
     ("GET", "/settings", "", 200, Denied),
     ("PATCH", "/settings", r#"{"rebuild_after_ms": 900000}"#, 200, Denied),
     ("POST", "/finish-upgrade", "", 200, Denied),
@@ -126,6 +131,7 @@ fn path_for(template: &str, volume: &str) -> String {
         .replace("{backup}", "db@latest")
         .replace("{node}", "node-1")
         .replace("{token}", "made")
+        .replace("{notifier}", "ops")
         .replace("{pool}", "missing")
         .replace("{gateway}", "missing")
 }

@@ -8,6 +8,7 @@ import { h, onClick, patch } from "./dom.js";
 import * as format from "./format.js";
 import { jobsPage } from "./jobs.js";
 import { nodePage, nodesPage, poolsPage } from "./nodes.js";
+import { notifiersPage } from "./notifiers.js";
 import { overview } from "./overview.js";
 import { clearSelection } from "./selection.js";
 import { tokensPage } from "./tokens.js";
@@ -32,11 +33,12 @@ const PAGES = {
   backups: backupsPage,
   jobs: jobsPage,
   events: eventsPage,
+  notifiers: notifiersPage,
   tokens: tokensPage,
 };
 
 /** @param {string} page */
-const isOffered = (page) => !["backups", "jobs", "tokens"].includes(page) || identity();
+const isOffered = (page) => !["backups", "jobs", "notifiers", "tokens"].includes(page) || identity();
 
 const state = {
   /** @type {Snapshot | null} */

@@ -61,6 +61,7 @@ impl SecurityState {
             rotation: self.rotation(members, gateways),
             tokens: self.tokens.values().map(|token| token.info.clone()).collect(),
             api_tokens: api_tokens.iter().cloned().collect(),
+            notifiers: Vec::new(),
             admins: self.admins().cloned().collect(),
             revoked: self.revoked.clone(),
         }

@@ -46,6 +46,8 @@ struct Everything {
     #[serde(default, skip_serializing_if = "is_default")]
     events: EventLog,
     #[serde(default, skip_serializing_if = "is_default")]
+    notifiers: crate::metadata::parts::Notifiers,
+    #[serde(default, skip_serializing_if = "is_default")]
     backups: Backups,
     #[serde(default, skip_serializing_if = "is_default")]
     snapshots: Catalogues,
@@ -76,6 +78,7 @@ impl Metadata {
             api_tokens: self.api_tokens.clone(),
             backups: self.backups().clone(),
             events: self.events.clone(),
+            notifiers: self.notifiers.clone(),
             snapshots: self.catalogues.clone(),
             answers,
             forgotten,
@@ -112,6 +115,7 @@ impl Metadata {
             api_tokens: all.api_tokens,
             backups: BackupState::restore(all.backups),
             events: all.events,
+            notifiers: all.notifiers,
             catalogues: all.snapshots,
             answers: Answers::restore(known, all.forgotten),
         };
@@ -125,6 +129,7 @@ impl Metadata {
         self.api_tokens.check(level)?;
         self.backups.check(level)?;
         self.events.check(level)?;
+        self.notifiers.check(level)?;
         self.check_healing()?;
         self.members.check(level)?;
         self.check_options()?;
