@@ -119,6 +119,7 @@ pub(crate) const GROUPS: &[Group] = &[
             "remove-node",
             "list-pools",
             "add-pool",
+            "set-pool",
             "remove-pool",
             "list-gateways",
             "set-portal",

@@ -63,7 +63,7 @@ function snapshot() {
     name, role, address: `192.0.2.${index + 1}:7400`, state: name === down ? "down" : "up", zone: role === "node" ? `rack-${index % 4 + 1}` : null,
     in_maintenance: false, draining: false, io: role === "witness" || name === down ? null : io(1500, second + index),
     pools: list(role === "node" ? 5 : 0, (pool) => ({
-      name: `pool-${pool + 1}`, kind: "lvm", replicas: 9, has_problem: false, io: io(300, second + pool),
+      name: `pool-${pool + 1}`, kind: "lvm", class: "ssd", replicas: 9, has_problem: false, io: io(300, second + pool),
       space: { capacity: 2000 * GIB, used: 1700 * GIB * noise(index + 1), allotted: 1800 * GIB },
     })),
   });

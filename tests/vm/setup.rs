@@ -147,7 +147,7 @@ impl Setup {
             Ok(ready.then_some(()))
         })
         .await?;
-        self.cluster(&["create-volume", VOLUME, "--size", SIZE, "--stripes", STRIPES])?;
+        self.cluster(&["create-volume", VOLUME, "--size", SIZE, "--stripes", STRIPES, "--chunk-size", "256KiB"])?;
         let status = self.status().await?;
         let replicas =
             status.view.volumes.iter().flat_map(|volume| &volume.mirrors).flat_map(|mirror| &mirror.replicas);

@@ -45,6 +45,13 @@ fn show(shown: &mut Option<render::Progress>, event: Event) {
 #[doc(hidden)]
 pub struct SchedulerEstimator;
 
+impl SchedulerEstimator {
+    /// The work left until the volume's replicas are in the class that it asks for.
+    pub fn of_class(status: &ClusterStatus, volume: &VolumeInfo) -> Remaining {
+        remaining(&[progress::of_class(status, &Facts::of(status), volume)], 1)
+    }
+}
+
 impl Estimator for SchedulerEstimator {
     fn of_goals(&self, status: &ClusterStatus, goals: &[Goal]) -> Option<Remaining> {
         let (view, facts) = (&status.view, Facts::of(status));

@@ -55,7 +55,9 @@ pub fn backup_list(listing: &Listing) -> BackupList {
 
 /// What a backup records about a volume. Like a clone, it has nothing about hosts.
 pub fn record(volume: &VolumeInfo, lineage: Lineage, snapshot: &HeldSnapshot) -> VolumeRecord {
-    let spec = volume.inherited_spec(snapshot.size);
+    let mut spec = volume.inherited_spec(snapshot.size);
+    // The cluster that restores the backup may have other pools.
+    spec.options.class = Default::default();
     let snapshot = SnapshotRecord { name: snapshot.name.clone(), layer: snapshot.layer, unix_ms: snapshot.unix_ms };
     VolumeRecord { id: volume.id, lineage: lineage.first, promotion: lineage.promotion, spec, snapshot }
 }

@@ -4,6 +4,7 @@
 mod access;
 mod api_tokens;
 mod backups;
+mod classes;
 mod encryption;
 mod events;
 mod failover;
@@ -49,6 +50,8 @@ pub use self::access::*;
 pub use self::api_tokens::*;
 #[doc(hidden)]
 pub use self::backups::*;
+#[doc(hidden)]
+pub use self::classes::*;
 pub use self::encryption::*;
 pub use self::events::*;
 pub use self::failover::*;
@@ -167,6 +170,10 @@ pub struct PoolDetail {
     /// The size of the medium, or 0 if the capacity stands for it. Reported from the same level.
     #[serde(default, skip_serializing_if = "is_default")]
     pub physical_bytes: u64,
+    /// The kind of disk that the node has detected. Reported only from [`FeatureLevel::POOL_CLASSES`].
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub class: PoolClass,
     /// The replicas whose snapshot areas have room of their own. Reported only while a thick pool is nearly full, and only
     /// from [`FeatureLevel::SNAPSHOTS`].
     #[doc(hidden)]

@@ -80,6 +80,9 @@ impl FeatureLevel {
     /// A new volume starts without the replicas of nodes that are down.
     #[doc(hidden)]
     pub const DEGRADED_CREATION: Self = Self(5);
+    /// The classes of pools and volumes, and a number of mirrors that the leader chooses.
+    #[doc(hidden)]
+    pub const POOL_CLASSES: Self = Self(5);
     /// A flush leaves out the mirrors that have nothing to flush.
     #[doc(hidden)]
     pub const SKIPPED_FLUSHES: Self = Self(5);
@@ -174,6 +177,9 @@ impl Pool {
     ///
     /// A field from a later level raises the result whenever it is set, and is left out of the JSON otherwise.
     pub fn needed_level(&self) -> FeatureLevel {
+        if self.detected_class().name().is_some() {
+            return FeatureLevel::POOL_CLASSES;
+        }
         if self.detail.as_ref().is_some_and(|detail| !detail.spare_areas.is_empty()) {
             return FeatureLevel::SNAPSHOTS;
         }

@@ -199,6 +199,17 @@ impl From<Pool> for pb::Pool {
     }
 }
 
+fn read_class(name: &str) -> Checked<PoolClass> {
+    if name.is_empty() {
+        return Ok(PoolClass::Auto);
+    }
+    name.parse().map_err(|why: &str| BadMessage::new("class", why.to_owned()))
+}
+
+fn write_class(class: PoolClass) -> String {
+    class.name().unwrap_or_default().to_owned()
+}
+
 impl TryFrom<pb::PoolDetail> for PoolDetail {
     type Error = BadMessage;
     fn try_from(pb: pb::PoolDetail) -> Checked<Self> {
@@ -210,15 +221,25 @@ impl TryFrom<pb::PoolDetail> for PoolDetail {
             notes: texts("pool note", pb.notes)?,
             reasons: pb.reasons.into_iter().map(Into::into).collect(),
             physical_bytes: pb.physical_bytes,
+            class: read_class(&pb.pool_class)?,
             spare_areas: pb.spare_areas.iter().map(|id| replica_id("spare area", id)).collect::<Checked<_>>()?,
         })
     }
 }
 impl From<PoolDetail> for pb::PoolDetail {
     fn from(d: PoolDetail) -> Self {
-        let PoolDetail { extent_bytes, closed, problems, notes, reasons, physical_bytes, spare_areas } = d;
+        let PoolDetail { extent_bytes, closed, problems, notes, reasons, physical_bytes, spare_areas, class } = d;
         let (reasons, spare_areas) = (into_all(reasons), into_all(spare_areas));
-        Self { extent_bytes, closed, problems, notes, reasons, physical_bytes, spare_areas }
+        Self {
+            extent_bytes,
+            closed,
+            problems,
+            notes,
+            reasons,
+            physical_bytes,
+            spare_areas,
+            pool_class: write_class(class),
+        }
     }
 }
 

@@ -47,6 +47,8 @@ pub struct Counters {
     pub swaps: u64,
     pub preemptions: u64,
     pub resizes: u64,
+    /// Requests to change the class of a pool or a volume.
+    pub class_orders: u64,
     pub bursts: u64,
     pub lulls: u64,
     /// Storage nodes that were drained and removed.
@@ -111,6 +113,7 @@ impl Counters {
             (&mut self.swaps, other.swaps),
             (&mut self.preemptions, other.preemptions),
             (&mut self.resizes, other.resizes),
+            (&mut self.class_orders, other.class_orders),
             (&mut self.bursts, other.bursts),
             (&mut self.lulls, other.lulls),
             (&mut self.nodes_removed, other.nodes_removed),

@@ -31,6 +31,7 @@ pub enum Feature {
     Stripes,
     NoWriteCache,
     MinInSync,
+    Classes,
     Snapshots,
     Nvme,
     Backups,
@@ -39,7 +40,7 @@ pub enum Feature {
 
 impl Feature {
     /// Each feature with its name and its probability in parts per thousand.
-    pub(super) const TABLE: [(Self, &'static str, u64); 19] = [
+    pub(super) const TABLE: [(Self, &'static str, u64); 20] = [
         (Self::TwoGateways, "two gateways", 300),
         (Self::RemoteGateway, "remote gateway", 200),
         (Self::Moves, "moves", 350),
@@ -57,6 +58,7 @@ impl Feature {
         (Self::MinInSync, "min-in-sync 2", 150),
         (Self::Snapshots, "snapshots", 400),
         (Self::Nvme, "NVMe", 300),
+        (Self::Classes, "pool classes", 300),
         (Self::Backups, "backups", 200),
         (Self::LiveRestores, "live restores", 200),
     ];
@@ -76,6 +78,7 @@ impl Feature {
         match self {
             Self::Snapshots => Some(0x5a8),
             Self::Nvme => Some(0x4e7),
+            Self::Classes => Some(0xc1a),
             Self::Backups => Some(0xbab),
             Self::LiveRestores => Some(0x11e),
             _ => None,
@@ -114,6 +117,7 @@ impl Feature {
             Self::MinInSync => setup.min_in_sync > 1,
             Self::Snapshots => counters.snapshots > 0,
             Self::Nvme => setup.nvme && counters.forwarded > 0,
+            Self::Classes => counters.class_orders > 0,
             Self::Backups => counters.backups > 0,
             Self::LiveRestores => counters.restores > 0,
         }
@@ -147,6 +151,7 @@ impl Setup {
         let additions = [
             (Feature::Nvme, Self::with_nvme as fn(Self) -> Self),
             (Feature::Backups, Self::with_backups),
+            (Feature::Classes, Self::with_classes),
             (Feature::LiveRestores, Self::with_restores),
         ];
         for (_, add) in additions.into_iter().filter(|(feature, _)| required.contains(feature)) {

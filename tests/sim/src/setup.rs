@@ -38,6 +38,8 @@ pub struct Setup {
     pub faults_at_once: bool,
     /// Replicas move; see `operator::healing`.
     pub moves: bool,
+    /// The operator sets classes; see `operator::classes`.
+    pub classes: bool,
     /// Inject one fault at a time, and require full recovery before the next; see `liveness`.
     pub single_faults: bool,
     /// The volume has two gateways; see `pair`.
@@ -102,6 +104,7 @@ impl Setup {
             faults,
             fault_every: rng.pick(&[300 * MS, SECOND, 4 * SECOND]),
             faults_at_once: rng.chance(150),
+            classes: false,
             moves: false,
             single_faults: false,
             pair: false,
@@ -140,6 +143,7 @@ impl Setup {
             write_cache: true,
             min_in_sync: 1,
             pool_bytes: 64 << 20,
+            classes: false,
             ops: 0,
             faults: Vec::new(),
             fault_every: SECOND,

@@ -71,7 +71,10 @@ fn files_with(dir: &Path, patterns: &[Vec<u8>]) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_hold_only_ciphertext_and_heal_it_without_the_key() {
     let cluster = TestCluster::three_nodes(&[]);
-    shell(&cluster, r#"echo "$PASSPHRASE" | cluster create-volume safe --size 4M --stripes 2 --encrypt $cheap"#);
+    shell(
+        &cluster,
+        r#"echo "$PASSPHRASE" | cluster create-volume safe --size 4M --stripes 2 --chunk-size 256KiB --encrypt $cheap"#,
+    );
     let mut expected = vec![0; 1 << 20];
     let session = login(&cluster, "safe").await;
     // The replicas of node-1 miss these writes, and are resynchronised while the volume is locked.
@@ -149,7 +152,7 @@ async fn key_slots_change_and_survive_the_loss_of_every_raft_log() {
         r#"head -c 32 /dev/urandom >first.key; head -c 32 /dev/urandom >safe.key; : >empty
         refused 'is empty' cluster create-volume safe --size 4M --key-file empty
         refused 'exit status: 7' cluster create-volume safe --size 4M --key-command 'exit 7'
-        cluster create-volume safe --size 4M --stripes 2 --key-file first.key
+        cluster create-volume safe --size 4M --stripes 2 --chunk-size 256KiB --key-file first.key
         cluster create-volume large-blocks --size 4M --stripes 1 --block-size 4096 --no-export
         refused 'last key slot' cluster remove-key safe 0 --key-file first.key
         cluster add-key safe --key-file first.key --new-key-command 'cat "$MD99_VOLUME.key"'

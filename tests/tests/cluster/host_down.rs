@@ -184,6 +184,7 @@ const LAST: Script = Script {
         "add-pool {node} {dir}/pool-a --name extra --capacity 64MiB",
         "move-replica moved --from {node}/pool-1 --to {node}/extra --no-wait",
         "add-pool {node} {dir}/pool-b --name empty --capacity 64MiB",
+        "set-pool {node} empty --class hdd",
         "drain-pool {node} empty --no-wait",
         "remove-pool {node} empty",
         "create-admin {dir}/admin --node-tls {dev}/{node}/state/tls",

@@ -25,7 +25,7 @@ const IMAGE: &str = r#"
 async fn images_keep_their_contents_and_their_holes() {
     let cluster = TestCluster::three_nodes(&["--tls"]);
     let script = r#"
-        cluster import-image image tank --stripes 2
+        cluster import-image image tank --stripes 2 --chunk-size 256KiB
         cluster export-image tank out; cmp out padded; is_sparse out
         refused 'already exists' cluster export-image tank out
         refused 'No space' cluster export-image tank /dev/full
@@ -78,7 +78,7 @@ fn luks_images_open_without_md99() {
         luks='--luks --luks-iterations 1000 --passphrase-file passphrase'
         # Chunks that are larger than a page of the block map make `read-replicas` reorder the most.
         cluster import-image image safe --stripes 2 --chunk-size 4M --passphrase-file passphrase $cheap
-        cluster import-image image plain --stripes 3 --no-export
+        cluster import-image image plain --stripes 3 --chunk-size 256KiB --no-export
         echo wrong | refused 'wrong passphrase' cluster export-image safe out; [ ! -e out ]
         cluster export-image safe out --passphrase-file passphrase; cmp out padded; is_sparse out
         cluster export-image safe safe.luks $luks; opens safe.luks

@@ -29,7 +29,7 @@ fn five_commands_make_a_cluster_that_grows_to_seven_nodes_under_load() {
     hosts.ok("server3", node);
     hosts.ok("client", &format!("umask 077; {client}"));
     wait_healthy("server3", "members", 5);
-    hosts.ok("client", "cluster create-volume tank --size 64M");
+    hosts.ok("client", "cluster create-volume tank --size 64M --stripes 5 --chunk-size 256KiB");
 
     let denied =
         hosts.run("client", "setpriv --reuid=65534 --regid=65534 --clear-groups cluster delete-volume tank --yes");

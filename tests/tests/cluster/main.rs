@@ -9,6 +9,7 @@ mod api_tokens;
 mod backups;
 mod bad_input;
 mod bench;
+mod classes;
 mod clients;
 mod clocks;
 mod conformance;

@@ -30,7 +30,7 @@ fn a_volume_takes_writes_and_its_changed_blocks_turn_one_snapshot_into_the_next(
     let cluster = TestCluster::one_node(&[]);
     let [(_, incremental_copy)] = &marked_blocks("docs/nbd.md")[..] else { panic!("the page has one tested block") };
     let script = r#"
-        cluster create-volume tank --size 8MiB --replicas 1 --no-export >&2
+        cluster create-volume tank --size 8MiB --stripes 5 --chunk-size 256KiB --replicas 1 --no-export >&2
         head -c 3M /dev/urandom >raw; truncate -s 8M raw
         serve tank --socket 'a b&c.sock'
         [ "$(stat -c %a 'a b&c.sock')" = 600 ]

@@ -283,7 +283,7 @@ async fn group_snapshot_under_load_is_one_moment() {
 async fn encrypted_volume_with_two_gateways_rolls_back_across_a_resize() {
     let cluster = TestCluster::one_node(&["--gateways", "2"]);
     let script = "head -c 32 /dev/urandom >key; chmod 600 key
-        cluster create-volume db --size 2M --replicas 1 --stripes 2 --gateway gateway-1 --gateway gateway-2 --key-file key";
+        cluster create-volume db --size 2M --replicas 1 --stripes 2 --chunk-size 256KiB --gateway gateway-1 --gateway gateway-2 --key-file key";
     shell(&cluster, script);
     let mut db = Disk::over(login_at(&cluster, "gateway-2", "db").await, "db", vec![0; 2 * MIB]).await;
     db.write(1, 0, 2 * MIB).await;

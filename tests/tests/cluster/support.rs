@@ -23,10 +23,19 @@ const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(20), Duratio
 /// The program under test.
 pub const PROGRAM: &str = env!("CARGO_BIN_EXE_cluster-under-test");
 
-/// A command that ignores this host's own configuration.
+/// A command that ignores this host's own configuration. `create-volume` gets a wide stripe unless `args` choose one.
 pub fn program(args: &[&str]) -> Command {
     let mut command = Command::new(PROGRAM);
     command.args(args).env_remove("MD99_CONFIG").env_remove("MD99_LOG").stdin(Stdio::null());
+    // Test volumes are small and most nodes have one pool, so the defaults would hardly ever stripe a request.
+    let has = |flag: &str| args.iter().any(|arg| arg.starts_with(flag));
+    if args.contains(&"create-volume") && has("--size") {
+        for (flag, value) in [("--stripes", "5"), ("--chunk-size", "256KiB")] {
+            if !has(flag) {
+                command.args([flag, value]);
+            }
+        }
+    }
     command
 }
 

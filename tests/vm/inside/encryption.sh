@@ -5,7 +5,7 @@ cryptsetup_opens_the_image_of_an_encrypted_volume() {
     local device mount=/media/safe
     mkdir -p $mount
     echo 'correct horse' >passphrase
-    cluster create-volume safe --size 16MiB --stripes 2 --passphrase-file passphrase --kdf-memory 1MiB --kdf-passes 1
+    cluster create-volume safe --size 16MiB --stripes 2 --chunk-size 256KiB --passphrase-file passphrase --kdf-memory 1MiB --kdf-passes 1
     cluster lock-volume safe
     refused 'wrong passphrase' cluster connect-volume safe <<<wrong
     device=$(cluster connect-volume safe <passphrase)

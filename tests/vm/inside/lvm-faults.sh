@@ -43,7 +43,7 @@ node_2_has_no_capacity() {
 full_volume_group_is_refused() {
     lvcreate -y -l 100%FREE -n everything b
     await node_2_has_no_capacity
-    refused 'has 0 B left' cluster create-volume tank --size 12MiB --stripes $STRIPES
+    refused 'has 0 B left' cluster create-volume tank --size 12MiB --stripes $STRIPES --chunk-size 256KiB
     has_no_replicas
     lvremove -y b/everything
     await eval '! node_2_has_no_capacity'
@@ -63,7 +63,7 @@ await_first_change() {
 
 begin_create() {
     sync
-    cluster create-volume tank --size 12MiB --stripes $STRIPES &>create.log &
+    cluster create-volume tank --size 12MiB --stripes $STRIPES --chunk-size 256KiB &>create.log &
     await_first_change 0
 }
 

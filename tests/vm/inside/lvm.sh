@@ -34,7 +34,7 @@ cluster_starts_on_thick_and_thin_pools() {
     write_file /dev/a/foreign 1
     sha256sum /dev/a/foreign >foreign.sha256
     dev_up --lvm a,b,c/pool
-    cluster create-volume tank --size ${VOLUME_MIB}MiB --stripes $STRIPES
+    cluster create-volume tank --size ${VOLUME_MIB}MiB --stripes $STRIPES --chunk-size 256KiB
     await healthy
     equal 'behaviour of the full thin pool' "$(lv_field lv_when_full c/pool)" error
 }

@@ -18,7 +18,7 @@ grow_to() {
 
 mounted_ext4_grows_online() {
     local device before
-    cluster create-volume grown --size 24MiB --stripes 3
+    cluster create-volume grown --size 24MiB --stripes 3 --chunk-size 256KiB
     device=$(connect grown)
     mkfs.ext4 -q -F "$device"
     mount "$device" $MOUNT

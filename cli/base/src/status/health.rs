@@ -73,6 +73,7 @@ pub(super) fn examine_with(status: &ClusterStatus, areas: &Areas) -> Report {
         volumes::add,
         membership::add,
         super::zones::add,
+        super::classes::add,
         security::add,
         super::tokens::add,
         super::alerts::add,

@@ -7,6 +7,7 @@ mod advice;
 mod alerts;
 pub mod backups;
 mod claim;
+mod classes;
 mod finding;
 mod flattening;
 pub mod healing;

@@ -56,6 +56,7 @@ impl Overview {
     pub fn of_volume(status: &ClusterStatus, volume: &VolumeInfo, areas: &Areas, with_provisional: bool) -> Self {
         let mut report = Report::default();
         volumes::add_volume(status, volume, &mut report);
+        super::classes::add_volume(status, &status.view.pool_classes(), volume, &mut report);
         snapshots::add_full(&status.view, volume, areas, &mut report);
         snapshots::add_waiting_sweep(&status.view, volume, areas, &mut report);
         Self::of(report, with_provisional)

@@ -110,6 +110,13 @@ impl<'a> Order<'a> {
             "restricted": true,
             "export": false,
         });
+        // An older API refuses the field.
+        if let Some(class) = self.class.pool_class {
+            body["class"] = json!(class);
+        }
+        if matches!(self.source, Source::Blank) && self.class.leaves_stripes_open(size_bytes) {
+            body["stripes"] = serde_json::Value::Null;
+        }
         if let Some(key) = &self.key {
             body["secret"] = key.secret();
         }

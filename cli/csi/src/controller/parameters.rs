@@ -48,6 +48,8 @@ pub struct Class {
     pub min_in_sync: u64,
     stripes: Option<u64>,
     pub write_cache: bool,
+    /// Without it, a clone inherits the class of its source.
+    pub pool_class: Option<proto::cluster::PoolClass>,
     pub ha: bool,
     pub encrypted: bool,
     pub protocol: Protocol,
@@ -73,6 +75,7 @@ impl Class {
                 .unwrap_or(VolumeSpec::DEFAULT_MIN_IN_SYNC.into()),
             stripes: reader.number("stripes", COUNT, 1..=MAX_MIRRORS as u64)?,
             write_cache: reader.parsed("writeCache", "true or false")?.unwrap_or(VolumeSpec::DEFAULT_WRITE_CACHE),
+            pool_class: reader.parsed("class", "nvme, ssd, hdd or auto")?,
             ha: reader.parsed("ha", "true or false")?.unwrap_or(false),
             encrypted: reader.parsed("encrypted", "true or false")?.unwrap_or(false),
             protocol: reader.parsed("protocol", "iscsi or nvme")?.unwrap_or_default(),
@@ -81,6 +84,11 @@ impl Class {
         };
         reader.finish("StorageClass")?;
         Ok(class)
+    }
+
+    /// Whether the cluster chooses the number of mirrors of a blank volume, because only the cluster knows its disks.
+    pub fn leaves_stripes_open(&self, size_bytes: u64) -> bool {
+        self.stripes.is_none() && (2 * BYTES_PER_STRIPE..=MAX_MIRROR_SIZE / 2).contains(&size_bytes)
     }
 
     pub fn stripes(&self, size_bytes: u64) -> u64 {
@@ -236,6 +244,8 @@ mod tests {
         let class = |text| Class::parse(&map(text), &Map::new()).unwrap();
         assert_eq!([1, 63, 64, 1024, 100 << 10].map(|gib| class("").stripes(gib << 30)), [1, 1, 2, 5, 13]);
         assert_eq!(class("stripes=4").stripes(1 << 30), 4);
+        assert_eq!([63, 64, 100 << 10].map(|gib| class("").leaves_stripes_open(gib << 30)), [false, true, false]);
+        assert!(!class("stripes=4").leaves_stripes_open(64 << 30));
     }
 
     #[test]

@@ -81,6 +81,7 @@ pub(crate) async fn run(config: Option<&Path>, args: RestoreDrillArgs) -> Outcom
         live,
         replicas: Some(subject.volume.replicas),
         stripes: None,
+        class: subject.volume.options.class,
         gateways: live.then(GatewayRequest::default),
         limit: args.limit,
     };

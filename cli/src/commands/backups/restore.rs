@@ -2,7 +2,7 @@
 
 use clap::{Args, value_parser};
 use client::admin::{BackupName, RestoreVolume};
-use proto::cluster::short_id;
+use proto::cluster::{PoolClass, short_id};
 use proto::limits::{MAX_MIRRORS, MAX_REPLICAS};
 use serde_json::json;
 
@@ -29,6 +29,9 @@ pub(crate) struct RestoreArgs {
     wait: bool,
     #[command(flatten)]
     shape: Shape,
+    /// The class of its pools: nvme, ssd or hdd; auto takes the fastest that has room
+    #[arg(long, default_value_t)]
+    class: PoolClass,
     /// Fail if nodes that are down would leave it with fewer replicas at first
     #[arg(long)]
     require_all_replicas: bool,
@@ -66,6 +69,7 @@ pub(super) async fn run(cluster: &Cluster, args: RestoreArgs) -> Outcome {
         live: args.live,
         replicas: args.shape.replicas,
         stripes: args.shape.stripes,
+        class: args.class,
         gateways: (!args.no_export).then_some(gateways),
         limit: args.job.limit,
     };

@@ -16,6 +16,8 @@ pub enum Verb {
     RemoveNode(remove_node::RemoveArgs),
     /// Add a directory, volume group or thin pool to a running node
     AddPool(pools::AddArgs),
+    /// Set a pool's class; the replicas of volumes that ask for another class move away
+    SetPool(pools::SetArgs),
     /// Remove an empty pool from a node
     RemovePool(pools::RemoveArgs),
 }
@@ -26,6 +28,7 @@ pub async fn run(config: Option<&Path>, verb: Verb) -> Outcome {
     match verb {
         Verb::RemoveNode(args) => remove_node::run(&admin, args).await,
         Verb::AddPool(args) => pools::add(&admin, args).await,
+        Verb::SetPool(args) => pools::set(&admin, args).await,
         Verb::RemovePool(args) => pools::remove(&admin, args).await,
     }
 }

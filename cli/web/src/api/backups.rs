@@ -11,6 +11,7 @@ use super::caller::{Caller, ClusterCaller};
 use super::exports::gateways;
 use super::input::{Body, Path, Query};
 use super::jobs::{Job, JobId, Started, started, started_on_repository};
+use super::membership::PoolClass;
 use super::page::{list_query, page};
 use super::repositories::PruningPlan;
 use super::values::{JobLimit, Name, ReplicaCount, StripeCount, UnixMs, narrow};
@@ -82,6 +83,8 @@ struct NewRestore {
     live: Option<bool>,
     replicas: Option<ReplicaCount>,
     stripes: Option<StripeCount>,
+    /// The default is `auto`.
+    class: Option<PoolClass>,
     /// Also export it from a partner gateway.
     ha: Option<bool>,
     /// If false, no gateway serves it yet. The default is true.
@@ -206,6 +209,7 @@ async fn restore_backup(
         live: body.live == Some(true),
         replicas: body.replicas.map(|it| narrow(it.0)),
         stripes: body.stripes.map(|it| narrow(it.0)),
+        class: body.class.map(Into::into).unwrap_or_default(),
         gateways: gateways(body.export, body.gateway, body.ha)?,
         limit: body.limit.map(|it| it.0),
     };

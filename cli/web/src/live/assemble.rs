@@ -126,6 +126,7 @@ impl Observed {
                 Pool {
                     name: pool.name.clone(),
                     kind: pool.kind.clone(),
+                    class: view.pool_class(pool).name(),
                     space: Space { capacity, used, allotted },
                     replicas,
                     has_problem: !status::pools::problems(view, pool).is_empty()

@@ -120,6 +120,7 @@ pub(crate) struct Pool {
     pub space: Space,
     pub replicas: u64,
     pub has_problem: bool,
+    pub class: Option<&'static str>,
     /// Disk operations, including those for metadata and resyncs.
     pub io: Option<Io>,
 }

@@ -125,8 +125,8 @@ impl Differences {
         let geometry = CloneSpec {
             size: Some(*size),
             replicas: Some(*replicas),
-            stripes: Some(*stripes),
-            chunk_size: Some(*chunk_size),
+            stripes: Some(*stripes).filter(|stripes| *stripes != VolumeSpec::AUTO),
+            chunk_size: Some(*chunk_size).filter(|bytes| *bytes != VolumeSpec::AUTO),
             min_in_sync: Some(*min_in_sync),
             write_cache: Some(*write_cache),
             ..CloneSpec::default()

@@ -213,6 +213,13 @@ pub(super) async fn unless<T>(interrupt: &mut BoxFuture<'_, &str>, work: Operati
 pub(super) fn plan(status: &ClusterStatus, host: &CallerHost, request: CreateVolume) -> Result<VolumeSpec> {
     let CreateVolume { mut spec, gateways, encrypted } = request;
     spec.export = None;
+    if spec.chunk_size == VolumeSpec::AUTO {
+        spec.chunk_size = VolumeSpec::DEFAULT_CHUNK_BYTES;
+    }
+    // An older leader does not choose the number of mirrors.
+    if spec.stripes == VolumeSpec::AUTO && status.view.feature_level < FeatureLevel::POOL_CLASSES {
+        spec.stripes = VolumeSpec::DEFAULT_STRIPES;
+    }
     spec.options.failover.partner = None;
     let protocol = spec.options.protocol;
     if protocol == Protocol::Nvme {

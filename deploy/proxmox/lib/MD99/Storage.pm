@@ -244,7 +244,8 @@ sub _new_volume ($self, $name, %labels) {
 
 sub _new_disk ($self, $disk) {
     $self->_check_free($disk);
-    return $self->_new_volume('pve-' . random_hex(6), $DISK_LABEL => $disk);
+    my $class = $self->{config}{'md99-class'};
+    return ($self->_new_volume('pve-' . random_hex(6), $DISK_LABEL => $disk), $class ? (class => "$class") : ());
 }
 
 sub _views ($self, $volume, $snapshot = undef) {

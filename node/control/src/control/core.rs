@@ -25,7 +25,7 @@ use self::snapshots::SnapshotLeader;
 use super::lease::{BootMs, Borrowers, LeaseTable};
 use super::upgrade::{Versions, init_request};
 use crate::metadata::command::{LeaseVerdict, PlannedMirror, PlannedReplica};
-use crate::metadata::placement::{Rooms, place_in_zones_coded};
+use crate::metadata::placement::Rooms;
 use crate::metadata::state::LibraryCommand;
 use crate::metadata::state::api_tokens::ApiTokenCommand;
 use crate::metadata::{Answer, Command, Metadata, Proposal};
@@ -595,6 +595,7 @@ impl ControlCore {
 
     fn plan(&self, now: Now, request: RequestId, spec: VolumeSpec) -> Result<Command, CodedRefusal> {
         let (volume, mirrors) = self.place(request, &spec, &self.machine.rooms())?;
+        let spec = VolumeSpec { stripes: mirrors.len() as u32, ..spec };
         Ok(Command::CreateVolume { volume, mirrors, spec, unix_ms: now.unix_ms })
     }
 
@@ -617,9 +618,7 @@ impl ControlCore {
         let view = self.machine.view_with(false, Vec::new());
         let mut up = all.clone();
         up.retain(|node, _| *node == self.id || self.is_up(*node));
-        let plans = place_in_zones_coded(spec, &up, &view.healing)
-            .or_else(|_| place_in_zones_coded(spec, all, &view.healing))
-            .or_else(|refusal| self.machine.place_without_absent(spec, all, &up, &view.healing).ok_or(refusal))?;
+        let plans = self.machine.place_by_class(spec, all, &up, &view)?;
         let mirrors = plans.into_iter().enumerate().map(|(m, plan)| PlannedMirror {
             id: MirrorId(id("mirror", m, 0)),
             size: plan.size,

@@ -384,10 +384,11 @@ async fn report_pools(
     host: Arc<dyn ReplicaHost>,
     view: Arc<ClusterView>,
 ) {
-    let usage = match host.usage().await {
+    let mut usage = match host.usage().await {
         Ok(usage) => usage,
         Err(why) => return tracing::warn!(node = %config.name, %why, "cannot measure pools"),
     };
+    super::media::classify(&mut usage, &view, config.id).await;
     if handle.shown().borrow().view.feature_level != view.feature_level {
         return;
     }

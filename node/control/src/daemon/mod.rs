@@ -17,6 +17,7 @@ pub(crate) mod duplicates;
 mod error;
 mod extender;
 pub mod identity;
+mod media;
 mod server;
 
 use std::collections::BTreeMap;

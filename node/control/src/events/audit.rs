@@ -252,6 +252,9 @@ impl Names<'_> {
                 self.node(node, format!("added a pool to {{}}: {name} at {}", settings.location))
             }
             MembershipCommand::RemovePool { node, name } => self.node(node, format!("removed pool {name} of {{}}")),
+            MembershipCommand::SetPoolClass(it) => {
+                self.node(&it.node, format!("set the class of pool {} of {{}} to {}", it.pool, it.class))
+            }
             _ => return None,
         })
     }

@@ -34,6 +34,10 @@ pub struct MembershipView {
     pub removed: Vec<RemovedMember>,
     /// The differences between the nodes' configuration files and their pools.
     pub pool_changes: Vec<PoolChange>,
+    /// The classes that operators have set. Needs feature level 5.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pool_classes: Vec<super::AssignedClass>,
     /// The members that run twice, as each of their peers last reported.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub duplicates: Vec<DuplicateMember>,

@@ -37,6 +37,10 @@ pub struct VolumeOptions {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "is_default")]
     pub links: LinkOptions,
+    /// The class of the pools that its replicas belong in. Needs feature level 5.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub class: PoolClass,
 }
 
 /// Changes of a volume's options, which are applied together or not at all. The default changes nothing.
@@ -68,6 +72,10 @@ pub struct OptionsChange {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "is_default")]
     pub links: LinkChange,
+    /// Needs feature level 5.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub class: Option<PoolClass>,
 }
 
 impl VolumeOptions {
@@ -78,7 +86,8 @@ impl VolumeOptions {
     #[doc(hidden)]
     #[must_use]
     pub fn inherited(&self) -> Self {
-        let Self { qos, write_path, scsi, failover: _, encryption, labels: _, protocol, restricted: _, links } = self;
+        let Self { qos, write_path, scsi, failover: _, encryption, labels: _, protocol, restricted: _, links, class } =
+            self;
         Self {
             qos: qos.clone(),
             write_path: write_path.clone(),
@@ -89,6 +98,7 @@ impl VolumeOptions {
             protocol: *protocol,
             restricted: false,
             links: *links,
+            class: *class,
         }
     }
 
@@ -99,8 +109,18 @@ impl VolumeOptions {
     #[doc(hidden)]
     #[must_use]
     pub fn changed(&self, change: &OptionsChange) -> Self {
-        let OptionsChange { qos, write_path, scsi, failover, encryption: _, labels, protocol, restrict: _, links } =
-            change;
+        let OptionsChange {
+            qos,
+            write_path,
+            scsi,
+            failover,
+            encryption: _,
+            labels,
+            protocol,
+            restrict: _,
+            links,
+            class,
+        } = change;
         let mut new_labels = self.labels.clone();
         labels.clone().apply(&mut new_labels);
         Self {
@@ -113,6 +133,7 @@ impl VolumeOptions {
             protocol: protocol.unwrap_or(self.protocol),
             restricted: self.restricted,
             links: self.links.changed(*links),
+            class: class.unwrap_or(self.class),
         }
     }
 
@@ -148,9 +169,11 @@ impl VolumeOptions {
             protocol,
             restricted: _,
             links: links @ LinkOptions { read_from, node_timeout_ms: _ },
+            class,
         } = self;
         vec![
             ("the protocol", protocol.to_string()),
+            ("the class", class.to_string()),
             ("the write path", path.to_string()),
             ("read-from", read_from.to_string()),
             ("the node timeout in ms", links.node_timeout().to_string()),
@@ -175,20 +198,22 @@ impl VolumeOptions {
             protocol,
             restricted,
             links: LinkOptions { read_from, node_timeout_ms },
+            class,
         } = self;
         highest_used(&[
             (*protocol != Protocol::Iscsi, FeatureLevel::NVME),
             (*restricted, FeatureLevel::EXCLUSIVE_ACCESS),
             (!is_default(read_from) || node_timeout_ms.is_some(), FeatureLevel::LINK_OPTIONS),
+            (!is_default(class), FeatureLevel::POOL_CLASSES),
             (!labels.is_empty(), FeatureLevel::LABELS),
             (!is_default(self), FeatureLevel::VOLUME_OPTIONS),
         ])
     }
 
     /// The lowest feature level that a gateway must support. An older gateway would ignore an option: it would serve an
-    /// NVMe volume over iSCSI, or write plaintext to an encrypted volume. Only labels mean nothing to a gateway.
+    /// NVMe volume over iSCSI, or write plaintext to an encrypted volume. Only labels and the class mean nothing to it.
     pub(crate) fn gateway_level(&self) -> FeatureLevel {
-        Self { labels: Labels::new(), ..self.clone() }.needed_level()
+        Self { labels: Labels::new(), class: PoolClass::Auto, ..self.clone() }.needed_level()
     }
 }
 
@@ -215,11 +240,13 @@ impl OptionsChange {
             protocol,
             restrict,
             links: LinkChange { read_from, node_timeout_ms },
+            class,
         } = self;
         highest_used(&[
             (protocol.is_some(), FeatureLevel::NVME),
             (*restrict, FeatureLevel::EXCLUSIVE_ACCESS),
             (read_from.is_some() || node_timeout_ms.is_some(), FeatureLevel::LINK_OPTIONS),
+            (class.is_some(), FeatureLevel::POOL_CLASSES),
             (!is_default(labels), FeatureLevel::LABELS),
             (true, FeatureLevel::VOLUME_OPTIONS),
         ])

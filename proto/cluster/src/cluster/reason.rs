@@ -91,6 +91,8 @@ words! {
         TooFewInSync = "too-few-in-sync",
         TooFewReplicas = "too-few-replicas",
         ZoneShared = "zone-shared",
+        ClassesMixed = "classes-mixed",
+        ClassUnreachable = "class-unreachable",
         IoSlow = "io-slow",
         IoStalled = "io-stalled",
 
@@ -218,6 +220,9 @@ impl PoolDetail {
     /// Drops the fields that a cluster at `level` cannot store, and the reasons whose sentences have been dropped.
     #[doc(hidden)]
     pub fn restrict_to(&mut self, level: FeatureLevel) {
+        if level < FeatureLevel::POOL_CLASSES {
+            self.class = super::PoolClass::Auto;
+        }
         let mut sent = std::mem::take(&mut self.reasons);
         if level < FeatureLevel::REASON_CODES {
             self.physical_bytes = 0;

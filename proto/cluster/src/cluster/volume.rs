@@ -227,8 +227,11 @@ pub struct VolumeSpec {
 #[doc(hidden)]
 impl VolumeSpec {
     pub const DEFAULT_REPLICAS: u32 = 3;
+    /// In a request for a new volume, `stripes` or `chunk_size` is left open. The leader chooses the number of mirrors.
+    pub const AUTO: u32 = 0;
+    /// The most mirrors that a volume gets unless it asks for more or its size needs them.
     pub const DEFAULT_STRIPES: u32 = 5;
-    pub const DEFAULT_CHUNK_BYTES: u32 = 256 << 10;
+    pub const DEFAULT_CHUNK_BYTES: u32 = 1 << 20;
     pub const DEFAULT_MIN_IN_SYNC: u32 = 1;
     pub const DEFAULT_WRITE_CACHE: bool = true;
 

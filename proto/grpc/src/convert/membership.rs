@@ -48,6 +48,19 @@ impl From<PoolSettings> for pb::PoolSettings {
     }
 }
 
+impl TryFrom<pb::AssignedClass> for AssignedClass {
+    type Error = BadMessage;
+    fn try_from(pb: pb::AssignedClass) -> Checked<Self> {
+        check_name("pool name", &pb.pool)?;
+        Ok(Self { node: NodeId(pb.node), class: read_class(&pb.pool_class)?, pool: pb.pool })
+    }
+}
+impl From<AssignedClass> for pb::AssignedClass {
+    fn from(AssignedClass { node, pool, class }: AssignedClass) -> Self {
+        Self { node: node.0, pool, pool_class: write_class(class) }
+    }
+}
+
 impl TryFrom<pb::MembershipView> for MembershipView {
     type Error = BadMessage;
     fn try_from(pb: pb::MembershipView) -> Checked<Self> {
@@ -74,6 +87,7 @@ impl TryFrom<pb::MembershipView> for MembershipView {
             enrolments: enrolments.collect::<Checked<_>>()?,
             removed: removed.collect::<Checked<_>>()?,
             pool_changes: pool_changes.collect::<Checked<_>>()?,
+            pool_classes: all(pb.pool_classes)?,
             duplicates: duplicates.collect::<Checked<_>>()?,
         })
     }
@@ -102,6 +116,7 @@ impl From<MembershipView> for pb::MembershipView {
             enrolments: v.enrolments.into_iter().map(enrolment).collect(),
             removed: v.removed.into_iter().map(|r| pb::RemovedMember { id: r.id.0, name: r.name }).collect(),
             pool_changes: v.pool_changes.into_iter().map(change).collect(),
+            pool_classes: into_all(v.pool_classes),
             duplicates: v.duplicates.into_iter().map(duplicate).collect(),
         }
     }

@@ -14,6 +14,7 @@ impl TryFrom<pb::VolumeOptions> for VolumeOptions {
             labels: read_document("labels", &pb.labels)?,
             protocol: read_protocol(pb.protocol)?,
             restricted: pb.restricted,
+            class: read_class(&pb.pool_class)?,
             links: read_document("links", &pb.links)?,
         })
     }
@@ -29,6 +30,7 @@ impl From<VolumeOptions> for pb::VolumeOptions {
             labels: write_document(&value.labels),
             protocol: write_protocol(value.protocol),
             restricted: value.restricted,
+            pool_class: write_class(value.class),
             links: write_document(&value.links),
         }
     }
@@ -46,6 +48,7 @@ impl TryFrom<pb::OptionsChange> for OptionsChange {
             labels: read_document("labels", &pb.labels)?,
             protocol: pb.protocol.map(read_protocol).transpose()?,
             restrict: pb.restrict,
+            class: pb.pool_class.as_deref().map(read_class).transpose()?,
             links: read_document("links", &pb.links)?,
         })
     }
@@ -61,6 +64,7 @@ impl From<OptionsChange> for pb::OptionsChange {
             labels: write_document(&value.labels),
             protocol: value.protocol.map(write_protocol),
             restrict: value.restrict,
+            pool_class: value.class.map(write_class),
             links: write_document(&value.links),
         }
     }

@@ -148,6 +148,7 @@ impl World {
             sessions: view.volumes.iter().filter_map(report).collect(),
         };
         let commands = self.operator.moves.scheduler.step(self.env.now() / MS, &facts);
+        commands.iter().for_each(|command| super::classes::check_plan(view, command));
         // Without moves, the scheduler only has the volumes opened that are closed and need an owner.
         let is_wanted =
             |command: &HealingCommand| self.setup.moves || matches!(command, HealingCommand::SetCaretaker { .. });

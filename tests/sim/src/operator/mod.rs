@@ -3,6 +3,7 @@
 //!
 //! `healing` moves replicas, `membership` changes the members, and `resize` grows the volume.
 
+mod classes;
 mod healing;
 mod membership;
 mod resize;
@@ -47,6 +48,7 @@ pub struct Operator {
     resize_at: u64,
     not_before: u64,
     moves: Moves,
+    classes: classes::ClassOrders,
     churn: Churn,
 }
 
@@ -171,7 +173,7 @@ impl World {
         if volume.state != VolumeState::Ready {
             return;
         }
-        if let Some(request) = self.size_change(&volume) {
+        if let Some(request) = self.size_change(&volume).or_else(|| self.class_change(&volume)) {
             return self.order(request);
         }
         let id = volume.id;

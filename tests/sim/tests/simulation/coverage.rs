@@ -43,6 +43,7 @@ fn seeds_draw_every_possible_pair() {
             ("min-in-sync 2", setup.min_in_sync > 1),
             ("snapshots", setup.snapshots.is_some()),
             ("NVMe", setup.nvme),
+            ("pool classes", setup.classes),
             ("backups", setup.snapshots.is_some_and(|it| it.backups)),
             ("live restores", setup.snapshots.is_some_and(|it| it.restores)),
         ];

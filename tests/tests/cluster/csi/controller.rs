@@ -46,7 +46,9 @@ fn driver_stays_alive_while_the_api_is_unavailable() {
 fn invalid_claims_are_refused_before_the_api_is_called() {
     let storage = Storage::unreachable();
     let driver = storage.controller();
-    for parameter in [("replica", "1"), ("stripes", "many"), ("protocol", "fc"), ("ha", "maybe"), ("iops", "-1")] {
+    for parameter in
+        [("replica", "1"), ("stripes", "many"), ("protocol", "fc"), ("ha", "maybe"), ("class", "tape"), ("iops", "-1")]
+    {
         refused(driver.create(raw("bad", &[parameter])), Code::InvalidArgument, parameter.0);
     }
     refused(driver.create(raw("bad", &[("snapshotEvery", "1h")])), Code::InvalidArgument, "keep");

@@ -12,6 +12,7 @@ use utoipa::ToSchema;
 use super::choices::{ReadFrom, WritePath};
 use crate::api::cluster::{Finding, Health};
 use crate::api::exports::Protocol;
+use crate::api::membership::PoolClass;
 use crate::live::snapshot::ReplicaState;
 use crate::status::overview::{Overview, replica_state};
 use crate::status::{self, Areas};
@@ -57,6 +58,8 @@ pub(in crate::api) struct Volume {
     limits: Limits,
     write_path: WritePath,
     read_from: ReadFrom,
+    /// The class of pools that it asks for.
+    class: PoolClass,
     /// The silence after which a node counts as failed, unless its round trips are long.
     node_timeout_ms: u32,
     /// The time within which a silent initiator is dropped.
@@ -99,6 +102,7 @@ impl Volume {
             protocol,
             restricted: _,
             links: links @ LinkOptions { read_from, node_timeout_ms: _ },
+            class,
         } = &volume.options;
         Self {
             id: volume.id.to_string(),
@@ -129,6 +133,7 @@ impl Volume {
             limits: Limits::of(qos),
             write_path: (*path).into(),
             read_from: (*read_from).into(),
+            class: (*class).into(),
             node_timeout_ms: links.node_timeout(),
             initiator_timeout_secs: failover.initiator_timeout().as_secs(),
             floating_ip: floating_ip.map(|ip| ip.to_string()),

@@ -10,6 +10,10 @@ import { href } from "./widgets.js";
 /** @param {string} [value] @returns {Field} */
 export const protocolField = (value) => ({ name: "protocol", label: "Protocol", value, options: [["iscsi", "iSCSI"], ["nvme", "NVMe/TCP"]] });
 
+/** @param {string} value @param {string} automatic The label of `auto`. @returns {Field} */
+export const classField = (value, automatic) =>
+  ({ name: "class", label: "Class of disks", value, options: [["auto", automatic], ["nvme", "NVMe"], ["ssd", "SSD"], ["hdd", "Hard disk"]] });
+
 /** @param {string} label @param {string} [hint] @returns {Field} */
 export const secretField = (label, hint) => ({ name: "secret", label, hint, type: "password", parse: (passphrase) => ({ passphrase }) });
 
@@ -56,6 +60,7 @@ export const editSettings = (volume) => ({
     { name: "write_path", label: "Write path", half: true, value: volume.write_path, options: [["auto", "Automatic"], ["direct", "Direct"], ["relay", "Relay"]] },
     { name: "read_from", label: "Read from", half: true, value: volume.read_from, options: [["nearby", "Nearby replicas"], ["any", "Any replica"]] },
     { name: "node_timeout_ms", label: "Node timeout", parse: parse.duration, value: parse.durationText(volume.node_timeout_ms) },
+    classField(volume.class, "Any"),
     { name: "read_only", label: "Read-only for every host", type: "checkbox", value: volume.read_only },
   ],
   async submit(values) {

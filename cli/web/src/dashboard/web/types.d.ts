@@ -15,7 +15,7 @@ interface Io {
 
 interface Finding { health: Health; cause: string; next: string | null }
 interface Space { capacity: number; used: number | null; allotted: number }
-interface Pool { name: string; kind: string; space: Space; replicas: number; has_problem: boolean; io: Io | null }
+interface Pool { name: string; kind: string; class: string | null; space: Space; replicas: number; has_problem: boolean; io: Io | null }
 
 interface Member {
   name: string;
@@ -162,6 +162,7 @@ interface VolumeSettings {
   origin: string | null;
   write_path: string;
   read_from: string;
+  class: string;
   node_timeout_ms: number;
   limits: Record<string, number>;
   labels: Record<string, string>;

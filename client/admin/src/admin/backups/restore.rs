@@ -17,6 +17,8 @@ pub struct RestoreVolume {
     pub live: bool,
     pub replicas: Option<u32>,
     pub stripes: Option<u32>,
+    /// A backup records no class.
+    pub class: PoolClass,
     /// `None` leaves the volume unexported.
     pub gateways: Option<GatewayRequest>,
     /// Bytes per second. The reads of a live restore's hosts are not limited.
@@ -48,7 +50,7 @@ impl Admin {
     }
 
     async fn start_restore(&self, request: RestoreVolume) -> Result<Restoring> {
-        let RestoreVolume { backup: source, name, live, replicas, stripes, mut gateways, limit } = request;
+        let RestoreVolume { backup: source, name, live, replicas, stripes, class, mut gateways, limit } = request;
         check_limit(limit)?;
         let backup = self.find_own_backup(&source).await?;
         let status = self.status().await?;
@@ -58,7 +60,8 @@ impl Admin {
             let near = able.into_iter().filter(|gateway| !status.view.is_remote(gateway));
             gateways.preferred.extend(near.filter(|_| self.own_gateway.is_none()));
         }
-        let spec = spec_of(&backup, &name, replicas, stripes);
+        let mut spec = spec_of(&backup, &name, replicas, stripes);
+        spec.options.class = class;
         let spec = self.plan_volume(CreateVolume { spec, gateways, encrypted: false }).await?;
         let (owner, mut job) = (spec.export.clone(), None);
         let created = if live {

@@ -61,6 +61,26 @@ impl ControlClient {
         })
     }
 
+    /// Overrides the detected class of a pool, and returns the revision.
+    ///
+    /// # Errors
+    /// [`Refusal::NotFound`] for an unknown pool; otherwise see [`ControlError`].
+    #[doc(hidden)]
+    pub fn set_pool_class<'a>(
+        &'a self,
+        node: NodeId,
+        pool: &'a str,
+        class: proto::cluster::PoolClass,
+    ) -> Reply<'a, u64> {
+        Box::pin(async move {
+            self.change_membership(|mut client, request| async move {
+                let assigned = Some(proto::cluster::AssignedClass { node, pool: pool.into(), class }.into());
+                client.set_pool_class(pb::SetPoolClassRequest { request, assigned }).await
+            })
+            .await
+        })
+    }
+
     /// Removes a pool, and returns the revision.
     ///
     /// # Errors

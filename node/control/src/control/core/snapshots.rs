@@ -117,7 +117,8 @@ impl ControlCore {
         spec: CloneSpec,
     ) -> Result<Command, CodedRefusal> {
         let options = spec.options.clone();
-        let spec = self.machine.clone_spec(origin, spec)?;
+        let mut spec = self.machine.clone_spec(origin, spec)?;
+        spec.options.class = options.class.unwrap_or(spec.options.class);
         check_spec(&spec)?;
         spec.export
             .iter()

@@ -35,6 +35,12 @@ impl Membership for Services {
         self.change_membership(request, MembershipCommand::AddPool { node: NodeId(node), name, settings }).await
     }
 
+    async fn set_pool_class(&self, rpc: Rpc<pb::SetPoolClassRequest>) -> Answer<pb::Done> {
+        let pb::SetPoolClassRequest { request, assigned } = rpc.into_inner();
+        let assigned = assigned.unwrap_or_default().try_into().map_err(bad)?;
+        self.change_membership(request, MembershipCommand::SetPoolClass(assigned)).await
+    }
+
     async fn remove_pool(&self, rpc: Rpc<pb::RemovePoolRequest>) -> Answer<pb::Done> {
         let pb::RemovePoolRequest { request, node, name } = rpc.into_inner();
         let command = MembershipCommand::RemovePool { node: NodeId(node), name: pool_name(name)? };

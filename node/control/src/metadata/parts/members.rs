@@ -244,6 +244,7 @@ impl Members {
             (!is_default(state), FeatureLevel::MEMBERSHIP),
             (state.enrolments.iter().any(|known| known.adopted_at.is_some()), FeatureLevel::POOL_ADOPTION),
             (!state.duplicates.is_empty(), FeatureLevel::DUPLICATE_MEMBERS),
+            (!state.pool_classes.is_empty(), FeatureLevel::POOL_CLASSES),
         ];
         if uses.into_iter().any(|(is_used, needed)| is_used && level < needed) {
             return Err(BadSnapshot::senseless(format!("changes of membership at feature level {level}")));

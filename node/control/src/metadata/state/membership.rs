@@ -38,6 +38,9 @@ pub enum MembershipCommand {
     AddPool { node: NodeId, name: String, settings: PoolSettings },
     /// Makes a node close a pool that holds no replica.
     RemovePool { node: NodeId, name: String },
+    /// Overrides the detected class of a pool.
+    #[doc(hidden)]
+    SetPoolClass(AssignedClass),
     /// A node has closed a removed pool, and its configuration file does not list it.
     PoolClosed { node: NodeId, name: String },
     /// Joins a storage node that has kept the pools of the node `former`.
@@ -60,6 +63,7 @@ impl MembershipCommand {
             | Self::AddPool { .. }
             | Self::RemovePool { .. }
             | Self::PoolClosed { .. } => FeatureLevel::MEMBERSHIP,
+            Self::SetPoolClass(_) => FeatureLevel::POOL_CLASSES,
             Self::Adopt { .. } => FeatureLevel::POOL_ADOPTION,
             Self::ReportDuplicates { .. } => FeatureLevel::DUPLICATE_MEMBERS,
         }
@@ -112,6 +116,7 @@ impl Metadata {
             }
             MembershipCommand::AddPool { node, name, settings } => self.add_pool(node, name, settings, change)?,
             MembershipCommand::RemovePool { node, name } => self.remove_pool(node, name, change)?,
+            MembershipCommand::SetPoolClass(assigned) => self.set_pool_class(assigned, change)?,
             MembershipCommand::PoolClosed { node, name } => self.members.pool_closed(node, &name, change),
             MembershipCommand::Adopt { former, join } => self.adopt(former, *join, change)?,
             MembershipCommand::ReportDuplicates { observer, found } => {

@@ -32,6 +32,9 @@ impl Metadata {
         change: &mut Change,
     ) -> Result<Answer, CodedRefusal> {
         let mut volume = self.volumes.live(id)?.clone();
+        if let Some(class) = asked.class {
+            self.view_with(false, Vec::new()).pool_classes().require(class, volume.replicas)?;
+        }
         let has_new_protocol = protocol::change(&mut volume, asked.protocol)?;
         failover::change(self, &mut volume, asked.failover.clone())?;
         encryption::change(self, &mut volume, asked.encryption.clone())?;

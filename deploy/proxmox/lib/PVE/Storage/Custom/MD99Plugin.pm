@@ -101,13 +101,15 @@ sub properties ($class) {
         'md99-ha' => { type => 'boolean', default => 1, description => 'Give each new disk two gateways.' },
         'md99-replicas' =>
             { type => 'integer', minimum => 1, maximum => 5, default => 3, description => 'Replicas of each new disk.' },
+        'md99-class' =>
+            { type => 'string', enum => [qw(auto nvme ssd hdd)], description => 'Class of the pools of each new disk.' },
         'md99-stripes' =>
             { type => 'integer', minimum => 1, maximum => 32, default => 1, description => 'Mirrors of each new disk.' },
     };
 }
 
 sub options ($class) {
-    my @optional = qw(md99-ca md99-ha md99-replicas md99-stripes password nodes disable content shared bwlimit);
+    my @optional = qw(md99-ca md99-ha md99-replicas md99-stripes md99-class password nodes disable content shared bwlimit);
     return { 'md99-api' => {}, map { $_ => { optional => 1 } } @optional };
 }
 

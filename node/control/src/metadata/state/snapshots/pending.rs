@@ -13,6 +13,7 @@ impl SnapshotCommand {
     pub(in crate::metadata) fn needed_level(&self) -> FeatureLevel {
         match self {
             Self::Report { report: Report::Failed { is_disk_error: true, .. }, .. } => FeatureLevel::AREA_DISK_ERRORS,
+            Self::Clone { options, .. } if options.class.is_some() => FeatureLevel::POOL_CLASSES,
             _ => FeatureLevel::SNAPSHOTS,
         }
     }
