@@ -7,6 +7,7 @@ use client::control::{JoinError, JoinFailure, JoinPlan, Joined, MemberPlan, join
 use client::gateway::GatewayConfig;
 use node::daemon::identity;
 use proto::cluster::{MAX_NODES, Refusal, RefusalCode};
+use proto::id::NodeId;
 use proto::tls::{Token, identity_in};
 
 use super::host::{Host, HostArgs, Installed, failure};
@@ -32,13 +33,24 @@ pub struct GatewayOptions {
 
 /// Joins as a storage node, and starts it.
 pub async fn join_node(args: &HostArgs, token: &Token, name: Option<&str>) -> Outcome<Installed> {
+    join_node_as(args, token, name, None).await
+}
+
+/// Like [`join_node`]. A host whose pools are empty takes the place of the stopped node `replaced`. Its pools get their
+/// default names, so the node recreates the replicas there as after a lost disk.
+pub(super) async fn join_node_as(
+    args: &HostArgs,
+    token: &Token,
+    name: Option<&str>,
+    replaced: Option<NodeId>,
+) -> Outcome<Installed> {
     let host = Host::open(args, Daemon::Node).await?;
     let is_configured = host.is_configured();
     if !is_configured {
         let request = |plan: &Plan| {
             let [control_addr, data_addr] = NODE_PORTS.map(|offset| plan.public_addr(offset));
             let node = MemberPlan { name: plan.name.clone(), control_addr, data_addr, tls: host.tls() };
-            JoinPlan { node: Some(node), former_node: plan.former_node, ..JoinPlan::default() }
+            JoinPlan { node: Some(node), former_node: plan.former_node.or(replaced), ..JoinPlan::default() }
         };
         let (mut plan, joined) = enrol(&host, token, name, String::new(), request).await?;
         plan.pools.create().await?;

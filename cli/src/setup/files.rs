@@ -17,7 +17,8 @@ use super::service::Daemon;
 use crate::config::ClusterConfig;
 use crate::failure::Outcome;
 
-const HEADER: &str = "# Written by `cluster init` or `cluster join`. See /usr/share/doc/md99/configuration.md.\n";
+pub(super) const HEADER: &str =
+    "# Written by `cluster init` or `cluster join`. See /usr/share/doc/md99/configuration.md.\n";
 
 /// Whether `init` or `join` wrote this file.
 pub(super) fn is_generated(path: &Path) -> bool {

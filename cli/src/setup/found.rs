@@ -28,10 +28,7 @@ pub async fn found(
 ) -> Outcome<(Installed, [Token; 2])> {
     let host = Host::open(args, Daemon::Node).await?;
     if !host.config().exists() {
-        let plan = Plan::make(&host, Wish { cluster: None, name, options: format!("{cluster_name} {prefix}") }).await?;
-        plan.store(&host)?;
-        plan.pools.create().await?;
-        create(&host, &plan, cluster_name, prefix)?;
+        configure(&host, name, cluster_name, prefix).await?;
     }
     let (identity, name) = host.configured(None, name).await?;
     let known = ClusterConfig::load(&host.layout.config("cluster"))?;
@@ -47,6 +44,14 @@ pub async fn found(
     let node = token(TokenSpec { uses: 2, admin: nodes_are_admins, ..TokenSpec::new(TokenRole::Node) })?;
     let client = token(TokenSpec { admin: true, ..TokenSpec::new(TokenRole::Client) })?;
     Ok((host.start(&identity, name, false).await?, [node, client]))
+}
+
+/// Creates the cluster's CA, its first raft state and the node's files.
+pub(super) async fn configure(host: &Host<'_>, name: Option<&str>, cluster_name: &str, prefix: &IqnPrefix) -> Outcome {
+    let plan = Plan::make(host, Wish { cluster: None, name, options: format!("{cluster_name} {prefix}") }).await?;
+    plan.store(host)?;
+    plan.pools.create().await?;
+    create(host, &plan, cluster_name, prefix)
 }
 
 fn create(host: &Host<'_>, plan: &Plan, cluster_name: &str, prefix: &IqnPrefix) -> Outcome {

@@ -9,7 +9,8 @@
 //!    repetition that finds it skips to the next step.
 //! 5. Start the daemons (`service`), wait until the cluster uses them (`ready`), and remove the journal.
 //!
-//! A host with a node and a gateway takes these steps twice (`both`).
+//! A host with a node and a gateway takes these steps twice (`both`). A storage pod takes them without a user, and runs
+//! the daemons itself (`kubernetes`).
 
 mod both;
 mod enrol;
@@ -18,6 +19,7 @@ mod found;
 mod group;
 mod host;
 mod kept;
+pub(crate) mod kubernetes;
 mod layout;
 mod plan;
 pub mod pool;

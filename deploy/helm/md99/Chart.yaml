@@ -1,6 +1,6 @@
 apiVersion: v2
 name: md99
-description: The CSI driver for md99, a replicated block store
+description: md99, a replicated block store, and its CSI driver
 type: application
 version: 0.5.0
 appVersion: 0.5.0

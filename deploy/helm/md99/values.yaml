@@ -1,5 +1,43 @@
 # docs/kubernetes.md describes the installation and the parameters of the classes.
 
+# Runs md99 itself: a storage node, a gateway and the REST API on each Kubernetes node that the rules below admit.
+storage:
+  enabled: false
+  # The pools of a node that joins: directories of the host, lvm:VG or lvm:VG/THINPOOL.
+  pools: [/var/lib/md99/pool]
+  # The host's directory for the raft log and the identities. Never change it.
+  stateDir: /var/lib/md99/kubernetes
+  # Ports of the host. `node` also takes the ports 1 and 10 above it, and `metrics` the next. NVMe/TCP uses `iscsi` + 1160.
+  ports: {node: 7400, iscsi: 3260, api: 8099, metrics: 9498, probe: 9497}
+  # The pause between two pods of an upgrade, in which the workers reconnect to the restarted gateway.
+  minReadySeconds: 20
+  # The label md99.io/storage=false also keeps the pods off a node.
+  nodeSelector: {kubernetes.io/os: linux}
+  tolerations: []
+  # Set no memory limit. A gateway that is killed for it interrupts every volume that it serves.
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
+  priorityClassName: system-node-critical
+  podAnnotations: {}
+  # Further variables of the daemons, such as [{name: MD99_NO_BUSY_POLL, value: "true"}].
+  env: []
+
+lostNodes:
+  # Fences an unreachable node at the gateways, and then releases its pods. `auto` is true with storage.enabled.
+  fence: auto
+
+# Where the pods reach Kubernetes' API, if not at the Service `kubernetes`, which needs kube-proxy.
+kubernetesApi:
+  host: ""
+  port: 6443
+
+# A ServiceMonitor and the alert rules for the storage pods. `auto` needs the Prometheus operator's CRDs.
+monitoring:
+  enabled: auto
+  # The labels by which Prometheus selects them, such as {release: kube-prometheus-stack}.
+  labels: {}
+
+# An md99 cluster outside Kubernetes. Leave this section empty with storage.enabled.
 api:
   # Required: the addresses of md99's REST API, such as https://server1:8099. The driver tries them in turn.
   addresses: []
@@ -25,14 +63,15 @@ authentication:
 # StorageClasses by name. Set one to null to remove it.
 storageClasses:
   md99:
-    default: false
+    # `auto` is true with storage.enabled, unless another of these classes is the default.
+    default: auto
     # With false, the class does not use the credentials above.
     authenticate: true
     fsType: ext4
     reclaimPolicy: Delete
     volumeBindingMode: Immediate
     mountOptions: []
-    # For example {replicas: 2, ha: true, iops: 5000}.
+    # For example {replicas: 2, ha: true, iops: 5000}. With storage.enabled, the defaults are {protocol: nvme, ha: true}.
     parameters: {}
 
 # The parameters of VolumeAttributesClasses by name, such as {slow: {iops: 500}}. They need Kubernetes 1.34.
@@ -65,6 +104,8 @@ controller:
   # The calls that each sidecar has in progress at once, and the time after which it repeats one.
   workers: 8
   timeout: 60s
+  # `auto` is true with storage.enabled, so that storage does not depend on the pod network. It takes ports 9811 to 9814.
+  hostNetwork: auto
   resources:
     requests: {cpu: 20m, memory: 64Mi}
   priorityClassName: system-cluster-critical

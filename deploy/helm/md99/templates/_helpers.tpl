@@ -17,7 +17,21 @@ namespace: {{ $.Release.Namespace | quote }}
 labels: {{- include "md99.labels" $ | nindent 2 }}
 {{- end }}
 
-{{/* Each of the next four is "true" or empty. */}}
+{{/* Each of the next seven is "true" or empty. `--reuse-values` may leave out the sections that a release added. */}}
+{{- define "md99.storage" -}}
+{{- if (.Values.storage).enabled }}true{{ end -}}
+{{- end }}
+
+{{- define "md99.fences" -}}
+{{- $wanted := toString (.Values.lostNodes).fence -}}
+{{- if or (eq $wanted "true") (and (ne $wanted "false") (include "md99.storage" .)) }}true{{ end -}}
+{{- end }}
+
+{{- define "md99.controllerOnHost" -}}
+{{- $wanted := toString .Values.controller.hostNetwork -}}
+{{- if or (eq $wanted "true") (and (ne $wanted "false") (include "md99.storage" .)) }}true{{ end -}}
+{{- end }}
+
 {{- define "md99.snapshots" -}}
 {{- $wanted := toString .Values.snapshots.enabled -}}
 {{- $found := .Capabilities.APIVersions.Has "snapshot.storage.k8s.io/v1/VolumeSnapshotClass" -}}
@@ -50,6 +64,22 @@ labels: {{- include "md99.labels" $ | nindent 2 }}
 {{- end }}
 {{- end }}
 
+{{/* A class's parameters with their defaults, as JSON. Takes (list $ CLASS). */}}
+{{- define "md99.classParameters" -}}
+{{- $all := dict -}}
+{{- if include "md99.storage" (first .) }}{{ $all = dict "protocol" "nvme" "ha" true }}{{ end -}}
+{{- range $key, $value := (last .).parameters }}{{ $_ := set $all $key $value }}{{ end -}}
+{{ toJson $all }}
+{{- end }}
+
+{{/* Entries of a container's `env`. Every client of Kubernetes' API reads these variables. */}}
+{{- define "md99.kubernetesApi" -}}
+{{- with .Values.kubernetesApi }}{{ if .host -}}
+- {name: KUBERNETES_SERVICE_HOST, value: {{ quote .host }}}
+- {name: KUBERNETES_SERVICE_PORT, value: {{ .port | default 6443 | quote }}}
+{{- end }}{{ end -}}
+{{- end }}
+
 {{/* Takes (list $ .Values.controller) or (list $ .Values.node). */}}
 {{- define "md99.scheduling" -}}
 {{- $pod := pick (last .) "priorityClassName" "nodeSelector" "affinity" "tolerations" -}}
@@ -63,6 +93,8 @@ name: driver
 image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
+{{- /* Beside the storage pods, a busy host could fail these probes, and each run would start a process. */}}
+{{- if not (include "md99.storage" .) }}
 # The probe does not involve the API, so an outage of md99 restarts nothing.
 startupProbe:
   exec:
@@ -76,13 +108,18 @@ livenessProbe:
   periodSeconds: 30
   timeoutSeconds: 10
   failureThreshold: 4
+{{- end }}
 args:
   - csi
   - --endpoint=unix:///csi/csi.sock
   - --driver-name={{ .Values.driverName }}
-  - --api={{ join "," .Values.api.addresses | required "api.addresses is empty; add --set 'api.addresses={https://HOST:8099}'" }}
+  {{- if include "md99.storage" . }}
+  - --api-file=/etc/md99/api/addresses
+  {{- else }}
+  - --api={{ join "," .Values.api.addresses | required "api.addresses is empty; add --set storage.enabled=true, or --set 'api.addresses={https://HOST:8099}'" }}
+  {{- end }}
   - --token-file=/etc/md99/api/token
-  {{- if .Values.api.ca }}
+  {{- if or .Values.api.ca (include "md99.storage" .) }}
   - --ca-file=/etc/md99/api/ca.crt
   {{- end }}
 {{- end }}
@@ -93,9 +130,15 @@ name: api
 projected:
   defaultMode: 0440
   sources:
+    {{- if include "md99.storage" . }}
+    # The storage pods create this Secret, and the pod starts once it exists.
+    - secret:
+        name: {{ .Release.Name }}-storage-api
+    {{- else }}
     - secret:
         name: {{ .Values.api.existingSecret | default (printf "%s-api" .Release.Name) }}
         items: [{key: token, path: token}]
+    {{- end }}
     {{- if .Values.api.ca }}
     - configMap:
         name: {{ .Release.Name }}-api
@@ -121,18 +164,29 @@ resources: {{- toYaml $sidecars.resources | nindent 2 }}
 {{/* A sidecar of the controller. Takes (list $ NAME PORT), and ends in the list of arguments. */}}
 {{- define "md99.controllerSidecar" -}}
 {{- $ := first . -}}
+{{- $port := last . -}}
 {{ include "md99.sidecar" (initial .) }}
+{{- if include "md99.controllerOnHost" $ }}
+{{- $port = add $port 1730 }}
+ports: [{containerPort: {{ $port }}}]
+{{- end }}
+{{- with include "md99.kubernetesApi" $ }}
+env: {{- nindent 2 . }}
+{{- end }}
 {{ include "md99.unprivileged" $ }}
 volumeMounts:
   - {name: socket, mountPath: /csi}
 livenessProbe:
-  httpGet: {path: /healthz/leader-election, port: {{ last . }}}
+  httpGet: {path: /healthz/leader-election, port: {{ $port }}}
   initialDelaySeconds: 30
   periodSeconds: 30
   timeoutSeconds: 10
+  {{- if include "md99.storage" $ }}
+  failureThreshold: 20
+  {{- end }}
 args:
   - --csi-address=/csi/csi.sock
-  - --http-endpoint=:{{ last . }}
+  - --http-endpoint=:{{ $port }}
   - --timeout={{ $.Values.controller.timeout }}
   - --retry-interval-max=1m
   - --kube-api-qps=20

@@ -1,12 +1,15 @@
+{{- $auto := include "md99.storage" . }}
+{{- range .Values.storageClasses }}{{ if and (kindIs "map" .) (eq (toString .default) "true") }}{{ $auto = "" }}{{ end }}{{ end }}
 {{- range $name, $class := .Values.storageClasses }}
 {{- if kindIs "map" $class }}
+{{- $parameters := include "md99.classParameters" (list $ $class) | fromJson }}
 ---
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata:
   name: {{ quote $name }}
   labels: {{- include "md99.labels" $ | nindent 4 }}
-  {{- if $class.default }}
+  {{- if has (toString $class.default) (list "true" (empty $auto | ternary "true" "auto")) }}
   annotations: {storageclass.kubernetes.io/is-default-class: "true"}
   {{- end }}
 provisioner: {{ $.Values.driverName }}
@@ -19,7 +22,7 @@ mountOptions: {{ toJson . }}
 parameters:
   csi.storage.k8s.io/fstype: {{ $class.fsType | default "ext4" }}
   {{- if and (include "md99.authenticates" $) (dig "authenticate" true $class) }}
-  {{- $key := eq (toString (get ($class.parameters | default dict) "protocol")) "nvme" | ternary "dhchapSecret" "chapSecret" }}
+  {{- $key := eq (toString $parameters.protocol) "nvme" | ternary "dhchapSecret" "chapSecret" }}
   {{- if not (or $.Values.authentication.existingSecret (get $.Values.authentication $key)) }}
   {{- fail (printf "the class %s needs authentication.%s; set it, or storageClasses.%s.authenticate=false" $name $key $name) }}
   {{- end }}
@@ -28,7 +31,7 @@ parameters:
   csi.storage.k8s.io/{{ . }}-secret-namespace: {{ quote $.Release.Namespace }}
   {{- end }}
   {{- end }}
-  {{- include "md99.parameters" $class.parameters }}
+  {{- include "md99.parameters" $parameters }}
 {{- end }}
 {{- end }}
 

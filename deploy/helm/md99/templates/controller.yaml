@@ -1,10 +1,21 @@
+{{- $controller := .Values.controller -}}
+{{- if include "md99.fences" . -}}
+{{- /* The controller fences a lost node, so it leaves that node at once. The first toleration that matches counts. */ -}}
+{{- $leave := dict "key" "node.kubernetes.io/unreachable" "operator" "Exists" "effect" "NoExecute" "tolerationSeconds" 0 -}}
+{{- $controller = set (deepCopy $controller) "tolerations" (prepend ($controller.tolerations | default list) $leave) -}}
+{{- end -}}
 apiVersion: apps/v1
 kind: Deployment
 metadata: {{- include "md99.metadata" (list . "controller") | nindent 2 }}
 spec:
   # Only one driver may be active. Each sidecar has its own lease, so a second pod could win some of them.
   replicas: 1
+  {{- if include "md99.storage" . }}
+  # Recreate would wait for a pod on a lost node to end.
+  strategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 0, maxUnavailable: 1}}
+  {{- else }}
   strategy: {type: Recreate}
+  {{- end }}
   selector:
     matchLabels:
       {{- include "md99.selector" . | nindent 6 }}
@@ -16,7 +27,13 @@ spec:
         app.kubernetes.io/component: controller
       annotations: {{- toYaml .Values.controller.podAnnotations | nindent 8 }}
     spec:
-      {{- include "md99.scheduling" (list . .Values.controller) | nindent 6 }}
+      {{- include "md99.scheduling" (list . $controller) | nindent 6 }}
+      {{- if include "md99.controllerOnHost" . }}
+      hostNetwork: true
+      {{- if not (include "md99.storage" .) }}
+      dnsPolicy: ClusterFirstWithHostNet
+      {{- end }}
+      {{- end }}
       serviceAccountName: {{ .Release.Name }}-controller
       # A Service named md99 would otherwise set MD99_* variables.
       enableServiceLinks: false
@@ -29,6 +46,12 @@ spec:
       containers:
         - {{ include "md99.driver" . | indent 10 | trim }}
             - --controller
+            {{- if include "md99.fences" . }}
+            - --fence-lost-nodes
+            {{- end }}
+          {{- with include "md99.kubernetesApi" . }}
+          env: {{- nindent 12 . }}
+          {{- end }}
           {{- include "md99.unprivileged" . | nindent 10 }}
           resources: {{- toYaml .Values.controller.resources | nindent 12 }}
           volumeMounts:

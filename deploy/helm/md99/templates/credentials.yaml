@@ -1,14 +1,17 @@
 {{- with .Values.api }}
+{{- if and (include "md99.storage" $) (or .addresses .token .existingSecret .ca) }}
+{{- fail "storage.enabled runs md99 inside Kubernetes, but `api` names a cluster outside; remove one" }}
+{{- end }}
 {{- if and .token .existingSecret }}
 {{- fail "api.token and api.existingSecret are both set; remove one" }}
 {{- end }}
-{{- if not .existingSecret }}
+{{- if not (or .existingSecret (include "md99.storage" $)) }}
 ---
 apiVersion: v1
 kind: Secret
 metadata: {{- include "md99.metadata" (list $ "api") | nindent 2 }}
 data:
-  token: {{ trim .token | required "api.token is empty; create one with `cluster create-api-token kubernetes --role provisioner`" | b64enc | quote }}
+  token: {{ trim .token | required "api.token is empty; create one with `cluster create-api-token kubernetes --role provisioner`, or add --set storage.enabled=true" | b64enc | quote }}
 {{- end }}
 {{- if .ca }}
 ---

@@ -1,0 +1,220 @@
+//! The Helm chart's storage pods, as processes on loopback addresses, with a mock of Kubernetes' API.
+
+use std::collections::BTreeMap;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::Child;
+use std::sync::{Arc, Mutex};
+
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use serde_json::{Value, json};
+
+use crate::support::*;
+
+const NODES: [&str; 3] = ["a", "b", "c"];
+const DEPLOYMENT: &str = "/apis/apps/v1/namespaces/md99/deployments/storage";
+const SECRETS: &str = "/api/v1/namespaces/md99/secrets";
+const PROBE_PORT: u16 = 9497;
+/// The mock stops after this many requests.
+const MAX_REQUESTS: usize = 100_000;
+
+/// Kubernetes' objects by path.
+type Objects = BTreeMap<String, Value>;
+
+/// Applies a JSON merge patch that removes nothing.
+fn merge(object: &mut Value, patch: &Value) {
+    match patch.as_object() {
+        Some(fields) => fields.iter().for_each(|(key, value)| merge(&mut object[key.as_str()], value)),
+        None => *object = patch.clone(),
+    }
+}
+
+fn respond(objects: &mut Objects, method: &str, path: &str, mut body: Value) -> (u16, Value) {
+    if path == "/api/v1/nodes" {
+        let nodes: Vec<&Value> = NODES.iter().map(|name| &objects[&format!("{path}/{name}")]).collect();
+        return (200, json!({"items": nodes}));
+    }
+    if path.ends_with("/events") {
+        return (201, body);
+    }
+    if method == "POST" {
+        let path = format!("{path}/{}", body["metadata"]["name"].as_str().unwrap());
+        if objects.contains_key(&path) {
+            return (409, json!({}));
+        }
+        body["metadata"]["resourceVersion"] = "1".into();
+        objects.insert(path, body.clone());
+        return (201, body);
+    }
+    let Some(object) = objects.get_mut(path.trim_end_matches("/scale")) else { return (404, json!({})) };
+    if method == "PATCH" {
+        merge(object, &body);
+    }
+    (200, object.clone())
+}
+
+fn serve(objects: &Mutex<Objects>, mut stream: &TcpStream) -> Option<()> {
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).ok()?;
+    let mut reader = BufReader::new(stream);
+    let head: Vec<String> = (&mut reader).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
+    let length = head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse::<usize>().ok());
+    let mut body = vec![0; length.unwrap_or(0)];
+    reader.read_exact(&mut body).ok()?;
+    let mut words = head.first()?.split([' ', '?']);
+    let (method, path) = (words.next()?, words.next()?);
+    let body: Value = serde_json::from_slice(&body).unwrap_or_default();
+    let (status, answer) = respond(&mut objects.lock().unwrap(), method, path, body);
+    let answer = answer.to_string();
+    let response = format!("HTTP/1.1 {status} Mock\r\ncontent-length: {}\r\n\r\n{answer}", answer.len());
+    stream.write_all(response.as_bytes()).ok()
+}
+
+struct Kubernetes {
+    home: TestCluster,
+    url: String,
+    objects: Arc<Mutex<Objects>>,
+    /// The first three bytes of the hosts' addresses.
+    network: String,
+    /// By node, each with its address.
+    pods: BTreeMap<&'static str, (String, Child)>,
+}
+
+impl Kubernetes {
+    fn new() -> Self {
+        let node = |name: &str| (format!("/api/v1/nodes/{name}"), json!({"metadata": {"name": name}}));
+        let mut objects: Objects = NODES.into_iter().map(node).collect();
+        objects.insert(DEPLOYMENT.into(), json!({"spec": {"replicas": 1}}));
+        let objects = Arc::new(Mutex::new(objects));
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let shared = objects.clone();
+        std::thread::spawn(move || {
+            for stream in listener.incoming().take(MAX_REQUESTS).flatten() {
+                serve(&shared, &stream);
+            }
+        });
+        let home = TestCluster::empty();
+        std::fs::create_dir_all(home.dir()).unwrap();
+        std::fs::write(home.home("token"), "token").unwrap();
+        std::fs::write(home.home("namespace"), "md99").unwrap();
+        let [a, b, ..] = *uuid::Uuid::new_v4().as_bytes();
+        Self { home, url, objects, network: format!("127.{}.{b}", a.max(1)), pods: BTreeMap::new() }
+    }
+
+    fn object(&self, path: &str) -> Value {
+        self.objects.lock().unwrap().get(path).cloned().unwrap_or_default()
+    }
+
+    fn file(&self, node: &str, name: &str) -> PathBuf {
+        self.home.home(node).join(name)
+    }
+
+    /// `host` is the last byte of the node's address.
+    fn start(&mut self, node: &'static str, host: u8) {
+        let address = format!("{}.{host}", self.network);
+        let mut command = program(&["kubernetes-storage", "--deployment=storage", "--interval-ms=200"]);
+        command.args(["--node", node, "--address", &address]);
+        command.arg("--dir").arg(self.file(node, "state")).arg("--pool").arg(self.file(node, "pool"));
+        command.env("MD99_KUBERNETES_API", &self.url).env("MD99_KUBERNETES_CREDENTIALS", self.home.dir());
+        command.env("MD99_NO_BUSY_POLL", "true").process_group(0);
+        self.pods.insert(node, (address, command.spawn().unwrap()));
+    }
+
+    /// Waits until the answer to the pod's probe contains `words`.
+    fn wait_probe(&self, node: &str, words: &str) {
+        let probe = || -> std::io::Result<String> {
+            let mut stream = TcpStream::connect((self.pods[node].0.as_str(), PROBE_PORT))?;
+            stream.write_all(b"GET /ready HTTP/1.1\r\n\r\n")?;
+            std::io::read_to_string(stream)
+        };
+        wait_until(&format!("pod {node} to answer {words:?}"), || {
+            let answer = probe().map_err(|error| error.to_string())?;
+            if answer.contains(words) { Ok(()) } else { Err(answer) }
+        });
+    }
+
+    fn wait_ready(&self) {
+        for node in NODES {
+            self.wait_probe(node, "200 OK");
+        }
+    }
+
+    /// The driver's Secret, once it has a token.
+    fn wait_api(&self) -> Value {
+        let secret =
+            || Some(self.object(&format!("{SECRETS}/storage-api"))).filter(|it| it["data"]["token"].is_string());
+        wait_for("the driver's Secret", secret)
+    }
+
+    /// Runs a command as `kubectl exec` would.
+    fn exec(&self, node: &str, args: &[&str]) -> String {
+        let mut command = program(args);
+        command.env("MD99_CONFIG", self.file(node, "state/cluster.toml"));
+        let output = output(command);
+        assert!(output.status.success(), "{}", stderr(&output));
+        stdout(&output)
+    }
+
+    fn setting(&self, node: &str, file: &str, key: &str) -> toml::Value {
+        let table: toml::Table = std::fs::read_to_string(self.file(node, file)).unwrap().parse().unwrap();
+        table[key].clone()
+    }
+
+    fn delete_namespace(&mut self) {
+        for (_, pod) in self.pods.values() {
+            kill_process(Pid::from_child(pod), Signal::TERM).unwrap();
+        }
+        for (_, pod) in self.pods.values_mut() {
+            assert!(wait_child(pod, WAIT_TIMEOUT).success());
+        }
+        self.pods.clear();
+        self.objects.lock().unwrap().retain(|path, _| !path.starts_with(SECRETS));
+    }
+}
+
+impl Drop for Kubernetes {
+    fn drop(&mut self) {
+        for (_, pod) in self.pods.values_mut() {
+            let _ = kill_process_group(Pid::from_child(pod), Signal::KILL);
+            let _ = pod.wait();
+        }
+    }
+}
+
+#[test]
+fn storage_pods_form_one_cluster_and_take_it_back_with_a_wiped_node_and_a_moved_node() {
+    let mut kubernetes = Kubernetes::new();
+    kubernetes.start("a", 1);
+    kubernetes.wait_probe("a", "may hold an earlier cluster");
+    wait_for("three pods", || (kubernetes.object(DEPLOYMENT)["spec"]["replicas"] == 3).then_some(()));
+    kubernetes.start("b", 2);
+    kubernetes.start("c", 3);
+    kubernetes.wait_ready();
+    let first_secret = kubernetes.wait_api();
+    kubernetes.exec("b", &["create-volume", "tank", "--size", "16M"]);
+    let cluster = kubernetes.setting("a", "state/cluster.toml", "id");
+
+    let with_id = |id: i64| {
+        let has_id = |node: &&str| kubernetes.setting(node, "state/node.toml", "id").as_integer() == Some(id);
+        NODES.into_iter().find(has_id).unwrap()
+    };
+    let [founder, moved, wiped] = [1, 2, 3].map(with_id);
+    let host = |node: &str| node.as_bytes()[0] - b'a' + 1;
+    kubernetes.delete_namespace();
+    std::fs::remove_dir_all(kubernetes.home.home(wiped)).unwrap();
+    kubernetes.start(wiped, host(wiped));
+    kubernetes.wait_probe(wiped, "exists, so this pod waits");
+    kubernetes.start(founder, host(founder));
+    kubernetes.start(moved, 4);
+    kubernetes.wait_ready();
+
+    assert_eq!(kubernetes.setting(wiped, "state/cluster.toml", "id"), cluster);
+    assert_eq!(kubernetes.setting(wiped, "state/node.toml", "id").as_integer(), Some(3));
+    says(&kubernetes.exec(wiped, &["list-volumes"]), &["tank"]);
+    says(&kubernetes.exec(wiped, &["list-gateways"]), &[&format!("{}.4:", kubernetes.network)]);
+    let secret = kubernetes.wait_api();
+    assert_eq!(secret["data"]["ca.crt"], first_secret["data"]["ca.crt"]);
+    assert_ne!(secret["data"]["token"], first_secret["data"]["token"]);
+}
