@@ -201,6 +201,8 @@ pub struct ReplicaSample {
     pub disk: DiskStats,
     /// The version of its on-disk layout; 0 if the node is too old to report it, or cannot open the replica.
     pub layout: u64,
+    /// Bytes of the pool that it occupies, without its snapshot area; 0 if unknown. The node measures it every few seconds.
+    pub data_bytes: u64,
     /// Bytes of its snapshot area that are in use.
     pub snapshot_bytes: u64,
     /// Bytes of the pool that its snapshot area has been given.

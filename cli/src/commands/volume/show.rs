@@ -5,15 +5,14 @@ use std::time::Duration;
 
 use clap::Args;
 use client::admin::CallerHost;
-use proto::cluster::{
-    ClusterStatus, Miss, PortalRole, Protocol, Reach, VolumeInfo, VolumePortal, VolumeSnapshots, is_default,
-};
+use proto::cluster::{ClusterStatus, Miss, PortalRole, Protocol, Reach, VolumeInfo, VolumePortal, VolumeSnapshots};
 use serde_json::json;
 
 use super::libvirt;
 use crate::commands::labels;
 use crate::config::Cluster;
 use crate::failure::Outcome;
+use crate::status::Areas;
 use crate::status::backups::view::{BackupState, Standby};
 use crate::volume::{access, find, schedule_words, target_url};
 use crate::{render, size, status};
@@ -45,17 +44,19 @@ pub struct ShowArgs {
 /// # Errors
 /// If no member answers.
 pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
-    let status = Cluster::find(config)?.admin().read_status(true).await?;
+    let admin = Cluster::find(config)?.admin();
+    let status = admin.read_status(true).await?;
+    let areas: Areas = admin.sample_replicas(&status).await.iter().collect();
     let is_listed = |volume: &&VolumeInfo| !volume.snapshots.hidden && args.filter.matches(volume.labels());
     let volumes: Vec<_> = status.view.volumes.iter().filter(is_listed).collect();
     if args.json {
-        let all: Vec<_> = volumes.iter().map(|volume| status::volume_json(&status, volume)).collect();
+        let all: Vec<_> = volumes.iter().map(|volume| json_with_space(&status, volume, &areas)).collect();
         render::json(&json!({"stale": status.stale, "volumes": all}));
         return Ok(());
     }
     render::warn_stale(status.stale);
     // A cluster without snapshots gets no columns for them.
-    let has_snapshots = volumes.iter().any(|volume| !is_default(&volume.snapshots));
+    let has_snapshots = volumes.iter().any(|it| it.snapshots.catalogue > 0 || it.snapshots.schedule.is_some());
     let has_claims = volumes.iter().any(|volume| status::Claim::of(volume).is_some());
     let rows = volumes.iter().map(|volume| {
         let in_sync: usize = volume.mirrors.iter().map(|mirror| mirror.in_sync.members.len()).sum();
@@ -80,6 +81,10 @@ pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
         if has_claims {
             row.push(status::Claim::of(volume).map_or("-".into(), |claim| claim.to_string()));
         }
+        row.push(areas.data_bytes(volume).map_or("-".into(), size::show));
+        if has_snapshots {
+            row.push(areas.used_bytes(volume).map_or("-".into(), size::show));
+        }
         row.push(status::owner_words(&status, volume));
         row
     });
@@ -90,9 +95,20 @@ pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
     if has_claims {
         header.push("CLAIM");
     }
+    header.push("USED");
+    if has_snapshots {
+        header.push("IN SNAPSHOTS");
+    }
     header.push("SESSION");
     render::line(render::table_of(&header, rows));
     Ok(())
+}
+
+fn json_with_space(status: &ClusterStatus, volume: &VolumeInfo, areas: &Areas) -> serde_json::Value {
+    let mut value = status::volume_json(status, volume);
+    value["used_bytes"] = json!(areas.data_bytes(volume));
+    value["snapshot_bytes"] = json!(areas.used_bytes(volume));
+    value
 }
 
 fn snapshot_cells(status: &ClusterStatus, volume: &VolumeInfo) -> [String; 3] {
@@ -177,6 +193,14 @@ pub async fn show(config: Option<&Path>, args: ShowArgs) -> Outcome {
         ("exported by", volume.export.clone().unwrap_or("none".into())),
     ] {
         render::line(format!("  {what:<12} {value}"));
+    }
+    let areas: Areas = admin.sample_replicas(&status).await.iter().collect();
+    if let Some((data, snapshots)) = areas.data_bytes(volume).zip(areas.used_bytes(volume)) {
+        let more = if snapshots > 0 { format!(", and {} in snapshots", size::show(snapshots)) } else { String::new() };
+        render::line(format!("  {:<12} {}{more} per copy", "used", size::show(data)));
+    }
+    if volume.snapshots.protected {
+        render::line(format!("  {:<12} on", "protection"));
     }
     for (what, value) in snapshot_lines(&status, volume, origin) {
         render::line(format!("  {what:<12} {value}"));

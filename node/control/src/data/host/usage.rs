@@ -50,6 +50,7 @@ impl Replicas {
         let assigned = self.assigned();
         self.failures().retain(|replica, _| assigned.iter().any(|assignment| assignment.replica == *replica));
         pools.iter_mut().for_each(|pool| self.add_replica_problems(pool, &assigned));
+        self.measure_space(&mut pools).await;
         pools
     }
 
