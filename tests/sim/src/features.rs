@@ -23,6 +23,7 @@ pub enum Feature {
     Reservations,
     Relay,
     Encryption,
+    Trash,
     Limits,
     Bursts,
     Lulls,
@@ -40,7 +41,7 @@ pub enum Feature {
 
 impl Feature {
     /// Each feature with its name and its probability in parts per thousand.
-    pub(super) const TABLE: [(Self, &'static str, u64); 20] = [
+    pub(super) const TABLE: [(Self, &'static str, u64); 21] = [
         (Self::TwoGateways, "two gateways", 300),
         (Self::RemoteGateway, "remote gateway", 200),
         (Self::Moves, "moves", 350),
@@ -49,6 +50,7 @@ impl Feature {
         (Self::Reservations, "reservations", 300),
         (Self::Relay, "relay", 500),
         (Self::Encryption, "encryption", 300),
+        (Self::Trash, "trash", 300),
         (Self::Limits, "limits", 200),
         (Self::Bursts, "bursts", 200),
         (Self::Lulls, "lulls", 300),
@@ -77,6 +79,7 @@ impl Feature {
     fn stream(self) -> Option<u64> {
         match self {
             Self::Snapshots => Some(0x5a8),
+            Self::Trash => Some(0x7a5),
             Self::Nvme => Some(0x4e7),
             Self::Classes => Some(0xc1a),
             Self::Backups => Some(0xbab),
@@ -108,6 +111,7 @@ impl Feature {
             Self::Reservations => counters.preemptions > 0,
             Self::Relay => world.relays.forwarded > 0,
             Self::Encryption => setup.encrypted,
+            Self::Trash => setup.trash,
             Self::Limits => !setup.qos.limits.is_empty(),
             Self::Bursts => counters.bursts > 0,
             Self::Lulls => counters.lulls > 0,
@@ -137,7 +141,7 @@ impl Setup {
         Self::with_features(seed, ops, &features).with_drawn_tuning()
     }
 
-    /// The parameters of a fixed seed, which draws no NVMe hosts, backups, live restores or tuning, and so keeps its events.
+    /// The parameters of a fixed seed, which draws no NVMe hosts, trash, backups, live restores or tuning, and so keeps its events.
     pub fn of_seed(seed: u64, ops: u64) -> Self {
         Self::with_features(seed, ops, &[])
     }
@@ -148,6 +152,7 @@ impl Setup {
         if Feature::Snapshots.is_drawn_by(seed) || required.contains(&Feature::Snapshots) {
             setup = setup.with_snapshots();
         }
+        setup.trash = required.contains(&Feature::Trash);
         let additions = [
             (Feature::Nvme, Self::with_nvme as fn(Self) -> Self),
             (Feature::Backups, Self::with_backups),

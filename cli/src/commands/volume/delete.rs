@@ -1,6 +1,7 @@
 //! `cluster delete-volume`.
 
 use std::path::Path;
+use std::time::Duration;
 
 use clap::Args;
 use client::admin::Change;
@@ -22,6 +23,9 @@ pub struct DeleteArgs {
     /// Also delete its snapshots; its clones keep the blocks that they need
     #[arg(long)]
     with_snapshots: bool,
+    /// Bypass the trash, and free its space now
+    #[arg(long)]
+    purge: bool,
 }
 
 /// `cluster delete-volume`.
@@ -33,25 +37,32 @@ pub async fn delete(config: Option<&Path>, args: DeleteArgs) -> Outcome {
     let admin = cluster.admin();
     let volume = admin.volume(name).await?;
     if !args.yes {
+        admin.check_unprotected(name).await?;
         admin.check_snapshots_deletable(&volume, args.with_snapshots).await?;
         admin.check_deletable(&volume).await?;
         let snapshots = if volume.snapshots.count > 0 { ", its snapshots" } else { "" };
-        let question = format!("Delete volume {name} ({}){snapshots} and everything in it?", size::show(volume.size));
+        let is_final = args.purge || admin.volume_status(name).await?.view.trash_ms_of(&volume) == 0;
+        let (verb, end) = if is_final { ("Delete", "") } else { ("Move", " to the trash") };
+        let size = size::show(volume.size);
+        let question = format!("{verb} volume {name} ({size}){snapshots} and everything in it{end}?");
         if !render::confirmed(&question) {
             let declined = ErrorKind::NeedsConfirmation.error(format!("volume {name} was not deleted"));
             return Err(declined.next("confirm with --yes").into());
         }
     }
-    if args.with_snapshots {
-        admin.delete_volume_and_snapshots(&volume).await?;
-    } else {
-        admin.delete_volume(&volume).await?;
-    }
-    render::result(&json!({"deleted": name, "id": volume.id}));
+    let keep_ms = admin.discard_volume(&volume, args.with_snapshots, args.purge).await?;
+    render::result(&json!({"deleted": name, "id": volume.id, "in_trash": keep_ms > 0}));
     if volume.options.encryption.is_encrypted()
         && let Err(failure) = LocalGateways::find(&cluster, name).await.forget(&volume).await
     {
         render::aside(format!("warning: {failure}"));
+    }
+    if keep_ms > 0 {
+        let time = render::span(Duration::from_millis(keep_ms));
+        render::aside(format!(
+            "volume {name} is in the trash for {time}, unless its room is needed; `cluster undelete-volume {name}` recovers it"
+        ));
+        return Ok(());
     }
     let freed = admin.wait_applied(Change::Deleted(volume.id)).await;
     freed.map_err(|error| error.while_doing(&format!("volume {name} is deleted, but its space is not free yet")))?;

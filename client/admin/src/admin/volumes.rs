@@ -117,9 +117,10 @@ impl Admin {
         problems.fold(error, |error, problem| error.and(&format!("\n  - {problem}")))
     }
 
-    /// Refuses if an initiator is logged in to the volume, or a program has it open.
+    /// Refuses if the volume is protected, an initiator is logged in to it, or a program has it open.
     pub fn check_deletable<'a>(&'a self, volume: &'a VolumeInfo) -> Operation<'a> {
         Box::pin(async move {
+            volume.check_unprotected()?;
             let error = match self.check_unused(volume).await {
                 Err(error) if matches!(error.step, Some(NextStep::LogOut { .. })) => error,
                 other => return other,
@@ -135,7 +136,7 @@ impl Admin {
     }
 
     /// Closes and deletes a volume that has no snapshots, and that no initiator uses. Its name is free at once, and its
-    /// space after [`Change::Deleted`].
+    /// space after [`Change::Deleted`]. It bypasses the trash.
     pub fn delete_volume<'a>(&'a self, volume: &'a VolumeInfo) -> Operation<'a> {
         Box::pin(async move {
             self.check_snapshots_deletable(volume, false).await?;

@@ -13,6 +13,7 @@ import { plots } from "./plots.js";
 import { selectionActions, selectionColumn } from "./selection.js";
 import { editLabels, editSettings, flatten, lock, rename, unlock } from "./settings.js";
 import { snapshotCard } from "./snapshots.js";
+import { protect, trashCard } from "./trash.js";
 import { IO_COLUMNS, badge, card, empty, fact, gauge, link, listing, numberColumn, stateName, table, tone, urgency } from "./widgets.js";
 
 /** The small picture shows at most this many mirrors, those with problems first. */
@@ -109,6 +110,7 @@ export const VOLUME_COLUMNS = [
   { title: "Replicas", cell: thumbnail },
   { title: "Gateway", key: (volume) => volume.gateway ?? "", cell: (volume) => volume.gateway ?? format.UNKNOWN },
   numberColumn("Size", (volume) => volume.size, format.bytes),
+  numberColumn("Used", (volume) => volume.used_bytes, format.bytes),
   { title: "Snapshots", style: "number", key: (volume) => volume.snapshots.bytes, cell: snapshotCell },
   ...IO_COLUMNS,
   {
@@ -130,7 +132,7 @@ export const volumeList = (view, volumes, none, buttons) =>
 export const createButton = () => action("Create volume", createVolume);
 
 /** @param {View} view */
-export const volumesPage = (view) => volumeList(view, view.snapshot.volumes, NO_VOLUMES, createButton());
+export const volumesPage = (view) => [volumeList(view, view.snapshot.volumes, NO_VOLUMES, createButton()), trashCard()];
 
 /** @param {View} view @param {string} name */
 export function volumePage(view, name) {
@@ -148,6 +150,8 @@ export function volumePage(view, name) {
         h("dl",
           volume.claim !== null && fact("Claim", h("bdi", volume.claim)),
           fact("Size", format.bytes(volume.size)),
+          fact("Used", format.bytes(volume.used_bytes)),
+          settings?.protected && fact("Protection", "On"),
           fact("Gateway", volume.gateway ? link("nodes", volume.gateway) : format.UNKNOWN),
           fact("99th percentile", format.latency(volume.p99_latency_us)),
           fact("Queue depth", format.count(volume.queue_depth)))),
@@ -158,6 +162,7 @@ export function volumePage(view, name) {
           action("Edit settings", () => editSettings(settings)),
           action("Edit labels", () => editLabels(settings)),
           action("Rename", () => rename(settings)),
+          action(settings.protected ? "Unprotect" : "Protect", () => protect(settings)),
           settings.origin !== null && action("Flatten", () => flatten(settings)),
           settings.encrypted && [action("Unlock", () => unlock(name)), action("Lock", () => lock(name))],
         ],

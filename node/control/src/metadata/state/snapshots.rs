@@ -5,6 +5,7 @@
 //! | `pending` | snapshots and rollbacks, the owners' reports, and cancellation |
 //! | `locks` | locks, and the deletion of snapshots |
 //! | `clones` | clones, flattening, and the deletion of volumes |
+//! | `trash` | the trash, and protection |
 //! | `live_restore` | volumes whose origin is a backup |
 //! | `schedules` | the schedules' settings and progress |
 //! | `restore` | the check of a decoded state, and the catalogues of a recovered cluster |
@@ -17,6 +18,7 @@ mod restore;
 mod schedules;
 #[cfg(test)]
 pub(crate) mod tests;
+mod trash;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -91,9 +93,10 @@ impl Metadata {
         self.catalogues.clock_ms()
     }
 
-    /// Whether a lock or a schedule depends on the cluster clock.
+    /// Whether a lock, a schedule or the trash depends on the cluster clock.
     pub(crate) fn needs_clock(&self) -> bool {
-        self.volumes.iter().any(|volume| volume.snapshots.schedule.is_some()) || self.catalogues.has_running_lock()
+        let is_timed = |volume: &VolumeInfo| volume.snapshots.schedule.is_some() || volume.snapshots.trash.is_some();
+        self.volumes.iter().any(is_timed) || self.catalogues.has_running_lock()
     }
 
     pub(super) fn apply_snapshots(
@@ -143,6 +146,7 @@ impl Metadata {
                 self.lock_snapshot(&snapshot, keep_until_unix_ms, now, change)?;
             }
             SnapshotRequest::Rollback { target, keep_as } => {
+                self.volumes.get(&target.volume).map_or(Ok(()), VolumeInfo::check_unprotected)?;
                 self.roll_back(&target, keep_as, now, change)?;
                 return Ok(Answer::Volume(target.volume));
             }
@@ -153,6 +157,7 @@ impl Metadata {
                 return Ok(Answer::Volume(volume));
             }
             SnapshotRequest::DeleteVolume { volume } => self.delete_volume_and_snapshots(volume, now, change)?,
+            SnapshotRequest::Trash(request) => self.apply_trash(request, now, change)?,
             SnapshotRequest::SetSchedule { volumes, schedule } => {
                 self.set_schedule(&volumes, schedule, id, now, change)?;
             }

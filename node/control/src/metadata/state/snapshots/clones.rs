@@ -119,12 +119,12 @@ impl Metadata {
         Ok(())
     }
 
-    /// Counts one clone less. A hidden volume goes with its last clone, and then releases its own origin.
+    /// Counts one clone less. A hidden volume outside the trash goes with its last clone, and then releases its own origin.
     pub(super) fn release(&mut self, mut origin: Option<Origin>, change: &mut Change) {
         while let Some(Origin { volume, layer, .. }) = origin.take().filter(|it| self.catalogue(it.volume).is_some()) {
             self.edit(volume, change, |it| it.change(layer, |layer| layer.clones = layer.clones.saturating_sub(1)));
             let summary = &self.volumes[&volume].snapshots;
-            if summary.hidden && summary.clones == 0 {
+            if summary.hidden && summary.clones == 0 && summary.trash.is_none() {
                 self.cancel(volume, Failure::SessionEnded, change);
                 origin = self.make_tombstone(volume, change);
             }
@@ -137,16 +137,7 @@ impl Metadata {
         id: VolumeId,
         change: &mut Change,
     ) -> Result<Answer, CodedRefusal> {
-        let count = self.catalogue(id).map_or(0, |catalogue| catalogue.snapshots().count());
-        let volume = self.volumes.get_mut(id)?;
-        if count > 0 && !volume.snapshots.hidden {
-            let snapshots = if count == 1 { "1 snapshot".to_owned() } else { format!("{count} snapshots") };
-            let why = format!("has {snapshots}");
-            return Err(CodedRefusal::new(RefusalCode::HasSnapshots, format!("volume {}", volume.name), why).advising(
-                "add --with-snapshots to delete the volume with all of its snapshots",
-                NextStep::DeleteWithSnapshots { volume: volume.name.clone() },
-            ));
-        }
+        self.check_deletion(id, None)?;
         self.remove_volume(id, change).map(|()| Answer::Done)
     }
 
@@ -156,33 +147,57 @@ impl Metadata {
         now: Stamp,
         change: &mut Change,
     ) -> Result<(), CodedRefusal> {
-        let mut layers = self.catalogue(id).into_iter().flat_map(|catalogue| &catalogue.layers);
-        layers.try_for_each(|layer| self.check_unlocked(id, layer, now))?;
+        self.check_deletion(id, Some(now))?;
         self.remove_volume(id, change)
     }
 
-    fn remove_volume(&mut self, id: VolumeId, change: &mut Change) -> Result<(), CodedRefusal> {
-        let volume = self.volumes.get_mut(id)?;
-        if volume.snapshots.hidden {
-            return Ok(());
+    /// Checks that the volume exists and is not protected. It may have unlocked snapshots if `with_snapshots_at` is given.
+    pub(super) fn check_deletion(&self, id: VolumeId, with_snapshots_at: Option<Stamp>) -> Result<(), CodedRefusal> {
+        let volume = self.volumes.get(&id).ok_or(CodedRefusal::not_found(ObjectKind::Volume, id))?;
+        volume.check_unprotected()?;
+        if let Some(now) = with_snapshots_at {
+            let mut layers = self.catalogue(id).into_iter().flat_map(|catalogue| &catalogue.layers);
+            return layers.try_for_each(|layer| self.check_unlocked(id, layer, now));
         }
-        volume_is_unused(volume)?;
-        self.cancel(id, Failure::SessionEnded, change);
-        if self.volumes[&id].snapshots.clones > 0 {
-            self.hide(id, change);
-        } else {
-            let origin = self.make_tombstone(id, change);
-            self.release(origin, change);
+        let count = self.catalogue(id).map_or(0, |catalogue| catalogue.snapshots().count());
+        if count > 0 && !volume.snapshots.hidden {
+            let snapshots = if count == 1 { "1 snapshot".to_owned() } else { format!("{count} snapshots") };
+            let why = format!("has {snapshots}");
+            return Err(CodedRefusal::new(RefusalCode::HasSnapshots, format!("volume {}", volume.name), why).advising(
+                "add --with-snapshots to delete the volume with all of its snapshots",
+                NextStep::DeleteWithSnapshots { volume: volume.name.clone() },
+            ));
         }
         Ok(())
     }
 
-    /// Deletes the volume's snapshots and frees its name. The scheduler goes on repairing and moving it.
-    fn hide(&mut self, id: VolumeId, change: &mut Change) {
+    pub(super) fn remove_volume(&mut self, id: VolumeId, change: &mut Change) -> Result<(), CodedRefusal> {
+        let volume = self.volumes.get_mut(id)?;
+        if !volume.snapshots.hidden {
+            volume_is_unused(volume)?;
+            self.destroy(id, change);
+        }
+        Ok(())
+    }
+
+    /// Deletes the volume's snapshots, and the volume too unless it has clones.
+    pub(super) fn destroy(&mut self, id: VolumeId, change: &mut Change) {
+        self.cancel(id, Failure::SessionEnded, change);
+        if self.volumes[&id].snapshots.clones == 0 {
+            let origin = self.make_tombstone(id, change);
+            return self.release(origin, change);
+        }
         self.edit(id, change, |catalogue| {
             let complete = catalogue.snapshots().map(|(layer, _)| layer.id()).filter(|id| !catalogue.is_pending(*id));
             complete.collect::<Vec<_>>().into_iter().for_each(|layer| catalogue.delete(layer));
         });
+        if !self.volumes[&id].snapshots.hidden {
+            self.hide(id, change);
+        }
+    }
+
+    /// Frees the volume's name, and takes it out of service. The scheduler goes on repairing and moving it.
+    pub(super) fn hide(&mut self, id: VolumeId, change: &mut Change) {
         let volume = self.volumes.get_mut(id).expect("the command has checked the volume");
         let suffix = format!(".deleted-{:.8}", id.to_string());
         volume.name.truncate(MAX_NAME - suffix.len());
@@ -203,6 +218,7 @@ impl Metadata {
         change.set(&mut volume.state, VolumeState::Deleting);
         change.set(&mut volume.export, None);
         volume.mirrors.iter_mut().for_each(|mirror| mirror.healing.end_change());
-        std::mem::take(&mut volume.snapshots).origin
+        let tombstone = VolumeSnapshots { reclaimable: volume.snapshots.reclaimable, ..Default::default() };
+        std::mem::replace(&mut volume.snapshots, tombstone).origin
     }
 }

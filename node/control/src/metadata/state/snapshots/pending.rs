@@ -14,6 +14,7 @@ impl SnapshotCommand {
         match self {
             Self::Report { report: Report::Failed { is_disk_error: true, .. }, .. } => FeatureLevel::AREA_DISK_ERRORS,
             Self::Clone { options, .. } if options.class.is_some() => FeatureLevel::POOL_CLASSES,
+            Self::Change { request: SnapshotRequest::Trash(_), .. } => FeatureLevel::TRASH,
             _ => FeatureLevel::SNAPSHOTS,
         }
     }
@@ -206,7 +207,7 @@ impl Metadata {
             }
             let dropped = catalogue.complete();
             // The volume was deleted during a rollback, whose snapshot could not be deleted until now.
-            if let Some(layer) = frozen.filter(|_| self.volumes[&member].snapshots.hidden) {
+            if let Some(layer) = frozen.filter(|_| self.volumes[&member].snapshots.is_only_for_clones()) {
                 catalogue.delete(layer);
             }
             self.store(member, catalogue, change);

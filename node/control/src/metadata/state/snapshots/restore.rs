@@ -21,6 +21,13 @@ impl Metadata {
             let level = FeatureLevel::AREA_DISK_ERRORS;
             return Err(BadSnapshot::senseless(format!("a snapshot's disk error needs feature level {level}")));
         }
+        for VolumeInfo { id, state, snapshots: known, .. } in self.volumes.iter() {
+            let is_used = known.trash.is_some() || known.reclaimable || known.evicted || known.protected;
+            let is_misplaced = !known.hidden || *state != VolumeState::Ready;
+            if is_used && self.feature_level < FeatureLevel::TRASH || known.trash.is_some() && is_misplaced {
+                return Err(BadSnapshot::senseless(format!("volume {id} cannot be protected or in the trash")));
+            }
+        }
         self.catalogues.check(&self.volumes)?;
         let (clones, plain) = (self.catalogues.clone_counts(), Catalogue::default());
         for (id, VolumeInfo { snapshots: known, .. }) in self.volumes.by_id() {
@@ -43,6 +50,7 @@ impl Metadata {
         found: BTreeMap<VolumeId, Catalogue>,
         watermarks: &BTreeMap<VolumeId, u64>,
     ) -> Result<(), CodedRefusal> {
+        self.recover_trash();
         self.catalogues.recover(found, &self.volumes)?;
         let (clones, mut change) = (self.catalogues.clone_counts(), Change(false));
         let ids: Vec<VolumeId> = self.catalogues.iter().map(|(id, _)| id).collect();

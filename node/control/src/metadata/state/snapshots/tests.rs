@@ -3,6 +3,7 @@
 mod clones;
 mod live_restore;
 mod pending;
+mod trash;
 
 use proto::id::NodeId;
 use proto::level::FeatureLevel;

@@ -1,0 +1,128 @@
+//! Which pools lack room, and by how much. The trash gives up its oldest entries there.
+//!
+//! Placement does not count what only the trash holds, so the trash never changes its result. A pool is then
+//! *overcommitted* until the purged replicas are gone, and its node creates and extends nothing in it meanwhile.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use node_store::pool::footprint::container_bytes;
+use proto::cluster::{ClusterView, Pool, ReasonCode, VolumeInfo, VolumeState};
+use proto::id::NodeId;
+use proto::limits::BLOCK_SIZE;
+
+use super::placement::{area_bytes, is_charged, is_thick};
+
+/// The share of a pool that the trash leaves free for volumes that can grow into it. `status` asks for the same reserve.
+const RESERVE_PERCENT: u64 = 15;
+
+/// The bytes that a replica of `size` bytes needs in a pool.
+type Need = fn(&VolumeInfo, u64, &Pool) -> u64;
+
+/// The bytes that each pool lacks.
+pub(crate) struct Shortage {
+    pools: BTreeMap<NodeId, BTreeMap<String, (Pool, u64)>>,
+    /// What the deletion of a replica returns.
+    freed: Need,
+}
+
+impl Shortage {
+    /// The pools whose replicas exceed the capacity.
+    pub(crate) fn of_capacity<'a>(pools: &[Pool], volumes: impl Iterator<Item = &'a VolumeInfo>) -> Self {
+        // A closed pool has lost capacity to a fault, which is no reason to destroy anything.
+        let is_closed = |pool: &Pool| pool.detail.as_ref().is_some_and(|detail| detail.closed);
+        let lack = |pool: &Pool, wanted: u64| if is_closed(pool) { 0 } else { wanted.saturating_sub(pool.capacity) };
+        Self::new(pools, volumes, charge, &lack, charge)
+    }
+
+    /// The pools that are too full for the writes and the scheduled snapshots of these volumes.
+    pub(crate) fn of_free_space<'a>(pools: &[Pool], volumes: impl Iterator<Item = &'a VolumeInfo>) -> Self {
+        let lack = |pool: &Pool, growth: u64| {
+            let physical = pool.detail.as_ref().map(|detail| detail.physical_bytes).filter(|bytes| *bytes > 0);
+            let reserve = physical.unwrap_or(pool.capacity) / 100 * RESERVE_PERCENT;
+            let mut problems = pool.detail.iter().flat_map(|detail| detail.problem_reasons());
+            let is_full = problems.any(|it| matches!(it.code, ReasonCode::PoolFull | ReasonCode::PoolNearlyFull));
+            growth.min(reserve).saturating_sub(pool.free).max(u64::from(is_full))
+        };
+        Self::new(pools, volumes, growth, &lack, |_, size, _| size)
+    }
+
+    /// The pools that lack the free space to begin a snapshot of these volumes.
+    pub(crate) fn of_areas<'a>(pools: &[Pool], volumes: impl Iterator<Item = &'a VolumeInfo>) -> Self {
+        let need: Need = |volume, _, pool| area_bytes(pool, volume.snapshots.layers > 0);
+        Self::new(pools, volumes, need, &|pool, wanted| wanted.saturating_sub(pool.free), |_, size, _| size)
+    }
+
+    fn new<'a>(
+        pools: &[Pool],
+        volumes: impl Iterator<Item = &'a VolumeInfo>,
+        need: Need,
+        lack: &dyn Fn(&Pool, u64) -> u64,
+        freed: Need,
+    ) -> Self {
+        let mut shortage = Self { pools: BTreeMap::new(), freed };
+        // A pool without capacity has failed.
+        for pool in pools.iter().filter(|pool| pool.capacity > 0) {
+            shortage.pools.entry(pool.node).or_default().insert(pool.name.clone(), (pool.clone(), 0));
+        }
+        volumes.for_each(|volume| shortage.update(volume, need, u64::saturating_add));
+        for (pool, bytes) in shortage.pools.values_mut().flat_map(BTreeMap::values_mut) {
+            *bytes = lack(pool, *bytes);
+        }
+        shortage
+    }
+
+    fn update(&mut self, volume: &VolumeInfo, need: Need, combine: fn(u64, u64) -> u64) {
+        for (node, name, size) in replicas(volume) {
+            if let Some((pool, bytes)) = self.pools.get_mut(&node).and_then(|pools| pools.get_mut(name)) {
+                *bytes = combine(*bytes, need(volume, size, pool));
+            }
+        }
+    }
+
+    fn lacking(&self, node: NodeId, name: &str) -> Option<&Pool> {
+        self.pools.get(&node)?.get(name).filter(|(_, bytes)| *bytes > 0).map(|(pool, _)| pool)
+    }
+
+    /// Whether the deletion of the volume would return space to a pool that lacks some.
+    pub(crate) fn is_eased_by(&self, volume: &VolumeInfo) -> bool {
+        replicas(volume)
+            .any(|(node, name, size)| self.lacking(node, name).is_some_and(|pool| (self.freed)(volume, size, pool) > 0))
+    }
+
+    /// Counts the volume as deleted.
+    pub(crate) fn credit(&mut self, volume: &VolumeInfo) {
+        self.update(volume, self.freed, u64::saturating_sub);
+    }
+}
+
+/// The node, the pool and the size of each replica. A growing replica has its new size.
+fn replicas(volume: &VolumeInfo) -> impl Iterator<Item = (NodeId, &str, u64)> {
+    volume.mirrors_at(volume.resize.target.unwrap_or(volume.size)).flat_map(|(mirror, size)| {
+        mirror.placed().map(move |replica| (replica.node, replica.pool.as_str(), size.max(mirror.size)))
+    })
+}
+
+/// What placement charges.
+fn charge(volume: &VolumeInfo, size: u64, pool: &Pool) -> u64 {
+    match pool.detail.as_ref().map_or(0, |detail| detail.extent_bytes) {
+        _ if !is_charged(volume, pool) => 0,
+        0 => size,
+        extent => container_bytes(size / BLOCK_SIZE).next_multiple_of(extent),
+    }
+}
+
+/// The most free space that writes can take: for the replica unless it is allocated already, and for its snapshot area.
+fn growth(volume: &VolumeInfo, size: u64, pool: &Pool) -> u64 {
+    size * (u64::from(!is_thick(pool)) + u64::from(volume.snapshots.layers > 0))
+}
+
+/// The node's pools in which purged replicas still occupy space that placement has given to other replicas.
+pub(crate) fn awaiting_room(view: &ClusterView, node: NodeId) -> BTreeSet<&str> {
+    let purged = view.volumes.iter().filter(|it| it.state == VolumeState::Deleting && it.snapshots.reclaimable);
+    let mut pools: BTreeSet<&str> = purged.flat_map(replicas).filter(|it| it.0 == node).map(|it| it.1).collect();
+    if !pools.is_empty() {
+        let shortage = Shortage::of_capacity(&view.pools, view.volumes.iter());
+        pools.retain(|pool| shortage.lacking(node, pool).is_some());
+    }
+    pools
+}

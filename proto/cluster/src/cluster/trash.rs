@@ -1,0 +1,92 @@
+//! The trash, which keeps deleted volumes for a time, and the protection of volumes. Both need feature level 5.
+
+use proto_base::id::VolumeId;
+use serde::{Deserialize, Serialize};
+
+use super::{ClusterView, CodedRefusal, NextStep, ObjectKind, RefusalCode, VolumeInfo, VolumeState};
+use crate::level::FeatureLevel;
+
+/// The key of the setting that holds [`ClusterView::trash_ms`].
+pub const TRASH_SETTING: &str = "trash-ms";
+/// What `cluster init` sets: one day.
+pub const DEFAULT_TRASH_MS: u64 = 24 * 3_600_000;
+/// The longest time in the trash: 366 days.
+pub const MAX_TRASH_MS: u64 = 366 * DEFAULT_TRASH_MS;
+/// Most volumes in one [`TrashRequest::Purge`], which keeps it within a log entry. Senders split a longer list.
+pub const MAX_PURGED: usize = 1024;
+
+/// What the trash records about a volume in it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TrashEntry {
+    /// The name that the volume had.
+    pub name: String,
+    /// The log index of the deletion, which orders the entries whatever the clocks did.
+    pub sequence: u64,
+    /// The leader's wall clock, for display only.
+    pub deleted_unix_ms: u64,
+    pub keep_ms: u64,
+    /// When the entry expires, on the cluster clock.
+    pub until_clock_ms: u64,
+}
+
+impl TrashEntry {
+    /// When the entry expires, if the wall clock was right and the cluster has had a leader since the deletion.
+    pub fn until_unix_ms(&self) -> u64 {
+        self.deleted_unix_ms.saturating_add(self.keep_ms)
+    }
+}
+
+/// A request about the trash or about a volume's protection.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub enum TrashRequest {
+    /// Moves a volume to the trash. It is deleted for good if [`ClusterView::trash_ms_of`] is 0.
+    Delete { volume: VolumeId, with_snapshots: bool },
+    /// Takes a volume out of the trash, and gives it this name.
+    Undelete { volume: VolumeId, name: String },
+    /// Deletes those of the volumes that are in the trash for good. `needs_room` is the cause, for the event.
+    Purge { volumes: Vec<VolumeId>, needs_room: bool },
+    /// Sets the time for later deletions. 0 turns the trash off.
+    SetTime { keep_ms: u64 },
+    /// Turns a volume's protection on or off.
+    Protect { volume: VolumeId, on: bool },
+}
+
+/// The entries among `volumes`, oldest first.
+pub fn trash_among<'a>(volumes: impl IntoIterator<Item = &'a VolumeInfo>) -> Vec<(&'a VolumeInfo, &'a TrashEntry)> {
+    let mut entries: Vec<(&VolumeInfo, &TrashEntry)> =
+        volumes.into_iter().filter_map(|volume| Some((volume, volume.snapshots.trash.as_deref()?))).collect();
+    entries.sort_by_key(|(_, entry)| entry.sequence);
+    entries
+}
+
+#[doc(hidden)]
+impl ClusterView {
+    /// How long the trash would keep the volume if it were deleted now.
+    ///
+    /// The trash takes no volume whose contents are unfinished. It takes no live restore either, which would lock its backup.
+    pub fn trash_ms_of(&self, volume: &VolumeInfo) -> u64 {
+        let is_unfinished = volume.state != VolumeState::Ready
+            || volume.is_incomplete()
+            || volume.snapshots.restore.is_some()
+            || self.backups.restore_of(volume.id).is_some()
+            || self.backups.standby_of(volume.id).is_some_and(|standby| standby.target().is_some());
+        if self.feature_level < FeatureLevel::TRASH || volume.is_deleted() || is_unfinished { 0 } else { self.trash_ms }
+    }
+}
+
+#[doc(hidden)]
+impl VolumeInfo {
+    /// # Errors
+    /// If the volume must not be deleted, rolled back or overwritten.
+    pub fn check_unprotected(&self) -> Result<(), CodedRefusal> {
+        if !self.snapshots.protected {
+            return Ok(());
+        }
+        let (name, state) = (&self.name, "protected from deletion, rollback and overwriting");
+        Err(CodedRefusal::state(RefusalCode::Protected, ObjectKind::Volume, name, state).advising(
+            format!("`cluster set-volume {name} --protect off` lifts that"),
+            NextStep::Unprotect { volume: name.clone() },
+        ))
+    }
+}
