@@ -52,6 +52,9 @@ pub(crate) const GROUPS: &[Group] = &[
         commands: &[
             "set-volume",
             "rename-volume",
+            "undelete-volume",
+            "list-trash",
+            "empty-trash",
             "export-volume",
             "unexport-volume",
             "import-image",
@@ -162,6 +165,7 @@ const UNCHANGING: &[&str] = &[
     "status",
     "list-volumes",
     "show-volume",
+    "list-trash",
     "list-snapshots",
     "list-changes",
     "list-schedules",

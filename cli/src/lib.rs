@@ -91,8 +91,14 @@ enum Command {
     ListVolumes(commands::volume::ListArgs),
     /// Show one volume: its mirrors and replicas
     ShowVolume(commands::volume::ShowArgs),
-    /// Delete a volume and all its data
+    /// Delete a volume, into the trash if that is on
     DeleteVolume(commands::volume::DeleteArgs),
+    /// Recover a deleted volume from the trash
+    UndeleteVolume(commands::volume::UndeleteArgs),
+    /// List the deleted volumes that can be recovered
+    ListTrash(commands::volume::ListTrashArgs),
+    /// Destroy the volumes in the trash, and free their space
+    EmptyTrash(commands::volume::EmptyTrashArgs),
     /// Serve a volume to initiators
     ExportVolume(commands::volume::ExportArgs),
     /// Stop serving a volume, and close it
@@ -248,6 +254,9 @@ fn run(config: Option<&Path>, verb: Command) -> LocalBoxFuture<'_, Outcome> {
         Command::ListVolumes(args) => Box::pin(commands::volume::list(config, args)),
         Command::ShowVolume(args) => Box::pin(commands::volume::show(config, args)),
         Command::DeleteVolume(args) => Box::pin(commands::volume::delete(config, args)),
+        Command::UndeleteVolume(args) => Box::pin(commands::volume::undelete(config, args)),
+        Command::ListTrash(args) => Box::pin(commands::volume::list_trash(config, args)),
+        Command::EmptyTrash(args) => Box::pin(commands::volume::empty_trash(config, args)),
         Command::ExportVolume(args) => Box::pin(commands::volume::export(config, args)),
         Command::UnexportVolume(args) => Box::pin(commands::volume::unexport(config, args)),
         Command::ConnectVolume(args) => Box::pin(commands::connect::connect(config, args)),

@@ -122,6 +122,7 @@ pub fn words(step: &NextStep) -> String {
         NameRepository => "name the one that its standby follows with --to".into(),
         DeleteBackup => "choose another backup, and remove this one with `cluster delete-backup`".into(),
         Promote { volume } => format!("`cluster promote-volume {volume}` makes it usable"),
+        Unprotect { volume } => format!("`cluster set-volume {volume} --protect off` lifts the protection"),
         FinishDemotion { volume } => format!(
             "repeat `cluster demote-volume {volume}`, or resume service with `cluster promote-volume --force {volume}`"
         ),

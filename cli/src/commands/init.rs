@@ -246,6 +246,12 @@ async fn form(config: Option<&Path>, args: InitArgs) -> Outcome {
             Err(_) => {}
         }
     };
+    // A repeated `init` leaves the settings of a cluster that is in use alone.
+    if status.view.feature_level >= FeatureLevel::TRASH && status.view.trash_ms == 0 && status.view.volumes.is_empty() {
+        let request = proto::cluster::TrashRequest::SetTime { keep_ms: proto::cluster::DEFAULT_TRASH_MS };
+        let set = cluster.control.with_codes().change_trash(request).await;
+        set.map_err(|error| Failure::control("turning the trash on", &error))?;
+    }
     if let Some(prefix) = args.iqn_prefix {
         let set = cluster.control.with_codes().set_iqn_prefix(&prefix).await;
         set.map_err(|error| Failure::control("setting the IQN prefix", &error))?;

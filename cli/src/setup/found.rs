@@ -63,7 +63,12 @@ fn create(host: &Host<'_>, plan: &Plan, cluster_name: &str, prefix: &IqnPrefix) 
     let member = Member { id: FOUNDER, name: plan.name.clone(), role: Role::Node, control_addr, data_addr };
     let definition = ClusterDefinition { id: plan.cluster, name: cluster_name.into(), members: vec![member.clone()] };
     files::cluster(host, &definition, prefix)?;
-    let first = vec![Command::Security(SecurityCommand::RequireTls), Command::SetIqnPrefix { prefix: prefix.clone() }];
+    let value = Some(proto::cluster::DEFAULT_TRASH_MS.to_string());
+    let first = vec![
+        Command::Security(SecurityCommand::RequireTls),
+        Command::SetIqnPrefix { prefix: prefix.clone() },
+        Command::ChangeSetting { key: proto::cluster::TRASH_SETTING.into(), value },
+    ];
     files::member(host, &member, None, plan, |config| {
         identity::found(config, &definition, host.args.failure_domain.clone(), first).map_err(failure)
     })

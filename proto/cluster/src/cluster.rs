@@ -34,6 +34,7 @@ mod rotation;
 mod scsi;
 mod security;
 mod snapshots;
+mod trash;
 mod volume;
 mod write_path;
 mod zones;
@@ -83,6 +84,8 @@ pub use self::scsi::*;
 pub use self::security::*;
 #[doc(hidden)]
 pub use self::snapshots::*;
+#[doc(hidden)]
+pub use self::trash::*;
 pub use self::volume::*;
 pub use self::write_path::*;
 use crate::level::FeatureLevel;
@@ -222,6 +225,9 @@ pub struct ClusterView {
     pub volumes: Vec<VolumeInfo>,
     /// The prefix of the volumes' target names.
     pub iqn_prefix: IqnPrefix,
+    /// How long the trash keeps a volume that is deleted now. 0 is off.
+    #[doc(hidden)]
+    pub trash_ms: u64,
     /// Voters, failure domains and changes of membership.
     pub membership: MembershipView,
     /// The TLS mode, certificates and join tokens.

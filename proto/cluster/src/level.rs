@@ -98,6 +98,9 @@ impl FeatureLevel {
     /// A disk error as the cause of a cancelled snapshot.
     #[doc(hidden)]
     pub const AREA_DISK_ERRORS: Self = Self(5);
+    /// The trash, protected volumes, and the estimate of when a pool is full.
+    #[doc(hidden)]
+    pub const TRASH: Self = Self(5);
     /// A provisioner's pool quota, backup quota, limit on locks and share of the cluster's counts.
     #[doc(hidden)]
     pub const TENANT_LIMITS: Self = Self(5);

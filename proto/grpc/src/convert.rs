@@ -275,6 +275,7 @@ impl TryFrom<pb::ClusterView> for ClusterView {
             gateways: all(pb.gateways)?,
             backups: backups::read(&pb.backups, &pb.later_jobs)?,
             volumes: all(pb.volumes)?,
+            trash_ms: pb.trash_ms,
             iqn_prefix: match pb.iqn_prefix.as_str() {
                 "" => IqnPrefix::default(),
                 text => text.parse().map_err(|why: String| BadMessage::new("IQN prefix", why))?,
@@ -301,6 +302,7 @@ impl From<ClusterView> for pb::ClusterView {
             later_jobs,
             volumes: into_all(v.volumes),
             iqn_prefix: v.iqn_prefix.to_string(),
+            trash_ms: v.trash_ms,
             membership: Some(v.membership.into()),
             security: Some(v.security.into()),
             healing: Some(v.healing.into()),

@@ -55,6 +55,8 @@ pub struct Setup {
     pub reservations: bool,
     /// The gateways encrypt the volume.
     pub encrypted: bool,
+    /// The operator deletes the volume into the trash; see `operator::trash`.
+    pub trash: bool,
     /// The limits that each session starts with.
     pub qos: proto::cluster::QosOptions,
     /// Without it, no node can relay.
@@ -116,6 +118,7 @@ impl Setup {
             relay: None,
             snapshots: None,
             encrypted: false,
+            trash: false,
             qos: Default::default(),
             remote: false,
             bursts: false,
@@ -159,6 +162,7 @@ impl Setup {
             relay: None,
             snapshots: None,
             encrypted: false,
+            trash: false,
             qos: Default::default(),
             remote: false,
             bursts: false,

@@ -69,7 +69,13 @@ const SCRIPTS: &[Script] = &[
             "recover-volume served --force",
             "export-volume served",
             "unexport-volume closed",
+            "set-cluster --trash 1h",
             "delete-volume doomed --yes",
+            "undelete-volume doomed",
+            "set-volume doomed --protect on",
+            "set-volume doomed --protect off",
+            "delete-volume doomed --yes",
+            "empty-trash doomed --yes",
         ],
     },
     Script {

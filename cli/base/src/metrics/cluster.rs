@@ -91,7 +91,13 @@ fn add_snapshots(page: &mut Page, status: &ClusterStatus, volume: &VolumeInfo) {
     page.gauge("volume_snapshot_pending", help, labels, summary.pending.is_some());
     let is_missed = snapshots::missed(status, volume).is_some();
     page.gauge("volume_schedule_missed", "1 if the latest scheduled snapshot was not taken.", labels, is_missed);
-    if summary.hidden {
+    if summary.trash.is_some() {
+        page.gauge("volume_in_trash", "1 for a deleted volume that can be recovered.", labels, 1);
+    }
+    if summary.protected {
+        page.gauge("volume_protected", "1 for a volume that cannot be deleted, rolled back or overwritten.", labels, 1);
+    }
+    if summary.is_only_for_clones() {
         page.gauge("volume_kept_for_clones", "1 for a deleted volume that its clones still read from.", labels, 1);
     }
     let Some(schedule) = &summary.schedule else { return };

@@ -72,6 +72,7 @@ fn storage(page: &mut Page, labels: &Labels, sample: &MemberSample, view: &Clust
         let Some(labels) = &volume.and_then(|volume| replica_labels(view, volume, replica.replica)) else { continue };
         page.gauge("replica_open", "1 if the node can serve the replica.", labels, replica.problem.is_empty());
         page.gauge("replica_dirty_regions", "Regions of 1 MiB that are marked dirty.", labels, replica.dirty_regions);
+        page.gauge("replica_used_bytes", "Space that it occupies, without its snapshots.", labels, replica.data_bytes);
         page.gauge("replica_snapshot_bytes", "Space in use in its snapshot area.", labels, replica.snapshot_bytes);
         page.gauge("replica_snapshot_area_bytes", "Space that its snapshot area takes.", labels, replica.area_bytes);
         page.gauge("replica_snapshot_area_full", "1 if its snapshot area cannot grow.", labels, replica.area_full);

@@ -32,6 +32,8 @@ pub struct Areas(BTreeMap<ReplicaId, Area>);
 
 #[derive(Debug)]
 struct Area {
+    /// The replica without its area; 0 if unknown.
+    data_bytes: u64,
     used_bytes: u64,
     is_full: bool,
     sweep_lacks_space: bool,
@@ -42,6 +44,7 @@ impl<'a> FromIterator<&'a ReplicaSample> for Areas {
         let open = samples.into_iter().filter(|sample| sample.problem.is_empty());
         let area = |it: &ReplicaSample| Area {
             used_bytes: it.snapshot_bytes,
+            data_bytes: it.data_bytes,
             is_full: it.area_full,
             sweep_lacks_space: it.sweep_lacks_space,
         };
@@ -50,6 +53,14 @@ impl<'a> FromIterator<&'a ReplicaSample> for Areas {
 }
 
 impl Areas {
+    /// The space that one copy of a volume takes, without its snapshots. `None` if no replica of some mirror is known.
+    pub fn data_bytes(&self, volume: &VolumeInfo) -> Option<u64> {
+        volume.mirrors.iter().try_fold(0, |sum: u64, mirror| {
+            let largest = mirror.replicas.iter().filter_map(|it| Some(self.0.get(&it.id)?.data_bytes)).max();
+            Some(sum.saturating_add(largest.filter(|bytes| *bytes > 0)?))
+        })
+    }
+
     /// The space that one copy of a volume's snapshots takes. `None` if no replica of some mirror is known.
     pub fn used_bytes(&self, volume: &VolumeInfo) -> Option<u64> {
         let of =
@@ -249,7 +260,7 @@ pub(super) fn add_usage(status: &ClusterStatus, areas: &Areas, report: &mut Repo
             "count": snapshots.count,
             "bytes": bytes,
             "clones": snapshots.clones,
-            "kept_for_clones": snapshots.hidden,
+            "kept_for_clones": snapshots.is_only_for_clones(),
             "missed": missed(status, volume),
         }));
         let last = schedule.and_then(|schedule| schedule.last_unix_ms);

@@ -93,6 +93,9 @@ pub(super) fn header(status: &ClusterStatus, report: &Report, findings: usize) -
 
 /// A volume's size, state, export and session.
 pub(super) fn volume_line(status: &ClusterStatus, volume: &VolumeInfo) -> String {
+    if let Some(entry) = &volume.snapshots.trash {
+        return format!("volume {}: {}, in the trash as {}", volume.name, size::show(volume.size), entry.name);
+    }
     if volume.snapshots.hidden && volume.state == VolumeState::Ready {
         let clones = snapshots::count(volume.snapshots.clones, "clone");
         return format!("volume {}: {}, deleted, and kept for {clones}", volume.name, size::show(volume.size));

@@ -52,6 +52,7 @@ pub(super) fn words(step: &NextStep) -> String {
         UpgradeGateway { gateway } => operator(&format!("upgrade {gateway}")),
         UpgradeVolume { volume } => operator(&format!("upgrade the replicas of volume {volume}")),
         Flatten { volume } => operator(&format!("flatten volume {volume}")),
+        Unprotect { volume } => operator(&format!("turn off the protection of volume {volume}")),
         Promote { volume } | FinishDemotion { volume } => operator(&format!("promote volume {volume}")),
         StartNode { node: daemon } | StartOwner { gateway: daemon, .. } => operator(&format!("start {daemon}")),
         AddGateway | StartGateway | NameGateway => operator("start a gateway that is not remote"),

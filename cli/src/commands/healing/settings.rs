@@ -22,6 +22,9 @@ pub struct SetClusterArgs {
     /// Scrub each volume this often, such as 30d, or `never`
     #[arg(long, value_name = "TIME", value_parser = milliseconds)]
     scrub_every: Option<u64>,
+    /// Keep deleted volumes recoverable for this long, such as 1d, or `off`
+    #[arg(long, value_name = "TIME", value_parser = trash_time)]
+    trash: Option<u64>,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -37,6 +40,17 @@ fn milliseconds(text: &str) -> Result<u64, String> {
     milliseconds.filter(|milliseconds| *milliseconds >= 1_000).ok_or_else(|| advice.to_owned())
 }
 
+fn trash_time(text: &str) -> Result<u64, String> {
+    if text == "off" {
+        return Ok(0);
+    }
+    milliseconds(text).map_err(|advice| advice.replace("never", "off")).and_then(|ms| match ms {
+        // Unlike the other times, `never` could mean either of two opposite things.
+        0 => Err("expected `off`, or a time such as 1d".to_owned()),
+        ms => Ok(ms),
+    })
+}
+
 fn rate(text: &str) -> Result<u64, String> {
     if text == "none" {
         return Ok(0);
@@ -45,10 +59,17 @@ fn rate(text: &str) -> Result<u64, String> {
 }
 
 pub(super) async fn run(admin: &Admin, args: SetClusterArgs) -> Outcome {
-    let SetClusterArgs { rebuild_after: rebuild_after_ms, rebuild_limit, scrub_every: scrub_every_ms, json } = args;
+    let SetClusterArgs { rebuild_after: rebuild_after_ms, rebuild_limit, scrub_every: scrub_every_ms, trash, json } =
+        args;
+    if let Some(keep_ms) = trash {
+        admin.set_trash_time(keep_ms).await?;
+    }
+    let trash_ms = Some(admin.status().await?.view.trash_ms).filter(|ms| *ms > 0);
     let settings = admin.set_cluster(SettingsUpdate { rebuild_after_ms, rebuild_limit, scrub_every_ms }).await?;
     if json {
-        render::json(&settings);
+        let mut value = serde_json::json!(settings);
+        value["trash_ms"] = serde_json::json!(trash_ms);
+        render::json(&value);
         return Ok(());
     }
     let time = |ms: Option<u64>| ms.map_or("never".to_owned(), |ms| render::span(Duration::from_millis(ms)));
@@ -57,6 +78,7 @@ pub(super) async fn run(admin: &Admin, args: SetClusterArgs) -> Outcome {
         ["rebuild-after".to_owned(), time(settings.rebuild_after_ms)],
         ["rebuild-limit".to_owned(), limit],
         ["scrub-every".to_owned(), time(settings.scrub_every_ms)],
+        ["trash".to_owned(), trash_ms.map_or("off".to_owned(), |ms| time(Some(ms)))],
     ];
     render::line(render::table(["SETTING", "VALUE"], rows));
     Ok(())

@@ -12,6 +12,7 @@ mod rename;
 mod resize;
 mod set;
 mod show;
+mod trash;
 
 #[doc(hidden)]
 pub use clone::{CloneArgs, FlattenArgs, clone, flatten};
@@ -26,3 +27,5 @@ pub use rename::{RenameArgs, rename};
 pub use resize::{ResizeArgs, resize};
 pub use set::{SetArgs, set};
 pub use show::{ListArgs, ShowArgs, list, show};
+#[doc(hidden)]
+pub use trash::{EmptyTrashArgs, ListTrashArgs, UndeleteArgs, empty_trash, list_trash, undelete};

@@ -31,6 +31,10 @@ pub struct SetArgs {
     /// Writes wait while a mirror has fewer in-sync replicas than this
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=MAX_REPLICAS as i64), group = "setting")]
     min_in_sync: Option<u32>,
+    /// Refuse to delete, roll back or overwrite the volume
+    #[arg(long, value_name = "on|off", group = "setting", hide_possible_values = true)]
+    #[arg(value_parser = clap::builder::BoolishValueParser::new())]
+    protect: Option<bool>,
     /// Do not wait until replicas have been added, removed or moved
     #[arg(long, requires = "moving")]
     no_wait: bool,
@@ -65,6 +69,10 @@ pub async fn set(config: Option<&Path>, args: SetArgs) -> Outcome {
         for key in &change.labels.remove {
             render::line(format!("volume {name}: has no label {key}"));
         }
+    }
+    if let Some(on) = args.protect {
+        admin.protect_volume(name, on).await?;
+        render::line(format!("volume {name}: protection is {}", if on { "on" } else { "off" }));
     }
     if let Some(Limit(limit)) = args.resync_limit {
         admin.set_resync_limit(name, limit).await?;

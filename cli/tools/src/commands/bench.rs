@@ -220,6 +220,10 @@ pub async fn run(config: Option<&Path>, args: BenchArgs) -> Outcome {
         return Ok(());
     }
     let shapes = args.shapes()?;
+    let writes = args.verify || shapes.iter().any(Shape::writes) || args.yes && !args.no_fill;
+    if let Some(name) = args.volume.as_ref().filter(|_| writes) {
+        Cluster::find(config)?.admin().check_unprotected(name).await?;
+    }
     let Some(name) = args.volume.as_ref().filter(|_| !args.direct) else {
         return run_with(config, &args, &shapes, None).await;
     };

@@ -115,6 +115,9 @@ pub(super) fn words(step: &NextStep) -> String {
             "choose another backup; DELETE /api/v1/repositories/{repository}/backups/{backup} removes this one".into()
         }
         Promote { volume } => format!("POST /api/v1/volumes/{volume}/promote makes it usable"),
+        Unprotect { volume } => {
+            format!("an admin lifts that with PATCH /api/v1/volumes/{volume} and protect set to false")
+        }
         FinishDemotion { volume } => {
             format!("repeat POST /api/v1/volumes/{volume}/demote, or promote the volume with force set to true")
         }

@@ -33,8 +33,10 @@ mod schedules;
 mod settings;
 mod slots;
 mod snapshots;
+mod space;
 mod standbys;
 mod tokens;
+mod trash;
 mod values;
 mod volumes;
 
@@ -76,6 +78,8 @@ fn resources() -> Routes {
         cluster::routes,
         tokens::routes,
         volumes::routes,
+        trash::routes,
+        space::routes,
         keys::routes,
         checks::routes,
         exports::routes,

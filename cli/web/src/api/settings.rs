@@ -25,6 +25,8 @@ struct Settings {
     rebuild_limit: u64,
     /// The time between two scrubs of a volume.
     scrub_every_ms: u64,
+    /// How long the trash keeps a deleted volume. 0 is off.
+    trash_ms: u64,
     feature_level: u8,
 }
 
@@ -35,6 +37,8 @@ struct SettingsChange {
     rebuild_after_ms: Option<DelayMs>,
     rebuild_limit: Option<Bandwidth>,
     scrub_every_ms: Option<DelayMs>,
+    /// At most 366 days. 0 turns the trash off.
+    trash_ms: Option<DelayMs>,
 }
 
 async fn show(admin: &Admin) -> Answer<Json<Settings>> {
@@ -44,6 +48,7 @@ async fn show(admin: &Admin) -> Answer<Json<Settings>> {
         rebuild_after_ms: rebuild_after_ms.unwrap_or(0),
         rebuild_limit: rebuild_limit.unwrap_or(0),
         scrub_every_ms: scrub_every_ms.unwrap_or(0),
+        trash_ms: view.trash_ms,
         feature_level: view.feature_level.0,
     }))
 }
@@ -67,6 +72,9 @@ async fn change_settings(
         rebuild_limit: body.rebuild_limit.map(|it| it.0),
         scrub_every_ms: body.scrub_every_ms.map(|it| it.0),
     };
+    if let Some(keep_ms) = body.trash_ms {
+        admin.set_trash_time(keep_ms.0).await?;
+    }
     admin.set_cluster(update).await?;
     show(&admin).await
 }

@@ -147,6 +147,8 @@ pub(crate) struct Volume {
     /// The Kubernetes claim, as `NAMESPACE/NAME`.
     pub claim: Option<String>,
     pub size: u64,
+    /// The space of one copy, without its snapshots.
+    pub used_bytes: Option<u64>,
     pub chunk_size: u32,
     /// Per mirror.
     pub replicas: u32,

@@ -42,6 +42,8 @@ impl<'a> Context<'a> {
 
     pub fn add_volumes(&self, snapshot: &mut Snapshot) {
         let mut volumes: Vec<&VolumeInfo> = self.status.view.volumes.iter().collect();
+        // The trash has a list of its own.
+        volumes.retain(|volume| volume.snapshots.trash.is_none() || !volume.snapshots.reclaimable);
         // A deleted volume's name may be in use again, and a look-up by name must find the new volume.
         volumes.sort_by_key(|volume| (&volume.name, volume.state == cluster::VolumeState::Deleting));
         volumes.into_iter().for_each(|volume| self.add_volume(volume, snapshot));
@@ -72,6 +74,7 @@ impl<'a> Context<'a> {
             name: volume.name.clone(),
             claim: Claim::of(volume).map(|claim| claim.to_string()),
             size: volume.size,
+            used_bytes: self.areas.data_bytes(volume),
             chunk_size: volume.chunk_size,
             replicas: volume.replicas,
             state: self.state(volume, overview.health, sample),

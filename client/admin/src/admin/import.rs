@@ -242,6 +242,7 @@ impl Admin {
     }
 
     async fn check_writable(&self, volume: &VolumeInfo) -> Result {
+        volume.check_unprotected()?;
         let name = &volume.name;
         if volume.options.scsi.read_only {
             let error = ErrorKind::WrongState.error(format!("volume {name} is read-only"));

@@ -48,7 +48,7 @@ pub enum Loss<'a> {
 /// The loss of each mirror that has a replica on the node.
 pub fn losses(view: &ClusterView, node: NodeId) -> Vec<MirrorLoss<'_>> {
     let mut losses = Vec::new();
-    for volume in view.volumes.iter().filter(|volume| volume.state == VolumeState::Ready) {
+    for volume in view.volumes.iter().filter(|it| it.state == VolumeState::Ready && !it.snapshots.reclaimable) {
         for (index, mirror) in volume.mirrors.iter().enumerate() {
             let (here, mut others): (Vec<_>, Vec<_>) = mirror.replicas.iter().partition(|it| it.node == node);
             if here.is_empty() {

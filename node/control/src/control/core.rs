@@ -511,6 +511,10 @@ impl ControlCore {
             Some(hash) => Command::ApiTokens(ApiTokenCommand::Provision { hash, command: Box::new(command) }),
             None => command,
         };
+        let snapshotted = match &request {
+            Request::Snapshot(_, SnapshotRequest::Create(spec)) => spec.volumes.clone(),
+            _ => Vec::new(),
+        };
         let outcome = match request {
             Request::Lead(id, command) | Request::Forward(id, command) => {
                 self.propose(now, ticket, id, scoped(command))
@@ -567,6 +571,7 @@ impl ControlCore {
             Request::FromGateway(..) => Err(CodedRefusal::invalid("request", "states its software twice")),
         };
         if let Err(refusal) = outcome {
+            let refusal = self.make_room(now, refusal, &snapshotted);
             self.answer(ticket, Err(refusal), out);
         }
     }

@@ -79,6 +79,8 @@ pub fn extensions(view: &ClusterView, node: NodeId) -> Vec<(ReplicaAssignment, u
     }
     let created =
         assignments(view, node).into_iter().filter(|placed| placed.wish == ReplicaWish::Keep { created: true });
+    let full = crate::metadata::shortage::awaiting_room(view, node);
+    let created = created.filter(|placed| !full.contains(placed.pool.as_str()));
     created.filter_map(|placed| wanted.get(&placed.replica).map(|bytes| (placed, *bytes))).collect()
 }
 

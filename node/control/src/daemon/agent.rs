@@ -285,9 +285,13 @@ impl NodeAgent {
             let (config, handle, host) = (self.config.clone(), self.handle.clone(), host.clone());
             self.measuring.spawn(report_pools(config, handle, host, view.clone()));
         }
+        let full = crate::metadata::shortage::awaiting_room(&view, self.config.id);
         for assignment in
             assignments_where(&view, self.config.id, |_, _, wish| wish != ReplicaWish::Keep { created: true })
         {
+            if matches!(assignment.wish, ReplicaWish::Keep { .. }) && full.contains(assignment.pool.as_str()) {
+                continue;
+            }
             self.replica(&view, assignment, &host, measure);
         }
     }

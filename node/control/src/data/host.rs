@@ -1,8 +1,10 @@
 //! Connects the data plane to the control plane. Creates and opens the replicas that the metadata places on this node,
 //! and deletes those that have a tombstone.
 
+mod forecast;
 mod guard;
 mod pools;
+mod space;
 mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -103,6 +105,7 @@ struct Replicas {
     unrescued: Mutex<BTreeMap<ReplicaId, Reason>>,
     /// The directory pools' current findings, each of which has been logged.
     logged: Mutex<BTreeSet<(String, String)>>,
+    space: Mutex<space::Space>,
     /// The pools' space at the last measurement.
     measured: Mutex<Vec<PoolSample>>,
 }
@@ -110,7 +113,7 @@ struct Replicas {
 impl Replicas {
     fn new(plane: Arc<DataPlane>, node: NodeId, shown: watch::Receiver<Shown>) -> Self {
         let (failures, unrescued, logged, measured) = Default::default();
-        Self { plane, node, shown, failures, unrescued, logged, measured }
+        Self { plane, node, shown, space: Mutex::default(), failures, unrescued, logged, measured }
     }
 
     fn unrescued(&self) -> MutexGuard<'_, BTreeMap<ReplicaId, Reason>> {
@@ -255,6 +258,7 @@ impl ReplicaHost for Host {
             let mut disks = replicas.plane.sample().await;
             let mut pools = replicas.measured.lock().expect("not poisoned").clone();
             pools.iter_mut().for_each(|pool| pool.disk = disks.pools.remove(&pool.name).unwrap_or_default());
+            replicas.space.lock().expect("not poisoned").complete(&mut disks.replicas);
             Ok((pools, disks.replicas))
         })
     }

@@ -47,6 +47,7 @@ pub(super) fn between(old: &ClusterView, new: &ClusterView) -> Vec<Change> {
     let mut found: Vec<Change> =
         members(old, new).chain(installations(old, new)).chain(pools(old, new)).map(Change::Event).collect();
     found.extend(super::backups::between(old, new).map(Change::Event));
+    found.extend(super::trash::between(old, new).map(Change::Event));
     for volume in new.volumes.iter().filter(|volume| volume.state == VolumeState::Ready) {
         let Ok(at) = old.volumes.binary_search_by_key(&volume.id, |volume| volume.id) else { continue };
         let before = &old.volumes[at];

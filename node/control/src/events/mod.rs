@@ -17,6 +17,7 @@ mod driver;
 mod snapshots;
 #[cfg(test)]
 mod tests;
+mod trash;
 
 pub(crate) use driver::run;
 use proto::cluster::ClusterView;

@@ -36,6 +36,7 @@ pub(super) fn describe(request: &SnapshotRequest, view: &ClusterView) -> Cluster
             return ClusterEvent::new(Info, EventKind::Command, message).of_volume(&spec.name);
         }
         SnapshotRequest::Flatten { volume: id } => (Some(id), format!("asked to flatten volume {}", volume(id))),
+        SnapshotRequest::Trash(request) => return super::trash::describe(request, view),
         SnapshotRequest::DeleteVolume { volume: id } => {
             (Some(id), format!("deleted volume {} and its snapshots", volume(id)))
         }
@@ -99,7 +100,7 @@ pub(super) fn between(old: &VolumeInfo, new: &VolumeInfo) -> Vec<ClusterEvent> {
         };
         add(Info, None, message);
     }
-    if after.hidden && !before.hidden {
+    if after.is_only_for_clones() && !before.is_only_for_clones() {
         add(Info, None, format!("deleted volume {} stays for its clones, as {name}", old.name));
     }
     events

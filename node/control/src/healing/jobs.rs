@@ -15,7 +15,9 @@ pub const MAX_ESTIMATED_MOVES: usize = 512;
 /// The replicas that a drain or move has yet to replace.
 pub fn subjects<'a>(view: &'a ClusterView, goal: &Goal) -> Vec<(&'a VolumeInfo, &'a MirrorInfo, &'a ReplicaInfo)> {
     let replicas = mirrors(view).flat_map(|(volume, mirror)| mirror.replicas.iter().map(move |r| (volume, mirror, r)));
-    replicas.filter(|(.., replica)| is_subject(goal, replica)).collect()
+    // A drain moves what the trash holds if it can, but does not wait for it.
+    let is_awaited = |volume: &VolumeInfo| !volume.snapshots.reclaimable || !matches!(goal, Goal::Drain { .. });
+    replicas.filter(|(volume, _, replica)| is_subject(goal, replica) && is_awaited(volume)).collect()
 }
 
 pub(super) fn is_subject(goal: &Goal, replica: &ReplicaInfo) -> bool {

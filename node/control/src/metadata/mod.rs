@@ -9,6 +9,7 @@ pub mod command;
 mod level;
 mod parts;
 pub mod placement;
+pub(crate) mod shortage;
 pub mod snapshot;
 pub mod state;
 mod strict;

@@ -79,6 +79,8 @@ pub(super) fn rooms_beside<'a>(view: &ClusterView, volumes: impl Iterator<Item =
         let is_own = |pool: &&Pool| pool.node == replica.node && pool.name == replica.pool;
         volume.snapshots.is_sparse() && view.pools.iter().find(is_own).is_some_and(|pool| !is_charged(volume, pool))
     };
+    // The trash gives up its space on demand; see `shortage`.
+    let volumes = volumes.filter(|volume| !volume.snapshots.reclaimable);
     for (volume, mirror) in volumes.flat_map(|it| it.mirrors.iter().map(move |mirror| (it, mirror))) {
         for replica in mirror.placed().filter(|replica| !is_free(volume, replica)) {
             if let Some(room) = rooms.get_mut(&replica.node).and_then(|pools| pools.get_mut(&replica.pool)) {

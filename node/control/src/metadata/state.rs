@@ -146,6 +146,7 @@ impl Metadata {
             backups: self.backups().clone(),
             volumes,
             iqn_prefix: self.settings.iqn_prefix(),
+            trash_ms: self.settings.trash_ms(),
             security: SecurityView {
                 notifiers: self.notifiers.view(),
                 ..self.security.view(&self.members, &self.gateways, &self.api_tokens)
@@ -191,6 +192,7 @@ impl Metadata {
             Err(coded) => (Answer::Refused(coded.refusal.clone()), Some(coded)),
         };
         if change.0 {
+            self.tidy_trash(&mut change);
             self.tidy_backups(&mut change);
             self.revision = index;
         }

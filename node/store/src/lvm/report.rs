@@ -52,6 +52,8 @@ pub struct LogicalVolume {
     pub name: String,
     pub uuid: String,
     pub bytes: u64,
+    /// What a thin volume has taken from its pool; otherwise its size.
+    pub used_bytes: u64,
     /// What its md99 tags say; `None` for a foreign volume.
     pub replica: Option<(Owner, ReplicaId)>,
     /// Set in place of `replica` if it is that replica's snapshot area.
@@ -231,6 +233,7 @@ impl LvRow {
         LogicalVolume {
             name: self.lv_name,
             bytes: self.lv_size,
+            used_bytes: (self.lv_size as f64 * self.data_percent.parse::<f64>().unwrap_or(100.0) / 100.0) as u64,
             replica: tags::parse(&tags),
             area: tags::parse_area(&tags),
             unformatted: tags.iter().any(|tag| tag == tags::UNFORMATTED),

@@ -194,7 +194,8 @@ impl VolumeInfo {
     /// stays for its clones.
     #[doc(hidden)]
     pub fn quota_bytes(&self) -> u64 {
-        if self.state == VolumeState::Deleting { 0 } else { self.size.max(self.resize.target.unwrap_or(0)) }
+        let is_free = self.state == VolumeState::Deleting || self.snapshots.reclaimable;
+        if is_free { 0 } else { self.size.max(self.resize.target.unwrap_or(0)) }
     }
 }
 

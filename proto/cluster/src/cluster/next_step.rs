@@ -104,6 +104,7 @@ pub enum NextStep {
     DeleteBackup,
     Promote { volume: String },
     FinishDemotion { volume: String },
+    Unprotect { volume: String },
     /// Following would overwrite a volume, which may be the primary.
     ConfirmOverwrite { is_primary: bool },
 }

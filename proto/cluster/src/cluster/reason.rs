@@ -51,6 +51,7 @@ words! {
         // A pool.
         PoolFull = "pool-full",
         PoolNearlyFull = "pool-nearly-full",
+        PoolFilling = "pool-filling",
         PoolNoInodes = "pool-no-inodes",
         PoolPathCreated = "pool-path-created",
         PoolNotMounted = "pool-not-mounted",

@@ -52,6 +52,7 @@ words! {
         // Volumes, snapshots and backups.
         AlreadyGranted = "already-granted",
         HasSnapshots = "has-snapshots",
+        Protected = "protected",
         SnapshotLocked = "snapshot-locked",
         SnapshotDamaged = "snapshot-damaged",
         BackupLocked = "backup-locked",

@@ -54,15 +54,32 @@ pub struct VolumeSnapshots {
     pub failure: Option<CancelledChange>,
     #[serde(skip_serializing_if = "is_default")]
     pub schedule: Option<VolumeSchedule>,
-    /// Its user has deleted the volume, and it stays for its clones (S9). It was renamed, which freed its name.
+    /// Its user has deleted the volume, and it stays in the trash or for its clones (S9). It was renamed, which freed its name.
     #[serde(skip_serializing_if = "is_default")]
     pub hidden: bool,
+    /// Set while the hidden volume is in the trash.
+    #[serde(skip_serializing_if = "is_default")]
+    pub trash: Option<Box<super::TrashEntry>>,
+    /// The volume would be gone without the trash, so it counts against no pool and no quota. Its tombstone keeps the mark.
+    #[serde(skip_serializing_if = "is_default")]
+    pub reclaimable: bool,
+    /// It was purged from the trash early, to make room.
+    #[serde(skip_serializing_if = "is_default")]
+    pub evicted: bool,
+    /// It cannot be deleted, rolled back or overwritten.
+    #[serde(skip_serializing_if = "is_default")]
+    pub protected: bool,
 }
 
 impl VolumeSnapshots {
     /// Whether the volume has work that only a session's owner can do.
     pub fn needs_owner(&self) -> bool {
         self.pending.is_some() || self.stored < self.catalogue || self.is_flattening()
+    }
+
+    /// Whether the volume is deleted for good, and stays only because clones read from it.
+    pub fn is_only_for_clones(&self) -> bool {
+        self.hidden && self.trash.is_none()
     }
 
     pub fn is_flattening(&self) -> bool {
@@ -291,6 +308,8 @@ pub enum SnapshotRequest {
     Flatten {
         volume: VolumeId,
     },
+    /// The trash, and protection. Needs feature level 5.
+    Trash(super::TrashRequest),
     /// Deletes a volume together with its snapshots.
     DeleteVolume {
         volume: VolumeId,

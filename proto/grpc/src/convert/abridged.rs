@@ -23,6 +23,7 @@ pub fn abridge_view(view: &ClusterView, previous: &ClusterView) -> pb::ClusterVi
         gateways: view.gateways.clone(),
         volumes: Vec::new(),
         iqn_prefix: view.iqn_prefix.clone(),
+        trash_ms: view.trash_ms,
         membership: view.membership.clone(),
         security: view.security.clone(),
         healing: view.healing.clone(),

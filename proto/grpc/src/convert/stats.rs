@@ -96,6 +96,6 @@ messages! {
     PoolSample { name, capacity, free, disk }
     ReplicaSample {
         replica, volume, pool, problem, dirty_regions, disk, layout, snapshot_bytes, area_bytes, area_full,
-        sweep_lacks_space
+        sweep_lacks_space, data_bytes
     }
 }

@@ -1,12 +1,13 @@
 //! The simulated operator creates, exports, deletes, recreates and recovers the volume. It reads the committed state
 //! directly, but changes it only through ordinary requests.
 //!
-//! `healing` moves replicas, `membership` changes the members, and `resize` grows the volume.
+//! `healing` moves replicas, `membership` changes the members, `resize` grows the volume, and `trash` undeletes it.
 
 mod classes;
 mod healing;
 mod membership;
 mod resize;
+mod trash;
 
 use node::control::core::{Reply, Request};
 use node::metadata::Command;
@@ -160,6 +161,9 @@ impl World {
         }
         let since = self.model.committed().applied;
         let Some(volume) = self.model.committed().living().cloned() else {
+            if let Some(request) = self.undeletion() {
+                return self.order(request);
+            }
             if self.model.committed().pools < self.setup.required_nodes()
                 || self.model.committed().gateways < self.gateways.len()
                 || self.awaits_deleted_replicas()
@@ -189,6 +193,9 @@ impl World {
         } else if self.operator.recreate {
             if open {
                 return;
+            }
+            if let Some(request) = self.trash_deletion(id) {
+                return self.order(request);
             }
             self.operator.deleting = true;
             if volume.snapshots.catalogue > 0 {

@@ -34,6 +34,7 @@ fn seeds_draw_every_possible_pair() {
             ("reservations", setup.reservations),
             ("relay", setup.relay.is_some()),
             ("encryption", setup.encrypted),
+            ("trash", setup.trash),
             ("limits", !setup.qos.limits.is_empty()),
             ("bursts", setup.bursts),
             ("lulls", setup.lulls),

@@ -117,8 +117,14 @@ const ROUTES: &[(&str, &str, &str, u16, Provisioner)] = &[
     ("DELETE", "/volumes/{volume}/snapshots/{snapshot}", "", 204, Owner),
     ("DELETE", "/volumes/{volume}/export", "", 204, Owner),
     ("PUT", "/volumes/{volume}/export", "{}", 200, Owner),
+    ("GET", "/space", "", 200, Allowed),
     ("POST", "/volumes/{volume}/rename", r#"{"name": "VOLUME"}"#, 200, Owner),
     ("DELETE", "/volumes/{volume}?with_snapshots=true", "", 204, Owner),
+    // The trash of a development cluster is off.
+    ("GET", "/trash", "", 200, Denied),
+    ("POST", "/trash/{volume}/undelete", "{}", 404, Denied),
+    ("DELETE", "/trash/{volume}", "", 404, Denied),
+    ("DELETE", "/trash", "", 204, Denied),
 ];
 
 fn path_for(template: &str, volume: &str) -> String {

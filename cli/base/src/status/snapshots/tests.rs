@@ -30,7 +30,7 @@ fn areas(is_full: bool) -> Areas {
     let area = |n: u64| {
         (
             ReplicaId(Uuid::from_u128(n.into())),
-            Area { used_bytes: n * MIB, is_full: is_full && n == 2, sweep_lacks_space: false },
+            Area { data_bytes: 0, used_bytes: n * MIB, is_full: is_full && n == 2, sweep_lacks_space: false },
         )
     };
     Areas((1..=3).map(area).collect())

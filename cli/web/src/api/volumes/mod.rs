@@ -47,6 +47,8 @@ list_query!(VolumeQuery {
 struct DeleteQuery {
     /// Also delete its snapshots. Its clones keep the blocks that they need.
     with_snapshots: Option<bool>,
+    /// Bypass the trash, and free its space now.
+    purge: Option<bool>,
 }
 
 /// A volume's new name.
@@ -140,7 +142,7 @@ async fn get_volume(caller: Caller, Path(name): Path<String>) -> Answer<Json<Vol
 
 /// Resize a volume, or change its settings and labels
 ///
-/// The size changes first, then the replicas, then everything else. An error leaves the earlier steps in place.
+/// The protection changes first, then the size, then the replicas, then everything else. An error leaves the earlier steps in place.
 #[utoipa::path(patch, path = "/volumes/{volume}", tag = "volumes", params(("volume" = String, Path)),
     request_body = VolumeChange, responses((status = 200, description = "The changed volume", body = Volume)))]
 async fn change_volume(
@@ -148,6 +150,9 @@ async fn change_volume(
     Path(name): Path<String>,
     Body(change): Body<VolumeChange>,
 ) -> Answer<Json<Volume>> {
+    if let Some(on) = change.protect {
+        admin.protect_volume(&name, on).await?;
+    }
     let Steps { size, replicas, min_in_sync, resync_limit, options } = change.steps();
     if let Some(size) = size {
         admin.resize_volume(&name, NewSize::Total(size)).await?;
@@ -166,7 +171,7 @@ async fn change_volume(
 
 /// Delete a volume
 ///
-/// It is refused while an initiator is logged in.
+/// It is refused while an initiator is logged in, or the volume is protected. The trash keeps the volume if it is on.
 #[utoipa::path(delete, path = "/volumes/{volume}", tag = "volumes", params(("volume" = String, Path), DeleteQuery),
     responses((status = 204, description = "The volume is deleted")))]
 async fn delete_volume(
@@ -176,11 +181,7 @@ async fn delete_volume(
     Query(query): Query<DeleteQuery>,
 ) -> Answer<StatusCode> {
     let volume = admin.volume(&name).await?;
-    if query.with_snapshots == Some(true) {
-        admin.delete_volume_and_snapshots(&volume).await?;
-    } else {
-        admin.delete_volume(&volume).await?;
-    }
+    admin.discard_volume(&volume, query.with_snapshots == Some(true), query.purge == Some(true)).await?;
     if volume.options.encryption.is_encrypted() {
         // A gateway that keeps its record reports it when the name is used again.
         _ = api.gateways(&name).await.forget(&volume).await;

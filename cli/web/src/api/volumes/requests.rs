@@ -261,6 +261,8 @@ pub(super) struct VolumeChange {
     class: Option<PoolClass>,
     /// Limits what a resync compares.
     resync_limit: Option<Bandwidth>,
+    /// Refuse to delete, roll back or overwrite the volume. Only an admin may change it.
+    pub protect: Option<bool>,
     /// The labels to add or replace.
     labels: Option<Labels>,
     /// The keys of the labels to remove. They need not exist.
@@ -293,6 +295,7 @@ impl VolumeChange {
             resync_limit,
             labels,
             remove_labels,
+            protect: _,
         } = self;
         let options = OptionsChange {
             qos: qos_change(limits),

@@ -37,6 +37,8 @@ pub(in crate::api) struct Volume {
     block_size_bytes: u32,
     read_only: bool,
     encrypted: bool,
+    /// It cannot be deleted, rolled back or overwritten.
+    protected: bool,
     /// The gateway that serves it, or null if it is not exported.
     gateway: Option<String>,
     /// It is in a live restore or on a remote gateway, so a client must not move it to another gateway unasked.
@@ -119,6 +121,7 @@ impl Volume {
             block_size_bytes: scsi.block_bytes(),
             read_only: *read_only,
             encrypted: encryption.is_encrypted(),
+            protected: volume.snapshots.protected,
             gateway: volume.export.clone(),
             pinned: volume.export.is_some() && volume.snapshots.restore.is_some()
                 || volume.gateways().any(|gateway| view.is_remote(gateway)),

@@ -51,7 +51,7 @@ export const resizeVolume = ({ name, size }) => ({
 /** @param {Volume} volume @returns {Form} */
 export const deleteVolume = ({ name, snapshots }) => ({
   title: `Delete ${name}`,
-  text: "This destroys the volume's data on every replica, and cannot be undone.",
+  text: "Unless the cluster's trash keeps the volume, this destroys its data on every replica, and cannot be undone.",
   verb: "Delete",
   confirm: name,
   fields: snapshots.count ? [{ name: "all", label: `Also delete its ${format.plural(snapshots.count, "snapshot")}`, type: "checkbox", required: true }] : [],

@@ -60,6 +60,7 @@ interface Volume {
   name: string;
   claim: string | null;
   size: number;
+  used_bytes: number | null;
   chunk_size: number;
   replicas: number;
   state: "healthy" | "degraded" | "waiting" | "unknown" | "unexported" | "creating" | "deleting" | "kept-for-clones";
@@ -151,6 +152,7 @@ interface ApiToken {
 }
 
 interface VolumeSettings {
+  protected: boolean;
   name: string;
   replicas: number;
   min_in_sync: number;

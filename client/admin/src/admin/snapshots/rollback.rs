@@ -43,6 +43,7 @@ impl Admin {
     async fn roll_back(&self, found: &Located, saved: &str, caretakers: &mut Caretakers<'_>) -> Result {
         // The members refuse this too, but only after the volume has been closed.
         found.check_intact()?;
+        found.volume.check_unprotected()?;
         let volume = &found.volume;
         let request = || Box::pin(self.control.rollback_volume(found.reference(), saved.to_owned())) as _;
         self.while_closed(&found.status, volume, &request).await?;

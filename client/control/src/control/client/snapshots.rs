@@ -106,6 +106,12 @@ impl ControlClient {
         Box::pin(async move { Ok(self.change_snapshots(SnapshotRequest::DeleteVolume { volume }).await?.revision) })
     }
 
+    /// Changes the trash, or a volume's protection. Returns the revision.
+    #[doc(hidden)]
+    pub fn change_trash(&self, request: proto::cluster::TrashRequest) -> Reply<'_, u64> {
+        Box::pin(async move { Ok(self.change_snapshots(SnapshotRequest::Trash(request)).await?.revision) })
+    }
+
     /// Makes the volumes one group with this schedule, or removes their schedules. Returns the revision.
     pub fn set_schedule(&self, volumes: Vec<VolumeId>, schedule: Option<Schedule>) -> Reply<'_, u64> {
         Box::pin(async move {

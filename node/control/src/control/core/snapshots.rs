@@ -1,6 +1,8 @@
 //! The leader's part in snapshots: it admits requests, keeps the cluster clock, lets the owners of a group meet, cancels
 //! changes that take too long, and runs the schedules.
 
+mod trash;
+
 use proto::catalogue::{BackupOrigin, Report};
 
 use super::*;
@@ -28,6 +30,8 @@ pub(super) struct SnapshotLeader {
     /// The pending changes that can be cancelled, by volume and version, and when this leader first saw them.
     pending_since: BTreeMap<(VolumeId, u64), BootMs>,
     schedules: Schedules,
+    /// Until then, the nodes may still be freeing space that the trash held.
+    freeing_until: BootMs,
     next_step: BootMs,
 }
 
@@ -256,6 +260,7 @@ impl ControlCore {
             self.snapshots.schedules = schedules;
             commands.extend(crate::healing::flattening::next(&self.machine, stamp));
             self.tick_backups(now);
+            self.tick_trash(now);
         }
         for (number, command) in commands.into_iter().enumerate() {
             let name = format!("snapshots {} {} {number}", self.snapshots.term, now.boot_ms);

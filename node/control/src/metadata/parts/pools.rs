@@ -75,7 +75,8 @@ impl Pools {
         for ((node, name), pool) in &self.by_place {
             space.entry(*node).or_default().insert(name.clone(), pool.capacity);
         }
-        for (volume, mirror) in volumes.iter().flat_map(|it| it.mirrors.iter().map(move |mirror| (it, mirror))) {
+        let counted = volumes.iter().filter(|volume| !volume.snapshots.reclaimable);
+        for (volume, mirror) in counted.flat_map(|it| it.mirrors.iter().map(move |mirror| (it, mirror))) {
             for replica in mirror.placed().filter(|replica| self.is_charged(volume, replica.node, &replica.pool)) {
                 let pool = space.get_mut(&replica.node).and_then(|pools| pools.get_mut(&replica.pool));
                 if let Some(left) = pool {

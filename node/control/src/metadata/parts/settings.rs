@@ -40,6 +40,10 @@ impl Settings {
         Ok(())
     }
 
+    pub(crate) fn trash_ms(&self) -> u64 {
+        self.by_key.get(proto::cluster::TRASH_SETTING).and_then(|ms| ms.parse().ok()).unwrap_or(0)
+    }
+
     pub(crate) fn iqn_prefix(&self) -> IqnPrefix {
         self.by_key.get(IQN_PREFIX).and_then(|prefix| prefix.parse().ok()).unwrap_or_default()
     }

@@ -74,7 +74,8 @@ impl Volumes {
     pub(crate) fn live(&self, id: VolumeId) -> Result<&VolumeInfo, CodedRefusal> {
         let volume = self.kept(id)?;
         if volume.snapshots.hidden {
-            let state = "deleted, and stays only for its clones".into();
+            let is_in_trash = volume.snapshots.trash.is_some();
+            let state = if is_in_trash { "in the trash" } else { "deleted, and stays only for its clones" }.into();
             return Err(Refusal::WrongState { kind: ObjectKind::Volume, name: volume.name.clone(), state }.into());
         }
         Ok(volume)

@@ -21,7 +21,7 @@ impl Metadata {
         }
         let mut freed = all.clone();
         let deleted = self.volumes().values().filter(|volume| volume.state == VolumeState::Deleting);
-        for mirror in deleted.flat_map(|volume| &volume.mirrors) {
+        for mirror in deleted.filter(|volume| !volume.snapshots.reclaimable).flat_map(|volume| &volume.mirrors) {
             for replica in mirror.placed().filter(|replica| !up.contains_key(&replica.node)) {
                 if let Some(room) = freed.get_mut(&replica.node).and_then(|pools| pools.get_mut(&replica.pool)) {
                     room.bytes = room.bytes.saturating_add(room.cost(mirror.size));

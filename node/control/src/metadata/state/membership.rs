@@ -141,6 +141,10 @@ impl Metadata {
             self.volumes.check_vacant(&what, &member.name, None, |replica| replica.node == node)?;
         }
         self.members.mark_leaving(node, change)?;
+        // A forced removal leaves the entries that have other replicas to be rebuilt.
+        if !force {
+            self.purge_from(&|replica| replica.node == node, change);
+        }
         self.pools.remove(node, |_| true);
         Ok(())
     }

@@ -343,6 +343,13 @@ impl LvmPool {
         pools
     }
 
+    /// The space that each replica occupies, according to the last report.
+    #[doc(hidden)]
+    pub fn used_bytes(&self) -> Vec<(ReplicaId, u64)> {
+        let volumes = self.latest_report().map(|report| report.volumes).unwrap_or_default();
+        volumes.into_iter().filter_map(|volume| Some((volume.replica?.1, volume.used_bytes))).collect()
+    }
+
     async fn await_progress(&self, wanted: Progress) -> Result<(), LvmProblem> {
         let mut rounds = self.rounds();
         let reached = tokio::time::timeout(FIRST_ROUND_TIMEOUT, rounds.wait_for(|progress| *progress >= wanted));

@@ -115,7 +115,8 @@ impl Volumes {
     ) -> Result<(), CodedRefusal> {
         const NAMED: usize = 5;
         let holds = |volume: &&VolumeInfo| {
-            volume.state != VolumeState::Deleting && volume.mirrors.iter().flat_map(|m| m.kept()).any(&is_here)
+            let is_living = volume.state != VolumeState::Deleting && !volume.snapshots.reclaimable;
+            is_living && volume.mirrors.iter().flat_map(|m| m.kept()).any(&is_here)
         };
         let mut names: Vec<&str> = self.iter().filter(holds).map(|volume| volume.name.as_str()).collect();
         if names.is_empty() {

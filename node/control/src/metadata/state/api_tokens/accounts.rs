@@ -7,6 +7,7 @@ use uuid::Uuid;
 
 use super::ApiTokenCommand;
 use crate::metadata::state::backups::BackupCommand;
+use crate::metadata::state::snapshots::SnapshotCommand;
 use crate::metadata::state::{Answer, Change};
 use crate::metadata::{Command, Metadata};
 
@@ -65,6 +66,10 @@ impl Metadata {
     fn effect_of(&self, command: &Command) -> Option<Effect> {
         match command {
             Command::RenameVolume { volume, .. } => Some(Effect::Renamed(*volume)),
+            Command::Snapshots(SnapshotCommand::Change {
+                request: SnapshotRequest::Trash(TrashRequest::Undelete { volume, .. }),
+                ..
+            }) => Some(Effect::Renamed(*volume)),
             Command::ApiTokens(ApiTokenCommand::Provision { command, .. }) => match **command {
                 Command::RenameVolume { volume, .. } => Some(Effect::Renamed(volume)),
                 _ => None,

@@ -202,11 +202,22 @@ impl Metadata {
         }
         let mut own = added;
         let mut others = 0;
-        for volume in self.volumes.iter() {
+        for volume in self.volumes.iter().filter(|volume| !volume.snapshots.reclaimable) {
             let holder = if token.volumes.contains(&volume.id) { &mut own } else { &mut others };
             *holder += self.held(volume, count);
         }
         check_share(token, count.limit(), own, others)
+    }
+
+    /// Keeps the volumes that add to a count of which the cluster has used over seven eighths.
+    pub(in crate::metadata::state) fn retain_crowding(&self, volumes: &mut Vec<VolumeId>) {
+        let mut counts =
+            vec![Count::Volumes, Count::Mirrors, Count::Snapshots, Count::LabelBytes, Count::AccessEntries];
+        counts.retain(|count| {
+            let kept = self.volumes.iter().filter(|volume| volume.state != VolumeState::Deleting);
+            kept.map(|volume| self.held(volume, *count)).sum::<usize>() > count.limit().1 / 8 * 7
+        });
+        volumes.retain(|id| counts.iter().any(|count| self.held(&self.volumes[id], *count) > 0));
     }
 
     fn held(&self, volume: &VolumeInfo, count: Count) -> usize {

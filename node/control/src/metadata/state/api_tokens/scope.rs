@@ -91,6 +91,7 @@ fn snapshot_scope(request: &SnapshotRequest) -> Result<Scope, Forbidden> {
             vec![snapshot.volume]
         }
         SnapshotRequest::Flatten { volume } | SnapshotRequest::DeleteVolume { volume } => vec![*volume],
+        SnapshotRequest::Trash(TrashRequest::Delete { volume, .. }) => vec![*volume],
         _ => return Err(UNLISTED),
     };
     Ok(Scope { volumes, ..Scope::default() })

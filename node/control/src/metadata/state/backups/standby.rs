@@ -23,6 +23,8 @@ impl Metadata {
 
     /// The group of exactly these volumes, or `None` if all of them are free to form one.
     fn existing_group(&self, volumes: &[VolumeId], repository: &str) -> Result<Option<&Standby>, CodedRefusal> {
+        // Updates would overwrite the volumes.
+        volumes.iter().filter_map(|id| self.volumes.get(id)).try_for_each(VolumeInfo::check_unprotected)?;
         check_group(volumes)?;
         self.backups.repository(repository)?;
         if let Some(standby) = volumes.iter().find_map(|volume| self.backups.standby_of(*volume)) {

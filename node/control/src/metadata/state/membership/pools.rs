@@ -76,6 +76,7 @@ impl Metadata {
                 && (replica.pool == name || parts.contains(&replica.pool) || is_unlisted_disk(&replica.pool))
         };
         self.volumes.check_vacant(&what, owner, Some(&name), is_here)?;
+        self.purge_from(&is_here, change);
         self.volumes.drop_tombstones(is_here, change);
         self.pools.remove(node, |pool| parts.contains(&pool.name));
         self.members.assign_class(AssignedClass { node, pool: name.clone(), class: PoolClass::Auto }, change);
