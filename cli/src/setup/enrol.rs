@@ -56,6 +56,8 @@ pub(super) async fn join_node_as(
         plan.pools.create().await?;
         if let Some(node) = joined.members.first().filter(|_| plan.former_node.is_some()) {
             kept::adopt(&mut plan.pools.pools, &plan.kept, &joined.view, node).await?;
+        } else if replaced.is_some() {
+            kept::mark_as_replaced(&plan.pools.pools)?;
         }
         configure_members(&host, &plan, &joined)?;
     }

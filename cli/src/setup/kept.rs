@@ -178,6 +178,15 @@ pub(super) async fn adopt(pools: &mut [PoolConfig], kept: &[KeptPool], view: &Cl
     Ok(())
 }
 
+/// Gives each directory an empty marker, as after a new disk. The node would otherwise take it for a missing mount, and
+/// recreate no replica there. No directory may have a node's marker.
+pub(super) fn mark_as_replaced(pools: &[PoolConfig]) -> Outcome {
+    pools
+        .iter()
+        .filter(|pool| pool.lvm.is_none())
+        .try_for_each(|pool| super::layout::write(&pool.path.join(MARKER), ""))
+}
+
 /// Tells the user what was adopted, and what is left to do.
 fn report(pools: &[PoolConfig], kept: &[KeptPool], view: &ClusterView, node: &Member) {
     for pool in kept {
