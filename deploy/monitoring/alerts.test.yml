@@ -98,6 +98,7 @@ tests:
       - {series: 'md99_pool_free_bytes{pool="bad"}', values: 2x20}
       - {series: 'md99_pool_problems{pool="good"}', values: 0x20}
       - {series: 'md99_pool_problems{pool="bad"}', values: 1x20}
+      - {series: 'md99_disk_finding{pool="bad",code="disk-worn"}', values: 1x20}
       - {series: 'md99_pool_disk_errors_total{pool="good"}', values: 0x20}
       - {series: 'md99_pool_disk_errors_total{pool="bad"}', values: 0 1x20}
       - {series: 'md99_replica_checksum_errors_total{pool="good"}', values: 0x20}
@@ -114,6 +115,7 @@ tests:
           - {labels: '{alertname="Md99PoolNearlyFull",pool="bad"}', value: 1}
           - {labels: '{alertname="Md99PoolFull",pool="bad"}', value: 1}
           - {labels: '{alertname="Md99PoolProblem",pool="bad"}', value: 1}
+          - {labels: '{alertname="Md99DiskUnhealthy",pool="bad"}', value: 1}
           - {labels: '{alertname="Md99DiskErrors",pool="bad"}', value: 1}
           - {labels: '{alertname="Md99ChecksumErrors",pool="bad"}', value: 1}
           - {labels: '{alertname="Md99DiskSlow",pool="bad"}', value: 1}

@@ -228,6 +228,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Pool {{ $labels.pool }} of {{ $labels.node }} has a problem. `cluster show-node` describes it."
+      - alert: Md99DiskUnhealthy
+        expr: md99_disk_finding == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.code }}: {{ $labels.device }} of {{ $labels.node }}, serial number {{ $labels.serial }}. See `cluster status`."
       - alert: Md99DiskErrors
         expr: sum by (cluster, node, pool) (increase(md99_pool_disk_errors_total[1h])) > 0
         labels: {severity: warning}

@@ -1,5 +1,7 @@
 //! Runs `lvm` commands: without a shell or a terminal, one at a time, and with a time limit.
 
+mod replacement;
+
 use std::ffi::OsString;
 use std::io;
 use std::path::Path;
@@ -32,7 +34,10 @@ pub enum LvmError {
     NotInstalled,
     #[error("LVM needs root, and the node runs as user {0}: run it as root")]
     NotRoot(u32),
-    #[error("volume group {0} does not exist: check the name with `vgs`, or create it with `vgcreate {0} DISK...`")]
+    #[error(
+        "volume group {0} does not exist: check the name with `vgs`, or create it with `vgcreate {0} DISK...`; if its \
+         only disk has failed, run `cluster replace-disk NODE/POOL NEW_DEVICE`"
+    )]
     NoGroup(String),
     #[error("`lvm {command}` has not finished after {seconds} s: look for a hung disk with `dmesg`")]
     Timeout { command: String, seconds: u64 },
@@ -73,21 +78,22 @@ impl Lvm {
     pub async fn report(&self) -> Result<Report, LvmError> {
         let is_known = self.own().is_some();
         for scope in [Scope::Own, Scope::Labelled].into_iter().skip(usize::from(!is_known)) {
-            match self.report_on(scope).await {
+            match self.report_on(scope, &[]).await {
                 Ok(report) if report.disks.iter().all(|disk| disk.device.is_some()) => return Ok(report),
                 Ok(_) | Err(LvmError::NoGroup(_) | LvmError::Failed { .. }) => *self.own() = None,
                 Err(error) => return Err(error),
             }
         }
-        self.report_on(Scope::All).await
+        self.report_on(Scope::All, &[]).await
     }
 
     /// Takes one report, and remembers the group's devices if it has found them all.
-    async fn report_on(&self, scope: Scope) -> Result<Report, LvmError> {
+    async fn report_on(&self, scope: Scope, options: &[&str]) -> Result<Report, LvmError> {
         let mut args = vec!["--reportformat", "json", "--units", "b", "--nosuffix", "--binary"];
         for (part, fields) in report::FIELDS {
             args.extend(["--configreport", part, "-o", fields]);
         }
+        args.extend(options);
         args.push(self.target.group());
         let output = self.run(scope, "fullreport", args).await?;
         let report = Report::parse(&output.stdout);

@@ -59,7 +59,7 @@ impl Facts<'_> {
         }
         let numbered = if target.thin_pool().is_none() { self.numbered_disks() } else { Default::default() };
         let unlisted = self.report.disks.iter().filter(|disk| !numbered.values().any(|listed| listed == disk));
-        for problem in unlisted.filter_map(|disk| self.missing_disk(disk)).chain(shared) {
+        for problem in unlisted.filter_map(|disk| self.missing_disk(disk, &disk.uuid)).chain(shared) {
             pools[0].detail.add_problem(problem);
         }
         for note in self.unknown_volumes().chain(self.enlarged_volumes()) {
@@ -76,7 +76,7 @@ impl Facts<'_> {
             path: format!("{group}:{}", disk.device.as_deref().unwrap_or("missing")),
             capacity: self.capacity_for(number, disk),
             free: disk.free_bytes,
-            detail: detail(!disk.allocatable, self.missing_disk(disk)),
+            detail: detail(!disk.allocatable, self.missing_disk(disk, &name(number))),
         });
         let vacant = self.vacant_numbers().into_iter().map(|number| {
             let problem = format!(
@@ -89,7 +89,8 @@ impl Facts<'_> {
         present.chain(vacant).collect()
     }
 
-    fn missing_disk(self, disk: &PhysicalVolume) -> Option<Reason> {
+    /// `name` is what `replace-disk` knows the disk by.
+    fn missing_disk(self, disk: &PhysicalVolume, name: &str) -> Option<Reason> {
         let group = &self.report.name;
         let cause = disk.missing.then(|| match &disk.device {
             Some(device) => {
@@ -99,8 +100,7 @@ impl Facts<'_> {
             }
             None => format!(
                 "physical volume {} is missing, and volume group {group} takes no new replicas: reconnect the disk, or \
-                 give up all volumes on it with `vgreduce --removemissing --force {group}` and run \
-                 `vgextend {group} NEW_DISK`",
+                 run `cluster replace-disk NODE/{name} NEW_DEVICE`",
                 disk.uuid
             ),
         })?;

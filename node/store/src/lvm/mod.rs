@@ -4,11 +4,14 @@
 //!   the devices that it may read;
 //! - [`Facts`] joins a report with the cluster's placement. The decisions are pure functions of it: [`plan`] (open,
 //!   create, remove, activate), `area` (snapshot areas), `disks` (disk numbers) and [`health`] (capacity and problems);
+//! - `replacement` plans the replacement of a disk, and `blank` checks that the new device holds nothing;
 //! - [`tags`] has the names and tags, and [`device`] checks an active volume's block device.
 //!
 //! [`crate::data::pool::LvmPool`] carries the decisions out.
 
 pub(crate) mod area;
+#[doc(hidden)]
+pub mod blank;
 pub mod command;
 pub mod device;
 mod disks;
@@ -16,6 +19,8 @@ mod facts;
 pub mod health;
 mod overrides;
 pub mod plan;
+#[doc(hidden)]
+pub mod replacement;
 pub mod report;
 mod scan;
 pub mod tags;

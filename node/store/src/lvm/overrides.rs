@@ -9,6 +9,8 @@ const PINNED: &[&str] = &[
     // A test run reports success for changes that it has not made.
     "global/test=0",
     "global/wait_for_locks=1",
+    // The polling daemon would finish a `pvmove` without md99's filter.
+    "global/use_lvmpolld=0",
     // LVM ignores filters while it uses a devices file.
     "devices/use_devicesfile=0",
     // The hints file is for one filter, and the host's own commands have another.

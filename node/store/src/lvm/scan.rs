@@ -51,6 +51,12 @@ pub(super) fn devices(root: &Path) -> io::Result<Vec<Device>> {
     Ok(devices)
 }
 
+/// Whether the block device with this number may become a physical volume: it is no logical volume, and depends on no md99
+/// volume. It blocks.
+pub(super) fn may_join_a_group(number: &str) -> io::Result<bool> {
+    Ok(devices(Path::new("/"))?.iter().any(|device| device.number == number && !device.is_logical_volume))
+}
+
 fn describe(root: &Path, dir: &Path) -> Option<Device> {
     let number = attribute(dir, "dev")?;
     // sysfs writes the slash of a name such as cciss/c0d0 as `!`.
@@ -93,7 +99,7 @@ pub(super) fn number_of(path: &Path) -> Option<String> {
 }
 
 /// `None` if the attribute does not exist: devices come and go at any time.
-fn attribute(dir: &Path, name: &str) -> Option<String> {
+pub(super) fn attribute(dir: &Path, name: &str) -> Option<String> {
     proto::file::read_text(dir.join(name)).ok().map(|text| text.trim().to_owned())
 }
 

@@ -4,6 +4,7 @@
 //! areas. Data threads, raft and the daemon's start never do.
 
 mod area;
+mod replacement;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -17,6 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use self::area::LvmArea;
+use self::replacement::Holds;
 use super::lvm_claim::{self, Claim};
 use super::{Purpose, blocking};
 use crate::data::{ReplicaProblem, ReplicaSpec};
@@ -52,6 +54,9 @@ pub enum LvmProblem {
     Claimed(Reason),
     #[error("the snapshot area {0} is in another volume group, or has another node's tag: check `lvs -o +lv_tags {0}`")]
     ForeignArea(String),
+    #[doc(hidden)]
+    #[error("its disk is being replaced")]
+    Withheld,
 }
 
 /// A volume group or thin pool.
@@ -90,6 +95,7 @@ struct State {
     recreated: BTreeMap<String, Instant>,
     /// Why the pool takes no replicas, if another node has claimed it.
     rival_claim: Option<Reason>,
+    holds: Holds,
 }
 
 /// An active logical volume for a replica.
@@ -169,6 +175,9 @@ impl LvmPool {
     /// Finds or creates a replica's logical volume.
     async fn provide(&self, placed: &Placed, purpose: Purpose) -> Result<Provided, LvmProblem> {
         self.await_progress(Progress::Activated).await?;
+        if self.state().holds.withholds(placed.replica) {
+            return Err(LvmProblem::Withheld);
+        }
         if let Purpose::Open { may_rebuild } = purpose {
             // Maintenance keeps the report current, so reopening a replica needs no command.
             let report = self.last_good_report()?;
@@ -226,7 +235,9 @@ impl LvmPool {
         let name = self.create(new, true).await?;
         let mut state = self.state();
         state.recreated.retain(|_, at| at.elapsed() < RECREATED_NOTE);
-        state.recreated.insert(name.clone(), Instant::now());
+        if !state.holds.was_withheld(new.replica) {
+            state.recreated.insert(name.clone(), Instant::now());
+        }
         Ok(name)
     }
 
@@ -300,7 +311,8 @@ impl LvmPool {
     #[doc(hidden)]
     pub async fn repair(&self, placed: &[Placed], closed: &BTreeSet<ReplicaId>, confirmed: bool) {
         let _turn = self.turn.lock().await;
-        let steps = self.latest_report().map(|report| self.facts(&report, placed).maintenance(closed, confirmed));
+        let may_number = confirmed && self.state().holds.is_empty();
+        let steps = self.latest_report().map(|report| self.facts(&report, placed).maintenance(closed, may_number));
         let (steps, mut failures) = (steps.unwrap_or_default(), Vec::new());
         for step in &steps {
             match self.lvm.apply(step).await {

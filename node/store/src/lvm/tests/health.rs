@@ -59,7 +59,7 @@ fn each_problem_names_its_remedy() {
         assert_eq!([problems(&scene), notes(&scene)].concat(), [""; 0], "{report}");
     }
     for (scene, expected) in [
-        (Scene::load("thick-pulled"), "`vgreduce --removemissing --force vg`"),
+        (Scene::load("thick-pulled"), "`cluster replace-disk NODE/p.2 NEW_DEVICE`"),
         (Scene::load("thick-marked-missing"), "`vgextend --restoremissing vg /dev/vdc`"),
         (Scene::load("thick-replaced"), "at least 32 MiB with `vgextend vg DISK`"),
         (Scene::load("thin-nearly-full"), "84 % of its data space: run `lvextend --size +SIZE tv/pool`"),

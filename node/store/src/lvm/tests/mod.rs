@@ -6,6 +6,7 @@
 mod area;
 mod health;
 mod plan;
+mod replacement;
 
 use proto::id::{ClusterId, NodeId, ReplicaId};
 use uuid::Uuid;

@@ -1,0 +1,48 @@
+//! The metrics of the physical disks under a node's pools.
+
+use node::data::host::DiskHealth;
+
+use super::page::{Labels, Page, Value};
+
+pub(super) fn add(page: &mut Page, labels: &Labels, disks: &[DiskHealth]) {
+    for disk in disks {
+        let labels = &labels.and("pool", &disk.pool).and("device", &disk.device).and("serial", &disk.serial);
+        page.gauge("disk_smart_readable", "1 if smartctl reports the disk's health.", labels, disk.has_smart);
+        if let Some(percent) = disk.used_percent {
+            let used = Value::Real(percent as f64 / 100.0);
+            page.gauge("disk_endurance_used_ratio", "The share of its rated endurance that is used.", labels, used);
+        }
+        for code in &disk.findings {
+            page.gauge(
+                "disk_finding",
+                "1 for each finding about the disk, with its code.",
+                &labels.and("code", code),
+                1,
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::cluster::ReasonCode;
+
+    use super::*;
+
+    #[test]
+    fn a_finding_is_a_series_with_its_code_and_the_serial_number() {
+        let disk = DiskHealth {
+            pool: "ssd.1".into(),
+            device: "/dev/sdc".into(),
+            serial: "Z1".into(),
+            has_smart: true,
+            used_percent: Some(95),
+            findings: vec![ReasonCode::DiskWorn],
+        };
+        let mut page = Page::new("dev");
+        add(&mut page, &Labels::default(), &[disk]);
+        let text = page.render();
+        let series = text.lines().find(|line| line.starts_with("md99_disk_finding{")).unwrap();
+        assert!(series.contains(r#"serial="Z1""#) && series.contains(r#"code="disk-worn""#), "{series}");
+    }
+}
