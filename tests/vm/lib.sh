@@ -92,6 +92,8 @@ add_guest() {
 }
 
 # add_disk GUEST SERIAL SIZE [DRIVE_OPTIONS]: the guest sees /dev/disk/by-id/virtio-SERIAL. The disk ignores discards.
+# The serial numbers `sata` and `nvme` give a disk of that kind instead, which needs `install_smartctl`.
+# NVME_CRITICAL_WARNING sets the latter's SMART warnings.
 add_disk() {
     truncate -s "$3" "$dir/$1-$2.img"
     guest_disks[$1]+=" $2${4:+,$4}"
@@ -121,7 +123,11 @@ power_on() {
     for disk in ${guest_disks[$name]}; do
         serial=${disk%%,*}
         disks+=(-drive "file=$dir/$name-$serial.img,format=raw,if=none,cache=unsafe,id=$disk")
-        disks+=(-device "virtio-blk-pci,drive=$serial,serial=$serial,num-queues=1")
+        case $serial in
+            sata) disks+=(-device "ide-hd,drive=$serial,serial=$serial,bus=ide.0") ;;
+            nvme) disks+=(-device "nvme,drive=$serial,serial=$serial,smart_critical_warning=${NVME_CRITICAL_WARNING:-0}") ;;
+            *) disks+=(-device "virtio-blk-pci,drive=$serial,serial=$serial,num-queues=1") ;;
+        esac
     done
     # With randomised addresses (no norandmaps), qemu translates every program again each time that it runs.
     qemu-system-x86_64 -accel tcg,tb-size=512 -cpu Nehalem,+rdrand,+pclmulqdq,+aes \
@@ -221,6 +227,21 @@ start_guests() {
 install_binary() {
     strip -o "$dir/cluster" "$binary"
     on "$1" 'install -m 755 /dev/stdin /usr/local/bin/cluster && sync' <"$dir/cluster"
+}
+
+# Copies this machine's smartctl to the guest, and loads the SATA and NVMe drivers, which the image lacks.
+install_smartctl() {
+    local files=$dir/smartctl-files
+    [ -x /usr/sbin/smartctl ] || die "smartmontools is not installed"
+    mkdir -p "$files"
+    dpkg-deb --fsys-tarfile "$("$here/guest")/kernel.deb" |
+        tar -x -C "$files" --wildcards --transform 's|.*/||' '*/ata/'{libata,libahci,ahci}'.ko*' '*/nvme/host/nvme'{-core,}'.ko*'
+    cp /usr/sbin/smartctl "$files"
+    # shellcheck disable=SC2016 # The guest expands these.
+    tar -c -C "$files" . | on "$1" 'set -e; mkdir -p drivers; cd drivers; tar -x -m; mv smartctl /usr/sbin; modprobe sd_mod
+        for module in libata libahci ahci nvme-core nvme; do
+            [ -d "/sys/module/$(echo $module | tr - _)" ] || insmod $module.ko*
+        done; udevadm settle'
 }
 
 # inside GUEST SCRIPT FUNCTION [ARGUMENT...]: calls a function of inside/SCRIPT.sh in the guest.
