@@ -70,10 +70,13 @@ impl fmt::Display for Address {
 }
 
 impl Address {
-    /// This URL, served by the host in `HOST:PORT`. Without TLS, nothing would show that the host is the API's.
-    pub(super) fn at_host_of(&self, endpoint: &str) -> Option<Self> {
-        let host = endpoint.rsplit_once(':')?.0.trim_matches(['[', ']']);
-        self.is_tls.then(|| Self { via: Some(host.to_owned()), ..self.clone() })
+    /// This URL at the host in `HOST:PORT`: with a certificate for that host, and with one for this URL's name. Empty
+    /// without TLS, because nothing would show that the host is the API's.
+    pub(super) fn at_host_of(&self, endpoint: &str) -> Vec<Self> {
+        let Some((written, _)) = endpoint.rsplit_once(':').filter(|_| self.is_tls) else { return Vec::new() };
+        let host = written.trim_matches(['[', ']']).to_owned();
+        let renamed = Self { authority: format!("{written}:{}", self.port), host: host.clone(), ..self.clone() };
+        vec![renamed, Self { via: Some(host), ..self.clone() }]
     }
 
     /// Sends a request on a new connection. `route` follows the address's own path.
@@ -148,9 +151,11 @@ mod tests {
 
     #[test]
     fn only_a_tls_address_is_tried_at_a_gateways_host() {
-        let moved = |url: &str| url.parse::<Address>().unwrap().at_host_of("[fd00::8]:4420").map(|it| it.to_string());
-        assert_eq!(moved("https://md99-api:8099").as_deref(), Some("https://md99-api:8099 at fd00::8"));
-        assert_eq!(moved("http://127.0.0.1:8099"), None);
+        let moved = |url: &str| -> Vec<String> {
+            url.parse::<Address>().unwrap().at_host_of("[fd00::8]:4420").iter().map(Address::to_string).collect()
+        };
+        assert_eq!(moved("https://api:8099"), ["https://[fd00::8]:8099", "https://api:8099 at fd00::8"]);
+        assert!(moved("http://127.0.0.1:8099").is_empty());
     }
 
     #[test]

@@ -17,14 +17,15 @@ use crate::encryption::Key;
 const UNLOCK_TIMEOUT: Duration = Duration::from_secs(40);
 
 impl Api {
-    /// Tries the portal's host first, because a configured address may be a Service that leads to any host.
+    /// Tries the portal's host first, because the configured addresses may leave it out, or lead to any host.
     pub async fn unlock(&self, volume: &str, portal: &Portal, key: &Key) -> Answer {
         let token = self.token().map_err(|failure| Status::unavailable(failure.to_string()))?;
         let (gateway, route) = (&portal.gateway, format!("/api/v1/volumes/{volume}/unlock"));
         let body = Bytes::from(json!({"secret": key.secret(), "gateway": gateway}).to_string());
-        let (configured, ca_file) = (&self.config.addresses, self.config.ca_file.as_deref());
-        let mut addresses: Vec<_> = configured.iter().filter_map(|it| it.at_host_of(&portal.address)).collect();
-        addresses.extend_from_slice(configured);
+        let configured = self.addresses().map_err(|failure| Status::unavailable(failure.to_string()))?;
+        let ca_file = self.config.ca_file.as_deref();
+        let mut addresses = configured.first().map(|it| it.at_host_of(&portal.address)).unwrap_or_default();
+        addresses.extend(configured);
         let mut failures = Vec::new();
         for address in &addresses {
             let exchange = address.exchange(ca_file, &token, Method::POST, &route, http::JSON, body.clone());

@@ -37,8 +37,7 @@ rules:
   - apiGroups: [storage.k8s.io]
     resources: [volumeattachments/status]
     verbs: [patch]
-  {{- $fence := toString (dig "fence" "auto" (.Values.lostNodes | default dict)) }}
-  {{- if or (eq $fence "true") (and (ne $fence "false") (dig "enabled" false (.Values.storage | default dict))) }}
+  {{- if include "md99.fences" . }}
   # The driver taints a lost node, deletes its pods that use md99, and releases their volumes.
   - apiGroups: [""]
     resources: [nodes]
@@ -101,7 +100,7 @@ rules:
     resources: [secrets]
     resourceNames: {{ list (printf "%s-authentication" .Release.Name) (include "md99.authenticationSecret" .) | uniq | toJson }}
     verbs: [get]
-  {{- $keys := dig "secrets" list (.Values.encryption | default dict) }}
+  {{- $keys := (.Values.encryption).secrets | default (list) }}
   {{- range .Values.storageClasses }}
   {{- if kindIs "map" . }}{{ with .encryptionSecret }}{{ $keys = append $keys . }}{{ end }}{{ end }}
   {{- end }}
