@@ -8,6 +8,7 @@ mod guess;
 mod help;
 mod host;
 mod image;
+mod local_members;
 mod notify;
 #[cfg(test)]
 mod parity;

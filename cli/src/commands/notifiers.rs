@@ -12,17 +12,16 @@ use cli_base::failure::ErrorKind;
 use node::control::NodeConfig;
 use proto::cluster::{
     DEFAULT_NOTIFIER_DELAY_MS, ListedNotifier, MAX_WEBHOOK_URL_BYTES, NOTIFIER_HEARTBEATS_MS, NotifierSpec,
-    NotifierTarget, Role, WebhookFormat, WebhookUrl,
+    NotifierTarget, WebhookFormat, WebhookUrl,
 };
 use serde_json::json;
 use uuid::Uuid;
 
 use super::security::parse_lifetime;
 use crate::config::Cluster;
-use crate::daemon::read_config;
 use crate::failure::{Failure, Outcome};
 use crate::notify::program_file;
-use crate::render;
+use crate::{local_members, render};
 
 /// The systemd units hide these directories from a daemon.
 const HIDDEN_DIRS: [&str; 4] = ["/home", "/root", "/tmp", "/var/tmp"];
@@ -99,7 +98,7 @@ pub(crate) async fn run(config: Option<&Path>, verb: Verb) -> Outcome {
         Verb::RemoveNotifier(NameArgs { name }) => {
             let removed = cluster.admin().remove_notifier(&name).await?;
             // A file that stays behind on another host has no effect, because no later notifier gets this id.
-            for (path, _) in local_members(&cluster) {
+            for (path, _) in local_members::configured(&cluster) {
                 _ = fs::remove_file(program_file(&path, removed.spec.id));
             }
             render::line(format!("removed notifier {name}"));
@@ -163,31 +162,9 @@ fn check_program(program: &Path) -> Outcome<String> {
     Ok(text.to_owned())
 }
 
-/// The members whose configurations lie beside the cluster file or, as in a development cluster, one directory below.
-fn local_members(cluster: &Cluster) -> Vec<(PathBuf, NodeConfig)> {
-    let entries = |dir: &Path| Vec::from_iter(fs::read_dir(dir).into_iter().flatten().flatten().map(|it| it.path()));
-    let file = std::path::absolute(&cluster.path).unwrap_or_default();
-    let mut paths = file.parent().map(entries).unwrap_or_default();
-    let below: Vec<PathBuf> = paths.iter().flat_map(|dir| entries(dir)).collect();
-    paths.extend(below);
-    paths.retain(|path| path.extension().is_some_and(|extension| extension == "toml") && path.is_file());
-    let mut members = Vec::new();
-    for path in paths {
-        if let Ok(member) = read_config::<NodeConfig>(&path, "node") {
-            members.push((path, member));
-        }
-    }
-    members.sort_by_key(|(_, member)| (member.role != Role::Node, member.id));
-    members
-}
-
 async fn choose_member(cluster: &Cluster, wanted: Option<&str>) -> Outcome<(PathBuf, NodeConfig)> {
-    let view = cluster.status(false).await?.view;
-    let found = local_members(cluster).into_iter().find(|(_, local)| {
-        view.member(local.id).is_some_and(|member| member.name == local.name)
-            && wanted.is_none_or(|wanted| wanted == local.name)
-    });
-    found.ok_or_else(|| {
+    let mut members = local_members::current(cluster).await?.into_iter();
+    members.find(|(_, local)| wanted.is_none_or(|wanted| wanted == local.name)).ok_or_else(|| {
         let (member, path) = (wanted.unwrap_or("a node or witness"), cluster.path.display());
         Failure::new(format!("there is no readable configuration of {member} beside {path}"))
             .of_kind(ErrorKind::NotFound)

@@ -20,7 +20,7 @@ async fn a_volume_keeps_to_one_class_and_moves_to_another_under_load() {
     let run = |line: &str| cluster.ok(&line.split(' ').collect::<Vec<_>>());
     let slow = cluster.home("slow").display().to_string();
     says(&run("set-pool node-1 pool-1 --class ssd"), &["has class ssd"]);
-    cluster.ok(&["add-pool", "node-1", &slow, "--name", "slow", "--capacity", "1GiB", "--class", "hdd"]);
+    cluster.ok(&["add-pool", &slow, "--name", "slow", "--capacity", "1GiB", "--class", "hdd"]);
     assert_eq!(cluster.json(&["list-pools", "--json"])["pools"][1]["class"], "hdd");
 
     // `command` would give it the tests' wide stripe.

@@ -71,6 +71,7 @@ fn a_directory_belongs_to_one_pool_under_any_path() {
     let [dir, link] = ["dir", "link"].map(|name| cluster.home(name).display().to_string());
     symlink(&dir, &link).unwrap();
     says(&cluster.fails(&["add-pool", "node-1", &link], 1), &["symbolic link to", &dir]);
+    says(&cluster.fails(&["add-pool", &dir], 2), &["several storage nodes: node-1, node-2"]);
     cluster.ok(&["add-pool", "node-1", &dir, "--name", "a"]);
     for (node, path) in [("node-2", &dir), ("node-2", &link), ("node-1", &link)] {
         says(&cluster.fails(&["add-pool", node, path], 1), &["in use as pool a of node-1"]);

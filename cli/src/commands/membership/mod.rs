@@ -24,10 +24,11 @@ pub enum Verb {
 
 /// Runs one of these verbs.
 pub async fn run(config: Option<&Path>, verb: Verb) -> Outcome {
-    let admin = Cluster::find(config)?.admin();
+    let cluster = Cluster::find(config)?;
+    let admin = cluster.admin();
     match verb {
         Verb::RemoveNode(args) => remove_node::run(&admin, args).await,
-        Verb::AddPool(args) => pools::add(&admin, args).await,
+        Verb::AddPool(args) => pools::add(&cluster, args).await,
         Verb::SetPool(args) => pools::set(&admin, args).await,
         Verb::RemovePool(args) => pools::remove(&admin, args).await,
     }

@@ -2,19 +2,20 @@
 
 use clap::Args;
 use client::admin::{AddPool, AddedPool, Admin, state};
-use proto::cluster::{Place, PoolClass, PoolSettings};
+use proto::cluster::{Place, PoolClass, PoolSettings, Role};
 use serde_json::json;
 
+use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
-use crate::{render, size};
+use crate::{local_members, render, size};
 
 /// Arguments of `add-pool`.
 #[derive(Debug, Args)]
 pub struct AddArgs {
-    /// The storage node
-    node: String,
-    /// An absolute directory on that node, lvm:VG or lvm:VG/THINPOOL
+    /// The storage node; leave it out to use this host's node
     #[arg(required_unless_present = "pool_option")]
+    node: Option<String>,
+    /// An absolute directory on that node, lvm:VG or lvm:VG/THINPOOL
     pool: Option<String>,
     /// The same as POOL, as `init` and `join` spell it
     #[arg(long = "pool", value_name = "POOL", conflicts_with = "pool")]
@@ -67,8 +68,16 @@ pub struct RemoveArgs {
 }
 
 impl AddArgs {
+    /// The node, if one is named, and the pool. A single argument is the pool.
+    fn node_and_pool(&self) -> (Option<&str>, &str) {
+        match self.pool.as_deref().or(self.pool_option.as_deref()) {
+            Some(pool) => (self.node.as_deref(), pool),
+            None => (None, self.node.as_deref().unwrap_or_default()),
+        }
+    }
+
     fn settings(&self) -> Outcome<PoolSettings> {
-        let pool = self.pool.as_deref().or(self.pool_option.as_deref()).unwrap_or_default();
+        let (node, pool) = self.node_and_pool();
         let (location, lvm) = pool.strip_prefix("lvm:").map_or((pool, false), |target| (target, true));
         if !lvm && !pool.starts_with('/') {
             return Err(Failure::usage(format!("{pool:?} is not a pool"))
@@ -76,7 +85,7 @@ impl AddArgs {
         }
         if pool.starts_with("/dev/") && !pool.starts_with("/dev/shm/") {
             return Err(Failure::usage(format!("{pool:?} is a device"))
-                .next(format!("run `vgcreate VG DEVICE` on {}, and add lvm:VG", self.node)));
+                .next(format!("run `vgcreate VG DEVICE` on {}, and add lvm:VG", node.unwrap_or("this host"))));
         }
         if self.capacity == Some(0) || lvm && self.require_mount {
             return Err(Failure::usage("--capacity must be above 0, and --require-mount is only for a directory"));
@@ -86,10 +95,27 @@ impl AddArgs {
     }
 }
 
-pub(super) async fn add(admin: &Admin, args: AddArgs) -> Outcome {
-    let (node, settings) = (&args.node, args.settings()?);
-    let AddedPool { name, capacity_bytes, parts } =
-        admin.add_pool_of_class(AddPool { node: node.clone(), name: args.name, settings }, args.class).await?;
+/// The name of this host's only storage node.
+async fn local_node(cluster: &Cluster) -> Outcome<String> {
+    let members = local_members::current(cluster).await?.into_iter();
+    let mut nodes: Vec<String> = members.filter(|(_, it)| it.role == Role::Node).map(|(_, it)| it.name).collect();
+    nodes.dedup();
+    let cause = match nodes.as_slice() {
+        [node] => return Ok(node.clone()),
+        [] => format!("there is no readable configuration of a storage node beside {}", cluster.path.display()),
+        _ => format!("this host has several storage nodes: {}", nodes.join(", ")),
+    };
+    Err(Failure::usage(cause).next("name the node, as in `cluster add-pool NODE POOL`"))
+}
+
+pub(super) async fn add(cluster: &Cluster, args: AddArgs) -> Outcome {
+    let settings = args.settings()?;
+    let node = match args.node_and_pool() {
+        (Some(node), _) => node.to_owned(),
+        (None, _) => local_node(cluster).await?,
+    };
+    let request = AddPool { node: node.clone(), name: args.name, settings };
+    let AddedPool { name, capacity_bytes, parts } = cluster.admin().add_pool_of_class(request, args.class).await?;
     if args.json {
         render::json(&json!({"node": node, "name": name, "capacity": capacity_bytes, "pools": parts}));
     } else {
