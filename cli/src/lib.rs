@@ -3,6 +3,7 @@
 //!
 //! Most shared modules live in `cli_base`, `cli_tools` and `cli_web`, so that a change to one verb recompiles little.
 
+mod areas;
 pub mod commands;
 mod guess;
 mod help;

@@ -7,21 +7,19 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use client::stats::Sampler;
-use proto::cluster::{Alert, ClusterStatus, ClusterView, Member, Role, VolumeInfo};
+use proto::cluster::{Alert, ClusterStatus};
 
 use crate::config::Cluster;
 use crate::failure::Outcome;
-use crate::status::{Areas, is_provisional, json_with, member_state, summary_with, text_with};
+use crate::status::{Areas, is_provisional, json_with, summary_with, text_with};
 use crate::volume::POLL_INTERVAL;
-use crate::{gateway, output, render, versions};
+use crate::{areas, gateway, output, render, versions};
 
 /// How long to wait for a quorum before showing one member's local state.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long to wait for reports that are on their way, and how long while the leader is new.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(1_500);
 const ELECTION_REPORT_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long to wait for the nodes' figures on snapshot space.
-const SAMPLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Refresh interval of `--watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -59,7 +57,7 @@ pub async fn run(config: Option<&Path>, args: StatusArgs) -> Outcome {
     loop {
         let answer = fetch(&cluster).await;
         let areas = match &answer {
-            Ok(status) => sample_areas(&sampler, status).await,
+            Ok(status) => areas::sample(&sampler, status).await,
             Err(_) => Areas::default(),
         };
         let shown = match (answer, args.json, args.watch) {
@@ -89,21 +87,8 @@ pub async fn run(config: Option<&Path>, args: StatusArgs) -> Outcome {
 async fn read_alerts(config: Option<&Path>) -> Outcome<Vec<Alert>> {
     let cluster = Cluster::with_patience(config, QUORUM_TIMEOUT)?;
     let status = fetch(&cluster).await?;
-    let areas = sample_areas(&Sampler::new(cluster.control.tls().clone()), &status).await;
+    let areas = areas::sample(&Sampler::new(cluster.control.tls().clone()), &status).await;
     Ok(cli_base::status::alerts(&status, &areas))
-}
-
-/// Asks the nodes that are up for their snapshot areas, if any volume has one.
-async fn sample_areas(sampler: &Sampler, status: &ClusterStatus) -> Areas {
-    // An area outlasts the last snapshot until its sweep has ended.
-    let has_areas = |volume: &VolumeInfo| volume.snapshots.catalogue > 0 || volume.snapshots.schedule.is_some();
-    if !status.view.volumes.iter().any(has_areas) {
-        return Areas::default();
-    }
-    let is_asked = |member: &&Member| member.role == Role::Node && member_state(status, member.id).0 != "down";
-    let members = status.view.members.iter().filter(is_asked).cloned().collect();
-    let samples = sampler.members(&ClusterView { members, ..ClusterView::default() }, SAMPLE_TIMEOUT).await;
-    samples.values().flatten().flat_map(|sample| &sample.replicas).collect()
 }
 
 /// Asks again while a finding is provisional, so that an election or an export raises no false alarm.

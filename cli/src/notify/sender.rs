@@ -3,7 +3,8 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use cli_base::status::{Areas, alerts};
+use cli_base::status::alerts;
+use client::stats::Sampler;
 use node::control::driver::{self, Shown};
 use node::control::service::Services;
 use proto::cluster::{Alert, ClusterView, Notifier, NotifierReport, NotifierTarget};
@@ -28,6 +29,7 @@ const MAX_FAILURE_CHARS: usize = 300;
 
 struct Sender {
     services: Services,
+    sampler: Sampler,
     id: Uuid,
     program_file: PathBuf,
     /// Holds `outage` across a restart.
@@ -54,6 +56,7 @@ pub(super) async fn run(services: Services, id: Uuid, program_file: PathBuf) {
     let outage = stored.ok().flatten();
     services.publish_outage(id, outage);
     let mut sender = Sender {
+        sampler: Sampler::new(services.tls().clone()),
         services,
         id,
         program_file,
@@ -126,8 +129,9 @@ impl Sender {
         let Some(current) = status.view.notifier(self.id) else { return };
         let notifier = Notifier { spec: local.spec.clone(), ..current.clone() };
         let led_ms = status.leader_since_unix_ms.map_or(0, |since| status.now_unix_ms.saturating_sub(since));
+        let areas = crate::areas::sample(&self.sampler, &status).await;
         // Judging thousands of volumes must not delay raft, which shares this thread.
-        let Ok(mut found) = tokio::task::spawn_blocking(move || alerts(&status, &Areas::default())).await else {
+        let Ok(mut found) = tokio::task::spawn_blocking(move || alerts(&status, &areas)).await else {
             return;
         };
         // A receiver that is reached has no use for the news that it was not.
