@@ -49,14 +49,14 @@ impl Receiver {
         write!(stream, "HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n").ok()
     }
 
-    /// What the messages say about node-3 and the quorum. A loaded host may add findings of its own.
-    fn story(&self) -> Vec<String> {
+    /// What the messages say about the quorum and the fault with this key. A loaded host may add findings of its own.
+    fn story(&self, key: &str) -> Vec<String> {
         let mut story = Vec::new();
         for message in self.messages.lock().unwrap().iter() {
             for change in ["raised", "resolved"] {
                 for alert in message[change].as_array().unwrap() {
-                    let (code, cause) = (alert["code"].as_str().unwrap(), alert["cause"].as_str().unwrap());
-                    if code == "no-quorum" || code == "member-down" && cause.contains("node-3") {
+                    let code = alert["code"].as_str().unwrap();
+                    if code == "no-quorum" || alert["key"] == key {
                         assert!(alert["next"].is_string(), "{message}");
                         story.push(format!("{change} {code}"));
                     }
@@ -64,11 +64,6 @@ impl Receiver {
             }
         }
         story
-    }
-
-    fn await_story(&self, expected: &[&str]) {
-        wait_for(&format!("{expected:?}"), || (self.story().len() >= expected.len()).then_some(()));
-        assert_eq!(self.story(), expected);
     }
 }
 
@@ -84,15 +79,16 @@ fn await_check(cluster: &TestCluster, code: i32, start: &str) {
 #[test]
 fn a_dead_node_and_a_lost_quorum_give_one_message_each_and_so_do_their_recoveries() {
     let (cluster, receiver) = (TestCluster::three_nodes(&["--tls"]), Receiver::start());
-    cluster.create("first", "4MiB");
-    cluster.create("second", "4MiB");
+    for name in ["first", "second"] {
+        cluster.ok(&["create-volume", name, "--size", "4MiB", "--stripes", "1"]);
+    }
     let mut shown = cluster.fails(&["add-notifier", "ops", "--webhook", SECRET], 2);
     says(&shown, &["must begin with https://"]);
     let (good, broken) = (format!("{}/{SECRET}", receiver.origin), format!("{}/broken?{SECRET}", receiver.origin));
-    shown += &cluster.ok(&["add-notifier", "ops", "--webhook", &good, "--delay", "4s"]);
+    shown += &cluster.ok(&["add-notifier", "ops", "--webhook", &good, "--delay", "3s"]);
 
     // This receiver stays broken throughout, and must not hold up the other.
-    cluster.ok(&["add-notifier", "pager", "--webhook", &broken, "--delay", "4s"]);
+    cluster.ok(&["add-notifier", "pager", "--webhook", &broken, "--delay", "3s"]);
     shown += &cluster.fails(&["test-notifier", "pager"], 1);
     says(&shown, &["HTTP status 500"]);
     cluster.wait_status_says("notifier pager cannot deliver");
@@ -103,25 +99,34 @@ fn a_dead_node_and_a_lost_quorum_give_one_message_each_and_so_do_their_recoverie
     cluster.ok(&["add-notifier", "script", "--command", script.to_str().unwrap(), "--heartbeat", "1h"]);
     cluster.ok(&["test-notifier", "script"]);
     says(&fs::read_to_string(script.with_extension("test")).unwrap(), &[r#""sender":"node-1""#]);
+    wait_for("a heartbeat", || script.with_extension("heartbeat").exists().then_some(()));
 
+    // The leader survives, because a slow election would be a further loss of the quorum.
+    let status = cluster.wait_status("a leader", |status| status["leader"].is_string());
+    let followers = Vec::from_iter([1, 2, 3].into_iter().filter(|id| status["leader"] != format!("node-{id}")));
+    let [first, second] = [0, 1].map(|at| format!("node-{}", followers[at]));
+    let key = format!("member/{}", followers[0]);
+    let await_story = |expected: &[&str]| {
+        wait_for(&format!("{expected:?}"), || (receiver.story(&key).len() >= expected.len()).then_some(()));
+        assert_eq!(receiver.story(&key), expected);
+    };
     let story = ["raised member-down", "raised no-quorum", "resolved no-quorum", "resolved member-down"];
-    cluster.kill("node-3");
-    receiver.await_story(&story[..1]);
+    cluster.kill(&first);
+    await_story(&story[..1]);
     // A sender that dies before raft has recorded its message would cause a repeat.
     wait_for("the record of the message", || {
         let listed = cluster.json(&["list-notifiers", "--json"]);
-        listed["notifiers"][0]["open"].as_array()?.iter().any(|key| key == "member/3").then_some(())
+        listed["notifiers"][0]["open"].as_array()?.iter().any(|open| *open == key).then_some(())
     });
     await_check(&cluster, 1, "MD99 WARNING - DEGRADED: ");
 
-    cluster.kill("node-2");
+    cluster.kill(&second);
     await_check(&cluster, 2, "MD99 CRITICAL - NO QUORUM: ");
-    receiver.await_story(&story[..2]);
-    cluster.start("node-2");
-    receiver.await_story(&story[..3]);
-    cluster.start("node-3");
-    receiver.await_story(&story);
-    assert!(script.with_extension("heartbeat").exists());
+    await_story(&story[..2]);
+    cluster.start(&second);
+    await_story(&story[..3]);
+    cluster.start(&first);
+    await_story(&story);
 
     for args in [&["list-notifiers"][..], &["status", "--json"], &["events"]] {
         shown += &cluster.ok(args);
