@@ -6,8 +6,9 @@ SPAN_MIB=120
 RAMP_S=6
 # fio counts the time in which the longest queue drains. That takes seconds at these rates, so the runs are long.
 RUN_S=120
-# Requests in flight, over all disks. A sequential request is 1 MiB.
-SEQUENTIAL_DEPTH=15
+# Requests in flight, over all disks. A sequential request is 1 MiB, which is one chunk of md99, so each disk needs a
+# second one in its queue. A much longer queue would reach the request timeout of 8 s.
+SEQUENTIAL_DEPTH=30
 RANDOM_DEPTH=120
 
 all_disks() { for number in {1..15}; do disk "disk$number"; done; }
