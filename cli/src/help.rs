@@ -124,6 +124,7 @@ pub(crate) const GROUPS: &[Group] = &[
             "add-pool",
             "set-pool",
             "remove-pool",
+            "replace-disk",
             "list-gateways",
             "set-portal",
             "remove-gateway",

@@ -98,6 +98,9 @@ impl FeatureLevel {
     /// A disk error as the cause of a cancelled snapshot.
     #[doc(hidden)]
     pub const AREA_DISK_ERRORS: Self = Self(5);
+    /// The reason codes for worn, slow and unmonitored disks, and for their replacement.
+    #[doc(hidden)]
+    pub const DISK_HEALTH: Self = Self(5);
     /// The trash, protected volumes, and the estimate of when a pool is full.
     #[doc(hidden)]
     pub const TRASH: Self = Self(5);

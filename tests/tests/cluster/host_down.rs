@@ -210,6 +210,7 @@ const NOT_RUN: &[(&str, &str)] = &[
     ("recover-cluster", "it needs a cluster without a quorum"),
     ("read-replicas", "it contacts no cluster"),
     ("connect-volume", "it needs the kernel's initiators"),
+    ("replace-disk", "it needs LVM; tests/vm/disks runs it with a node down"),
     ("disconnect-volume", "it contacts no cluster"),
     ("set-portal", "it restarts this host's own gateway through systemd"),
 ];

@@ -19,6 +19,7 @@ pub(super) async fn scrape(services: &Services) -> Page {
     let has_leader = shown.is_some_and(|shown| shown.leader.is_some());
     page.gauge("member_has_leader", "1 if this member knows of a leader.", &labels, has_leader);
     page.gauge("member_is_leader", "1 if this member leads, and a quorum confirms it.", &labels, status.is_some());
+    super::disks::add(&mut page, &labels, &services.disk_health());
     let Some(view) = view else { return page };
     // Judging a large cluster must not hold up the task that runs raft.
     let rest = tokio::task::spawn_blocking(move || {

@@ -6,6 +6,7 @@
 
 mod backups;
 mod cluster;
+mod disks;
 mod gateway;
 mod member;
 mod page;

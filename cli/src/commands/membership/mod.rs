@@ -2,6 +2,7 @@
 
 mod pools;
 mod remove_node;
+mod replace_disk;
 
 use std::path::Path;
 
@@ -20,6 +21,8 @@ pub enum Verb {
     SetPool(pools::SetArgs),
     /// Remove an empty pool from a node
     RemovePool(pools::RemoveArgs),
+    /// Replace a failing or missing disk of an LVM pool, and rebuild its replicas
+    ReplaceDisk(replace_disk::ReplaceArgs),
 }
 
 /// Runs one of these verbs.
@@ -31,5 +34,6 @@ pub async fn run(config: Option<&Path>, verb: Verb) -> Outcome {
         Verb::AddPool(args) => pools::add(&cluster, args).await,
         Verb::SetPool(args) => pools::set(&admin, args).await,
         Verb::RemovePool(args) => pools::remove(&admin, args).await,
+        Verb::ReplaceDisk(args) => replace_disk::run(&admin, args).await,
     }
 }

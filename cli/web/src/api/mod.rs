@@ -16,6 +16,7 @@ mod backups;
 mod caller;
 mod checks;
 mod cluster;
+mod disks;
 mod document;
 mod events;
 mod exports;
@@ -91,6 +92,7 @@ fn resources() -> Routes {
         standbys::routes,
         nodes::routes,
         membership::routes,
+        disks::routes,
         settings::routes,
         jobs::routes,
         events::routes,

@@ -15,6 +15,7 @@
 //! | `import`, `exclusive` | writes an image to a volume; opens a volume while no initiator can use it |
 //! | `snapshots` | snapshots, clones, rollback and schedules |
 //! | `backups` | repositories, backups, restores and standbys |
+//! | `disks` | replaces a disk of an LVM pool |
 //! | `jobs` | lists and cancels long-running work of every kind |
 //! | `healing`, `membership`, `pools`, `security`, `enable_tls`, `api_tokens`, `upgrade`, `recover_cluster` | operations on the cluster |
 
@@ -22,6 +23,7 @@ mod access;
 mod api_tokens;
 mod backups;
 mod choice;
+mod disks;
 mod enable_tls;
 mod error;
 mod event;
@@ -71,6 +73,8 @@ pub use self::backups::{
     BackupName, BackupVolumes, FollowVolumes, Following, PromoteVolume, Promoted, RestoreVolume, Restoring, find_job,
 };
 pub use self::choice::{CallerHost, GatewayRequest, PartnerRequest, choose_gateway};
+#[doc(hidden)]
+pub use self::disks::ReplaceDisk;
 pub use self::enable_tls::{EnableTls, TlsEnabled};
 pub use self::error::{Error, ErrorKind, Result};
 pub use self::event::{Event, Notice, Step, Warning};

@@ -3,6 +3,7 @@
 mod access;
 mod api_tokens;
 mod backups;
+mod disks;
 mod events;
 mod healing;
 mod hosts;

@@ -110,6 +110,11 @@ pub trait ReplicaHost: Send + Sync + 'static {
     fn extend(&self, _assignment: ReplicaAssignment, _bytes: u64) -> HostFuture<()> {
         Box::pin(async { Err("this node cannot extend replicas".to_owned()) })
     }
+    /// The physical disks under the pools.
+    #[doc(hidden)]
+    fn disks(&self) -> Option<Arc<crate::data::host::Disks>> {
+        None
+    }
     /// Measures the pools.
     fn usage(&self) -> HostFuture<Vec<PoolUsage>>;
     /// The statistics of the pools and replicas. It touches no disk.

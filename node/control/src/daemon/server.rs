@@ -10,6 +10,7 @@ use proto::pb::api_tokens_server::ApiTokensServer;
 use proto::pb::backups_server::BackupsServer;
 use proto::pb::control_server::ControlServer;
 use proto::pb::credentials_server::CredentialsServer;
+use proto::pb::disks_server::DisksServer;
 use proto::pb::events_server::EventsServer;
 use proto::pb::healing_server::HealingServer;
 use proto::pb::hosts_server::HostsServer;
@@ -69,6 +70,7 @@ pub(super) fn serve(
         ))
         .add_service(RecoveryServer::new(services.clone()).max_decoding_message_size(MAX_BATCH_BYTES))
         .add_service(RotationServer::new(services.clone()))
+        .add_service(DisksServer::new(services.clone()))
         .add_service(MemberStatisticsServer::new(services.clone()))
         .add_service(Relay::new(AccessServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(ApiTokensServer::new(services.clone()), way.clone()))

@@ -2,6 +2,7 @@
 //! and deletes those that have a tombstone.
 
 mod forecast;
+mod disks;
 mod guard;
 mod pools;
 mod space;
@@ -24,6 +25,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+#[doc(hidden)]
+pub use self::disks::{DiskHealth, Disks};
 use self::pools::{Followed, PoolFollower};
 use crate::control::driver::Shown;
 use crate::control::resize::as_stored;
@@ -70,7 +73,9 @@ async fn start(context: HostContext) -> Result<Arc<dyn ReplicaHost>, String> {
     let mut tasks = JoinSet::new();
     let followed = follower.subscribe();
     tasks.spawn(start_openers(replicas.clone(), follower));
-    Ok(Arc::new(Host { replicas, followed, tasks }))
+    let disks = Arc::new(Disks::new(replicas.clone(), &config.dir));
+    tasks.spawn(disks.clone().run());
+    Ok(Arc::new(Host { replicas, disks, followed, tasks }))
 }
 
 fn pool_spec(pool: &PoolConfig) -> PoolSpec {
@@ -90,6 +95,7 @@ fn pool_spec(pool: &PoolConfig) -> PoolSpec {
 /// The data plane as the control plane sees it.
 struct Host {
     replicas: Arc<Replicas>,
+    disks: Arc<Disks>,
     followed: watch::Receiver<Followed>,
     tasks: JoinSet<()>,
 }
@@ -233,14 +239,20 @@ impl ReplicaHost for Host {
         })
     }
 
+    fn disks(&self) -> Option<Arc<Disks>> {
+        Some(self.disks.clone())
+    }
+
     fn usage(&self) -> HostFuture<Vec<PoolUsage>> {
         let (replicas, mut followed) = (self.replicas.clone(), self.followed.clone());
+        let disks = self.disks.clone();
         Box::pin(async move {
             // The report must not miss an added pool, or list a removed one.
             let revision = replicas.view().revision;
             let followed = followed.wait_for(|followed| followed.revision >= revision).await.map(|now| now.clone());
             let refused = followed.map_err(|_| "the node is stopping")?.refused;
-            let pools = replicas.usage().await;
+            let mut pools = replicas.usage().await;
+            disks.add_findings(&mut pools);
             let space = |pool: &PoolUsage| PoolSample {
                 name: pool.name.clone(),
                 capacity: pool.capacity,

@@ -18,6 +18,8 @@ const MAX_SESSIONS: usize = 16;
 const MAX_FLATTENING: usize = 4;
 /// A volume that has had no live session for this long gets a new caretaker.
 const UNSERVED_MS: u64 = 2 * LEASE_MS;
+/// If more volumes are in pools with a problem than can have a session, they take turns of this length.
+const TURN_MS: u64 = 30_000;
 
 /// Assigns the maintenance sessions.
 #[derive(Debug, Default)]
@@ -42,7 +44,12 @@ impl Caretakers {
         let behind = all().filter(|v| any_replica(v, &|m, r| cluster.presence(v, m, r) != Presence::InSync));
         let scrubbed = all().filter(|volume| volume.healing.scrub.is_some());
         // Only a session finds out whether a pool's problem affects the volume.
-        let doubtful = all().filter(|volume| any_replica(volume, &|_, replica| !is_sound(cluster.view, replica)));
+        let is_doubtful = |volume: &VolumeInfo| any_replica(volume, &|_, replica| !is_sound(cluster.view, replica));
+        let mut doubtful: Vec<_> = all().filter(|volume| volume.export.is_none() && is_doubtful(volume)).collect();
+        if doubtful.len() > MAX_SESSIONS {
+            let first = (now_ms / TURN_MS) as usize * MAX_SESSIONS % doubtful.len();
+            doubtful.rotate_left(first);
+        }
         let in_need = changing.into_iter().chain(scrubbed).chain(behind).chain(doubtful);
         let mut wanted = admit(cluster.view, in_need.filter(|volume| volume.export.is_none()).collect(), MAX_SESSIONS);
         wanted.extend(catalogue_work(cluster.view));

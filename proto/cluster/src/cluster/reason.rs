@@ -66,6 +66,10 @@ words! {
         PoolSpaceUnused = "pool-space-unused",
         DiskFailing = "disk-failing",
         DiskMissing = "disk-missing",
+        DiskWorn = "disk-worn",
+        DiskSlow = "disk-slow",
+        DiskUnmonitored = "disk-unmonitored",
+        DiskReplacing = "disk-replacing",
 
         // A replica.
         NotReached = "not-reached",

@@ -44,6 +44,7 @@ const ROUTES: &[(&str, &str, &str, u16, Provisioner)] = &[
     ("POST", "/nodes/{node}/pools", r#"{"pool": "relative"}"#, 409, Denied),
     ("PATCH", "/nodes/{node}/pools/{pool}", r#"{"class": "ssd"}"#, 404, Denied),
     ("DELETE", "/nodes/{node}/pools/{pool}", "", 404, Denied),
+    ("POST", "/nodes/{node}/replace-disk", r#"{"disk": "absent", "device": "/nonexistent"}"#, 404, Denied),
     ("POST", "/nodes/{node}/replace", r#"{"to": "node-2"}"#, 404, Denied),
     ("DELETE", "/nodes/{node}", "", 409, Denied),
     ("DELETE", "/gateways/{gateway}", "", 404, Denied),

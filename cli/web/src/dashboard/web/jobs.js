@@ -85,6 +85,22 @@ const toggleMaintenance = (node) => ({
   },
 });
 
+/** @param {NodeSettings} node @returns {Form} */
+const replaceDisk = ({ name }) => ({
+  title: `Replace a disk of ${name}`,
+  text: "A disk of an LVM pool is copied to the new device. If it is missing, its replicas are rebuilt there. The device must be empty.",
+  fields: [
+    { name: "disk", label: "Old disk", hint: "Its device, pool or serial number", required: true },
+    { name: "device", label: "New device", hint: "/dev/sdg", required: true },
+  ],
+  verb: "Replace disk",
+  confirm: name,
+  async submit({ disk, device }) {
+    const { complete } = await call("POST", path`nodes/${name}/replace-disk`, { disk, device });
+    return complete ? `${device} has replaced ${disk}.` : `Started to replace ${disk}. A finding remains until that is complete.`;
+  },
+});
+
 /** @param {string} name A storage node. */
 export function nodeActions(name) {
   if (!mayChange()) return null;
@@ -93,5 +109,6 @@ export function nodeActions(name) {
   return h("div.toolbar", node && [
     action(node.maintenance ? "End maintenance" : "Begin maintenance", () => toggleMaintenance(node)),
     !node.draining && action("Drain", () => drain(node)),
+    action("Replace disk", () => replaceDisk(node)),
   ]);
 }

@@ -33,6 +33,10 @@ impl Services {
         let _ = self.sources.host.set(Arc::downgrade(host));
     }
 
+    pub(super) fn replica_host(&self) -> Option<Arc<dyn ReplicaHost>> {
+        self.sources.host.get().and_then(Weak::upgrade)
+    }
+
     /// The member's configuration.
     pub fn config(&self) -> &NodeConfig {
         &self.config
@@ -61,7 +65,7 @@ impl Services {
     /// # Errors
     /// If a data thread does not answer in time.
     pub async fn sample(&self) -> Result<MemberSample, String> {
-        let measuring = self.sources.host.get().and_then(Weak::upgrade).map(|host| host.sample());
+        let measuring = self.replica_host().map(|host| host.sample());
         let (pools, replicas) = match measuring {
             Some(measuring) => tokio::time::timeout(THREAD_TIMEOUT, measuring)
                 .await
