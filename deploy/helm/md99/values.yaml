@@ -60,6 +60,10 @@ authentication:
   # The name of a Secret in this namespace that has those keys. It replaces the values above.
   existingSecret: ""
 
+encryption:
+  # Further Secrets with keys in this namespace: those of removed classes, and of classes made without this chart.
+  secrets: []
+
 # StorageClasses by name. Set one to null to remove it.
 storageClasses:
   md99:
@@ -67,6 +71,8 @@ storageClasses:
     default: auto
     # With false, the class does not use the credentials above.
     authenticate: true
+    # The name of a Secret in this namespace. The class encrypts its volumes with that Secret's `encryptionKey`.
+    encryptionSecret: ""
     fsType: ext4
     reclaimPolicy: Delete
     volumeBindingMode: Immediate

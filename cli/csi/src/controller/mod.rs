@@ -15,6 +15,7 @@ use tonic::Status;
 use crate::api::Api;
 use crate::calls::service;
 use crate::locks::Locks;
+use crate::watchers::Watchers;
 use crate::{Answer, pb};
 
 /// Most volumes that are created at once. Further calls wait, because many creations can overload a large cluster.
@@ -27,6 +28,7 @@ pub struct Controller {
     api: Arc<Api>,
     locks: Locks,
     creations: Semaphore,
+    pub watchers: Watchers,
 }
 
 service!(pb::controller_server::Controller, Controller {
@@ -56,8 +58,8 @@ service!(pb::group_controller_server::GroupController, Controller {
 });
 
 impl Controller {
-    pub fn new(api: Arc<Api>) -> Self {
-        Self { api, locks: Locks::default(), creations: Semaphore::new(MAX_CREATIONS) }
+    pub fn new(api: Arc<Api>, watchers: Watchers) -> Self {
+        Self { api, locks: Locks::default(), creations: Semaphore::new(MAX_CREATIONS), watchers }
     }
 
     async fn capabilities(

@@ -78,6 +78,9 @@ struct Connection {
     nguid: Option<String>,
     /// The portals of the protocol. Empty if the volume is not exported.
     portals: Vec<Portal>,
+    /// The running gateways that could serve it to the same hosts. Empty if it should stay where it is: in a live restore,
+    /// on a remote gateway, or with a floating address.
+    possible_gateways: Vec<String>,
     /// The unit serial number (VPD page 80h).
     serial: String,
     /// The NAA designator as `scsi_id` prints it.
@@ -105,6 +108,21 @@ struct Portal {
     up: bool,
 }
 
+fn possible_gateways(status: &ClusterStatus, volume: &cluster::VolumeInfo) -> Vec<String> {
+    let view = &status.view;
+    let is_tied = volume.snapshots.restore.is_some() || volume.options.failover.floating_ip.is_some();
+    if is_tied || volume.gateways().any(|gateway| view.is_remote(gateway)) {
+        return Vec::new();
+    }
+    let has_network = view.gateways.iter().any(|it| it.reach() == cluster::Reach::Network);
+    let is_possible = |it: &&cluster::GatewayInfo| {
+        let is_reachable = if has_network { it.reach() == cluster::Reach::Network } else { !it.is_remote() };
+        let has_portal = volume.protocol() == cluster::Protocol::Iscsi || it.nvme_portal.is_some();
+        is_reachable && has_portal && state::is_up(status, &it.name)
+    };
+    view.gateways.iter().filter(is_possible).map(|it| it.name.clone()).collect()
+}
+
 impl Connection {
     fn of(status: &ClusterStatus, name: &str) -> Answer<Json<Self>> {
         let volume = state::volume(status, name)?;
@@ -128,6 +146,7 @@ impl Connection {
             url: steadiest.filter(|_| !is_nvme).map(|portal| crate::volume::target_url(&portal.address, &iqn)),
             iqn,
             portals: portals.iter().map(portal).collect(),
+            possible_gateways: possible_gateways(status, volume),
             serial: volume.id.0.simple().to_string(),
             wwid,
             restricted: volume.access.restricted,

@@ -21,6 +21,11 @@ mountOptions: {{ toJson . }}
 {{- end }}
 parameters:
   csi.storage.k8s.io/fstype: {{ $class.fsType | default "ext4" }}
+  {{- with $class.encryptionSecret }}
+  encrypted: "true"
+  csi.storage.k8s.io/provisioner-secret-name: {{ quote . }}
+  csi.storage.k8s.io/provisioner-secret-namespace: {{ quote $.Release.Namespace }}
+  {{- end }}
   {{- if and (include "md99.authenticates" $) (dig "authenticate" true $class) }}
   {{- $key := eq (toString $parameters.protocol) "nvme" | ternary "dhchapSecret" "chapSecret" }}
   {{- if not (or $.Values.authentication.existingSecret (get $.Values.authentication $key)) }}

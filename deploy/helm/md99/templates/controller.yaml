@@ -46,6 +46,7 @@ spec:
       containers:
         - {{ include "md99.driver" . | indent 10 | trim }}
             - --controller
+            - --unlock-volumes
             {{- if include "md99.fences" . }}
             - --fence-lost-nodes
             {{- end }}

@@ -1,8 +1,8 @@
 //! Connects the data plane to the control plane. Creates and opens the replicas that the metadata places on this node,
 //! and deletes those that have a tombstone.
 
-mod forecast;
 mod disks;
+mod forecast;
 mod guard;
 mod pools;
 mod space;

@@ -332,7 +332,7 @@ fn secret_is_required_at_login_and_stays_out_of_the_context(storage: &Storage, d
     storage.log_in("gateway-1", &claim, "w1", Some(Chap { initiator, target: None })).unwrap().write(1).unwrap();
 }
 
-/// The API cannot create an encrypted volume, so an admin provides it for a static PersistentVolume.
+/// An admin provides this volume for a static PersistentVolume, and gives Kubernetes no key.
 fn encrypted_volume_is_attached_cloned_and_reported_when_locked(storage: &Storage, driver: &Driver) {
     let script = r#"
         printf %s "$PASSPHRASE" >passphrase

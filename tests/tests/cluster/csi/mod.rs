@@ -12,9 +12,11 @@ macro_rules! call {
 
 mod controller;
 mod failures;
+mod kubernetes;
 mod moving;
 mod node;
 mod specification;
+mod unattended;
 mod worker;
 
 use std::collections::BTreeMap;

@@ -138,7 +138,9 @@ async fn alerts_fire_and_the_dashboard_has_data_when_a_node_dies_and_a_pool_fill
     queries.iter().for_each(|query| prometheus.await_series(query));
     // No host has a fault here. A unit test of the metrics covers that series, and those of backups.
     let is_absent = |name: &str| {
-        ["host_problem", "disk_finding", "backup", "superseded", "restor", "standby", "repository"].iter().any(|it| name.contains(it))
+        ["host_problem", "disk_finding", "backup", "superseded", "restor", "standby", "repository"]
+            .iter()
+            .any(|it| name.contains(it))
     };
     for name in metric_names(&deployed("alerts.yml")).into_iter().filter(|name| !is_absent(name)) {
         prometheus.await_series(name);
