@@ -67,6 +67,9 @@ enum Command {
     /// Exit 0 if the CSI driver answers, for its pod's probes
     #[command(hide = true)]
     CsiProbe(commands::csi::Endpoint),
+    /// Create or join a cluster and run its daemons, in a storage pod of the Helm chart
+    #[command(hide = true)]
+    KubernetesStorage(Box<setup::kubernetes::StorageArgs>),
     /// Create a cluster with this host as its first storage node, and print the commands that join others
     Init(Box<commands::init::InitArgs>),
     /// Add this host to a cluster, as a storage node, as a client with a gateway, or as a witness
@@ -204,7 +207,7 @@ pub fn main() -> ExitCode {
         }
     };
     let daemon = matches!(cli.command, Command::Node(_) | Command::Gateway(_));
-    let is_verbose = daemon || matches!(cli.command, Command::Csi(_));
+    let is_verbose = daemon || matches!(cli.command, Command::Csi(_) | Command::KubernetesStorage(_));
     let outcome = log::init(cli.log.as_deref(), cli.log_format, is_verbose).and_then(|()| {
         if matches!(cli.command, Command::Gateway(_)) {
             // Threads inherit the flag. The gateway reports a failure once it has accepted its configuration.
@@ -242,6 +245,7 @@ fn run(config: Option<&Path>, verb: Command) -> LocalBoxFuture<'_, Outcome> {
         Command::Gateway(args) => Box::pin(commands::gateway::daemon(config, args)),
         Command::Csi(args) => Box::pin(commands::csi::run(*args)),
         Command::CsiProbe(args) => Box::pin(commands::csi::probe(args)),
+        Command::KubernetesStorage(args) => Box::pin(setup::kubernetes::run(*args)),
         Command::Init(args) => Box::pin(commands::init::init(config, *args)),
         Command::Join(args) => Box::pin(commands::join::run(config, *args)),
         Command::Status(args) => Box::pin(commands::status::run(config, args)),

@@ -22,8 +22,11 @@ pub(crate) struct CsiArgs {
     #[command(flatten)]
     socket: Endpoint,
     /// Address of the REST API, such as https://server1:8099; several are tried in turn
-    #[arg(long, env = "MD99_API", value_name = "URL", value_delimiter = ',', required = true)]
+    #[arg(long, env = "MD99_API", value_name = "URL", value_delimiter = ',', required_unless_present = "api_file")]
     api: Vec<Address>,
+    /// File with the addresses of the REST API, one on each line; it is read again for each request
+    #[arg(long, value_name = "FILE", conflicts_with = "api")]
+    api_file: Option<PathBuf>,
     /// File with a provisioner token; it is read again for each request
     #[arg(long, env = "MD99_API_TOKEN_FILE", value_name = "FILE")]
     token_file: PathBuf,
@@ -59,7 +62,12 @@ pub(crate) async fn run(args: CsiArgs) -> Outcome {
     let config = Config {
         socket: args.socket.endpoint,
         driver_name: args.driver_name,
-        api: ApiConfig { addresses: args.api, token_file: args.token_file, ca_file: args.ca_file },
+        api: ApiConfig {
+            addresses: args.api,
+            address_file: args.api_file,
+            token_file: args.token_file,
+            ca_file: args.ca_file,
+        },
         controller: args.controller,
         fence_after: args.fence_lost_nodes.then_some(Duration::from_secs(args.fence_after)),
         unlock_volumes: args.unlock_volumes,

@@ -28,6 +28,7 @@ mod images;
 mod initiators;
 mod input;
 mod join;
+mod kubernetes;
 mod labels;
 mod library;
 mod limits;

@@ -35,6 +35,8 @@ const MAX_PAGES: usize = 64;
 /// The files are read for each request, so that a changed Secret needs no restart.
 pub struct ApiConfig {
     pub addresses: Vec<Address>,
+    /// It replaces `addresses`, and has one on each line.
+    pub address_file: Option<PathBuf>,
     pub token_file: PathBuf,
     pub ca_file: Option<PathBuf>,
 }
@@ -48,7 +50,7 @@ pub struct Api {
 impl Api {
     /// Checks the files, but contacts no server.
     pub fn new(config: ApiConfig) -> Outcome<Self> {
-        if !(1..=MAX_ADDRESSES).contains(&config.addresses.len()) {
+        if config.address_file.is_none() && !(1..=MAX_ADDRESSES).contains(&config.addresses.len()) {
             return Err(Failure::new(format!("give 1 to {MAX_ADDRESSES} addresses of the API")));
         }
         if let Some(path) = &config.ca_file {
@@ -56,6 +58,7 @@ impl Api {
         }
         let api = Self { config, preferred: AtomicUsize::new(0) };
         api.token()?;
+        api.addresses()?;
         Ok(api)
     }
 
@@ -206,8 +209,9 @@ impl Api {
     async fn request(&self, method: Method, route: &str, body: Bytes) -> Answer<Bytes> {
         let token = self.token().map_err(|failure| Status::unavailable(failure.to_string()))?;
         let limit = if method == Method::GET { READ_TIMEOUT } else { CHANGE_TIMEOUT };
-        let ApiConfig { addresses, ca_file, .. } = &self.config;
-        let first = self.preferred.load(Ordering::Relaxed);
+        let addresses = self.addresses().map_err(|failure| Status::unavailable(failure.to_string()))?;
+        let ca_file = &self.config.ca_file;
+        let first = self.preferred.load(Ordering::Relaxed).min(addresses.len());
         let route = format!("/api/v1{route}");
         let mut failures = Vec::new();
         for index in (first..addresses.len()).chain(0..first) {
@@ -228,6 +232,19 @@ impl Api {
             }
         }
         Err(Status::unavailable(format!("md99's API is not available: {}", failures.join("; "))))
+    }
+
+    /// Only the first [`MAX_ADDRESSES`] lines of the file count.
+    fn addresses(&self) -> Outcome<Vec<Address>> {
+        let Some(path) = &self.config.address_file else { return Ok(self.config.addresses.clone()) };
+        let text = proto::file::read_text(path).map_err(|error| Failure::path(path, "cannot read", error))?;
+        let parsed: Result<Vec<Address>, String> =
+            text.split_whitespace().take(MAX_ADDRESSES).map(str::parse).collect();
+        match parsed {
+            Ok(addresses) if addresses.is_empty() => Err(Failure::new(format!("{} holds no address", path.display()))),
+            Ok(addresses) => Ok(addresses),
+            Err(why) => Err(Failure::new(format!("{} holds an invalid address: {why}", path.display()))),
+        }
     }
 
     fn token(&self) -> Outcome<String> {
