@@ -117,6 +117,7 @@ mutants! {
     LastMemberCaches: "R9", "mirror/in_sync", "the last member's writes are acknowledged before they are durable";
     FlushSkipsWrites: "R9", "mirror/coordinator", "a flush leaves out a mirror that has unflushed writes";
     CachesInOldLease: "R9", "volume/flushes", "a new owner caches writes while the previous owner can still complete a flush";
+    OldGatewayInLease: "R9", "level", "a gateway of 0.4.0 serves while the previous owner can still complete a flush";
     FlushCountsFromHeader: "R9", "mirror/foreground/write", "a flush covers a write whose header, but not payload, preceded it";
     RelayedSumsRecomputed: "R10", "data/matcher", "a relayed payload is not verified against its header's checksums";
     SumsUnchecked: "R10", "replica/io, mirror/foreground/read", "reads are not verified against their checksums";

@@ -5,9 +5,12 @@
 
 use std::fmt;
 
+use proto_base::mutant::{self, Mutant};
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{ClusterStatus, CodedRefusal, MirrorInfo, NextStep, Pool, Refusal, RefusalCode, VolumeInfo};
+use crate::cluster::{
+    ClusterStatus, CodedRefusal, MirrorInfo, NextStep, OpenedSession, Pool, Refusal, RefusalCode, VolumeInfo,
+};
 
 /// A set of features. Each level includes all lower levels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -243,6 +246,16 @@ impl VolumeInfo {
         }
         let why = format!("needs feature level {needed}, but {gateway} runs {software}");
         Err(CodedRefusal::old_gateway(&self.name, gateway, why))
+    }
+}
+
+impl OpenedSession {
+    /// How long the leader withholds this answer from a gateway that supports only `gateway`, in a cluster at `cluster`.
+    /// Such a gateway would cache writes while the previous owner can still complete a flush without a replica (R9).
+    #[doc(hidden)]
+    pub fn reply_delay_ms(&self, cluster: FeatureLevel, gateway: FeatureLevel) -> u64 {
+        let must_wait = cluster >= FeatureLevel::SKIPPED_FLUSHES && gateway < FeatureLevel::SKIPPED_FLUSHES;
+        if must_wait && !mutant::is(Mutant::OldGatewayInLease) { self.old_lease_ms } else { 0 }
     }
 }
 

@@ -189,7 +189,9 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::OneLeftOut => plan(&[Quiet]).only(&[TakeOver]).single(),
         Mutant::SilentLoss => plan(&[Register]).wants(&[PowerCutAll, TakeOver]),
         Mutant::FlushAtOnce | Mutant::FlushSkipsWrites => plan(&[Durable]),
-        Mutant::CachesInOldLease => plan(&[Durable]).scripted(World::flush_through_a_superseded_owner),
+        Mutant::CachesInOldLease | Mutant::OldGatewayInLease => {
+            plan(&[Durable]).scripted(World::flush_through_a_superseded_owner)
+        }
         Mutant::FuaIgnored => plan(&[Durable]),
         Mutant::FlushPastLog => plan(&[DirtyLeft, CleanMeansEqual]),
         Mutant::LogBypassed | Mutant::OldLapReplayed => plan(&[Acknowledged, Durable]),
@@ -349,6 +351,9 @@ pub fn setup_for(mutant: Mutant, seed: u64, ops: u64) -> Setup {
     let plan = plan(mutant);
     let mut setup = faults_for(plan, seed, ops);
     setup.tuning.skips_flushes |= matches!(mutant, Mutant::FlushSkipsWrites | Mutant::CachesInOldLease);
+    if mutant == Mutant::OldGatewayInLease {
+        (setup.tuning.skips_flushes, setup.tuning.old_gateway) = (true, Some(1));
+    }
     if matches!(mutant, Mutant::ReleasedExtentWritable | Mutant::ExtentHidesChange) {
         (setup.tuning.extent_nodes, setup.lulls) = (u64::MAX, true);
     }

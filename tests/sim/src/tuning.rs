@@ -23,8 +23,16 @@ pub struct Tuning {
     pub worker_bytes: Option<usize>,
     /// Flushes leave out idle mirrors, and a new owner writes through during the old lease. Gateways of 0.4.0 do neither.
     pub skips_flushes: bool,
+    /// This gateway runs 0.4.0, although the other skips flushes.
+    pub old_gateway: Option<usize>,
     /// One bit per node: its replicas hold extents, although they are small. Nodes of 0.4.0 hold none.
     pub extent_nodes: u64,
+}
+
+impl Tuning {
+    pub(super) fn skips_flushes_on(self, gateway: usize) -> bool {
+        self.skips_flushes && self.old_gateway != Some(gateway)
+    }
 }
 
 impl Setup {
@@ -38,6 +46,7 @@ impl Setup {
             quick_elections: rng.chance(800),
             worker_bytes: rng.chance(700).then(|| rng.pick(&[512, 8 << 10, 32 << 10])),
             skips_flushes: rng.chance(700),
+            old_gateway: None,
             extent_nodes: rng.pick(&[0, 0b0101, u64::MAX, u64::MAX]),
         };
         let relay = match self.relay {

@@ -256,10 +256,20 @@ impl Control for Services {
             },
             take_over: message.take_over,
         };
-        match self.ask(from_gateway(message.software, open)).await? {
-            Reply::Opened(opened) => Ok(Response::new(opened.into())),
-            other => Err(unexpected(&other)),
+        let software = convert::sender_software(message.software);
+        let level = software.level;
+        let opened = match self.ask(Request::FromGateway(software, Box::new(open))).await? {
+            Reply::Opened(opened) => opened,
+            other => return Err(unexpected(&other)),
+        };
+        if level < FeatureLevel::SKIPPED_FLUSHES && opened.old_lease_ms > 0 {
+            // The level as of the opening counts. A gateway that times out repeats its request, and waits for the rest.
+            let revision = opened.revision;
+            let view = self.view_with(|view| view.revision >= revision).await?;
+            let cluster = if view.revision >= revision { view.feature_level } else { FeatureLevel::SUPPORTED };
+            tokio::time::sleep(std::time::Duration::from_millis(opened.reply_delay_ms(cluster, level))).await;
         }
+        Ok(Response::new(opened.into()))
     }
 
     async fn close_session(&self, rpc: Rpc<pb::CloseSessionRequest>) -> Answer<pb::Done> {

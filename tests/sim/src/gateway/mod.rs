@@ -773,7 +773,7 @@ impl World {
         let short_until = sets.map(|n| if n < self.setup.min_in_sync { u64::MAX } else { 0 }).collect();
         let (width, core) =
             (mirrors.len(), VolumeSession::new(now, stripe, mirrors).with_encryption(self.model.encryption(volume)));
-        let core = if self.setup.tuning.skips_flushes { core.after_lease(old_lease_until) } else { core };
+        let core = if self.setup.tuning.skips_flushes_on(gateway) { core.after_lease(old_lease_until) } else { core };
         let followed = Followed::new(catalogue.as_ref());
         let core = catalogue
             .into_iter()
@@ -807,7 +807,7 @@ impl World {
         g.renew_at = 0;
         self.follow_size(gateway, &opened.volume);
         self.session_step(gateway, volume, SessionInput::Limit(self.setup.qos.clone()));
-        if self.setup.tuning.skips_flushes {
+        if self.setup.tuning.skips_flushes_on(gateway) {
             self.session_step(gateway, volume, SessionInput::SkipIdleFlushes);
         }
         self.tend_links(gateway, volume, now);

@@ -16,6 +16,7 @@ use node::metadata::state::healing::HealingCommand;
 use proto::catalogue::Catalogue;
 use proto::cluster::{OpenedSession, Refusal};
 use proto::id::VolumeId;
+use proto::level::FeatureLevel;
 
 use super::{Gateway, Session, with_software};
 use crate::checker::Checker;
@@ -31,6 +32,7 @@ pub(super) struct VolumeTask {
     sequence: SessionSequence,
     /// The last request to open the volume.
     open_rpc: u64,
+    open_request: Option<Request>,
 }
 
 impl World {
@@ -41,7 +43,13 @@ impl World {
         let wanted = decide::wants(&view, &name, |_| false);
         let tasks = &mut self.gateways[gateway].owners;
         for (&volume, &want) in &wanted {
-            let new = || VolumeTask { want, session: None, sequence: SessionSequence::new(name.clone()), open_rpc: 0 };
+            let new = || VolumeTask {
+                want,
+                session: None,
+                sequence: SessionSequence::new(name.clone()),
+                open_rpc: 0,
+                open_request: None,
+            };
             tasks.entry(volume).or_insert_with(new);
         }
         for volume in tasks.keys().copied().collect::<Vec<_>>() {
@@ -65,6 +73,13 @@ impl World {
 
     pub(super) fn open_answered(&mut self, gateway: usize, volume: VolumeId, answer: Result<Reply, Refusal>) {
         if let Ok(Reply::Opened(opened)) = answer {
+            // The leader withholds the answer, so the gateway times out and repeats its request.
+            if self.setup.tuning.old_gateway == Some(gateway)
+                && opened.reply_delay_ms(FeatureLevel::SUPPORTED, FeatureLevel(4)) > 0
+                && let Some(open) = self.gateways[gateway].owners.get(&volume).and_then(|it| it.open_request.clone())
+            {
+                return self.send_open(gateway, volume, open);
+            }
             self.gateways[gateway].take_over &= self.model.is_aside(volume);
             if opened.volume.snapshots.catalogue == 0 {
                 return self.step_sequence(gateway, volume, SequenceInput::Opened(opened.epoch), Some((opened, None)));
@@ -135,8 +150,14 @@ impl World {
         } else {
             Request::Open { request, volume, gateway: name, take_over }
         };
-        let rpc = self.call(Party::Gateway(gateway), Purpose::Open { volume }, with_software(open));
-        self.gateways[gateway].owners.entry(volume).and_modify(|task| task.open_rpc = rpc);
+        self.send_open(gateway, volume, open);
+    }
+
+    fn send_open(&mut self, gateway: usize, volume: VolumeId, open: Request) {
+        let rpc = self.call(Party::Gateway(gateway), Purpose::Open { volume }, with_software(open.clone()));
+        if let Some(task) = self.gateways[gateway].owners.get_mut(&volume) {
+            (task.open_rpc, task.open_request) = (rpc, Some(open));
+        }
     }
 
     fn owner_faulted(&mut self, gateway: usize, fault: &OwnerFault) {

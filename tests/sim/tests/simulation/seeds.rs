@@ -71,9 +71,11 @@ fn logged_writes_survive_power_cuts_and_a_corrupted_record() {
 
 #[test]
 fn a_flush_that_a_superseded_owner_completes_covers_the_new_owners_writes() {
-    let mut setup = Setup::quiet(1);
-    setup.tuning.skips_flushes = true;
-    run_scenario(setup, World::flush_through_a_superseded_owner).unwrap_or_else(|failure| panic!("{failure}"));
+    for old_gateway in [None, Some(1)] {
+        let mut setup = Setup::quiet(1);
+        (setup.tuning.skips_flushes, setup.tuning.old_gateway) = (true, old_gateway);
+        run_scenario(setup, World::flush_through_a_superseded_owner).unwrap_or_else(|failure| panic!("{failure}"));
+    }
 }
 
 #[test]

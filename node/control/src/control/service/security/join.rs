@@ -136,7 +136,7 @@ impl Services {
     }
 
     /// The local view, after waiting briefly for it to meet `condition`.
-    pub(super) async fn view_with(&self, condition: impl Fn(&ClusterView) -> bool) -> Result<Arc<ClusterView>, Status> {
+    pub(crate) async fn view_with(&self, condition: impl Fn(&ClusterView) -> bool) -> Result<Arc<ClusterView>, Status> {
         let mut shown = self.handle()?.shown();
         drop(tokio::time::timeout(CATCH_UP, shown.wait_for(|shown| condition(&shown.view))).await);
         self.local_view()
