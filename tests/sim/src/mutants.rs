@@ -173,7 +173,8 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::JoinWithoutFlush => plan(&[Entered]).scripted(|world| world.join_under_writes(true)),
         Mutant::AbsenceForgotten => plan(DIFFER),
         Mutant::LossUnseen => plan(DIFFER).scripted(World::return_rolled_back),
-        Mutant::JoinIgnoresItsOwn => plan(DIFFER).only(&[LoseFiles, Close]),
+        Mutant::JoinIgnoresItsOwn | Mutant::JoinSkipsUnrecorded => plan(DIFFER).only(&[LoseFiles, Close]),
+        Mutant::TakeOverSkipsUnrecorded => plan(DIFFER).only(&[TakeOver, PowerCutAll]),
         Mutant::KeepTargetOfLateCopy => plan(DIFFER).scripted(World::deliver_copy_after_its_source_is_lost),
         Mutant::ServeUnsettled => plan(&[Register, Medium]).wants(&[TakeOver, PowerCut]),
         Mutant::KeepRestarted => plan(&[Register, Medium]).only(&[PowerCut, KillGateway, TakeOver]).often(),
@@ -351,6 +352,7 @@ pub fn setup_for(mutant: Mutant, seed: u64, ops: u64) -> Setup {
     let plan = plan(mutant);
     let mut setup = faults_for(plan, seed, ops);
     setup.tuning.skips_flushes |= matches!(mutant, Mutant::FlushSkipsWrites | Mutant::CachesInOldLease);
+    setup.tuning.skips_extents |= matches!(mutant, Mutant::JoinSkipsUnrecorded | Mutant::TakeOverSkipsUnrecorded);
     if mutant == Mutant::OldGatewayInLease {
         (setup.tuning.skips_flushes, setup.tuning.old_gateway) = (true, Some(1));
     }

@@ -27,6 +27,8 @@ pub struct Tuning {
     pub old_gateway: Option<usize>,
     /// One bit per node: its replicas hold extents, although they are small. Nodes of 0.4.0 hold none.
     pub extent_nodes: u64,
+    /// Sessions skip the unchanged parts of even small extents. A damaged map page there would then wait for a scrub.
+    pub skips_extents: bool,
 }
 
 impl Tuning {
@@ -47,6 +49,7 @@ impl Setup {
             worker_bytes: rng.chance(700).then(|| rng.pick(&[512, 8 << 10, 32 << 10])),
             skips_flushes: rng.chance(700),
             old_gateway: None,
+            skips_extents: false,
             extent_nodes: rng.pick(&[0, 0b0101, u64::MAX, u64::MAX]),
         };
         let relay = match self.relay {
@@ -82,6 +85,31 @@ impl World {
             self.flush(0, 0);
         }
         self.run_for(100 * MS);
+    }
+
+    /// One node loses power, and then all do. Each time, one region of a held extent has unflushed writes and the other is clean.
+    ///
+    /// # Panics
+    /// The scenario does not unfold as scripted.
+    pub fn cut_power_under_a_held_extent(&mut self) {
+        self.open();
+        for (nodes, block) in [(2..3, 10), (0..3, 20)] {
+            self.write(0, 0, 290 + block, 4, false);
+            self.await_replies();
+            self.until("nothing is dirty", |w| w.is_clean());
+            self.write(0, 0, block, 4, false);
+            self.await_replies();
+            nodes.clone().for_each(|node| self.kill_node(node, true));
+            self.run_for(100 * MS);
+            nodes.for_each(|node| self.start_node(node));
+            self.write(0, 0, 50 + block, 4, false);
+            self.await_replies();
+            self.until("every node is back", |w| w.in_sync() == [0, 1, 2] && w.is_clean());
+            for first in [block, 290 + block] {
+                self.read(0, 0, first, 4);
+                self.await_replies();
+            }
+        }
     }
 
     /// Tells a session how near the node of its new link is.

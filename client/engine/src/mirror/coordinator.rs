@@ -118,6 +118,10 @@ impl Mirror {
         self.advance(step);
     }
 
+    pub(crate) fn use_small_extents(&mut self) {
+        self.dirty.use_small_extents();
+    }
+
     /// Sets how near a replica is, which affects only later reads.
     pub(crate) fn set_proximity(&mut self, slot: usize, proximity: Proximity) {
         self.foreground.set_proximity(slot, proximity);
@@ -233,8 +237,9 @@ impl Mirror {
     }
 
     fn resync(&mut self) -> (Resync<'_>, &Foreground) {
+        let (watermark, may_fold) = (self.layers.watermark(), self.layers.may_fold());
         let Self { replicas, flusher, dirty, set, reconciler, foreground, .. } = self;
-        (Resync { replicas, flusher, dirty, set, reconciler, watermark: self.layers.watermark() }, foreground)
+        (Resync { replicas, flusher, dirty, set, reconciler, watermark, may_fold }, foreground)
     }
 
     // ---- the main loop --------------------------------------------------------------------------------------
@@ -571,7 +576,14 @@ impl Mirror {
     }
 
     /// Applies the take-over plan (R8).
-    fn take_over(&mut self, step: &mut Step, plan: Plan) {
+    fn take_over(&mut self, step: &mut Step, mut plan: Plan) {
+        // A session that has been reconciled once has recorded every change since.
+        if self.replay.is_complete() && !self.layers.may_fold() || mutant::is(Mutant::TakeOverSkipsUnrecorded) {
+            for region in self.dirty.unchanged_extents(plan.regions.to_equalise.iter()).iter() {
+                plan.regions.to_equalise.remove(region);
+                plan.regions.to_flush.insert(region);
+            }
+        }
         if plan.regions.blocked.is_empty() {
             self.recovery.finish();
         } else {

@@ -42,6 +42,9 @@ const WRITES_PER_REDIRTY: u32 = 32;
 const MARKED_AHEAD: u32 = 8;
 /// How often the mirror looks for bits to clear.
 const CLEAR_EVERY_MS: u64 = 1_000;
+/// The most regions that are compared although only restarted replicas list them as dirty. A few such regions may lie
+/// under damaged map pages. More are the unchanged parts of the extents that the replicas held (R5).
+const MAX_UNEXPLAINED_REGIONS: usize = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct DirtyRegion {
@@ -139,6 +142,7 @@ pub struct DirtyRegions {
     last_clear: CleanNo,
     next_check_at: u64,
     threshold: IdleThreshold,
+    has_small_extents: bool,
 }
 
 impl DirtyRegions {
@@ -156,6 +160,20 @@ impl DirtyRegions {
 
     pub fn iter(&self) -> impl Iterator<Item = RegionIndex> + '_ {
         self.regions.keys().copied()
+    }
+
+    /// The `listed` regions that only held extents explain, because this session has not changed them since their last
+    /// clear. They are equal and durable on each replica whose changes the session has recorded throughout (R6).
+    pub fn unchanged_extents(&self, listed: impl Iterator<Item = RegionIndex>) -> RegionSet {
+        let mut regions = RegionSet::new();
+        for region in listed.filter(|region| !self.contains(*region)) {
+            regions.insert(region);
+        }
+        if regions.len() > MAX_UNEXPLAINED_REGIONS || self.has_small_extents { regions } else { RegionSet::new() }
+    }
+
+    pub fn use_small_extents(&mut self) {
+        self.has_small_extents = true;
     }
 
     // ---- tracking -------------------------------------------------------------------------------------------

@@ -80,6 +80,11 @@ impl Layers {
         self.generation
     }
 
+    /// Whether a replica may be folding a deleted snapshot. Replicas do not report when they have finished (S9).
+    pub fn may_fold(&self) -> bool {
+        self.catalogue.version > 0 || self.next.is_some()
+    }
+
     /// Sets the first catalogue, before any replica is attached.
     pub fn start(&mut self, catalogue: Arc<Catalogue>) {
         self.generation = catalogue.first_generation();

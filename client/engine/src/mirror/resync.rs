@@ -22,13 +22,9 @@ use super::in_sync::InSyncSet;
 use super::mask::Mask;
 use super::reconcile::Reconciler;
 use super::region_set::RegionSet;
-use super::replicas::{JoinStage, Purpose, RegionLists, Replicas};
+use super::replicas::{Absence, JoinStage, Purpose, RegionLists, Replicas};
 use super::step::Step;
 use super::types::Event;
-
-/// The most regions that are compared although only a restarted replica lists them as dirty. A few such regions may lie
-/// under damaged map pages. More are the unchanged parts of the extents that it held (R5).
-const MAX_UNEXPLAINED_REGIONS: usize = 64;
 
 /// The volume's writes in flight, as far as a join waits for them.
 pub trait OpenWrites {
@@ -49,6 +45,8 @@ pub struct Resync<'a> {
     pub reconciler: &'a Reconciler,
     /// The watermark that a replica needs in order to become a member (S7).
     pub watermark: u64,
+    /// Replicas may fold snapshots, which changes regions without the session's knowledge (S9).
+    pub may_fold: bool,
 }
 
 impl Resync<'_> {
@@ -173,9 +171,9 @@ impl Resync<'_> {
         let mut lists = RegionLists::union(counted.iter().filter_map(|lister| self.replicas.attach(lister).lists()));
         // A region that a scrub was about to repair may be clean on every disk.
         self.dirty.iter().for_each(|region| _ = lists.dirty.insert(region));
-        let unexplained = self.unexplained_regions(&lists, members);
+        let absence = self.replicas[slot].take_absence();
+        let backlog = self.differing_regions(slot, &lists, members, absence.as_ref());
         self.dirty.add_listed(step.now, &lists.dirty, self.flusher.next());
-        let backlog = self.differing_regions(slot, &lists, &unexplained);
         self.replicas.attach_mut(slot).load_suspects();
         listers.iter().for_each(|lister| self.replicas.attach_mut(lister).drop_listing());
 
@@ -187,33 +185,32 @@ impl Resync<'_> {
         true
     }
 
-    /// The listed regions that are dirty neither on a member nor in this session's record.
-    fn unexplained_regions(&self, lists: &RegionLists, members: Mask) -> RegionSet {
-        let known = RegionLists::union(members.iter().filter_map(|member| self.replicas.attach(member).lists()));
-        let mut regions = RegionSet::new();
-        for region in lists.dirty.iter().filter(|r| !known.dirty.contains(*r) && !self.dirty.contains(*r)) {
-            regions.insert(region);
+    /// The listed regions that need no comparison: the unchanged parts of the extents that a restarted replica held.
+    fn unchanged_regions(&self, lists: &RegionLists, members: Mask, absence: Option<&Absence>) -> RegionSet {
+        let is_recorded = absence.is_some_and(|it| it.process_restarted() && !(it.lost_cache() && self.may_fold));
+        if !is_recorded && !mutant::is(Mutant::JoinSkipsUnrecorded) {
+            return RegionSet::new();
         }
-        regions
+        let known = RegionLists::union(members.iter().filter_map(|member| self.replicas.attach(member).lists()));
+        self.dirty.unchanged_extents(lists.dirty.iter().filter(|region| !known.dirty.contains(*region)))
     }
 
     /// The dirty regions in which the replica may differ, and whether it is stale in each.
     fn differing_regions(
-        &mut self,
+        &self,
         slot: usize,
         lists: &RegionLists,
-        unexplained: &RegionSet,
+        members: Mask,
+        absence: Option<&Absence>,
     ) -> Vec<(RegionIndex, bool)> {
-        let absence = self.replicas[slot].take_absence();
-        // The replica has lost no data, and this session has recorded each of its changes since the last clear (R6).
-        let skips_unexplained =
-            unexplained.len() > MAX_UNEXPLAINED_REGIONS && absence.as_ref().is_some_and(|it| it.process_restarted());
+        let unchanged = self.unchanged_regions(lists, members, absence);
+        // A replica that lost its cache may be stale in any dirty region.
+        let absence = absence.filter(|absence| !absence.lost_cache());
         let suspect = &self.replicas.attach(slot).lists().expect("the listing is complete").suspect;
         // A region that is unallocated everywhere reads as zeroes everywhere.
-        (lists.dirty.iter().filter(|region| lists.allocated.contains(*region)))
-            .filter(|region| !(skips_unexplained && unexplained.contains(*region)))
-            .filter(|region| absence.as_ref().is_none_or(|absence| absence.may_differ(*region, suspect)))
-            .map(|region| (region, absence.as_ref().is_none_or(|absence| absence.is_stale(region))))
+        (lists.dirty.iter().filter(|region| lists.allocated.contains(*region) && !unchanged.contains(*region)))
+            .filter(|region| absence.is_none_or(|absence| absence.may_differ(*region, suspect)))
+            .map(|region| (region, absence.is_none_or(|absence| absence.is_stale(region))))
             .collect()
     }
 }

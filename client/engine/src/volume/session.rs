@@ -338,6 +338,12 @@ impl VolumeSession {
         Self { encryption: encryption.into(), ..self }
     }
 
+    /// Takes any number of unexplained dirty regions for held extents, so that a test with small replicas skips them.
+    #[doc(hidden)]
+    pub fn use_small_extents(&mut self) {
+        self.mirrors.iter_mut().for_each(Mirror::use_small_extents);
+    }
+
     /// Makes every change durable until the previous owner's lease ends (R9).
     #[doc(hidden)]
     #[must_use]

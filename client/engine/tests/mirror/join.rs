@@ -1090,8 +1090,8 @@ fn read_in_flight_at_disconnect_does_not_count_as_a_missed_write() {
 }
 
 #[test]
-fn extents_of_a_restarted_replica_are_compared_only_after_a_cache_loss() {
-    for (loses_cache, compared) in [(false, 2), (true, 100)] {
+fn extents_of_a_restarted_replica_are_compared_only_by_a_new_session() {
+    for (loses_cache, is_new_session, compared) in [(false, false, 2), (true, false, 2), (true, true, 100)] {
         let mut rig = Rig::before(3, 100 * 256);
         rig.open();
         (0..100).for_each(|region| _ = rig.write(region * 256, 1));
@@ -1105,7 +1105,30 @@ fn extents_of_a_restarted_replica_are_compared_only_after_a_cache_loss() {
         }
         rig.down(2);
         rig.write(300, 3);
+        if is_new_session {
+            rig.take_over();
+        }
         rig.must_heal();
         assert_eq!(joins(&rig, 2), [compared]);
     }
+}
+
+#[test]
+fn session_that_survives_a_power_cut_of_all_replicas_compares_only_what_it_changed() {
+    let mut rig = Rig::before(3, 100 * 256);
+    rig.open();
+    (0..100).for_each(|region| _ = rig.write(region * 256, 1));
+    rig.must_heal();
+    rig.write(7, 2);
+    for replica in &mut rig.replicas {
+        replica.dirty = (0..100).map(|region| (region, FlushNo(0))).collect();
+    }
+    rig.cut_power(&[0, 1, 2]);
+    rig.must_heal();
+    let hashed = rig.log.iter().filter_map(|frame| match &frame.request {
+        Request::Hashes { block, .. } => Some(block.0 / 256),
+        _ => None,
+    });
+    assert_eq!(hashed.max(), Some(0));
+    assert!(rig.replicas.iter().all(|replica| replica.holds(7) == 2 && replica.holds(256) == 1));
 }

@@ -104,6 +104,11 @@ impl ReplicaCore {
             format,
             history: None,
         };
+        let mut dirty = DirtyLog::new(&layout);
+        if !format.has_old_contents() {
+            // After a restart, layout 3 would sweep every held region, and apply flushed journal records to it.
+            dirty.set_extents(Extents::none());
+        }
         Self {
             config,
             phase: Phase::Opening(Box::new(Opening::new())),
@@ -115,7 +120,7 @@ impl ReplicaCore {
             requests: Requests::default(),
             attaches: Attaches::default(),
             changes: Changes::default(),
-            dirty: DirtyLog::new(&layout),
+            dirty,
             map: MapCache::new(config.map_cache_pages, layout.map_pages),
             flush: Flusher::default(),
             journal: Journal::default(),

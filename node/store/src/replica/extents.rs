@@ -37,6 +37,11 @@ impl Extents {
         Self { extent_regions, min_misses, misses: 0, window_ends_ms: 0, written_ms: BTreeMap::new() }
     }
 
+    /// Holds no extent.
+    pub(super) fn none() -> Self {
+        Self::new(u64::MAX, MIN_MISSES)
+    }
+
     fn first_of(&self, region: u64) -> u64 {
         region - region % self.extent_regions
     }

@@ -775,9 +775,12 @@ impl World {
             (mirrors.len(), VolumeSession::new(now, stripe, mirrors).with_encryption(self.model.encryption(volume)));
         let core = if self.setup.tuning.skips_flushes_on(gateway) { core.after_lease(old_lease_until) } else { core };
         let followed = Followed::new(catalogue.as_ref());
-        let core = catalogue
+        let mut core = catalogue
             .into_iter()
             .fold(core.with_workers(self.setup.tuning.worker_bytes), VolumeSession::with_catalogue);
+        if self.setup.tuning.skips_extents {
+            core.use_small_extents();
+        }
         let session = Session {
             followed,
             number: self.counters.sessions,

@@ -79,6 +79,15 @@ fn a_flush_that_a_superseded_owner_completes_covers_the_new_owners_writes() {
 }
 
 #[test]
+fn unchanged_regions_of_held_extents_need_no_comparison_after_power_cuts() {
+    for seed in 1..=4 {
+        let mut setup = Setup::quiet(seed);
+        (setup.tuning.extent_nodes, setup.tuning.skips_extents) = (u64::MAX, true);
+        run_scenario(setup, World::cut_power_under_a_held_extent).unwrap_or_else(|failure| panic!("{failure}"));
+    }
+}
+
+#[test]
 fn replicas_move_under_faults() {
     let total = run((1..=12).collect(), |seed| Setup::mixed(seed, OPS).with_moving_replicas());
     assert!(total.replicas_added > 20 && total.replicas_removed > 20, "{total:?}");

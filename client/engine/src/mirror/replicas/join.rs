@@ -137,13 +137,15 @@ pub struct Absence {
     backlog: Backlog,
     /// Its suspect regions at eviction. Any other suspect region has been damaged since.
     suspect: RegionSet,
-    /// Its process has restarted with the page cache intact, so every dirty region must be compared.
+    /// Its process has restarted, so every region that has changed since its last clear must be compared.
     process_restarted: bool,
+    /// It has also lost its page cache, so the backlog no longer tells where it is stale.
+    lost_cache: bool,
 }
 
 impl Absence {
     pub fn new(last_attach: AttachId, last_answered: u64, backlog: Backlog, suspect: RegionSet) -> Self {
-        Self { last_attach, last_answered, backlog, suspect, process_restarted: false }
+        Self { last_attach, last_answered, backlog, suspect, process_restarted: false, lost_cache: false }
     }
 
     /// Carries the record over an attach that ended before its join had used the record.
@@ -155,7 +157,7 @@ impl Absence {
         self.backlog.add(region, stale);
     }
 
-    /// Checks the record against what the returning replica reports. `None`: the replica may have lost data.
+    /// Checks the record against what the returning replica reports. `None`: the replica may have been rolled back.
     pub fn validate(self, info: &AttachInfo) -> Option<Self> {
         // No other session has attached since, and the process remembers every request that it answered. The second
         // test detects a virtual machine that was restored from a snapshot with its memory.
@@ -163,7 +165,12 @@ impl Absence {
             return Some(self);
         }
         // A new process with the cache intact has its predecessor's data, but not all of the checksums.
-        (info.held == AttachId::default() && info.kept).then_some(Self { process_restarted: true, ..self })
+        let lost_cache = self.lost_cache || !info.kept;
+        (info.held == AttachId::default()).then_some(Self { process_restarted: true, lost_cache, ..self })
+    }
+
+    pub fn lost_cache(&self) -> bool {
+        self.lost_cache
     }
 
     pub fn process_restarted(&self) -> bool {

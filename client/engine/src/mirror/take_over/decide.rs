@@ -93,7 +93,7 @@ pub struct Plan {
 pub struct RegionPlan {
     /// To be equalised, then flushed.
     pub to_equalise: RegionSet,
-    /// Unallocated on every kept member. They read as zeroes everywhere, but that may not be durable yet.
+    /// Unallocated on every kept member, or known to be unchanged. They are equal, but that may not be durable yet.
     pub to_flush: RegionSet,
     /// Suspect on the kept members, while a replica in `wait_for` may hold better data.
     pub blocked: RegionSet,
