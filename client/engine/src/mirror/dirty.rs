@@ -42,6 +42,12 @@ const WRITES_PER_REDIRTY: u32 = 32;
 const MARKED_AHEAD: u32 = 8;
 /// How often the mirror looks for bits to clear.
 const CLEAR_EVERY_MS: u64 = 1_000;
+/// A mirror with more dirty regions than this counts as being under scattered writes.
+const SCATTERED_REGIONS: usize = 64;
+/// The time between clears under scattered writes. Each clear costs every replica two syncs.
+const SCATTERED_CLEAR_EVERY_MS: u64 = 6_000;
+/// A clear that clears and announces this many regions is worth its syncs, so the next one is not put off.
+const LARGE_CLEAR_REGIONS: usize = limits::MAX_CLEAN_REGIONS / 4;
 /// The most regions that are compared although only restarted replicas list them as dirty. A few such regions may lie
 /// under damaged map pages. More are the unchanged parts of the extents that the replicas held (R5).
 const MAX_UNEXPLAINED_REGIONS: usize = 64;
@@ -152,6 +158,10 @@ impl DirtyRegions {
 
     pub fn is_empty(&self) -> bool {
         self.regions.is_empty()
+    }
+
+    pub fn is_scattered(&self) -> bool {
+        self.len() > SCATTERED_REGIONS
     }
 
     pub fn contains(&self, region: RegionIndex) -> bool {
@@ -308,6 +318,9 @@ impl DirtyRegions {
             .filter(|(region, _)| clears.binary_search_by_key(region, |(cleared, _)| *cleared).is_err())
             .take(limits::MAX_CLEAN_REGIONS / 2)
             .collect();
+        if self.is_scattered() && !volume_idle && clears.len() + announces.len() < LARGE_CLEAR_REGIONS {
+            self.next_check_at = now + SCATTERED_CLEAR_EVERY_MS;
+        }
         let (mut clears, announces) =
             if mutant::is(Mutant::ClearUnannounced) { (announces, vec![]) } else { (clears, announces) };
         let named = self.with_marked_ahead(&mut clears, replicas.regions(), &is_equalising);

@@ -14,6 +14,8 @@ use super::step::Step;
 /// Acknowledged, unflushed writes at which the mirror starts a flush by itself (R9). Each can cost the flush a map page and a
 /// seek, so their bytes do not bound its work.
 const MAX_UNFLUSHED_WRITES: u32 = 1024;
+/// The age up to which further scattered writes put off the flush of an acknowledged write (R9).
+const MAX_POSTPONED_MS: u64 = 3_000;
 
 #[derive(Debug)]
 pub struct Flusher {
@@ -25,6 +27,8 @@ pub struct Flusher {
     unflushed_bytes: u64,
     unflushed_since: Option<u64>,
     unflushed_writes: u32,
+    /// When the last scattered write since that flush was acknowledged, or 0.
+    postponed_at: u64,
 }
 
 impl Flusher {
@@ -36,6 +40,7 @@ impl Flusher {
             unflushed_bytes: 0,
             unflushed_since: None,
             unflushed_writes: 0,
+            postponed_at: 0,
         }
     }
 
@@ -55,6 +60,11 @@ impl Flusher {
         self.unflushed_bytes += bytes;
         self.unflushed_writes += u32::from(bytes > 0);
         self.unflushed_since.get_or_insert(now);
+    }
+
+    /// Lets the flush that no initiator has asked for wait for more writes. On a slow disk it would cover only a few.
+    pub fn postpone(&mut self, now: u64) {
+        self.postponed_at = now;
     }
 
     pub fn has_unflushed(&self) -> bool {
@@ -80,7 +90,9 @@ impl Flusher {
     /// It waits only for the previous flush of the `required` replicas. Otherwise a slow replica would delay every
     /// flush from the moment that it began to join.
     pub fn advance(&mut self, step: &mut Step, replicas: &mut Replicas, required: Mask) {
-        let overdue = self.unflushed_since.is_some_and(|since| step.now >= since + limits::MAX_UNFLUSHED_MS);
+        let due_at =
+            |since: u64| (since.max(self.postponed_at) + limits::MAX_UNFLUSHED_MS).min(since + MAX_POSTPONED_MS);
+        let overdue = self.unflushed_since.is_some_and(|since| step.now >= due_at(since));
         self.requested |= overdue
             || self.unflushed_bytes >= limits::MAX_UNFLUSHED_BYTES
             || self.unflushed_writes >= MAX_UNFLUSHED_WRITES;

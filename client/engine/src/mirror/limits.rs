@@ -17,7 +17,7 @@ pub const REQUEST_TIMEOUT_MS: u64 = 8_000;
 pub const FLUSH_TIMEOUT_MS: u64 = 30_000;
 /// Acknowledged, unflushed bytes at which the mirror starts a flush by itself (R9).
 pub const MAX_UNFLUSHED_BYTES: u64 = 8 << 20;
-/// Age of an acknowledged, unflushed write at which the mirror starts a flush by itself (R9).
+/// Age of an acknowledged, unflushed write at which the mirror starts a flush by itself, unless scattered writes continue (R9).
 pub const MAX_UNFLUSHED_MS: u64 = 500;
 /// Size of the replay buffer. When it is full, new writes wait for a flush (R9).
 pub const MAX_KEPT_BYTES: u64 = 2 * MAX_UNFLUSHED_BYTES;

@@ -1315,3 +1315,20 @@ fn many_small_writes_start_a_flush_before_their_bytes_would() {
     rig.write(1_023, 7);
     assert_eq!(rig.count(0, Kind::Flush), before + 1);
 }
+
+#[test]
+fn slow_scattered_writes_share_their_flushes_and_clears() {
+    let mut rig = Rig::before(3, 2_000 * 256);
+    rig.open();
+    // 60 writes a second for 30 s, as each of five mirrors gets from a slow disk.
+    let start = rig.now;
+    for n in 0..1_800 {
+        rig.now = start + n * 1_000 / 60;
+        rig.write(n * 256, 7);
+    }
+    let (flushes, clears) = (rig.count(0, Kind::Flush), rig.count(0, Kind::Clean));
+    assert!((9..=15).contains(&flushes) && (3..=6).contains(&clears), "{flushes} flushes, {clears} clears");
+    rig.run(limits::MAX_UNFLUSHED_MS);
+    assert!(!rig.mirror.has_unflushed_writes());
+    rig.must_heal();
+}

@@ -174,6 +174,10 @@ impl Write {
         {
             // Only a flush frees the buffer entry, and an initiator that writes with FUA may never send one.
             cx.flusher.add_unflushed(now, if durable { 0 } else { u64::from(command.count) * BLOCK_SIZE });
+            // A durable write must not keep the buffer in use, because an empty one saves the initiator's next flush.
+            if !durable && cx.dirty.is_scattered() {
+                cx.flusher.postpone(now);
+            }
             let covered_by =
                 if mutant::is(Mutant::FlushCountsFromHeader) { self.next_flush } else { cx.flusher.next() };
             cx.replay.push(command.block, command.count, payload, command.generation, covered_by);
