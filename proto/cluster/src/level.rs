@@ -250,12 +250,12 @@ impl VolumeInfo {
 }
 
 impl OpenedSession {
-    /// How long the leader withholds this answer from a gateway that supports only `gateway`, in a cluster at `cluster`.
+    /// Whether a cluster at level `cluster` withholds this answer for now from a gateway that supports level `gateway`.
     /// Such a gateway would cache writes while the previous owner can still complete a flush without a replica (R9).
     #[doc(hidden)]
-    pub fn reply_delay_ms(&self, cluster: FeatureLevel, gateway: FeatureLevel) -> u64 {
+    pub fn is_too_early(&self, cluster: FeatureLevel, gateway: FeatureLevel) -> bool {
         let must_wait = cluster >= FeatureLevel::SKIPPED_FLUSHES && gateway < FeatureLevel::SKIPPED_FLUSHES;
-        if must_wait && !mutant::is(Mutant::OldGatewayInLease) { self.old_lease_ms } else { 0 }
+        must_wait && self.old_lease_ms > 0 && !mutant::is(Mutant::OldGatewayInLease)
     }
 }
 

@@ -233,6 +233,22 @@ impl Raft for Services {
     }
 }
 
+impl Services {
+    /// Answers the open of a gateway that supports `level`. A gateway that has to wait repeats its request (R9).
+    async fn grant_session(&self, opened: OpenedSession, level: FeatureLevel) -> Answer<pb::OpenSessionReply> {
+        if opened.is_too_early(FeatureLevel::SUPPORTED, level) {
+            // The cluster's level must be at least as recent as the opening.
+            let revision = opened.revision;
+            let view = self.view_with(|view| view.revision >= revision).await?;
+            if view.revision < revision || opened.is_too_early(view.feature_level, level) {
+                let why = "a gateway of this release must wait for the previous owner's lease to end";
+                return Err(coded_status(CodedRefusal::unavailable(why)));
+            }
+        }
+        Ok(Response::new(opened.into()))
+    }
+}
+
 #[tonic::async_trait]
 impl Control for Services {
     async fn register_gateway(&self, rpc: Rpc<pb::RegisterGatewayRequest>) -> Answer<pb::Done> {
@@ -258,18 +274,10 @@ impl Control for Services {
         };
         let software = convert::sender_software(message.software);
         let level = software.level;
-        let opened = match self.ask(Request::FromGateway(software, Box::new(open))).await? {
-            Reply::Opened(opened) => opened,
-            other => return Err(unexpected(&other)),
-        };
-        if level < FeatureLevel::SKIPPED_FLUSHES && opened.old_lease_ms > 0 {
-            // The level as of the opening counts. A gateway that times out repeats its request, and waits for the rest.
-            let revision = opened.revision;
-            let view = self.view_with(|view| view.revision >= revision).await?;
-            let cluster = if view.revision >= revision { view.feature_level } else { FeatureLevel::SUPPORTED };
-            tokio::time::sleep(std::time::Duration::from_millis(opened.reply_delay_ms(cluster, level))).await;
+        match self.ask(Request::FromGateway(software, Box::new(open))).await? {
+            Reply::Opened(opened) => self.grant_session(opened, level).await,
+            other => Err(unexpected(&other)),
         }
-        Ok(Response::new(opened.into()))
     }
 
     async fn close_session(&self, rpc: Rpc<pb::CloseSessionRequest>) -> Answer<pb::Done> {

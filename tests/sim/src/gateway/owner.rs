@@ -73,9 +73,9 @@ impl World {
 
     pub(super) fn open_answered(&mut self, gateway: usize, volume: VolumeId, answer: Result<Reply, Refusal>) {
         if let Ok(Reply::Opened(opened)) = answer {
-            // The leader withholds the answer, so the gateway times out and repeats its request.
+            // The leader withholds the answer, so the gateway repeats its request.
             if self.setup.tuning.old_gateway == Some(gateway)
-                && opened.reply_delay_ms(FeatureLevel::SUPPORTED, FeatureLevel(4)) > 0
+                && opened.is_too_early(FeatureLevel::SUPPORTED, FeatureLevel(4))
                 && let Some(open) = self.gateways[gateway].owners.get(&volume).and_then(|it| it.open_request.clone())
             {
                 return self.send_open(gateway, volume, open);

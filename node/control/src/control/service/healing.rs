@@ -90,10 +90,19 @@ impl Healing for Services {
         let message = rpc.into_inner();
         let volume = convert::volume_id("volume", &message.volume).map_err(bad)?;
         let gateway = gateway_name(message.gateway)?.unwrap_or_default();
-        match self.heal_for(message.request, HealingCommand::OpenForMaintenance { volume, gateway }).await? {
-            Reply::Opened(opened) => Ok(Response::new(opened.into())),
-            other => Err(unexpected(&other)),
-        }
+        let command = HealingCommand::OpenForMaintenance { volume, gateway: gateway.clone() };
+        let opened = match self.heal_for(message.request, command).await? {
+            Reply::Opened(opened) if opened.old_lease_ms == 0 => return Ok(Response::new(opened.into())),
+            Reply::Opened(opened) => opened,
+            other => return Err(unexpected(&other)),
+        };
+        // An export may turn this session into one for hosts. The request does not name the gateway's software.
+        let status = match self.ask(Request::Status).await? {
+            Reply::Status(status) => status,
+            other => return Err(unexpected(&other)),
+        };
+        let software = status.gateways.iter().find(|it| it.name == gateway).and_then(|it| it.software.as_ref());
+        self.grant_session(opened, software.map_or(FeatureLevel::BASE, |software| software.level)).await
     }
 
     async fn record_scrub(&self, rpc: Rpc<pb::RecordScrubRequest>) -> Answer<pb::Done> {
