@@ -1,6 +1,7 @@
 //! Generates load with `cluster bench` of the measured program, so that the figures do not depend on this crate's profile.
 
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::Context;
 use cli::bench::figures::Figures;
@@ -10,6 +11,9 @@ use serde_json::Value;
 
 use super::peers::{COMMAND_TIMEOUT, output_within};
 use super::run::{Length, Run};
+
+/// A load of a fixed size times out if it is slower than this.
+const MIN_BYTES_PER_S: u64 = 20 << 20;
 
 impl Run<'_> {
     /// Runs a load over one session, and records the CPU time and memory of `pids`. A time must be whole seconds.
@@ -27,7 +31,9 @@ impl Run<'_> {
         command.arg(format!("--region={}MiB", region >> 20)).args(shape_options(shape));
         let (end, timeout) = match length {
             Length::Time(time) => (format!("--seconds={}", time.as_secs()), time + COMMAND_TIMEOUT),
-            Length::Bytes(bytes) => (format!("--total={bytes}"), COMMAND_TIMEOUT),
+            Length::Bytes(bytes) => {
+                (format!("--total={bytes}"), COMMAND_TIMEOUT + Duration::from_secs(bytes / MIN_BYTES_PER_S))
+            }
         };
         command.arg(end);
         if !pids.is_empty() {

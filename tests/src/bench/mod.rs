@@ -4,6 +4,7 @@
 //! are meaningful, because latency at depth 1 varies by a factor of two with the scheduler's placement.
 //!
 //! - `disk`: replicas on a disk beside tgtd, Ceph and that disk's own limit, which is the default comparison;
+//! - `large`: scattered writes to a large volume;
 //! - `stalls`: killed and frozen nodes;
 //! - `generator`: the load, from `cluster bench`;
 //! - [`fanout`]: the bound for writes on tmpfs, which is one sender and a TCP sink for each replica;
@@ -17,6 +18,7 @@ pub mod ceph;
 mod disk;
 pub mod fanout;
 mod generator;
+mod large;
 pub mod peers;
 pub mod results;
 pub mod run;
@@ -49,6 +51,8 @@ pub struct Options {
     pub hangs: usize,
     /// Size of the load's working set in bytes.
     pub region: u64,
+    /// Size of the large volume in bytes.
+    pub large: u64,
     /// Bytes written while a replica is away, before its resync.
     pub missed: u64,
     /// How long the idle cluster is measured.

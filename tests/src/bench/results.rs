@@ -26,6 +26,8 @@ pub enum By {
     Tmpfs,
     /// The same writes to allocated blocks.
     Overwrites,
+    /// The same writes to a small volume.
+    Small,
     /// The best result in the same series.
     Best,
     /// No reference: the figure itself has an upper limit.
@@ -82,6 +84,7 @@ impl Line {
             By::Disk => "disk",
             By::Tmpfs => "tmpfs",
             By::Overwrites => "overwrites",
+            By::Small => "small",
             By::Best => "the best of these",
             By::AtMost => "",
         };

@@ -21,10 +21,10 @@ use super::peers::{Md99, Tgtd, signal};
 use super::results::{By, Line, Results, medians};
 
 /// The parts of a run.
-pub const PARTS: [&str; 11] =
-    ["disk", "rest", "stalls", "resync", "compare", "awkward", "slow", "yield", "scale", "threads", "dirty"];
+pub const PARTS: [&str; 12] =
+    ["disk", "rest", "stalls", "resync", "large", "compare", "awkward", "slow", "yield", "scale", "threads", "dirty"];
 /// The parts that run unless others are selected. They keep their replicas on a disk, and the others on tmpfs.
-pub const DEFAULT_PARTS: [&str; 4] = ["disk", "rest", "stalls", "resync"];
+pub const DEFAULT_PARTS: [&str; 5] = ["disk", "rest", "stalls", "resync", "large"];
 /// Name of the measured cluster in the results.
 pub(super) const MD99: &str = "md99";
 pub(super) const TGTD: &str = "tgtd";
@@ -106,6 +106,10 @@ pub async fn run(options: &Options) -> anyhow::Result<Results> {
         }
         if wants("resync") {
             run.resync(&md99).await?;
+        }
+        // Last, because the other parts expect a single volume.
+        if wants("large") {
+            run.large(&md99).await?;
         }
     }
     if ["compare", "awkward", "slow", "yield"].into_iter().any(wants) {

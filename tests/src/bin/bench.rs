@@ -9,7 +9,7 @@ use tests::bench::{Options, run};
 
 const USAGE: &str = "usage: tests/bench/run [--quick] [--only PART,PART..] [--rounds N] [--seconds S] [--kills N] \
                      [--program CLUSTER_PROGRAM] [--also NAME=CLUSTER_PROGRAM] [--disk DIR] [--no-record]
-parts on a disk, which are the default: disk, rest, stalls, resync
+parts on a disk, which are the default: disk, rest, stalls, resync, large
 parts on tmpfs: compare, awkward, slow, yield, scale, threads, dirty";
 
 /// The `statfs` type of tmpfs.
@@ -37,6 +37,7 @@ fn parse() -> Result<Args, String> {
         kills: if quick { 1 } else { 3 },
         hangs: if quick { 1 } else { 2 },
         region: if quick { 512 << 20 } else { 1 << 30 },
+        large: if quick { 4 << 30 } else { 12 << 30 },
         missed: if quick { 64 << 20 } else { 256 << 20 },
         rest: Duration::from_secs(10),
         memory: "/dev/shm".into(),
