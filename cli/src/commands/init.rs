@@ -235,7 +235,11 @@ async fn form(config: Option<&Path>, args: InitArgs) -> Outcome {
     let until = Instant::now() + LEADER_TIMEOUT;
     let is_formed = |status: &ClusterStatus| {
         let has_level = args.iqn_prefix.is_none() || status.view.feature_level >= FeatureLevel::IQN_PREFIX;
-        has_level && status.members.iter().all(|member| member.up)
+        // The trash can be turned on only once the level has risen, unless a member is too old for it.
+        let mut software = status.members.iter().filter_map(|member| member.software.as_ref());
+        let awaits_trash =
+            status.view.feature_level < FeatureLevel::TRASH && software.all(|it| it.level >= FeatureLevel::TRASH);
+        has_level && !awaits_trash && status.members.iter().all(|member| member.up)
     };
     let status = loop {
         match cluster.status(false).await {
