@@ -47,6 +47,14 @@ pub(super) fn add(page: &mut Page, status: &ClusterStatus) {
     }
     super::backups::add_repositories(page, status);
     for volume in view.volumes.iter().filter(|volume| volume.state == VolumeState::Ready) {
+        if volume.snapshots.trash.is_some() {
+            let labels = &Labels::default().and("volume", &volume.name);
+            page.gauge("volume_in_trash", "1 for a deleted volume that can be recovered.", labels, 1);
+        }
+        // No alert is meant to fire for the trash.
+        if !volume.is_needed() {
+            continue;
+        }
         add_volume(page, status, volume);
         add_snapshots(page, status, volume);
         super::backups::add_volume(page, status, volume);
@@ -91,9 +99,6 @@ fn add_snapshots(page: &mut Page, status: &ClusterStatus, volume: &VolumeInfo) {
     page.gauge("volume_snapshot_pending", help, labels, summary.pending.is_some());
     let is_missed = snapshots::missed(status, volume).is_some();
     page.gauge("volume_schedule_missed", "1 if the latest scheduled snapshot was not taken.", labels, is_missed);
-    if summary.trash.is_some() {
-        page.gauge("volume_in_trash", "1 for a deleted volume that can be recovered.", labels, 1);
-    }
     if summary.protected {
         page.gauge("volume_protected", "1 for a volume that cannot be deleted, rolled back or overwritten.", labels, 1);
     }

@@ -76,7 +76,8 @@ fn storage(page: &mut Page, labels: &Labels, sample: &MemberSample, view: &Clust
         page.gauge("replica_used_bytes", "Space that it occupies, without its snapshots.", labels, replica.data_bytes);
         page.gauge("replica_snapshot_bytes", "Space in use in its snapshot area.", labels, replica.snapshot_bytes);
         page.gauge("replica_snapshot_area_bytes", "Space that its snapshot area takes.", labels, replica.area_bytes);
-        page.gauge("replica_snapshot_area_full", "1 if its snapshot area cannot grow.", labels, replica.area_full);
+        let is_full = replica.area_full && volume.is_some_and(|volume| !volume.snapshots.reclaimable);
+        page.gauge("replica_snapshot_area_full", "1 if its snapshot area cannot grow.", labels, is_full);
         by_op(labels, &replica.disk, |labels, stats| {
             page.counter("replica_disk_operations_total", OPERATIONS, labels, stats.ops);
             page.histogram("replica_disk_latency_seconds", LATENCY, labels, &stats.latency_us, &Scale::MEAN_LATENCY);

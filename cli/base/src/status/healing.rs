@@ -21,7 +21,7 @@ pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
     if status.stale || view.feature_level < proto::level::FeatureLevel::HEALING {
         return;
     }
-    let volumes: Vec<&VolumeInfo> = view.volumes.iter().filter(|volume| volume.state == VolumeState::Ready).collect();
+    let volumes: Vec<&VolumeInfo> = view.volumes.iter().filter(|volume| volume.is_needed()).collect();
     for node in view.healing.maintenance.iter().map(|node| name(view, *node)) {
         let what = format!("{node} is in maintenance, so its replicas are not rebuilt");
         let next = format!("run `cluster maintenance {node} off` when the work is done");

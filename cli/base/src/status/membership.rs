@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use proto::cluster::{ClusterStatus, ReasonCode, Role, VolumeState, failures_survived};
+use proto::cluster::{ClusterStatus, ReasonCode, Role, failures_survived};
 use proto::id::NodeId;
 use serde_json::json;
 
@@ -32,7 +32,7 @@ fn survival<'a>(status: &'a ClusterStatus, may_fail: impl Fn(&str) -> bool) -> S
     let voters = voters(status);
     let sets = [&voters, &view.membership.outgoing].into_iter().filter(|set| !set.is_empty());
     let quorum = sets.map(|set| survived(set, set.len() / 2 + 1)).min().unwrap_or(0);
-    let volumes = view.volumes.iter().filter(|volume| volume.state == VolumeState::Ready);
+    let volumes = view.volumes.iter().filter(|volume| volume.is_needed());
     let mirrors = volumes.flat_map(|volume| volume.mirrors.iter().map(move |mirror| (volume, mirror)));
     let weakest = mirrors
         .map(|(volume, mirror)| {

@@ -1,7 +1,6 @@
 //! Whether a member can be stopped safely.
 
 use node::healing::Facts;
-use proto::cluster::VolumeState;
 use proto::id::NodeId;
 
 /// What would stop if the node did.
@@ -10,7 +9,7 @@ pub fn stop_risks(facts: &Facts, node: NodeId) -> Vec<String> {
     let left = voters.iter().filter(|id| **id != node && facts.up.contains(id)).count();
     let quorum = format!("the quorum would be lost, with {left} of {} voters left", voters.len());
     let mut risks = Vec::from_iter((2 * left <= voters.len()).then_some(quorum));
-    for volume in facts.view.volumes.iter().filter(|volume| volume.state == VolumeState::Ready) {
+    for volume in facts.view.volumes.iter().filter(|volume| volume.is_needed()) {
         let here = volume.mirrors.iter().filter(|mirror| mirror.replicas.iter().any(|replica| replica.node == node));
         let elsewhere = |mirror| facts.copies(volume, mirror).iter().filter(|copy| copy.node != node).count();
         match here.map(elsewhere).min() {

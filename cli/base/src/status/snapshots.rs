@@ -242,7 +242,7 @@ pub(super) fn add_full(view: &ClusterView, volume: &VolumeInfo, areas: &Areas, r
 /// Adds each volume's snapshots, space and schedule.
 pub(super) fn add_usage(status: &ClusterStatus, areas: &Areas, report: &mut Report) {
     let view = &status.view;
-    for volume in view.volumes.iter().filter(|volume| volume.state == VolumeState::Ready) {
+    for volume in view.volumes.iter().filter(|volume| volume.is_needed()) {
         add_waiting_sweep(view, volume, areas, report);
     }
     let is_listed = |volume: &&VolumeInfo| {

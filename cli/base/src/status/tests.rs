@@ -25,6 +25,15 @@ fn lose_replica(status: &mut ClusterStatus, index: usize, code: ReasonCode) {
     }
 }
 
+#[test]
+fn degraded_volume_in_the_trash_is_no_finding() {
+    let mut status = status();
+    lose_replica(&mut status, 2, ReasonCode::ConnectionLost);
+    assert_eq!(judge(&status).health, Health::Degraded);
+    status.view.volumes[0].snapshots.reclaimable = true;
+    assert_eq!(judge(&status).health, Health::Healthy);
+}
+
 /// 64 nodes, 8 gateways and 200 volumes.
 fn large() -> ClusterStatus {
     let mut status = status();

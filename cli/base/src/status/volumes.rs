@@ -29,6 +29,10 @@ pub(super) fn is_unhealthy(status: &ClusterStatus, volume: &VolumeInfo) -> bool 
 }
 
 pub(super) fn add_volume(status: &ClusterStatus, volume: &VolumeInfo, report: &mut Report) {
+    // The trash is repaired like any volume, but its faults need no operator.
+    if volume.snapshots.reclaimable {
+        return;
+    }
     super::healing::add_too_few(status, volume, report);
     if volume.state == VolumeState::Deleting || is_opening_first_time(status, volume) {
         return;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use proto::cluster::{ClusterStatus, MirrorInfo, VolumeInfo, VolumeState};
+use proto::cluster::{ClusterStatus, MirrorInfo, VolumeInfo};
 use proto::id::NodeId;
 use serde_json::json;
 
@@ -31,8 +31,7 @@ fn fatal_zones(status: &ClusterStatus) -> Option<Vec<(&str, String)>> {
             mirror.replicas.iter().filter(|it| mirror.is_in_sync(it.id) && left.contains(&it.node)).count()
         };
         let stops = |volume: &&VolumeInfo| {
-            volume.state == VolumeState::Ready
-                && volume.mirrors.iter().any(|it| copies(it) < volume.min_in_sync as usize)
+            volume.is_needed() && volume.mirrors.iter().any(|it| copies(it) < volume.min_in_sync as usize)
         };
         if !has_quorum(&voters) || !has_quorum(&view.membership.outgoing) {
             fatal.push((lost, "the quorum".to_owned()));

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
-use proto::cluster::trash_among;
+use proto::cluster::{PROXMOX_DISK_LABEL, trash_among};
 use proto::wall_clock::utc;
 use serde_json::json;
 
@@ -24,7 +24,7 @@ pub struct ListTrashArgs {
 /// `cluster undelete-volume`.
 #[derive(Debug, Args)]
 pub struct UndeleteArgs {
-    /// The volume's former name, which selects the latest deletion, or its id
+    /// Its id, or its former name, Proxmox disk or NAMESPACE/CLAIM, which select the latest deletion
     name: String,
     /// Give it this name instead
     #[arg(long, value_name = "NAME")]
@@ -56,6 +56,7 @@ pub async fn list_trash(config: Option<&Path>, args: ListTrashArgs) -> Outcome {
             json!({
                 "name": entry.name,
                 "id": volume.id,
+                "alias": volume.alias(),
                 "size": volume.size,
                 "used_bytes": areas.data_bytes(volume),
                 "snapshots": volume.snapshots.count,
@@ -76,9 +77,13 @@ pub async fn list_trash(config: Option<&Path>, args: ListTrashArgs) -> Outcome {
             utc(entry.deleted_unix_ms),
             utc(entry.until_unix_ms()),
             volume.id.to_string(),
+            volume.alias().unwrap_or_else(|| "-".into()),
         ]
     });
-    render::line(render::table(["VOLUME", "SIZE", "USED", "SNAPSHOTS", "DELETED", "EXPIRES", "ID"], rows));
+    render::line(render::table(
+        ["VOLUME", "SIZE", "USED", "SNAPSHOTS", "DELETED", "EXPIRES", "ID", "DISK OR CLAIM"],
+        rows,
+    ));
     if trash_ms == 0 {
         render::aside("the trash is off; `cluster set-cluster --trash 1d` turns it on");
     } else {
@@ -97,6 +102,9 @@ pub async fn undelete(config: Option<&Path>, args: UndeleteArgs) -> Outcome {
     let name = &volume.name;
     render::result(&json!({"undeleted": name, "id": volume.id}));
     render::aside(format!("volume {name} is back, without its schedules; `cluster export-volume {name}` serves it"));
+    if let Some(disk) = volume.labels().get(PROXMOX_DISK_LABEL) {
+        render::aside(format!("Proxmox knows it as {disk}; `qm rescan` or `pct rescan` adds it to its guest"));
+    }
     if volume.options.encryption.is_encrypted() {
         render::aside(format!("it is encrypted, so it also needs `cluster unlock-volume {name}`"));
     }

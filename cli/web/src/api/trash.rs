@@ -27,6 +27,8 @@ struct TrashedVolume {
     id: String,
     /// The name that it had. Several entries may share one.
     name: String,
+    /// Its Proxmox disk, or its Kubernetes claim as `NAMESPACE/NAME`.
+    alias: Option<String>,
     size_bytes: u64,
     snapshot_count: u32,
     deleted_unix_ms: u64,
@@ -53,6 +55,7 @@ async fn list_trash(ClusterCaller(admin): ClusterCaller, Query(paging): Query<Pa
     let items = entries.into_iter().map(|(volume, entry)| TrashedVolume {
         id: volume.id.to_string(),
         name: entry.name.clone(),
+        alias: volume.alias(),
         size_bytes: volume.size,
         snapshot_count: volume.snapshots.count,
         deleted_unix_ms: entry.deleted_unix_ms,

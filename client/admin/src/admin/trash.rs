@@ -45,6 +45,16 @@ impl Admin {
     pub fn undelete_volume<'a>(&'a self, name: &'a str, new_name: Option<&'a str>) -> Operation<'a, VolumeInfo> {
         Box::pin(async move {
             let (view, attempt) = (self.status().await?.view, format!("undeleting volume {name}"));
+            let is_named = |volume: &&VolumeInfo| is_called(volume, name);
+            if let Some(kept) = view.volumes.iter().filter(|volume| volume.is_kept_by_csi()).find(is_named) {
+                if new_name.is_some() {
+                    let message = format!("{attempt}: the snapshots of Kubernetes refer to it as {}", kept.name);
+                    return Err(ErrorKind::Invalid.error(message).next("undelete it without a new name"));
+                }
+                let request = TrashRequest::Undelete { volume: kept.id, name: kept.name.clone() };
+                self.change_trash(request, &attempt).await?;
+                return self.volume(&kept.name).await;
+            }
             let (volume, entry) = matching(&view, name)?.pop().expect("a match");
             if let Some(new_name) = new_name {
                 check_name("new name", new_name).map_err(|bad| ErrorKind::Usage.error(bad.to_string()))?;
@@ -78,11 +88,15 @@ impl Admin {
     /// Deletes volumes in the trash for good, and waits until the nodes that are up have freed their space.
     pub fn purge_volumes<'a>(&'a self, volumes: &'a [VolumeInfo]) -> Operation<'a> {
         Box::pin(async move {
-            let ids: Vec<VolumeId> = volumes.iter().map(|volume| volume.id).collect();
+            let mut ids: Vec<VolumeId> = volumes.iter().map(|volume| volume.id).collect();
+            let through = trash_among(volumes).last().map_or(0, |(_, entry)| entry.sequence);
             for batch in ids.chunks(MAX_PURGED) {
-                let request = TrashRequest::Purge { volumes: batch.to_vec(), needs_room: false };
+                let request = TrashRequest::Purge { volumes: batch.to_vec(), through, needs_room: false };
                 self.change_trash(request, "emptying the trash").await?;
             }
+            // A volume that was undeleted meanwhile stays.
+            let view = self.status().await?.view;
+            ids.retain(|id| view.volume(*id).is_some_and(|volume| volume.state == VolumeState::Deleting));
             for id in ids {
                 let freed = self.wait_applied(Change::Deleted(id)).await;
                 let status =
@@ -128,10 +142,14 @@ impl Admin {
     }
 }
 
-/// The entries with this former name, hidden name or id, oldest first. There is at least one.
+fn is_called(volume: &VolumeInfo, name: &str) -> bool {
+    volume.name == name || volume.id.to_string() == name || volume.alias().as_deref() == Some(name)
+}
+
+/// The entries with this former name, hidden name, alias or id, oldest first. There is at least one.
 fn matching<'a>(view: &'a ClusterView, name: &str) -> Result<Vec<(&'a VolumeInfo, &'a TrashEntry)>> {
     let mut entries = trash_among(&view.volumes);
-    entries.retain(|(volume, entry)| entry.name == name || volume.name == name || volume.id.to_string() == name);
+    entries.retain(|(volume, entry)| entry.name == name || is_called(volume, name));
     if entries.is_empty() {
         let off = if view.trash_ms == 0 { ", which is off" } else { "" };
         let error = ErrorKind::NotFound.error(format!("there is no volume {name} in the trash{off}"));

@@ -193,6 +193,10 @@ sub activate ($self, $disk, $snapshot = undef) {
     my $is_movable = !$volume->{encrypted} && !$volume->{pinned};
     if ($connection->{portals}->@* && $is_movable && !grep { $_->{up} // 1 } $connection->{portals}->@*) {
         $connection = $self->{api}->request(PUT => url($volume, 'export'), {});
+    } elsif (!$connection->{portals}->@* && $is_movable) {
+        # An undeleted volume returns without its gateways.
+        my %export = ($self->{config}{'md99-ha'} // 1) ? (ha => JSON::PP::true) : ();
+        $connection = $self->{api}->request(PUT => url($volume, 'export'), \%export);
     }
     my @gateways = grep { $_->{role} ne 'floating' } $connection->{portals}->@*;
     die "md99: $self->{id}:$disk is not exported; run `cluster export-volume $volume->{name}`\n" if !@gateways;

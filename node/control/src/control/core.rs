@@ -105,6 +105,10 @@ pub enum Request {
     /// Checks and applies a request about snapshots or clones. Leader only.
     #[doc(hidden)]
     Snapshot(RequestId, SnapshotRequest),
+    /// Purges the first of these entries of the trash for their room. It is refused as unavailable while the nodes free
+    /// space. Leader only.
+    #[doc(hidden)]
+    FreeTrash(Vec<VolumeId>),
     /// Checks and applies a request about backups. Leader only.
     #[doc(hidden)]
     Backup(RequestId, BackupRequest),
@@ -548,6 +552,12 @@ impl ControlCore {
             }
             Request::Snapshot(id, request) => {
                 self.plan_snapshots(now, id, request).and_then(|command| self.propose(now, ticket, id, scoped(command)))
+            }
+            Request::FreeTrash(entries) => {
+                self.free_oldest(now, entries);
+                let reply = self.check_freed(now).map(|()| Reply::Done(self.machine.revision()));
+                self.answer(ticket, reply, out);
+                Ok(())
             }
             Request::Backup(id, request) => {
                 self.plan_backups(now, id, request).and_then(|command| self.propose(now, ticket, id, scoped(command)))

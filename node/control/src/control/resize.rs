@@ -11,6 +11,7 @@ use proto::limits::BLOCK_SIZE;
 use crate::daemon::agent::{ReplicaAssignment, ReplicaWish, assignments};
 use crate::metadata::Command;
 use crate::metadata::placement::{is_charged, rooms};
+use crate::metadata::shortage::{awaiting_room, trash_in_pool, with_empty_trash};
 use crate::metadata::state::resize::{ResizeCommand, check_size};
 
 /// The command that asks for `size` bytes, if the cluster can provide them.
@@ -37,8 +38,33 @@ pub(crate) fn request_coded(status: &ClusterStatus, volume: VolumeId, size: u64)
     Ok(Command::Resize(ResizeCommand::Request { volume, size, absent }))
 }
 
-/// A failed pool has no room, but does not hold up the resize unless it has an in-sync replica.
+/// The entries of the trash that keep the volume from growing to `size` bytes, oldest first.
+pub(crate) fn trash_in_way(view: &ClusterView, volume: VolumeId, size: u64) -> Vec<VolumeId> {
+    let Some(volume) = view.volume(volume) else { return Vec::new() };
+    match first_lack(view, volume, size) {
+        Some(lack) if first_lack(&with_empty_trash(view), volume, size).is_none() => {
+            trash_in_pool(view, lack.node, &lack.pool, 0)
+        }
+        _ => Vec::new(),
+    }
+}
+
+/// A pool that has too little room.
+struct Lack {
+    node: NodeId,
+    pool: String,
+    wanted: u64,
+    available: u64,
+}
+
 fn check_room(view: &ClusterView, volume: &VolumeInfo, size: u64) -> Result<(), CodedRefusal> {
+    let Some(Lack { node, pool, wanted, available }) = first_lack(view, volume, size) else { return Ok(()) };
+    let node = view.member(node).map_or_else(|| node.to_string(), |member| member.name.clone());
+    Err(Refusal::NoSpace { place: format!("pool {pool} of {node}"), wanted, available }.into())
+}
+
+/// A failed pool has no room, but does not hold up the resize unless it has an in-sync replica.
+fn first_lack(view: &ClusterView, volume: &VolumeInfo, size: u64) -> Option<Lack> {
     let (rooms, mut needs) = (rooms(view), BTreeMap::new());
     for (mirror, new) in volume.mirrors_at(size) {
         for replica in &mirror.replicas {
@@ -63,11 +89,10 @@ fn check_room(view: &ClusterView, volume: &VolumeInfo, size: u64) -> Result<(), 
     for ((node, pool), wanted) in needs {
         let available = rooms.get(&node).and_then(|pools| pools.get(pool)).map_or(0, |room| room.bytes);
         if wanted > available {
-            let node = view.member(node).map_or_else(|| node.to_string(), |member| member.name.clone());
-            return Err(Refusal::NoSpace { place: format!("pool {pool} of {node}"), wanted, available }.into());
+            return Some(Lack { node, pool: pool.clone(), wanted, available });
         }
     }
-    Ok(())
+    None
 }
 
 /// The node's replicas whose storage is too small, each with the mirror size that it needs.
@@ -79,7 +104,7 @@ pub fn extensions(view: &ClusterView, node: NodeId) -> Vec<(ReplicaAssignment, u
     }
     let created =
         assignments(view, node).into_iter().filter(|placed| placed.wish == ReplicaWish::Keep { created: true });
-    let full = crate::metadata::shortage::awaiting_room(view, node);
+    let full = awaiting_room(view, node);
     let created = created.filter(|placed| !full.contains(placed.pool.as_str()));
     created.filter_map(|placed| wanted.get(&placed.replica).map(|bytes| (placed, *bytes))).collect()
 }

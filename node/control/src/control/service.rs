@@ -141,6 +141,15 @@ impl Services {
         events::ask_and_record(self.handle()?, request).await.map_err(coded_status)
     }
 
+    /// The caller is told to retry while the trash gives up the room that the volume needs.
+    async fn plan_resize(&self, status: &ClusterStatus, volume: VolumeId, size: u64) -> Result<Command, Status> {
+        let planned = super::resize::request_coded(status, volume, size);
+        if planned.as_ref().is_err_and(|coded| matches!(coded.refusal, Refusal::NoSpace { .. })) {
+            self.ask(Request::FreeTrash(super::resize::trash_in_way(&status.view, volume, size))).await?;
+        }
+        planned.map_err(coded_status)
+    }
+
     async fn done(&self, request: RequestId, command: Command) -> Answer<pb::Done> {
         match self.ask(Request::Lead(request, command)).await? {
             Reply::Done(revision) => Ok(Response::new(pb::Done { revision })),
@@ -483,9 +492,7 @@ impl Admin for Services {
         let message = rpc.into_inner();
         let volume = convert::volume_id("volume", &message.volume).map_err(bad)?;
         let command = match self.ask(Request::Status).await? {
-            Reply::Status(status) => {
-                super::resize::request_coded(&status, volume, message.size).map_err(coded_status)?
-            }
+            Reply::Status(status) => self.plan_resize(&status, volume, message.size).await?,
             other => return Err(unexpected(&other)),
         };
         self.volume(Request::Lead(message.request.try_into().map_err(bad)?, command)).await

@@ -27,7 +27,13 @@ pub async fn run(handle: ControlHandle, own: proto::id::NodeId) {
             && status.leader_since_unix_ms.is_some()
             && *term.get_or_insert(status.term) == status.term
         {
-            let healing = scheduler.step(now().boot_ms, &ObservedCluster::of(&status));
+            let cluster = ObservedCluster::of(&status);
+            let healing = scheduler.step(now().boot_ms, &cluster);
+            let entries = scheduler.trash_in_way(&cluster);
+            if !entries.is_empty() {
+                // The answer only says that the nodes are freeing the space.
+                _ = handle.ask(Request::FreeTrash(entries)).await;
+            }
             let replacements = replacer.step(now().boot_ms, &status);
             let healing = healing.into_iter().map(Command::Healing);
             for command in healing.chain(replacements.into_iter().map(Command::Partners)) {

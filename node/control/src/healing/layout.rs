@@ -134,6 +134,12 @@ impl<'a> Layout<'a> {
         self.nodes.get_mut(&node)?.get_mut(pool)
     }
 
+    /// The free space that a new replica of the mirror needs in the pool, for its snapshot area.
+    pub fn free_bytes_needed(&self, (node, pool): &Spot, mirror: &MirrorInfo) -> u64 {
+        let pool = self.nodes.get(node).and_then(|pools| pools.get(pool));
+        pool.map_or(0, |pool| pool.area_bytes(self.layered.get(&mirror.id).copied()))
+    }
+
     /// `None` if the pool takes no replicas.
     pub fn pool_fill(&self, node: NodeId, pool: &str) -> Option<Fill> {
         Some(self.nodes.get(&node)?.get(pool)?.fill)

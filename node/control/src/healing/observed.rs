@@ -93,7 +93,8 @@ impl<'a> ObservedCluster<'a> {
     /// So many failures at once are more likely a network or power fault, and rebuilding would fill the other nodes.
     pub fn outage(&self) -> Vec<NodeId> {
         let healing = &self.view.healing;
-        let holders: BTreeSet<NodeId> = mirrors(self.view).flat_map(|(_, m)| &m.replicas).map(|r| r.node).collect();
+        let needed = mirrors(self.view).filter(|(volume, _)| !volume.snapshots.reclaimable);
+        let holders: BTreeSet<NodeId> = needed.flat_map(|(_, m)| &m.replicas).map(|r| r.node).collect();
         let nodes = self.view.members.iter().filter(|member| member.role == Role::Node).map(|member| member.id);
         let counted: Vec<NodeId> = nodes.filter(|node| self.up.contains(node) || holders.contains(node)).collect();
         let is_drained = |node| healing.drain_of(node, "").is_some();

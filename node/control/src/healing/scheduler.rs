@@ -8,7 +8,7 @@ mod creation;
 use std::collections::{BTreeMap, BTreeSet};
 
 use proto::cluster::*;
-use proto::id::{NodeId, ReplicaId};
+use proto::id::{NodeId, ReplicaId, VolumeId};
 use proto::level::FeatureLevel;
 use proto::limits::MAX_REPLICAS;
 use uuid::Uuid;
@@ -20,6 +20,7 @@ use super::observed::{ObservedCluster, Presence, mirrors};
 use super::upkeep::{Caretakers, schedule_scrubs};
 use super::{jobs, rebalance};
 use crate::metadata::command::PlannedReplica;
+use crate::metadata::shortage::{trash_in_pool, with_empty_trash};
 use crate::metadata::state::healing::{HealingCommand, MAX_RETIRED};
 
 /// Most copies at once that read from or write to one node. Further changes wait, but never for one provisioner.
@@ -68,6 +69,33 @@ impl Scheduler {
         self.caretakers.step(now_ms, cluster, changing, &mut out);
         schedule_scrubs(cluster, &mut out);
         out
+    }
+
+    /// The entries of the trash that keep a live volume's new replica out of a pool, oldest first.
+    pub(super) fn trash_in_way(&self, cluster: &ObservedCluster) -> Vec<VolumeId> {
+        let view = cluster.view;
+        if view.volumes.iter().all(|volume| volume.snapshots.trash.is_none()) {
+            return Vec::new();
+        }
+        let is_usable = |node: NodeId, pool: &str| {
+            cluster.takes_replicas(node) && !self.avoid_until.contains_key(&(node, pool.to_owned()))
+        };
+        let layout = Layout::new(view, is_usable);
+        let mut needs = self.needs(cluster, &layout, Vec::new());
+        needs.retain(|need| {
+            let can_copy = !need.volume.snapshots.reclaimable && !cluster.copies(need.volume, need.mirror).is_empty();
+            can_copy && !matches!(need.add, Addition::None) && target(&layout, need).is_none()
+        });
+        if needs.is_empty() {
+            return Vec::new();
+        }
+        let emptied = with_empty_trash(view);
+        let roomier = Layout::new(&emptied, is_usable);
+        let entries = needs.iter().find_map(|need| {
+            let spot = target(&roomier, need)?;
+            Some(trash_in_pool(view, spot.0, &spot.1, layout.free_bytes_needed(&spot, need.mirror)))
+        });
+        entries.unwrap_or_default()
     }
 
     fn count_absences(&mut self, elapsed_ms: u64, cluster: &ObservedCluster) {
@@ -141,15 +169,9 @@ impl Scheduler {
             returned = Some(Layout::new(cluster.view, |node, pool| has_returned(node) && !is_avoided(node, pool)));
         }
         let (mut load, mut decided, mut waiting) = (Load::of(cluster), BTreeSet::new(), Vec::new());
-        for Need { volume, mirror, cause, remove, add } in self.needs(cluster, &layout, moves) {
-            let mut spot = match &add {
-                Addition::None => None,
-                Addition::Anywhere => layout.target(mirror, remove, |_, _| true),
-                Addition::For(goal) => remove.and_then(|leaving| layout.target_for(goal, mirror, leaving)),
-                Addition::InPlace => remove.and_then(|leaving| layout.target_in_place(mirror, leaving)),
-                Addition::InClass => remove.and_then(|leaving| layout.target_in_class(mirror, leaving)),
-                Addition::At(place) => layout.target(mirror, remove, |node, pool| place.covers(node, pool)),
-            };
+        for need in self.needs(cluster, &layout, moves) {
+            let mut spot = target(&layout, &need);
+            let Need { volume, mirror, cause, remove, add } = need;
             if let (None, None, Some(returned)) = (&spot, remove, &returned)
                 && matches!(add, Addition::Anywhere)
             {
@@ -185,6 +207,7 @@ impl Scheduler {
     }
 
     /// The needs of all mirrors without a change. Degraded mirrors come first, and of those the ones with fewest copies.
+    /// The trash comes last.
     fn needs<'a>(
         &self,
         cluster: &ObservedCluster<'a>,
@@ -206,9 +229,23 @@ impl Scheduler {
         }));
         needs.sort_by_cached_key(|need| {
             let copies = cluster.copies(need.volume, need.mirror).len();
-            if copies < need.volume.replicas as usize { copies } else { MAX_REPLICAS }
+            let urgency = if copies < need.volume.replicas as usize { copies } else { MAX_REPLICAS };
+            (need.volume.snapshots.reclaimable, urgency)
         });
         needs
+    }
+}
+
+/// Where the need's new replica fits best.
+fn target(layout: &Layout, need: &Need) -> Option<Spot> {
+    let (mirror, remove) = (need.mirror, need.remove);
+    match &need.add {
+        Addition::None => None,
+        Addition::Anywhere => layout.target(mirror, remove, |_, _| true),
+        Addition::For(goal) => remove.and_then(|leaving| layout.target_for(goal, mirror, leaving)),
+        Addition::InPlace => remove.and_then(|leaving| layout.target_in_place(mirror, leaving)),
+        Addition::InClass => remove.and_then(|leaving| layout.target_in_class(mirror, leaving)),
+        Addition::At(place) => layout.target(mirror, remove, |node, pool| place.covers(node, pool)),
     }
 }
 

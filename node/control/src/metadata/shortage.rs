@@ -6,8 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use node_store::pool::footprint::container_bytes;
-use proto::cluster::{ClusterView, Pool, ReasonCode, VolumeInfo, VolumeState};
-use proto::id::NodeId;
+use proto::catalogue::MAX_ORIGINS;
+use proto::cluster::{ClusterView, Pool, ReasonCode, VolumeInfo, VolumeState, trash_among};
+use proto::id::{NodeId, VolumeId};
 use proto::limits::BLOCK_SIZE;
 
 use super::placement::{area_bytes, is_charged, is_thick};
@@ -125,4 +126,59 @@ pub(crate) fn awaiting_room(view: &ClusterView, node: NodeId) -> BTreeSet<&str> 
         pools.retain(|pool| shortage.lacking(node, pool).is_some());
     }
     pools
+}
+
+/// The most space that purging one entry returns to a pool.
+#[derive(Default)]
+struct Holding {
+    replica_bytes: u64,
+    area_bytes: u64,
+}
+
+/// The origin of a live clone loses only its snapshots. An origin that only the trash needs goes with its clone.
+fn holding(view: &ClusterView, entry: &VolumeInfo, pool: &Pool) -> Holding {
+    let chain = std::iter::successors(Some(entry), |volume| {
+        view.volume(volume.snapshots.origin?.volume).filter(|origin| origin.snapshots.reclaimable)
+    });
+    let mut held = Holding::default();
+    for volume in chain.take(MAX_ORIGINS + 1) {
+        for (_, _, size) in replicas(volume).filter(|(node, name, _)| *node == pool.node && *name == pool.name) {
+            let areas = (size + area_bytes(pool, false)).saturating_mul(volume.snapshots.layers.into());
+            held.area_bytes = held.area_bytes.saturating_add(areas);
+            if volume.snapshots.reclaimable {
+                held.replica_bytes = held.replica_bytes.saturating_add(size);
+            }
+        }
+    }
+    held
+}
+
+/// The view with the most room that an empty trash could give.
+///
+/// Placement already ignores the trash's replicas. It cannot ignore their use of free space, or their snapshot areas, which
+/// reduce the capacity that a thick pool reports.
+pub(crate) fn with_empty_trash(view: &ClusterView) -> ClusterView {
+    let entries = trash_among(&view.volumes);
+    let mut emptied = view.clone();
+    for pool in emptied.pools.iter_mut().filter(|pool| pool.capacity > 0) {
+        for (entry, _) in &entries {
+            let held = holding(view, entry, pool);
+            pool.free = pool.free.saturating_add(held.replica_bytes).saturating_add(held.area_bytes);
+            if is_thick(pool) {
+                pool.capacity = pool.capacity.saturating_add(held.area_bytes);
+            }
+        }
+    }
+    emptied
+}
+
+/// The entries that hold snapshot areas in a pool, oldest first. Their replicas count too if the pool lacks `free_bytes`.
+pub(crate) fn trash_in_pool(view: &ClusterView, node: NodeId, name: &str, free_bytes: u64) -> Vec<VolumeId> {
+    let Some(pool) = view.pools.iter().find(|pool| pool.node == node && pool.name == name) else { return Vec::new() };
+    let mut entries = trash_among(&view.volumes);
+    entries.retain(|(entry, _)| {
+        let held = holding(view, entry, pool);
+        held.area_bytes > 0 || held.replica_bytes > 0 && pool.free < free_bytes
+    });
+    entries.into_iter().map(|(entry, _)| entry.id).collect()
 }

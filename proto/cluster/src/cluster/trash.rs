@@ -15,6 +15,14 @@ pub const MAX_TRASH_MS: u64 = 366 * DEFAULT_TRASH_MS;
 /// Most volumes in one [`TrashRequest::Purge`], which keeps it within a log entry. Senders split a longer list.
 pub const MAX_PURGED: usize = 1024;
 
+/// The CSI driver's mark on a volume that Kubernetes has deleted, and that remains for its snapshots.
+pub const CSI_DELETED_LABEL: &str = "csi/deleted";
+/// The labels by which the Proxmox plugin finds a disk. Together they must be unique.
+pub const PROXMOX_STORAGE_LABEL: &str = "proxmox/storage";
+pub const PROXMOX_DISK_LABEL: &str = "proxmox/disk";
+/// Marks a temporary clone through which Proxmox reads a snapshot.
+const PROXMOX_VIEW_LABEL: &str = "proxmox/view-of";
+
 /// What the trash records about a volume in it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrashEntry {
@@ -42,10 +50,12 @@ impl TrashEntry {
 pub enum TrashRequest {
     /// Moves a volume to the trash. It is deleted for good if [`ClusterView::trash_ms_of`] is 0.
     Delete { volume: VolumeId, with_snapshots: bool },
-    /// Takes a volume out of the trash, and gives it this name.
+    /// Takes a volume out of the trash, and gives it this name. A volume that CSI keeps for its snapshots keeps its name.
     Undelete { volume: VolumeId, name: String },
     /// Deletes those of the volumes that are in the trash for good. `needs_room` is the cause, for the event.
-    Purge { volumes: Vec<VolumeId>, needs_room: bool },
+    ///
+    /// It spares an entry whose sequence is above `through`: that volume was undeleted and deleted again meanwhile.
+    Purge { volumes: Vec<VolumeId>, through: u64, needs_room: bool },
     /// Sets the time for later deletions. 0 turns the trash off.
     SetTime { keep_ms: u64 },
     /// Turns a volume's protection on or off.
@@ -64,11 +74,13 @@ pub fn trash_among<'a>(volumes: impl IntoIterator<Item = &'a VolumeInfo>) -> Vec
 impl ClusterView {
     /// How long the trash would keep the volume if it were deleted now.
     ///
-    /// The trash takes no volume whose contents are unfinished. It takes no live restore either, which would lock its backup.
+    /// The trash takes no volume whose contents are unfinished. It takes no live restore either, which would lock its backup,
+    /// and no view of Proxmox, which would only hold the space of its snapshot.
     pub fn trash_ms_of(&self, volume: &VolumeInfo) -> u64 {
         let is_unfinished = volume.state != VolumeState::Ready
             || volume.is_incomplete()
             || volume.snapshots.restore.is_some()
+            || volume.labels().contains_key(PROXMOX_VIEW_LABEL)
             || self.backups.restore_of(volume.id).is_some()
             || self.backups.standby_of(volume.id).is_some_and(|standby| standby.target().is_some());
         if self.feature_level < FeatureLevel::TRASH || volume.is_deleted() || is_unfinished { 0 } else { self.trash_ms }
@@ -77,6 +89,25 @@ impl ClusterView {
 
 #[doc(hidden)]
 impl VolumeInfo {
+    /// The name that Proxmox or Kubernetes users know the volume by: its disk, or its claim as `NAMESPACE/NAME`.
+    pub fn alias(&self) -> Option<String> {
+        let labels = self.labels();
+        if let Some(disk) = labels.get(PROXMOX_DISK_LABEL) {
+            return Some(disk.clone());
+        }
+        Some(format!("{}/{}", labels.get("kubernetes.io/namespace")?, labels.get("kubernetes.io/claim")?))
+    }
+
+    /// Whether the volume is ready, and anything but the trash needs it.
+    pub fn is_needed(&self) -> bool {
+        self.state == VolumeState::Ready && !self.snapshots.reclaimable
+    }
+
+    /// Whether Kubernetes has deleted the volume, which goes to the trash only with its last snapshot.
+    pub fn is_kept_by_csi(&self) -> bool {
+        !self.is_deleted() && self.labels().contains_key(CSI_DELETED_LABEL)
+    }
+
     /// # Errors
     /// If the volume must not be deleted, rolled back or overwritten.
     pub fn check_unprotected(&self) -> Result<(), CodedRefusal> {

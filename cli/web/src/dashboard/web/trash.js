@@ -6,7 +6,7 @@ import * as format from "./format.js";
 import { card, href, numberColumn, table } from "./widgets.js";
 
 /** @typedef {import("./dialog.js").Form} Form */
-/** @typedef {{id: string, name: string, size_bytes: number, snapshot_count: number, deleted_unix_ms: number, expires_unix_ms: number}} Entry */
+/** @typedef {{id: string, name: string, alias: string | null, size_bytes: number, snapshot_count: number, deleted_unix_ms: number, expires_unix_ms: number}} Entry */
 
 /** @param {Entry} entry @returns {Form} */
 const undelete = ({ id, name }) => ({
@@ -58,7 +58,7 @@ export const protect = ({ name, protected: isProtected }) => ({
 
 /** @type {import("./widgets.js").Column<Entry>[]} */
 const COLUMNS = [
-  { title: "Volume", cell: (entry) => entry.name },
+  { title: "Volume", cell: (entry) => (entry.alias === null ? entry.name : `${entry.name} (${entry.alias})`) },
   numberColumn("Size", (entry) => entry.size_bytes, format.bytes),
   numberColumn("Snapshots", (entry) => entry.snapshot_count, format.count),
   { title: "Deleted", cell: (entry) => format.moment(entry.deleted_unix_ms) },

@@ -32,6 +32,8 @@ pub(super) struct SnapshotLeader {
     schedules: Schedules,
     /// Until then, the nodes may still be freeing space that the trash held.
     freeing_until: BootMs,
+    /// How many entries the last round of `free_oldest` could purge.
+    freeing_batch: usize,
     next_step: BootMs,
 }
 

@@ -38,7 +38,7 @@ impl Services {
         if !status.view.backups.writer_of(volume).is_some_and(is_own) {
             return Err(coded_status(CodedRefusal::invalid("report", "is about a volume that the job does not write")));
         }
-        crate::control::resize::request_coded(&status, volume, size).map_err(coded_status)
+        self.plan_resize(&status, volume, size).await
     }
 }
 

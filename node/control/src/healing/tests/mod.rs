@@ -5,6 +5,7 @@ mod classes;
 mod jobs;
 mod rebuilds;
 mod snapshots;
+mod trash;
 mod upkeep;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -5,6 +5,8 @@ use super::*;
 /// The time for the nodes to free purged replicas and to report their pools. Until then no further entry goes for lack of
 /// free space, and a request that lacks space is told to retry.
 const FREEING_MS: u64 = 5_000;
+/// The factor by which one round of purges exceeds the round before it.
+const BATCH_GROWTH: usize = 4;
 
 impl ControlCore {
     pub(super) fn tick_trash(&mut self, now: Now) {
@@ -25,18 +27,36 @@ impl ControlCore {
         snapshotted: &[VolumeId],
     ) -> CodedRefusal {
         let Refusal::NoSpace { wanted, available, .. } = refusal.refusal else { return refusal };
-        if now.boot_ms >= self.snapshots.freeing_until {
-            let entries = if snapshotted.is_empty() {
-                Vec::from_iter(self.machine.trash_with_thick_areas(wanted.saturating_sub(available)))
-            } else {
-                self.machine.trash_in_way_of_snapshot(snapshotted, &|node| node == self.id || self.is_up(node))
-            };
+        if snapshotted.is_empty() {
+            self.free_oldest(now, self.machine.trash_with_thick_areas(wanted.saturating_sub(available)));
+        } else if now.boot_ms >= self.snapshots.freeing_until {
+            let entries =
+                self.machine.trash_in_way_of_snapshot(snapshotted, &|node| node == self.id || self.is_up(node));
             self.free_space(now, entries);
         }
-        if now.boot_ms < self.snapshots.freeing_until {
-            return CodedRefusal::unavailable("the nodes are freeing space that the trash held").next(NextStep::Retry);
+        self.check_freed(now).err().unwrap_or(refusal)
+    }
+
+    /// Purges the first of the entries, whose real use of space the leader does not know. Each round that follows another
+    /// takes more, so that a request gets its room before its client gives up.
+    pub(in crate::control::core) fn free_oldest(&mut self, now: Now, mut entries: Vec<VolumeId>) {
+        let leader = &mut self.snapshots;
+        if entries.is_empty() || now.boot_ms < leader.freeing_until {
+            return;
         }
-        refusal
+        let is_repeated = now.boot_ms < leader.freeing_until + FREEING_MS;
+        leader.freeing_batch = if is_repeated { (leader.freeing_batch * BATCH_GROWTH).clamp(1, MAX_PURGED) } else { 1 };
+        entries.truncate(leader.freeing_batch);
+        self.free_space(now, entries);
+    }
+
+    pub(in crate::control::core) fn check_freed(&self, now: Now) -> Result<(), CodedRefusal> {
+        if now.boot_ms < self.snapshots.freeing_until {
+            return Err(
+                CodedRefusal::unavailable("the nodes are freeing space that the trash held").next(NextStep::Retry)
+            );
+        }
+        Ok(())
     }
 
     fn free_space(&mut self, now: Now, entries: Vec<VolumeId>) {
@@ -51,7 +71,8 @@ impl ControlCore {
         volumes.truncate(MAX_PURGED);
         let Some(first) = volumes.first() else { return };
         let id = Uuid::new_v5(&first.0, format!("purge {} {}", self.snapshots.term, now.boot_ms).as_bytes());
-        let request = SnapshotRequest::Trash(TrashRequest::Purge { volumes, needs_room });
+        let through = self.machine.applied();
+        let request = SnapshotRequest::Trash(TrashRequest::Purge { volumes, through, needs_room });
         let command = Command::Snapshots(SnapshotCommand::Change { request, id, now: self.stamp(now) });
         self.propose_own(&Proposal { request: RequestId { id, since: self.machine.revision() }, command });
     }

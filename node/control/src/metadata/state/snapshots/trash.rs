@@ -32,7 +32,9 @@ impl Metadata {
         match request {
             TrashRequest::Delete { volume, with_snapshots } => self.move_to_trash(volume, with_snapshots, now, change),
             TrashRequest::Undelete { volume, name } => self.undelete(volume, name, change),
-            TrashRequest::Purge { volumes, needs_room } => {
+            TrashRequest::Purge { mut volumes, through, needs_room } => {
+                let sequence = |id: &VolumeId| Some(self.volumes.get(id)?.snapshots.trash.as_ref()?.sequence);
+                volumes.retain(|id| sequence(id).is_some_and(|sequence| sequence <= through));
                 volumes.into_iter().for_each(|volume| self.purge(volume, needs_room, change));
                 Ok(())
             }
@@ -76,6 +78,11 @@ impl Metadata {
     fn undelete(&mut self, id: VolumeId, name: String, change: &mut Change) -> Result<(), CodedRefusal> {
         check_name("volume name", &name)?;
         let volume = self.volumes.kept(id)?;
+        if volume.is_kept_by_csi() {
+            self.volumes.get_mut(id)?.options.labels.remove(CSI_DELETED_LABEL);
+            change.0 = true;
+            return Ok(());
+        }
         if volume.snapshots.trash.is_none() {
             return Err(volume_is(volume, "not in the trash"));
         }
@@ -83,15 +90,33 @@ impl Metadata {
         if let Some(other) = self.volumes.iter().find(|it| !it.is_deleted() && it.name.eq_ignore_ascii_case(&name)) {
             return Err(Refusal::AlreadyExists { kind: ObjectKind::Volume, name: other.name.clone() }.into());
         }
+        let labels = self.undeleted_labels(volume);
+        check_labels(&labels)?;
         // A maintenance session would serve hosts under the hidden name once the volume is exported.
         self.volumes.end_session(id);
         self.cancel_if_orphaned(id, change);
         let volume = self.volumes.get_mut(id)?;
         volume.name = name;
+        volume.options.labels = labels;
         volume.snapshots.trash = None;
         volume.snapshots.hidden = false;
         change.0 = true;
         Ok(())
+    }
+
+    /// The labels with which its provisioner can use the volume again. CSI would delete a marked volume once more, and
+    /// Proxmox refuses both of two disks that share a name.
+    fn undeleted_labels(&self, volume: &VolumeInfo) -> Labels {
+        let mut labels = volume.labels().clone();
+        labels.remove(CSI_DELETED_LABEL);
+        let keys = [PROXMOX_STORAGE_LABEL, PROXMOX_DISK_LABEL];
+        let is_twin = |other: &VolumeInfo| keys.iter().all(|key| other.labels().get(*key) == volume.labels().get(*key));
+        if let Some(disk) = labels.get_mut(PROXMOX_DISK_LABEL)
+            && self.volumes.iter().any(|other| !other.is_deleted() && is_twin(other))
+        {
+            *disk = format!("{disk}-{:.8}", volume.id.to_string());
+        }
+        labels
     }
 
     fn protect(&mut self, id: VolumeId, on: bool, change: &mut Change) -> Result<(), CodedRefusal> {
@@ -223,9 +248,9 @@ impl Metadata {
         self.oldest_for(Shortage::of_areas(&self.reported_pools(is_up), volumes))
     }
 
-    /// The oldest entry with snapshot areas in a thick pool, if such areas can account for `lacking_bytes`. They reduce the
+    /// The entries with snapshot areas in a thick pool, oldest first, if such areas can account for `lacking_bytes`. They reduce the
     /// capacity that the node reports, so placement cannot leave them out.
-    pub(crate) fn trash_with_thick_areas(&self, lacking_bytes: u64) -> Option<VolumeId> {
+    pub(crate) fn trash_with_thick_areas(&self, lacking_bytes: u64) -> Vec<VolumeId> {
         let most_bytes = |volume: &VolumeInfo| {
             let replicas = volume.mirrors.iter().flat_map(|mirror| &mirror.replicas);
             let pool = replicas.filter_map(|it| self.pool(it.node, &it.pool)).find(|pool| is_thick(pool))?;
@@ -235,7 +260,7 @@ impl Metadata {
         let holders: Vec<(VolumeId, u64)> =
             self.trash().into_iter().filter_map(|id| Some((id, most_bytes(&self.volumes[&id])?))).collect();
         let total = holders.iter().map(|(_, bytes)| *bytes).fold(0, u64::saturating_add);
-        holders.first().filter(|_| total >= lacking_bytes).map(|(id, _)| *id)
+        if total < lacking_bytes { Vec::new() } else { holders.into_iter().map(|(id, _)| id).collect() }
     }
 
     /// The last report of a node that is down may no longer hold, and the node would free nothing.

@@ -22,7 +22,7 @@ fn undelete(volume: VolumeId, name: &str) -> SnapshotRequest {
 }
 
 fn purge(volume: VolumeId) -> SnapshotRequest {
-    SnapshotRequest::Trash(TrashRequest::Purge { volumes: vec![volume], needs_room: false })
+    SnapshotRequest::Trash(TrashRequest::Purge { volumes: vec![volume], through: u64::MAX, needs_room: false })
 }
 
 fn entries(fixture: &Fixture) -> Vec<&str> {
@@ -49,6 +49,49 @@ fn undeleted_volume_has_its_snapshots_and_needs_a_free_name() {
     assert_eq!(fixture.names(VOLUME), ["first"]);
     fixture.ask(purge(VOLUME));
     assert!(!fixture.info(VOLUME).is_deleted(), "a late purge spares an undeleted volume");
+}
+
+#[test]
+fn late_purge_spares_a_volume_that_was_deleted_again() {
+    let mut fixture = with_trash();
+    fixture.ask(trash(VOLUME));
+    let through = fixture.bench.machine.applied();
+    fixture.ask(undelete(VOLUME, "tank"));
+    fixture.ask(trash(VOLUME));
+    fixture.ask(SnapshotRequest::Trash(TrashRequest::Purge { volumes: vec![VOLUME], through, needs_room: false }));
+    assert_eq!(entries(&fixture), ["tank"]);
+}
+
+fn label(fixture: &mut Fixture, volume: VolumeId, key: &str, value: &str) {
+    let labels = LabelsChange { set: [(key.to_owned(), value.to_owned())].into(), ..Default::default() };
+    fixture.ok(Command::ChangeOptions { volume, change: Box::new(OptionsChange { labels, ..Default::default() }) });
+}
+
+#[test]
+fn undeleted_volume_loses_the_mark_of_csi() {
+    let mut fixture = with_trash();
+    for is_in_trash in [false, true] {
+        label(&mut fixture, VOLUME, CSI_DELETED_LABEL, "true");
+        if is_in_trash {
+            fixture.ask(trash(VOLUME));
+        }
+        fixture.ask(undelete(VOLUME, "tank"));
+        assert!(fixture.info(VOLUME).labels().is_empty());
+    }
+}
+
+#[test]
+fn undeleted_proxmox_disk_leaves_its_name_to_a_successor() {
+    let mut fixture = with_trash();
+    label(&mut fixture, VOLUME, PROXMOX_DISK_LABEL, "vm-100-disk-0");
+    fixture.ask(trash(VOLUME));
+    fixture.ask(undelete(VOLUME, "tank"));
+    assert_eq!(fixture.info(VOLUME).alias().unwrap(), "vm-100-disk-0");
+    fixture.ask(trash(VOLUME));
+    let successor = fixture.create("successor");
+    label(&mut fixture, successor, PROXMOX_DISK_LABEL, "vm-100-disk-0");
+    fixture.ask(undelete(VOLUME, "tank"));
+    assert_eq!(fixture.info(VOLUME).alias().unwrap(), "vm-100-disk-0-00000000");
 }
 
 #[test]

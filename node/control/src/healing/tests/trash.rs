@@ -1,0 +1,46 @@
+//! The trash gives way to rebuilds and resizes.
+
+use super::*;
+use crate::control::resize;
+
+/// A thick pool whose report leaves out the extents that snapshot areas take.
+fn thick(node: u64, capacity: u64) -> Pool {
+    let detail = PoolDetail { extent_bytes: 4 * MIB, ..PoolDetail::default() };
+    Pool { detail: Some(detail), ..pool(node, "a", capacity) }
+}
+
+/// `tank` is on nodes 1 and 2. A volume in the trash has a replica on each of the three nodes, and `layers` frozen layers.
+fn with_entry(layers: u32) -> (Rig, ClusterView, [VolumeId; 2]) {
+    let mut rig = Rig::new(3);
+    for node in 1..=3 {
+        rig.ok(Command::ReportPools { node: NodeId(node), pools: vec![pool(node, "a", 64 * MIB)] });
+    }
+    let ids = [rig.create("tank", 1, 2, 2), rig.create("old", 1, 3, 3)];
+    rig.run(2);
+    let mut view = rig.view();
+    view.pools = vec![thick(1, 64 * MIB), thick(2, 64 * MIB), thick(3, 1)];
+    let old = &mut view.volumes.iter_mut().find(|volume| volume.id == ids[1]).unwrap().snapshots;
+    let entry = TrashEntry { name: "old".into(), sequence: 1, deleted_unix_ms: 0, keep_ms: 1, until_clock_ms: 1 };
+    old.trash = Some(Box::new(entry));
+    (old.hidden, old.reclaimable, old.layers) = (true, true, layers);
+    (rig, view, ids)
+}
+
+#[test]
+fn new_replica_takes_the_room_of_snapshot_areas_in_the_trash() {
+    for layers in [0, 1] {
+        let (rig, mut view, [tank, old]) = with_entry(layers);
+        assert!(rig.scheduler.trash_in_way(&rig.cluster(&view)).is_empty());
+        view.volumes.iter_mut().find(|volume| volume.id == tank).unwrap().replicas = 3;
+        let expected = if layers > 0 { vec![old] } else { Vec::new() };
+        assert_eq!(rig.scheduler.trash_in_way(&rig.cluster(&view)), expected);
+    }
+}
+
+#[test]
+fn resize_takes_the_room_of_snapshot_areas_only_if_that_can_suffice() {
+    let (_, view, [tank, old]) = with_entry(1);
+    assert!(resize::trash_in_way(&view, tank, 2 * MIB).is_empty());
+    assert_eq!(resize::trash_in_way(&view, tank, 128 * MIB), [old]);
+    assert!(resize::trash_in_way(&view, tank, 1024 * MIB).is_empty());
+}
