@@ -55,6 +55,7 @@ mod snapshots;
 mod snapshots_faults;
 mod support;
 mod tls;
+mod trash;
 mod tuning;
 mod upgrade;
 mod virtual_machines;
