@@ -1,11 +1,13 @@
 //! The log on standard error.
 //!
 //! A command writes its log directly. A daemon must keep serving when the log's reader stalls, so its lines pass
-//! through `queue` to a thread of their own, after `limit` has removed repeats.
+//! through `queue` to a thread of their own, after `limit` has removed repeats. `recent` keeps the newest lines for
+//! support bundles.
 
 mod filter;
 mod limit;
 mod queue;
+mod recent;
 
 use std::io::{self, IsTerminal, Write, stderr};
 use std::sync::OnceLock;
@@ -22,6 +24,7 @@ use tracing_subscriber::{EnvFilter, fmt};
 use self::filter::with_crate_names;
 use self::limit::Limiter;
 use self::queue::Queue;
+use self::recent::Recent;
 use crate::failure::{Failure, Outcome};
 use crate::render;
 
@@ -45,6 +48,7 @@ struct DaemonLog {
 }
 
 static DAEMON: OnceLock<DaemonLog> = OnceLock::new();
+static RECENT: Recent = Recent::new();
 
 /// Escapes the invisible characters in log lines. The formatter writes each line with one call.
 struct Escaping<W>(W);
@@ -83,7 +87,14 @@ pub fn init(filter: Option<&str>, format: Format, is_daemon: bool) -> Outcome {
         Format::Text => lines.with_ansi(stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none()).boxed(),
         Format::Json => lines.with_ansi(false).json().boxed(),
     };
-    tracing_subscriber::registry().with(lines).with(limiter).with(filter).init();
+    let kept = is_daemon.then(|| {
+        let writer = fmt::writer::WithFilter::new(
+            || &RECENT,
+            |line: &tracing::Metadata<'_>| recent::is_kept(*line.level(), line.target()),
+        );
+        fmt::layer().with_writer(writer).with_ansi(false).log_internal_errors(false)
+    });
+    tracing_subscriber::registry().with(lines).with(kept).with(limiter).with(filter).init();
     Ok(())
 }
 
@@ -106,6 +117,11 @@ pub fn start_writer() -> Outcome {
     };
     let thread = std::thread::Builder::new().name("log".into()).spawn(write);
     thread.map(drop).map_err(|error| Failure::new(format!("cannot start threads: {error}")))
+}
+
+/// A daemon's newest log entries, oldest first. An entry may have several lines.
+pub(crate) fn recent_entries() -> Vec<String> {
+    RECENT.entries()
 }
 
 fn report_suppressed(log: &DaemonLog) {
