@@ -84,20 +84,23 @@ pub async fn handshake(
 ) -> Result<Connected, HandshakeError> {
     let (mut greeting, node) = tls.connect_for_frames(socket, expected).await?;
     greeting.send(hello.encode(0, AttachId::default(), 0).head).await?;
-    let (header, reply) = loop {
+    let ((header, reply), received) = loop {
         // Under TLS 1.3, this is where a client learns that its certificate was refused.
-        greeting.receive().await.map_err(|error| match error {
+        let received: Result<(), HandshakeError> = greeting.receive().await.map_err(|error| match error {
             ReceiveError::Tls(error) => TlsError::from(io::Error::new(io::ErrorKind::InvalidData, error)).into(),
             ReceiveError::Io(error) if node == Peer::Plaintext => HandshakeError::Io(error),
             ReceiveError::Io(error) => TlsError::from(error).into(),
             other => other.into(),
-        })?;
+        });
+        // Up to md99 0.4.0, a close_notify follows a refusal, and one read may get both.
         if let Some(reply) = greeting.reader.reply().map_err(ReceiveError::Frame)? {
-            break reply;
+            break (reply, received);
         }
+        received?;
     };
     match reply {
         Reply::Done(Kind::Hello) => {
+            received?;
             Ok(Connected { wire: greeting.into_wire()?, node, capabilities: Capabilities::negotiate(&header) })
         }
         Reply::Failed { code, .. } => {

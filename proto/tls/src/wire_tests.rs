@@ -9,9 +9,10 @@ use proto_frame::frame::{FrameReader, Outgoing, Request, block_sums};
 use proto_frame::runtime::wire::{Greeting, ReceiveError, Receiver, Sender, Wire};
 use proto_frame::runtime::workers;
 use tempfile::TempDir;
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
+use crate::handshake::{HandshakeError, Rejection, handshake};
 use crate::tls::{Authority, Expect, Stream, Tls};
 
 type End = (Receiver, Sender);
@@ -132,6 +133,23 @@ async fn records_and_key_updates_agree_with_rustls() {
         let (_, back) = tokio::join!(exchange(&mut ours, queue(&sent), 0), exchange(&mut theirs, queue(&[]), 4));
         assert!(back.0 == sent, "{:?}", back.1);
     }
+}
+
+/// Earlier releases refuse in this way.
+#[tokio::test]
+async fn a_refusal_keeps_its_reason_when_a_close_notify_follows() {
+    let (tls, _dir, near, far) = sockets(true).await;
+    far.set_nodelay(true).unwrap();
+    let refuse = async {
+        let mut stream = tls.accept(far).await.unwrap().0;
+        stream.read_u8().await.unwrap();
+        stream.write_all(&Rejection::Removed.reply().encode(0, AttachId::default(), 0).head).await.unwrap();
+        stream.shutdown().await.unwrap();
+        stream
+    };
+    let (expected, hello) = (Expect::AnyNode, Request::Ping);
+    let (result, _stream) = tokio::join!(handshake(near, &tls, &expected, &hello), refuse);
+    assert!(matches!(result, Err(HandshakeError::Rejected(Rejection::Removed))), "{result:?}");
 }
 
 #[tokio::test]

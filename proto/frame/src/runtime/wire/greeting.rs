@@ -43,7 +43,7 @@ impl Greeting {
     /// Waits for input, and adds it to `reader`.
     ///
     /// # Errors
-    /// The connection has ended.
+    /// The connection has ended. The input that preceded the error is in `reader`, and is valid.
     pub async fn receive(&mut self) -> Result<(), ReceiveError> {
         let Self { socket, tls, reader } = self;
         // The caller wants to see a header before its payload is read, so a frame is split off only to make room.
