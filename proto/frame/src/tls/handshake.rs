@@ -9,7 +9,7 @@ use rustls::{CommonState, Error, InvalidMessage};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::records::{self, HEADER_BYTES, MAX_RECORD_BYTES, Opener, Schedule, Sealer};
+use super::records::{self, HEADER_BYTES, MAX_RECORD_BYTES, Opener, Sealer};
 
 /// The most that is kept of a handshake message which spans records. It is also rustls's limit.
 const MAX_MESSAGE_BYTES: usize = 64 << 10;
@@ -55,7 +55,10 @@ impl Handshake {
             if !self.state().is_handshaking() {
                 return Ok(());
             }
-            read_record(socket, &mut input).await?;
+            read_record(socket, &mut input).await.map_err(|error| match error.kind() {
+                io::ErrorKind::UnexpectedEof => io::Error::new(error.kind(), "the peer closed the connection"),
+                _ => error,
+            })?;
         }
     }
 
@@ -73,11 +76,11 @@ impl Handshake {
         match self {
             Self::Client(connection) => {
                 let (secrets, schedule) = connection.dangerous_into_kernel_connection()?;
-                records::of_secrets(secrets, Schedule::Client(schedule))
+                records::of_secrets(secrets.tx, secrets.rx, Box::new(schedule))
             }
             Self::Server(connection) => {
                 let (secrets, schedule) = connection.dangerous_into_kernel_connection()?;
-                records::of_secrets(secrets, Schedule::Server(schedule))
+                records::of_secrets(secrets.tx, secrets.rx, Box::new(schedule))
             }
         }
     }

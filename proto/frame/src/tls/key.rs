@@ -5,6 +5,9 @@ use rustls::{ConnectionTrafficSecrets, Error};
 
 pub(super) const TAG_BYTES: usize = 16;
 
+/// The number of the next record, and the key with its IV.
+pub(super) type Secrets = (u64, ConnectionTrafficSecrets);
+
 /// AES-GCM from the library that is faster on this processor. AWS-LC uses VAES only together with AVX-512.
 enum Cipher {
     Ring(Box<ring::aead::LessSafeKey>),
@@ -26,11 +29,11 @@ fn is_ring_faster() -> bool {
 }
 
 impl Key {
-    pub fn new(secrets: (u64, ConnectionTrafficSecrets)) -> Result<Self, Error> {
+    pub fn new(secrets: Secrets) -> Result<Self, Error> {
         Self::of_library(secrets, is_ring_faster())
     }
 
-    fn of_library((sequence, secrets): (u64, ConnectionTrafficSecrets), use_ring: bool) -> Result<Self, Error> {
+    fn of_library((sequence, secrets): Secrets, use_ring: bool) -> Result<Self, Error> {
         let unusable = || Error::General("the cipher is not AES-GCM".into());
         let (key, iv, is_short) = match secrets {
             ConnectionTrafficSecrets::Aes128Gcm { key, iv } => (key, iv, true),

@@ -3,16 +3,17 @@
 //! rustls does the handshake and derives every key. Its own record layer would copy each received byte three times, and
 //! would make both directions share a lock.
 
+#[cfg(test)]
+mod tests;
+
 use std::io::{self, BufRead, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use rustls::client::ClientConnectionData;
 use rustls::kernel::KernelConnection;
-use rustls::server::ServerConnectionData;
-use rustls::{AlertDescription, Connection, Error, ExtractedSecrets, InvalidMessage};
+use rustls::{AlertDescription, Connection, Error, InvalidMessage};
 
-use super::key::{Key, TAG_BYTES};
+use super::key::{Key, Secrets, TAG_BYTES};
 use crate::frame::Outgoing;
 use crate::runtime::wire::ReceiveError;
 
@@ -21,7 +22,7 @@ const MAX_PLAIN_BYTES: usize = 16 << 10;
 pub(crate) const MAX_RECORD_BYTES: usize = HEADER_BYTES + MAX_PLAIN_BYTES + 256;
 /// The header, the content type and the tag.
 const OVERHEAD_BYTES: usize = HEADER_BYTES + 1 + TAG_BYTES;
-/// A key is replaced after half of what §5.5 allows for AES-GCM.
+/// A key is replaced after about a third of what §5.5 allows for AES-GCM.
 const RECORDS_PER_KEY: u64 = 1 << 23;
 
 // Content types.
@@ -35,14 +36,24 @@ const KEY_UPDATE: [u8; 4] = [24, 0, 0, 1];
 pub(crate) type Deliver<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), ReceiveError>;
 
 /// The key schedule, which rustls keeps.
-pub(super) enum Schedule {
-    Client(KernelConnection<ClientConnectionData>),
-    Server(KernelConnection<ServerConnectionData>),
+pub(super) trait Schedule: Send {
+    fn next_to_send(&mut self) -> Result<Secrets, Error>;
+    fn next_to_receive(&mut self) -> Result<Secrets, Error>;
+}
+
+impl<Side: Send> Schedule for KernelConnection<Side> {
+    fn next_to_send(&mut self) -> Result<Secrets, Error> {
+        self.update_tx_secret()
+    }
+
+    fn next_to_receive(&mut self) -> Result<Secrets, Error> {
+        self.update_rx_secret()
+    }
 }
 
 /// What the two directions share.
 struct Shared {
-    schedule: Mutex<Schedule>,
+    schedule: Mutex<Box<dyn Schedule>>,
     /// The peer has asked for a new key, which must precede the next data.
     is_update_owed: AtomicBool,
 }
@@ -66,10 +77,14 @@ pub(crate) struct Sealer(Direction);
 /// Reads the records of one connection.
 pub(crate) struct Opener(Direction);
 
-pub(super) fn of_secrets(secrets: ExtractedSecrets, schedule: Schedule) -> Result<(Sealer, Opener), Error> {
-    let shared = Arc::new(Shared { schedule: schedule.into(), is_update_owed: false.into() });
+pub(super) fn of_secrets(
+    sending: Secrets,
+    receiving: Secrets,
+    schedule: Box<dyn Schedule>,
+) -> Result<(Sealer, Opener), Error> {
+    let shared = Arc::new(Shared { schedule: Mutex::new(schedule), is_update_owed: false.into() });
     let own = |secrets| Key::new(secrets).map(|key| Direction::Own { key, shared: shared.clone() });
-    Ok((Sealer(own(secrets.tx)?), Opener(own(secrets.rx)?)))
+    Ok((Sealer(own(sending)?), Opener(own(receiving)?)))
 }
 
 pub(crate) fn of_connection(connection: Connection) -> (Sealer, Opener) {
@@ -138,10 +153,7 @@ fn push_record(
 #[cold]
 fn update_key(key: &mut Key, shared: &Shared, out: &mut Vec<u8>) -> Result<(), Error> {
     push_record(key, HANDSHAKE, KEY_UPDATE.len() + 1, out, |out| out.extend(KEY_UPDATE.into_iter().chain([0])))?;
-    *key = Key::new(match &mut *lock(&shared.schedule) {
-        Schedule::Client(schedule) => schedule.update_tx_secret()?,
-        Schedule::Server(schedule) => schedule.update_tx_secret()?,
-    })?;
+    *key = Key::new(lock(&shared.schedule).next_to_send()?)?;
     Ok(())
 }
 
@@ -165,6 +177,9 @@ impl Opener {
             let Some(body) = rest.get_mut(..bytes - HEADER_BYTES) else { break };
             used += bytes;
             let plain = key.open(header, body)?;
+            if plain.len() > MAX_PLAIN_BYTES + 1 {
+                return Err(Error::PeerSentOversizedRecord.into());
+            }
             // Zeroes may pad a record after its content type.
             let end = plain.iter().rposition(|byte| *byte != 0);
             match end.map(|end| (plain[end], &plain[..end])) {
@@ -185,10 +200,7 @@ fn on_control(key: &mut Key, shared: &Shared, record: Option<(u8, &[u8])>) -> Re
             description => Error::AlertReceived(description).into(),
         }),
         Some((HANDSHAKE, &[ref start @ .., asks @ (0 | 1)])) if *start == KEY_UPDATE => {
-            *key = Key::new(match &mut *lock(&shared.schedule) {
-                Schedule::Client(schedule) => schedule.update_rx_secret()?,
-                Schedule::Server(schedule) => schedule.update_rx_secret()?,
-            })?;
+            *key = Key::new(lock(&shared.schedule).next_to_receive()?)?;
             shared.is_update_owed.fetch_or(asks == 1, Ordering::Relaxed);
             Ok(())
         }
