@@ -77,13 +77,21 @@ pub fn take(payload_bytes: usize) -> bool {
     payload_bytes >= LARGE_BYTES && exist()
 }
 
+/// Whether this thread's next job would run on a worker.
+pub(super) fn are_in_use() -> bool {
+    exist() && meter().is_some()
+}
+
+fn meter() -> Option<Meter> {
+    if IS_FIXED.load(Ordering::Relaxed) { Some(Meter::default()) } else { demand::worker() }
+}
+
 /// Runs `work` on a worker, or at once.
 ///
 /// # Panics
 /// If the process has no workers.
 pub fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Job<T> {
-    let meter = if IS_FIXED.load(Ordering::Relaxed) { Some(Meter::default()) } else { demand::worker() };
-    let Some(meter) = meter else { return Job(State::Ended(Some(Box::new(work())))) };
+    let Some(meter) = meter() else { return Job(State::Ended(Some(Box::new(work())))) };
     let pool = pool().expect("the caller has checked that workers exist");
     Job(State::AtWorker(pool.spawn_blocking(move || meter.measure(work))))
 }

@@ -135,9 +135,9 @@ impl Receiver {
 }
 
 impl Input {
-    /// Whether the socket holds much of a large payload.
+    /// Whether the socket holds much of a large payload. An inline job would read too much for one turn of the thread.
     fn needs_worker(&self) -> bool {
-        self.reader.is_bulk() && workers::exist() && socket::unread(self.socket.as_ref()) >= MIN_JOB_BYTES
+        self.reader.is_bulk() && workers::are_in_use() && socket::unread(self.socket.as_ref()) >= MIN_JOB_BYTES
     }
 
     /// Reads until the socket is empty or the job is long enough.

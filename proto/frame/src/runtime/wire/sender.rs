@@ -152,7 +152,7 @@ impl Sender {
             }
             let room = usize::try_from(room).unwrap_or(usize::MAX);
             batch.frames.fill_from(frames, room.min(MAX_JOB_BYTES));
-            if batch.frames.is_bulk() && room >= MIN_JOB_BYTES && workers::exist() {
+            if batch.frames.is_bulk() && room >= MIN_JOB_BYTES && workers::are_in_use() {
                 let (mut batch, socket) = (std::mem::take(&mut *batch), self.socket.clone());
                 *job = Some(workers::spawn(move || {
                     batch.write_to(&socket, room);
