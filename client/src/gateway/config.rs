@@ -49,7 +49,7 @@ pub struct GatewayConfig {
     /// This host's zone. Reads prefer the replicas on nodes of the same zone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
-    /// Threads that serve volumes; by default one per CPU, up to four.
+    /// Threads that serve volumes; by default one per CPU, up to four. If set above 1, large requests always go to workers.
     #[serde(default)]
     pub threads: Option<usize>,
     /// Allows listening on addresses other than loopback without `tls`.

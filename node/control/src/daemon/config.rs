@@ -76,7 +76,7 @@ pub struct NodeConfig {
     /// The rack, room or site. A mirror's replicas are placed in as many zones as possible.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
-    /// Threads that serve volumes; by default one per CPU, up to four.
+    /// Threads that serve volumes; by default one per CPU, up to four. If set above 1, large requests always go to workers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub threads: Option<usize>,
     /// Storage nodes only.
