@@ -10,6 +10,11 @@ pub const CONTENTS: &str = "csi/contents";
 pub const BLANK: &str = "blank";
 /// No pod has used the volume, and a worker has begun to format it.
 pub const FORMATTING: &str = "formatting";
+/// [`UNREPLAYED`] or [`REPLAYED`], on a copy of a file system that is only ever mounted read-only.
+pub const JOURNAL: &str = "csi/journal";
+/// No worker has mounted the copy yet.
+pub const UNREPLAYED: &str = "unreplayed";
+pub const REPLAYED: &str = "replayed";
 /// A Kubernetes Secret holds the volume's key, so the driver unlocks it.
 pub const ENCRYPTED: &str = "csi/encrypted";
 /// Kubernetes has deleted the volume. It remains only for its snapshots.

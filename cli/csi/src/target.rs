@@ -45,6 +45,8 @@ pub struct Attachment {
     pub read_only: bool,
     /// The volume was already in use when it was attached, so the worker need not ask whether it is blank.
     pub used: bool,
+    /// Other readers wait until this worker has mounted the volume, which replays its journal.
+    pub replays: bool,
 }
 
 impl Attachment {
@@ -58,7 +60,11 @@ impl Attachment {
             ("readOnly", self.read_only.to_string()),
             ("used", self.used.to_string()),
         ];
-        pairs.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
+        let mut context: Map = pairs.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
+        if self.replays {
+            context.insert("replays".to_owned(), "true".to_owned());
+        }
+        context
     }
 
     pub fn parse(volume: &str, context: &Map) -> Answer<Self> {
@@ -84,6 +90,7 @@ impl Attachment {
             target,
             read_only: context.get("readOnly")?.parse().ok()?,
             used: context.get("used")?.parse().ok()?,
+            replays: context.contains_key("replays"),
         })
     }
 }
@@ -96,7 +103,7 @@ mod tests {
     fn context_round_trips_and_belongs_to_one_volume() {
         let portals = vec![("[fd00::8]:4420".to_owned(), 1), ("b:4420".to_owned(), 2)];
         let target = Target { protocol: Protocol::Nvme, name: "nqn.x:tank".into(), id: Uuid::new_v4(), portals };
-        let attachment = Attachment { target, read_only: true, used: false };
+        let attachment = Attachment { target, read_only: true, used: false, replays: true };
         assert_eq!(Attachment::parse("Tank", &attachment.context()).unwrap(), attachment);
         assert!(Attachment::parse("ank", &attachment.context()).is_err());
         assert!(Attachment::parse("tank", &Map::new()).is_err());

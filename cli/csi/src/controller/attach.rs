@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use tonic::Status;
 
 use super::Controller;
+use super::replay::Reader;
 use crate::api::{Connection, Volume};
 use crate::calls::required;
 use crate::capability::{Access, Capability};
@@ -97,10 +98,20 @@ impl Controller {
         let key = self.key_of(&volume, &request.secrets).await?;
 
         let volume = self.revoke_former_names(volume, &worker).await?;
-        self.check_other_entries(&volume, &initiator, &capability, read_only).await?;
+        let reader = self.reader_of(&volume, &initiator, &capability).await?;
+        let read_only = match reader {
+            Some(Reader::Replaying) => false,
+            Some(Reader::Later { is_writable }) => !is_writable,
+            None => {
+                self.check_other_entries(&volume, &initiator, &capability, read_only).await?;
+                read_only
+            }
+        };
+        let replays = reader == Some(Reader::Replaying);
+        let exclusive = replays || !capability.is_multi_node();
         self.record_worker(&volume, &worker, &initiator).await?;
         // Raft refuses an exclusive grant beside another entry, whatever the checks above have seen.
-        self.api.admit(name, &initiator, terms(read_only, !capability.is_multi_node(), volume.protocol, chap)).await?;
+        self.api.admit(name, &initiator, terms(read_only, exclusive, volume.protocol, chap)).await?;
         // A volume without an access list may have had hosts that the driver does not know.
         let is_unused = volume.initiators.is_empty() && (volume.restricted || volume.gateway.is_none());
         let may_move = is_unused && !volume.pinned && (key.is_some() || !volume.encrypted);
@@ -120,6 +131,7 @@ impl Controller {
             target: Target::of(connection),
             read_only: read_only || volume.read_only,
             used: !volume.labels.contains_key(labels::CONTENTS),
+            replays,
         };
         Ok(pb::ControllerPublishVolumeResponse { publish_context: attachment.context() })
     }

@@ -11,7 +11,7 @@ use super::attach::HA_ATTRIBUTE;
 use super::parameters::{Class, RESERVED_PREFIX, SizeRange};
 use crate::api::{Snapshot, Volume};
 use crate::calls::{is_uncertain, missing, required, signed};
-use crate::capability::Capability;
+use crate::capability::{Access, Capability};
 use crate::encryption::{Key, SECRET_KEY};
 use crate::pb::volume_content_source::Type;
 use crate::{Answer, Map, labels, names, pb};
@@ -79,6 +79,11 @@ impl<'a> Order<'a> {
         let class = Class::parse(&request.parameters, &request.mutable_parameters)?;
         if class.encrypted {
             labels.insert(labels::ENCRYPTED.to_owned(), "true".to_owned());
+        }
+        if !matches!(source, Source::Blank)
+            && capabilities.iter().all(|it| it.is_read_only() && it.access != Access::Block)
+        {
+            labels.insert(labels::JOURNAL.to_owned(), labels::UNREPLAYED.to_owned());
         }
         Ok(Self {
             name,

@@ -4,6 +4,7 @@ mod attach;
 mod create;
 mod former_names;
 mod parameters;
+mod replay;
 mod snapshots;
 mod volumes;
 

@@ -62,6 +62,9 @@ impl Node {
             }
             self.check_propagated(&staging.directory.device_file()).await?;
             self.check_propagated(&staging.directory).await?;
+            if staging.attachment.replays {
+                self.report_replay(volume).await?;
+            }
             Ok(pb::NodeStageVolumeResponse {})
         };
         let staged: Answer<_> = staged.await;
@@ -77,6 +80,13 @@ impl Node {
             }
         }
         staged
+    }
+
+    /// Lets other readers attach. ext4 and XFS replay their journals, and leave them clean, even in a read-only mount.
+    async fn report_replay(&self, volume: &str) -> Answer {
+        let reported = self.api.set_label(volume, labels::JOURNAL, labels::REPLAYED).await;
+        // The volume stays mounted. After a final error code, Kubernetes would never unstage it.
+        reported.map_err(|status| Status::unavailable(status.message()))
     }
 
     /// Returns true if the volume is staged as requested. Otherwise it removes stale mounts, so that none is covered.
@@ -260,15 +270,15 @@ impl Node {
             options.push("nouuid");
         }
         options.push(if staging.read_only { "ro" } else { "rw" });
-        if let Err(status) = staging.directory.mount_disk(disk, kind.name(), &options).await {
-            if !staging.attachment.read_only {
-                return Err(status);
+        staging.directory.mount_disk(disk, kind.name(), &options).await.map_err(|status| {
+            // The option `norecovery` would mount it, but silently without changes that were acknowledged.
+            let hint = "a read-only volume cannot replay its journal, so attach it writable once";
+            if staging.attachment.read_only {
+                Status::internal(format!("{}; {hint}", status.message()))
+            } else {
+                status
             }
-            // A copy of a file system in use has a journal to replay, and the gateways refuse this worker's writes.
-            options.push("norecovery");
-            staging.directory.mount_disk(disk, kind.name(), &options).await?;
-            tracing::warn!(volume, "mounted without replaying the journal, so the last changes may be missing");
-        }
+        })?;
         if contents != Contents::Unused {
             fill_disk(staging, kind, disk).await;
         }

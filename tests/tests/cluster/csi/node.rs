@@ -71,14 +71,28 @@ fn raw_block_uses_its_secret_and_grows(storage: &Storage, driver: &Driver, worke
 fn snapshot_of_a_mounted_claim_mounts_read_only(driver: &Driver, worker: &Worker) {
     let claim = driver.attached(request("live", file_system("ext4"), &[]), NODE);
     worker.start_pod(&claim);
-    worker.sh("echo data >pods/live/file; sync -f pods/live");
+    // After `fsync`, only the journal has the file's metadata.
+    worker.sh("echo data >pods/live/file; sync pods/live/file pods/live");
     let volume_content_source = from_snapshot(&driver.snapshot(&claim, "monday").unwrap().snapshot_id);
     worker.stop_pod(&claim);
     let access_mode = Some(AccessMode { mode: Mode::MultiNodeReaderOnly.into() });
     let reader = request("copy", VolumeCapability { access_mode, ..file_system("ext4") }, &[]);
     let copy = driver.attached(pb::CreateVolumeRequest { volume_content_source, ..reader }, NODE);
-    worker.start_pod(&copy);
-    assert_eq!(worker.sh("cat pods/copy/file"), "data");
+    refused(driver.attach(&copy, &node_id("w2")), Code::Unavailable, "replays its journal");
+    let read = |copy: &Claim| {
+        worker.start_pod(copy);
+        says(&worker.sh("cat pods/copy/file; touch pods/copy/other 2>&1 || true"), &["data", "Read-only"]);
+    };
+    let is_read_only = |node| driver.attach(&copy, &node_id(node)).unwrap().publish_context["readOnly"] == "true";
+    read(&copy);
+    assert_eq!([NODE, "w2"].map(is_read_only), [false, true]);
+    worker.stop_pod(&copy);
+
+    // A later reader cannot write, and finds a clean journal.
+    driver.detach(&copy, &node_id(NODE)).unwrap();
+    assert!(is_read_only(NODE));
+    let copy = driver.attach(&copy, &node_id(NODE)).unwrap();
+    read(&copy);
     worker.stop_pod(&copy);
 }
 
