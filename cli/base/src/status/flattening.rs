@@ -8,7 +8,11 @@ use super::report::Report;
 
 pub(super) fn add_volume(status: &ClusterStatus, volume: &VolumeInfo, report: &mut Report) {
     let view = &status.view;
-    if status.stale || view.owner_token(volume.id).is_none() || !volume.is_due_for_flattening(&|id| view.volume(id)) {
+    if status.stale || !volume.snapshots.is_sparse() || view.owner_token(volume.id).is_none() {
+        return;
+    }
+    let trashed: Vec<_> = view.volumes.iter().filter(|it| it.snapshots.reclaimable).collect();
+    if !volume.is_due_for_flattening(&|id| view.volume(id), &trashed) {
         return;
     }
     let cause = "other clones go first, a pool lacks room for its full size, or its gateway is remote";

@@ -14,13 +14,16 @@ const MAX_RUNNING: usize = 4;
 /// The command that begins one more flattening, if a clone is due and its pools have room.
 pub(crate) fn next(machine: &Metadata, now: Stamp) -> Option<SnapshotCommand> {
     let volumes = machine.volumes();
-    let mut due: Vec<_> = volumes.values().filter(|it| it.is_due_for_flattening(&|id| volumes.get(&id))).collect();
+    let trashed: Vec<_> = volumes.values().filter(|it| it.snapshots.reclaimable).collect();
+    let mut due: Vec<_> =
+        volumes.values().filter(|it| it.is_due_for_flattening(&|id| volumes.get(&id), &trashed)).collect();
     if due.is_empty() {
         return None;
     }
     let cluster = machine.view_with(false, Vec::new());
     let running = volumes.values().filter(|it| it.snapshots.is_flattening() && it.snapshots.restore.is_none());
-    let holders: Vec<_> = running.map(|volume| cluster.owner_token(volume.id)).collect();
+    let holders: Vec<_> =
+        running.filter(|it| !it.snapshots.reclaimable).map(|volume| cluster.owner_token(volume.id)).collect();
     // A remote gateway would copy every block over its slow link.
     let is_remote = |volume: &VolumeInfo| volume.gateways().any(|gateway| cluster.is_remote(gateway));
     due.retain(|volume| {
@@ -37,8 +40,9 @@ pub(crate) fn next(machine: &Metadata, now: Stamp) -> Option<SnapshotCommand> {
 
 #[cfg(test)]
 mod tests {
-    use proto::cluster::{ApiRole, ApiTokenRequest, ApiTokenSpec};
+    use proto::cluster::{ApiRole, ApiTokenRequest, ApiTokenSpec, TrashRequest};
     use proto::id::{NodeId, VolumeId};
+    use proto::level::FeatureLevel;
 
     use super::*;
     use crate::metadata::Command;
@@ -87,6 +91,19 @@ mod tests {
         }
         fixture.ask(SnapshotRequest::Flatten { volume: last });
         assert_eq!(chosen(&fixture), None);
+    }
+
+    #[test]
+    fn clone_in_the_trash_does_not_delay_the_last_one() {
+        let mut fixture = provisioned();
+        fixture.ok(Command::RaiseFeatureLevel { level: FeatureLevel::TRASH });
+        fixture.ask(SnapshotRequest::Trash(TrashRequest::SetTime { keep_ms: 3_600_000 }));
+        let [first, last] = ["first", "last"].map(|name| fixture.clone_of(at(VOLUME, "a"), name));
+        give(&mut fixture, last);
+        for (volume, expected) in [(VOLUME, None), (first, Some(last))] {
+            fixture.ask(SnapshotRequest::Trash(TrashRequest::Delete { volume, with_snapshots: true }));
+            assert_eq!(chosen(&fixture), expected);
+        }
     }
 
     #[test]
