@@ -89,6 +89,17 @@ is_exported_and_imported() {
     plugin free_image "${copy#*:}"
 }
 
+odd_disk_has_its_exact_size() {
+    local disk=vm-300-disk-0
+    plugin alloc_image 300 raw '' 1025
+    write_disk $disk odd
+    equal size "$(blockdev --getsize64 "$LINKS/$disk")" $((1025 << 10))
+    check_disk $disk odd
+    grows $disk 2
+    plugin free_image $disk
+    equal cuts "$(dmsetup ls | grep md99-cut || true)" ''
+}
+
 create_volume_groups() {
     vgcreate host "$(disk local)"
     vgcreate guest "$LINKS/$1"
