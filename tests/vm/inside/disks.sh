@@ -58,6 +58,9 @@ metrics_of() {
 cluster_starts() {
     await test -b $SATA -a -b $NVME
     vgcreate a $SATA $NVME
+    lvcreate -y -L 4M -n foreign a $NVME
+    write_file /dev/a/foreign 1
+    sha256sum /dev/a/foreign >foreign.sha256
     vgcreate b "$(disk b1)" "$(disk b2)"
     vgcreate c "$(disk c1)" "$(disk c2)"
     lvcreate -y -L 96M --chunksize 128k -T c/pool "$(disk c1)"
@@ -85,6 +88,8 @@ failing_disk_is_copied_while_a_node_is_down() {
     under_load cluster replace-disk node-1/nvme0n1 "$(disk new1)"
     dev start node-3
     equal 'disks of the group' "$(disks_of a)" "$(sorted "$(readlink -e $SATA)" "$(disk new1)")"
+    blockdev --flushbufs /dev/a/foreign
+    sha256sum --check foreign.sha256
     await healthy
 }
 
@@ -104,9 +109,11 @@ pull_and_replace_thick_disk() {
     command=$!
     await grep 'has started' first-attempt
     kill $command
+    await prints 'is being replaced' cluster status --json
     dev kill node-2
     dev start node-2
-    await prints 'is being replaced' cluster status --json
+    # The node refuses the request until it has opened its pools.
+    await cluster replace-disk "node-2/${old##*/}" "$(disk new2)" --no-wait
     cluster replace-disk "node-2/${old##*/}" "$(disk new2)"
     prints 'has replaced' cluster replace-disk "node-2/${old##*/}" "$(disk new2)"
 }
