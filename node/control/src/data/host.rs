@@ -59,7 +59,7 @@ async fn start(context: HostContext) -> Result<Arc<dyn ReplicaHost>, String> {
     let data =
         DataConfig { listener: data_listener, cluster, node, incarnation, pools, threads: config.threads, engine };
     let members = shown.clone();
-    let trust = Trust::new(tls, move |addr| {
+    let trust = Trust::new(tls.clone(), move |addr| {
         members
             .borrow()
             .view
@@ -73,7 +73,7 @@ async fn start(context: HostContext) -> Result<Arc<dyn ReplicaHost>, String> {
     let mut tasks = JoinSet::new();
     let followed = follower.subscribe();
     tasks.spawn(start_openers(replicas.clone(), follower));
-    let disks = Arc::new(Disks::new(replicas.clone(), &config.dir));
+    let disks = Arc::new(Disks::new(replicas.clone(), &config.dir, tls));
     tasks.spawn(disks.clone().run());
     Ok(Arc::new(Host { replicas, disks, followed, tasks }))
 }

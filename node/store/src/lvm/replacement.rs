@@ -99,6 +99,8 @@ impl Plan {
             (Some(from), Some(to)) if !report.is_partial() => Action::Copy { from, to },
             (Some(_), _) => Action::AwaitOtherDisk,
             (None, _) if is_copying => Action::AbortCopy,
+            // The copy may have failed because the new disk is gone, and nothing could be rebuilt now.
+            (None, _) if !old.missing && report.is_partial() => Action::AwaitOtherDisk,
             (None, _) => Action::Discard(Contents::of(report, old, owner, thin_pools)),
         }
     }

@@ -55,6 +55,8 @@ pub fn callers(path: &str) -> Callers {
         "Reservations/StoreRecord" => Callers::Gateways,
         "Snapshots/Report" | "Backups/Report" => Callers::Gateways,
 
+        "Disks/GetLoads" => Callers::Nodes,
+
         "Credentials/Join" => Callers::Joiners,
         "Credentials/Renew" | "Rotation/ConfirmCertificate" => Callers::Renewers,
         "Credentials/FetchAuthority" | "Credentials/ExchangeKeys" => Callers::Nodes,

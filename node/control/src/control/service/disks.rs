@@ -18,6 +18,11 @@ impl Services {
 
 #[tonic::async_trait]
 impl Disks for Services {
+    async fn get_loads(&self, _: Rpc<pb::DiskLoadsRequest>) -> Answer<pb::DiskLoads> {
+        let disks = self.replica_host().and_then(|host| host.disks());
+        Ok(Response::new(disks.map(|disks| disks.own_loads()).unwrap_or_default()))
+    }
+
     async fn replace_disk(&self, rpc: Rpc<pb::ReplaceDiskRequest>) -> Answer<pb::DiskReplacement> {
         let pb::ReplaceDiskRequest { node, disk, device, watch } = rpc.into_inner();
         let invalid = |what: &str, why: &str| coded_status(CodedRefusal::invalid(what, why));

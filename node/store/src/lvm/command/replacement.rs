@@ -1,6 +1,7 @@
 //! The commands that replace a disk. They read every device, because udev may not have seen the new disk's label yet.
 
 use std::fs;
+use std::path::Path;
 use std::time::Duration;
 
 use super::{Lvm, LvmError, failed};
@@ -39,10 +40,16 @@ impl Lvm {
     }
 
     /// Creates a group again after it has disappeared with its only disk. The old group's devices would block its name.
-    pub async fn recreate_group(&self, device: &str) -> Result<(), LvmError> {
+    pub async fn recreate_group(&self, device: &str, thin_pools: &[String]) -> Result<(), LvmError> {
         let dmsetup = Self { program: "dmsetup".into(), ..Self::new(self.target.clone()) };
         for _ in 0..MAPPER_LAYERS {
-            for name in topmost_mappings(self.target.group()) {
+            let names = topmost_mappings(self.target.group());
+            // If only LVM's metadata is lost, such a device is the last way to its data.
+            if let Some(name) = names.iter().find(|name| !is_own_mapping(name, self.target.group(), thin_pools)) {
+                let why = format!("/dev/mapper/{name} is not md99's: save its data, and run `dmsetup remove {name}`");
+                return Err(failed("vgcreate", &why));
+            }
+            for name in names {
                 dmsetup.execute("remove", ["--retry", name.as_str()]).await?;
             }
         }
@@ -55,10 +62,13 @@ impl Lvm {
         patient.run_on_all("pvmove", &["--interval", "2", "--alloc", "anywhere", from, to]).await.map(drop)
     }
 
-    /// Ends a move, and keeps the extents that have arrived. LVM aborts every move if the source has no device.
-    pub async fn abort_copy(&self, from: Option<&str>) -> Result<(), LvmError> {
+    /// Ends a move, and keeps the extents that have arrived. Without a source, LVM aborts every move that it sees, so the
+    /// command sees only the disks in `report`.
+    pub async fn abort_copy(&self, report: &Report, from: Option<&str>) -> Result<(), LvmError> {
+        *self.own() =
+            Some(report.disks.iter().filter_map(|it| scan::number_of(Path::new(it.device.as_deref()?))).collect());
         let args: Vec<&str> = ["--abort"].into_iter().chain(from).collect();
-        self.run_on_all("pvmove", &args).await.map(drop)
+        self.run(Scope::Own, "pvmove", args).await.map(drop)
     }
 
     /// Removes a logical volume. A thin pool goes with its volumes, even if its metadata is unreadable.
@@ -106,6 +116,13 @@ impl Lvm {
     }
 }
 
+/// Whether a device-mapper device is a replica, a snapshot area, or a part of one of the `thin_pools`.
+fn is_own_mapping(name: &str, group: &str, thin_pools: &[String]) -> bool {
+    let mut parts = thin_pools.iter().filter_map(|pool| name.strip_prefix(mapper_name(group, pool).as_str()));
+    name.starts_with(&mapper_name(group, "md99-"))
+        || parts.any(|part| matches!(part, "" | "-tpool" | "_tdata" | "_tmeta"))
+}
+
 /// The names of the group's device-mapper devices that no other device lies on.
 fn topmost_mappings(group: &str) -> Vec<String> {
     let prefix = mapper_name(group, "");
@@ -121,4 +138,16 @@ fn topmost_mappings(group: &str) -> Vec<String> {
         }
     }
     names
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_replicas_and_their_thin_pool_are_own_mappings() {
+        let is_own = |name: &str| is_own_mapping(name, "v-g", &["pool".to_owned()]);
+        assert_eq!(["v--g-md99--1234--area", "v--g-pool-tpool", "v--g-pool_tdata"].map(is_own), [true; 3]);
+        assert_eq!(["v--g-home", "v--g-pool2", "v--g-pool2-tpool"].map(is_own), [false; 3]);
+    }
 }

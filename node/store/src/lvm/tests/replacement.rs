@@ -39,6 +39,8 @@ fn a_missing_disk_loses_only_its_own_volumes_and_then_leaves() {
 fn a_working_disk_waits_for_a_missing_one() {
     let report = Scene::load("thick-pulled").report;
     assert_eq!(plan(&report, 1).next(&report, OWNER, &[]), Action::AwaitOtherDisk);
+    let failed = Plan { has_copy_failed: true, ..plan(&report, 1) };
+    assert_eq!(failed.next(&report, OWNER, &[]), Action::AwaitOtherDisk);
 }
 
 #[test]

@@ -1,10 +1,13 @@
 //! Decides whether a disk is much slower than its peers, from the kernel's counters. There is no I/O.
 //!
 //! A disk is compared only with disks of its own kind that had a similar load, because a busy disk is always slower than an
-//! idle one. A verdict changes only after several periods in a row contradict it.
+//! idle one. The node's own disks come first, and other nodes' disks stand in if there is no such peer.
+//! A verdict changes only after several periods in a row contradict it.
 
-/// A period with fewer requests says nothing about a disk.
+/// A period with fewer requests says nothing about a disk, unless they have waited for [`MIN_WAITED_MS`] in total.
 const MIN_REQUESTS: u64 = 100;
+/// A very slow disk completes few requests.
+const MIN_WAITED_MS: u64 = 30_000;
 /// A slow disk takes this many times as long as the median of its peers.
 const FACTOR: u64 = 5;
 /// No disk is slow below this mean latency.
@@ -12,12 +15,12 @@ const MIN_LATENCY_US: u64 = 20_000;
 /// The periods in a row that change a verdict. A period that says nothing does not count.
 const PERIODS: u32 = 5;
 
-/// The kinds of disks that are expected to perform alike.
+/// The kinds of disks that are expected to perform alike. Nodes exchange the numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    Rotating,
-    Flash,
-    Nvme,
+    Rotating = 1,
+    Flash = 2,
+    Nvme = 3,
 }
 
 /// A disk's completed reads and writes.
@@ -37,6 +40,15 @@ impl Load {
             sectors: self.sectors.checked_sub(earlier.sectors)?,
             waited_ms: self.waited_ms.checked_sub(earlier.waited_ms)?,
         })
+    }
+
+    /// Whether the disk may be slow, and none of `others` can be compared with it.
+    pub(super) fn lacks_peers(self, others: &[Self]) -> bool {
+        self.is_busy() && was_slow(self, others).is_none()
+    }
+
+    fn is_busy(self) -> bool {
+        self.requests >= MIN_REQUESTS || self.waited_ms >= MIN_WAITED_MS
     }
 
     fn latency_us(self) -> u64 {
@@ -63,13 +75,14 @@ impl Pace {
 }
 
 fn was_slow(own: Load, others: &[Load]) -> Option<bool> {
-    if own.requests < MIN_REQUESTS {
+    if !own.is_busy() {
         return None;
     }
     if own.latency_us() < MIN_LATENCY_US {
         return Some(false);
     }
-    let peers = others.iter().filter(|other| other.requests >= own.requests / 2 && other.sectors >= own.sectors / 2);
+    let peers =
+        others.iter().filter(|other| other.requests >= own.requests.div_ceil(2) && other.sectors >= own.sectors / 2);
     let mut latencies: Vec<u64> = peers.map(|peer| peer.latency_us()).collect();
     latencies.sort_unstable();
     let median = latencies.get(latencies.len() / 2)?;
@@ -93,6 +106,7 @@ mod tests {
             (load(1000, 50), vec![load(200, 1)], None),
             (load(1000, 50), vec![], None),
             (load(10, 900), vec![load(10, 1)], None),
+            (load(20, 3000), vec![load(20, 1)], Some(true)),
         ] {
             assert_eq!(was_slow(own, &others), expected, "{own:?} against {others:?}");
         }

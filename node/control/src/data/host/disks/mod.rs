@@ -1,9 +1,11 @@
 //! The physical disks under a node's pools: their health, and their replacement.
 //!
 //! - `watch` finds the disks with `sysfs`, reads them with `smart`, and compares them with `latency`;
-//! - `request` accepts a replacement, `records` stores it, and `replace` carries it out.
+//! - `request` accepts a replacement, `records` stores it, and `replace` carries it out;
+//! - `peers` asks the other nodes on behalf of both.
 
 mod latency;
+mod peers;
 mod records;
 mod replace;
 mod request;
@@ -17,6 +19,8 @@ use std::sync::{Arc, Mutex};
 use node_store::data::pool::LvmPool;
 use proto::cluster::{Reason, ReasonCode};
 use proto::level::FeatureLevel;
+use proto::pb;
+use proto::tls::Tls;
 
 use self::records::Records;
 pub use self::watch::DiskHealth;
@@ -28,6 +32,9 @@ use crate::daemon::agent::PoolUsage;
 pub struct Disks {
     replicas: Arc<Replicas>,
     watched: Mutex<Vec<Watched>>,
+    /// The latest period, for the other nodes.
+    loads: Mutex<pb::DiskLoads>,
+    tls: Tls,
     records: Records,
     /// Held while a request is examined.
     requests: tokio::sync::Mutex<()>,
@@ -35,8 +42,15 @@ pub struct Disks {
 
 impl Disks {
     /// `dir` is the node's state directory.
-    pub(super) fn new(replicas: Arc<Replicas>, dir: &Path) -> Self {
-        Self { replicas, watched: Mutex::default(), records: Records::load(dir), requests: Default::default() }
+    pub(super) fn new(replicas: Arc<Replicas>, dir: &Path, tls: Tls) -> Self {
+        Self {
+            replicas,
+            watched: Mutex::default(),
+            loads: Mutex::default(),
+            tls,
+            records: Records::load(dir),
+            requests: Default::default(),
+        }
     }
 
     /// Watches the disks and carries out replacements. Never returns.

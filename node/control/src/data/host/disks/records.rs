@@ -101,6 +101,11 @@ impl Records {
         self.added.notify_one();
     }
 
+    /// Drops a record in memory.
+    pub(super) fn remove(&self, id: &str) {
+        self.all().retain(|record| record.plan.new != id);
+    }
+
     /// Makes the records durable.
     pub(super) async fn store(&self) -> Result<(), String> {
         let _turn = self.writing.lock().await;

@@ -1,7 +1,8 @@
 //! Carries out the node's disk replacements, one task each.
 //!
 //! A replica's storage is removed only after raft has taken the replica out of its in-sync set. The last in-sync replica
-//! never leaves that set (R2), so a replacement cannot destroy an acknowledged write.
+//! never leaves that set (R2), so a replacement cannot destroy an acknowledged write. Even a stale replica
+//! is the last copy once the in-sync ones are lost, so one of those must be open on its node.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use node_store::data::pool::LvmPool;
 use node_store::lvm::command::{Lvm, LvmError};
 use node_store::lvm::replacement::{Action, Contents};
 use proto::cluster::{ClusterView, InSyncSet, Reason, ReasonCode};
-use proto::id::ReplicaId;
+use proto::id::{NodeId, ReplicaId};
 use tokio::task::JoinSet;
 
 use super::records::Record;
@@ -64,6 +65,29 @@ impl Standing {
             }
             _ => Self::Unused,
         }
+    }
+}
+
+/// The in-sync replicas from which a removed replica would be rebuilt.
+struct Sources {
+    volume_name: String,
+    replicas: Vec<(NodeId, ReplicaId)>,
+}
+
+impl Sources {
+    /// The sources of each of `node`'s replicas in `removed` that its mirror still uses.
+    fn of(view: &ClusterView, node: NodeId, removed: &BTreeSet<ReplicaId>) -> Vec<Self> {
+        let mut all = Vec::new();
+        for placed in assignments(view, node) {
+            if !removed.contains(&placed.replica) || Standing::of(view, &placed) == Standing::Unused {
+                continue;
+            }
+            let Some(mirror) = view.volume(placed.volume).and_then(|it| it.mirror(placed.mirror)) else { continue };
+            let others =
+                mirror.placed().filter(|it| mirror.in_sync.members.contains(&it.id) && !removed.contains(&it.id));
+            all.push(Self { volume_name: placed.volume_name, replicas: others.map(|it| (it.node, it.id)).collect() });
+        }
+        all
     }
 }
 
@@ -143,6 +167,12 @@ impl Disks {
             Err(LvmError::NoGroup(_)) if plan.old.is_none() => return self.recreate_group(record, &lvm, &pools).await,
             report => report.map_err(text)?,
         };
+        if plan.old.is_none() && !plan.has_joined && report.disk(id).is_none() {
+            // Finishing would tell the operator to remove a disk that is in use again.
+            tracing::warn!(%group, disk = %record.disk, "the volume group has returned; cancelling the replacement");
+            self.records.remove(id);
+            return self.records.store().await.map(|()| Advance::Changed);
+        }
         if !plan.has_joined && report.disk(id).is_some() {
             self.records.update(id, |record| record.plan.has_joined = true);
             self.records.store().await?;
@@ -168,7 +198,7 @@ impl Disks {
             }
             Action::AbortCopy => {
                 let old = plan.old.as_deref().and_then(|uuid| report.disk(uuid));
-                lvm.abort_copy(old.and_then(|disk| disk.device.as_deref())).await.map_err(text)?;
+                lvm.abort_copy(&report, old.and_then(|disk| disk.device.as_deref())).await.map_err(text)?;
                 // Another process may still be cleaning up.
                 return Ok(Advance::Waiting("ending the copy".to_owned()));
             }
@@ -203,7 +233,7 @@ impl Disks {
         if let Some(waiting) = self.evict(record, pools, &contents).await? {
             return Ok(waiting);
         }
-        lvm.recreate_group(&new_device(record, lvm).await?).await.map_err(text)?;
+        lvm.recreate_group(&new_device(record, lvm).await?, &thin_pool_names(pools)).await.map_err(text)?;
         Ok(Advance::Changed)
     }
 
@@ -244,7 +274,11 @@ impl Disks {
         if !shown.confirmed || shown.leader.is_none() {
             return Ok(Some(Advance::Waiting("waiting for a quorum".to_owned())));
         }
-        if let Err(obstacle) = self.check_loss(&record.group, contents) {
+        let checked = match self.check_loss(&record.group, contents) {
+            Ok(()) => self.check_sources(&shown.view, &contents.replicas).await,
+            refused => refused,
+        };
+        if let Err(obstacle) = checked {
             hold(pools, id, &BTreeSet::new());
             return Err(obstacle);
         }
@@ -263,6 +297,21 @@ impl Disks {
             return Ok(Some(Advance::Waiting("waiting for the gateways to evict its replicas".to_owned())));
         }
         self.records.store().await.map(|()| None)
+    }
+
+    /// Fails unless each of the replicas can be rebuilt from an in-sync replica that is open now.
+    async fn check_sources(&self, view: &ClusterView, removed: &BTreeSet<ReplicaId>) -> Result<(), String> {
+        let all = Sources::of(view, self.replicas.node, removed);
+        let nodes: BTreeSet<NodeId> = all.iter().flat_map(|it| &it.replicas).map(|(node, _)| *node).collect();
+        let open = self.open_replicas(&nodes).await;
+        match all.iter().find(|it| !it.replicas.iter().any(|(_, replica)| open.contains(replica))) {
+            Some(sources) => Err(format!(
+                "it cannot be copied, and no other in-sync replica of a part of volume {} is available: start the nodes \
+                 of that volume, or recover or delete it",
+                sources.volume_name
+            )),
+            None => Ok(()),
+        }
     }
 
     /// Fails if removing `contents` would destroy anything that the cluster cannot rebuild.
@@ -369,6 +418,17 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
+    use crate::metadata::state::tests::Bench;
+
+    #[test]
+    fn only_in_sync_replicas_that_remain_are_sources() {
+        let mut view = Bench::ready().machine.view(false);
+        let mirror = &mut view.volumes[0].mirrors[0];
+        let [own, other] = [0, 1].map(|at| (mirror.replicas[at].node, mirror.replicas[at].id));
+        mirror.in_sync.members = vec![other.1];
+        assert_eq!(Sources::of(&view, own.0, &BTreeSet::from([own.1]))[0].replicas, [other]);
+        assert!(Sources::of(&view, own.0, &BTreeSet::from([own.1, other.1]))[0].replicas.is_empty());
+    }
 
     #[test]
     fn the_last_in_sync_replica_and_an_awaited_one_are_needed() {

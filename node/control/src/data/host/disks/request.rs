@@ -46,7 +46,7 @@ impl Disks {
     /// The progress of the latest replacement that was requested with these words.
     pub(crate) fn progress(&self, disk: &str, device: &str) -> Result<Progress, CodedRefusal> {
         let record = self.records.find(|record| record.disk == disk && record.device == device);
-        let why = "another request has superseded its replacement";
+        let why = "its replacement has ended, because of another request or because its volume group has returned";
         record.map(Progress::from).ok_or_else(|| refusal(RefusalCode::NotFound, disk, why))
     }
 
@@ -61,6 +61,15 @@ impl Disks {
         let (lvm, group) = (Lvm::new(settings.target.clone()), settings.target.group());
         let old_uuid = old.found.as_ref().map(|(_, volume)| volume.uuid.clone());
         let lost = match &old.found {
+            Some((report, volume)) if !volume.missing && report.is_partial() => {
+                let missing: Vec<&str> =
+                    report.disks.iter().filter(|it| it.missing).map(|it| it.uuid.as_str()).collect();
+                let why = format!(
+                    "that disk is present, and may have taken the name of a missing one; first reconnect or replace {}",
+                    missing.join(", ")
+                );
+                return Err(refusal(RefusalCode::WrongState, &disk, why));
+            }
             Some((_, volume)) if !volume.missing => Contents::default(),
             Some((report, volume)) => Contents::of(report, volume, settings.owner, &thin_pool_names(&old.pools)),
             None => Contents { replicas: self.placed_in(&old.pools), ..Contents::default() },
@@ -98,6 +107,9 @@ impl Disks {
     /// The replacement that the same words have started, if its new disk is still the one that they name.
     async fn repeat(&self, disk: &str, device: &str) -> Option<Progress> {
         let record = self.records.find(|record| record.disk == disk && record.device == device)?;
+        if record.is_finished && self.names_a_third_disk(disk, &record.plan) {
+            return None;
+        }
         let lvm = Lvm::new(self.pools_in(&record.group).first()?.settings().target.clone());
         let is_current = match Device::find(device).await {
             Ok(new) if has_label(&lvm, &new, &record.plan.new).await => true,
@@ -112,6 +124,13 @@ impl Disks {
             record.clear_failures();
         });
         self.progress(disk, device).ok()
+    }
+
+    /// Whether the device name `disk` has passed to a disk in use that had no part in the replacement.
+    fn names_a_third_disk(&self, disk: &str, plan: &Plan) -> bool {
+        let watched = self.watched();
+        let mut named = watched.iter().filter(|it| it.disk.name == short_name(disk));
+        named.any(|it| it.volume.as_ref().is_some_and(|uuid| *uuid != plan.new && Some(uuid) != plan.old.as_ref()))
     }
 
     /// Checks the new device and labels it. Returns the UUID of its physical volume.

@@ -26,6 +26,12 @@ const NVME_WARNINGS: [&str; 5] = [
     "it has become read-only",
     "its power-loss protection has failed",
 ];
+/// That bit of the Critical Warning calls for cooling, and not for a new disk.
+const NVME_TEMPERATURE: u64 = 1 << 1;
+/// The bits of `smartctl`'s exit status for a device that cannot be opened, and for a command that failed.
+const EXIT_UNANSWERED: u64 = 0b110;
+/// WD's and SanDisk's Media_Wearout_Indicator has this number, and counts up from 0.
+const ATA_WEAR_COUNTING_UP: u64 = 230;
 /// The ATA attributes whose normalised value is the percentage of endurance that is left. Their numbers vary by vendor.
 const ATA_LIFE_LEFT: [&str; 4] =
     ["Wear_Leveling_Count", "Media_Wearout_Indicator", "SSD_Life_Left", "Percent_Lifetime_Remain"];
@@ -40,6 +46,7 @@ pub(super) struct Smart {
     pub wear: Option<String>,
     /// The part of its rated endurance that it has used. It can exceed 100.
     pub used_percent: Option<u64>,
+    pub has_temperature_warning: bool,
 }
 
 /// Why a disk's health is unknown, although `smartctl` is installed.
@@ -51,6 +58,8 @@ pub(super) enum Unread {
     Invalid,
     #[error("smartctl gets no data from it; the node needs root, with CAP_SYS_RAWIO and CAP_SYS_ADMIN")]
     Denied,
+    #[error("it no longer answers smartctl")]
+    Unanswered,
     #[error("smartctl cannot be run: {0}")]
     NotRun(String),
 }
@@ -123,11 +132,24 @@ fn parse(output: &[u8]) -> Reading {
         // Some controllers pass on the attributes, but not the verdict.
         Value::Null if attributes(&report).next().is_some() => true,
         Value::Null if is_denied(&report) => return Err(Unread::Denied),
+        Value::Null if report["smartctl"]["exit_status"].as_u64().unwrap_or(0) & EXIT_UNANSWERED != 0 => {
+            return Err(Unread::Unanswered);
+        }
         Value::Null => return Ok(None),
         _ => return Err(Unread::Invalid),
     };
     let used_percent = used_percent(&report);
-    Ok(Some(Smart { serial, failure: failure(&report, has_passed), wear: wear(&report, used_percent), used_percent }))
+    Ok(Some(Smart {
+        serial,
+        failure: failure(&report, has_passed),
+        wear: wear(&report, used_percent),
+        used_percent,
+        has_temperature_warning: critical_warning(&report) & NVME_TEMPERATURE != 0,
+    }))
+}
+
+fn critical_warning(report: &Value) -> u64 {
+    report["nvme_smart_health_information_log"]["critical_warning"].as_u64().unwrap_or(0)
 }
 
 /// Without CAP_SYS_RAWIO, `smartctl` opens the device and then says nothing, not even why.
@@ -144,8 +166,11 @@ fn attributes(report: &Value) -> impl Iterator<Item = &Value> {
 }
 
 fn failure(report: &Value, has_passed: bool) -> Option<String> {
-    let warning = report["nvme_smart_health_information_log"]["critical_warning"].as_u64().unwrap_or(0);
-    if let Some(cause) = NVME_WARNINGS.get(warning.trailing_zeros() as usize) {
+    let warning = critical_warning(report);
+    if warning == NVME_TEMPERATURE {
+        return None;
+    }
+    if let Some(cause) = NVME_WARNINGS.get((warning & !NVME_TEMPERATURE).trailing_zeros() as usize) {
         return Some((*cause).to_owned());
     }
     let has_failed = |attribute: &&Value| attribute["when_failed"] == "now" && attribute["flags"]["prefailure"] == true;
@@ -159,7 +184,8 @@ fn failure(report: &Value, has_passed: bool) -> Option<String> {
 
 fn used_percent(report: &Value) -> Option<u64> {
     let nvme = report["nvme_smart_health_information_log"]["percentage_used"].as_u64();
-    let mut life = attributes(report).filter(|attribute| ATA_LIFE_LEFT.iter().any(|name| attribute["name"] == *name));
+    let counting_down = attributes(report).filter(|attribute| attribute["id"].as_u64() != Some(ATA_WEAR_COUNTING_UP));
+    let mut life = counting_down.filter(|attribute| ATA_LIFE_LEFT.iter().any(|name| attribute["name"] == *name));
     // Some disks that do not count give 0.
     let ata = life.find_map(|attribute| attribute["value"].as_u64().filter(|left| (1..=100).contains(left)));
     nvme.or(report["scsi_percentage_used_endurance_indicator"].as_u64()).or(ata.map(|left| 100 - left))
@@ -231,6 +257,11 @@ mod tests {
             (SATA, first, attribute("Reallocated_Sector_Ct", 100, 0x7_0000_0008), "sound"),
             (SATA, first, attribute("Wear_Leveling_Count", 4, 2900), "worn: it has used 96 %"),
             (NVME, log, json!({"critical_warning": 4}), "failing: its reliability is degraded"),
+            (SATA, first, attribute("Wear_Leveling_Count", 1, 2981), "worn: it has used 99 %"),
+            (SATA, first, attribute("SSD_Life_Left", 0, 0), "sound"),
+            (SATA, first, attribute("Seek_Error_Rate", 78, 66_939_600), "sound"),
+            (SATA, first, json!({"id": 230, "name": "Media_Wearout_Indicator", "value": 1}), "sound"),
+            (NVME, log, json!({"critical_warning": 6}), "failing: its reliability is degraded"),
             (NVME, log, json!({"percentage_used": 90}), "worn: it has used 90 %"),
             (NVME, log, json!({"percentage_used": 89, "critical_warning": "strange"}), "sound"),
             (sas, "/smart_status", predicted, "failing: FAILURE PREDICTION?THRESHOLD"),
@@ -240,6 +271,22 @@ mod tests {
             let found = verdict(report, pointer, value);
             assert!(found.starts_with(expected), "{expected}: {found}");
         }
+    }
+
+    #[test]
+    fn a_hot_disk_is_not_failing() {
+        let hot = br#"{"smartctl": {"exit_status": 8}, "smart_status": {"passed": false},
+            "nvme_smart_health_information_log": {"critical_warning": 2}}"#;
+        assert_eq!(parse(hot), Ok(Some(Smart { has_temperature_warning: true, ..Smart::default() })));
+    }
+
+    #[test]
+    fn a_failed_command_differs_from_a_sleeping_disk() {
+        let exited = |status: u8| {
+            let report = json!({"smartctl": {"exit_status": status, "messages": [{"string": "no verdict"}]}});
+            parse(report.to_string().as_bytes())
+        };
+        assert_eq!([exited(0), exited(2), exited(4)], [Ok(None), Err(Unread::Unanswered), Err(Unread::Unanswered)]);
     }
 
     #[test]

@@ -79,7 +79,9 @@ impl Probe {
         }
         self.read_at = Some(Instant::now());
         let reading = self.reader.read(&self.disk.device()).await;
-        self.health.unread = reading.clone().err();
+        // A disk that has never had a verdict may simply lack SMART.
+        let had_verdict = self.health.smart.is_some();
+        self.health.unread = reading.clone().err().filter(|why| had_verdict || *why != Unread::Unanswered);
         if let Ok(Some(smart)) = reading {
             self.health.smart = Some(smart);
         }
@@ -106,7 +108,12 @@ impl Disks {
             }
             if period_start.elapsed() >= LATENCY_PERIOD {
                 period_start = Instant::now();
-                compare(&mut probes);
+                let loads = end_period(&mut probes);
+                self.publish_loads(&loads);
+                let lacks_peers =
+                    loads.iter().any(|(name, kind, load)| load.lacks_peers(&siblings(&loads, name, *kind)));
+                let remote = if lacks_peers { self.peer_loads().await } else { Vec::new() };
+                compare(&mut probes, &loads, &remote);
             }
             join_all(probes.values_mut().map(Probe::read_smart)).await;
             for watched in found.iter_mut().filter(|it| !it.is_missing) {
@@ -182,8 +189,12 @@ impl Watched {
             }
             _ => {}
         }
+        if self.health.smart.as_ref().is_some_and(|smart| smart.has_temperature_warning) {
+            let state = "is outside its temperature range".to_owned();
+            findings.push(finding(ReasonCode::DiskWorn, state, "check its cooling"));
+        }
         if self.health.pace.is_slow {
-            let state = "is much slower than the node's other disks of its kind".to_owned();
+            let state = "is much slower than other disks of its kind".to_owned();
             findings.push(finding(ReasonCode::DiskSlow, state, &format!("check its cable and `dmesg`, or {replace}")));
         }
         if let Some(why) = &self.health.unread {
@@ -194,8 +205,8 @@ impl Watched {
     }
 }
 
-/// Ends a period of the comparison of latencies.
-fn compare(probes: &mut BTreeMap<String, Probe>) {
+/// Each disk's load since the last call.
+fn end_period(probes: &mut BTreeMap<String, Probe>) -> Vec<(String, Kind, Load)> {
     let mut loads: Vec<(String, Kind, Load)> = Vec::new();
     for (name, probe) in probes.iter_mut() {
         let earlier = std::mem::replace(&mut probe.load, probe.disk.load());
@@ -203,9 +214,25 @@ fn compare(probes: &mut BTreeMap<String, Probe>) {
             loads.push((name.clone(), probe.disk.kind, load));
         }
     }
-    for (name, kind, load) in &loads {
-        let others = loads.iter().filter(|(other, other_kind, _)| other != name && other_kind == kind);
-        let others: Vec<Load> = others.map(|(_, _, load)| *load).collect();
+    loads
+}
+
+/// The loads of the node's other disks of this kind.
+fn siblings(loads: &[(String, Kind, Load)], name: &str, kind: Kind) -> Vec<Load> {
+    loads
+        .iter()
+        .filter(|(other, other_kind, _)| other != name && *other_kind == kind)
+        .map(|(_, _, load)| *load)
+        .collect()
+}
+
+/// Judges one period. `remote` has the disks of other nodes.
+fn compare(probes: &mut BTreeMap<String, Probe>, loads: &[(String, Kind, Load)], remote: &[(u32, Load)]) {
+    for (name, kind, load) in loads {
+        let mut others = siblings(loads, name, *kind);
+        if load.lacks_peers(&others) {
+            others.extend(remote.iter().filter(|(number, _)| *number == *kind as u32).map(|(_, load)| *load));
+        }
         if let Some(probe) = probes.get_mut(name) {
             probe.health.pace.observe(*load, &others);
         }
@@ -251,6 +278,20 @@ fn present(pool: &str, volume: Option<String>, disk: Disk) -> Watched {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_nodes_only_disk_is_compared_with_other_nodes_disks_of_its_kind() {
+        let load = |latency_ms: u64| Load { requests: 1000, sectors: 8000, waited_ms: 1000 * latency_ms };
+        let is_slow = |kind: Kind, latency_ms: u64| {
+            let disk = Disk { name: "only".into(), serial: None, kind: Kind::Flash };
+            let mut probes = BTreeMap::from([(disk.name.clone(), Probe::new(disk))]);
+            for _ in 0..10 {
+                compare(&mut probes, &[("only".to_owned(), Kind::Flash, load(80))], &[(kind as u32, load(latency_ms))]);
+            }
+            probes["only"].health.pace.is_slow
+        };
+        assert_eq!([is_slow(Kind::Flash, 2), is_slow(Kind::Flash, 60), is_slow(Kind::Nvme, 2)], [true, false, false]);
+    }
 
     #[test]
     fn a_finding_names_the_device_its_serial_number_and_the_command() {
