@@ -16,9 +16,17 @@ pub(crate) struct Unix {
     full: Option<AsyncFd<UnixStream>>,
 }
 
+#[expect(
+    deprecated,
+    reason = "the replacement is unsafe, because of types that change their descriptor; a UnixStream does not"
+)]
+fn watch(socket: UnixStream, interest: Interest) -> io::Result<AsyncFd<UnixStream>> {
+    AsyncFd::with_interest(socket, interest)
+}
+
 impl Unix {
     pub fn new(socket: tokio::net::UnixStream) -> io::Result<Self> {
-        Ok(Self { socket: AsyncFd::with_interest(socket.into_std()?, Interest::READABLE)?, full: None })
+        Ok(Self { socket: watch(socket.into_std()?, Interest::READABLE)?, full: None })
     }
 }
 
@@ -57,7 +65,7 @@ impl AsyncWrite for Unix {
             }
             match socket.get_ref().write_vectored(parts) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    *full = Some(AsyncFd::with_interest(socket.get_ref().try_clone()?, Interest::WRITABLE)?);
+                    *full = Some(watch(socket.get_ref().try_clone()?, Interest::WRITABLE)?);
                 }
                 written => return Poll::Ready(written),
             }

@@ -70,6 +70,7 @@ pub struct VolumeConfig {
 
 /// A command from the session's owner to an open volume.
 #[derive(Debug)]
+#[expect(clippy::manual_non_exhaustive, reason = "the hidden variant is a command")]
 pub enum VolumeCommand {
     SetDecided {
         mirror: usize,

@@ -175,7 +175,8 @@ impl Outbox {
     }
 
     fn poll_write(&mut self, stream: &mut TcpStream, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        if self.job.is_none() && self.queue.iter().take(SLICES).any(|chunk| workers::take(chunk.len())) {
+        let is_large = |chunk: &Chunk| workers::take(chunk.len());
+        if self.job.is_none() && self.queue.iter().take(SLICES).any(is_large) && workers::are_in_use() {
             // Tokio does not see a worker's writes, so it must learn here that the socket is full.
             while stream.try_io(Interest::WRITABLE, || proto::socket::check_room(&*stream)).is_err() {
                 ready!(stream.poll_write_ready(cx))?;

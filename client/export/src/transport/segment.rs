@@ -67,7 +67,10 @@ impl Segment {
     /// # Errors
     /// The connection is lost.
     pub fn poll_worker(&mut self, stream: &TcpStream, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
-        if workers::take(self.data.end - self.data.start) && self.data.missing() >= MIN_JOB_BYTES {
+        if workers::take(self.data.end - self.data.start)
+            && self.data.missing() >= MIN_JOB_BYTES
+            && workers::are_in_use()
+        {
             ready!(stream.poll_read_ready(cx))?;
             if proto::socket::unread(stream) >= MIN_JOB_BYTES
                 && let Ok(socket) = stream.as_fd().try_clone_to_owned()

@@ -78,7 +78,7 @@ pub fn take(payload_bytes: usize) -> bool {
 }
 
 /// Whether this thread's next job would run on a worker.
-pub(super) fn are_in_use() -> bool {
+pub fn are_in_use() -> bool {
     exist() && meter().is_some()
 }
 
