@@ -134,7 +134,10 @@ pub(crate) const GROUPS: &[Group] = &[
         title: "Move replicas",
         commands: &["drain-node", "drain-pool", "replace-node", "move-replica", "rebalance"],
     },
-    Group { title: "Monitor and measure", commands: &["top", "iostat", "dashboard", "events", "bench", "drill"] },
+    Group {
+        title: "Monitor and measure",
+        commands: &["top", "iostat", "dashboard", "events", "support-bundle", "bench", "drill"],
+    },
     Group {
         title: "Manage tokens and identities",
         commands: &[

@@ -10,6 +10,8 @@ pub use proto_base::{id, limits, mutant, size};
 pub use proto_cluster::wall_clock;
 pub use proto_cluster::{cluster, level, stats};
 pub use proto_frame::{flow, frame};
+#[doc(hidden)]
+pub use proto_grpc::support;
 pub use proto_grpc::{convert, pb};
 #[doc(hidden)]
 pub use proto_tls::host_check;

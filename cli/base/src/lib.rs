@@ -17,6 +17,7 @@ pub mod render;
 pub mod setup;
 pub mod size;
 pub mod status;
+pub mod support;
 pub mod verify;
 pub mod versions;
 pub mod volume;

@@ -32,6 +32,7 @@ pub mod security;
 #[doc(hidden)]
 pub mod snapshots;
 pub mod status;
+pub(crate) mod support;
 pub mod verify;
 pub mod volume;
 

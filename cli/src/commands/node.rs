@@ -48,6 +48,7 @@ pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
         tracing::warn!(name = %problem.key, "{}", problem.message);
     }
     let name = config.name.clone();
+    cli_base::support::offer_report(&name, serde_json::to_value(&config).unwrap_or_default());
     let stop = StopSignals::catch()?;
     end_on_panic();
     open_many_files();

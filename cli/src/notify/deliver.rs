@@ -50,14 +50,16 @@ pub(super) async fn post(url: &str, request: Request) -> Result<(), String> {
     if status.is_success() { Ok(()) } else { Err(format!("the receiver answered with HTTP status {status}")) }
 }
 
-/// Runs the program that `file` names, without a shell and without arguments.
+/// Runs the program that `file` names, without a shell and without arguments. An error leaves this host, so it names only `file`.
 pub(super) async fn run_program(file: &Path, message: &Message<'_>) -> Result<(), String> {
     let path = file.to_owned();
     let read = tokio::task::spawn_blocking(move || proto::file::read_text(path)).await;
     let program = read.map_err(|error| error.to_string())?;
     let program = program.map_err(|error| format!("cannot read {}: {error}", file.display()))?;
     let program = program.trim_end_matches('\n');
-    let mut child = tokio::process::Command::new(program)
+    let mut command = tokio::process::Command::new(program);
+    let program = format!("the program that {} names", file.display());
+    let mut child = command
         .env("MD99_KIND", message.kind.word())
         .env("MD99_HEALTH", message.health().to_string())
         .env("MD99_TITLE", message.title())

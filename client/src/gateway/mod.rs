@@ -260,6 +260,7 @@ async fn serve(
         .add_service(GatewayServer::new(service::Service::new(shared.clone())))
         .add_service(backups::Service::server(shared.backups.clone()))
         .add_service(GatewayStatisticsServer::new(Observer(shared.clone())))
+        .add_service(proto::support::server())
         .add_service(InitiatorsServer::from_arc(shared.access.clone()));
     // The servers own the CA, so they could pose as a remote gateway's partner and read its plaintext.
     let forwarding = (!shared.config.remote).then(|| forwarding_service(shared.clone()));

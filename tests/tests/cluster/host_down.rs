@@ -103,6 +103,7 @@ const SCRIPTS: &[Script] = &[
         volumes: &["imaged"],
         before: &[],
         during: &[
+            "support-bundle {dir}/bundle.tar.zst",
             "export-image imaged {dir}/image",
             "import-image {dir}/image imaged --yes",
             "import-image {dir}/image imported --stripes 1",

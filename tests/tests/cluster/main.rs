@@ -54,6 +54,7 @@ mod slow_link;
 mod snapshots;
 mod snapshots_faults;
 mod support;
+mod support_bundle;
 mod tls;
 mod trash;
 mod tuning;

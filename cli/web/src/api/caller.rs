@@ -110,8 +110,9 @@ async fn authenticate(api: &Api, peer: &Peer, request: &Parts) -> Answer<Caller>
         return Err(Problem::busy(format!("{address} has tried {MAX_FAILURES} wrong tokens"), delay.as_secs() + 1));
     }
     let admin = api.admin.with_token(secret);
-    // The live figures matter most when the quorum is lost, and no token can be revoked then.
-    let known = api.logins.last_accepted(&hash).filter(|_| request.uri.path().starts_with("/live"));
+    // The live figures and a support bundle matter most when the quorum is lost, and no token can be revoked then.
+    let needs_no_quorum = request.uri.path().starts_with("/live") || request.uri.path() == "/support-bundle";
+    let known = api.logins.last_accepted(&hash).filter(|_| needs_no_quorum);
     let answer = match known.filter(|token| !has_expired(token)) {
         Some(known) => tokio::time::timeout(CONFIRM_TIMEOUT, admin.whoami()).await.unwrap_or(Ok(known)),
         None => admin.whoami().await,

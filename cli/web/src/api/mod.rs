@@ -36,6 +36,7 @@ mod slots;
 mod snapshots;
 mod space;
 mod standbys;
+mod support;
 mod tokens;
 mod trash;
 mod values;
@@ -94,6 +95,7 @@ fn resources() -> Routes {
         membership::routes,
         disks::routes,
         settings::routes,
+        support::routes,
         jobs::routes,
         events::routes,
         notifiers::routes,

@@ -72,6 +72,7 @@ pub(super) fn serve(
         .add_service(RotationServer::new(services.clone()))
         .add_service(DisksServer::new(services.clone()))
         .add_service(MemberStatisticsServer::new(services.clone()))
+        .add_service(proto::support::server())
         .add_service(Relay::new(AccessServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(ApiTokensServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(EventsServer::new(services.clone()), way.clone()))

@@ -58,6 +58,9 @@ impl Client {
             _ => http().run(request.body(body).unwrap()),
         };
         let mut response = sent.unwrap_or_else(|error| panic!("{method} {path}: {error}"));
+        if response.headers().get("content-type").is_some_and(|kind| kind == "application/octet-stream") {
+            return (response.status().as_u16(), Value::Null);
+        }
         let (status, text) = (response.status().as_u16(), response.body_mut().read_to_string().unwrap());
         let answer = if text.is_empty() { Value::Null } else { serde_json::from_str(&text).expect(&text) };
         if status >= 400 {

@@ -6,7 +6,7 @@ mod live_restore;
 mod schedules;
 #[allow(dead_code)]
 #[path = "../../../../client/backup/src/tests/server.rs"]
-mod server;
+pub mod server;
 mod standby;
 mod verification;
 

@@ -2,6 +2,7 @@
 
 import { h } from "./dom.js";
 import * as format from "./format.js";
+import { supportCard } from "./support.js";
 import { badge, card, empty, link, listing, meter, numberColumn, prose, table, tone, withQuery } from "./widgets.js";
 
 /** A card shows this many rows until the reader asks for all. */
@@ -84,7 +85,7 @@ const eventWords = (row) => [row.severity, row.volume, row.node, row.caller, row
 
 /** @param {View} view */
 export const eventsPage = (view) =>
-  listing(view, "Events", EVENT_COLUMNS, view.snapshot.events, eventWords, NO_EVENTS);
+  [supportCard(), listing(view, "Events", EVENT_COLUMNS, view.snapshot.events, eventWords, NO_EVENTS)];
 
 /** @param {View} view @param {string} [name] Only the events that mention this name. */
 export function recentEvents(view, name) {

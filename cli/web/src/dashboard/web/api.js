@@ -55,6 +55,7 @@ export async function call(method, resource, body, secret = login?.secret) {
     throw new Problem("the dashboard's server did not answer",
       isRead ? "check that `cluster dashboard` is running" : "the change may have been made; check before you repeat it");
   });
+  if (response.ok && response.headers.get("content-type") === "application/octet-stream") return response.blob();
   if (response.ok) return response.status === 204 ? null : response.json();
   // A proxy's error is not a problem document.
   const problem = await response.json().catch(() => null);
