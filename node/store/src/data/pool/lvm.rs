@@ -203,6 +203,10 @@ impl LvmPool {
                 if let Some(why) = self.state().rival_claim.clone() {
                     return Err(LvmProblem::Claimed(why));
                 }
+                // The thin pool may be about to be removed, with any volume that the replacement has not seen.
+                if self.settings.target.thin_pool().is_some() && self.state().holds.withholds_any() {
+                    return Err(LvmProblem::Withheld);
+                }
                 let is_lost = purpose != Purpose::Create;
                 let name = if is_lost { self.recreate(&new).await? } else { self.create(&new, false).await? };
                 let path = report.device_path(&name);

@@ -26,6 +26,10 @@ impl Holds {
         self.withheld.values().any(|replicas| replicas.contains(&replica))
     }
 
+    pub(super) fn withholds_any(&self) -> bool {
+        self.withheld.values().any(|replicas| !replicas.is_empty())
+    }
+
     /// Whether a replacement explains the loss of the replica's volume. It does so only once.
     pub(super) fn was_withheld(&mut self, replica: ReplicaId) -> bool {
         self.released.remove(&replica)
