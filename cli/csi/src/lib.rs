@@ -26,6 +26,7 @@ mod transport;
 mod watchers;
 
 pub use self::api::{Address, ApiConfig};
+pub use self::labels::ENCRYPTED as ENCRYPTED_LABEL;
 pub use self::names::{driver_name, node_name};
 pub use self::server::{Config, connect, probe, serve, socket_path};
 pub use self::transport::Host;

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use node::control::voters;
 use node::healing::Facts;
-use proto::cluster::{ClusterStatus, MirrorInfo, VolumeState};
+use proto::cluster::{ClusterStatus, MirrorInfo, ReasonCode, VolumeInfo, VolumeState};
+use proto::id::NodeId;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
@@ -34,17 +35,47 @@ pub fn obstacle(status: &ClusterStatus, name: &str, was_ready: bool) -> Option<S
     if !gateway::is_up(status, name) {
         return Some(format!("the leader does not hear gateway {name}"));
     }
-    for volume in status.view.volumes.iter().filter(|volume| volume.state == VolumeState::Ready) {
-        let is_stale = |mirror: &MirrorInfo| {
-            mirror.replicas.iter().any(|replica| replica.node == own.id)
-                && facts.copies(volume, mirror).iter().all(|copy| copy.node != own.id)
-        };
-        if volume.mirrors.iter().any(is_stale) {
-            return Some(format!("a replica of volume {} on {name} is not in sync", volume.name));
-        }
+    if let Some(volume) = needed_volumes(status).find(|volume| has_stale_replica(&facts, volume, own.id)) {
+        return Some(format!("a replica of volume {} on {name} is not in sync", volume.name));
+    }
+    // What remains also changes when another pod stops, so it only delays a pod that is starting.
+    if was_ready {
+        return None;
+    }
+    if let Some(volume) = needed_volumes(status).find(|volume| lacks_path(status, volume, name)) {
+        return Some(format!("gateway {name} cannot serve volume {} yet; see `cluster status`", volume.name));
     }
     // A node that returns may have to get its vote back.
-    (!was_ready && !voters::is_settled(status)).then(|| "the cluster is still changing its voters".into())
+    (!voters::is_settled(status)).then(|| "the cluster is still changing its voters".into())
+}
+
+/// A volume that only the trash holds must not block a drain. `status` does not report its faults either.
+fn needed_volumes(status: &ClusterStatus) -> impl Iterator<Item = &VolumeInfo> {
+    status.view.volumes.iter().filter(|volume| volume.state == VolumeState::Ready && !volume.snapshots.reclaimable)
+}
+
+fn has_stale_replica(facts: &Facts<'_>, volume: &VolumeInfo, node: NodeId) -> bool {
+    let is_stale = |mirror: &MirrorInfo| {
+        mirror.replicas.iter().any(|replica| replica.node == node)
+            && facts.copies(volume, mirror).iter().all(|copy| copy.node != node)
+    };
+    volume.mirrors.iter().any(is_stale)
+}
+
+/// Whether an attached volume could not continue on `gateway` alone. A gateway that restarts has no keys, and a partner
+/// without the key never takes over. A volume that an admin unlocks does not count, because that may take any time.
+fn lacks_path(status: &ClusterStatus, volume: &VolumeInfo, gateway: &str) -> bool {
+    let options = &volume.options;
+    let needs_admin = options.encryption.is_encrypted() && !options.labels.contains_key(cli_csi::ENCRYPTED_LABEL);
+    if needs_admin || volume.access.entries.is_empty() || volume.is_withheld() {
+        return false;
+    }
+    let report = status.session(volume).map(|session| &session.report);
+    if volume.export.as_deref() == Some(gateway) {
+        return report.is_none_or(|report| report.locked.is_some());
+    }
+    volume.partner() == Some(gateway)
+        && report.is_some_and(|report| report.reasons.iter().any(|it| it.code == ReasonCode::PartnerUnlinked))
 }
 
 /// Answers every HTTP request with status 200, or with 503 and the obstacle. It never waits for the cluster.
@@ -70,4 +101,47 @@ async fn answer(mut stream: TcpStream, obstacle: Option<String>) -> io::Result<(
         "HTTP/1.1 {status}\r\nContent-Type: text/plain\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}"
     );
     stream.write_all(response.as_bytes()).await
+}
+
+#[cfg(test)]
+#[path = "../../../base/src/status/example.rs"]
+mod example;
+
+#[cfg(test)]
+mod tests {
+    use proto::cluster::{AccessEntry, Reason};
+
+    use super::example::status;
+    use super::*;
+
+    #[test]
+    fn stale_replica_holds_only_its_own_pod_and_not_from_the_trash() {
+        let held = |status: &ClusterStatus| {
+            let facts = Facts::of(status);
+            [1, 3].map(|node| needed_volumes(status).any(|volume| has_stale_replica(&facts, volume, NodeId(node))))
+        };
+        let mut status = status();
+        assert_eq!(held(&status), [false, false]);
+        status.view.volumes[0].mirrors[0].in_sync.members.pop();
+        assert_eq!(held(&status), [false, true]);
+        status.view.volumes[0].snapshots.reclaimable = true;
+        assert_eq!(held(&status), [false, false]);
+    }
+
+    #[test]
+    fn attached_volume_holds_a_locked_owner_and_an_unlinked_partner() {
+        let held = |status: &ClusterStatus| {
+            ["gateway-1", "gateway-2", "gateway-3"].map(|name| lacks_path(status, &status.view.volumes[0], name))
+        };
+        let mut status = status();
+        status.view.volumes[0].options.failover.partner = Some("gateway-2".into());
+        status.view.volumes[0].access.entries.push(AccessEntry::default());
+        assert_eq!(held(&status), [false, false, false]);
+        status.sessions[0].report.reasons.push(Reason::new(ReasonCode::PartnerUnlinked, "no link"));
+        assert_eq!(held(&status), [false, true, false]);
+        status.sessions[0].report.locked = Some("no key".into());
+        assert_eq!(held(&status), [true, true, false]);
+        status.view.volumes[0].access.entries.clear();
+        assert_eq!(held(&status), [false, false, false]);
+    }
 }
