@@ -58,12 +58,13 @@ spec:
           volumeMounts:
             - {name: socket, mountPath: /csi}
             - {name: api, mountPath: /etc/md99/api, readOnly: true}
+        # The kubelet starts containers in order, and the pods of a lost node wait for the attacher.
+        - {{ include "md99.controllerSidecar" (list . "csi-attacher" 8082) | indent 10 | trim }}
+            - --worker-threads={{ .Values.controller.workers }}
         - {{ include "md99.controllerSidecar" (list . "csi-provisioner" 8081) | indent 10 | trim }}
             - --worker-threads={{ .Values.controller.workers }}
             - --default-fstype=ext4
             - --extra-create-metadata
-        - {{ include "md99.controllerSidecar" (list . "csi-attacher" 8082) | indent 10 | trim }}
-            - --worker-threads={{ .Values.controller.workers }}
         - {{ include "md99.controllerSidecar" (list . "csi-resizer" 8083) | indent 10 | trim }}
             - --workers={{ .Values.controller.workers }}
             # Volumes grow while in use, so the resizer need not watch pods.
