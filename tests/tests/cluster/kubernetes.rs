@@ -4,10 +4,14 @@ use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Child;
 use std::sync::{Arc, Mutex};
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use cli_csi::pb::controller_client::ControllerClient;
+use cli_csi::pb::{self, volume_capability};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde_json::{Value, json};
 
@@ -77,7 +81,7 @@ struct Kubernetes {
     objects: Arc<Mutex<Objects>>,
     /// The first three bytes of the hosts' addresses.
     network: String,
-    /// By node, each with its address.
+    /// By node, each with its address. The CSI controller is among them once it runs.
     pods: BTreeMap<&'static str, (String, Child)>,
 }
 
@@ -162,6 +166,20 @@ impl Kubernetes {
         table[key].clone()
     }
 
+    /// Starts the CSI controller with the files of the driver's Secret, as the chart does. Returns its socket.
+    fn start_controller(&mut self, secret: &Value) -> PathBuf {
+        let socket = self.home.home("csi.sock");
+        let mut command = program(&["csi", "--controller", "--endpoint"]);
+        command.arg(&socket).process_group(0);
+        for (option, key) in [("--api-file", "addresses"), ("--token-file", "token"), ("--ca-file", "ca.crt")] {
+            let path = self.home.home(&format!("api-{key}"));
+            std::fs::write(&path, STANDARD.decode(secret["data"][key].as_str().unwrap()).unwrap()).unwrap();
+            command.arg(option).arg(path);
+        }
+        self.pods.insert("controller", (String::new(), command.spawn().unwrap()));
+        socket
+    }
+
     fn delete_namespace(&mut self) {
         for (_, pod) in self.pods.values() {
             kill_process(Pid::from_child(pod), Signal::TERM).unwrap();
@@ -181,6 +199,46 @@ impl Drop for Kubernetes {
             let _ = pod.wait();
         }
     }
+}
+
+/// Creates an encrypted claim of the chart's default kind, and attaches it to `node`. Returns the publish context.
+///
+/// It repeats each call as the sidecars do, because a pod is ready before its API listens.
+fn attach_claim(socket: &Path, node: &str) -> BTreeMap<String, String> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let connect = || runtime.block_on(cli_csi::connect(socket)).map_err(|error| error.to_string());
+    let mut controller = ControllerClient::new(wait_until("the driver to listen", connect));
+    let mode = volume_capability::access_mode::Mode::SingleNodeWriter.into();
+    let capability = pb::VolumeCapability {
+        access_type: Some(volume_capability::AccessType::Block(volume_capability::BlockVolume {})),
+        access_mode: Some(volume_capability::AccessMode { mode }),
+    };
+    let secrets = BTreeMap::from([("encryptionKey".to_owned(), "a".repeat(32))]);
+    let parameters = [("protocol", "nvme"), ("ha", "true"), ("encrypted", "true")];
+    let create = pb::CreateVolumeRequest {
+        name: "db".into(),
+        capacity_range: Some(pb::CapacityRange { required_bytes: 16 << 20, limit_bytes: 0 }),
+        volume_capabilities: vec![capability.clone()],
+        parameters: parameters.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
+        secrets: secrets.clone(),
+        ..Default::default()
+    };
+    let created = wait_until("the claim to be created", || {
+        runtime.block_on(controller.create_volume(create.clone())).map_err(|status| status.to_string())
+    });
+    let volume = created.into_inner().volume.unwrap();
+    let publish = pb::ControllerPublishVolumeRequest {
+        volume_id: volume.volume_id,
+        node_id: format!("{node},"),
+        volume_capability: Some(capability),
+        readonly: false,
+        secrets,
+        volume_context: volume.volume_context,
+    };
+    let attached = wait_until("the claim to be attached", || {
+        runtime.block_on(controller.controller_publish_volume(publish.clone())).map_err(|status| status.to_string())
+    });
+    attached.into_inner().publish_context
 }
 
 #[test]
@@ -213,8 +271,16 @@ fn storage_pods_form_one_cluster_and_take_it_back_with_a_wiped_node_and_a_moved_
     assert_eq!(kubernetes.setting(wiped, "state/cluster.toml", "id"), cluster);
     assert_eq!(kubernetes.setting(wiped, "state/node.toml", "id").as_integer(), Some(3));
     says(&kubernetes.exec(wiped, &["list-volumes"]), &["tank"]);
-    says(&kubernetes.exec(wiped, &["list-gateways"]), &[&format!("{}.4:", kubernetes.network)]);
+    let new_address = format!("{}.4:", kubernetes.network);
+    wait_until("the gateway's new address", || {
+        let gateways = kubernetes.exec(wiped, &["list-gateways"]);
+        if gateways.contains(&new_address) { Ok(()) } else { Err(gateways) }
+    });
     let secret = kubernetes.wait_api();
     assert_eq!(secret["data"]["ca.crt"], first_secret["data"]["ca.crt"]);
     assert_ne!(secret["data"]["token"], first_secret["data"]["token"]);
+
+    let context = attach_claim(&kubernetes.start_controller(&secret), founder);
+    assert_eq!(context["portals"].split(' ').count(), 2, "{context:?}");
+    says(&context["portals"], &[&format!("{}:4420,", kubernetes.pods[founder].0)]);
 }

@@ -68,7 +68,13 @@ fn encrypted_claim_needs_its_secret(kubernetes: &Kubernetes, driver: &Driver) ->
 }
 
 fn lost_node_is_fenced_and_its_pod_released(storage: &Storage, kubernetes: &Kubernetes, claim: &Claim) {
-    let old_session = storage.disk(claim, LOST);
+    // The restarted gateways may still be changing roles.
+    let old_session = wait_until("a session that writes", || {
+        let owner = storage.cluster.volume(&claim.id)["export"].as_str().unwrap().to_owned();
+        let disk = storage.log_in(&owner, claim, LOST, None).map_err(|error| error.to_string())?;
+        disk.write(7).map_err(|error| error.to_string())?;
+        Ok(disk)
+    });
     for (pod, claim) in [("db", "data"), ("other", "foreign")] {
         let spec = json!({"nodeName": LOST, "volumes": [{"persistentVolumeClaim": {"claimName": claim}}]});
         kubernetes.apply(&pod_path(pod), json!({"metadata": {"namespace": "shop", "name": pod}, "spec": spec}));
