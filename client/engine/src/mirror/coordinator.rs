@@ -48,6 +48,9 @@ pub struct Mirror {
     layers: Layers,
     equaliser: Equaliser,
     foreground: Foreground,
+    /// The last result of [`Self::check_health`]. It is false from any input that could change that result until every
+    /// part has run again.
+    is_healthy: bool,
 }
 
 impl Mirror {
@@ -72,6 +75,7 @@ impl Mirror {
             layers: Layers::default(),
             equaliser: Equaliser::new(&cfg),
             foreground: Foreground::new(&cfg),
+            is_healthy: false,
             replicas,
             cfg,
         }
@@ -90,6 +94,7 @@ impl Mirror {
             return;
         }
         let step = &mut Step::new(now, out);
+        self.is_healthy &= matches!(input, Input::Submit { .. } | Input::Reply { .. });
         match input {
             Input::Submit { id, op } => self.foreground.submit(step, id, op, self.phase.is_closing()),
             Input::Abort { id } => self.foreground.abort(step, &mut self.locks, id),
@@ -115,7 +120,11 @@ impl Mirror {
             Input::Close => self.begin_close(step),
             Input::Tick => self.on_tick(step),
         }
-        self.advance(step);
+        if !self.advance_healthy(step) {
+            self.is_healthy = false;
+            self.advance(step);
+            self.is_healthy = self.check_health();
+        }
     }
 
     pub(crate) fn use_small_extents(&mut self) {
@@ -213,7 +222,7 @@ impl Mirror {
 
     fn foreground(&mut self) -> (&mut Foreground, foreground::Context<'_>) {
         let Self { foreground, replicas, locks, flusher, dirty, reconciler, replay, equaliser, set, phase, .. } = self;
-        let generation = self.layers.generation();
+        let (generation, is_healthy) = (self.layers.generation(), self.is_healthy);
         (
             foreground,
             foreground::Context {
@@ -227,6 +236,7 @@ impl Mirror {
                 set,
                 phase,
                 generation,
+                is_healthy,
             },
         )
     }
@@ -243,6 +253,42 @@ impl Mirror {
     }
 
     // ---- the main loop --------------------------------------------------------------------------------------
+
+    /// Whether every replica is an attached member, and no change of the set, the definition or the catalogue is pending.
+    fn check_health(&self) -> bool {
+        let all = self.replicas.all();
+        self.phase.is_serving()
+            && self.set.members() == all
+            && self.set.live_members(&self.replicas) == all
+            && self.set.meets_minimum()
+            && self.set.awaited().is_empty()
+            && !self.set.is_changing()
+            && self.redefiner.is_idle()
+            && self.layers.is_idle()
+    }
+
+    /// The fast path of [`Self::advance`], with the same outputs: it leaves out the parts that have nothing to do in a
+    /// healthy mirror. Returns false if they must run.
+    fn advance_healthy(&mut self, step: &mut Step) -> bool {
+        // A request's reply can stop the session, fault a replica, or leave a region to reconcile or repair.
+        let is_quiet = self.is_healthy
+            && self.phase.is_serving()
+            && !self.replicas.has_faults()
+            && !step.needs_recheck()
+            && self.reconciler.is_idle()
+            && self.equaliser.has_nothing_to_do();
+        if !is_quiet {
+            return false;
+        }
+        debug_assert!(self.check_health(), "a request or its reply has changed the mirror's health");
+        self.advance_requests(step);
+        self.advance_dirty(step);
+        !self.needs_another_pass(step)
+    }
+
+    fn needs_another_pass(&self, step: &Step) -> bool {
+        self.replicas.has_faults() || self.locks.has_grants() || step.needs_recheck() || self.equaliser.needs_poll()
+    }
 
     /// Runs every part in turn, and repeats while one of them has left work for another.
     fn advance(&mut self, step: &mut Step) {
@@ -262,11 +308,7 @@ impl Mirror {
             self.advance_requests(step);
             self.advance_dirty(step);
             self.advance_close(step);
-            if !(self.replicas.has_faults()
-                || self.locks.has_grants()
-                || step.needs_recheck()
-                || self.equaliser.needs_poll())
-            {
+            if !self.needs_another_pass(step) {
                 // This comes last, so that the flush for an eviction does not wait behind the payloads.
                 return self.replicas.supply_stranded(step);
             }
@@ -350,7 +392,7 @@ impl Mirror {
         }
         let (foreground, mut cx) = self.foreground();
         foreground.advance(step, &mut cx);
-        let required = self.set.required(&self.replicas);
+        let required = if self.is_healthy { self.set.members() } else { self.set.required(&self.replicas) };
         self.flusher.advance(step, &mut self.replicas, required);
     }
 
@@ -383,6 +425,7 @@ impl Mirror {
     /// Passes a reply to the part that sent the request.
     fn on_reply(&mut self, step: &mut Step, slot: usize, tag: u64, attach: AttachId, reply: Reply) {
         let Some(sent) = self.replicas.accept_reply(step, slot, tag, attach, &reply) else { return };
+        self.is_healthy &= matches!(sent.purpose, Purpose::Op(_));
         match reply {
             // With these codes, `block` carries the epoch in which the replica is attached.
             Reply::Failed { code, block, .. } if code.what_next() == WhatNext::Stop => {

@@ -85,6 +85,11 @@ impl Layers {
         self.catalogue.version > 0 || self.next.is_some()
     }
 
+    /// Whether no catalogue waits and no change is being sealed.
+    pub fn is_idle(&self) -> bool {
+        self.next.is_none() && self.sealing.is_none()
+    }
+
     /// Sets the first catalogue, before any replica is attached.
     pub fn start(&mut self, catalogue: Arc<Catalogue>) {
         self.generation = catalogue.first_generation();

@@ -124,6 +124,11 @@ impl Reconciler {
         self.remaining() == 0
     }
 
+    /// Whether [`Self::advance`] has nothing to do, and no region waits for the equaliser.
+    pub fn is_idle(&self) -> bool {
+        self.finished && self.is_done() && !self.hold_reads && self.repaired.len() == 0
+    }
+
     /// Whether reads must wait because the session opened without a replica whose removal is not yet committed.
     ///
     /// A previous owner that was cut off may have left a write on that replica alone. The next session could take it as

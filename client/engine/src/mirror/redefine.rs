@@ -39,6 +39,11 @@ impl Redefiner {
         self.desired = desired;
     }
 
+    /// Whether the metadata asks for no change.
+    pub fn is_idle(&self) -> bool {
+        self.desired.add.is_none() && self.desired.remove.is_none()
+    }
+
     /// Takes the next step if it is safe. The mirror must be serving. `reconciled`: no region waits for reconciliation.
     /// `is_equalising`: a region is being equalised on this slot.
     pub fn advance(
@@ -49,8 +54,7 @@ impl Redefiner {
         reconciled: bool,
         is_equalising: impl Fn(usize) -> bool,
     ) {
-        let Desired { add, remove, .. } = &self.desired;
-        if add.is_none() && remove.is_none() || step.now < self.not_before {
+        if self.is_idle() || step.now < self.not_before {
             return;
         }
         // A replica outside the set may hold the only good copy of a region that is not reconciled yet (R8).
@@ -59,7 +63,7 @@ impl Redefiner {
         if !is_settled || set.is_changing() || set.live_members(replicas) != set.members() {
             return;
         }
-        if let Some(def) = add.as_ref().filter(|def| replicas.slot_of(def.replica).is_none()) {
+        if let Some(def) = self.desired.add.as_ref().filter(|def| replicas.slot_of(def.replica).is_none()) {
             set.propose_redefinition(step, replicas, Redefinition::Add(def.replica));
             self.in_doubt = Some(SlotChange::Add(def.clone()));
         } else if let Some(slot) = self.removable(replicas, set.members()) {

@@ -26,17 +26,19 @@ pub struct Context<'a> {
     pub phase: &'a Phase,
     /// The generation of new requests.
     pub generation: Generation,
+    /// Every replica is known to be an attached member, and the set is not changing.
+    pub is_healthy: bool,
 }
 
 impl Context<'_> {
     pub(super) fn live_members(&self) -> Mask {
-        self.set.live_members(self.replicas)
+        if self.is_healthy { self.set.members() } else { self.set.live_members(self.replicas) }
     }
 
     /// The replicas that must have completed a write or flush for it to be acknowledged now. `None` while nothing may
     /// be acknowledged (R2).
     pub(super) fn required_for_ack(&self) -> Option<Mask> {
-        if mutant::is(Mutant::AckBeforeCommit) {
+        if self.is_healthy || mutant::is(Mutant::AckBeforeCommit) {
             return Some(self.live_members());
         }
         self.set.allows_acknowledgements(self.replicas).then(|| self.set.required(self.replicas))

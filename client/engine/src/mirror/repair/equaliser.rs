@@ -93,6 +93,11 @@ impl Equaliser {
         self.jobs.is_empty()
     }
 
+    /// Whether no run is in progress, queued or delayed. Reconciliation and joins queue their regions elsewhere.
+    pub fn has_nothing_to_do(&self) -> bool {
+        self.is_idle() && !self.needs_poll && self.scheduler.is_empty()
+    }
+
     pub fn is_running(&self, region: RegionIndex) -> bool {
         self.jobs.contains_key(&region)
     }

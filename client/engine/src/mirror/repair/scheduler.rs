@@ -48,6 +48,11 @@ impl Scheduler {
         self.repairs.insert(region);
     }
 
+    /// Whether no repair or comparison is queued, and no region is delayed.
+    pub fn is_empty(&self) -> bool {
+        self.repairs.is_empty() && self.compares.is_empty() && self.retry_at.is_empty()
+    }
+
     pub fn has_repair(&self, region: RegionIndex) -> bool {
         self.repairs.contains(&region)
     }
