@@ -3,20 +3,21 @@
 //! Requests are admitted in arrival order. A request that cannot start takes no room, so reads and flushes pass writes
 //! that are waiting for members.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 
 use proto::mutant::{self, Mutant};
 
 use super::command::{Command, Kind};
 use super::context::Context;
-use super::op::Op;
+use super::op::{Op, Ops};
 use crate::mirror::limits;
 
 /// Request ids, which increase in arrival order.
 #[derive(Debug, Default)]
 pub struct Admission {
-    queued: BTreeSet<u64>,
+    /// In ascending order.
+    queued: VecDeque<u64>,
     /// Writes that are not examined again until writes may start.
     parked: BTreeSet<u64>,
 }
@@ -33,29 +34,44 @@ pub struct Pass {
 }
 
 impl Admission {
+    pub fn is_empty(&self) -> bool {
+        self.queued.is_empty() && self.parked.is_empty()
+    }
+
     pub fn push(&mut self, id: u64) {
-        self.queued.insert(id);
+        if self.queued.back().is_none_or(|last| *last < id) {
+            self.queued.push_back(id);
+        } else if let Err(at) = self.queued.binary_search(&id) {
+            self.queued.insert(at, id);
+        }
+    }
+
+    fn dequeue(&mut self, id: u64) {
+        if let Ok(at) = self.queued.binary_search(&id) {
+            self.queued.remove(at);
+        }
     }
 
     pub fn remove(&mut self, id: u64) {
-        self.queued.remove(&id);
+        self.dequeue(id);
         self.parked.remove(&id);
     }
 
     pub fn begin_pass(&mut self, cx: &Context) -> Pass {
         let writes_wait = writes_wait(cx);
-        if !writes_wait {
-            self.queued.append(&mut self.parked);
+        if !writes_wait && !self.parked.is_empty() {
+            self.queued.extend(std::mem::take(&mut self.parked));
+            self.queued.make_contiguous().sort_unstable();
         }
-        Pass { next: self.queued.first().copied(), writes_wait, restarted_writes: Vec::new(), zeroing_full: false }
+        Pass { next: self.queued.front().copied(), writes_wait, restarted_writes: Vec::new(), zeroing_full: false }
     }
 
     /// Takes the next request that may start from the queue.
-    pub fn admit_next(&mut self, pass: &mut Pass, ops: &BTreeMap<u64, Op>, cx: &mut Context) -> Option<u64> {
+    pub fn admit_next(&mut self, pass: &mut Pass, ops: &Ops, cx: &mut Context) -> Option<u64> {
         while let Some(id) = pass.next
             && ops.len() - self.queued.len() - self.parked.len() < limits::MAX_OPEN_OPS
         {
-            pass.next = self.queued.range(id + 1..).next().copied();
+            pass.next = self.queued.get(self.queued.partition_point(|queued| *queued <= id)).copied();
             let Op { command, had_effect, .. } = &ops[&id];
             let blocks = command.block.0..command.end();
             pass.zeroing_full = pass.zeroing_full || command.zeroes() && !has_room_to_zero(ops, command.count);
@@ -63,10 +79,10 @@ impl Admission {
             let held_back =
                 command.writes() && pass.restarted_writes.iter().any(overlaps) || command.zeroes() && pass.zeroing_full;
             if command.waits_with_writes() && pass.writes_wait {
-                self.queued.remove(&id);
+                self.dequeue(id);
                 self.parked.insert(id);
             } else if may_start(command, cx) && !held_back {
-                self.queued.remove(&id);
+                self.dequeue(id);
                 return Some(id);
             } else if *had_effect {
                 pass.restarted_writes.push(blocks);
@@ -99,7 +115,7 @@ fn writes_wait(cx: &Context) -> bool {
 }
 
 /// Discards are limited because a disk frees fragmented space piece by piece, and all other I/O waits meanwhile.
-fn has_room_to_zero(ops: &BTreeMap<u64, Op>, blocks: u32) -> bool {
+fn has_room_to_zero(ops: &Ops, blocks: u32) -> bool {
     let zeroing = ops.values().filter(|op| !op.is_queued() && op.command.zeroes());
     let zeroing: u64 = zeroing.map(|op| u64::from(op.command.count)).sum();
     zeroing == 0 || zeroing + u64::from(blocks) <= limits::MAX_ZEROED_BLOCKS

@@ -1,11 +1,15 @@
 //! An open request: its command, and how far it has come.
 
 use proto::id::FlushNo;
+use rustc_hash::FxHashMap;
 
 use super::command::Command;
 use super::query::Query;
 use super::read::Read;
 use super::write::Write;
+
+/// Open requests by id. Code whose outputs depend on their order must sort them.
+pub type Ops = FxHashMap<u64, Op>;
 
 #[derive(Debug)]
 pub enum Stage {

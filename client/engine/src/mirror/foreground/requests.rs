@@ -1,6 +1,6 @@
 //! The table of open requests, which moves each request through its stages and reports its outcome.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use proto::frame::{Code, Reply};
 use proto::id::{Generation, RegionIndex};
@@ -10,7 +10,7 @@ use super::admission::{self, Admission};
 use super::balance::ReadBalancer;
 use super::command::{Command, Kind};
 use super::context::Context;
-use super::op::{Op, Stage};
+use super::op::{Op, Ops, Stage};
 use super::query::Query;
 use super::read::{Progress, Read};
 use super::write::Write;
@@ -32,7 +32,7 @@ const LATE_MS: u64 = 40;
 pub struct Foreground {
     mirror_blocks: u64,
     write_cache: bool,
-    ops: BTreeMap<u64, Op>,
+    ops: Ops,
     last_id: u64,
     admission: Admission,
     /// Completed writes whose acknowledgement is withheld because the set is below its minimum size.
@@ -47,7 +47,7 @@ impl Foreground {
         Self {
             mirror_blocks: cfg.blocks,
             write_cache: cfg.write_cache,
-            ops: BTreeMap::new(),
+            ops: Ops::default(),
             last_id: 0,
             admission: Admission::default(),
             withheld: BTreeSet::new(),
@@ -130,14 +130,16 @@ impl Foreground {
         if !self.withheld.is_empty() && cx.set.meets_minimum() && cx.set.allows_acknowledgements(cx.replicas) {
             std::mem::take(&mut self.withheld).into_iter().for_each(|id| step.complete(id, OpOutcome::Done));
         }
-        if cx.phase.runs_requests() {
+        if !self.admission.is_empty() && cx.phase.runs_requests() {
             let mut pass = self.admission.begin_pass(cx);
             while let Some(id) = self.admission.admit_next(&mut pass, &self.ops, cx) {
                 self.on_admitted(step, cx, id);
             }
         }
         if step.take_recheck() {
-            for id in self.ops.keys().copied().collect::<Vec<_>>() {
+            let mut ids: Vec<u64> = self.ops.keys().copied().collect();
+            ids.sort_unstable();
+            for id in ids {
                 self.recheck(step, cx, id);
             }
         }
@@ -400,7 +402,8 @@ impl Foreground {
 
     /// Ends each request for which `outcome` returns one. Those requests must hold no lock.
     fn end_where(&mut self, step: &mut Step, outcome: impl Fn(&Op) -> Option<OpOutcome>) {
-        let ended: Vec<_> = self.ops.iter().filter_map(|(id, op)| Some((*id, outcome(op)?))).collect();
+        let mut ended: Vec<_> = self.ops.iter().filter_map(|(id, op)| Some((*id, outcome(op)?))).collect();
+        ended.sort_unstable_by_key(|(id, _)| *id);
         for (id, outcome) in ended {
             self.end_unlocked(step, id, outcome);
         }
@@ -424,6 +427,6 @@ impl OpenWrites for Foreground {
     }
 
     fn any_pending_on(&self, slot: usize, last: u64) -> bool {
-        self.ops.range(..=last).filter_map(|(_, op)| op.write()).any(|write| write.is_pending_on(slot))
+        self.ops.iter().any(|(id, op)| *id <= last && op.write().is_some_and(|write| write.is_pending_on(slot)))
     }
 }
