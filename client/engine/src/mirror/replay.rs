@@ -219,7 +219,7 @@ impl Replay {
         {
             let (request, targets) = (write.request(), replicas.live());
             regions_of(write.block, write.count).for_each(|region| dirty.begin_change(replicas, region, targets, true));
-            replicas.send_write(step, targets, Purpose::Replay(self.next), &request);
+            replicas.send_write(step, targets, Purpose::Replay(self.next), request);
             self.in_flight.insert(self.next, targets);
             self.next += 1;
         }

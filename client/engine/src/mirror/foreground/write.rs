@@ -49,7 +49,7 @@ impl Write {
         for region in command.regions() {
             cx.dirty.begin_change(cx.replicas, region, targets, true);
         }
-        cx.replicas.send_write(step, targets, Purpose::Op(id), &command.write_request());
+        cx.replicas.send_write(step, targets, Purpose::Op(id), command.write_request());
         Self {
             id,
             sent: targets,

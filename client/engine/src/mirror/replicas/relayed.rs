@@ -74,6 +74,9 @@ impl Relayed {
 
     /// Any request was answered after `took_ms`. Returns its share, if it is one.
     pub fn on_reply(&mut self, now: u64, tag: u64, took_ms: u64, is_costly: impl Fn(usize) -> bool) -> Option<Share> {
+        if self.shares.is_empty() {
+            return None;
+        }
         for (_, share) in self.shares.range_mut(tag..tag + MAX_REPLICAS as u64) {
             if share.relay_tag == tag && share.stage == Stage::Sent && !mutant::is(Mutant::LostRelayUnnoticed) {
                 let least_ms = if is_costly(share.slot) { COSTLY_LATE_MS } else { LATE_MS };

@@ -84,6 +84,9 @@ impl Router {
             WritePath::Auto => with(Reach::Slow),
             WritePath::Direct => return None,
         };
+        if group.len() < 2 {
+            return None;
+        }
         // A payload must not travel to a distant replica and back.
         let near = (group & write.members) - with(Reach::Slow);
         let mut relays: Vec<usize> = if near.is_empty() { group & write.members } else { near }.iter().collect();

@@ -156,7 +156,7 @@ impl Replicas {
     }
 
     /// Sends a write to each of `targets`. Its payload may travel through one of them.
-    pub fn send_write(&mut self, step: &mut Step, targets: Mask, purpose: Purpose, request: &Request) {
+    pub fn send_write(&mut self, step: &mut Step, targets: Mask, purpose: Purpose, request: Request) {
         let (writer, table) = self.writer();
         writer.send(step, table, targets, purpose, request);
     }

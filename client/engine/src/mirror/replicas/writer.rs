@@ -52,7 +52,7 @@ impl Writer {
     }
 
     /// Sends a write, a discard or a write of zeroes. Each of `targets` answers it once.
-    pub fn send(&mut self, step: &mut Step, mut table: Table, targets: Mask, purpose: Purpose, request: &Request) {
+    pub fn send(&mut self, step: &mut Step, mut table: Table, targets: Mask, purpose: Purpose, request: Request) {
         let mut direct = targets;
         if let (generation, Request::Write { block, fua, sums, data }) = request.parts()
             && let Some(Route { relay, others }) = self.route(step.now, &table, targets, *block, data.len())
@@ -71,7 +71,9 @@ impl Writer {
             table.emit(step, relay, relay_tag, Request::Payload { replica, data: data.clone(), forward });
             direct = targets - others - Mask::one(relay);
         }
-        direct.iter().for_each(|slot| _ = table.send(step, slot, purpose, request.clone()));
+        for (slot, request) in direct.iter().zip(std::iter::repeat_n(request, direct.len())) {
+            table.send(step, slot, purpose, request);
+        }
     }
 
     fn route(&self, now: u64, table: &Table, targets: Mask, block: BlockIndex, bytes: usize) -> Option<Route> {
