@@ -67,7 +67,7 @@ impl Offload {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.writes.is_empty() && self.reads.is_empty()
+        self.writes.is_empty() && self.reads.is_empty() && self.unstarted.is_empty()
     }
 
     pub(super) fn write(&mut self, id: u64, key: Option<Arc<VolumeKey>>, offset: u64, data: Bytes, fua: bool) {

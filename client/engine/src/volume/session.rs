@@ -272,6 +272,9 @@ struct Part {
     is_aborted: bool,
 }
 
+/// A longer list of a request's parts is not kept for the next request.
+const MAX_SPARE_OPS: usize = 64;
+
 /// A mirror, its operation, and the bytes to skip and to take of a read's data.
 type PartOp = (usize, MirrorOp, (usize, usize));
 
@@ -301,6 +304,8 @@ pub struct VolumeSession {
     /// The time of the last step.
     now: u64,
     scratch: Vec<Output>,
+    /// An empty list, whose memory the next read or write uses.
+    spare_ops: Vec<PartOp>,
 }
 
 impl VolumeSession {
@@ -329,6 +334,7 @@ impl VolumeSession {
             held: VecDeque::new(),
             stopped: false,
             scratch: Vec::new(),
+            spare_ops: Vec::new(),
         }
     }
 
@@ -483,8 +489,10 @@ impl VolumeSession {
         }
         self.run_layers(now, out);
         self.run_distance(now, &mut complete, out);
-        out.extend(self.offload.take_unstarted().map(|(id, work)| SessionOutput::Work { id, work }));
-        let may_reply = !self.stopped && !self.snapshots.holds_replies();
+        if !self.offload.is_empty() {
+            out.extend(self.offload.take_unstarted().map(|(id, work)| SessionOutput::Work { id, work }));
+        }
+        let may_reply = !self.held.is_empty() && !self.stopped && !self.snapshots.holds_replies();
         if (now < lease_until || mutant::is(Mutant::ReplyAfterLease)) && may_reply {
             out.extend(self.held.drain(..).map(|(id, ended)| SessionOutput::Ended { id, ended }));
         }
@@ -666,9 +674,10 @@ impl VolumeSession {
             self.submit_zeroings(now, &extent(&request), out);
         }
         let writes_through = self.flushes.writes_through(now);
-        let mut ops: Vec<PartOp> = Vec::new();
+        let mut ops;
         match request {
             BlockRequest::Read { offset, len } => {
+                ops = std::mem::take(&mut self.spare_ops);
                 for piece in self.request_pieces(offset, len.into()) {
                     let block = piece.offset / BLOCK_SIZE;
                     let count = (piece.offset + piece.len).div_ceil(BLOCK_SIZE) - block;
@@ -676,12 +685,10 @@ impl VolumeSession {
                     ops.push((piece.mirror, op, ((piece.offset % BLOCK_SIZE) as usize, piece.len as usize)));
                 }
             }
-            BlockRequest::Write { offset, data, fua } => {
+            BlockRequest::Write { offset, mut data, fua } => {
                 let fua = fua || self.flushes.on_cached_write(data.len()) || writes_through;
-                let mut at = 0;
+                ops = std::mem::take(&mut self.spare_ops);
                 for piece in self.request_pieces(offset, data.len() as u64) {
-                    let mut data = data.slice(at..at + piece.len as usize);
-                    at += piece.len as usize;
                     for part in by_alignment(piece) {
                         let data = data.split_to(part.len as usize);
                         ops.push((part.mirror, write_op(part, data, fua), (0, 0)));
@@ -744,30 +751,32 @@ impl VolumeSession {
         self.start(now, id, Pending { query, ..Pending::new(ops.len()) }, ops, out);
     }
 
-    fn start(&mut self, now: u64, id: u64, request: Pending, ops: Vec<PartOp>, out: &mut Vec<SessionOutput>) {
+    fn start(&mut self, now: u64, id: u64, request: Pending, mut ops: Vec<PartOp>, out: &mut Vec<SessionOutput>) {
         if ops.is_empty() {
             return self.end(id, request);
         }
         self.requests.insert(id, request);
-        for (index, (mirror, op, bytes)) in ops.into_iter().enumerate() {
+        for (index, (mirror, op, bytes)) in ops.drain(..).enumerate() {
             self.part(now, id, index, mirror, op, bytes, out);
+        }
+        if ops.capacity() <= MAX_SPARE_OPS {
+            self.spare_ops = ops;
         }
     }
 
     /// The pieces of a range, each small enough for one request to a mirror.
-    fn request_pieces(&self, offset: u64, len: u64) -> Vec<Piece> {
+    fn request_pieces(&self, offset: u64, len: u64) -> impl Iterator<Item = Piece> + use<> {
         let most = u64::from(MAX_REQUEST_BLOCKS) * BLOCK_SIZE;
-        let mut pieces = Vec::new();
-        for mut piece in self.stripe.pieces(offset, len) {
-            while piece.len > 0 {
+        self.stripe.pieces(offset, len).flat_map(move |mut piece| {
+            std::iter::from_fn(move || {
                 // An unaligned piece is shortened so that it spans at most `MAX_REQUEST_BLOCKS`.
                 let len = piece.len.min(most - piece.offset % BLOCK_SIZE);
-                pieces.push(Piece { len, ..piece });
+                let next = Piece { len, ..piece };
                 piece.offset += len;
                 piece.len -= len;
-            }
-        }
-        pieces
+                (len > 0).then_some(next)
+            })
+        })
     }
 
     fn zero_ops(&self, offset: u64, len: u64, fua: bool, discard: bool, ops: &mut Vec<PartOp>) {
@@ -820,6 +829,7 @@ impl VolumeSession {
         match outcome {
             OpOutcome::Done => {}
             OpOutcome::Partial { .. } => unreachable!("the origin completes it first"),
+            OpOutcome::Data(data) if request.parts == 1 && part.take == data.len() => request.data = vec![data],
             OpOutcome::Data(data) => {
                 request.data.resize(request.parts, Bytes::new());
                 request.data[part.index] = data.slice(part.skip..part.skip + part.take);

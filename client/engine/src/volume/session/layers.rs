@@ -309,7 +309,7 @@ impl VolumeSession {
 
     /// Reads a range from the volume's own replicas, to learn which of its blocks are absent.
     fn check(&mut self, now: u64, task: u64, bytes: Range<u64>, out: &mut Vec<SessionOutput>) {
-        let pieces = self.request_pieces(bytes.start, bytes.end - bytes.start);
+        let pieces: Vec<_> = self.request_pieces(bytes.start, bytes.end - bytes.start).collect();
         self.origin.flatten.iter_mut().for_each(|flatten| flatten.on_split(task, pieces.len()));
         for piece in pieces {
             let (id, offset) = (self.next_op, self.stripe.volume_offset(piece.mirror, piece.offset));
@@ -377,7 +377,7 @@ impl VolumeSession {
     /// Writes data that a flattening has read.
     fn fill(&mut self, now: u64, task: u64, mut data: Bytes, out: &mut Vec<SessionOutput>) {
         let Some(offset) = self.origin.flatten.as_ref().and_then(|flatten| flatten.offset_of(task)) else { return };
-        let pieces = self.request_pieces(offset, data.len() as u64);
+        let pieces: Vec<_> = self.request_pieces(offset, data.len() as u64).collect();
         self.origin.flatten.iter_mut().for_each(|flatten| flatten.on_split(task, pieces.len()));
         for piece in pieces {
             let (id, block) = (self.next_op, BlockIndex(piece.offset / BLOCK_SIZE));

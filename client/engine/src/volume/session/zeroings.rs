@@ -172,6 +172,9 @@ impl VolumeSession {
     /// The requests that have not examined all of `bytes` submit their remaining bytes now. A later write would otherwise pass
     /// them, and then be zeroed (R4).
     pub(super) fn submit_zeroings(&mut self, now: u64, bytes: &Range<u64>, out: &mut Vec<SessionOutput>) {
+        if self.zeroings.open.is_empty() {
+            return;
+        }
         let overlapping = self.zeroings.open.iter().filter(|(_, (_, zeroing))| overlap(&zeroing.rest(), bytes));
         for number in overlapping.map(|(number, _)| *number).collect::<Vec<_>>() {
             self.zero_rest(now, number, out);
