@@ -242,7 +242,6 @@ struct Pending {
     data: Vec<Bytes>,
     outcome: Option<BlockOutcome>,
     compared: Option<Comparison>,
-    ops: Vec<(usize, u64)>,
     query: Option<Box<Query>>,
     /// Its whole blocks are zeroed in several parts, of which some may have had an effect. An abort drops none of them (R4).
     runs_to_end: bool,
@@ -723,11 +722,11 @@ impl VolumeSession {
         if self.abort_zeroing(now, id, out) {
             return;
         }
-        let mut ops = self.requests.get(&id).map(|r| r.ops.clone()).unwrap_or_default();
-        if self.requests.get(&id).is_some_and(|request| request.runs_to_end) {
-            // A partial block may wait for an origin that is down.
-            ops.retain(|(_, op)| self.parts.get(op).is_some_and(|part| part.op.is_some()));
-        }
+        let runs_to_end = self.requests.get(&id).is_some_and(|request| request.runs_to_end);
+        // Of a request that runs to its end, only partial blocks are aborted. They may wait for an origin that is down.
+        let parts = self.parts.iter().filter(|(_, part)| part.request == id && (!runs_to_end || part.op.is_some()));
+        let mut ops: Vec<(usize, u64)> = parts.map(|(op, part)| (part.mirror, *op)).collect();
+        ops.sort_unstable_by_key(|(_, op)| *op);
         if mutant::is(Mutant::AbortAtOnce) && !ops.is_empty() {
             self.held.push_back((id, Ended::Block(BlockOutcome::Aborted)));
         }
@@ -817,7 +816,6 @@ impl VolumeSession {
             self.snapshots.catalogue().version > 0 && matches!(op, MirrorOp::Read { .. } | MirrorOp::Merge { .. });
         let kept = may_need_origin.then(|| op.clone());
         self.parts.insert(id, Part { request, index, mirror, skip, take, since, op: kept, is_aborted: false });
-        self.requests.get_mut(&request).expect("the caller inserted it").ops.push((mirror, id));
         self.mirror(now, mirror, Input::Submit { id, op }, out);
     }
 
@@ -864,17 +862,7 @@ impl VolumeSession {
 
 impl Pending {
     fn new(parts: usize) -> Self {
-        let ops = Vec::with_capacity(parts);
-        Self {
-            parts,
-            left: parts,
-            data: Vec::new(),
-            outcome: None,
-            compared: None,
-            ops,
-            query: None,
-            runs_to_end: false,
-        }
+        Self { parts, left: parts, data: Vec::new(), outcome: None, compared: None, query: None, runs_to_end: false }
     }
 
     /// Keeps the first failure, except that any other failure replaces an abort.

@@ -131,7 +131,6 @@ impl VolumeSession {
         let pending = self.requests.get_mut(&request.id).expect("a request outlives its parts");
         pending.left += ops.len();
         pending.runs_to_end = true;
-        pending.ops.retain(|(_, op)| self.parts.contains_key(op));
         for (mirror, op, bytes) in ops {
             self.part(now, request.id, 0, mirror, op, bytes, out);
         }
