@@ -23,6 +23,7 @@ use proto::id::{ClusterId, Epoch, NodeId, RegionIndex, ReplicaId, SetVersion, Vo
 use proto::runtime::workers::{self, Job};
 use proto::stats::VolumeSample;
 use proto::tls::Tls;
+use rustc_hash::FxHashMap;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
@@ -175,7 +176,7 @@ impl Waiter {
 
 struct Inner {
     session: VolumeSession,
-    waiters: BTreeMap<u64, Waiter>,
+    waiters: FxHashMap<u64, Waiter>,
     next_request: u64,
     counters: Counters,
     outputs: Vec<SessionOutput>,
@@ -229,7 +230,7 @@ impl Volume {
         }
         let inner = Inner {
             session: if config.remote { session.at_a_distance(config.device.bytes) } else { session },
-            waiters: BTreeMap::new(),
+            waiters: FxHashMap::default(),
             next_request: 1,
             counters: Counters::default(),
             outputs: Vec::new(),
@@ -414,6 +415,7 @@ impl Volume {
     /// Starts an initiator's request, unless the device is gone.
     fn begin(
         &self,
+        now_us: u64,
         sink: &Rc<dyn CompletionSink>,
         tag: u64,
         counted: Option<Counted>,
@@ -424,7 +426,9 @@ impl Volume {
         }
         busy_poll::asked(1);
         let id = self.register(Waiter::Initiator { sink: sink.clone(), tag, counted });
-        self.step(input(id), false);
+        let mut inner = self.inner.borrow_mut();
+        self.step_inner(&mut inner, now_us, input(id));
+        self.deliver(inner, false);
     }
 
     fn register(&self, waiter: Waiter) -> u64 {
@@ -445,18 +449,17 @@ impl Volume {
     /// Steps the state machine and applies its outputs. Unless `deliver` is set, the volume's task delivers completions.
     fn step(&self, input: SessionInput, deliver: bool) {
         let mut inner = self.inner.borrow_mut();
-        self.step_inner(&mut inner, input);
+        self.step_inner(&mut inner, now_us(), input);
         self.deliver(inner, deliver);
     }
 
-    fn step_inner(&self, inner: &mut Inner, input: SessionInput) {
+    /// `now_us` must have been read after the input arrived (R3).
+    fn step_inner(&self, inner: &mut Inner, now_us: u64, input: SessionInput) {
         assert!(!std::mem::replace(&mut inner.stepping, true), "an earlier step of this volume panicked");
         if self.idle.replace(false) {
             self.wake.notify_one();
         }
         let mut outputs = std::mem::take(&mut inner.outputs);
-        // Read the clock once, after the input arrived (R3).
-        let now_us = now_us();
         inner.session.step(now_us / 1_000, self.config.lease_until.load(Ordering::Acquire), input, &mut outputs);
         for output in outputs.drain(..) {
             match output {
@@ -542,9 +545,9 @@ impl Volume {
             self.wake.notify_one();
             return;
         }
-        let ended = std::mem::take(&mut inner.deferred);
+        let mut completions = std::mem::take(&mut inner.deferred);
         drop(inner);
-        for (waiter, ended) in ended {
+        for (waiter, ended) in completions.drain(..) {
             match (waiter, ended) {
                 (Waiter::Initiator { sink, tag, .. }, Ended::Block(outcome)) => sink.complete(tag, outcome),
                 (Waiter::Compare(answer), Ended::Compared(comparison)) => {
@@ -553,6 +556,11 @@ impl Volume {
                 (Waiter::Compare(_), Ended::Block(_)) => {}
                 (Waiter::Initiator { .. }, Ended::Compared(_)) => unreachable!("initiators do not compare"),
             }
+        }
+        // The list's memory is reused, unless a sink has caused further completions.
+        let mut inner = self.inner.borrow_mut();
+        if inner.deferred.is_empty() {
+            inner.deferred = completions;
         }
     }
 
@@ -586,9 +594,10 @@ impl LinkEvents for Volume {
     fn replies(&self, node: NodeId, replies: &mut Vec<(Header, Reply)>) {
         busy_poll::answered();
         let mut inner = self.inner.borrow_mut();
+        let now_us = now_us();
         for (header, reply) in replies.drain(..) {
             let Header { channel, tag, attach, .. } = header;
-            self.step_inner(&mut inner, SessionInput::Reply { node, channel, tag, attach, reply });
+            self.step_inner(&mut inner, now_us, SessionInput::Reply { node, channel, tag, attach, reply });
         }
         self.deliver(inner, true);
     }
@@ -600,8 +609,9 @@ impl BlockDevice for Volume {
     }
 
     fn submit(&self, sink: &Rc<dyn CompletionSink>, tag: u64, request: BlockRequest) {
-        let counted = self.inner.borrow_mut().counters.begin(now_us, &request);
-        self.begin(sink, tag, Some(counted), |id| SessionInput::SubmitFor {
+        let now_us = now_us();
+        let counted = self.inner.borrow_mut().counters.begin(|| now_us, &request);
+        self.begin(now_us, sink, tag, Some(counted), |id| SessionInput::SubmitFor {
             id,
             requester: sink.requester(tag),
             request,
@@ -609,12 +619,13 @@ impl BlockDevice for Volume {
     }
 
     fn confirm(&self, sink: &Rc<dyn CompletionSink>, tag: u64) {
-        let counted = self.inner.borrow_mut().counters.begin(now_us, &BlockRequest::Flush);
-        self.begin(sink, tag, Some(counted), |id| SessionInput::Confirm { id });
+        let now_us = now_us();
+        let counted = self.inner.borrow_mut().counters.begin(|| now_us, &BlockRequest::Flush);
+        self.begin(now_us, sink, tag, Some(counted), |id| SessionInput::Confirm { id });
     }
 
     fn query_allocation(&self, sink: &Rc<dyn CompletionSink>, tag: u64, bytes: Range<u64>) {
-        self.begin(sink, tag, None, |id| SessionInput::Allocation { id, bytes });
+        self.begin(now_us(), sink, tag, None, |id| SessionInput::Allocation { id, bytes });
     }
 
     fn stripe_bytes(&self) -> u64 {
@@ -622,10 +633,11 @@ impl BlockDevice for Volume {
     }
 
     fn abort(&self, sink: &Rc<dyn CompletionSink>, tag: u64) {
-        let found = self.inner.borrow().waiters.iter().find_map(|(id, waiter)| match waiter {
+        let id_if_meant = |(id, waiter): (&u64, &Waiter)| match waiter {
             Waiter::Initiator { sink: s, tag: t, .. } if *t == tag && Rc::ptr_eq(s, sink) => Some(*id),
             _ => None,
-        });
+        };
+        let found = self.inner.borrow().waiters.iter().filter_map(id_if_meant).min();
         if let Some(id) = found {
             self.step(SessionInput::Abort { id }, false);
         }
