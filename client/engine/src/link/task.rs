@@ -59,6 +59,8 @@ pub struct LinkQueue {
     lanes: RefCell<Lanes>,
     /// Wakes the task of each lane.
     wake: [Notify; MAX_LANES],
+    /// A frame has woken the lane's task since its last send, so further frames need not.
+    is_woken: [Cell<bool>; MAX_LANES],
     /// The link has become busy enough for more lanes.
     busy: Notify,
 }
@@ -92,7 +94,9 @@ impl LinkQueue {
         if !self.up.get() {
             return;
         }
-        if let Some(lane) = self.lanes.borrow_mut().push(frame) {
+        if let Some(lane) = self.lanes.borrow_mut().push(frame)
+            && !self.is_woken[lane].replace(true)
+        {
             self.wake[lane].notify_one();
         }
     }
@@ -265,6 +269,7 @@ async fn serve(
         if queue.lanes.borrow_mut().review(now) {
             queue.busy.notify_one();
         }
+        queue.is_woken[lane].set(false);
         queue.lanes.borrow_mut().send(lane, |frames| outgoing.send(now, frames))?;
         let mut received = tokio::select! {
             biased;
