@@ -7,6 +7,7 @@ use std::io;
 use std::pin::pin;
 use std::time::Duration;
 
+use bytes::BytesMut;
 use futures::future::select_all;
 use proto::frame::{Capabilities, Code, Encoded, FrameReader, Header, Kind, PeerRole, Reply, Request};
 use proto::id::{AttachId, ClusterId, NodeId, VolumeId};
@@ -57,6 +58,8 @@ pub struct LinkQueue {
     up: Cell<bool>,
     capabilities: Cell<Capabilities>,
     lanes: RefCell<Lanes>,
+    /// The buffer that the heads of reads and writes share.
+    heads: RefCell<BytesMut>,
     /// Wakes the task of each lane.
     wake: [Notify; MAX_LANES],
     /// A frame has woken the lane's task since its last send, so further frames need not.
@@ -99,6 +102,12 @@ impl LinkQueue {
         {
             self.wake[lane].notify_one();
         }
+    }
+
+    /// Encodes a request in the form that the node understands, and queues it like [`Self::push`].
+    pub(crate) fn push_request(&self, request: Request, channel: u32, attach: AttachId, tag: u64) {
+        let frame = request.for_peer(self.capabilities()).encode_in(&mut self.heads.borrow_mut(), channel, attach, tag);
+        self.push(frame);
     }
 
     /// Runs a function that may queue frames on any lane.

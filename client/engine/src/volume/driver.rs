@@ -464,8 +464,7 @@ impl Volume {
         for output in outputs.drain(..) {
             match output {
                 SessionOutput::Send { node, channel, attach, tag, request } => {
-                    let link = &self.links.borrow()[&node];
-                    link.push(request.for_peer(link.capabilities()).encode(channel, attach, tag));
+                    self.links.borrow()[&node].push_request(request, channel, attach, tag);
                 }
                 SessionOutput::Ended { id, ended } => {
                     if let Some(waiter) = inner.waiters.remove(&id) {

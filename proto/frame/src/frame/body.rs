@@ -5,27 +5,50 @@ use uuid::Uuid;
 
 use super::{Encoded, FrameError, HEADER_LEN, Header};
 
+/// The size of a buffer that heads share.
+const SHARED_BYTES: usize = 4 << 10;
+
 /// Assembles a frame, and fills in the header's lengths and the body's checksum.
-pub(super) fn assemble(
-    mut header: Header,
+pub(super) fn assemble(header: Header, payload: Bytes, body_hint: usize, fill: impl FnOnce(&mut BytesMut)) -> Encoded {
+    assemble_in(None, header, payload, body_hint, fill)
+}
+
+/// Like [`assemble`]. With `shared`, an empty buffer, the head is a slice of that buffer.
+pub(super) fn assemble_in(
+    shared: Option<&mut BytesMut>,
+    header: Header,
     payload: Bytes,
     body_hint: usize,
     fill: impl FnOnce(&mut BytesMut),
 ) -> Encoded {
     // The capacity is exact for reads, writes and their replies, so freezing the buffer does not allocate.
     let crc = if body_hint > 0 { 4 } else { 0 };
-    let mut head = BytesMut::with_capacity(HEADER_LEN + body_hint + crc);
-    head.put_bytes(0, HEADER_LEN);
-    fill(&mut head);
+    let len = HEADER_LEN + body_hint + crc;
+    let head = if let Some(shared) = shared {
+        if shared.capacity() < len {
+            shared.reserve(len.max(SHARED_BYTES));
+        }
+        put_head(shared, header, payload.len(), fill);
+        shared.split()
+    } else {
+        let mut head = BytesMut::with_capacity(len);
+        put_head(&mut head, header, payload.len(), fill);
+        head
+    };
+    Encoded { head: head.freeze(), payload }
+}
+
+fn put_head(head: &mut BytesMut, mut header: Header, payload_len: usize, fill: impl FnOnce(&mut BytesMut)) {
+    head.extend_from_slice(&[0; HEADER_LEN]);
+    fill(head);
     let body = head.len() - HEADER_LEN;
     if body > 0 {
         let crc = crc32fast::hash(&head[HEADER_LEN..]);
-        head.put_u32_le(crc);
+        head.extend_from_slice(&crc.to_le_bytes());
         header.body_len = body as u32 + 4;
     }
-    header.payload_len = payload.len() as u32;
+    header.payload_len = payload_len as u32;
     head[..HEADER_LEN].copy_from_slice(&header.encode());
-    Encoded { head: head.freeze(), payload }
 }
 
 /// Reads a body whose checksum has been verified.

@@ -217,6 +217,20 @@ mod tests {
     }
 
     #[test]
+    fn heads_that_share_a_buffer_equal_those_that_do_not() {
+        let data = Bytes::from(vec![7; BLOCK_SIZE as usize]);
+        let requests = [
+            Request::Read { block: BlockIndex(1), count: 1 },
+            Request::Write { block: BlockIndex(2), fua: true, sums: block_sums(&data), data },
+            Request::Ping,
+        ];
+        let (mut heads, attach) = (BytesMut::new(), AttachId::default());
+        let tagged = || (0..300u64).zip(requests.iter().cycle());
+        let shared: Vec<_> = tagged().map(|(tag, request)| request.encode_in(&mut heads, 1, attach, tag)).collect();
+        assert!(tagged().map(|(tag, request)| request.encode(1, attach, tag)).eq(shared));
+    }
+
+    #[test]
     fn an_invalid_frame_is_reported_at_once() {
         let mut reader = FrameReader::default();
         reader.space().put_slice(&[7; HEADER_LEN]);

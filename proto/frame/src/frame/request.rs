@@ -12,7 +12,7 @@ use proto_base::limits::{
     BLOCK_SIZE, MAX_DISCARD_BLOCKS, MAX_QUERY_BLOCKS, MAX_REPLICAS, MAX_REQUEST_BLOCKS, REGION_BLOCKS,
 };
 
-use super::body::{BodyReader, assemble, put_text};
+use super::body::{BodyReader, assemble, assemble_in, put_text};
 use super::{Capabilities, Encoded, FLAG_FUA, FrameError, Header};
 
 const MAX_NAME: usize = 256;
@@ -326,6 +326,17 @@ impl Request {
 
     /// Encodes the request. The payload is shared, not copied.
     pub fn encode(&self, channel: u32, attach: AttachId, tag: u64) -> Encoded {
+        self.encode_with(None, channel, attach, tag)
+    }
+
+    /// Like [`Self::encode`], but the head of a read or a write is a slice of `heads`, which must be empty and stays so.
+    /// Use one buffer per peer, because each head keeps the memory of its neighbours.
+    #[doc(hidden)]
+    pub fn encode_in(&self, heads: &mut bytes::BytesMut, channel: u32, attach: AttachId, tag: u64) -> Encoded {
+        self.encode_with(Some(heads), channel, attach, tag)
+    }
+
+    fn encode_with(&self, heads: Option<&mut bytes::BytesMut>, channel: u32, attach: AttachId, tag: u64) -> Encoded {
         let (generation, request) = self.parts();
         let mut header = Header {
             kind: self.kind(),
@@ -391,7 +402,7 @@ impl Request {
             }
             Self::Read { block, count } | Self::Allocation { block, count } => {
                 (header.block, header.count) = (block.0, *count);
-                assemble(header, none, 0, |_| ())
+                assemble_in(heads, header, none, 0, |_| ())
             }
             Self::Written { block, count } => {
                 (header.block, header.count, header.flags) = (block.0, *count, FLAG_WRITTEN);
@@ -400,7 +411,7 @@ impl Request {
             Self::Write { block, fua, sums, data } => {
                 (header.block, header.count) = (block.0, sums.len() as u32);
                 header.flags = if *fua { FLAG_FUA } else { 0 };
-                assemble(header, data.clone(), sums.len() * 4, |b| put_sums(b, sums))
+                assemble_in(heads, header, data.clone(), sums.len() * 4, |b| put_sums(b, sums))
             }
             Self::WriteZeroes { block, count, fua } => {
                 (header.block, header.count) = (block.0, *count);
