@@ -45,6 +45,9 @@ impl Outgoing {
 
     /// Moves the first headers and payloads of `other` to this queue, until it holds at least `bytes`.
     pub(crate) fn fill_from(&mut self, other: &mut Self, bytes: usize) {
+        if self.is_empty() && other.bytes <= bytes {
+            return std::mem::swap(self, other);
+        }
         while self.bytes < bytes
             && let Some(chunk) = other.chunks.pop_front()
         {

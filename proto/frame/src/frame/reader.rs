@@ -129,9 +129,10 @@ impl FrameReader {
             if payload >= workers::LARGE_BYTES { BULK_FRAMES } else { self.bulk_frames.saturating_sub(1) };
         if self.common.len() >= whole {
             self.after_small = payload < LARGE;
-            let mut frame = self.common.split_to(whole).freeze();
-            let payload = frame.split_off(HEADER_LEN + body);
-            return Ok(Some(RawFrame { header, body: frame.split_off(HEADER_LEN), payload }));
+            self.common.advance(HEADER_LEN);
+            let mut take = |len: usize| if len == 0 { Bytes::new() } else { self.common.split_to(len).freeze() };
+            let body = take(body);
+            return Ok(Some(RawFrame { header, body, payload: take(payload) }));
         }
         if payload < LARGE || self.common.len() < HEADER_LEN + body {
             self.common.reserve(whole.min(HEADER_LEN + body + LARGE) - self.common.len());

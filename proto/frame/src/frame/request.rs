@@ -110,7 +110,10 @@ impl TryFrom<u8> for Kind {
             Kind::ListChanges,
             Kind::Measure,
         ];
-        ALL.into_iter().find(|k| *k as u8 == byte).ok_or(FrameError::Kind(byte))
+        ALL.get(usize::from(byte).wrapping_sub(1))
+            .copied()
+            .filter(|kind| *kind as u8 == byte)
+            .ok_or(FrameError::Kind(byte))
     }
 }
 
