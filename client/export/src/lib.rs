@@ -17,6 +17,7 @@
 //! - [`state`] is what all sessions share, and `session` is one session's view of it.
 //! - [`change`] decides how commands change that state, with [`reservation`] and [`sanitize`].
 //! - [`losses`] decides which flushes must fail after a cache loss.
+//! - [`IdMap`] holds requests in flight, for the arbiter and the front ends.
 //!
 //! This crate is internal. Programs use the items that `client` re-exports.
 
@@ -26,6 +27,7 @@ pub mod change;
 mod driver;
 pub mod freshness;
 mod host;
+mod id_map;
 pub mod known_hosts;
 pub mod logins;
 pub mod losses;
@@ -40,5 +42,6 @@ pub mod transport;
 use client_block::block;
 pub use driver::{Export, Path, Requester};
 pub use host::Host;
+pub use id_map::IdMap;
 pub use session::HostSession;
 pub use status::{Notice, Refusal, Termination};

@@ -1,7 +1,9 @@
 //! The arbiter's requests in order of arrival, each with a fair lock on its byte range.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::ops::Range;
+
+use crate::IdMap;
 
 struct Entry<T> {
     job: T,
@@ -20,17 +22,18 @@ impl<T> Entry<T> {
 
 /// Jobs by id. Adding or removing one searches the others only while an exclusive lock exists.
 pub(super) struct Jobs<T> {
-    entries: BTreeMap<u64, Entry<T>>,
+    entries: IdMap<Entry<T>>,
     last_id: u64,
     exclusive: usize,
 }
 
 impl<T> Jobs<T> {
     pub(super) fn new() -> Self {
-        Self { entries: BTreeMap::new(), last_id: 0, exclusive: 0 }
+        Self { entries: IdMap::default(), last_id: 0, exclusive: 0 }
     }
 
     /// Adds a job. Returns its id, and whether it has its lock.
+    #[inline]
     pub(super) fn add(&mut self, job: T, bytes: Range<u64>, exclusive: bool) -> (u64, bool) {
         let mut entry = Entry { job, bytes, exclusive, blockers: 0 };
         self.exclusive += usize::from(exclusive);
@@ -43,27 +46,32 @@ impl<T> Jobs<T> {
         (self.last_id, is_locked)
     }
 
-    /// Removes a job, and appends the ids of the jobs that get their locks to `granted`.
+    /// Removes a job, and appends the ids of the jobs that get their locks to `granted`, oldest first.
+    #[inline]
     pub(super) fn remove(&mut self, id: u64, granted: &mut VecDeque<u64>) -> T {
-        let entry = self.entries.remove(&id).expect("a job ends once");
+        let entry = self.entries.remove(id).expect("a job ends once");
         if self.exclusive > 0 {
-            for (newer_id, newer) in self.entries.range_mut(id..).filter(|(_, newer)| newer.conflicts(&entry)) {
-                newer.blockers -= 1;
-                if newer.blockers == 0 {
-                    granted.push_back(*newer_id);
+            let earlier = granted.len();
+            for (other_id, other) in self.entries.iter_mut() {
+                if other_id > id && other.conflicts(&entry) {
+                    other.blockers -= 1;
+                    if other.blockers == 0 {
+                        granted.push_back(other_id);
+                    }
                 }
             }
+            granted.make_contiguous()[earlier..].sort_unstable();
         }
         self.exclusive -= usize::from(entry.exclusive);
         entry.job
     }
 
     pub(super) fn get_mut(&mut self, id: u64) -> Option<&mut T> {
-        self.entries.get_mut(&id).map(|entry| &mut entry.job)
+        self.entries.get_mut(id).map(|entry| &mut entry.job)
     }
 
     /// The ids of the jobs that satisfy `filter`, oldest first.
     pub(super) fn ids(&self, filter: impl Fn(&T) -> bool) -> Vec<u64> {
-        self.entries.iter().filter(|(_, entry)| filter(&entry.job)).map(|(id, _)| *id).collect()
+        self.entries.ids(|entry| filter(&entry.job))
     }
 }
