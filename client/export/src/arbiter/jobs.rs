@@ -32,6 +32,11 @@ impl<T> Jobs<T> {
         Self { entries: IdMap::default(), last_id: 0, exclusive: 0 }
     }
 
+    /// Whether any job holds or awaits an exclusive lock. If not, a job with a shared lock never waits.
+    pub(super) fn has_exclusive(&self) -> bool {
+        self.exclusive > 0
+    }
+
     /// Adds a job. Returns its id, and whether it has its lock.
     #[inline]
     pub(super) fn add(&mut self, job: T, bytes: Range<u64>, exclusive: bool) -> (u64, bool) {

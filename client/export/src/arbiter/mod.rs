@@ -141,6 +141,17 @@ enum Stage {
     Sanitizing(Sanitizer),
 }
 
+impl Stage {
+    fn submitted(request: &BlockRequest) -> Self {
+        let bytes = match request {
+            BlockRequest::Read { len, .. } => u64::from(*len),
+            BlockRequest::Write { data, .. } => data.len() as u64,
+            BlockRequest::Flush | BlockRequest::Discard { .. } | BlockRequest::WriteZeroes { .. } => 0,
+        };
+        Self::Submitted { bytes }
+    }
+}
+
 struct Job {
     /// `None` for a sanitize operation, which outlives its command.
     session: Option<Rc<SessionState>>,
@@ -153,6 +164,15 @@ struct Job {
 impl Job {
     fn number(&self) -> u64 {
         self.session.as_ref().map_or(0, |session| session.number)
+    }
+
+    /// Whether the job may go to the device now.
+    fn admit(&self, state: &ExportState) -> Result<(), Refusal> {
+        let Some(session) = self.session.as_ref().filter(|_| !mutant::is(Mutant::CheckedOnArrival)) else {
+            return Ok(());
+        };
+        state.admit(session, self.access)?;
+        if self.access == Access::Write && session.read_only.get() { Err(Refusal::ReadOnly) } else { Ok(()) }
     }
 }
 
@@ -260,6 +280,20 @@ impl Arbiter {
             return out.push(Output::Ended { session: number, tag, result: Err(Refusal::Sanitizing { progress }) });
         }
         let session = Some(state.sessions[&number].clone());
+        drop(state);
+        let request = match request {
+            // The common case needs no `Blocked` stage.
+            Request::Block(request) if !self.jobs.has_exclusive() => {
+                let job = Job { session, tag, access, aborted: false, stage: Stage::submitted(&request) };
+                let admitted = job.admit(&self.state.borrow());
+                let (id, _) = self.jobs.add(job, offset..offset + len, false);
+                return match admitted {
+                    Ok(()) => out.push(Output::Submit { session: number, id, request }),
+                    Err(refusal) => self.end(id, Err(refusal), out),
+                };
+            }
+            request => request,
+        };
         let exclusive = matches!(request, Request::Ask(Ask::Update(_))) && !mutant::is(Mutant::CompareUnlocked);
         let job = Job { session, tag, access, aborted: false, stage: Stage::Blocked(request) };
         let (id, is_locked) = self.jobs.add(job, offset..offset + len, exclusive);
@@ -268,14 +302,8 @@ impl Arbiter {
         }
     }
 
-    /// Whether a job may go to the device now.
     fn admit(&mut self, id: u64) -> Result<(), Refusal> {
-        let job = self.jobs.get_mut(id).expect("the job has not ended");
-        let Some(session) = job.session.as_ref().filter(|_| !mutant::is(Mutant::CheckedOnArrival)) else {
-            return Ok(());
-        };
-        self.state.borrow().admit(session, job.access)?;
-        if job.access == Access::Write && session.read_only.get() { Err(Refusal::ReadOnly) } else { Ok(()) }
+        self.jobs.get_mut(id).expect("the job has not ended").admit(&self.state.borrow())
     }
 
     /// Starts a job that has got its lock, unless it was aborted in the same step.
@@ -291,13 +319,7 @@ impl Arbiter {
         }
         let (stage, request) = match request {
             Request::Allocation(bytes) => return out.push(Output::Query { session, id, bytes }),
-            Request::Block(request @ BlockRequest::Read { len, .. }) => {
-                (Stage::Submitted { bytes: len.into() }, request)
-            }
-            Request::Block(BlockRequest::Write { offset, data, fua }) => {
-                (Stage::Submitted { bytes: data.len() as u64 }, BlockRequest::Write { offset, data, fua })
-            }
-            Request::Block(request) => (Stage::Submitted { bytes: 0 }, request),
+            Request::Block(request) => (Stage::submitted(&request), request),
             Request::Ask(Ask::Update(update)) => {
                 let read = BlockRequest::Read { offset: update.offset, len: update.data.len() as u32 };
                 (Stage::Reading(update), read)
@@ -368,6 +390,9 @@ impl Arbiter {
             for command in self.jobs.ids(|job| matches!(job.stage, Stage::AwaitingSanitize)) {
                 self.end(command, result.clone(), out);
             }
+        }
+        if self.draining.is_empty() {
+            return;
         }
         let drained = self.draining.extract_if(.., |preemption| {
             let Some(Job { stage: Stage::Draining(writes), .. }) = self.jobs.get_mut(*preemption) else { return false };
