@@ -124,6 +124,10 @@ impl Task {
         self.whole = Some(data);
     }
 
+    pub(super) fn is_admitted(&self) -> bool {
+        self.phase != Phase::Waiting
+    }
+
     pub(super) fn is_aborting(&self) -> bool {
         self.phase == Phase::Aborting
     }

@@ -1,8 +1,7 @@
 //! Replies that come from the gateway's own state, and so bypass the device's check of the lease (R3). A newer owner may have
 //! changed that state, so they wait for [`Ask::Confirm`](crate::scsi::arbiter::Ask::Confirm).
 
-use std::collections::BTreeMap;
-
+use client_export::IdMap;
 use proto::mutant::{self, Mutant};
 
 use crate::block::BlockOutcome;
@@ -22,7 +21,7 @@ pub(super) struct Basis {
 #[derive(Default)]
 pub(super) struct Confirmations {
     /// By tag.
-    waiting: BTreeMap<u64, Basis>,
+    waiting: IdMap<Basis>,
     pub(super) is_lease_expired: bool,
 }
 
@@ -39,11 +38,11 @@ impl Confirmations {
     }
 
     pub(super) fn contains(&self, tag: u64) -> bool {
-        self.waiting.contains_key(&tag)
+        self.waiting.get(tag).is_some()
     }
 
     pub(super) fn remove(&mut self, tag: u64) {
-        self.waiting.remove(&tag);
+        self.waiting.remove(tag);
     }
 
     /// The reply to send once the confirmation has ended with `outcome`. BUSY makes the host repeat its command.
@@ -51,7 +50,7 @@ impl Confirmations {
         // PREEMPT AND ABORT may have cut the confirmation short.
         if *outcome == BlockOutcome::Aborted {
             Reply::status(status::TASK_ABORTED)
-        } else if reply.status == status::RESERVATION_CONFLICT || self.waiting.get(&tag) == Some(&basis) {
+        } else if reply.status == status::RESERVATION_CONFLICT || self.waiting.get(tag) == Some(&basis) {
             reply
         } else {
             Reply::status(status::BUSY)

@@ -586,8 +586,8 @@ impl IscsiSession {
     }
 
     fn deliver(&mut self, tag: u64, answer: Answer, out: &mut Outputs) {
-        let holds_memory = self.tasks.is_admitted(tag) && !answer.data.is_empty();
         let task = self.remove(tag);
+        let holds_memory = task.is_admitted() && !answer.data.is_empty();
         if let Half::Back { returns, .. } = &mut self.half {
             returns.push(Return::Answer { tag, answer });
             return self.admit(out);

@@ -1,7 +1,9 @@
 //! A session's tasks and their admission. Tasks start in order, subject to their task attribute (RFC 7143 §11.3.1)
 //! and to the session's [`MEMORY`] limit.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
+
+use client_export::IdMap;
 
 use super::MEMORY;
 use crate::iscsi::task::{Phase, Task};
@@ -13,11 +15,12 @@ const HEAD_OF_QUEUE: u8 = 3;
 /// Tasks by their tag, which also identifies their requests to the device.
 #[derive(Default)]
 pub(super) struct TaskSet {
-    tasks: BTreeMap<u64, Task>,
-    by_itt: BTreeMap<u32, u64>,
+    tasks: IdMap<Task>,
+    by_itt: IdMap<u64>,
     /// Tasks that have not been admitted, in admission order.
     waiting: VecDeque<u64>,
-    admitted: BTreeSet<u64>,
+    /// Number of admitted tasks.
+    admitted: u32,
     /// Number of admitted ORDERED tasks.
     ordered: u32,
     /// Bytes charged against [`MEMORY`], by admitted tasks and by unsent responses.
@@ -37,38 +40,39 @@ impl TaskSet {
 
     /// The tag of the task with this initiator task tag.
     pub(super) fn find(&self, itt: u32) -> Option<u64> {
-        self.by_itt.get(&itt).copied()
+        self.by_itt.get(itt.into()).copied()
     }
 
     pub(super) fn get_mut(&mut self, tag: u64) -> Option<&mut Task> {
-        self.tasks.get_mut(&tag)
+        self.tasks.get_mut(tag)
     }
 
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Task> {
-        self.tasks.values_mut()
+        self.tasks.iter_mut().map(|(_, task)| task)
     }
 
     /// The tags of the tasks that satisfy `filter`, oldest first.
     pub(super) fn tags(&self, filter: impl Fn(&Task) -> bool) -> Vec<u64> {
-        self.tasks.iter().filter(|(_, task)| filter(task)).map(|(&tag, _)| tag).collect()
+        self.tasks.ids(filter)
     }
 
+    #[inline]
     pub(super) fn insert(&mut self, tag: u64, task: Task) {
         match task.command.attribute {
             HEAD_OF_QUEUE => self.waiting.push_front(tag),
             _ => self.waiting.push_back(tag),
         }
-        self.by_itt.insert(task.command.itt, tag);
+        self.by_itt.insert(task.command.itt.into(), tag);
         self.tasks.insert(tag, task);
     }
 
     /// Admits the first waiting task, if memory and ORDERED tasks allow it, and returns its tag.
     pub(super) fn admit_next(&mut self) -> Option<u64> {
         let &tag = self.waiting.front()?;
-        let task = self.tasks.get_mut(&tag).expect("a waiting task exists");
+        let task = self.tasks.get_mut(tag).expect("a waiting task exists");
         let blocked = match task.command.attribute {
             HEAD_OF_QUEUE => false,
-            ORDERED => !self.admitted.is_empty(),
+            ORDERED => self.admitted > 0,
             _ => self.ordered > 0,
         };
         let full = task.memory > 0 && self.memory_bytes > 0 && self.memory_bytes + task.memory > MEMORY;
@@ -78,7 +82,7 @@ impl TaskSet {
         self.memory_bytes += task.memory;
         self.ordered += u32::from(task.command.attribute == ORDERED);
         self.waiting.pop_front();
-        self.admitted.insert(tag);
+        self.admitted += 1;
         task.phase = Phase::Collecting;
         Some(tag)
     }
@@ -88,15 +92,13 @@ impl TaskSet {
         self.waiting.clear();
     }
 
-    pub(super) fn is_admitted(&self, tag: u64) -> bool {
-        self.admitted.contains(&tag)
-    }
-
     /// Removes a task and releases its memory.
+    #[inline]
     pub(super) fn remove(&mut self, tag: u64) -> Task {
-        let task = self.tasks.remove(&tag).expect("a task is removed once");
-        self.by_itt.remove(&task.command.itt);
-        if self.admitted.remove(&tag) {
+        let task = self.tasks.remove(tag).expect("a task is removed once");
+        self.by_itt.remove(task.command.itt.into());
+        if task.is_admitted() {
+            self.admitted -= 1;
             self.memory_bytes -= task.memory;
             self.ordered -= u32::from(task.command.attribute == ORDERED);
         } else {
