@@ -199,9 +199,43 @@ pub fn is_reserve(cdb: &[u8; 16]) -> bool {
     matches!(cdb[0], 0x16 | 0x56)
 }
 
+/// For each operation code, the index of its first row in [`COMMANDS`], or the table's length if it has none.
+static FIRST_ROW: [u8; 256] = {
+    assert!(COMMANDS.len() < 256);
+    let mut first = [COMMANDS.len() as u8; 256];
+    let mut index = COMMANDS.len();
+    while index > 0 {
+        index -= 1;
+        first[COMMANDS[index].opcode as usize] = index as u8;
+    }
+    first
+};
+
+/// For each row of [`COMMANDS`], the bits that must be zero after the operation code.
+static RESERVED_BITS: [[u8; 16]; COMMANDS.len()] = {
+    let mut reserved = [[0; 16]; COMMANDS.len()];
+    let mut index = 0;
+    while index < COMMANDS.len() {
+        let usage = COMMANDS[index].usage;
+        let mut at = 1;
+        while at < usage.len() {
+            reserved[index][at] = !usage[at];
+            at += 1;
+        }
+        index += 1;
+    }
+    reserved
+};
+
+fn row_index(opcode: u8, service_action: u16) -> Option<usize> {
+    let first = usize::from(FIRST_ROW[usize::from(opcode)]);
+    let is_it = |row: &Row| row.opcode == opcode && row.action.is_none_or(|a| a == service_action);
+    COMMANDS[first..].iter().position(is_it).map(|skipped| first + skipped)
+}
+
 /// The row of a CDB's operation code and service action.
 pub fn find(opcode: u8, service_action: u16) -> Option<&'static Row> {
-    COMMANDS.iter().find(|row| row.opcode == opcode && row.action.is_none_or(|a| a == service_action))
+    row_index(opcode, service_action).map(|index| &COMMANDS[index])
 }
 
 impl Command {
@@ -211,22 +245,21 @@ impl Command {
     /// The sense for an unsupported operation code, or for an undefined bit or value.
     pub fn parse(cdb: &[u8; 16]) -> Result<Command, Sense> {
         let opcode = cdb[0];
-        let row = match find(opcode, u16::from(cdb[1] & 0x1f)) {
-            Some(row) => row,
+        let index = match row_index(opcode, u16::from(cdb[1] & 0x1f)) {
+            Some(index) => index,
             // A known operation code with an unknown service action (SPC-5 §6.34.2).
             None if COMMANDS.iter().any(|row| row.opcode == opcode) => return Err(Sense::in_cdb(1)),
             None => return Err(Sense::INVALID_OPCODE),
         };
-        for (at, (&byte, &usage)) in cdb.iter().zip(row.usage).enumerate().skip(1) {
-            if byte & !usage != 0 {
-                return Err(Sense::in_cdb(at as u16));
-            }
+        let invalid_bits = u128::from_le_bytes(*cdb) & u128::from_le_bytes(RESERVED_BITS[index]);
+        if invalid_bits != 0 {
+            return Err(Sense::in_cdb((invalid_bits.trailing_zeros() / 8) as u16));
         }
         let short = |at: usize| u32::from(cdb[at]);
         let u16_at = |at| be(cdb, at, 2) as u32;
         let u32_at = |at| be(cdb, at, 4) as u32;
         // The positions of the LBA and the count depend on the CDB's size.
-        let extent = match row.usage.len() {
+        let extent = match COMMANDS[index].usage.len() {
             6 => Extent { lba: be(cdb, 1, 3) & 0x1f_ffff, count: if cdb[4] == 0 { 256 } else { short(4) } },
             10 => Extent { lba: be(cdb, 2, 4), count: u16_at(7) },
             12 => Extent { lba: be(cdb, 2, 4), count: u32_at(6) },
