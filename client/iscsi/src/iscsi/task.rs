@@ -215,6 +215,14 @@ impl Task {
         let (itt, residual, mut sn) = (self.command.itt, answer.residual, 0);
         let total = answer.data.iter().map(Bytes::len).sum::<usize>().min(self.command.expected_len as usize) as u32;
         if total > 0 {
+            // A single piece that fits one PDU is sent as it is.
+            if matches!(&answer.data[..], [piece] if piece.len() == total as usize)
+                && total <= parameters.max_send_segment.min(parameters.max_burst)
+            {
+                let status = Some((status::GOOD, residual));
+                let body = DataIn { last: true, status, lun: 0, itt, data_sn: 0, offset: 0 };
+                return emit(Body::DataIn(body), answer.data, true);
+            }
             let mut pieces = answer.data.into_iter();
             let mut piece = Bytes::new();
             let mut at = 0;

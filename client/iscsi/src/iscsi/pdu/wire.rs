@@ -203,25 +203,44 @@ impl Sender {
     }
 
     /// Queues a PDU whose data segment is the `data` pieces.
-    pub fn push(&mut self, mut bhs: Bhs, data: impl IntoIterator<Item = Bytes>) {
-        // The header needs the total length. A single piece is by far the most common case, and needs no allocation.
-        let mut pieces = data.into_iter().fuse();
-        let (first, rest): (_, Vec<_>) = (pieces.next(), pieces.collect());
-        let len: usize = first.iter().chain(&rest).map(Bytes::len).sum();
-        bhs.set_data_len(len);
+    pub fn push(&mut self, bhs: Bhs, data: impl IntoIterator<Item = Bytes>) {
+        let mut pieces = data.into_iter();
+        let Some(first) = pieces.next() else { return self.push_header(bhs, 0) };
+        let second = pieces.next();
+        // A single piece without padding is by far the most common case, and needs no allocation.
+        if second.is_none() && first.len().is_multiple_of(4) && !self.digests.data {
+            self.push_header(bhs, first.len());
+            return self.outbox.push(first);
+        }
+        let mut all = vec![first];
+        if let Some(second) = second {
+            all.push(second);
+            all.extend(pieces);
+        }
+        self.push_pieces(bhs, all);
+    }
+
+    fn push_header(&mut self, mut bhs: Bhs, data_len: usize) {
+        bhs.set_data_len(data_len);
         self.outbox.copy(&bhs.0);
         if self.digests.header {
             self.outbox.copy(&crc32c::crc32c(&bhs.0).to_le_bytes());
         }
+    }
+
+    fn push_pieces(&mut self, bhs: Bhs, mut pieces: Vec<Bytes>) {
+        let len: usize = pieces.iter().map(Bytes::len).sum();
+        self.push_header(bhs, len);
         if len == 0 {
             return;
         }
-        let padding = Bytes::from_static(&[0; 3][..len.wrapping_neg() & 3]);
-        let pieces = first.into_iter().chain(rest).chain([padding]);
+        if !len.is_multiple_of(4) {
+            pieces.push(Bytes::from_static(&[0; 3][..len.wrapping_neg() & 3]));
+        }
         if self.digests.data {
-            self.outbox.push_with_digest(pieces.collect());
+            self.outbox.push_with_digest(pieces);
         } else {
-            pieces.for_each(|piece| self.outbox.push(piece));
+            pieces.into_iter().for_each(|piece| self.outbox.push(piece));
         }
     }
 
