@@ -47,6 +47,7 @@ impl HostSession {
     ///
     /// # Errors
     /// The refusal that ends the command.
+    #[inline]
     pub fn admit(&self, access: Access) -> Result<(), Refusal> {
         self.shared().admit(&self.own, access)
     }
@@ -62,6 +63,7 @@ impl HostSession {
     }
 
     /// Takes the notices that other sessions and administrators have caused, oldest first.
+    #[inline]
     pub fn take_notices(&self) -> Vec<Notice> {
         self.own.notices.take()
     }

@@ -217,14 +217,14 @@ impl Operation {
             Kind::Read(extent) => {
                 Step::Submit(BlockRequest::Read { offset: extent.lba * block, len: extent.count * block as u32 })
             }
-            Kind::Write { extent, fua, written, .. } => {
+            Kind::Write { extent, fua, check, written } => {
                 let whole = data.len() - data.len() % block as usize;
-                let data = data.slice(..whole);
+                let data = if whole == data.len() { data } else { data.slice(..whole) };
                 extent.count = (whole / block as usize) as u32;
                 if whole == 0 {
                     return Step::Finish(Reply::good(vec![]));
                 }
-                *written = Some(data.clone());
+                *written = check.is_some().then(|| data.clone());
                 Step::Submit(BlockRequest::Write { offset: extent.lba * block, data, fua: *fua })
             }
             Kind::Verify { extent, check, data: expected, .. } => {

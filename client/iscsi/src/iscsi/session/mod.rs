@@ -460,7 +460,11 @@ impl IscsiSession {
         }
         if task.is_complete() {
             task.phase = Phase::Executing;
-            let data = task.whole.take().unwrap_or_else(|| buffer::freeze(std::mem::take(&mut task.data)));
+            let data = match task.whole.take() {
+                Some(whole) => whole,
+                None if task.data.capacity() == 0 => Bytes::new(),
+                None => buffer::freeze(std::mem::take(&mut task.data)),
+            };
             if let Half::Front(calls) = &mut self.half {
                 return calls.push(Call::Command(WholeCommand::of(tag, task, data)));
             }
@@ -719,6 +723,9 @@ impl IscsiSession {
 
     /// Answers the functions, barriers and logout whose tasks have all ended.
     fn answer_pending(&mut self, out: &mut Outputs) {
+        if self.management.is_empty() && self.logout.is_none() {
+            return;
+        }
         while let Some((itt, scope)) = self.management.take_completed() {
             match &mut self.half {
                 Half::Back { returns, functions, .. } => returns.extend(functions.remove(&itt).map(Return::Managed)),
