@@ -132,10 +132,8 @@ impl Target {
                     session.update(self.device().info(), now);
                 }
                 session.set_leased(path.is_leased());
-                let (outcomes, events) = inbox.take(cx);
-                let mut is_quiet = outcomes.is_empty() && events.is_empty();
+                let (events, mut is_quiet) = inbox.drain(cx, &mut session, &mut out);
                 let mut ended = None;
-                outcomes.into_iter().for_each(|(tag, outcome)| session.ended(tag, outcome, &mut out));
                 for event in events {
                     match event {
                         Event::Call(call) if ended.is_none() => session.call(call, &mut out),

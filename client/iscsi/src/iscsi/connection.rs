@@ -91,10 +91,18 @@ impl Inbox {
         self.events.borrow_mut().extract_if(.., is_it).next().is_some()
     }
 
-    /// Takes everything that is queued. The task is woken when more arrives.
-    pub(super) fn take(&self, cx: &Context<'_>) -> (Outcomes, Vec<Event>) {
+    /// Gives the queued outcomes to the session, and takes the events. Also returns whether the inbox was empty. The task is
+    /// woken when more arrives.
+    pub(super) fn drain(&self, cx: &Context<'_>, session: &mut IscsiSession, out: &mut Outputs) -> (Vec<Event>, bool) {
         self.waker.borrow_mut().get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
-        (self.outcomes.take(), self.events.take())
+        let events = self.events.take();
+        // The session only queues its requests in `out`, so no outcome arrives during this borrow.
+        let mut outcomes = self.outcomes.borrow_mut();
+        let was_empty = outcomes.is_empty() && events.is_empty();
+        for (tag, outcome) in outcomes.drain(..) {
+            session.ended(tag, outcome, out);
+        }
+        (events, was_empty)
     }
 
     /// Whether the connection is open and no ping is overdue.
@@ -194,11 +202,7 @@ impl Connection<'_> {
             loop {
                 forwarded.iter_mut().for_each(|forwarded| forwarded.flush(session));
                 apply_outputs(out, path, inbox, &mut cleared, None);
-                let (outcomes, events) = inbox.take(cx);
-                let quiet = outcomes.is_empty() && events.is_empty();
-                for (tag, outcome) in outcomes {
-                    session.ended(tag, outcome, out);
-                }
+                let (events, quiet) = inbox.drain(cx, session, out);
                 for event in events {
                     match event {
                         Event::Clear(clear, token) => clear_for(session, clear, token, &mut cleared, out),
@@ -232,11 +236,8 @@ impl Connection<'_> {
                 self.session.update(self.device.info(), now);
             }
             self.session.set_leased(self.path.is_leased());
-            let (outcomes, events) = self.inbox.take(cx);
-            let mut progress = !outcomes.is_empty() || !events.is_empty();
-            for (tag, outcome) in outcomes {
-                self.session.ended(tag, outcome, &mut self.out);
-            }
+            let (events, was_empty) = self.inbox.drain(cx, &mut self.session, &mut self.out);
+            let mut progress = !was_empty;
             let mut events = events.into_iter();
             while let Some(event) = events.next() {
                 match event {
