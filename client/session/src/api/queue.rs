@@ -1,6 +1,7 @@
 //! Requests in flight on the volume's thread: connects the device's completions to the callers' futures.
 
 use std::cell::{Cell, RefCell};
+use std::ops::Range;
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -31,9 +32,12 @@ pub(super) fn range_of(request: &BlockRequest) -> (u64, u64) {
 }
 
 struct InFlight {
-    submission: Submission,
-    /// The cache losses that preceded the request.
-    stamp: FlushStamp,
+    reply: oneshot::Sender<Result<Vec<Bytes>, Error>>,
+    slots: OwnedSemaphorePermit,
+    /// For a flush, the cache losses that preceded it.
+    stamp: Option<FlushStamp>,
+    /// Whether [`Queue::writes`] lists the request.
+    is_write: bool,
 }
 
 pub(super) struct Queue {
@@ -43,6 +47,8 @@ pub(super) struct Queue {
     losses: LossHistory,
     next_tag: Cell<u64>,
     in_flight: RefCell<FxHashMap<u64, InFlight>>,
+    /// The tag and the bytes of each request in flight that changes blocks.
+    writes: RefCell<Vec<(u64, Range<u64>)>>,
     /// Requests that overlap a cancelled write, and flushes to repeat.
     deferred: RefCell<Vec<Submission>>,
     retry: Notify,
@@ -57,6 +63,7 @@ impl Queue {
             losses: LossHistory::fresh(),
             next_tag: Cell::new(0),
             in_flight: RefCell::default(),
+            writes: RefCell::default(),
             deferred: RefCell::default(),
             retry: Notify::new(),
             closed: Cell::new(false),
@@ -67,26 +74,28 @@ impl Queue {
         if self.closed.get() || submission.reply.is_closed() {
             return;
         }
-        if self.overlaps_cancelled_write(&submission.request) {
+        let (offset, len) = range_of(&submission.request);
+        let bytes = offset..offset + len;
+        if self.overlaps_cancelled_write(&bytes) {
             return self.deferred.borrow_mut().push(submission);
         }
         let tag = self.next_tag.replace(self.next_tag.get() + 1);
-        let request = submission.request.clone();
-        let stamp = self.losses.stamp(*self.state.borrow());
-        self.in_flight.borrow_mut().insert(tag, InFlight { submission, stamp });
+        let Submission { request, reply, slots } = submission;
+        let stamp = matches!(request, BlockRequest::Flush).then(|| self.losses.stamp(*self.state.borrow()));
+        let is_write = !bytes.is_empty() && !matches!(request, BlockRequest::Read { .. });
+        if is_write {
+            self.writes.borrow_mut().push((tag, bytes));
+        }
+        self.in_flight.borrow_mut().insert(tag, InFlight { reply, slots, stamp, is_write });
         let sink: Rc<dyn CompletionSink> = self.clone();
         self.device.submit(&sink, tag, request);
     }
 
     /// A device may reorder requests, and a caller cannot wait for a write that it has cancelled. The queue waits on
     /// its behalf, so that the cancelled write cannot overwrite newer data.
-    fn overlaps_cancelled_write(&self, request: &BlockRequest) -> bool {
-        let (offset, len) = range_of(request);
-        self.in_flight.borrow().values().any(|InFlight { submission: other, .. }| {
-            let (other_offset, other_len) = range_of(&other.request);
-            offset.max(other_offset) < (offset + len).min(other_offset + other_len)
-                && !matches!(other.request, BlockRequest::Read { .. })
-                && other.reply.is_closed()
+    fn overlaps_cancelled_write(&self, bytes: &Range<u64>) -> bool {
+        self.writes.borrow().iter().any(|(tag, write)| {
+            write.start.max(bytes.start) < write.end.min(bytes.end) && self.in_flight.borrow()[tag].reply.is_closed()
         })
     }
 
@@ -113,18 +122,23 @@ impl Queue {
     pub(super) fn abandon(&self) {
         self.close();
         self.in_flight.take();
+        self.writes.take();
     }
 }
 
 impl CompletionSink for Queue {
     fn complete(&self, tag: u64, outcome: BlockOutcome) {
-        let Some(InFlight { submission, stamp }) = self.in_flight.borrow_mut().remove(&tag) else { return };
-        let is_flush = submission.request == BlockRequest::Flush;
-        let verdict = is_flush.then(|| self.losses.verdict(stamp, *self.state.borrow(), &outcome));
+        let Some(InFlight { reply, slots, stamp, is_write }) = self.in_flight.borrow_mut().remove(&tag) else { return };
+        if is_write {
+            let mut writes = self.writes.borrow_mut();
+            let at = writes.iter().position(|(write, _)| *write == tag).expect("listed when it started");
+            writes.swap_remove(at);
+        }
+        let verdict = stamp.map(|stamp| self.losses.verdict(stamp, *self.state.borrow(), &outcome));
         let result = match outcome {
             _ if verdict == Some(FlushVerdict::Fails) => Err(Error::WritesLost),
             _ if verdict == Some(FlushVerdict::Repeat) => {
-                self.deferred.borrow_mut().push(submission);
+                self.deferred.borrow_mut().push(Submission { request: BlockRequest::Flush, reply, slots });
                 return self.retry.notify_one();
             }
             BlockOutcome::Done(data) => Ok(data),
@@ -134,8 +148,8 @@ impl CompletionSink for Queue {
             // The library aborts nothing, but a closing volume does.
             BlockOutcome::Aborted => Err(Error::Closed),
         };
-        drop(submission.slots);
-        let _ = submission.reply.send(result);
+        drop(slots);
+        let _ = reply.send(result);
         if !self.deferred.borrow().is_empty() {
             self.retry.notify_one();
         }
