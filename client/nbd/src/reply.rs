@@ -51,25 +51,30 @@ pub(crate) fn extents(map: &Allocation, bytes: &Range<u64>, max_extents: usize) 
     extents
 }
 
-/// The pieces to send, in order.
-pub(crate) fn encode(cookie: u64, result: Result<Answer, RequestError>, is_structured: bool) -> Vec<Bytes> {
-    let (mut head, mut data) = (Vec::with_capacity(32), Vec::new());
+/// Appends the start of the reply to `head`, and returns the data that follows it.
+pub(crate) fn encode(
+    cookie: u64,
+    result: Result<Answer, RequestError>,
+    is_structured: bool,
+    head: &mut Vec<u8>,
+) -> Vec<Bytes> {
+    let mut data = Vec::new();
     match result {
-        Ok(Answer::Done) => put_simple(&mut head, 0, cookie),
+        Ok(Answer::Done) => put_simple(head, 0, cookie),
         Ok(Answer::Data { offset, pieces }) => {
             if is_structured {
                 let len = 8 + pieces.iter().map(Bytes::len).sum::<usize>();
-                put_chunk(&mut head, FLAG_DONE, TYPE_OFFSET_DATA, cookie, len);
+                put_chunk(head, FLAG_DONE, TYPE_OFFSET_DATA, cookie, len);
                 head.put_u64(offset);
             } else {
-                put_simple(&mut head, 0, cookie);
+                put_simple(head, 0, cookie);
             }
             data = pieces;
         }
         Ok(Answer::Maps(maps)) => {
             for (i, (context, extents)) in maps.iter().enumerate() {
                 let flags = if i + 1 == maps.len() { FLAG_DONE } else { 0 };
-                put_chunk(&mut head, flags, TYPE_BLOCK_STATUS, cookie, 4 + 8 * extents.len());
+                put_chunk(head, flags, TYPE_BLOCK_STATUS, cookie, 4 + 8 * extents.len());
                 head.put_u32(*context as u32);
                 for extent in extents {
                     head.put_u32(extent.len);
@@ -83,14 +88,13 @@ pub(crate) fn encode(cookie: u64, result: Result<Answer, RequestError>, is_struc
         }
         Err(RequestError { errno, message }) if is_structured => {
             let message = &message[..message.floor_char_boundary(MAX_MESSAGE_BYTES)];
-            put_chunk(&mut head, FLAG_DONE, TYPE_ERROR, cookie, 6 + message.len());
+            put_chunk(head, FLAG_DONE, TYPE_ERROR, cookie, 6 + message.len());
             head.put_u32(errno as u32);
             head.put_u16(message.len() as u16);
             head.put_slice(message.as_bytes());
         }
-        Err(error) => put_simple(&mut head, error.errno as u32, cookie),
+        Err(error) => put_simple(head, error.errno as u32, cookie),
     }
-    data.insert(0, head.into());
     data
 }
 

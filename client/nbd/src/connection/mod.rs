@@ -1,21 +1,26 @@
-//! Drives one connection: the handshake, and then its requests, which run concurrently.
+//! Drives one connection: the handshake, and then its requests, which run concurrently. On each wake-up it starts every
+//! request that has arrived, and sends all replies together.
 
+mod replies;
+mod requests;
 #[cfg(test)]
 mod tests;
+
+use std::future::poll_fn;
+use std::task::Poll;
 
 use bytes::Bytes;
 use client_block::block::BlockRequest;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use proto_frame::runtime::buffer;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, BufWriter};
-use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
-use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio_rustls::TlsAcceptor;
 
+use self::replies::{Replies, Reply};
+use self::requests::Requests;
 use crate::handshake::{self, Agreement, GREETING, Handshake, Next};
 use crate::reply::{self, Answer};
-use crate::request::{HEADER_BYTES, Header, Work};
+use crate::request::{Header, Work};
 use crate::{ConnectionError, Disk, Export, HANDSHAKE_TIMEOUT, RequestError, SLOTS};
 
 /// In each direction. Small requests and replies share a system call.
@@ -24,17 +29,7 @@ const BUFFER_BYTES: usize = 64 << 10;
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// The slots bound both queues (R11).
-struct Request<'a> {
-    header: Header,
-    payload: Bytes,
-    slots: SemaphorePermit<'a>,
-}
-
-struct Reply<'a> {
-    pieces: Vec<Bytes>,
-    _slots: SemaphorePermit<'a>,
-}
+type Socket = BufReader<BufWriter<Box<dyn Stream>>>;
 
 /// Serves one client until it disconnects. With `tls`, the client learns nothing before it has started TLS.
 ///
@@ -47,16 +42,7 @@ pub async fn serve_connection(
 ) -> Result<(), ConnectionError> {
     let negotiated = tokio::time::timeout(HANDSHAKE_TIMEOUT, negotiate(Box::new(stream), disk.export(), tls)).await;
     let Some((stream, agreement)) = negotiated.map_err(|_| ConnectionError::HandshakeTimeout)?? else { return Ok(()) };
-    let (reader, writer) = tokio::io::split(stream);
-    let slots = Semaphore::new(SLOTS as usize);
-    let (requests, received) = unbounded_channel();
-    let (replies, finished) = unbounded_channel();
-    tokio::try_join!(
-        receive(reader, &slots, requests),
-        execute(disk, &agreement, received, replies),
-        send(writer, finished)
-    )?;
-    Ok(())
+    transmit(stream, disk, &agreement).await
 }
 
 /// Returns `None` if the client aborts. Reads are not buffered, so that no plaintext can pass for the start of the TLS stream.
@@ -88,51 +74,41 @@ async fn negotiate(
     }
 }
 
-/// Ends at `NBD_CMD_DISC`. The other two stages then finish the earlier requests.
-async fn receive<'a>(
-    reader: impl AsyncRead + Unpin,
-    slots: &'a Semaphore,
-    requests: UnboundedSender<Request<'a>>,
-) -> Result<(), ConnectionError> {
-    let mut reader = BufReader::with_capacity(BUFFER_BYTES, reader);
-    loop {
-        let mut header = [0; HEADER_BYTES];
-        reader.read_exact(&mut header).await?;
-        let header = Header::parse(&header)?;
-        if header.is_disconnect() {
-            return Ok(());
-        }
-        let slots = slots.acquire_many(header.slots()).await.expect("the semaphore is never closed");
-        let mut payload = buffer::take_filled(header.payload_bytes());
-        reader.read_exact(&mut payload).await?;
-        drop(requests.send(Request { header, payload: buffer::freeze(payload), slots }));
-    }
-}
-
-async fn execute<'a>(
-    disk: &dyn Disk,
-    agreement: &Agreement,
-    mut requests: UnboundedReceiver<Request<'a>>,
-    replies: UnboundedSender<Reply<'a>>,
-) -> Result<(), ConnectionError> {
+/// Serves requests until `NBD_CMD_DISC`, and then finishes the earlier ones.
+async fn transmit(stream: Box<dyn Stream>, disk: &dyn Disk, agreement: &Agreement) -> Result<(), ConnectionError> {
+    let mut socket = BufReader::with_capacity(BUFFER_BYTES, BufWriter::with_capacity(BUFFER_BYTES, stream));
+    let mut requests = Requests::default();
     let mut in_flight = FuturesUnordered::new();
-    loop {
-        tokio::select! {
-            biased;
-            Some(request) = requests.recv() => in_flight.push(answer(disk, agreement, request)),
-            Some(reply) = in_flight.next() => drop(replies.send(reply)),
-            else => return Ok(()),
+    let mut replies = Replies::new(agreement.has_structured_replies);
+    let mut free_slots = SLOTS;
+    poll_fn(|cx| -> Poll<Result<(), ConnectionError>> {
+        // Each request takes a slot, which bounds both loops.
+        while let Poll::Ready(Some((header, payload))) = requests.poll_next(&mut socket, cx, &mut free_slots)? {
+            in_flight.push(answer(disk, agreement, header, payload));
         }
-    }
+        while let Poll::Ready(Some(reply)) = in_flight.poll_next_unpin(cx) {
+            replies.push(reply);
+        }
+        let were_free = free_slots;
+        let is_sent = replies.poll_send(&mut socket, cx, &mut free_slots)?.is_ready();
+        if requests.is_disconnected() && in_flight.is_empty() && is_sent {
+            return Poll::Ready(Ok(()));
+        }
+        if requests.awaits_slots() && free_slots > were_free {
+            cx.waker().wake_by_ref();
+        }
+        Poll::Pending
+    })
+    .await?;
+    Ok(socket.shutdown().await?)
 }
 
-async fn answer<'a>(disk: &dyn Disk, agreement: &Agreement, request: Request<'a>) -> Reply<'a> {
-    let Request { header, payload, slots } = request;
+async fn answer(disk: &dyn Disk, agreement: &Agreement, header: Header, payload: Bytes) -> Reply {
     let result = match header.check(payload, disk.export(), agreement) {
         Ok(work) => perform(disk, agreement, work).await,
         Err(error) => Err(error),
     };
-    Reply { pieces: reply::encode(header.cookie, result, agreement.has_structured_replies), _slots: slots }
+    Reply { cookie: header.cookie, slots: header.slots(), result }
 }
 
 async fn perform(disk: &dyn Disk, agreement: &Agreement, work: Work) -> Result<Answer, RequestError> {
@@ -156,20 +132,4 @@ async fn perform(disk: &dyn Disk, agreement: &Agreement, work: Work) -> Result<A
             Ok(Answer::Maps(maps))
         }
     }
-}
-
-async fn send(
-    writer: impl AsyncWrite + Unpin,
-    mut replies: UnboundedReceiver<Reply<'_>>,
-) -> Result<(), ConnectionError> {
-    let mut writer = BufWriter::with_capacity(BUFFER_BYTES, writer);
-    while let Some(reply) = replies.recv().await {
-        for piece in &reply.pieces {
-            writer.write_all(piece).await?;
-        }
-        if replies.is_empty() {
-            writer.flush().await?;
-        }
-    }
-    Ok(writer.shutdown().await?)
 }

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use client_block::allocation::Allocation;
 use futures::future::BoxFuture;
 use tokio::io::DuplexStream;
+use tokio::sync::Semaphore;
 
 use super::*;
 use crate::{Context, MAX_TRANSFER_BYTES};
@@ -108,5 +109,54 @@ async fn truncated_oversized_and_invalid_writes_close_the_connection_and_change_
         client.shutdown().await.unwrap();
         let error = serve_connection(server, &disk, None).await.unwrap_err().to_string();
         assert!(error.contains(expected) && disk.started().await == 0, "{error}");
+    }
+}
+
+/// Reads return the data of the last write, in two pieces.
+struct EchoDisk {
+    export: Export,
+    data: std::sync::Mutex<Bytes>,
+}
+
+impl Disk for EchoDisk {
+    fn export(&self) -> &Export {
+        &self.export
+    }
+
+    fn perform(&self, request: BlockRequest) -> BoxFuture<'_, Result<Vec<Bytes>, RequestError>> {
+        let mut last = self.data.lock().unwrap();
+        let pieces = if let BlockRequest::Write { data, .. } = request {
+            *last = data;
+            Vec::new()
+        } else {
+            vec![last.slice(..100), last.slice(100..)]
+        };
+        Box::pin(std::future::ready(Ok(pieces)))
+    }
+
+    fn map(&self, _: Context, _: Range<u64>) -> BoxFuture<'_, Result<Allocation, RequestError>> {
+        unreachable!("no context is selected")
+    }
+}
+
+#[tokio::test]
+async fn data_survives_partial_reads_and_writes_of_the_socket() {
+    for (socket_bytes, len) in [(23, 512_u32), (1 << 20, 4096), (5000, 256 << 10)] {
+        let disk = EchoDisk { export: SlowDisk::new(0).export, data: std::sync::Mutex::default() };
+        let data: Vec<u8> = (0..len).map(|at| (at % 251) as u8).collect();
+        let (mut client, server) = tokio::io::duplex(socket_bytes);
+        let (served, ()) = tokio::join!(serve_connection(server, &disk, None), async {
+            client.write_all(b"\0\0\0\x03IHAVEOPT\0\0\0\x01\0\0\0\0").await.unwrap();
+            client.read_exact(&mut [0; GREETING.len() + 10]).await.unwrap();
+            client.write_all(&[request(WRITE, 0, len), data.clone()].concat()).await.unwrap();
+            let mut head = [0_u8; 16];
+            client.read_exact(&mut head).await.unwrap();
+            assert_eq!(&head[4..], b"\0\0\0\0a cookie");
+            client.write_all(&[request(READ, 0, len), request(DISC, 0, 0)].concat()).await.unwrap();
+            let mut received = Vec::new();
+            client.read_to_end(&mut received).await.unwrap();
+            assert!(received == [&head[..], &data[..]].concat(), "{len} bytes through a socket of {socket_bytes}");
+        });
+        served.unwrap();
     }
 }
