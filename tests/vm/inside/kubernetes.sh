@@ -7,7 +7,7 @@ WORKER=/opt/worker
 become_worker() {
     local subnet=$1 own=$2 other
     # The chart must need nothing on a host but the kernel's module.
-    systemctl disable --now iscsid.socket iscsid open-iscsi
+    systemctl mask --now iscsid.socket iscsid open-iscsi
     rm -r /etc/{iscsi,nvme} /usr/sbin/{iscsiadm,iscsid,nvme,multipath,lvm} /usr/lib/udev/rules.d/*nvm*
 
     mkdir -p $WORKER /etc/cni/net.d
@@ -37,6 +37,8 @@ EOF
     {
         echo "insmod $WORKER/overlay.ko"
         echo 'sysctl net.ipv4.ip_forward=1'
+        # shellcheck disable=SC2016 # The guest's shell expands it.
+        echo 'for _ in $(seq 300); do ip -4 address show eth0 | grep -q inet && break; sleep 1; done'
         echo "ip route replace default via $subnet.254 dev eth0 onlink"
         for other in "${@:3}"; do
             [ "$other" = "$own" ] || echo "ip route replace 10.244.$other.0/24 via $subnet.$other dev eth0 onlink"
