@@ -6,6 +6,7 @@ mod rig;
 
 mod clean;
 mod close;
+mod counts;
 mod equalise;
 mod join;
 mod reads;

@@ -4,6 +4,7 @@ mod bad_blocks;
 mod block_map;
 mod clears;
 mod copies;
+mod counts;
 mod dirty_bits;
 mod disk_errors;
 mod flush;
