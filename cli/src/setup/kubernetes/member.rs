@@ -144,7 +144,13 @@ impl Pod {
             IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
         };
         let listen = SocketAddr::new(ip, self.args.api_port);
-        vec!["--tls".into(), format!("--listen={listen}"), format!("--allow-host={}", self.args.address)]
+        // Every pod has a dashboard, and each polls every daemon.
+        vec![
+            "--tls".into(),
+            "--poll-sparingly".into(),
+            format!("--listen={listen}"),
+            format!("--allow-host={}", self.args.address),
+        ]
     }
 }
 

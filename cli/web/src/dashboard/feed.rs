@@ -14,7 +14,7 @@ use crate::live::{Snapshot, Watch};
 /// A snapshot is served again for this long.
 const REUSE: Duration = Duration::from_millis(200);
 const POINT_INTERVAL: Duration = Duration::from_secs(1);
-/// A large cluster is polled only once per this many points, unless the figures have had a reader within [`READER_LASTS`].
+/// A sparing watch is polled only once per this many points, unless the figures have had a reader within [`READER_LASTS`].
 const UNREAD_POINTS: u64 = 10;
 const READER_LASTS: Duration = Duration::from_secs(60);
 /// Five minutes. Older points are dropped.
@@ -95,7 +95,7 @@ impl Feed {
     fn pause_if_unread(&self) -> bool {
         let read_at = lock(&self.read_at);
         if read_at.is_none_or(|at| at.elapsed() >= READER_LASTS) {
-            self.watch.set_paused(self.watch.has_many_volumes());
+            self.watch.set_paused(self.watch.is_sparing());
         }
         self.watch.is_paused()
     }

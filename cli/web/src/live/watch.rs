@@ -1,6 +1,7 @@
 //! Polls the cluster. Each kind of request has a task of its own, so that a lost quorum delays no sample.
 
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -31,6 +32,7 @@ pub(crate) struct Watch {
     sampler: Sampler,
     observed: Mutex<Observed>,
     is_paused: tokio::sync::watch::Sender<bool>,
+    is_sparing: AtomicBool,
 }
 
 impl Watch {
@@ -42,7 +44,13 @@ impl Watch {
         let cluster = Cluster::with_patience(config, QUORUM_TIMEOUT)?;
         let observed = Observed { name: cluster.config.name.clone(), min_window, ..Observed::default() };
         let sampler = Sampler::new(cluster.control.tls().clone());
-        Ok(Arc::new(Self { cluster, sampler, observed: Mutex::new(observed), is_paused: Default::default() }))
+        Ok(Arc::new(Self {
+            cluster,
+            sampler,
+            observed: Mutex::new(observed),
+            is_paused: Default::default(),
+            is_sparing: false.into(),
+        }))
     }
 
     /// Fetches the first status, and fails if no member answers.
@@ -82,7 +90,16 @@ impl Watch {
         let _ = tokio::join!(tokio::time::timeout(SAMPLE_TIMEOUT, from_leader), self.sample());
     }
 
-    pub fn has_many_volumes(&self) -> bool {
+    pub fn poll_sparingly(&self) {
+        self.is_sparing.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the polls should pause while nobody reads the figures.
+    pub fn is_sparing(&self) -> bool {
+        self.is_sparing.load(Ordering::Relaxed) || self.has_many_volumes()
+    }
+
+    fn has_many_volumes(&self) -> bool {
         self.observed().status.as_ref().is_some_and(|(status, _)| status.view.volumes.len() > MANY_VOLUMES)
     }
 

@@ -35,6 +35,9 @@ pub struct DashboardArgs {
     /// Accept this name in the Host header, and add it to a certificate from the cluster's CA; may be repeated
     #[arg(long, value_name = "NAME", value_parser = Hosts::parse_name)]
     allow_host: Vec<String>,
+    /// While no browser is open, poll the cluster only every 10 s [default: with more than 100 volumes]
+    #[arg(long)]
+    poll_sparingly: bool,
 }
 
 fn parse_listen(text: &str) -> Result<SocketAddr, &'static str> {
@@ -87,6 +90,9 @@ pub(super) async fn run(config: Option<&Path>, args: DashboardArgs) -> Outcome {
     };
     let hosts = Hosts::new(address.ip(), args.allow_host, certificate.as_ref());
     let mut signals = StopSignals::catch()?;
+    if args.poll_sparingly {
+        watch.poll_sparingly();
+    }
     watch.follow_status();
     watch.follow_samples();
     watch.follow_events();
