@@ -8,6 +8,7 @@ use proto::limits::MAX_REPLICAS;
 use super::layout::{Layout, projected};
 use super::observed::{ObservedCluster, Presence, mirrors};
 use super::rebalance;
+use crate::metadata::shortage::with_empty_trash;
 
 /// A rebalance is estimated from at most this many moves.
 pub const MAX_ESTIMATED_MOVES: usize = 512;
@@ -25,6 +26,20 @@ pub(super) fn is_subject(goal: &Goal, replica: &ReplicaInfo) -> bool {
         Goal::Drain { from, .. } => from.covers(replica.node, &replica.pool),
         Goal::Move { replica: id, .. } => *id == replica.id,
         Goal::Rebalance => false,
+    }
+}
+
+/// Runs a check for room as if the trash were empty. The scheduler purges entries when a new replica needs their room.
+pub(crate) fn despite_trash<T>(
+    cluster: &ObservedCluster,
+    check: impl Fn(&ObservedCluster) -> Result<T, CodedRefusal>,
+) -> Result<T, CodedRefusal> {
+    match check(cluster) {
+        Err(refusal) if refusal.code == RefusalCode::NoTarget => {
+            let emptied = with_empty_trash(cluster.view);
+            check(&ObservedCluster { view: &emptied, ..cluster.clone() })
+        }
+        outcome => outcome,
     }
 }
 

@@ -7,6 +7,7 @@ use super::jobs::{MAX_ESTIMATED_MOVES, name, subjects};
 use super::layout::Layout;
 use super::observed::{ObservedCluster, Presence, mirrors};
 use super::{needs, rebalance};
+use crate::metadata::shortage::with_empty_trash;
 
 /// The state of a job, or of one mirror's change.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -104,7 +105,9 @@ fn no_room(volume: &VolumeInfo) -> String {
 /// The progress of the volume's replicas towards the class that it asks for.
 #[doc(hidden)]
 pub fn of_class(status: &ClusterStatus, cluster: &ObservedCluster, volume: &VolumeInfo) -> Progress {
-    let layout = Layout::new(cluster.view, |node, _| cluster.takes_replicas(node));
+    // The trash is no obstacle, because the scheduler purges it for the move.
+    let emptied = with_empty_trash(cluster.view);
+    let layout = Layout::new(&emptied, |node, _| cluster.takes_replicas(node));
     let mut parts = Vec::new();
     for mirror in &volume.mirrors {
         for replica in mirror.replicas.iter().filter(|replica| layout.classes.is_misplaced(volume, replica)) {

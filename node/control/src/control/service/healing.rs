@@ -16,7 +16,7 @@ impl Services {
     }
 
     /// Checks a request against the leader's status, before anything is proposed.
-    async fn judge<T>(&self, check: impl FnOnce(&ObservedCluster) -> Result<T, CodedRefusal>) -> Result<T, Status> {
+    async fn judge<T>(&self, check: impl Fn(&ObservedCluster) -> Result<T, CodedRefusal>) -> Result<T, Status> {
         let status = match self.ask(Request::Status).await? {
             Reply::Status(status) => status,
             other => return Err(unexpected(&other)),
@@ -26,7 +26,7 @@ impl Services {
             return Err(coded_status(CodedRefusal::unavailable("the new leader has not heard from every member yet")));
         }
         let allowed = status.view.feature_level.require_coded(FeatureLevel::HEALING, "this request");
-        allowed.and_then(|()| check(&ObservedCluster::of(&status))).map_err(coded_status)
+        allowed.and_then(|()| jobs::despite_trash(&ObservedCluster::of(&status), check)).map_err(coded_status)
     }
 }
 
@@ -59,7 +59,7 @@ impl Healing for Services {
     async fn start_jobs(&self, rpc: Rpc<pb::JobsRequest>) -> Answer<pb::Done> {
         let message = rpc.into_inner();
         let goals = goals(message.goals)?;
-        let jobs = self.judge(|cluster| jobs::accept_coded(cluster, goals)).await?;
+        let jobs = self.judge(|cluster| jobs::accept_coded(cluster, goals.clone())).await?;
         self.heal(message.request, HealingCommand::StartJobs(jobs)).await
     }
 

@@ -1,7 +1,8 @@
-//! The trash gives way to rebuilds and resizes.
+//! The trash gives way to rebuilds, drains and resizes.
 
 use super::*;
 use crate::control::resize;
+use crate::healing::jobs::{accept_coded, despite_trash};
 
 /// A thick pool whose report leaves out the extents that snapshot areas take.
 fn thick(node: u64, capacity: u64) -> Pool {
@@ -43,4 +44,18 @@ fn resize_takes_the_room_of_snapshot_areas_only_if_that_can_suffice() {
     assert!(resize::trash_in_way(&view, tank, 2 * MIB).is_empty());
     assert_eq!(resize::trash_in_way(&view, tank, 128 * MIB), [old]);
     assert!(resize::trash_in_way(&view, tank, 1024 * MIB).is_empty());
+}
+
+#[test]
+fn drain_is_accepted_if_only_the_trash_holds_its_room() {
+    let drain = Goal::Drain { from: Place { node: NodeId(1), pool: None }, to: None };
+    let accept = |rig: &Rig, view: &ClusterView| {
+        despite_trash(&rig.cluster(view), |cluster| accept_coded(cluster, vec![drain.clone()]))
+    };
+    let (rig, view, _) = with_entry(0);
+    assert_eq!(accept(&rig, &view).unwrap_err().code, RefusalCode::NoTarget);
+
+    let (rig, mut view, [_, old]) = with_entry(1);
+    view.healing.jobs = accept(&rig, &view).unwrap();
+    assert_eq!(rig.scheduler.trash_in_way(&rig.cluster(&view)), [old]);
 }
