@@ -43,6 +43,8 @@ pub enum Action {
     ReportHold,
     /// Fence and release everything that is attached to the node.
     Fence,
+    /// Like `Fence`, for a node whose Node object is deleted and so cannot hold a record.
+    FenceDeleted,
     /// Complete the recorded fencing. A pod whose volume may be revoked must go, even if its node has returned.
     Finish,
     /// Complete the recorded fencing, or else remove the record.
@@ -91,6 +93,43 @@ impl Watch {
     }
 }
 
+/// Finds the nodes that still have attachments although their Node objects are deleted, as a cloud controller does with
+/// a lost machine.
+pub struct Deletions {
+    /// A kubelet that restarts may register its node again within this delay.
+    fence_after: Duration,
+    listed: BTreeSet<String>,
+    missing_since: BTreeMap<String, Duration>,
+    needs_attachments: bool,
+}
+
+impl Deletions {
+    pub fn new(fence_after: Duration) -> Self {
+        Self { fence_after, listed: BTreeSet::new(), missing_since: BTreeMap::new(), needs_attachments: true }
+    }
+
+    /// Takes all nodes. Returns true if [`Self::step`] is due, which needs the long list of attachments.
+    pub fn observe(&mut self, nodes: &[Node]) -> bool {
+        let listed: BTreeSet<String> = nodes.iter().map(|node| node.name.clone()).collect();
+        self.needs_attachments |= !self.listed.is_subset(&listed);
+        self.listed = listed;
+        self.needs_attachments
+    }
+
+    /// Takes the node of each attachment, and returns the nodes to fence.
+    pub fn step(&mut self, now: Duration, attached: &[&str]) -> Vec<String> {
+        let earlier = std::mem::take(&mut self.missing_since);
+        for &name in attached {
+            if !self.listed.contains(name) {
+                self.missing_since.insert(name.to_owned(), earlier.get(name).copied().unwrap_or(now));
+            }
+        }
+        self.needs_attachments = !self.missing_since.is_empty();
+        let due = self.missing_since.iter().filter(|(_, since)| now - **since >= self.fence_after);
+        due.map(|(name, _)| name.clone()).collect()
+    }
+}
+
 fn next_phase(now: Duration, node: &Node, before: Option<Phase>, most_seem_lost: bool) -> Option<Phase> {
     match (node.condition, before) {
         (Condition::Unreachable, _) if most_seem_lost => Some(Phase::Held),
@@ -116,7 +155,7 @@ fn is_clean(node: &Node) -> bool {
 mod tests {
     use super::Action::*;
     use super::Condition::*;
-    use super::{Action, Condition, Duration, Node, Record, Watch};
+    use super::{Action, Condition, Deletions, Duration, Node, Record, Watch};
 
     fn nodes(conditions: &[Condition]) -> Vec<Node> {
         let node = |(index, condition): (usize, &Condition)| Node {
@@ -154,6 +193,20 @@ mod tests {
         ] {
             assert_eq!(first(secs, &nodes(&[condition, Ready])), expected, "at {secs} s");
         }
+    }
+
+    #[test]
+    fn deleted_node_is_fenced_after_the_delay_until_its_attachments_are_gone() {
+        let (mut deletions, all) = (Deletions::new(Duration::from_secs(12)), nodes(&[Ready, Ready]));
+        let mut step = |secs: u64, nodes: &[Node], attached: &[&str]| {
+            deletions.observe(nodes).then(|| deletions.step(Duration::from_secs(secs), attached).concat())
+        };
+        assert_eq!(step(0, &all, &["w0", "w1"]).as_deref(), Some(""));
+        assert_eq!(step(1, &all, &["w0", "w1"]), None);
+        assert_eq!(step(2, &all[..1], &["w0", "w1"]).as_deref(), Some(""));
+        assert_eq!(step(14, &all[..1], &["w0", "w1"]).as_deref(), Some("w1"));
+        assert_eq!(step(15, &all[..1], &["w0"]).as_deref(), Some(""));
+        assert_eq!(step(16, &all[..1], &["w0"]), None);
     }
 
     #[test]

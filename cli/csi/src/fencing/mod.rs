@@ -3,13 +3,16 @@
 //! 1. It records the node's volumes in an annotation, and taints the node `NoSchedule`. Any controller then completes
 //!    the fencing, and none admits the node to those volumes again.
 //! 2. It revokes the node's access at the gateways.
-//! 3. It deletes each pod whose volumes are all revoked, without waiting for the kubelet.
+//! 3. It deletes each pod whose volumes are all revoked, without waiting for the kubelet. A pod that a finalizer
+//!    keeps is marked as failed, because Kubernetes would otherwise keep its volumes on the node.
 //! 4. It takes the volumes out of the node's `status.volumesInUse`. Kubernetes would otherwise wait six minutes for an
 //!    unmount. The taint `out-of-service` also ends that wait, but for the unfenced volumes of other drivers too.
 //! 5. It deletes the VolumeAttachments.
 //!
 //! The record stays until the node has rebooted or unmounted the volumes. Its kernel keeps trying to reconnect, and would
 //! write stale data if it were admitted earlier. Every step can be repeated, so several controllers need no leader.
+//!
+//! A node whose Node object is deleted gets only steps 2, 3 and 5.
 
 mod decide;
 mod objects;
@@ -21,12 +24,12 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
-use self::decide::{Action, Condition, Node, Watch};
+use self::decide::{Action, Condition, Deletions, Node, Watch};
 use self::objects::{Attachment, Marks};
 use crate::Answer;
 use crate::controller::Controller;
 use crate::events::{self, Severity};
-use crate::kubernetes::{Client, Error, escape, found, text};
+use crate::kubernetes::{Client, Error, escape, found, items, text};
 
 const ATTACHMENTS: &str = "/apis/storage.k8s.io/v1/volumeattachments";
 /// The pause between two listings of the nodes, and what each node adds to it.
@@ -72,6 +75,7 @@ impl Fencer {
     /// Runs until the driver stops.
     pub async fn run(&self, controller: &Controller) {
         let (started, mut watch) = (Instant::now(), Watch::new(self.fence_after));
+        let mut deletions = Deletions::new(self.fence_after);
         let mut pause = POLL_INTERVAL;
         loop {
             match self.client.list("/api/v1/nodes").await {
@@ -80,11 +84,43 @@ impl Fencer {
                     let nodes: Vec<Node> = objects.iter().map(|object| self.marks.read(object)).collect();
                     let actions = watch.step(started.elapsed(), &nodes);
                     self.act(controller, objects, &nodes, &actions).await;
+                    if deletions.observe(&nodes)
+                        && let Err(error) = self.fence_deleted(controller, &mut deletions, started.elapsed()).await
+                    {
+                        tracing::warn!("cannot release the volumes of deleted nodes: {error}");
+                    }
                 }
                 Err(error) => tracing::warn!("cannot look for lost nodes: {error}"),
             }
             sleep(pause).await;
         }
+    }
+
+    async fn fence_deleted(
+        &self,
+        controller: &Controller,
+        deletions: &mut Deletions,
+        now: Duration,
+    ) -> Result<(), Error> {
+        let attachments = self.client.list(ATTACHMENTS).await?;
+        let mut attached = Vec::new();
+        for attachment in &attachments {
+            let spec = &attachment["spec"];
+            if text(&spec["attacher"]) == self.driver && attachment["metadata"]["deletionTimestamp"].is_null() {
+                attached.push(text(&spec["nodeName"]));
+            }
+        }
+        let mut outcome = Ok(());
+        for name in deletions.step(now, &attached) {
+            // The node may have registered since the nodes were listed.
+            if found(self.client.get(&node_path(&name)).await)?.is_none() {
+                let object = json!({"metadata": {"name": name}});
+                let node = self.marks.read(&object);
+                let fenced = self.handle(controller, object, &node, Action::FenceDeleted, &attachments).await;
+                outcome = outcome.and(fenced);
+            }
+        }
+        outcome
     }
 
     async fn act(&self, controller: &Controller, objects: Vec<Value>, nodes: &[Node], actions: &[Action]) {
@@ -138,7 +174,8 @@ impl Fencer {
             let is_recorded = record.volumes.values().any(|uid| uid == text(&metadata["uid"]));
             is_pending |= is_recorded;
             // The attacher completes an attachment that is being deleted.
-            let is_wanted = metadata["deletionTimestamp"].is_null() && (is_recorded || action == Action::Fence);
+            let is_wanted = metadata["deletionTimestamp"].is_null()
+                && (is_recorded || matches!(action, Action::Fence | Action::FenceDeleted));
             if !is_wanted {
                 continue;
             }
@@ -161,7 +198,8 @@ impl Fencer {
             return Ok(());
         }
         record.volumes.extend(attachments.iter().map(|it| (it.volume.clone(), it.uid.clone())));
-        if node.record.as_ref().is_none_or(|stored| stored.volumes != record.volumes) {
+        if action != Action::FenceDeleted && node.record.as_ref().is_none_or(|stored| stored.volumes != record.volumes)
+        {
             record.boot_id.clone_from(&node.boot_id);
             let patch = self.marks.record_patch(&object, Some(&record));
             object = self.client.patch(&node_path(&node.name), &patch).await?;
@@ -231,9 +269,14 @@ impl Fencer {
             let (namespace, name) = (text(&pod["metadata"]["namespace"]), text(&pod["metadata"]["name"]));
             let path = format!("/api/v1/namespaces/{}/pods/{}", escape(namespace), escape(name));
             if self.delete(&path, text(&pod["metadata"]["uid"])).await? {
-                let message = format!("md99 deleted the pod after fencing its unreachable node {}", node.name);
+                let message = format!("md99 deleted the pod after fencing its lost node {}", node.name);
                 let about = events::reference("Pod", pod);
                 events::emit(&self.client, &about, Severity::Warning, "NodeFenced", &message).await;
+                if !items(&pod["metadata"]["finalizers"]).is_empty() {
+                    // The uid protects a new pod of the same name.
+                    let patch = json!({"metadata": {"uid": pod["metadata"]["uid"]}, "status": {"phase": "Failed"}});
+                    found(self.client.patch(&format!("{path}/status"), &patch).await)?;
+                }
             }
         }
         revoked.retain(|it| !kept.iter().any(|pod| it.is_used_by(pod)));

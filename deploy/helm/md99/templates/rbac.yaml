@@ -43,7 +43,7 @@ rules:
     resources: [nodes]
     verbs: [get, list, patch]
   - apiGroups: [""]
-    resources: [nodes/status]
+    resources: [nodes/status, pods/status]
     verbs: [patch]
   - apiGroups: [""]
     resources: [pods]

@@ -33,6 +33,10 @@ impl Kubernetes {
         merge(self.objects.lock().unwrap().entry(path.to_owned()).or_default(), patch);
     }
 
+    pub fn remove(&self, path: &str) {
+        self.objects.lock().unwrap().remove(path);
+    }
+
     /// Null if the object does not exist.
     pub fn get(&self, path: &str) -> Value {
         self.objects.lock().unwrap().get(path).cloned().unwrap_or_default()
@@ -84,6 +88,7 @@ fn answer(objects: &mut BTreeMap<String, Value>, method: &str, target: &str, bod
             Some(json!({"items": items}))
         }
         ("GET", None) => objects.get(target).cloned(),
+        ("DELETE", _) if objects.get(target)?["metadata"]["finalizers"].is_array() => objects.get(target).cloned(),
         ("DELETE", _) => objects.remove(target),
         ("POST", _) => {
             objects.insert(format!("{target}/{}", uuid::Uuid::new_v4()), body.clone());

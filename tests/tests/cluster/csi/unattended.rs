@@ -23,6 +23,14 @@ fn report(kubernetes: &Kubernetes, node: &str, ready: &str, boot_id: &str) {
     kubernetes.apply(&node_path(node), json!({"metadata": {"name": node}, "status": status}));
 }
 
+fn attachment(node: &str, uid: &str) -> Value {
+    json!({
+        "metadata": {"name": "db", "uid": uid, "annotations": {"csi.alpha.kubernetes.io/node-id": node_id(node)}},
+        "spec": {"attacher": "csi.md99.io", "nodeName": node, "source": {"persistentVolumeName": "db"}},
+        "status": {"attached": true},
+    })
+}
+
 fn start_controller(storage: &Storage, kubernetes: &Kubernetes, name: &str) -> Driver {
     let account = storage.cluster.home("account");
     std::fs::create_dir_all(&account).unwrap();
@@ -79,12 +87,7 @@ fn lost_node_is_fenced_and_its_pod_released(storage: &Storage, kubernetes: &Kube
         let spec = json!({"nodeName": LOST, "volumes": [{"persistentVolumeClaim": {"claimName": claim}}]});
         kubernetes.apply(&pod_path(pod), json!({"metadata": {"namespace": "shop", "name": pod}, "spec": spec}));
     }
-    let attachment = json!({
-        "metadata": {"name": "db", "uid": "1", "annotations": {"csi.alpha.kubernetes.io/node-id": node_id(LOST)}},
-        "spec": {"attacher": "csi.md99.io", "nodeName": LOST, "source": {"persistentVolumeName": "db"}},
-        "status": {"attached": true},
-    });
-    kubernetes.apply(ATTACHMENT, attachment);
+    kubernetes.apply(ATTACHMENT, attachment(LOST, "1"));
     let in_use = ["kubernetes.io/csi/csi.md99.io^db", "kubernetes.io/csi/other^db"];
     kubernetes.apply(&node_path(LOST), json!({"status": {"volumesInUse": in_use}}));
     report(kubernetes, LOST, "Unknown", "first");
@@ -97,6 +100,16 @@ fn lost_node_is_fenced_and_its_pod_released(storage: &Storage, kubernetes: &Kube
     assert_eq!(node["spec"]["taints"], json!([{"key": "csi.md99.io/fenced", "effect": "NoSchedule"}]));
     assert!(!kubernetes.get(&pod_path("other")).is_null());
     assert!(kubernetes.has_event("FencingNode") && kubernetes.has_event("NodeFenced"));
+}
+
+fn deleted_node_is_fenced_and_its_pod_with_a_finalizer_fails(kubernetes: &Kubernetes) {
+    let metadata = json!({"namespace": "shop", "name": "job", "uid": "3", "finalizers": ["example.com/keep"]});
+    let spec = json!({"nodeName": SURVIVOR, "volumes": [{"persistentVolumeClaim": {"claimName": "data"}}]});
+    kubernetes.apply(&pod_path("job"), json!({"metadata": metadata, "spec": spec}));
+    kubernetes.apply(ATTACHMENT, attachment(SURVIVOR, "2"));
+    kubernetes.remove(&node_path(SURVIVOR));
+    wait_for("the attachment to be deleted", || kubernetes.get(ATTACHMENT).is_null().then_some(()));
+    assert_eq!(kubernetes.get(&pod_path("job"))["status"]["phase"], "Failed");
 }
 
 #[test]
@@ -145,6 +158,8 @@ fn encrypted_claim_survives_restarted_gateways_and_a_lost_node() {
     assert_eq!(storage.disk(&copy, LOST).read(), 7);
     driver.detach(&copy, &node_id(LOST)).unwrap();
     driver.delete(&copy).unwrap();
+
+    deleted_node_is_fenced_and_its_pod_with_a_finalizer_fails(&kubernetes);
 
     for log in ["first.log", "second.log"] {
         assert!(!std::fs::read_to_string(storage.cluster.home(log)).unwrap().contains(KEY));
