@@ -37,7 +37,7 @@ fn merge(object: &mut Value, patch: &Value) {
 
 fn respond(objects: &mut Objects, method: &str, path: &str, mut body: Value) -> (u16, Value) {
     if path == "/api/v1/nodes" {
-        let nodes: Vec<&Value> = NODES.iter().map(|name| &objects[&format!("{path}/{name}")]).collect();
+        let nodes: Vec<&Value> = objects.iter().filter(|(at, _)| at.starts_with(path)).map(|(_, node)| node).collect();
         return (200, json!({"items": nodes}));
     }
     if path.ends_with("/events") {
@@ -111,6 +111,15 @@ impl Kubernetes {
         self.objects.lock().unwrap().get(path).cloned().unwrap_or_default()
     }
 
+    /// Creates the Node object, or changes it.
+    fn apply_node(&self, name: &str, patch: &Value) {
+        merge(self.objects.lock().unwrap().entry(format!("/api/v1/nodes/{name}")).or_default(), patch);
+    }
+
+    fn wait_scaled(&self, pods: u64) {
+        wait_for(&format!("{pods} pods"), || (self.object(DEPLOYMENT)["spec"]["replicas"] == pods).then_some(()));
+    }
+
     fn file(&self, node: &str, name: &str) -> PathBuf {
         self.home.home(node).join(name)
     }
@@ -180,6 +189,13 @@ impl Kubernetes {
         socket
     }
 
+    fn delete_pod(&mut self, node: &str) {
+        let (_, pod) = self.pods.get_mut(node).unwrap();
+        kill_process(Pid::from_child(pod), Signal::TERM).unwrap();
+        assert!(wait_child(pod, WAIT_TIMEOUT).success());
+        self.pods.remove(node);
+    }
+
     fn delete_namespace(&mut self) {
         for (_, pod) in self.pods.values() {
             kill_process(Pid::from_child(pod), Signal::TERM).unwrap();
@@ -241,12 +257,37 @@ fn attach_claim(socket: &Path, node: &str) -> BTreeMap<String, String> {
     attached.into_inner().publish_context
 }
 
+/// Retires the node by the steps of `docs/kubernetes.md`.
+fn fourth_node_joins_and_retires(kubernetes: &mut Kubernetes) {
+    let wait_addresses = |kubernetes: &Kubernetes, count: usize| {
+        wait_until(&format!("{count} addresses in the driver's Secret"), || {
+            let encoded = kubernetes.wait_api()["data"]["addresses"].as_str().unwrap().to_owned();
+            let addresses = String::from_utf8(STANDARD.decode(encoded).unwrap()).unwrap();
+            if addresses.lines().count() == count { Ok(()) } else { Err(addresses) }
+        });
+    };
+    kubernetes.apply_node("d", &json!({"metadata": {"name": "d"}}));
+    kubernetes.wait_scaled(4);
+    kubernetes.start("d", 5);
+    kubernetes.wait_probe("d", "200 OK");
+    says(&kubernetes.exec("d", &["list-volumes"]), &["tank"]);
+    wait_addresses(kubernetes, 4);
+
+    kubernetes.exec("a", &["drain-node", "d"]);
+    kubernetes.apply_node("d", &json!({"metadata": {"labels": {"md99.io/storage": "false"}}}));
+    kubernetes.delete_pod("d");
+    kubernetes.exec("a", &["remove-node", "d"]);
+    kubernetes.exec("a", &["remove-gateway", "d"]);
+    kubernetes.wait_scaled(3);
+    wait_addresses(kubernetes, 3);
+}
+
 #[test]
 fn storage_pods_form_one_cluster_and_take_it_back_with_a_wiped_node_and_a_moved_node() {
     let mut kubernetes = Kubernetes::new();
     kubernetes.start("a", 1);
     kubernetes.wait_probe("a", "may hold an earlier cluster");
-    wait_for("three pods", || (kubernetes.object(DEPLOYMENT)["spec"]["replicas"] == 3).then_some(()));
+    kubernetes.wait_scaled(3);
     kubernetes.start("b", 2);
     kubernetes.start("c", 3);
     kubernetes.wait_ready();
@@ -283,4 +324,6 @@ fn storage_pods_form_one_cluster_and_take_it_back_with_a_wiped_node_and_a_moved_
     let context = attach_claim(&kubernetes.start_controller(&secret), founder);
     assert_eq!(context["portals"].split(' ').count(), 2, "{context:?}");
     says(&context["portals"], &[&format!("{}:4420,", kubernetes.pods[founder].0)]);
+
+    fourth_node_joins_and_retires(&mut kubernetes);
 }
