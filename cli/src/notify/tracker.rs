@@ -1,4 +1,4 @@
-//! Decides which faults and recoveries a receiver is told about, without I/O.
+//! Decides which faults and recoveries are reported to a receiver, without I/O.
 
 use std::collections::BTreeMap;
 

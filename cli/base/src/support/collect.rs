@@ -211,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_older_release_and_a_refusal_are_told_apart() {
+    fn an_older_release_and_a_refusal_are_distinguished() {
         assert!(matches!(explain(&Status::unimplemented("")), NoReport::Failed(why) if why.contains("older release")));
         assert!(matches!(explain(&Status::permission_denied("no admin")), NoReport::Denied(why) if why == "no admin"));
     }

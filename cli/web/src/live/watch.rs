@@ -94,7 +94,7 @@ impl Watch {
         self.is_sparing.store(true, Ordering::Relaxed);
     }
 
-    /// Whether the polls should pause while nobody reads the figures.
+    /// Whether the polls should pause while no client reads the figures.
     pub fn is_sparing(&self) -> bool {
         self.is_sparing.load(Ordering::Relaxed) || self.has_many_volumes()
     }

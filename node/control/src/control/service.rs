@@ -141,7 +141,7 @@ impl Services {
         events::ask_and_record(self.handle()?, request).await.map_err(coded_status)
     }
 
-    /// The caller is told to retry while the trash gives up the room that the volume needs.
+    /// The refusal is retryable while the trash gives up the room that the volume needs.
     async fn plan_resize(&self, status: &ClusterStatus, volume: VolumeId, size: u64) -> Result<Command, Status> {
         let planned = super::resize::request_coded(status, volume, size);
         if planned.as_ref().is_err_and(|coded| matches!(coded.refusal, Refusal::NoSpace { .. })) {

@@ -270,7 +270,7 @@ pub enum Command {
     Backups(BackupCommand),
     /// The list of events in the cluster.
     Events(EventsCommand),
-    /// Notifiers, and what their receivers have been told.
+    /// Notifiers, and what was reported to their receivers.
     #[doc(hidden)]
     Notifiers(super::NotifierCommand),
     /// Changes the options of a volume.

@@ -1,4 +1,4 @@
-//! The notifiers, and what their receivers have been told.
+//! The notifiers, and what was reported to their receivers.
 
 use proto::cluster::*;
 use proto::level::FeatureLevel;

@@ -3,7 +3,7 @@
 use super::*;
 
 /// The time for the nodes to free purged replicas and to report their pools. Until then no further entry goes for lack of
-/// free space, and a request that lacks space is told to retry.
+/// free space, and a request that lacks space gets a retryable refusal.
 const FREEING_MS: u64 = 5_000;
 /// The factor by which one round of purges exceeds the round before it.
 const BATCH_GROWTH: usize = 4;

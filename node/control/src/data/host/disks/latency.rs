@@ -4,7 +4,7 @@
 //! idle one. The node's own disks come first, and other nodes' disks stand in if there is no such peer.
 //! A verdict changes only after several periods in a row contradict it.
 
-/// A period with fewer requests says nothing about a disk, unless they have waited for [`MIN_WAITED_MS`] in total.
+/// A period with fewer requests says nothing about a disk, unless their latencies total [`MIN_WAITED_MS`].
 const MIN_REQUESTS: u64 = 100;
 /// A very slow disk completes few requests.
 const MIN_WAITED_MS: u64 = 30_000;
