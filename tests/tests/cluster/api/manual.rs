@@ -23,8 +23,8 @@ fn curl_examples_in_the_manual_work() {
         &printed,
         &[
             "iscsi://",
-            r#""write_path":"auto","read_from":"nearby","node_timeout_ms":1450"#,
-            r#""write_path":"direct","read_from":"any","node_timeout_ms":2000"#,
+            r#""write_path":"auto","read_from":"nearby","class":"auto","node_timeout_ms":1450"#,
+            r#""write_path":"direct","read_from":"any","class":"auto","node_timeout_ms":2000"#,
             r#""saved_as":"before-rollback-"#,
             "already-exists",
             r#""id":"drain:node-4""#,
