@@ -320,6 +320,7 @@ pub fn first_seed(mutant: Mutant) -> u64 {
         Mutant::KeptTooShort => 11,
         Mutant::TornMapIsAllBad => 5,
 
+        Mutant::ExtentHidesChange => 89,
         Mutant::LogNeverCut => 5,
         Mutant::PreemptSparesTasks => 18,
         Mutant::StaleReport => 7,

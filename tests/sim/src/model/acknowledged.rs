@@ -19,6 +19,8 @@ const MAX_SETTLED: usize = 12;
 #[derive(Clone, Debug)]
 pub(crate) struct Covered {
     volume: VolumeId,
+    /// The session that acknowledged it.
+    epoch: Epoch,
     pub(super) number: Value,
     pub(super) block: u64,
     pub(super) data: Bytes,
@@ -60,6 +62,7 @@ impl Model {
     pub(crate) fn track_write(
         &mut self,
         volume: VolumeId,
+        epoch: Epoch,
         number: Value,
         blocks: Range<u64>,
         data: &Bytes,
@@ -70,7 +73,7 @@ impl Model {
         }
         for (i, block) in blocks.enumerate().take(2) {
             let data = data.slice(i * BLOCK_SIZE as usize..(i + 1) * BLOCK_SIZE as usize);
-            self.acknowledged.settled.push(Covered { volume, number, block, data, moment });
+            self.acknowledged.settled.push(Covered { volume, epoch, number, block, data, moment });
         }
     }
 
@@ -91,7 +94,9 @@ impl Model {
 
     /// R9: a write that a completed flush covers is on the medium of every in-sync replica.
     pub(crate) fn check_flushed(&mut self, env: &mut Env, replicas: &Replicas, epoch: Epoch, covered: Covered) {
-        let Covered { volume, number, block, ref data, moment } = covered;
+        let Covered { volume, number, block, ref data, moment, .. } = covered;
+        // A superseded owner can complete a flush without a replica. It must cover the new owner's writes too.
+        let epoch = epoch.max(covered.epoch);
         self.check_acknowledged(env, replicas, volume, epoch, number, block, data, moment, true);
         self.acknowledged.settled.retain(|s| s.number != number);
         self.acknowledged.flushed.push_back(covered);

@@ -189,7 +189,7 @@ impl Work {
                     );
                 }
                 if snapshots.is_in_use(model, volume) {
-                    model.track_write(volume, number, out.blocks.clone(), &data, moment);
+                    model.track_write(volume, epoch, number, out.blocks.clone(), &data, moment);
                 }
             }
         }
