@@ -18,10 +18,18 @@ use crate::support::*;
 
 const MIB: u64 = 1 << 20;
 
-/// The bytes that a process has passed to `write` and `writev`, as the kernel counts them.
-fn written_by(cluster: &TestCluster, part: &str) -> u64 {
-    let io = std::fs::read_to_string(format!("/proc/{}/io", cluster.part(part)["pid"])).unwrap();
-    io.lines().find_map(|line| line.strip_prefix("wchar: ")).unwrap().parse().unwrap()
+/// The bytes that a process's open TCP connections have sent, without retransmissions, as the kernel counts them.
+fn sent_by(cluster: &TestCluster, part: &str) -> f64 {
+    let listing =
+        std::process::Command::new("ss").args(["--tcp", "--info", "--processes", "--oneline"]).output().unwrap();
+    let (listing, owner) = (String::from_utf8_lossy(&listing.stdout), format!("pid={},", cluster.part(part)["pid"]));
+    let count = |line: &str, key: &str| {
+        line.split_whitespace()
+            .find_map(|field| field.strip_prefix(key))
+            .map_or(0.0, |bytes| bytes.parse::<f64>().unwrap())
+    };
+    let own = listing.lines().filter(|line| line.contains(&owner));
+    own.map(|line| count(line, "bytes_sent:") - count(line, "bytes_retrans:")).sum()
 }
 
 /// Writes 8 MiB until the gateway sends `copies` of them. A new setting takes a moment to arrive, and a starved node makes
@@ -29,9 +37,9 @@ fn written_by(cluster: &TestCluster, part: &str) -> u64 {
 async fn await_copies(cluster: &TestCluster, load: &Load, copies: f64) {
     let until = Instant::now() + WAIT_TIMEOUT;
     loop {
-        let before = written_by(cluster, "gateway-1");
+        let before = sent_by(cluster, "gateway-1");
         load.write(0..8 * MIB).await.unwrap();
-        let sent = (written_by(cluster, "gateway-1") - before) as f64 / (8 * MIB) as f64;
+        let sent = (sent_by(cluster, "gateway-1") - before) / (8 * MIB) as f64;
         if (copies..copies + 0.1).contains(&sent) {
             return;
         }
@@ -42,6 +50,9 @@ async fn await_copies(cluster: &TestCluster, load: &Load, copies: f64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_copy_leaves_the_gateway_and_a_relaying_node_may_be_killed() {
+    if !have("ss") {
+        return;
+    }
     let cluster = TestCluster::three_nodes(&["--tls"]);
     cluster.ok(&["create-volume", "tank", "--size", "32MiB", "--write-path", "relay"]);
     cluster.ok(&["allow-initiator", "tank", cli::load::INITIATOR]);
