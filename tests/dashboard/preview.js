@@ -50,6 +50,7 @@ function snapshot() {
     return {
       name: `${["postgres", "vm-images", "mail", "build-cache"][index % 4]}-${index + 1}`, size: 50 * GIB * (1 + index % 9), chunk_size: 262144,
       replicas: 3, state: !hasQuorum ? "unknown" : isSound ? "healthy" : "degraded", gateway: "gateway-1", io: io(3000 * noise(index + 1), second),
+      used_bytes: 40 * GIB * noise(index + 3),
       claim: index % 4 ? null : `default/data-${index + 1}`, p99_latency_us: 1900, queue_depth: 12, mirrors, findings: isSound ? [] : findings,
       snapshots: index % 2 ? { count: 0, damaged: 0, bytes: 0, origin: null, schedule: null } : {
         count: 48, damaged: 0, bytes: 9 * GIB * noise(index + 2), origin: null,
