@@ -180,6 +180,11 @@ impl World {
         }
     }
 
+    /// The party's next request goes to the next member, as it does after a member was unavailable.
+    pub(crate) fn forget_leader(&mut self, party: Party) {
+        self.contact(party).routes = Routes::default();
+    }
+
     fn boot_of(&self, party: Party) -> u32 {
         match party {
             Party::Gateway(gateway) => self.gateways[gateway].boot(),

@@ -78,6 +78,7 @@ impl World {
                 && opened.is_too_early(FeatureLevel::SUPPORTED, FeatureLevel(4))
                 && let Some(open) = self.gateways[gateway].owners.get(&volume).and_then(|it| it.open_request.clone())
             {
+                self.forget_leader(Party::Gateway(gateway));
                 return self.send_open(gateway, volume, open);
             }
             self.gateways[gateway].take_over &= self.model.is_aside(volume);
