@@ -111,7 +111,7 @@ impl MetadataFollower {
             let _ = commands.send(VolumeCommand::NodeAt { node: member.id, addr: member.data_addr.clone() });
         }
         let volume = view.volume(self.lease.volume);
-        // An older gateway that took over before the level was raised has not waited for this session's lease (R9).
+        // An older gateway that took over before the level was raised may write during this session's lease (R9).
         let is_newest = volume.is_some_and(|volume| volume.session.epoch == self.lease.epoch);
         if !self.skips_flushes && is_newest && view.feature_level >= FeatureLevel::SKIPPED_FLUSHES {
             self.skips_flushes = true;

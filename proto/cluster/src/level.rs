@@ -95,7 +95,7 @@ impl FeatureLevel {
     /// A witness that joins without a gateway is added, however many hosts the cluster has.
     #[doc(hidden)]
     pub const LONE_WITNESS: Self = Self(5);
-    /// Notifiers, and what their receivers have been told.
+    /// Notifiers, and what was reported to their receivers.
     #[doc(hidden)]
     pub const NOTIFIERS: Self = Self(5);
     /// A disk error as the cause of a cancelled snapshot.

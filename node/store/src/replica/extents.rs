@@ -10,7 +10,7 @@ use std::ops::Range;
 const EXTENT_REGIONS: u64 = 768;
 /// The most extents that a replica holds (R11). At the limit, other regions are marked one at a time.
 const MAX_EXTENTS: usize = 128;
-/// Writes count as scattered once this many have waited for a dirty bit within [`MISS_WINDOW_MS`].
+/// Writes count as scattered once this many have needed a new dirty bit within [`MISS_WINDOW_MS`].
 const MIN_MISSES: u32 = 8;
 const MISS_WINDOW_MS: u64 = 1_000;
 /// An extent is released after this long without a write.

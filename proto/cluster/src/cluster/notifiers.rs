@@ -1,4 +1,4 @@
-//! Notifiers: where messages about the cluster's health go, and what each receiver has been told.
+//! Notifiers: where messages about the cluster's health go, and what was reported to each receiver.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -166,7 +166,7 @@ impl Alert {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notifier {
     pub spec: NotifierSpec,
-    /// The faults that the receiver has been told about, and whose recovery it has not.
+    /// The faults that were reported to the receiver, and whose recovery was not.
     pub open: Vec<Alert>,
     /// The latest losses of the quorum that were reported.
     pub outages: Vec<Uuid>,
@@ -251,7 +251,7 @@ pub enum NotifierRequest {
 pub enum NotifierReport {
     /// The receiver accepted these faults, and the recoveries with these keys.
     Delivered { raised: Vec<Alert>, resolved: Vec<String> },
-    /// The receiver was told of this loss of the quorum. Several members may report the same one.
+    /// This loss of the quorum was reported to the receiver. Several members may report the same one.
     Outage(Uuid),
     /// The outcome of another attempt. It answers every test up to this number.
     Attempted { failure: Option<String>, test: u64 },
