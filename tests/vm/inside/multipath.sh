@@ -17,6 +17,8 @@ active_paths() { multipathd show paths format '%d %t %T' | awk '$2 == "active" &
 
 has_paths() { [ "$(active_paths | wc -l)" = "$1" ]; }
 
+prefers_owner() { [[ $(multipath -ll) = *'prio=50 status=active'* ]]; }
+
 # Writes files durably, and reads each one back from the disk, until `stop` exists. It reuses 16 names.
 load() {
     local number
@@ -49,7 +51,8 @@ connect_and_load() {
     await has_paths 2
     multipath -ll
     prints "queue_if_no_path.*1 alua" multipath -ll
-    prints 'prio=50 status=active' multipath -ll
+    # If the partner's path came first, multipathd switches to the owner's at its next check.
+    await prefers_owner
     prints 'prio=10 status=enabled' multipath -ll
     mkfs.ext4 -q "$device"
     mount -o errors=remount-ro "$device" $MOUNT
