@@ -312,5 +312,10 @@ ask_to_retry() {
 finish() {
     [ -z "$only" ] || [ -n "$has_run_only" ] || die "there is no independent stage $only"
     echo "test result: ok. $passed passed; 0 failed; finished in ${SECONDS}s"
-    [ -z "$temporary" ] || rm -rf "$dir"
+    [ -n "$temporary" ] || return 0
+    # A daemon that still runs would create files during the removal.
+    local file
+    for file in "$dir"/*.pid; do kill -KILL "$(<"$file")" 2>/dev/null || true; done
+    for file in "$dir"/*.pid; do timeout 60 tail --pid="$(<"$file")" -s 0.1 -f /dev/null || true; done
+    rm -rf "$dir"
 }
