@@ -244,7 +244,7 @@ impl Demo {
         load.check().map_err(|error| Failure::new(format!("{name}: {error}")))
     }
 
-    /// Runs the load for one phase.
+    /// Runs the load for one phase, and on a slow host until a command has completed.
     async fn under_load(&self, load: &Load) -> Outcome {
         let until = Instant::now() + Duration::from_secs(self.seconds);
         let before = load.commands();
@@ -254,7 +254,7 @@ impl Demo {
         }
         match load.commands() > before {
             true => Ok(()),
-            false => Err(Failure::new(format!("no command completed for {} s", self.seconds))),
+            false => self.wait_answered(load).await,
         }
     }
 
