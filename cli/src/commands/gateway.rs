@@ -28,6 +28,21 @@ pub struct RemoveArgs {
     name: String,
 }
 
+/// Makes glibc return large blocks to the kernel.
+///
+/// By default it raises both thresholds when a backup frees its first pack. Each thread's arena then keeps about 40 MiB.
+#[cfg(target_env = "gnu")]
+#[expect(unsafe_code, reason = "no dependency wraps mallopt")]
+fn limit_idle_memory() {
+    // The buffers of block I/O stay below this size, and so are reused without page faults.
+    const MAPPED_BYTES: libc::c_int = 2 << 20;
+    // SAFETY: mallopt takes no pointer, and locks the allocator.
+    unsafe {
+        libc::mallopt(libc::M_MMAP_THRESHOLD, MAPPED_BYTES);
+        libc::mallopt(libc::M_TRIM_THRESHOLD, 2 * MAPPED_BYTES);
+    }
+}
+
 /// `cluster gateway`: runs until a stop signal, then closes its sessions.
 ///
 /// # Errors
@@ -48,6 +63,8 @@ pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
     let stop = StopSignals::catch()?;
     end_on_panic();
     open_many_files();
+    #[cfg(target_env = "gnu")]
+    limit_idle_memory();
     become_io_flusher();
     let run = async {
         let listen = config.metrics_addr()?;
