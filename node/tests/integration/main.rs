@@ -3,5 +3,6 @@
 mod control_cluster;
 mod control_sim;
 mod ports;
+mod raft_log;
 mod replica_server;
 mod replica_tls;
