@@ -2,7 +2,7 @@
 
 use node::raft::core::Persist;
 use node::raft::log_store::{LogStore, RedbStore};
-use proto::{ClusterId, NodeId};
+use proto::id::{ClusterId, NodeId};
 use raft::prelude::{Entry, Snapshot};
 
 #[test]
