@@ -3,12 +3,7 @@
 # shellcheck source=tests/vm/inside/lvm-faults.sh
 . inside/lvm-faults.sh
 
-# The pool of tank's replica on node-2.
-pool_on_node_2() { cluster show-volume tank --json | jq -r '.mirrors[0].replicas[] | select(.node == 2) | .pool'; }
-
-has_left() { [ "$(pool_on_node_2)" != "$1" ] && [ "$(pool_on_node_2 | wc -l)" = 1 ]; }
-
-has_one_replica_in() { [ "$(replica_field lv_name "$1" | wc -l)" = 1 ]; }
+has_one_replica_in() { [ "$(replica_field lv_name "$1" | grep -c .)" = 1 ]; }
 
 cluster_starts() {
     vgcreate a "$(disk a1)"
@@ -30,8 +25,7 @@ replica_moves_to_another_disk() {
 }
 
 replica_of_a_dead_disk_is_rebuilt_without_a_command() {
-    local pool device
-    pool=$(pool_on_node_2)
+    local device
     device=$(replica_field devices b | sed 's/(.*//')
     cluster set-cluster --rebuild-after 5s
     echo 1 >"/sys/block/${device##*/}/device/../remove"
@@ -39,7 +33,8 @@ replica_of_a_dead_disk_is_rebuilt_without_a_command() {
     await prints 'physical volume .* is missing' cluster status
     # LVM creates nothing in a volume group that lacks a disk, until the operator drops that disk.
     vgreduce --removemissing --force b
-    await has_left "$pool"
+    # The replica may keep its pool's name, because an empty disk takes over the dead one's number.
+    await has_one_replica_in b
     recovers
 }
 
