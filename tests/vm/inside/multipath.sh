@@ -17,7 +17,11 @@ active_paths() { multipathd show paths format '%d %t %T' | awk '$2 == "active" &
 
 has_paths() { [ "$(active_paths | wc -l)" = "$1" ]; }
 
-prefers_owner() { [[ $(multipath -ll) = *'prio=50 status=active'* ]]; }
+# prefers_owner DEVICE: a path group becomes active only with its first I/O.
+prefers_owner() {
+    dd if="$1" of=/dev/null bs=4k count=1 iflag=direct status=none
+    [[ $(multipath -ll) = *'prio=50 status=active'* ]]
+}
 
 # Writes files durably, and reads each one back from the disk, until `stop` exists. It reuses 16 names.
 load() {
@@ -52,7 +56,7 @@ connect_and_load() {
     multipath -ll
     prints "queue_if_no_path.*1 alua" multipath -ll
     # If the partner's path came first, multipathd switches to the owner's at its next check.
-    await prefers_owner
+    await prefers_owner "$device"
     prints 'prio=10 status=enabled' multipath -ll
     mkfs.ext4 -q "$device"
     mount -o errors=remount-ro "$device" $MOUNT
