@@ -19,6 +19,8 @@ use crate::render;
 
 /// Pause between login attempts at boot.
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
+/// How often a tool of this host is run at boot before its failure counts.
+const TOOL_ATTEMPTS: usize = 5;
 
 pub(super) fn not_connected(name: &str) -> Failure {
     Failure::new(format!("volume {name} is not connected to this host"))
@@ -38,7 +40,8 @@ pub(super) async fn guard_shutdown() {
 
 /// Logs in with the existing node records, until `wanted` paths or all of them are up.
 pub(super) async fn log_in_when_served(target: &IscsiTarget, name: &str, wanted: usize) -> Outcome {
-    let portals = target.iscsiadm()?.records().await?;
+    let iscsiadm = target.iscsiadm()?;
+    let portals = retry_tool(RETRY_INTERVAL, || iscsiadm.records()).await?;
     if portals.is_empty() {
         return Err(not_connected(name));
     }
@@ -51,13 +54,24 @@ pub(super) async fn log_in_when_served(target: &IscsiTarget, name: &str, wanted:
             // The volume is still in use through its single path.
             return Ok(());
         }
-        multipath.claim(&deferred).await?;
+        retry_tool(RETRY_INTERVAL, || multipath.claim(&deferred)).await?;
     }
     let connect = async |portal: &String| {
         target.attach(std::slice::from_ref(portal), is_multipath, None).await.map(drop).map_err(Failure::from)
     };
     retry_paths(name, &portals, wanted, connect).await;
     Ok(())
+}
+
+/// Repeats a step that can collide with another volume's unit. For example, two `iscsiadm` race to create their lock directory.
+async fn retry_tool<T, E, F: Future<Output = Result<T, E>>>(pause: Duration, step: impl Fn() -> F) -> Result<T, E> {
+    for _ in 1..TOOL_ATTEMPTS {
+        if let Ok(result) = step().await {
+            return Ok(result);
+        }
+        sleep(pause).await;
+    }
+    step().await
 }
 
 /// Repeats `connect` at each portal until it has succeeded at `wanted` of them, or at all. The servers may boot long after
@@ -102,4 +116,28 @@ pub(super) fn without_udev(node: PathBuf) -> PathBuf {
 pub(super) fn no_link(node: &Path) -> Failure {
     Failure::new(format!("the volume is connected as {}, but udev made no link for it", node.display()))
         .next("see `journalctl -u systemd-udevd`, then repeat the command")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    /// Retries a step whose first `failures` attempts fail. The result holds the number of the last attempt.
+    async fn after_failures(failures: usize) -> Result<usize, usize> {
+        let attempts = Cell::new(0);
+        retry_tool(Duration::ZERO, || async {
+            attempts.set(attempts.get() + 1);
+            if attempts.get() > failures { Ok(attempts.get()) } else { Err(attempts.get()) }
+        })
+        .await
+    }
+
+    #[tokio::test]
+    async fn a_tool_is_retried_a_few_times_at_boot() {
+        assert_eq!(after_failures(0).await, Ok(1));
+        assert_eq!(after_failures(TOOL_ATTEMPTS - 1).await, Ok(TOOL_ATTEMPTS));
+        assert_eq!(after_failures(usize::MAX).await, Err(TOOL_ATTEMPTS));
+    }
 }
