@@ -149,6 +149,25 @@ async fn a_crashed_cluster_of_0_4_0_keeps_every_byte_and_its_unfinished_import()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_crashed_cluster_of_0_5_0_keeps_every_byte_and_its_backup_settings() {
+    let cluster = unpack_fixture("0.5.0");
+    cluster.dev_up(&[]);
+    cluster.ok(&["export-volume", "archive"]);
+    check_every_byte(&cluster, 0).await;
+    assert_eq!(status(&cluster)["feature_level"], 5);
+
+    let day_ms = 24 * 3600 * 1000_u64;
+    let verification = &cluster.json(&["list-repositories", "--json"])["repositories"][0]["verification"];
+    assert_eq!(verification["read_all_every_ms"], 60 * day_ms);
+    assert_eq!(verification["limit"], MIB);
+    let backup = &cluster.json(&["show-volume", "private", "--json"])["backups"][0];
+    assert!(backup["proven_unix_ms"].is_u64(), "{backup:#}");
+    let standby = &cluster.json(&["show-volume", "spare", "--json"])["standby"];
+    assert_eq!(standby["source"], "private");
+    assert_eq!(standby["max_lag_ms"], 366 * day_ms);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn writes_that_are_only_in_the_logs_of_layout_5_are_read_offline_and_replayed() {
     let cluster = unpack_fixture("layout-5");
     let mut expected = vec![1; MIB];
