@@ -137,7 +137,8 @@ power_on() {
         esac
     done
     # With randomised addresses (no norandmaps), qemu translates every program again each time that it runs.
-    qemu-system-x86_64 -accel tcg,tb-size=512 -cpu Nehalem,+rdrand,+pclmulqdq,+aes \
+    # qemu 7.2 can corrupt EFLAGS in cmpxchg16b (cx16), which crashes the guest in its slab allocator.
+    qemu-system-x86_64 -accel tcg,tb-size=512 -cpu Nehalem,+rdrand,+pclmulqdq,+aes,-cx16 \
         -smp "${guest_cpus[$name]}" -m "${guest_memory[$name]}" \
         -machine q35,graphics=off,vmport=off,hpet=on -nodefaults -no-user-config -display none \
         -kernel "$image/vmlinux" -initrd "$image/initrd.img" \

@@ -176,7 +176,8 @@ impl Machine {
         );
         let mut qemu = Command::new("qemu-system-x86_64");
         // No AVX: emulated, it is slower than the code that it replaces.
-        qemu.args(["-accel", "tcg,tb-size=128", "-cpu", "Nehalem,+rdrand,+pclmulqdq"])
+        // `power_on` in `lib.sh` says why cx16 is off.
+        qemu.args(["-accel", "tcg,tb-size=128", "-cpu", "Nehalem,+rdrand,+pclmulqdq,-cx16"])
             .args(["-smp", &image.cpus.to_string(), "-m", &memory.to_string()])
             .args(["-machine", "q35,graphics=off,vmport=off,hpet=on", "-nodefaults", "-no-user-config"])
             .args(["-display", "none", "-no-reboot", "-append", &cmdline])
