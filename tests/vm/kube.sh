@@ -43,7 +43,7 @@ disabled_plugins = ["io.containerd.grpc.v1.cri", "io.containerd.internal.v1.opt"
     await host_ctr version
 
     install -D -t "$root/bin" /bin/busybox
-    for name in sh sleep dd nc stat expr; do ln -s busybox "$root/bin/$name"; done
+    for name in sh sleep dd nc stat expr tr; do ln -s busybox "$root/bin/$name"; done
     pack_image localhost/busybox:test "$root" '["sleep", "1000000"]' | host_ctr images import -
     for name in "${SIDECAR_NAMES[@]}"; do
         tag=$(sed -n "s/^ *$name: //p" "$repo/deploy/helm/md99/values.yaml")
