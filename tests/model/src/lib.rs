@@ -80,10 +80,12 @@
 
 pub mod check;
 pub mod config;
+mod expected;
 mod gateway;
 mod replica;
 pub mod run;
 pub mod state;
 
 pub use config::{CONFIGS, Config, Mutant, config};
+pub use expected::expected;
 pub use run::{Outcome, Trace, each, run};

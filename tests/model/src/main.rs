@@ -6,7 +6,7 @@
 use std::process::ExitCode;
 use std::sync::Mutex;
 
-use ::model::{CONFIGS, Config, Mutant, Outcome, config, each, run};
+use ::model::{CONFIGS, Config, Mutant, Outcome, config, each, expected, run};
 
 const USAGE: &str = "usage: model [--config NAME] [--mutant NAME | --mutants] [--depth N] [--list]";
 
@@ -89,7 +89,10 @@ fn main() -> ExitCode {
         });
     }
     each(&args.mutants, |mutant| {
-        for config in &args.configs {
+        // A configuration that misses the fault is explored to its end, which is slow.
+        let mut configs: Vec<_> = args.configs.iter().collect();
+        configs.sort_by_key(|config| config.name != expected(*mutant).0);
+        for config in configs {
             let outcome = run(&Config { mutant: Some(*mutant), ..*config }, args.depth);
             if outcome.broken.is_empty() && args.mutants.len() > 1 {
                 continue;
