@@ -314,9 +314,12 @@ finish() {
     [ -z "$only" ] || [ -n "$has_run_only" ] || die "there is no independent stage $only"
     echo "test result: ok. $passed passed; 0 failed; finished in ${SECONDS}s"
     [ -n "$temporary" ] || return 0
-    # A daemon that still runs would create files during the removal.
-    local file
-    for file in "$dir"/*.pid; do kill -KILL "$(<"$file")" 2>/dev/null || true; done
-    for file in "$dir"/*.pid; do timeout 60 tail --pid="$(<"$file")" -s 0.1 -f /dev/null || true; done
+    # A daemon that still runs would create files during the removal. The PID namespace holds only this test's processes.
+    [ $$ = 1 ] || die 'the test has no PID namespace'
+    local pid pids=(/proc/[0-9]*)
+    pids=("${pids[@]#/proc/}")
+    disown -a
+    for pid in "${pids[@]}"; do [ "$pid" = 1 ] || kill -KILL "$pid" 2>/dev/null || true; done
+    for pid in "${pids[@]}"; do [ "$pid" = 1 ] || timeout 60 tail --pid="$pid" -s 0.1 -f /dev/null || true; done
     rm -rf "$dir"
 }
