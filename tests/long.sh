@@ -130,7 +130,7 @@ long_test() {
         soak) can "$1" qemu-iscsi jq && step "$1" with_program tests/soak ;;
         simulation)
             step "clippy with the planted faults" cargo clippy --profile suite -p sim --features mutants --all-targets -- -D warnings
-            step "$1" tool sim --seeds 3000
+            step "$1" cargo run --release --locked --quiet -p sim -- --seeds 3000
             ;;
         backup-seeds) step "$1" backup_seeds ;;
         model) step "$1" tool model --mutants ;;

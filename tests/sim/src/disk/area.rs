@@ -38,6 +38,11 @@ fn fingerprint(page: &[u8]) -> u64 {
     hash
 }
 
+/// Whether a page is a leaf, a root or a page of the journal.
+fn is_index_page(page: &[u8]) -> bool {
+    [b"m9lf", b"m9ix", b"m9jr"].iter().any(|magic| page.starts_with(*magic))
+}
+
 fn pages_of(offset: u64, len: u64) -> Range<usize> {
     (offset / PAGE) as usize..((offset + len) / PAGE) as usize
 }
@@ -66,7 +71,9 @@ impl Area {
         let (Request::Write { block, data, .. } | Request::CopyWrite { block, data, .. }) = request.parts().1 else {
             return;
         };
-        let pages = data.chunks(PAGE as usize).map(fingerprint).zip(block.0..);
+        // A slot whose write the disk has lost can still hold a page of the index, which a repair may copy as data (R7).
+        let pages = data.chunks(PAGE as usize).zip(block.0..).filter(|(page, _)| !is_index_page(page));
+        let pages = pages.map(|(page, block)| (fingerprint(page), block));
         Rc::make_mut(&mut self.blocks).extend(pages.filter(|(fingerprint, _)| *fingerprint != 0));
     }
 
@@ -179,5 +186,34 @@ impl Disk {
             spoiled.push(victim);
             SilentFault::Misdirected(page)
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use proto::id::{BlockIndex, ReplicaId};
+
+    use super::*;
+
+    /// The blocks that a write of a page seems to hold, after the same page has arrived as a copy of block 7.
+    fn blocks_after_copy(magic: [u8; 4]) -> Vec<u64> {
+        let data = Bytes::from(magic.repeat(PAGE as usize / magic.len()));
+        let mut area = Area::default();
+        let replica = ReplicaId(uuid::Uuid::nil());
+        area.note_request(&Request::CopyWrite {
+            replica,
+            block: BlockIndex(7),
+            count: 1,
+            sums: vec![0],
+            data: data.clone(),
+        });
+        area.blocks_of(&DiskIo::Write { file: FileKind::Area, offset: 0, bytes: data })
+    }
+
+    #[test]
+    fn a_leaf_that_was_copied_as_data_does_not_make_other_leaves_data() {
+        assert_eq!(blocks_after_copy(*b"data"), [7]);
+        assert!(blocks_after_copy(*b"m9lf").is_empty());
     }
 }
