@@ -130,7 +130,7 @@ impl World {
             return;
         }
         self.close_cleanly();
-        self.await_folds();
+        self.await_background_writes();
         self.check_equal();
         self.check_membership_settles();
         self.control.check_members_agree(&mut self.env);
@@ -189,18 +189,20 @@ impl World {
             };
             return self.env.fail(checker, "the mirror does not become equal and clean after healing".to_owned());
         }
-        self.await_folds();
+        self.await_background_writes();
         self.check_equal();
         self.model.sweep(&mut self.env, &self.replicas);
         self.read_everything();
     }
 
-    /// A fold keeps its region dirty while it runs, and may begin at any time after a deletion (S9).
-    fn await_folds(&mut self) {
+    /// A fold keeps its region dirty while it runs, and may begin at any time after a deletion (S9). So does a
+    /// flattening that cannot finish, which every maintenance session starts again.
+    fn await_background_writes(&mut self) {
         let volume = self.current().id;
+        let is_flattening = self.snapshots.is_unflattenable(volume);
         let is_dirty = |r: &Replica| r.volume == volume && !r.gone && r.observed.has_dirty_region();
         let is_sweeping = |r: &Replica| r.core.as_ref().is_some_and(|core| !core.history().is_settled);
-        if self.replicas.iter().any(|r| is_dirty(r) && is_sweeping(r)) {
+        if self.replicas.iter().any(|r| is_dirty(r) && (is_flattening || is_sweeping(r))) {
             self.run_until(EQUAL_WITHIN, |w| !w.replicas.iter().any(is_dirty));
         }
     }

@@ -19,8 +19,12 @@ impl Snapshots {
     /// Whether the owner has done everything that the volume's catalogue asks for.
     pub(crate) fn has_settled_catalogue(&self, model: &Model, volume: VolumeId) -> bool {
         let Some(snapshots) = model.committed().volumes.get(&volume).map(|info| &info.snapshots) else { return true };
-        let is_stuck = self.unflattenable == Some(volume);
+        let is_stuck = self.is_unflattenable(volume);
         !snapshots.needs_owner() || is_stuck && snapshots.pending.is_none() && snapshots.stored == snapshots.catalogue
+    }
+
+    pub(crate) fn is_unflattenable(&self, volume: VolumeId) -> bool {
+        self.unflattenable == Some(volume)
     }
 
     /// Finds out whether disk faults prevent the flattening of the current volume.
