@@ -347,11 +347,11 @@ impl History {
         self.informed = store.attach;
         let is_newer = store.catalogue.version > self.catalogue().version;
         let catalogue = if is_newer { store.catalogue } else { self.tree.catalogue.clone() };
+        // A crash while the replica stored its first catalogue may have left an area that nothing names.
+        self.has_leftover |= is_newer && self.catalogue().version == 0 && disk.has_old_contents();
         // A replica keeps its old layout for as long as it has nothing to remember.
         let has_history = catalogue.layers.len() > 1 || catalogue.origin.is_some() || catalogue.flattened > 0;
         if !disk.has_old_contents() || old.is_none() && !has_history {
-            // A crash during a first snapshot, which was then cancelled, may have left an area that nothing names.
-            self.has_leftover |= is_newer && self.catalogue().version == 0 && disk.has_old_contents();
             return Update::store(store.id, catalogue, None, None, None, disk);
         }
         let new_area = (self.area.is_none() && catalogue.layers.len() > 1).then(|| {

@@ -568,14 +568,17 @@ fn s12_an_area_that_cannot_grow_refuses_writes_with_the_cause() {
 }
 
 #[test]
-fn s9_the_area_of_a_first_snapshot_that_a_crash_cancelled_is_removed() {
-    let mut volume = Volume::new(Catalogue::default());
-    volume.rig.area.current = vec![OLD; B];
-    volume.rig.kill();
-    volume.catalogue.version = 2;
-    volume.attach();
-    volume.settle();
-    assert!(volume.rig.area.current.is_empty());
+fn s9_an_area_that_a_crash_left_before_the_first_catalogue_is_removed() {
+    // The replica stores the catalogue of a flattened clone, and none for a volume without a history.
+    for flattened in [0, 1] {
+        let mut volume = Volume::new(Catalogue::default());
+        volume.rig.area.current = vec![OLD; B];
+        volume.rig.kill();
+        (volume.catalogue.version, volume.catalogue.flattened) = (2, flattened);
+        volume.attach();
+        volume.settle();
+        assert!(volume.rig.area.current.is_empty(), "flattened at version {flattened}");
+    }
 }
 
 #[test]
