@@ -187,6 +187,10 @@ impl Model {
         }
         self.note_dirty_bitmap(replicas, replica);
         let r = &replicas[replica];
+        // After a lost or misdirected write, a slot holds another block's data, and a sweep moves it as it is (S9).
+        if r.disk.rotten && r.core.as_ref().is_some_and(|core| core.history().is_sweeping) {
+            return;
+        }
         let is_clean = |block: &u64| !r.observed.dirty[(block / REGION_BLOCKS) as usize];
         if let Some(block) = r.disk.area.blocks_of(io).into_iter().find(is_clean) {
             let what = format!("R5: replica {replica} writes a version of block {block} in a region that is clean");
