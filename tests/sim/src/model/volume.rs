@@ -477,13 +477,15 @@ impl Model {
     }
 
     /// A replica was opened. If its disk dropped a write that a killed process had not flushed, the old data still
-    /// matches the old checksum. The block then looks like a valid copy that never got the write.
+    /// matches the old checksum, or the replica forgets the new version (S12). The block then looks like a valid copy
+    /// that never got the write.
     pub(crate) fn replica_opened(&mut self, replicas: &Replicas, replica: usize) {
         let r = &replicas[replica];
         let Some(known) = self.volumes.iter_mut().find(|v| v.id == r.volume) else { return };
         let spoiled = known.rot.range((replica, 0)..(replica + 1, 0)).filter(|it| !known.rewritten.contains(it));
         let spoiled = spoiled.map(|(_, block)| *block);
-        for block in spoiled.filter(|block| has_valid_checksum(r, *block)).collect::<Vec<_>>() {
+        let is_forgotten = |block| r.is_layered() && r.versions(block..block + 1, None, false)[0].is_intact();
+        for block in spoiled.filter(|block| has_valid_checksum(r, *block) || is_forgotten(*block)).collect::<Vec<_>>() {
             if let Some(block) = known.block_of(r.mirror, block) {
                 known.history.give_up_block(block);
             }
