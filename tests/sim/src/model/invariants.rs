@@ -749,6 +749,6 @@ pub(crate) fn check_fenced(env: &mut Env, replicas: &mut Replicas, replica: usiz
     replicas[replica].observed.attach = attach;
 }
 
-fn has_rotten_disk(replicas: &Replicas, volume: VolumeId) -> bool {
+pub(super) fn has_rotten_disk(replicas: &Replicas, volume: VolumeId) -> bool {
     replicas.iter().any(|r| r.disk.rotten && r.volume == volume)
 }

@@ -14,7 +14,7 @@ use proto::limits::REGION_BLOCKS;
 
 use super::Model;
 use super::images::Content;
-use super::invariants::home_versions;
+use super::invariants::{has_rotten_disk, home_versions};
 use crate::checker::Checker;
 use crate::disk::PAGE;
 use crate::env::Env;
@@ -187,12 +187,11 @@ impl Model {
         }
         self.note_dirty_bitmap(replicas, replica);
         let r = &replicas[replica];
-        // After a lost or misdirected write, a slot holds another block's data, and a sweep moves it as it is (S9).
-        if r.disk.rotten && r.core.as_ref().is_some_and(|core| core.history().is_sweeping) {
-            return;
-        }
         let is_clean = |block: &u64| !r.observed.dirty[(block / REGION_BLOCKS) as usize];
-        if let Some(block) = r.disk.area.blocks_of(io).into_iter().find(is_clean) {
+        // A block is recognised by its contents. After a lost or misdirected write, a slot holds those of another block,
+        // which a sweep moves (S9) and a repair may copy (R7).
+        let block = r.disk.area.blocks_of(io).into_iter().find(is_clean);
+        if let Some(block) = block.filter(|_| !has_rotten_disk(replicas, r.volume)) {
             let what = format!("R5: replica {replica} writes a version of block {block} in a region that is clean");
             env.fail(Checker::DirtyFirst, what);
         }
