@@ -35,8 +35,10 @@ pub(super) struct Query {
 
 impl Query {
     pub fn block(&self) -> BlockIndex {
-        let (ReaderQuery::Read { block, .. } | ReaderQuery::Changes { block, .. } | ReaderQuery::Measure { block }) =
-            self.what;
+        let (ReaderQuery::Read { block, .. }
+        | ReaderQuery::Changes { block, .. }
+        | ReaderQuery::Mapped { block, .. }
+        | ReaderQuery::Measure { block }) = self.what;
         block
     }
 }
@@ -262,7 +264,7 @@ fn fits(query: Query, reply: &Reply, has_origin: bool) -> bool {
             let is_intact = blocks.all(|(at, (data, sum))| is_absent(reply, at) || block_sum(data) == *sum);
             *block == query.block() && is_whole && is_intact
         }
-        (ReaderQuery::Changes { .. }, Reply::Allocation { block, runs }) => {
+        (ReaderQuery::Changes { .. } | ReaderQuery::Mapped { .. }, Reply::Allocation { block, runs }) => {
             *block == query.block() && runs.iter().any(|run| *run > 0)
         }
         (ReaderQuery::Measure { block }, Reply::Usage { next, .. }) => next.is_none_or(|next| next > block),

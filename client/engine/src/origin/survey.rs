@@ -44,7 +44,11 @@ impl Survey {
             }
             for span in source.stripe.spans(self.bytes.start, len).into_iter().filter(|_| !source.damaged) {
                 let (block, count) = (BlockIndex(span.offset / BLOCK_SIZE), (span.len / BLOCK_SIZE) as u32);
-                let what = ReaderQuery::Changes { layer: source.layer, since: self.since, block, count };
+                let what = if self.since.is_none() && depth + 1 == sources.len() {
+                    ReaderQuery::Mapped { layer: source.layer, block, count }
+                } else {
+                    ReaderQuery::Changes { layer: source.layer, since: self.since, block, count }
+                };
                 asks.push(Query { target: Target { depth, mirror: span.mirror }, what });
             }
         }

@@ -85,7 +85,13 @@ impl Fake {
                     Reply::Partial { block, sums, data: data.into(), absent }
                 }
             }
-            (ReaderQuery::Changes { block, count, .. }, _) => {
+            (ReaderQuery::Mapped { .. }, _) if has_origin || fault == Some(Fault::Outdated) => {
+                Reply::Failed { kind: Kind::ListChanges, code: Code::NotAttached, block: 0 }
+            }
+            (ReaderQuery::Changes { block, count, .. }, Some(Fault::Outdated)) => {
+                Reply::Allocation { block, runs: vec![0, count] }
+            }
+            (ReaderQuery::Changes { block, count, .. } | ReaderQuery::Mapped { block, count, .. }, _) => {
                 let mut runs = vec![0];
                 for block in block.0..block.0 + PAGE.min(count.into()) {
                     if holds(block) == runs.len().is_multiple_of(2) {
@@ -266,6 +272,12 @@ fn another_replica_serves_what_one_cannot() {
         assert!(rig.read(0..4) == rig.expected(0..4));
         assert_eq!(rig.asked.len(), 3);
     }
+}
+
+#[test]
+fn replica_that_has_missed_a_flattening_hides_no_mapped_block() {
+    let mut rig = Rig::with_faults(&[Fault::Outdated, Fault::Outdated]);
+    assert_eq!(rig.list(8, |bytes| Input::Mapped { id: 0, bytes }), (0..8).collect());
 }
 
 #[test]

@@ -511,6 +511,10 @@ impl ReplicaCore {
                 state.generation = layer;
                 Body::Allocation(AllocationOp::new(block, count, since))
             }
+            Request::Reader { query: ReaderQuery::Mapped { layer, block, count }, .. } => {
+                state.generation = layer;
+                Body::Allocation(AllocationOp::without_origin(block, count))
+            }
             Request::Reader { query: ReaderQuery::Measure { block }, .. } => Body::Measure(MeasureOp::new(block)),
             Request::StoreCatalogue { catalogue, watermark } => {
                 self.history.store(state.id, from.attach, catalogue, watermark);

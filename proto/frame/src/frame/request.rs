@@ -22,6 +22,8 @@ const MAX_REGIONS: u32 = 1 << 20;
 const MAX_CLEAN_ENTRIES: u32 = 4096;
 /// Turns a [`Request::Allocation`] into a [`Request::Written`].
 const FLAG_WRITTEN: u16 = 2;
+/// Turns a [`ReaderQuery::Changes`] into a [`ReaderQuery::Mapped`].
+const FLAG_NO_ORIGIN: u16 = 2;
 
 /// The kind of a request, which its reply repeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -175,6 +177,9 @@ pub enum ReaderQuery {
     Changes { layer: Generation, since: Option<Generation>, block: BlockIndex, count: u32 },
     /// Answered with [`Reply::Usage`](super::Reply::Usage) for some blocks from `block`.
     Measure { block: BlockIndex },
+    /// Like `Changes` without `since`, for a volume without an origin. A replica that still has one has missed a flattening,
+    /// and refuses (S8). An older node takes it for `Changes`.
+    Mapped { layer: Generation, block: BlockIndex, count: u32 },
 }
 
 /// A request. Block data comes with one checksum per block, and ranges are whole blocks within the replica.
@@ -290,7 +295,7 @@ impl Request {
             Self::Erase { .. } => Kind::Erase,
             Self::Fill { .. } => Kind::Fill,
             Self::Reader { query: ReaderQuery::Read { .. }, .. } => Kind::ReadSnapshot,
-            Self::Reader { query: ReaderQuery::Changes { .. }, .. } => Kind::ListChanges,
+            Self::Reader { query: ReaderQuery::Changes { .. } | ReaderQuery::Mapped { .. }, .. } => Kind::ListChanges,
             Self::Reader { query: ReaderQuery::Measure { .. }, .. } => Kind::Measure,
         }
     }
@@ -384,6 +389,10 @@ impl Request {
                     ReaderQuery::Read { layer, block, count } => (layer, None, block, count),
                     ReaderQuery::Changes { layer, since, block, count } => (layer, since, block, count),
                     ReaderQuery::Measure { block } => (Generation(0), None, block, 0),
+                    ReaderQuery::Mapped { layer, block, count } => {
+                        header.flags = FLAG_NO_ORIGIN;
+                        (layer, None, block, count)
+                    }
                 };
                 (header.code, header.block, header.count) = (layer.0, block.0, count);
                 assemble(header, none, 20, |b| {
@@ -616,6 +625,9 @@ fn read_query(header: &Header, b: &mut BodyReader<'_>) -> Result<ReaderQuery, Fr
     Ok(match header.kind {
         Kind::ReadSnapshot => {
             ReaderQuery::Read { layer, block, count: range(block, header.count, MAX_REQUEST_BLOCKS)? }
+        }
+        Kind::ListChanges if header.flags & FLAG_NO_ORIGIN != 0 => {
+            ReaderQuery::Mapped { layer, block, count: range(block, header.count, MAX_QUERY_BLOCKS)? }
         }
         Kind::ListChanges => {
             let since = if b.remaining() == 0 { None } else { Some(Generation(b.u32()?)) };

@@ -499,6 +499,7 @@ fn the_frames_about_layers_decode_to_what_was_encoded() {
         reader(ReaderQuery::Changes { layer, since: Some(Generation(0)), block: at, count: 2 }),
         reader(ReaderQuery::Changes { layer, since: None, block: at, count: 2 }),
         reader(ReaderQuery::Measure { block: at }),
+        reader(ReaderQuery::Mapped { layer, block: at, count: 2 }),
     ];
     for request in requests {
         assert_eq!(decode_request(&request.encode(9, ATTACH, 1)), Ok(request));
@@ -542,6 +543,16 @@ fn an_older_node_takes_the_question_about_written_blocks_for_an_allocation_query
     let (block, count) = (BlockIndex(511), 258);
     let header = without_flags(&Request::Written { block, count }.encode(9, ATTACH, 1));
     assert_eq!(Request::decode(&header, &[], Bytes::new()), Ok(Request::Allocation { block, count }));
+}
+
+#[test]
+fn an_older_node_takes_the_question_about_mapped_blocks_for_a_list_of_changes() {
+    let (replica, layer, block, count) = (ReplicaId(id(0xa1)), proto_base::id::Generation(7), BlockIndex(511), 258);
+    let encoded = Request::Reader { replica, query: ReaderQuery::Mapped { layer, block, count } }.encode(9, ATTACH, 1);
+    let (head, body) = encoded.head.split_first_chunk().expect("it has a header");
+    let header = Header { flags: 0, ..Header::decode(head).expect("as it was encoded") };
+    let query = ReaderQuery::Changes { layer, since: None, block, count };
+    assert_eq!(Request::decode(&header, body, Bytes::new()), Ok(Request::Reader { replica, query }));
 }
 
 #[test]

@@ -27,11 +27,18 @@ pub(in crate::replica) struct AllocationOp {
     since: Option<Generation>,
     /// It asks for the blocks that are not absent.
     asks_written: bool,
+    /// The reader takes absent blocks for zeroes.
+    knows_no_origin: bool,
 }
 
 impl AllocationOp {
     pub(in crate::replica) fn new(block: BlockIndex, count: u32, since: Option<Generation>) -> Self {
-        Self { block, count: count.into(), runs: vec![0], covered: 0, regions: 0, since, asks_written: false }
+        let (asks_written, knows_no_origin) = (false, false);
+        Self { block, count: count.into(), runs: vec![0], covered: 0, regions: 0, since, asks_written, knows_no_origin }
+    }
+
+    pub(in crate::replica) fn without_origin(block: BlockIndex, count: u32) -> Self {
+        Self { knows_no_origin: true, ..Self::new(block, count, None) }
     }
 
     pub(in crate::replica) fn written(block: BlockIndex, count: u32) -> Self {
@@ -56,6 +63,9 @@ impl AllocationOp {
         let (layer, since) = (cx.layer(op)?, since.map_err(|code| Next::Fail(code, 0))?);
         if !cx.disk.in_range(self.block, self.count) {
             return Err(Next::Fail(Code::Invalid, 0));
+        }
+        if self.knows_no_origin && cx.history.has_origin() {
+            return Err(Next::Fail(Code::NotAttached, 0));
         }
         let asks_mapped = op.kind == Kind::Allocation && !self.asks_written;
         let counts_absent = asks_mapped && cx.history.has_origin() && !mutant::is(Mutant::AbsentIsUnmapped);

@@ -205,6 +205,18 @@ fn s8_a_snapshot_is_served_only_while_the_watermark_covers_it() {
 }
 
 #[test]
+fn s8_a_replica_with_an_origin_refuses_a_reader_that_knows_of_none() {
+    let mapped = |mut volume: Volume| {
+        volume.done(write(1, 1, 1));
+        let layer = volume.snapshot();
+        volume.query(ReaderQuery::Mapped { layer, block: BlockIndex(0), count: 4 })
+    };
+    let runs = vec![0, 1, 1, 2];
+    assert_eq!(mapped(Volume::new(Catalogue::default())), Reply::Allocation { block: BlockIndex(0), runs });
+    assert_eq!(failed(&mapped(Volume::clone_of_origin())), Code::NotAttached);
+}
+
+#[test]
 fn changed_blocks_and_freed_space_follow_the_layers() {
     let mut volume = Volume::new(Catalogue::default());
     volume.done(write(0, 10, 1));
