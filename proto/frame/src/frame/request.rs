@@ -177,7 +177,7 @@ pub enum ReaderQuery {
     Changes { layer: Generation, since: Option<Generation>, block: BlockIndex, count: u32 },
     /// Answered with [`Reply::Usage`](super::Reply::Usage) for some blocks from `block`.
     Measure { block: BlockIndex },
-    /// Like `Changes` without `since`, for a volume without an origin. A replica that still has one has missed a flattening,
+    /// Like `Changes` without `since`, for a volume without an origin. A replica that still needs one has missed a flattening,
     /// and refuses (S8). An older node takes it for `Changes`.
     Mapped { layer: Generation, block: BlockIndex, count: u32 },
 }

@@ -32,7 +32,7 @@ mod window;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use proto::catalogue::Catalogue;
+use proto::catalogue::{Catalogue, Work};
 use proto::frame::{Code, Kind, Reply, Room};
 use proto::id::{AttachId, Generation};
 use proto::mutant::{self, Mutant};
@@ -178,6 +178,12 @@ impl History {
 
     pub(super) fn has_origin(&self) -> bool {
         self.catalogue().origin.is_some()
+    }
+
+    /// A replica that has sealed a flattening has all blocks, and learns later that raft has dropped the origin (S11).
+    pub(super) fn needs_origin(&self) -> bool {
+        let sealed = self.catalogue().pending.filter(|pending| pending.version <= self.watermark);
+        self.has_origin() && !sealed.is_some_and(|pending| matches!(pending.work, Work::Flatten { .. }))
     }
 
     /// Whether there is one layer, in which absent blocks are zeroes.

@@ -64,7 +64,7 @@ impl AllocationOp {
         if !cx.disk.in_range(self.block, self.count) {
             return Err(Next::Fail(Code::Invalid, 0));
         }
-        if self.knows_no_origin && cx.history.has_origin() {
+        if self.knows_no_origin && cx.history.needs_origin() {
             return Err(Next::Fail(Code::NotAttached, 0));
         }
         let asks_mapped = op.kind == Kind::Allocation && !self.asks_written;

@@ -205,15 +205,16 @@ fn s8_a_snapshot_is_served_only_while_the_watermark_covers_it() {
 }
 
 #[test]
-fn s8_a_replica_with_an_origin_refuses_a_reader_that_knows_of_none() {
-    let mapped = |mut volume: Volume| {
-        volume.done(write(1, 1, 1));
-        let layer = volume.snapshot();
-        volume.query(ReaderQuery::Mapped { layer, block: BlockIndex(0), count: 4 })
-    };
-    let runs = vec![0, 1, 1, 2];
-    assert_eq!(mapped(Volume::new(Catalogue::default())), Reply::Allocation { block: BlockIndex(0), runs });
-    assert_eq!(failed(&mapped(Volume::clone_of_origin())), Code::NotAttached);
+fn s8_a_clone_refuses_a_reader_that_knows_no_origin_until_its_flattening_is_sealed() {
+    let mut volume = Volume::clone_of_origin();
+    volume.done(write(1, 1, 1));
+    let query = ReaderQuery::Mapped { layer: volume.snapshot(), block: BlockIndex(0), count: 4 };
+    assert_eq!(failed(&volume.query(query)), Code::NotAttached);
+    volume.catalogue.begin_dropping_origin(Epoch(1));
+    volume.store(None);
+    assert_eq!(failed(&volume.query(query)), Code::NotAttached);
+    volume.store(Some(volume.catalogue.version));
+    assert_eq!(volume.query(query), Reply::Allocation { block: BlockIndex(0), runs: vec![0, 1, 1, 2] });
 }
 
 #[test]
