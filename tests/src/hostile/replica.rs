@@ -302,6 +302,12 @@ pub fn run_requests(input: &[u8], seen: &mut Seen) {
         }
     }
     rig.run();
+    // A request may wait for one of the replica's timers, which the driver would serve.
+    for _ in 0..10 {
+        rig.now += 100;
+        rig.step(Input::Tick);
+        rig.run();
+    }
     assert!(rig.core.is_quiet(), "the core awaits disk operations that it never submitted");
     let mut answered: BTreeMap<(ConnId, u32, u64), usize> = BTreeMap::new();
     for (key, reply) in &rig.replies {
