@@ -3,12 +3,17 @@ mod reservations;
 
 use std::io::IoSlice;
 
-use super::super::login::Identity;
-use super::super::pdu::BHS_LEN;
-use super::super::pdu::response::DataIn;
-use super::super::pdu::wire::{Digests, Receiver};
-use super::*;
+use bytes::Bytes;
 use proptest::prelude::*;
+
+use super::*;
+use crate::block::BlockOutcome;
+use crate::iscsi::login::Identity;
+use crate::iscsi::pdu::response::DataIn;
+use crate::iscsi::pdu::wire::{Digests, Pdu, Receiver};
+use crate::iscsi::pdu::{BHS_LEN, Bhs, Request, Response, request};
+use crate::scsi::sense::Sense;
+use crate::scsi::status;
 
 struct Fixture {
     session: IscsiSession,
