@@ -50,6 +50,21 @@ impl Recipients {
     }
 }
 
+/// A change of the reservation that lasts as long as its session. Raft does not store it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SessionReservation {
+    Reserve,
+    Release,
+}
+
+/// A sanitize operation to begin.
+#[derive(Debug)]
+pub(crate) struct SanitizeStart {
+    pub erase: Erase,
+    /// The command completes as soon as the operation has begun.
+    pub immediate: bool,
+}
+
 /// What a change does.
 #[derive(Debug, Default)]
 pub(crate) struct Plan {
@@ -60,10 +75,8 @@ pub(crate) struct Plan {
     pub drains: Vec<NexusId>,
     /// Whether the commands of those registrants are aborted.
     pub aborts: bool,
-    /// `Some(true)` reserves the volume for the session, and `Some(false)` releases it.
-    pub reserves: Option<bool>,
-    /// The sanitize operation to begin, and whether the command completes at once.
-    pub erase: Option<(Erase, bool)>,
+    pub session_reservation: Option<SessionReservation>,
+    pub sanitize: Option<SanitizeStart>,
 }
 
 impl Plan {
@@ -115,9 +128,11 @@ pub(crate) fn plan(
                 return Err(Refusal::Conflict);
             }
         }
-        Change::Reserve => plan.reserves = Some(true),
+        Change::Reserve => plan.session_reservation = Some(SessionReservation::Reserve),
         Change::Release => {
-            plan.reserves = (state.reserved_by == Some(session.number)).then_some(false)
+            if state.reserved_by == Some(session.number) {
+                plan.session_reservation = Some(SessionReservation::Release);
+            }
         }
         Change::Persistent(request) => {
             let sender = sender?;
@@ -157,7 +172,7 @@ pub(crate) fn plan(
         }
         Change::Sanitize { erase, immediate } => {
             plan.record.sanitizing = true;
-            plan.erase = Some((erase, immediate));
+            plan.sanitize = Some(SanitizeStart { erase, immediate });
         }
         Change::EndSanitize => plan = Plan::end_sanitize(state),
     }

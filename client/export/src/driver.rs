@@ -7,7 +7,7 @@ use std::rc::{Rc, Weak};
 use proto_cluster::cluster::{ScsiOptions, UnitRecord};
 use tokio::sync::{mpsc, watch};
 
-use crate::arbiter::{Arbiter, Input, Output, Request};
+use crate::arbiter::{Arbiter, Input, Output, Request, Submitter};
 use crate::block::{BlockDevice, BlockOutcome, BlockRequest, CompletionSink, DeviceState};
 use crate::losses::{Histories, LossHistory};
 use crate::{Host, HostSession, Refusal};
@@ -31,7 +31,7 @@ impl CompletionSink for Completions {
         };
         let ended = export.arbiter.borrow_mut().try_complete(id, &outcome);
         match ended {
-            Some((session, tag)) => export.ended(session, tag, Ok(outcome)),
+            Some(Submitter { session, tag }) => export.ended(session, tag, Ok(outcome)),
             None => export.step(Input::Completed { id, outcome }),
         }
     }

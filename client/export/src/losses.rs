@@ -22,11 +22,22 @@ const MAX_PORTS: usize = 64;
 /// Most names with a loss history. At the limit, the names without a session are forgotten.
 const MAX_NAMES: usize = 4096;
 
+/// How a host began to use the volume after the gateway opened it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Start {
+    /// No command has shown it yet.
+    #[default]
+    Unknown,
+    /// The host probed the device, so earlier losses do not affect it.
+    Fresh,
+    /// The host wrote or flushed without a probe, so it may rely on writes that were lost earlier.
+    Continued,
+}
+
 /// The loss history of a host's name, or of one of its ports.
 #[derive(Debug, Default)]
 pub struct LossHistory {
-    /// Whether the host started fresh after the volume was opened; `None` until one of its commands shows that.
-    started_fresh: Cell<Option<bool>>,
+    start: Cell<Start>,
     /// The number of losses that preceded the last probe.
     exempt: Cell<u64>,
     /// The number of losses already reported by a failed flush. A name shares it with its ports.
@@ -70,7 +81,7 @@ impl LossHistory {
     /// The history of a user that opened the volume itself, so that only this volume session's losses affect it.
     pub fn fresh() -> Self {
         Self {
-            started_fresh: Cell::new(Some(true)),
+            start: Cell::new(Start::Fresh),
             ..Self::default()
         }
     }
@@ -109,7 +120,7 @@ impl LossHistory {
 
     /// The number of the latest loss that may include this host's writes.
     fn latest_relevant(&self, state: DeviceState) -> u64 {
-        if self.started_fresh.get() == Some(true) {
+        if self.start.get() == Start::Fresh {
             state.own_lost
         } else {
             state.power_on
@@ -118,16 +129,16 @@ impl LossHistory {
 
     /// Records a probe. A host that is already known starts fresh only if it has no other session (`alone`).
     pub fn record_probe(&self, alone: bool, state: DeviceState) {
-        if self.started_fresh.get().is_none() || alone {
-            self.started_fresh.set(Some(true));
+        if self.start.get() == Start::Unknown || alone {
+            self.start.set(Start::Fresh);
             self.exempt.set(state.power_on);
         }
     }
 
     /// Records a write or a flush.
     pub fn record_write(&self) {
-        if self.started_fresh.get().is_none() {
-            self.started_fresh.set(Some(false));
+        if self.start.get() == Start::Unknown {
+            self.start.set(Start::Continued);
         }
     }
 

@@ -85,7 +85,7 @@ pub struct ExportState {
     /// The number of the session that has [reserved](crate::change::Change::Reserve) the volume.
     pub(crate) reserved_by: Option<u64>,
     /// The progress of the sanitize operation that is running here.
-    pub(crate) sanitized: Option<u16>,
+    pub(crate) sanitize_progress: Option<u16>,
     pub(crate) ports: Vec<(u16, bool)>,
     pub(crate) counters: Counters,
     pub(crate) sessions: BTreeMap<u64, Rc<SessionState>>,
@@ -105,7 +105,7 @@ impl ExportState {
             read_only: options.read_only,
             record: options.record,
             reserved_by: None,
-            sanitized: None,
+            sanitize_progress: None,
             ports: vec![(1, true)],
             counters: Counters::default(),
             sessions: BTreeMap::new(),
@@ -148,7 +148,7 @@ impl ExportState {
     /// The state of an unfinished sanitize operation. An operation that an earlier owner began has failed.
     pub fn unfinished_sanitize(&self) -> Option<Refusal> {
         let running = self
-            .sanitized
+            .sanitize_progress
             .map(|progress| Refusal::Sanitizing { progress });
         self.record
             .sanitizing
@@ -228,7 +228,7 @@ impl ExportState {
         if is_excluded || is_reserved && access >= Access::Status {
             return Err(Refusal::Conflict);
         }
-        let is_affected = match self.sanitized {
+        let is_affected = match self.sanitize_progress {
             Some(_) => access != Access::Always,
             None => matches!(access, Access::Read | Access::Write),
         };

@@ -5,6 +5,22 @@ use std::ops::Range;
 
 use crate::IdMap;
 
+/// The mode of a job's lock on its byte range.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum LockMode {
+    /// For reads and writes alike, which the device orders itself (R4).
+    Shared,
+    /// For a read-modify-write cycle or a sanitize operation.
+    Exclusive,
+}
+
+/// The result of [`Jobs::add`].
+pub(super) struct Added {
+    pub(super) id: u64,
+    /// If false, [`Jobs::remove`] grants the lock later.
+    pub(super) has_lock: bool,
+}
+
 struct Entry<T> {
     job: T,
     bytes: Range<u64>,
@@ -41,9 +57,11 @@ impl<T> Jobs<T> {
         self.exclusive > 0
     }
 
-    /// Adds a job. Returns its id, and whether it has its lock.
+    /// Adds a job. Its lock waits for every older job that conflicts with it, including waiting
+    /// ones, so a stream of writes cannot starve an exclusive lock.
     #[inline]
-    pub(super) fn add(&mut self, job: T, bytes: Range<u64>, exclusive: bool) -> (u64, bool) {
+    pub(super) fn add(&mut self, job: T, bytes: Range<u64>, mode: LockMode) -> Added {
+        let exclusive = mode == LockMode::Exclusive;
         let mut entry = Entry {
             job,
             bytes,
@@ -59,9 +77,12 @@ impl<T> Jobs<T> {
                 .count();
         }
         self.last_id += 1;
-        let is_locked = entry.blockers == 0;
+        let has_lock = entry.blockers == 0;
         self.entries.insert(self.last_id, entry);
-        (self.last_id, is_locked)
+        Added {
+            id: self.last_id,
+            has_lock,
+        }
     }
 
     /// Removes a job, and appends the ids of the jobs that get their locks to `granted`, oldest first.

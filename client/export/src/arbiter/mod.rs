@@ -19,9 +19,9 @@ use bytes::Bytes;
 use proto_base::mutant::{self, Mutant};
 use proto_cluster::cluster::{ScsiOptions, UnitRecord};
 
-use self::jobs::Jobs;
+use self::jobs::{Added, Jobs, LockMode};
 use crate::block::{BlockOutcome, BlockRequest};
-use crate::change::{self, Change, Plan};
+use crate::change::{self, Change, Plan, SanitizeStart, SessionReservation};
 use crate::sanitize::Sanitizer;
 use crate::state::{Access, ExportState, SessionState};
 use crate::{Host, HostSession, Notice, Refusal};
@@ -186,6 +186,19 @@ impl Job {
     }
 }
 
+/// The session that submitted a request, and its tag for that request.
+pub(crate) struct Submitter {
+    pub(crate) session: u64,
+    pub(crate) tag: u64,
+}
+
+/// What a request needs of the volume, and the bytes that it locks.
+struct Claim {
+    access: Access,
+    offset: u64,
+    len: u64,
+}
+
 /// The state machine. Drive it with [`step`](Self::step).
 pub struct Arbiter {
     state: Rc<RefCell<ExportState>>,
@@ -290,10 +303,14 @@ impl Arbiter {
         request: &BlockRequest,
     ) -> Option<u64> {
         let state = self.state.borrow();
-        if state.sanitized.is_some() || self.jobs.has_exclusive() {
+        if state.sanitize_progress.is_some() || self.jobs.has_exclusive() {
             return None;
         }
-        let (access, offset, len) = access_and_extent(request);
+        let Claim {
+            access,
+            offset,
+            len,
+        } = claim_of(request);
         let session = Some(state.sessions[&number].clone());
         let job = Job {
             session,
@@ -303,13 +320,17 @@ impl Arbiter {
             stage: Stage::submitted(request),
         };
         job.admit(&state).ok()?;
-        Some(self.jobs.add(job, offset..offset + len, false).0)
+        Some(
+            self.jobs
+                .add(job, offset..offset + len, LockMode::Shared)
+                .id,
+        )
     }
 
-    /// The common case of [`Input::Completed`]: an outcome that ends its job and affects no other. Returns the job's
-    /// session and tag. `None` means that nothing has changed.
+    /// The common case of [`Input::Completed`]: an outcome that ends its job and affects no other.
+    /// `None` means that nothing has changed.
     #[inline]
-    pub(crate) fn try_complete(&mut self, id: u64, outcome: &BlockOutcome) -> Option<(u64, u64)> {
+    pub(crate) fn try_complete(&mut self, id: u64, outcome: &BlockOutcome) -> Option<Submitter> {
         if self.jobs.has_exclusive() || !self.draining.is_empty() {
             return None;
         }
@@ -317,13 +338,16 @@ impl Arbiter {
         let Stage::Submitted { bytes } = job.stage else {
             return None;
         };
-        let ended = (job.session.as_ref()?.number, job.tag);
+        let submitter = Submitter {
+            session: job.session.as_ref()?.number,
+            tag: job.tag,
+        };
         self.state
             .borrow_mut()
             .counters
             .count(job.access == Access::Read, bytes, outcome);
         self.jobs.remove(id, &mut self.granted);
-        Some(ended)
+        Some(submitter)
     }
 
     fn submit(&mut self, number: u64, tag: u64, request: Request, out: &mut Vec<Output>) {
@@ -340,17 +364,31 @@ impl Arbiter {
             },
             request => request,
         };
-        let (access, offset, len) = match &request {
-            Request::Block(request) => access_and_extent(request),
-            Request::Ask(Ask::Update(Update { offset, data, .. })) => {
-                (Access::Write, *offset, data.len() as u64)
-            }
-            Request::Allocation(_) => (Access::Read, 0, 0),
-            Request::Ask(Ask::Confirm | Ask::Change(_)) => (Access::Always, 0, 0),
+        let Claim {
+            access,
+            offset,
+            len,
+        } = match &request {
+            Request::Block(request) => claim_of(request),
+            Request::Ask(Ask::Update(Update { offset, data, .. })) => Claim {
+                access: Access::Write,
+                offset: *offset,
+                len: data.len() as u64,
+            },
+            Request::Allocation(_) => Claim {
+                access: Access::Read,
+                offset: 0,
+                len: 0,
+            },
+            Request::Ask(Ask::Confirm | Ask::Change(_)) => Claim {
+                access: Access::Always,
+                offset: 0,
+                len: 0,
+            },
         };
         let state = self.state.borrow();
         // A sanitize operation locks everything, and no request may wait for it. A confirmation needs no lock.
-        if let Some(progress) = state.sanitized
+        if let Some(progress) = state.sanitize_progress
             && !matches!(request, Request::Ask(Ask::Confirm))
         {
             return out.push(Output::Ended {
@@ -370,8 +408,13 @@ impl Arbiter {
             aborted: false,
             stage: Stage::Blocked(request),
         };
-        let (id, is_locked) = self.jobs.add(job, offset..offset + len, exclusive);
-        if is_locked {
+        let mode = if exclusive {
+            LockMode::Exclusive
+        } else {
+            LockMode::Shared
+        };
+        let Added { id, has_lock } = self.jobs.add(job, offset..offset + len, mode);
+        if has_lock {
             self.granted.push_back(id);
         }
     }
@@ -436,7 +479,7 @@ impl Arbiter {
     }
 
     fn completed(&mut self, id: u64, outcome: BlockOutcome, out: &mut Vec<Output>) {
-        if let Some((session, tag)) = self.try_complete(id, &outcome) {
+        if let Some(Submitter { session, tag }) = self.try_complete(id, &outcome) {
             return out.push(Output::Ended {
                 session,
                 tag,
@@ -527,7 +570,7 @@ impl Arbiter {
                 result,
             });
         } else {
-            self.state.borrow_mut().sanitized = None;
+            self.state.borrow_mut().sanitize_progress = None;
             for command in self
                 .jobs
                 .ids(|job| matches!(job.stage, Stage::AwaitingSanitize))
@@ -605,12 +648,13 @@ impl Arbiter {
                 out,
             );
         }
-        if let Some(reserves) = plan.reserves {
+        if let Some(reservation) = plan.session_reservation {
+            let reserves = reservation == SessionReservation::Reserve;
             state.reserved_by =
                 (reserves && state.sessions.contains_key(&number)).then_some(number);
         }
-        if plan.erase.is_some() {
-            state.sanitized = Some(0);
+        if plan.sanitize.is_some() {
+            state.sanitize_progress = Some(0);
         }
         for session in state
             .sessions
@@ -620,7 +664,7 @@ impl Arbiter {
             session.aborts.update(|aborts| aborts + 1);
         }
         drop(state);
-        if let Some((erase, immediate)) = plan.erase {
+        if let Some(SanitizeStart { erase, immediate }) = plan.sanitize {
             let stage = Stage::Sanitizing(Sanitizer::new(erase));
             let job = Job {
                 session: None,
@@ -629,9 +673,9 @@ impl Arbiter {
                 aborted: false,
                 stage,
             };
-            let (operation, is_locked) = self.jobs.add(job, 0..u64::MAX, true);
-            if is_locked {
-                self.granted.push_back(operation);
+            let operation = self.jobs.add(job, 0..u64::MAX, LockMode::Exclusive);
+            if operation.has_lock {
+                self.granted.push_back(operation.id);
             }
             if !immediate && !self.job(id).aborted {
                 self.job(id).stage = Stage::AwaitingSanitize;
@@ -667,7 +711,7 @@ impl Arbiter {
         else {
             return;
         };
-        self.state.borrow_mut().sanitized = Some(sanitizer.progress());
+        self.state.borrow_mut().sanitize_progress = Some(sanitizer.progress());
         match sanitizer.next_request() {
             Some(request) => out.push(Output::Submit {
                 session: 0,
@@ -679,16 +723,31 @@ impl Arbiter {
     }
 }
 
-/// What a request needs of the volume, and the offset and length of the bytes that it locks.
 #[inline]
-fn access_and_extent(request: &BlockRequest) -> (Access, u64, u64) {
+fn claim_of(request: &BlockRequest) -> Claim {
     match request {
-        BlockRequest::Read { offset, len } => (Access::Read, *offset, u64::from(*len)),
-        BlockRequest::Write { offset, data, .. } => (Access::Write, *offset, data.len() as u64),
+        BlockRequest::Read { offset, len } => Claim {
+            access: Access::Read,
+            offset: *offset,
+            len: u64::from(*len),
+        },
+        BlockRequest::Write { offset, data, .. } => Claim {
+            access: Access::Write,
+            offset: *offset,
+            len: data.len() as u64,
+        },
         BlockRequest::Discard { offset, len } | BlockRequest::WriteZeroes { offset, len, .. } => {
-            (Access::Write, *offset, *len)
+            Claim {
+                access: Access::Write,
+                offset: *offset,
+                len: *len,
+            }
         }
-        BlockRequest::Flush => (Access::Manage, 0, 0),
+        BlockRequest::Flush => Claim {
+            access: Access::Manage,
+            offset: 0,
+            len: 0,
+        },
     }
 }
 

@@ -24,13 +24,19 @@ const DIGEST_BYTES: usize = 4;
 /// A header of at most this size between two payloads is stored in the queue itself, which needs no reference count.
 const INLINE_BYTES: usize = 56;
 
+/// The digest of a payload. The first thread that writes it computes it.
+struct LazyDigest {
+    pieces: Vec<Bytes>,
+    value: OnceLock<[u8; DIGEST_BYTES]>,
+}
+
 #[derive(Clone)]
 enum Chunk {
     Bytes(Bytes),
     /// A header, and the part of it that is not yet written.
     Inline([u8; INLINE_BYTES], Range<u8>),
-    /// The digest of some pieces, which the first thread to write it computes, and how many of its bytes are written.
-    Digest(Arc<(Vec<Bytes>, OnceLock<[u8; DIGEST_BYTES]>)>, usize),
+    /// A digest, and how many of its bytes are written.
+    Digest(Arc<LazyDigest>, usize),
 }
 
 impl Chunk {
@@ -47,7 +53,7 @@ impl Chunk {
             Self::Bytes(bytes) => bytes,
             Self::Inline(bytes, rest) => &bytes[usize::from(rest.start)..usize::from(rest.end)],
             Self::Digest(digest, written) => {
-                &digest.1.get_or_init(|| digest_of(&digest.0))[*written..]
+                &digest.value.get_or_init(|| digest_of(&digest.pieces))[*written..]
             }
         })
     }
@@ -114,8 +120,13 @@ impl Outbox {
         }
         self.seal();
         self.queued += DIGEST_BYTES as u64;
-        self.queue
-            .push_back(Chunk::Digest(Arc::new((pieces, OnceLock::new())), 0));
+        self.queue.push_back(Chunk::Digest(
+            Arc::new(LazyDigest {
+                pieces,
+                value: OnceLock::new(),
+            }),
+            0,
+        ));
     }
 
     fn seal(&mut self) {

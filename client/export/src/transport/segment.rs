@@ -27,8 +27,15 @@ struct Data {
     bytes: Vec<u8>,
     start: usize,
     end: usize,
-    /// If the connection has data digests: a position, and the segment's CRC32C up to there.
-    digest: Option<(usize, u32)>,
+    /// Set if the connection has data digests.
+    digest: Option<PartialDigest>,
+}
+
+/// The CRC32C of a segment's bytes up to `position` in its buffer.
+#[derive(Clone, Copy)]
+struct PartialDigest {
+    position: usize,
+    crc: u32,
 }
 
 impl Segment {
@@ -39,7 +46,10 @@ impl Segment {
             bytes: destination,
             start,
             end: start + len,
-            digest: has_digest.then_some((start, 0)),
+            digest: has_digest.then_some(PartialDigest {
+                position: start,
+                crc: 0,
+            }),
         };
         Self { data, job: None }
     }
@@ -63,7 +73,7 @@ impl Segment {
     pub fn finish(&mut self) -> (Vec<u8>, usize, Option<u32>) {
         let mut data = std::mem::take(&mut self.data);
         data.update_digest();
-        (data.bytes, data.start, data.digest.map(|(_, crc)| crc))
+        (data.bytes, data.start, data.digest.map(|digest| digest.crc))
     }
 
     /// Lets a worker read, if the socket holds much of a large segment. Returns false if the caller is to read instead. The
@@ -106,11 +116,11 @@ impl Data {
     }
 
     fn update_digest(&mut self) {
-        if let Some((position, crc)) = self.digest {
-            self.digest = Some((
-                self.bytes.len(),
-                crc32c::crc32c_append(crc, &self.bytes[position..]),
-            ));
+        if let Some(PartialDigest { position, crc }) = self.digest {
+            self.digest = Some(PartialDigest {
+                position: self.bytes.len(),
+                crc: crc32c::crc32c_append(crc, &self.bytes[position..]),
+            });
         }
     }
 
