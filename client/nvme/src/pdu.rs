@@ -213,6 +213,13 @@ pub(crate) enum Header {
     },
 }
 
+/// The result of checking a PDU's data digest. Data without a digest counts as good.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DataDigest {
+    Good,
+    Bad,
+}
+
 /// The receiving half of a connection.
 #[derive(Default)]
 pub(crate) struct Receiver {
@@ -341,16 +348,17 @@ impl Receiver {
     }
 
     /// Returns the destination once its data is complete, and whether the data digest matches.
-    pub(crate) fn data(&mut self, format: Format) -> Option<(Vec<u8>, bool)> {
+    pub(crate) fn data(&mut self, format: Format) -> Option<(Vec<u8>, DataDigest)> {
         if !self.segment.fill(&mut self.buffer) || self.buffer.len() < format.data_digest_bytes() {
             return None;
         }
         let (data, start, digest) = self.segment.finish();
         self.after_large = data.len() - start >= LARGE;
-        Some((
-            data,
-            digest.is_none_or(|digest| self.buffer.get_u32_le() == digest),
-        ))
+        if digest.is_none_or(|digest| self.buffer.get_u32_le() == digest) {
+            Some((data, DataDigest::Good))
+        } else {
+            Some((data, DataDigest::Bad))
+        }
     }
 }
 

@@ -14,7 +14,7 @@ use crate::limits::{
     MAX_SOLICITED_TRANSFERS, MAX_TRANSFER,
 };
 pub use crate::pdu::Fatal;
-use crate::pdu::{Format, Header, Receiver};
+use crate::pdu::{DataDigest, Format, Header, Receiver};
 
 /// SGL descriptor types: data in the capsule, and data in PDUs of its own.
 const IN_CAPSULE: u8 = 0x01;
@@ -48,7 +48,7 @@ struct Capsule {
 }
 
 impl Capsule {
-    fn new(command: Command, data: Vec<u8>, is_intact: bool, limits: Limits) -> Self {
+    fn new(command: Command, data: Vec<u8>, digest: DataDigest, limits: Limits) -> Self {
         let len = command.transfer_bytes();
         let kind = command.0[39];
         let limit = if command.sends_data() {
@@ -56,7 +56,7 @@ impl Capsule {
         } else {
             limits.to_host
         };
-        let error = if !is_intact {
+        let error = if digest == DataDigest::Bad {
             Some(Status::TRANSIENT_TRANSPORT_ERROR)
         } else if len > limit
             || command.fuse() == Fuse::Reserved
@@ -93,7 +93,7 @@ struct Operation {
 
 impl Operation {
     /// The capsule whose data is next.
-    fn lacking(&mut self) -> Option<&mut Capsule> {
+    fn incomplete_capsule(&mut self) -> Option<&mut Capsule> {
         std::iter::once(&mut self.first)
             .chain(self.second.as_deref_mut())
             .find(|capsule| capsule.lacks_data())
@@ -114,6 +114,13 @@ impl Operation {
                 .as_ref()
                 .map_or(0, |it| it.command.transfer_bytes())
     }
+}
+
+/// An operation that has an R2T in flight.
+struct Solicited {
+    /// The R2T's transfer tag.
+    tag: u16,
+    operation: Operation,
 }
 
 /// The PDU whose data is arriving.
@@ -139,8 +146,7 @@ pub struct Queue {
     arriving: Option<Arriving>,
     /// The first command of a fused operation, until the next command arrives.
     unpaired: Option<Capsule>,
-    /// The operations that have an R2T, each with its transfer tag.
-    solicited: Vec<(u16, Operation)>,
+    solicited: Vec<Solicited>,
     /// The operations that wait for memory, oldest first.
     unsolicited: VecDeque<Operation>,
     last_tag: u16,
@@ -234,14 +240,14 @@ impl Queue {
         };
         loop {
             let operation = if self.arriving.is_some() {
-                let Some((data, is_intact)) = self.receiver.data(format) else {
+                let Some((data, digest)) = self.receiver.data(format) else {
                     return Ok(None);
                 };
                 match self.arriving.take() {
                     Some(Arriving::Capsule(command)) => {
-                        self.pair(Capsule::new(command, data, is_intact, self.limits))
+                        self.pair(Capsule::new(command, data, digest, self.limits))
                     }
-                    Some(Arriving::Data(at)) => self.continue_transfer(at, data, is_intact),
+                    Some(Arriving::Data(at)) => self.continue_transfer(at, data, digest),
                     None => None,
                 }
             } else {
@@ -272,7 +278,12 @@ impl Queue {
                 self.received += 1;
                 self.in_flight += 1;
                 if len == 0 {
-                    return Ok(self.pair(Capsule::new(command, Vec::new(), true, self.limits)));
+                    return Ok(self.pair(Capsule::new(
+                        command,
+                        Vec::new(),
+                        DataDigest::Good,
+                        self.limits,
+                    )));
                 }
                 self.receiver.expect(format, buffer::take(len), len);
                 self.arriving = Some(Arriving::Capsule(command));
@@ -286,11 +297,11 @@ impl Queue {
                 let at = self
                     .solicited
                     .iter()
-                    .position(|(known, _)| *known == tag)
+                    .position(|solicited| solicited.tag == tag)
                     .ok_or(Fatal::Field(10))?;
                 let capsule = self.solicited[at]
-                    .1
-                    .lacking()
+                    .operation
+                    .incomplete_capsule()
                     .expect("a solicited operation lacks data");
                 if capsule.command.id() != id {
                     return Err(Fatal::Field(8));
@@ -336,21 +347,21 @@ impl Queue {
         &mut self,
         at: usize,
         data: Vec<u8>,
-        is_intact: bool,
+        digest: DataDigest,
     ) -> Option<Operation> {
         let capsule = self.solicited[at]
-            .1
-            .lacking()
+            .operation
+            .incomplete_capsule()
             .expect("the receiver had the capsule's data");
         capsule.data = data;
-        if !is_intact {
+        if digest == DataDigest::Bad {
             capsule.error = Some(Status::TRANSIENT_TRANSPORT_ERROR);
         }
         if capsule.lacks_data() {
             return None;
         }
-        let (_, mut operation) = self.solicited.remove(at);
-        if !operation.has_failed() && operation.lacking().is_some() {
+        let mut operation = self.solicited.remove(at).operation;
+        if !operation.has_failed() && operation.incomplete_capsule().is_some() {
             self.solicit(operation);
             return None;
         }
@@ -380,7 +391,7 @@ impl Queue {
             }
             return None;
         }
-        if operation.lacking().is_some() {
+        if operation.incomplete_capsule().is_some() {
             self.unsolicited.push_back(operation);
             self.solicit_waiting();
             return None;
@@ -403,7 +414,7 @@ impl Queue {
         let mut bytes: usize = self
             .solicited
             .iter()
-            .map(|(_, operation)| operation.bytes())
+            .map(|solicited| solicited.operation.bytes())
             .sum();
         while bytes < MAX_SOLICITED_TRANSFERS * self.limits.from_host
             && let Some(operation) = self.unsolicited.pop_front()
@@ -416,17 +427,17 @@ impl Queue {
     fn solicit(&mut self, mut operation: Operation) {
         let mut following = (1..=u16::MAX).map(|step| self.last_tag.wrapping_add(step));
         let tag = following
-            .find(|tag| self.solicited.iter().all(|(known, _)| known != tag))
+            .find(|tag| self.solicited.iter().all(|solicited| solicited.tag != *tag))
             .expect("most are free");
         let capsule = operation
-            .lacking()
+            .incomplete_capsule()
             .expect("only such operations are solicited");
         let len = capsule.command.transfer_bytes();
         capsule.data = buffer::take(len);
         self.format
             .unwrap_or_default()
             .solicit(&mut self.outbox, capsule.command.id(), tag, len);
-        self.solicited.push((tag, operation));
+        self.solicited.push(Solicited { tag, operation });
         self.last_tag = tag;
     }
 

@@ -77,7 +77,7 @@ impl Event {
     ];
 
     /// The bit that enables it in OAES and in the event configuration; 0 if it is always enabled.
-    pub(super) const fn switch(self) -> u32 {
+    pub(super) const fn enable_bit(self) -> u32 {
         match self {
             Self::Ana => 1 << 11,
             Self::Namespace => 1 << 8,
@@ -95,6 +95,13 @@ impl Event {
             Self::Reservation => [6, 0x00, logs::RESERVATION],
         }
     }
+}
+
+/// Which value of a feature a command selects.
+#[derive(Clone, Copy)]
+enum Select {
+    Current,
+    Default,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -205,7 +212,9 @@ impl Admin {
                 is_pending,
                 is_masked,
             } = self.events[*event as usize];
-            is_pending && !is_masked && self.enabled_events & event.switch() == event.switch()
+            is_pending
+                && !is_masked
+                && self.enabled_events & event.enable_bit() == event.enable_bit()
         })?;
         let id = self.requests.pop_front()?;
         self.events[event as usize] = EventState {
@@ -296,7 +305,12 @@ impl Admin {
         let id = command.0[40];
         let selector = command.0[41] & 7;
         // Without a saved value, the selector "saved" means the default.
-        let value = self.feature(command, selector != 0)?;
+        let which = if selector == 0 {
+            Select::Current
+        } else {
+            Select::Default
+        };
+        let value = self.feature(command, which)?;
         match selector {
             0..=2 if id != feature::HOST_ID => {
                 Ok(Completion::with_result(command.id(), value.into()))
@@ -321,8 +335,11 @@ impl Admin {
     }
 
     /// The current or the default value of the feature that the command names.
-    fn feature(&self, command: &Command, is_default: bool) -> Result<u32, Status> {
-        let select = |current: u32, default: u32| if is_default { default } else { current };
+    fn feature(&self, command: &Command, which: Select) -> Result<u32, Status> {
+        let select = |current: u32, default: u32| match which {
+            Select::Current => current,
+            Select::Default => default,
+        };
         Ok(match (command.0[40], &self.namespace) {
             (feature::EVENTS, _) => select(self.enabled_events, 0),
             (feature::KEEP_ALIVE, _) => select(self.keep_alive_ms, self.identity.keep_alive_ms),
@@ -356,8 +373,12 @@ impl Admin {
             {
                 return Err(Status::INVALID_FIELD);
             }
-            (feature::QUEUES, true) => return self.feature(command, false).map(u64::from),
-            _ if self.feature(command, false)? != value => return Err(Status::NOT_CHANGEABLE),
+            (feature::QUEUES, true) => {
+                return self.feature(command, Select::Current).map(u64::from);
+            }
+            _ if self.feature(command, Select::Current)? != value => {
+                return Err(Status::NOT_CHANGEABLE);
+            }
             _ => {}
         }
         Ok(0)

@@ -101,7 +101,7 @@ fn controller(page: &mut [u8], identity: &Identity, namespace: Option<&Namespace
     page[1803] = 1; // MSDBD
     let Some(namespace) = namespace else {
         page[77] = (MAX_ADMIN_TRANSFER / PAGE_BYTES).ilog2() as u8; // MDTS
-        put(page, 92, Event::Discovery.switch().to_le_bytes()); // OAES
+        put(page, 92, Event::Discovery.enable_bit().to_le_bytes()); // OAES
         page[111] = 2; // CNTRLTYPE
         page[261] = 0b100; // LPA: offsets
         return;
@@ -112,7 +112,7 @@ fn controller(page: &mut [u8], identity: &Identity, namespace: Option<&Namespace
     put(
         page,
         92,
-        (Event::Namespace.switch() | Event::Ana.switch()).to_le_bytes(),
+        (Event::Namespace.enable_bit() | Event::Ana.enable_bit()).to_le_bytes(),
     ); // OAES
     page[111] = 1; // CNTRLTYPE
     page[258] = 3; // ACL

@@ -29,18 +29,25 @@ const COMPARE: u8 = 0x05;
 const WRITE_ZEROES: u8 = 0x08;
 const DATASET_MANAGEMENT: u8 = 0x09;
 
-/// Each opcode, and whether it changes blocks.
-pub(super) const OPCODES: [(u8, bool); 10] = [
-    (FLUSH, false),
-    (WRITE, true),
-    (READ, false),
-    (COMPARE, false),
-    (WRITE_ZEROES, true),
-    (DATASET_MANAGEMENT, true),
-    (reservations::REGISTER, false),
-    (reservations::REPORT, false),
-    (reservations::ACQUIRE, false),
-    (reservations::RELEASE, false),
+/// The LBCC bit of a command's entry in the command effects log.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Effect {
+    KeepsBlocks,
+    ChangesBlocks,
+}
+
+/// The supported I/O commands.
+pub(super) const OPCODES: [(u8, Effect); 10] = [
+    (FLUSH, Effect::KeepsBlocks),
+    (WRITE, Effect::ChangesBlocks),
+    (READ, Effect::KeepsBlocks),
+    (COMPARE, Effect::KeepsBlocks),
+    (WRITE_ZEROES, Effect::ChangesBlocks),
+    (DATASET_MANAGEMENT, Effect::ChangesBlocks),
+    (reservations::REGISTER, Effect::KeepsBlocks),
+    (reservations::REPORT, Effect::KeepsBlocks),
+    (reservations::ACQUIRE, Effect::KeepsBlocks),
+    (reservations::RELEASE, Effect::KeepsBlocks),
 ];
 
 /// What a command does with the result of its request.
@@ -48,16 +55,36 @@ enum Kind {
     /// It returns only a status.
     Plain,
     Read,
-    /// With [`Io::delivered_losses`] at its start.
-    Flush(FlushStamp, u64),
+    Flush {
+        stamp: FlushStamp,
+        /// [`Io::delivered_losses`] when the flush started.
+        delivered_losses: u64,
+    },
     Compare(Bytes),
     /// A Compare, fused with the Write that has this id.
     Fused(u16),
-    /// The byte ranges that are left, last first, and [`HostSession::aborts`] at the command's arrival.
-    Deallocate(Vec<Range<u64>>, u64),
+    Deallocate {
+        /// The byte ranges that are left, last first.
+        ranges: Vec<Range<u64>>,
+        /// [`HostSession::aborts`] when the command arrived.
+        aborts: u64,
+    },
     Report(Box<Command>),
-    /// A refusal that waits for [`Ask::Confirm`], with the id of a fused Write, and [`Io::basis`] at the time.
-    Refused(Status, Option<u16>, (u64, bool)),
+    /// A refusal that waits for [`Ask::Confirm`].
+    Refused {
+        refusal: Status,
+        /// The id of a fused Write, which gets the same status.
+        write: Option<u16>,
+        /// The state when the command was refused.
+        basis: Basis,
+    },
+}
+
+/// The state that an administrator may change while a refusal waits.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Basis {
+    bytes: u64,
+    is_protected: bool,
 }
 
 struct Task {
@@ -158,7 +185,10 @@ impl Io {
     }
 
     fn flush(&self) -> Kind {
-        Kind::Flush(self.history.stamp(self.state), self.delivered_losses)
+        Kind::Flush {
+            stamp: self.history.stamp(self.state),
+            delivered_losses: self.delivered_losses,
+        }
     }
 
     pub(super) fn acknowledge_loss(&self, losses: u64) {
@@ -197,9 +227,11 @@ impl Io {
         }
     }
 
-    /// The state that an administrator may change while a refusal waits: the size, and the write protection.
-    fn basis(&self) -> (u64, bool) {
-        (self.bytes, self.session.shared().protection().is_some())
+    fn basis(&self) -> Basis {
+        Basis {
+            bytes: self.bytes,
+            is_protected: self.session.shared().protection().is_some(),
+        }
     }
 
     fn confirm(
@@ -210,7 +242,11 @@ impl Io {
         status: Status,
         out: &mut Vec<Output>,
     ) {
-        let kind = Kind::Refused(status, write, self.basis());
+        let kind = Kind::Refused {
+            refusal: status,
+            write,
+            basis: self.basis(),
+        };
         self.start(
             Task {
                 queue,
@@ -232,7 +268,7 @@ impl Io {
         } = submission;
         let opcode = command.opcode();
         let data = std::mem::take(data);
-        let Some(&(_, changes_blocks)) = OPCODES.iter().find(|(known, _)| *known == opcode) else {
+        let Some(&(_, effect)) = OPCODES.iter().find(|(known, _)| *known == opcode) else {
             return Err(Status::INVALID_OPCODE);
         };
         if command.namespace() != NAMESPACE
@@ -240,7 +276,7 @@ impl Io {
         {
             return Err(Status::INVALID_NAMESPACE);
         }
-        if changes_blocks || opcode == FLUSH || fused.is_some() {
+        if effect == Effect::ChangesBlocks || opcode == FLUSH || fused.is_some() {
             self.history.record_write();
         }
         if let Some((write, new)) = fused.as_deref() {
@@ -301,7 +337,13 @@ impl Io {
                 let Some(request) = next_discard(&mut ranges) else {
                     return Ok(None);
                 };
-                (Kind::Deallocate(ranges, self.session.aborts()), request)
+                (
+                    Kind::Deallocate {
+                        ranges,
+                        aborts: self.session.aborts(),
+                    },
+                    request,
+                )
             }
             reservations::REPORT => {
                 reservations::check_report(command)?;
@@ -413,7 +455,14 @@ impl Io {
         let status = status_of(&result);
         let mut completion = Completion::new(id, status);
         match (kind, result) {
-            (Kind::Refused(refusal, write, basis), _) => {
+            (
+                Kind::Refused {
+                    refusal,
+                    write,
+                    basis,
+                },
+                _,
+            ) => {
                 completion.status = match status {
                     Status::PREEMPTED => status,
                     _ if refusal == Status::RESERVATION_CONFLICT || basis == self.basis() => {
@@ -438,13 +487,20 @@ impl Io {
                 assert_eq!(length(&data), bytes, "a read returns all of its range");
                 completion.data = data;
             }
-            (Kind::Flush(stamp, delivered_losses), Ok(outcome)) => {
+            (
+                Kind::Flush {
+                    stamp,
+                    delivered_losses,
+                },
+                Ok(outcome),
+            ) => {
                 let verdict = self.history.verdict(stamp, self.state, &outcome);
-                match if self.session.is_read_only() {
+                let verdict = if self.session.is_read_only() {
                     verdict.for_reader()
                 } else {
                     verdict
-                } {
+                };
+                match verdict {
                     FlushVerdict::Stands => {}
                     FlushVerdict::Fails if delivered_losses >= self.state.power_on => {}
                     FlushVerdict::Repeat => {
@@ -496,12 +552,12 @@ impl Io {
                 });
                 completion = Completion::new(write, written);
             }
-            (Kind::Deallocate(mut ranges, aborts), Ok(BlockOutcome::Done(_))) => {
+            (Kind::Deallocate { mut ranges, aborts }, Ok(BlockOutcome::Done(_))) => {
                 match (next_discard(&mut ranges), self.session.check_aborts(aborts)) {
                     (None, _) => {}
                     (Some(_), Err(refusal)) => completion.status = status_of(&Err(refusal)),
                     (Some(request), Ok(())) => {
-                        let kind = Kind::Deallocate(ranges, aborts);
+                        let kind = Kind::Deallocate { ranges, aborts };
                         return self.start(
                             Task {
                                 queue,

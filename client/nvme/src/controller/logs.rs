@@ -25,6 +25,13 @@ pub(super) fn is_request(command: &Command, page: u8) -> bool {
     command.opcode() == admin::GET_LOG_PAGE && command.0[40] == page
 }
 
+/// An entry of the reservation notification log.
+struct Notification {
+    /// The log page count. A gap tells the host that notifications were dropped.
+    number: u64,
+    kind: u8,
+}
+
 #[derive(Default)]
 pub(super) struct Logs {
     pub(super) counters: Counters,
@@ -35,8 +42,8 @@ pub(super) struct Logs {
     /// Changes of the ANA state, or of the discovery log.
     changes: u64,
     directory: Option<Directory>,
-    /// Each with its number and type, oldest first.
-    notifications: VecDeque<(u64, u8)>,
+    /// Oldest first.
+    notifications: VecDeque<Notification>,
     notification_count: u64,
 }
 
@@ -71,8 +78,10 @@ impl Logs {
         }
         self.notification_count += 1;
         if self.notifications.len() < MAX_NOTIFICATIONS {
-            self.notifications
-                .push_back((self.notification_count, kind));
+            self.notifications.push_back(Notification {
+                number: self.notification_count,
+                kind,
+            });
         }
         true
     }
@@ -168,7 +177,7 @@ impl Logs {
 
     fn next_notification(&mut self) -> Vec<u8> {
         let mut page = vec![0; 64];
-        if let Some((number, kind)) = self.notifications.pop_front() {
+        if let Some(Notification { number, kind }) = self.notifications.pop_front() {
             put(&mut page, 0, number.to_le_bytes());
             put(&mut page, 8, [kind, self.notifications.len() as u8]);
             put(&mut page, 12, NAMESPACE.to_le_bytes());
@@ -184,7 +193,8 @@ fn effects() -> Vec<u8> {
     for opcode in admin::OPCODES {
         page[4 * usize::from(opcode)] = SUPPORTED;
     }
-    for (opcode, changes_blocks) in io::OPCODES {
+    for (opcode, effect) in io::OPCODES {
+        let changes_blocks = effect == io::Effect::ChangesBlocks;
         page[1024 + 4 * usize::from(opcode)] =
             SUPPORTED | if changes_blocks { CHANGES_BLOCKS } else { 0 };
     }

@@ -17,6 +17,13 @@ const FUA: u32 = 1 << 30;
 /// Deallocate, in command dword 12 of Write Zeroes.
 const DEALLOCATE: u32 = 1 << 25;
 
+/// The size attribute of a Property Get command.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum PropertySize {
+    FourBytes,
+    EightBytes,
+}
+
 /// An admin, Fabrics or I/O command. A block count must be from 1 to 65,536.
 #[derive(Clone, Debug, Default)]
 pub struct Command {
@@ -158,8 +165,9 @@ impl Command {
         Self::new(FABRICS, 0x00, &[0, offset, value])
     }
 
-    /// Property Get of 8 bytes if `wide`, and otherwise of 4.
-    pub(super) fn get_property(offset: u32, wide: bool) -> Self {
+    /// Property Get.
+    pub(super) fn get_property(offset: u32, size: PropertySize) -> Self {
+        let wide = size == PropertySize::EightBytes;
         Self::new(FABRICS, 0x04, &[wide.into(), offset])
     }
 }

@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
-use super::command::{ALL_NAMESPACES, Command, Completion};
+use super::command::{ALL_NAMESPACES, Command, Completion, PropertySize};
 use super::connection::{ANY_CONTROLLER, Connection, Fate, Handle, Request};
 use super::identify::{self, Ana, Found, Identity, Namespace};
 use super::queue::{ADMIN_IN_CAPSULE, MAX_SLOTS};
@@ -365,7 +365,10 @@ async fn configure(admin: &Handle, value: u32, holds: impl Fn(u64) -> bool) -> R
         .await?;
     while !holds(
         admin
-            .checked(Command::get_property(CONTROLLER_STATUS, false))
+            .checked(Command::get_property(
+                CONTROLLER_STATUS,
+                PropertySize::FourBytes,
+            ))
             .await?
             .result,
     ) {
@@ -387,7 +390,10 @@ impl Association {
         let guard = Guard(Fate::default());
         let queue = connection.spawn(&guard.0);
         let capabilities = queue
-            .checked(Command::get_property(CAPABILITIES, true))
+            .checked(Command::get_property(
+                CAPABILITIES,
+                PropertySize::EightBytes,
+            ))
             .await?
             .result;
         configure(&queue, ENABLED, |status| status & 1 != 0).await?;

@@ -19,6 +19,13 @@ const TURN: Duration = Duration::from_millis(100);
 /// Poll events after which a read does not block.
 const READABLE: PollFlags = PollFlags::IN.union(PollFlags::HUP).union(PollFlags::ERR);
 
+/// A command that the lane has not submitted yet.
+struct Waiting {
+    slot: usize,
+    command: Command,
+    transfer: Transfer,
+}
+
 /// A connected I/O queue whose reads and writes all have one length.
 pub struct Lane {
     controller: Controller,
@@ -30,7 +37,7 @@ pub struct Lane {
     /// How many more commands the controller accepts.
     credit: usize,
     /// Commands that wait for credit.
-    waiting: VecDeque<(usize, Command, Transfer)>,
+    waiting: VecDeque<Waiting>,
     /// The bytes that each slot's command must return.
     expected: Vec<usize>,
     done: Vec<Done>,
@@ -144,7 +151,11 @@ impl Lane {
             self.credit -= 1;
             self.queue.submit(slot, &command, transfer);
         } else {
-            self.waiting.push_back((slot, command, transfer));
+            self.waiting.push_back(Waiting {
+                slot,
+                command,
+                transfer,
+            });
         }
     }
 
@@ -203,7 +214,11 @@ impl Lane {
                 return Err(Error::Protocol("short read"));
             }
             match self.waiting.pop_front() {
-                Some((slot, command, transfer)) => self.queue.submit(slot, &command, transfer),
+                Some(Waiting {
+                    slot,
+                    command,
+                    transfer,
+                }) => self.queue.submit(slot, &command, transfer),
                 None => self.credit += 1,
             }
             ended(done.slot, done.status);

@@ -46,11 +46,17 @@ const IN_USE_MS: u64 = 3_000;
 
 type Outcomes = Vec<(u64, Result<BlockOutcome, Refusal>)>;
 
+/// The two addresses of an admin queue. They tell a host's reconnection from its second path.
+#[derive(PartialEq, Eq)]
+struct Route {
+    host: IpAddr,
+    gateway: IpAddr,
+}
+
 /// What the rest of the thread tells a controller.
 pub(super) struct Inbox {
     pub host: Host,
-    /// The host's address and the gateway's, on the admin queue.
-    route: (IpAddr, IpAddr),
+    route: Route,
     /// When the host was last heard; `None` once the controller has ended.
     heard_ms: Cell<Option<u64>>,
     outcomes: RefCell<Outcomes>,
@@ -66,7 +72,10 @@ impl Inbox {
     pub(super) fn new(host: Host, admin: &Connected, task: Waker) -> Self {
         Self {
             host,
-            route: (admin.peer.ip(), admin.local),
+            route: Route {
+                host: admin.peer.ip(),
+                gateway: admin.local,
+            },
             heard_ms: Cell::new(None),
             outcomes: RefCell::default(),
             termination: Cell::new(None),
