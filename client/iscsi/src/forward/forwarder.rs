@@ -84,12 +84,12 @@ struct Link {
     /// `None` until the first beat.
     epoch: Option<Epoch>,
     leased: bool,
-    heard: u64,
+    heard_ms: u64,
     window_used: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Place {
+enum Placement {
     /// It has never been on a link.
     New,
     Linked,
@@ -114,14 +114,21 @@ impl Pending {
 
 struct FrontHalf {
     initiator: Initiator,
-    place: Place,
+    placement: Placement,
     alive_until: u64,
     /// It has sent a RESERVE, which no new owner knows about.
     has_reserved: bool,
     /// The owner on the current link awaits the answer to a roll call.
-    is_called: bool,
+    awaits_roll_call: bool,
     commands: BTreeMap<u64, Pending>,
     functions: BTreeMap<u64, Clear>,
+}
+
+/// A command that waits to be sent on the link.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Queued {
+    nexus: u64,
+    tag: u64,
 }
 
 /// The sessions of one volume at one gateway. Times are in milliseconds.
@@ -129,8 +136,8 @@ struct FrontHalf {
 pub struct Forwarder {
     link: Option<Link>,
     nexuses: BTreeMap<u64, FrontHalf>,
-    /// The commands of linked nexuses that have yet to be sent, as nexus and tag.
-    queue: VecDeque<(u64, u64)>,
+    /// The commands of linked nexuses that have yet to be sent.
+    queue: VecDeque<Queued>,
 }
 
 impl Forwarder {
@@ -140,7 +147,7 @@ impl Forwarder {
         Some(LinkState {
             epoch: link.epoch?,
             local: link.local,
-            healthy: link.leased && now < link.heard + SILENT_MS,
+            healthy: link.leased && now < link.heard_ms + SILENT_MS,
         })
     }
 
@@ -150,7 +157,7 @@ impl Forwarder {
         if self
             .link
             .as_ref()
-            .is_some_and(|link| now >= link.heard + timeouts.link_ms)
+            .is_some_and(|link| now >= link.heard_ms + timeouts.link_ms)
         {
             self.unlink(out);
         }
@@ -159,10 +166,10 @@ impl Forwarder {
                 let alive_until = now + timeouts.session.as_millis() as u64;
                 let new = FrontHalf {
                     initiator,
-                    place: Place::New,
+                    placement: Placement::New,
                     alive_until,
                     has_reserved: false,
-                    is_called: false,
+                    awaits_roll_call: false,
                     commands: Default::default(),
                     functions: Default::default(),
                 };
@@ -190,14 +197,14 @@ impl Forwarder {
                     local,
                     epoch: None,
                     leased: false,
-                    heard: now,
+                    heard_ms: now,
                     window_used: 0,
                 });
             }
             Input::Reply(reply) => self.reply(now, reply, out),
             Input::Unlinked => self.unlink(out),
             Input::Withdraw => {
-                for nexus in self.numbers() {
+                for nexus in self.nexus_ids() {
                     self.drop_session(nexus, out);
                 }
             }
@@ -206,7 +213,7 @@ impl Forwarder {
         self.send_queued(now, out);
     }
 
-    fn numbers(&self) -> Vec<u64> {
+    fn nexus_ids(&self) -> Vec<u64> {
         self.nexuses.keys().copied().collect()
     }
 
@@ -214,7 +221,7 @@ impl Forwarder {
         let Some(nexus) = self.nexuses.get_mut(&id) else {
             return;
         };
-        let is_linked = nexus.place == Place::Linked;
+        let is_linked = nexus.placement == Placement::Linked;
         match &call {
             Call::Command(command) => {
                 let pending = Pending {
@@ -224,21 +231,33 @@ impl Forwarder {
                 };
                 let is_small = !command.write && pending.bytes() <= SMALL_BYTES;
                 nexus.commands.insert(command.tag, pending);
-                match (is_linked, is_small && !self.queue.is_empty()) {
-                    (true, true) => self.queue.push_front((id, command.tag)),
-                    (true, false) => self.queue.push_back((id, command.tag)),
-                    (false, _) => {}
+                if is_linked {
+                    let queued = Queued {
+                        nexus: id,
+                        tag: command.tag,
+                    };
+                    if is_small && !self.queue.is_empty() {
+                        self.queue.push_front(queued);
+                    } else {
+                        self.queue.push_back(queued);
+                    }
                 }
                 return;
             }
             // The answer to an earlier owner's roll call proves nothing to this one.
-            Call::Abort(ROLL_CALL) if !nexus.is_called => return,
-            Call::Abort(ROLL_CALL) => nexus.is_called = false,
+            Call::Abort(ROLL_CALL) if !nexus.awaits_roll_call => return,
+            Call::Abort(ROLL_CALL) => nexus.awaits_roll_call = false,
             Call::Abort(tag) => match nexus.commands.get_mut(tag) {
                 Some(pending) if pending.sent => pending.aborted = true,
                 Some(_) => {
                     nexus.commands.remove(tag);
-                    self.queue.retain(|queued| *queued != (id, *tag));
+                    self.queue.retain(|queued| {
+                        *queued
+                            != Queued {
+                                nexus: id,
+                                tag: *tag,
+                            }
+                    });
                     return out.push(Output::Return {
                         nexus: id,
                         result: Return::Aborted(*tag),
@@ -259,8 +278,8 @@ impl Forwarder {
         while let Some(link) = self
             .link
             .as_mut()
-            .filter(|link| now < link.heard + SILENT_MS)
-            && let Some(&(id, tag)) = self.queue.front()
+            .filter(|link| now < link.heard_ms + SILENT_MS)
+            && let Some(&Queued { nexus: id, tag }) = self.queue.front()
         {
             let nexus = self
                 .nexuses
@@ -291,7 +310,7 @@ impl Forwarder {
 
     fn reply(&mut self, now: u64, reply: Reply, out: &mut Vec<Output>) {
         let Some(link) = &mut self.link else { return };
-        link.heard = now;
+        link.heard_ms = now;
         match reply {
             Reply::Beat {
                 stamp,
@@ -301,7 +320,7 @@ impl Forwarder {
                 link.leased = leased;
                 out.push(Output::Send(Request::Echo(stamp)));
                 if link.epoch.replace(epoch).is_none() {
-                    for id in self.numbers() {
+                    for id in self.nexus_ids() {
                         self.open(now, id, epoch, out);
                     }
                 }
@@ -310,7 +329,7 @@ impl Forwarder {
                 let Some(nexus) = self
                     .nexuses
                     .get_mut(&id)
-                    .filter(|it| it.place == Place::Linked)
+                    .filter(|it| it.placement == Placement::Linked)
                 else {
                     return;
                 };
@@ -325,7 +344,7 @@ impl Forwarder {
                             .is_some()
                     }
                     Return::Managed(ROLL_CALL) => {
-                        nexus.is_called = true;
+                        nexus.awaits_roll_call = true;
                         true
                     }
                     Return::Managed(id) => nexus.functions.remove(id).is_some(),
@@ -336,11 +355,11 @@ impl Forwarder {
             }
             Reply::Ended { nexus: id, drained } => match link.epoch {
                 Some(epoch) if drained => {
-                    if self.leave(id, Place::Drained(epoch)) {
+                    if self.leave(id, Placement::Drained(epoch)) {
                         self.nexuses
                             .get_mut(&id)
                             .expect("it has just left")
-                            .take_back(id, out);
+                            .reclaim_commands(id, out);
                     }
                 }
                 _ => self.drop_session(id, out),
@@ -351,22 +370,24 @@ impl Forwarder {
     /// Puts a nexus on the current link, or drops its session.
     fn open(&mut self, now: u64, id: u64, epoch: Epoch, out: &mut Vec<Output>) {
         let nexus = self.nexuses.get_mut(&id).expect("listed by the caller");
-        match nexus.place {
+        match nexus.placement {
             _ if nexus.is_silent(now) => return self.drop_session(id, out),
-            Place::Orphaned(old) if epoch <= old && !mutant::is(Mutant::SessionOutlivesLink) => {
+            Placement::Orphaned(old)
+                if epoch <= old && !mutant::is(Mutant::SessionOutlivesLink) =>
+            {
                 return self.drop_session(id, out);
             }
-            Place::Drained(old) if epoch <= old => return,
+            Placement::Drained(old) if epoch <= old => return,
             _ => {}
         }
-        let resumed = std::mem::replace(&mut nexus.place, Place::Linked) != Place::New;
+        let resumed = std::mem::replace(&mut nexus.placement, Placement::Linked) != Placement::New;
         let resumed = resumed && !std::mem::take(&mut nexus.has_reserved);
         out.push(Output::Send(Request::Open {
             nexus: id,
             initiator: nexus.initiator.clone(),
             resumed,
         }));
-        nexus.take_back(id, out);
+        nexus.reclaim_commands(id, out);
         for (&function, &clear) in &nexus.functions {
             out.push(Output::Send(Request::Call {
                 nexus: id,
@@ -378,22 +399,25 @@ impl Forwarder {
         }
         for (tag, pending) in &mut nexus.commands {
             pending.command.held = true;
-            self.queue.push_back((id, *tag));
+            self.queue.push_back(Queued {
+                nexus: id,
+                tag: *tag,
+            });
         }
     }
 
     /// Takes a nexus off the link. Returns whether it was on it.
-    fn leave(&mut self, id: u64, place: Place) -> bool {
+    fn leave(&mut self, id: u64, placement: Placement) -> bool {
         let Some(nexus) = self
             .nexuses
             .get_mut(&id)
-            .filter(|nexus| nexus.place == Place::Linked)
+            .filter(|nexus| nexus.placement == Placement::Linked)
         else {
             return false;
         };
-        nexus.place = place;
-        nexus.is_called = false;
-        self.queue.retain(|(queued, _)| *queued != id);
+        nexus.placement = placement;
+        nexus.awaits_roll_call = false;
+        self.queue.retain(|queued| queued.nexus != id);
         if let Some(link) = &mut self.link {
             link.window_used -= nexus
                 .commands
@@ -408,8 +432,8 @@ impl Forwarder {
     fn unlink(&mut self, out: &mut Vec<Output>) {
         let Some(link) = self.link.take() else { return };
         out.push(Output::Unlink);
-        for id in self.numbers() {
-            if !self.leave(id, Place::Orphaned(link.epoch.unwrap_or_default())) {
+        for id in self.nexus_ids() {
+            if !self.leave(id, Placement::Orphaned(link.epoch.unwrap_or_default())) {
                 continue;
             }
             // A second try would compare against the first one's write, or find its own registration.
@@ -432,7 +456,7 @@ impl Forwarder {
     }
 
     fn remove(&mut self, id: u64, out: &mut Vec<Output>) {
-        if self.leave(id, Place::New) {
+        if self.leave(id, Placement::New) {
             out.push(Output::Send(Request::Close { nexus: id }));
         }
         self.nexuses.remove(&id);
@@ -446,7 +470,7 @@ impl FrontHalf {
     }
 
     /// Call once no earlier owner can run the commands any more. Completes the aborts that were waiting for that.
-    fn take_back(&mut self, id: u64, out: &mut Vec<Output>) {
+    fn reclaim_commands(&mut self, id: u64, out: &mut Vec<Output>) {
         for pending in self.commands.values_mut() {
             pending.sent = false;
         }

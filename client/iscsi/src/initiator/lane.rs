@@ -15,6 +15,7 @@ use rustix::io::Errno;
 use rustix::net::{SendAncillaryBuffer, SendFlags};
 
 use super::driver::Terms;
+use super::login::SessionType;
 use super::{ATTENTIONS, Capacity, Error, Options, login};
 use crate::block::SECTOR;
 use crate::iscsi::pdu::response::Body;
@@ -164,10 +165,12 @@ impl Lane {
             data_digest: false,
             ..options.clone()
         };
-        let (wire, terms) =
-            tokio::time::timeout(options.login_timeout, login::open(portal, &options, false))
-                .await
-                .map_err(|_| Error::LoginTimeout)??;
+        let (wire, terms) = tokio::time::timeout(
+            options.login_timeout,
+            login::open(portal, &options, SessionType::Normal),
+        )
+        .await
+        .map_err(|_| Error::LoginTimeout)??;
         let leftover = wire.receiver.into_leftover();
         let connect = |source| Error::Connect { portal, source };
         let stream = wire.stream.into_std().map_err(connect)?;
@@ -205,12 +208,12 @@ impl Lane {
     }
 
     fn make_ready(&mut self, timeout: Duration) -> Result<Capacity, Error> {
-        self.alone([0; 16], 0, timeout)?;
+        self.run_alone([0; 16], 0, timeout)?;
         let mut cdb = [0; 16];
         cdb[0] = 0x9e;
         cdb[1] = 0x10;
         cdb[13] = 32;
-        self.alone(cdb, 32, timeout)?;
+        self.run_alone(cdb, 32, timeout)?;
         if self.slots[0].got < 12 {
             return Err(Error::Protocol("READ CAPACITY data is too short"));
         }
@@ -226,7 +229,7 @@ impl Lane {
     }
 
     /// Runs one command while no other is in flight.
-    fn alone(&mut self, cdb: [u8; 16], len: u32, timeout: Duration) -> Result<(), Error> {
+    fn run_alone(&mut self, cdb: [u8; 16], len: u32, timeout: Duration) -> Result<(), Error> {
         let until = std::time::Instant::now() + timeout;
         let mut ended = Vec::new();
         for left in (0..ATTENTIONS).rev() {

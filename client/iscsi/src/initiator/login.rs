@@ -36,6 +36,13 @@ pub struct Found {
     pub addresses: Vec<String>,
 }
 
+/// The SessionType key of a login (RFC 7143 §13.21).
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum SessionType {
+    Normal,
+    Discovery,
+}
+
 pub(super) struct Wire {
     pub(super) stream: TcpStream,
     pub(super) receiver: Receiver,
@@ -163,12 +170,12 @@ impl Exchange<'_> {
 pub(super) async fn open(
     mut portal: SocketAddr,
     options: &Options,
-    discovery: bool,
+    session_type: SessionType,
 ) -> Result<(Wire, Terms), Error> {
     let mut redirects_left = options.max_redirects;
     loop {
         let mut wire = Wire::connect(portal).await?;
-        let negotiated = negotiate(&mut wire, options, discovery).await;
+        let negotiated = negotiate(&mut wire, options, session_type).await;
         let moved_to = match wire.moved_to.take() {
             Some(moved_to) if redirects_left > 0 => moved_to,
             _ => return Ok((wire, negotiated?)),
@@ -186,7 +193,12 @@ async fn resolve(target_address: &str) -> Option<SocketAddr> {
     tokio::net::lookup_host(portal).await.ok()?.next()
 }
 
-async fn negotiate(wire: &mut Wire, options: &Options, discovery: bool) -> Result<Terms, Error> {
+async fn negotiate(
+    wire: &mut Wire,
+    options: &Options,
+    session_type: SessionType,
+) -> Result<Terms, Error> {
+    let discovery = session_type == SessionType::Discovery;
     let mut text = Outgoing::default();
     text.pair("InitiatorName", &options.initiator);
     text.pair(
@@ -261,7 +273,7 @@ async fn negotiate(wire: &mut Wire, options: &Options, discovery: bool) -> Resul
 }
 
 pub(super) async fn connect(portal: SocketAddr, options: &Options) -> Result<Driver, Error> {
-    let (wire, terms) = open(portal, options, false).await?;
+    let (wire, terms) = open(portal, options, SessionType::Normal).await?;
     Ok(Driver::new(wire.stream, wire.receiver, wire.sender, terms))
 }
 
@@ -284,7 +296,7 @@ pub async fn discover_as(portal: SocketAddr, options: &Options) -> Result<Vec<Fo
 }
 
 async fn ask(portal: SocketAddr, options: &Options) -> Result<Vec<Found>, Error> {
-    let (mut wire, terms) = open(portal, options, true).await?;
+    let (mut wire, terms) = open(portal, options, SessionType::Discovery).await?;
     let mut request = request::Text {
         immediate: false,
         last: true,

@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 
 use super::access::Grant;
-use super::connection::{Event, Inbox, apply_outputs, clear_for};
+use super::connection::{Drained, Event, Inbox, apply_outputs, clear_tasks};
 use super::registry::{Registry, forwarded_grant};
 use super::session::{End, IscsiSession, Outputs};
 use super::target::{SessionStatus, Target};
@@ -140,7 +140,7 @@ impl Target {
                             .map(|it| &it.inbox)
                             .filter(|it| Rc::strong_count(it) > 1);
                         match (open, call) {
-                            (Some(inbox), Call::Abort(tag)) if inbox.recall(tag) => {
+                            (Some(inbox), Call::Abort(tag)) if inbox.cancel_queued(tag) => {
                                 let _ = replies.send(Reply::Return {
                                     nexus: number,
                                     result: Return::Aborted(tag),
@@ -215,7 +215,7 @@ impl Target {
             Instant::now(),
         );
         let mut out = Outputs::default();
-        let mut cleared = Vec::new();
+        let mut barriers = Vec::new();
         let mut has_ended = false;
         let mut watched = state.clone();
         let running = std::future::poll_fn(|cx| {
@@ -225,16 +225,17 @@ impl Target {
                     session.update(self.device().info(), now);
                 }
                 session.set_leased(path.is_leased());
-                let (events, mut is_quiet) = inbox.drain(cx, &mut session, &mut out);
-                let mut ended = None;
+                let Drained { events, was_empty } = inbox.drain(cx, &mut session, &mut out);
+                let mut is_quiet = was_empty;
+                let mut must_end = false;
                 for event in events {
                     match event {
-                        Event::Call(call) if ended.is_none() => session.call(call, &mut out),
-                        Event::Clear(clear, token) => {
-                            clear_for(&mut session, clear, token, &mut cleared, &mut out)
+                        Event::Call(call) if !must_end => session.call(call, &mut out),
+                        Event::Clear(clear, barrier) => {
+                            clear_tasks(&mut session, clear, barrier, &mut barriers, &mut out)
                         }
                         Event::OthersDone(id) => session.others_done(id, &mut out),
-                        Event::End(_) => ended = Some(false),
+                        Event::End(_) => must_end = true,
                         Event::Close => {
                             session.close(&mut out);
                             out.close = out.close.or(Some(End::Closed));
@@ -247,8 +248,8 @@ impl Target {
                     &mut out,
                     &path,
                     &inbox,
-                    &mut cleared,
-                    Some(&|clear, token| entered.clear_others(clear, &token)),
+                    &mut barriers,
+                    Some(&|clear, barrier| entered.clear_others(clear, &barrier)),
                 );
                 // A superseded gateway must not respond (R1). The front sees the link end instead.
                 if state.borrow().gone {
@@ -266,9 +267,8 @@ impl Target {
                 let closed = out
                     .close
                     .filter(|end| *end != End::Closed || session.is_idle());
-                if let Some(drained) = ended.or(closed.map(|end| end == End::Closed))
-                    && !has_ended
-                {
+                if (must_end || closed.is_some()) && !has_ended {
+                    let drained = !must_end && closed == Some(End::Closed);
                     send(Reply::Ended {
                         nexus: number,
                         drained,

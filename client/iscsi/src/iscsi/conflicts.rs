@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use proto_cluster::cluster::{Reason, ReasonCode};
 
-use super::target::Key;
+use super::target::InitiatorPort;
 
 /// Evictions belong to one conflict while they are less than this far apart. The conflict then counts as resolved.
 const QUIET: Duration = Duration::from_secs(60);
@@ -52,7 +52,7 @@ impl Evictions {
 
 /// Recent evictions, by target and initiator port.
 #[derive(Default)]
-pub(super) struct Conflicts(BTreeMap<(String, Key), Evictions>);
+pub(super) struct Conflicts(BTreeMap<(String, InitiatorPort), Evictions>);
 
 impl Conflicts {
     /// Records that a login from `new` has ended a responsive session from `old`. Returns a warning if one is due in
@@ -61,7 +61,7 @@ impl Conflicts {
         &mut self,
         now: Instant,
         target: &str,
-        port: &Key,
+        port: &InitiatorPort,
         old: IpAddr,
         new: IpAddr,
     ) -> Option<Reason> {
@@ -91,7 +91,7 @@ impl Conflicts {
         if !is_due {
             return None;
         }
-        let warning = evictions.warning(&port.0)?;
+        let warning = evictions.warning(&port.name)?;
         evictions.logged = Some(now);
         Some(warning)
     }
@@ -103,7 +103,7 @@ impl Conflicts {
             .iter()
             .filter(|((at, _), evictions)| at == target && now < evictions.last + QUIET);
         let distinct: BTreeSet<_> = current
-            .filter_map(|((_, port), evictions)| evictions.warning(&port.0))
+            .filter_map(|((_, port), evictions)| evictions.warning(&port.name))
             .collect();
         distinct.into_iter().take(MAX_SHOWN).collect()
     }
@@ -123,7 +123,10 @@ mod tests {
     ) -> Vec<Reason> {
         let host = |n: u32| IpAddr::from([10, 0, 0, (n % addresses) as u8]);
         let at = |n| start + Duration::from_secs(seconds) * n;
-        let port = ("iqn.x:clone".to_owned(), [0; 6]);
+        let port = InitiatorPort {
+            name: "iqn.x:clone".to_owned(),
+            isid: [0; 6],
+        };
         (0..count)
             .filter_map(|n| conflicts.evicted(at(n), "tank", &port, host(n), host(n + 1)))
             .collect()

@@ -62,6 +62,20 @@ impl Drop for ResetBarrier {
     }
 }
 
+/// Another session's barrier, which this session holds until its aborted tasks have ended.
+pub(super) struct HeldBarrier {
+    /// The id that was passed to [`IscsiSession::clear`].
+    id: u64,
+    _barrier: Rc<ResetBarrier>,
+}
+
+/// What [`Inbox::drain`] found.
+pub(super) struct Drained {
+    pub(super) events: Vec<Event>,
+    /// The inbox held neither an event nor an outcome.
+    pub(super) was_empty: bool,
+}
+
 /// A connection's queue of completions and events.
 #[derive(Default)]
 pub(super) struct Inbox {
@@ -92,23 +106,23 @@ impl Inbox {
     }
 
     /// Removes a forwarded command that the session has not taken yet. Returns whether there was one.
-    pub(super) fn recall(&self, tag: u64) -> bool {
-        let is_it = |event: &mut Event| matches!(event, Event::Call(Call::Command(command)) if command.tag == tag);
+    pub(super) fn cancel_queued(&self, tag: u64) -> bool {
+        let has_tag = |event: &mut Event| matches!(event, Event::Call(Call::Command(command)) if command.tag == tag);
         self.events
             .borrow_mut()
-            .extract_if(.., is_it)
+            .extract_if(.., has_tag)
             .next()
             .is_some()
     }
 
-    /// Gives the queued outcomes to the session, and takes the events. Also returns whether the inbox was empty. The task is
-    /// woken when more arrives.
+    /// Gives the queued outcomes to the session, and takes the events. The task is woken when more
+    /// arrives.
     pub(super) fn drain(
         &self,
         cx: &Context<'_>,
         session: &mut IscsiSession,
         out: &mut Outputs,
-    ) -> (Vec<Event>, bool) {
+    ) -> Drained {
         self.waker
             .borrow_mut()
             .get_or_insert_with(|| cx.waker().clone())
@@ -120,7 +134,7 @@ impl Inbox {
         for (tag, outcome) in outcomes.drain(..) {
             session.ended(tag, outcome, out);
         }
-        (events, was_empty)
+        Drained { events, was_empty }
     }
 
     /// Whether the connection is open and no ping is overdue.
@@ -224,7 +238,7 @@ impl Connection<'_> {
         let mut state = self.state.clone();
         let mut limit = self.silence_limit.clone();
         self.session.limit_silence(*limit.borrow_and_update());
-        let mut cleared = Vec::new();
+        let mut barriers = Vec::new();
         let end = loop {
             let mut deadline = self.session.deadline();
             self.inbox.overdue_at.set(self.session.overdue_at());
@@ -234,7 +248,7 @@ impl Connection<'_> {
             let deadline = tokio::time::Instant::from_std(deadline);
             tokio::select! {
                 biased;
-                end = std::future::poll_fn(|cx| self.poll(cx, &mut cleared)) => break end,
+                end = std::future::poll_fn(|cx| self.poll(cx, &mut barriers)) => break end,
                 changed = state.changed() => if changed.is_err() || state.borrow().gone {
                     break End::Gone;
                 },
@@ -275,19 +289,19 @@ impl Connection<'_> {
                 if let Some(forwarded) = forwarded.as_mut() {
                     forwarded.flush(session);
                 }
-                apply_outputs(out, path, inbox, &mut cleared, None);
-                let (events, quiet) = inbox.drain(cx, session, out);
+                apply_outputs(out, path, inbox, &mut barriers, None);
+                let Drained { events, was_empty } = inbox.drain(cx, session, out);
                 for event in events {
                     match event {
                         Event::Clear(clear, barrier) => {
-                            clear_for(session, clear, barrier, &mut cleared, out)
+                            clear_tasks(session, clear, barrier, &mut barriers, out)
                         }
                         Event::Return(result) => session.returned(result, out),
                         Event::AbandonCalls => session.abandon_calls(out),
                         _ => {}
                     }
                 }
-                if quiet {
+                if was_empty {
                     break;
                 }
             }
@@ -302,11 +316,7 @@ impl Connection<'_> {
         end
     }
 
-    fn poll(
-        &mut self,
-        cx: &mut Context<'_>,
-        cleared: &mut Vec<(u64, Rc<ResetBarrier>)>,
-    ) -> Poll<End> {
+    fn poll(&mut self, cx: &mut Context<'_>, barriers: &mut Vec<HeldBarrier>) -> Poll<End> {
         let mut reads = READS_PER_TURN;
         let mut readable = true;
         let mut lost = None;
@@ -324,13 +334,14 @@ impl Connection<'_> {
                 self.session.update(self.device.info(), now);
             }
             self.session.set_leased(self.path.is_leased());
-            let (events, was_empty) = self.inbox.drain(cx, &mut self.session, &mut self.out);
+            let Drained { events, was_empty } =
+                self.inbox.drain(cx, &mut self.session, &mut self.out);
             let mut progress = !was_empty;
             let mut events = events.into_iter();
             while let Some(event) = events.next() {
                 match event {
                     Event::Clear(clear, barrier) => {
-                        clear_for(&mut self.session, clear, barrier, cleared, &mut self.out)
+                        clear_tasks(&mut self.session, clear, barrier, barriers, &mut self.out)
                     }
                     Event::OthersDone(id) => self.session.others_done(id, &mut self.out),
                     Event::End(end) => {
@@ -368,7 +379,7 @@ impl Connection<'_> {
                 &mut self.out,
                 &self.path,
                 &self.inbox,
-                cleared,
+                barriers,
                 Some(self.others),
             );
             // Check before every write: a superseded gateway must not respond (R1).
@@ -448,16 +459,19 @@ impl Connection<'_> {
     }
 }
 
-pub(super) fn clear_for(
+pub(super) fn clear_tasks(
     session: &mut IscsiSession,
     clear: Clear,
     barrier: Rc<ResetBarrier>,
-    cleared: &mut Vec<(u64, Rc<ResetBarrier>)>,
+    barriers: &mut Vec<HeldBarrier>,
     out: &mut Outputs,
 ) {
-    // Tokens from different sessions may have the same id, so assign a local one.
-    let id = cleared.last().map_or(0, |(id, _)| id + 1);
-    cleared.push((id, barrier));
+    // Barriers from different sessions may have the same id, so assign a local one.
+    let id = barriers.last().map_or(0, |held| held.id + 1);
+    barriers.push(HeldBarrier {
+        id,
+        _barrier: barrier,
+    });
     session.clear(id, clear, out);
 }
 
@@ -465,7 +479,7 @@ pub(super) fn apply_outputs(
     out: &mut Outputs,
     path: &Path,
     inbox: &Rc<Inbox>,
-    cleared: &mut Vec<(u64, Rc<ResetBarrier>)>,
+    barriers: &mut Vec<HeldBarrier>,
     others: Option<&dyn Fn(Clear, Rc<ResetBarrier>)>,
 ) {
     if inbox.gate.is_open() {
@@ -488,15 +502,15 @@ pub(super) fn apply_outputs(
         }
     }
     for done in out.cleared.drain(..) {
-        cleared.retain(|(id, _)| *id != done);
+        barriers.retain(|held| held.id != done);
     }
-    for ask in out.others.drain(..) {
+    for request in out.others.drain(..) {
         if let Some(others) = others {
             others(
-                ask.clear,
+                request.clear,
                 Rc::new(ResetBarrier {
                     inbox: inbox.clone(),
-                    id: ask.id,
+                    id: request.id,
                 }),
             );
         }

@@ -184,6 +184,16 @@ pub trait Targets {
     }
 }
 
+/// The T or C bit of a Login Response, which never has both (RFC 7143 §11.13).
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ResponseFlag {
+    None,
+    /// The login moves to the next stage.
+    Transit,
+    /// The text continues in the next response.
+    Continue,
+}
+
 /// The login of one connection.
 #[derive(Debug)]
 pub struct Login {
@@ -246,9 +256,14 @@ impl Login {
         self
     }
 
-    /// The terms of the login, and whether the target authenticated itself.
-    pub(super) fn terms(&self) -> (&Grant, bool) {
-        (&self.grant, self.authentication.mutual)
+    /// The terms on which the access list admits the initiator.
+    pub(super) fn grant(&self) -> &Grant {
+        &self.grant
+    }
+
+    /// Whether the target has authenticated itself too.
+    pub(super) fn is_mutual(&self) -> bool {
+        self.authentication.mutual
     }
 
     /// Whether a Login Request has arrived.
@@ -282,7 +297,7 @@ impl Login {
     ) -> Next {
         self.try_step(request, segment, targets)
             .unwrap_or_else(|(status, reason)| {
-                let response = self.response(request, false, false, status);
+                let response = self.response(request, ResponseFlag::None, status);
                 Next::Refuse(response, reason)
             })
     }
@@ -352,7 +367,7 @@ impl Login {
             .map_err(|_| wrong("login text is malformed or too long"))?;
         let Some(pairs) = pairs else {
             return Ok(Next::Respond(
-                self.response(request, false, false, 0),
+                self.response(request, ResponseFlag::None, 0),
                 Bytes::new(),
             ));
         };
@@ -389,12 +404,12 @@ impl Login {
     fn answer(&mut self, request: &request::Login) -> Next {
         let (segment, more) = self.outgoing.segment(DEFAULT_SEGMENT as usize);
         if more {
-            return Next::Respond(self.response(request, false, true, 0), segment);
+            return Next::Respond(self.response(request, ResponseFlag::Continue, 0), segment);
         }
         let Some(next) = self.transit.take() else {
-            return Next::Respond(self.response(request, false, false, 0), segment);
+            return Next::Respond(self.response(request, ResponseFlag::None, 0), segment);
         };
-        let mut response = self.response(request, true, false, 0);
+        let mut response = self.response(request, ResponseFlag::Transit, 0);
         let response::Body::Login(body) = &mut response.body else {
             unreachable!("made above")
         };
@@ -417,13 +432,7 @@ impl Login {
         Next::Agreed(response, segment, Box::new(agreed))
     }
 
-    fn response(
-        &mut self,
-        request: &request::Login,
-        transit: bool,
-        more: bool,
-        status: u16,
-    ) -> Response {
+    fn response(&mut self, request: &request::Login, flag: ResponseFlag, status: u16) -> Response {
         let stat_sn = self.stat_sn;
         self.stat_sn = self.stat_sn.wrapping_add(1);
         Response {
@@ -431,8 +440,8 @@ impl Login {
             exp_cmd_sn: request.cmd_sn,
             max_cmd_sn: request.cmd_sn,
             body: response::Body::Login(response::Login {
-                transit,
-                more,
+                transit: flag == ResponseFlag::Transit,
+                more: flag == ResponseFlag::Continue,
                 stage: request.stage,
                 next_stage: 0,
                 isid: request.isid,

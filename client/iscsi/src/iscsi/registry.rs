@@ -17,7 +17,7 @@ use super::conflicts::Conflicts;
 use super::login::{Identity, Login, Targets};
 use super::route::Route;
 use super::server::LoggedIn;
-use super::target::Key;
+use super::target::InitiatorPort;
 use crate::forward::Initiator;
 
 /// Targets that may be added soon. Logins to them get "service unavailable" instead of the final "not found".
@@ -86,7 +86,7 @@ impl Tsih {
     }
 
     /// Records that this session's login, from `new`, has ended a responsive session from `old`.
-    pub(super) fn evicted(&self, target: &str, port: &Key, old: IpAddr, new: IpAddr) {
+    pub(super) fn evicted(&self, target: &str, port: &InitiatorPort, old: IpAddr, new: IpAddr) {
         let warning =
             self.registry
                 .state()
@@ -233,7 +233,8 @@ impl Registry {
         peer: SocketAddr,
     ) -> Result<(Tsih, oneshot::Receiver<Termination>), (u16, &'static str)> {
         let identity = login.identity();
-        let (grant, is_mutual) = login.terms();
+        let grant = login.grant();
+        let is_mutual = login.is_mutual();
         let candidate = Candidate {
             target: identity.target.as_deref(),
             initiator: &identity.initiator,

@@ -187,7 +187,7 @@ async fn handle_connection(stream: TcpStream, peer: SocketAddr, registry: Regist
             } = state.identity();
             // Port scanners and health checks send nothing, or something other than iSCSI, or leave early.
             let is_probe =
-                !state.has_begun() || initiator == PROBE_NAME && state.terms().0.entry.is_none();
+                !state.has_begun() || initiator == PROBE_NAME && state.grant().entry.is_none();
             if matches!(failure, Failure::Refused(_) | Failure::TimedOut) && !is_probe {
                 tracing::warn!(%peer, initiator, target = target.as_deref(), %failure, "login failed");
             } else {
@@ -289,7 +289,7 @@ async fn login(
                     portal_group_tag: login.portal_group_tag(),
                     addresses: seen.addresses(&name),
                     tsih,
-                    read_only: login.terms().0.read_only,
+                    read_only: login.grant().read_only,
                     ended,
                 };
                 // If the target was removed since the lookup, close the connection. The initiator retries.

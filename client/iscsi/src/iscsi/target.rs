@@ -27,7 +27,11 @@ use crate::scsi::unit::Nexus;
 use crate::scsi::{LogicalUnit, Path};
 
 /// Initiator name and ISID, which identify a session for reinstatement within a portal group (RFC 7143 §6.3.5).
-pub(super) type Key = (String, [u8; 6]);
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct InitiatorPort {
+    pub(super) name: String,
+    pub(super) isid: [u8; 6],
+}
 
 /// A target with one logical unit.
 pub struct Target {
@@ -325,7 +329,10 @@ impl Target {
         tsih: Option<&Tsih>,
         ended: impl Future + Unpin,
     ) -> Option<Registered<'_>> {
-        let key = (status.initiator.clone(), isid);
+        let port = InitiatorPort {
+            name: status.initiator.clone(),
+            isid,
+        };
         let address = status.peer.ip();
         let id = NexusId {
             initiator: status.initiator.clone(),
@@ -336,7 +343,7 @@ impl Target {
             if let Some(tsih) = tsih
                 && inbox.is_responsive(Instant::now())
             {
-                tsih.evicted(&self.iqn, &key, older.peer.ip(), address);
+                tsih.evicted(&self.iqn, &port, older.peer.ip(), address);
             }
         };
         let admitted = self

@@ -18,10 +18,23 @@ pub(super) const MAX_LIST_BYTES: u32 = HEADER_BYTES as u32 + 1024;
 const MAX_DESCRIPTORS: usize = 8;
 /// Most bytes that one segment copies. A longer one is refused.
 const MAX_SEGMENT_BYTES: u64 = 32 << 20;
-/// The type code and the length of the identification CSCD descriptor.
-const CSCD: (u8, usize) = (0xe4, 32);
-/// The same for the block-to-block segment descriptor.
-const SEGMENT: (u8, usize) = (0x02, 28);
+
+/// A kind of descriptor in the parameter list.
+struct DescriptorType {
+    code: u8,
+    len: usize,
+}
+
+/// The identification CSCD descriptor.
+const CSCD: DescriptorType = DescriptorType {
+    code: 0xe4,
+    len: 32,
+};
+/// The block-to-block segment descriptor.
+const SEGMENT: DescriptorType = DescriptorType {
+    code: 0x02,
+    len: 28,
+};
 
 const TOO_MANY_CSCDS: Sense = Sense::new(Key::IllegalRequest, 0x2606);
 const UNSUPPORTED_CSCD: Sense = Sense::new(Key::IllegalRequest, 0x2607);
@@ -126,7 +139,7 @@ impl CopyJob {
             let count = be(segment, 10, 2);
             let from = be(segment, 12, 8);
             let to = be(segment, 20, 8);
-            if be(segment, 2, 2) != SEGMENT.1 as u64 - 4 {
+            if be(segment, 2, 2) != SEGMENT.len as u64 - 4 {
                 return Err(Sense::in_list(at + 2));
             }
             if count * block > MAX_SEGMENT_BYTES {
@@ -230,7 +243,7 @@ impl CopyJob {
 fn split(
     list: &[u8],
     start: usize,
-    (code, len): (u8, usize),
+    DescriptorType { code, len }: DescriptorType,
     unsupported: Sense,
     too_many: Sense,
 ) -> Result<Vec<(u16, &[u8])>, Sense> {
@@ -269,7 +282,7 @@ pub(super) fn status(copies: &Copies, list: u8) -> Result<Vec<u8>, Sense> {
 /// The OPERATING PARAMETERS data for blocks of `block` bytes.
 pub(super) fn parameters(block: u64) -> Vec<u8> {
     let mut data = vec![0; 44];
-    data.extend([SEGMENT.0, CSCD.0]);
+    data.extend([SEGMENT.code, CSCD.code]);
     data[3] = data.len() as u8 - 4;
     data[4] = 1; // SNLID: a list needs no identifier
     data[9] = MAX_DESCRIPTORS as u8;

@@ -11,9 +11,20 @@ use crate::block::DeviceInfo;
 /// DPOFUA: DPO and FUA are supported.
 const DEVICE_SPECIFIC: u8 = 0x10;
 
-/// The changeable bits of the control page: each one's byte and mask.
-const D_SENSE: (usize, u8) = (2, 0x04);
-const SWP: (usize, u8) = (4, 0x08);
+/// A changeable bit of the control page.
+struct ControlBit {
+    byte: usize,
+    mask: u8,
+}
+
+const D_SENSE: ControlBit = ControlBit {
+    byte: 2,
+    mask: 0x04,
+};
+const SWP: ControlBit = ControlBit {
+    byte: 4,
+    mask: 0x08,
+};
 
 const CHANGEABLE: Modes = Modes {
     descriptor_sense: true,
@@ -31,11 +42,11 @@ fn pages(info: &DeviceInfo, page: u8, modes: Modes, changeable: bool) -> Option<
             page[2..].fill(0);
         }
     }
-    for ((at, mask), is_set) in [
+    for (bit, is_set) in [
         (D_SENSE, modes.descriptor_sense),
         (SWP, modes.write_protect),
     ] {
-        control[at] |= if is_set { mask } else { 0 };
+        control[bit.byte] |= if is_set { bit.mask } else { 0 };
     }
     match page {
         0x01 => Some(recovery),
@@ -173,7 +184,7 @@ pub(super) fn selected(
             return Err(Sense::PARAMETER_LENGTH);
         };
         if number == 0x0a {
-            let is_set = |(at, mask): (usize, u8)| given[at] & mask != 0;
+            let is_set = |bit: ControlBit| given[bit.byte] & bit.mask != 0;
             modes = Modes {
                 descriptor_sense: is_set(D_SENSE),
                 write_protect: is_set(SWP),

@@ -163,7 +163,7 @@ impl Nexus {
     ///
     /// A standard INQUIRY alone is no probe, because libiscsi sends one on every reconnect. A session that begins with
     /// VPD pages is none either: a running host rereads them when an offline device returns.
-    pub(super) fn answered(&mut self, command: Command) {
+    pub(super) fn record_probe_step(&mut self, command: Command) {
         let Probe::Open { inquiry, capacity } = &mut self.probe else {
             return;
         };
@@ -183,7 +183,7 @@ impl Nexus {
     }
 
     /// Notes a command that needs the device. `changes`: it is a write or a flush.
-    pub(super) fn used(&mut self, changes: bool) {
+    pub(super) fn record_io(&mut self, changes: bool) {
         self.probe = Probe::Over;
         if changes {
             self.history.record_write();

@@ -86,8 +86,8 @@ pub(super) enum Kind {
         extent: Extent,
         fua: bool,
     },
-    /// RESERVE, or else RELEASE.
-    Reserve(bool),
+    Reserve,
+    Release,
     ReserveIn {
         action: u8,
         allocation: u32,
@@ -372,8 +372,8 @@ impl Operation {
                     fua: *fua,
                 }))
             }
-            Kind::Reserve(true) => ask(Ok(Change::Reserve)),
-            Kind::Reserve(false) => ask(Ok(Change::Release)),
+            Kind::Reserve => ask(Ok(Change::Reserve)),
+            Kind::Release => ask(Ok(Change::Release)),
             Kind::ReserveIn { .. } => Step::Ask(Ask::Confirm),
             Kind::ReserveOut {
                 action,
@@ -433,7 +433,8 @@ impl Operation {
             | Kind::ModeSelect { .. }
             | Kind::CompareAndWrite { .. }
             | Kind::OrWrite { .. }
-            | Kind::Reserve(_)
+            | Kind::Reserve
+            | Kind::Release
             | Kind::ReserveOut { .. }
             | Kind::Sanitize { .. } => Step::Finish(Reply::good(vec![])),
             Kind::ReserveIn { action, allocation } => {

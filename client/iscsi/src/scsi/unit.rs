@@ -143,7 +143,7 @@ fn start_transfer(
     {
         return None;
     }
-    nexus.used(writes);
+    nexus.record_io(writes);
     let kind = if writes {
         Kind::Write {
             extent,
@@ -173,7 +173,7 @@ fn start_any(cdb: &[u8; 16], lun: u64, nexus: &mut Nexus, info: &DeviceInfo, iqn
     match &command {
         Ok(Command::Inquiry { page, allocation }) => {
             if present {
-                nexus.answered(Command::Inquiry {
+                nexus.record_probe_step(Command::Inquiry {
                     page: *page,
                     allocation: *allocation,
                 });
@@ -230,7 +230,7 @@ fn start_any(cdb: &[u8; 16], lun: u64, nexus: &mut Nexus, info: &DeviceInfo, iqn
     let started = command.and_then(|command| begin(command, info, nexus));
     if let Ok(Start::Run(operation)) = &started {
         // Reads do not count: boot firmware reads before it starts the operating system, which then probes the device.
-        nexus.used(operation.writes() || operation.is_flush());
+        nexus.record_io(operation.writes() || operation.is_flush());
     }
     if let Some(sense) = nexus.next_attention() {
         return Start::Reply(Reply::check(sense));
@@ -242,7 +242,7 @@ fn start_any(cdb: &[u8; 16], lun: u64, nexus: &mut Nexus, info: &DeviceInfo, iqn
         return Start::Reply(refusal.into());
     }
     if let (Ok(command), Ok(Start::Reply(_))) = (command, &started) {
-        nexus.answered(command);
+        nexus.record_probe_step(command);
     }
     started.unwrap_or_else(|sense| Start::Reply(Reply::check(sense)))
 }
@@ -495,7 +495,8 @@ fn begin(command: Command, info: &DeviceInfo, nexus: &Nexus) -> Result<Start, Se
         Command::Reserve | Command::ReserveOut { .. } if write_protected => {
             Err(Sense::WRITE_PROTECTED)
         }
-        Command::Reserve | Command::Release => run(Kind::Reserve(command == Command::Reserve)),
+        Command::Reserve => run(Kind::Reserve),
+        Command::Release => run(Kind::Release),
         Command::ReserveIn { action, allocation } => run(Kind::ReserveIn { action, allocation }),
         Command::ReserveOut { len, .. } if len > reservation::MAX_LIST_BYTES => {
             Err(Sense::PARAMETER_LENGTH)

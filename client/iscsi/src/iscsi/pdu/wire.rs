@@ -142,8 +142,8 @@ impl Receiver {
                         return Ok(None);
                     }
                     if self.digests.header {
-                        let sum = crc32c::crc32c(&self.buffer[..header]);
-                        if self.buffer[header..header + 4] != sum.to_le_bytes() {
+                        let checksum = crc32c::crc32c(&self.buffer[..header]);
+                        if self.buffer[header..header + 4] != checksum.to_le_bytes() {
                             return Err(WireError::HeaderDigest);
                         }
                     }
@@ -200,10 +200,10 @@ impl Receiver {
                     {
                         return Ok(None);
                     }
-                    let (data, start, sum) = self.segment.finish();
-                    let digest_ok = sum.is_none_or(|sum| {
-                        let sum = crc32c::crc32c_append(sum, &self.buffer[..padding]);
-                        self.buffer[padding..padding + digest] == sum.to_le_bytes()
+                    let (data, start, checksum) = self.segment.finish();
+                    let digest_ok = checksum.is_none_or(|checksum| {
+                        let checksum = crc32c::crc32c_append(checksum, &self.buffer[..padding]);
+                        self.buffer[padding..padding + digest] == checksum.to_le_bytes()
                     });
                     self.buffer.advance(padding + digest);
                     self.after_large = len >= LARGE;

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeSet;
 
+use super::backlog::StatSn;
 use super::forwarding::Half;
 use super::management::{Scope, response};
 use super::{Clear, End, IscsiSession, Others, Outputs};
@@ -17,6 +18,19 @@ use crate::iscsi::task::Phase;
 use crate::scsi::sense::Sense;
 use crate::scsi::status;
 use crate::scsi::unit::Reply;
+
+/// Logout reasons (§11.14.1). The remaining one removes a connection for recovery.
+mod logout_reason {
+    pub const CLOSE_SESSION: u8 = 0;
+    pub const CLOSE_CONNECTION: u8 = 1;
+}
+
+/// Logout response codes (§11.15.1).
+mod logout_response {
+    pub const SUCCESS: u8 = 0;
+    pub const NO_CID: u8 = 1;
+    pub const NO_RECOVERY: u8 = 2;
+}
 
 impl IscsiSession {
     /// Aborts a command. Returns true if the device has it, so that it must be awaited.
@@ -153,7 +167,7 @@ impl IscsiSession {
                         response: response::COMPLETE,
                     },
                     [],
-                    true,
+                    StatSn::Advance,
                     out,
                 ),
             }
@@ -166,7 +180,7 @@ impl IscsiSession {
             && self.tasks.is_empty()
             && out.close.is_none()
         {
-            self.answer_logout(itt, 0, out);
+            self.answer_logout(itt, logout_response::SUCCESS, out);
             out.close = Some(End::Logout);
         }
     }
@@ -174,16 +188,16 @@ impl IscsiSession {
     // --- ending the session ---
 
     pub(super) fn log_out(&mut self, logout: &request::Logout, out: &mut Outputs) {
-        // Reasons (§11.14.1): 0 closes the session, 1 closes a connection, 2 removes one for recovery.
-        // Responses (§11.15.1): 0 is success, 1 is "CID not found", 2 is "recovery not supported".
         match logout.reason {
-            1 if logout.cid != self.cid => self.answer_logout(logout.itt, 1, out),
-            0 | 1 => {
+            logout_reason::CLOSE_CONNECTION if logout.cid != self.cid => {
+                self.answer_logout(logout.itt, logout_response::NO_CID, out)
+            }
+            logout_reason::CLOSE_SESSION | logout_reason::CLOSE_CONNECTION => {
                 self.logout = Some(logout.itt);
                 self.abort_all(out);
                 self.answer_pending(out);
             }
-            _ => self.answer_logout(logout.itt, 2, out),
+            _ => self.answer_logout(logout.itt, logout_response::NO_RECOVERY, out),
         }
     }
 
@@ -198,7 +212,7 @@ impl IscsiSession {
                 time2retain,
             },
             [],
-            true,
+            StatSn::Advance,
             out,
         );
     }
@@ -229,7 +243,7 @@ impl IscsiSession {
                     parameters,
                 },
                 [],
-                true,
+                StatSn::Advance,
                 out,
             );
         }

@@ -18,12 +18,20 @@ pub(super) fn has_room(wire: &Sender) -> bool {
     wire.pending() < WIRE_BYTES.max(wire.outbox.batch_bytes())
 }
 
+/// What a PDU does to the connection's StatSN (RFC 7143 §4.2.2.2).
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum StatSn {
+    /// The PDU carries a status, and consumes a number.
+    Advance,
+    /// An R2T, a target's ping or a Data-In without a status consumes none.
+    Keep,
+}
+
 /// A PDU without its sequence numbers.
 pub(super) struct Unsent {
     pub(super) body: Body,
     pub(super) data: Vec<Bytes>,
-    /// Whether it consumes a StatSN.
-    pub(super) with_status: bool,
+    pub(super) stat_sn: StatSn,
 }
 
 impl Unsent {
@@ -55,7 +63,10 @@ impl Backlog {
 
     /// How many StatSNs the PDUs will consume.
     pub(super) fn statuses(&self) -> u32 {
-        self.pdus.iter().filter(|pdu| pdu.with_status).count() as u32
+        self.pdus
+            .iter()
+            .filter(|pdu| pdu.stat_sn == StatSn::Advance)
+            .count() as u32
     }
 
     pub(super) fn push(&mut self, pdu: Unsent) {

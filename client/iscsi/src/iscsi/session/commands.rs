@@ -3,10 +3,11 @@
 use bytes::Bytes;
 use client_export::losses::FlushVerdict;
 
+use super::backlog::StatSn;
 use super::confirmation::Basis;
 use super::forwarding::Half;
 use super::sending::reject;
-use super::{IscsiSession, MAX_IMMEDIATE, Outputs, transfer};
+use super::{IscsiSession, LossReport, MAX_IMMEDIATE, Outputs, transfer};
 use crate::block::{BlockOutcome, BlockRequest};
 use crate::forward::{Answer, Call, Return, WholeCommand};
 use crate::iscsi::pdu::response::Body;
@@ -165,7 +166,7 @@ impl IscsiSession {
             && let Some(r2t) = task.next_r2t(&self.parameters, self.transfer_tags.peek())
         {
             self.transfer_tags.allocate();
-            self.send(r2t, [], false, out);
+            self.send(r2t, [], StatSn::Keep, out);
         }
     }
 
@@ -280,8 +281,10 @@ impl IscsiSession {
                 });
                 self.apply(tag, step, out);
                 if reports_loss {
-                    let acknowledged = self.stat_sn.wrapping_add(self.backlog.statuses());
-                    self.unacknowledged_loss = Some((acknowledged, self.nexus.losses()));
+                    self.unacknowledged_loss = Some(LossReport {
+                        exp_stat_sn: self.stat_sn.wrapping_add(self.backlog.statuses()),
+                        losses: self.nexus.losses(),
+                    });
                     if let Half::Back { returns, .. } = &mut self.half {
                         for result in returns {
                             if let Return::Answer {
@@ -311,9 +314,9 @@ impl IscsiSession {
     fn finish_transfer(&mut self, tag: u64, body: Body, pieces: Vec<Bytes>, out: &mut Outputs) {
         let memory = self.remove(tag).memory;
         if pieces.is_empty() {
-            self.send(body, [], true, out);
+            self.send(body, [], StatSn::Advance, out);
         } else {
-            self.send(body, pieces, true, out);
+            self.send(body, pieces, StatSn::Advance, out);
             self.tasks
                 .charge_unsent(out.wire.queued() + self.backlog.data_bytes(), memory);
         }
@@ -338,7 +341,12 @@ impl IscsiSession {
         }
         let parameters = self.parameters.clone();
         task.emit(answer, &parameters, |body, data, with_status| {
-            self.send(body, data, with_status, out)
+            let stat_sn = if with_status {
+                StatSn::Advance
+            } else {
+                StatSn::Keep
+            };
+            self.send(body, data, stat_sn, out)
         });
         if holds_memory {
             self.tasks

@@ -7,7 +7,7 @@ use std::time::Instant;
 use bytes::Bytes;
 
 use super::roll_call::RollCall;
-use super::{Clear, End, IscsiSession, MAX_IMMEDIATE, Outputs, WINDOW};
+use super::{Clear, End, IscsiSession, LossReport, MAX_IMMEDIATE, Outputs, WINDOW};
 use crate::block::DeviceInfo;
 use crate::forward::{Answer, Call, Initiator, ROLL_CALL, Return, WholeCommand};
 use crate::iscsi::login::{Agreed, Identity, Parameters};
@@ -77,8 +77,10 @@ impl IscsiSession {
                 let reports_loss = answer.reports_loss;
                 self.deliver(tag, answer, out);
                 if reports_loss {
-                    self.unacknowledged_loss =
-                        Some((self.stat_sn.wrapping_add(self.backlog.statuses()), 0));
+                    self.unacknowledged_loss = Some(LossReport {
+                        exp_stat_sn: self.stat_sn.wrapping_add(self.backlog.statuses()),
+                        losses: 0,
+                    });
                 }
             }
             Return::Aborted(tag) => match self.tasks.get_mut(tag).map(|task| task.is_aborting()) {
@@ -194,9 +196,9 @@ impl IscsiSession {
                 }
             }
             Call::LossHeard => {
-                self.unacknowledged_loss
-                    .take()
-                    .inspect(|(_, losses)| self.nexus.hears(*losses));
+                if let Some(report) = self.unacknowledged_loss.take() {
+                    self.nexus.hears(report.losses);
+                }
             }
             _ if self.closing || out.close.is_some() => {}
             Call::Command(WholeCommand {

@@ -27,6 +27,12 @@ struct Ping {
     bytes: Range<u64>,
 }
 
+/// The latest reading of how much of the output stream the initiator's TCP has acknowledged.
+struct Sample {
+    at: Instant,
+    position: u64,
+}
+
 /// What is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Due {
@@ -39,8 +45,7 @@ pub(super) struct Liveness {
     /// The initiator made progress at this time or later.
     progress: Instant,
     ping: Option<Ping>,
-    /// When the acknowledged position of the output stream was last sampled, and its value.
-    sample: (Instant, u64),
+    sample: Sample,
     /// Replaces the default times if the initiator has another path. It also covers time in which this process was
     /// frozen, because the commands that wait in the socket may have been repeated on that path.
     pub(super) limit: Option<Duration>,
@@ -51,7 +56,10 @@ impl Liveness {
         Self {
             progress: now,
             ping: None,
-            sample: (now, 0),
+            sample: Sample {
+                at: now,
+                position: 0,
+            },
             limit: None,
         }
     }
@@ -74,14 +82,13 @@ impl Liveness {
 
     /// The initiator's TCP has acknowledged the output stream up to `position`.
     pub(super) fn acknowledged(&mut self, now: Instant, position: u64) {
-        let (sampled, before) = std::mem::replace(&mut self.sample, (now, position));
-        let is_ping = self
-            .ping
-            .as_ref()
-            .is_some_and(|ping| ping.bytes.start <= before && position <= ping.bytes.end);
-        if position > before && !is_ping {
+        let previous = std::mem::replace(&mut self.sample, Sample { at: now, position });
+        let is_ping = self.ping.as_ref().is_some_and(|ping| {
+            ping.bytes.start <= previous.position && position <= ping.bytes.end
+        });
+        if position > previous.position && !is_ping {
             // The bytes were acknowledged at some time since the previous sample. Assuming the earliest keeps the bound.
-            self.progress = self.progress.max(sampled);
+            self.progress = self.progress.max(previous.at);
         }
     }
 

@@ -44,7 +44,7 @@ use std::time::{Duration, Instant};
 use client_export::Termination;
 use client_export::known_hosts::Visit;
 
-use self::backlog::Backlog;
+use self::backlog::{Backlog, StatSn};
 use self::confirmation::Confirmations;
 use self::forwarding::Half;
 use self::identification::Identification;
@@ -155,6 +155,16 @@ impl Default for Outputs {
     }
 }
 
+/// A failed flush that has reported a cache loss (R9). Flushes keep failing until the initiator
+/// acknowledges its response, so a lost connection cannot hide the loss.
+#[derive(Clone, Copy)]
+struct LossReport {
+    /// The ExpStatSN that acknowledges the response.
+    exp_stat_sn: u32,
+    /// The number of losses reported. A front half has 0, because its back half keeps the count.
+    losses: u64,
+}
+
 /// A session in the full-feature phase.
 pub struct IscsiSession {
     iqn: String,
@@ -179,8 +189,7 @@ pub struct IscsiSession {
     read_only: bool,
     liveness: Liveness,
     roll_call: RollCall,
-    /// A failed flush has reported data loss: the ExpStatSN that acknowledges its response, and the loss count.
-    unacknowledged_loss: Option<(u32, u64)>,
+    unacknowledged_loss: Option<LossReport>,
     half: Half,
 }
 
@@ -317,7 +326,7 @@ impl IscsiSession {
                         ttt,
                     },
                     [],
-                    false,
+                    StatSn::Keep,
                     out,
                 );
             }

@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use proto_frame::runtime::buffer;
 
+use super::backlog::StatSn;
 use super::forwarding::Half;
 use super::sending::reject;
 use super::{IscsiSession, Outputs, transfer};
@@ -45,12 +46,12 @@ impl IscsiSession {
             // At ErrorRecoveryLevel 0 a digest error ends the session (§7.8).
             return self.reject_and_close(reject::DATA_DIGEST, &bhs, "data digest error", out);
         }
-        if let Some((stat_sn, losses)) = self.unacknowledged_loss
-            && bhs.exp_stat_sn().wrapping_sub(stat_sn) < 1 << 31
+        if let Some(report) = self.unacknowledged_loss
+            && bhs.exp_stat_sn().wrapping_sub(report.exp_stat_sn) < 1 << 31
         {
             match &mut self.half {
                 Half::Front(calls) => calls.push(Call::LossHeard),
-                _ => self.nexus.hears(losses),
+                _ => self.nexus.hears(report.losses),
             }
             self.unacknowledged_loss = None;
         }
@@ -104,17 +105,17 @@ impl IscsiSession {
             Request::NopOut(nop) => {
                 data.truncate(self.parameters.max_send_segment as usize);
                 // A response that this answer overtakes gets the next higher StatSN.
-                if let Some((stat_sn, _)) = &mut self.unacknowledged_loss
-                    && stat_sn.wrapping_sub(self.stat_sn).cast_signed() > 0
+                if let Some(report) = &mut self.unacknowledged_loss
+                    && report.exp_stat_sn.wrapping_sub(self.stat_sn).cast_signed() > 0
                 {
-                    *stat_sn = stat_sn.wrapping_add(1);
+                    report.exp_stat_sn = report.exp_stat_sn.wrapping_add(1);
                 }
                 let answer = Body::NopIn {
                     lun: nop.lun,
                     itt: nop.itt,
                     ttt: NO_TAG,
                 };
-                self.send_now(answer, [buffer::freeze(data)], true, out);
+                self.send_now(answer, [buffer::freeze(data)], StatSn::Advance, out);
             }
             Request::TaskManagement(function) => {
                 if let Err(response) = self.manage(&function, out) {
@@ -124,7 +125,7 @@ impl IscsiSession {
                             response,
                         },
                         [],
-                        true,
+                        StatSn::Advance,
                         out,
                     );
                 }
@@ -137,7 +138,7 @@ impl IscsiSession {
                     &mut self.parameters,
                     &mut self.transfer_tags,
                 ) {
-                    Some((body, segment)) => self.send(body, [segment], true, out),
+                    Some((body, segment)) => self.send(body, [segment], StatSn::Advance, out),
                     None => self.reject(reject::PROTOCOL, bhs, out),
                 }
             }

@@ -3,6 +3,7 @@
 //! Only the answer with the ping's own tag is proof. Any other bytes may have been sent before the initiator gave the
 //! session up.
 
+use super::backlog::StatSn;
 use super::forwarding::Half;
 use super::{IscsiSession, Outputs};
 use crate::forward::{Call, ROLL_CALL, Return};
@@ -32,7 +33,7 @@ impl IscsiSession {
                     ttt,
                 },
                 [],
-                false,
+                StatSn::Keep,
                 out,
             );
         }

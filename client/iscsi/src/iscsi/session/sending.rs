@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
-use super::backlog::{self, Unsent};
+use super::backlog::{self, StatSn, Unsent};
 use super::{End, IscsiSession, Outputs};
 use crate::iscsi::pdu::response::Body;
 use crate::iscsi::pdu::{Bhs, Response};
@@ -25,16 +25,16 @@ impl IscsiSession {
         &mut self,
         body: Body,
         data: impl IntoIterator<Item = Bytes>,
-        with_status: bool,
+        stat_sn: StatSn,
         out: &mut Outputs,
     ) {
         if self.backlog.is_empty() && backlog::has_room(&out.wire) {
-            self.send_now(body, data, with_status, out);
+            self.send_now(body, data, stat_sn, out);
         } else {
             self.backlog.push(Unsent {
                 body,
                 data: data.into_iter().collect(),
-                with_status,
+                stat_sn,
             });
         }
     }
@@ -44,7 +44,7 @@ impl IscsiSession {
         &mut self,
         body: Body,
         data: impl IntoIterator<Item = Bytes>,
-        with_status: bool,
+        stat_sn: StatSn,
         out: &mut Outputs,
     ) {
         let (exp_cmd_sn, max_cmd_sn) = self.window();
@@ -54,7 +54,7 @@ impl IscsiSession {
             max_cmd_sn,
             body,
         };
-        if with_status {
+        if stat_sn == StatSn::Advance {
             self.stat_sn = self.stat_sn.wrapping_add(1);
         }
         out.wire.push(response.encode(), data);
@@ -64,7 +64,7 @@ impl IscsiSession {
         self.send(
             Body::Reject { reason },
             [Bytes::copy_from_slice(&bhs.0)],
-            true,
+            StatSn::Advance,
             out,
         );
     }
@@ -87,10 +87,10 @@ impl IscsiSession {
             && let Some(Unsent {
                 body,
                 data,
-                with_status,
+                stat_sn,
             }) = self.backlog.pop()
         {
-            self.send_now(body, data, with_status, out);
+            self.send_now(body, data, stat_sn, out);
         }
         if self.tasks.release_sent(out.wire.written()) {
             self.admit(out);

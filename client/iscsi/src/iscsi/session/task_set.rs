@@ -45,6 +45,13 @@ impl Usage {
     }
 }
 
+/// The memory that a response holds until the socket has taken it.
+struct UnsentCharge {
+    /// The response's end position in the output stream.
+    end: u64,
+    bytes: u64,
+}
+
 /// Tasks by their tag, which also identifies their requests to the device.
 #[derive(Default)]
 pub(super) struct TaskSet {
@@ -53,8 +60,8 @@ pub(super) struct TaskSet {
     /// Tasks that have not been admitted, in admission order.
     waiting: VecDeque<u64>,
     usage: Usage,
-    /// For each unsent response: its end position in the output stream, and the bytes charged for it.
-    unsent: VecDeque<(u64, u64)>,
+    /// Oldest first.
+    unsent: VecDeque<UnsentCharge>,
 }
 
 impl TaskSet {
@@ -137,13 +144,13 @@ impl TaskSet {
     /// Charges `bytes` of response data until the output stream has been sent up to position `end`.
     pub(super) fn charge_unsent(&mut self, end: u64, bytes: u64) {
         self.usage.memory_bytes += bytes;
-        self.unsent.push_back((end, bytes));
+        self.unsent.push_back(UnsentCharge { end, bytes });
     }
 
     /// Releases the memory of responses that end at or before position `sent`. Returns whether there were any.
     pub(super) fn release_sent(&mut self, sent: u64) -> bool {
         let before = self.unsent.len();
-        while let Some(&(end, bytes)) = self.unsent.front()
+        while let Some(&UnsentCharge { end, bytes }) = self.unsent.front()
             && end <= sent
         {
             self.usage.memory_bytes -= bytes;

@@ -12,8 +12,8 @@ use crate::iscsi::login::Identity;
 use crate::iscsi::pdu::response::DataIn;
 use crate::iscsi::pdu::wire::{Digests, Pdu, Receiver};
 use crate::iscsi::pdu::{BHS_LEN, Bhs, Request, Response, request};
-use crate::scsi::sense::Sense;
 use crate::scsi::status;
+use crate::scsi::unit::Reply;
 
 struct Fixture {
     session: IscsiSession,
