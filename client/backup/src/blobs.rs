@@ -111,6 +111,10 @@ impl Blobs {
     }
 
     /// Reads the `len` bytes of a run. Returns the object's path too.
+    ///
+    /// Tries the original pack unless it is known to be compacted, and then its copies (B4).
+    /// Pruning stores a copy before it deletes the object that the copy replaces. If the chosen
+    /// copy disappears too, another search therefore finds its successor.
     async fn fetch(&self, run: &[Pointer], len: u64) -> Result<(String, Bytes), Error> {
         let first = run[0];
         let store = &self.repository.store;

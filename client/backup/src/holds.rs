@@ -36,6 +36,14 @@ impl Repository {
     }
 
     /// Holds a backup for a reader. Returns the marker, and whether the hold is effective.
+    ///
+    /// 1. If an earlier attempt has confirmed the hold, reads the marker and ignores a tombstone.
+    /// 2. Otherwise writes the hold, unless it exists or the store cannot be written.
+    /// 3. Looks for the tombstone, and reads the marker (B5).
+    /// 4. Writes the confirmation.
+    ///
+    /// A crash between steps 2 and 4 leaves a hold that pruning may have missed. It has no
+    /// confirmation, so the next attempt repeats step 3.
     pub(crate) async fn hold(
         &self,
         cluster: ClusterId,
@@ -83,6 +91,9 @@ impl Repository {
 
     /// Removes the hold of [`Self::reader`], if it exists.
     ///
+    /// The confirmation goes first. A crash in between thus leaves no confirmation that would vouch
+    /// for a later hold of the same reader (B5).
+    ///
     /// # Errors
     /// Those of the store.
     pub async fn release(
@@ -115,6 +126,11 @@ impl Repository {
 
     /// Like [`Self::delete`]. With the `coordinator` of the backup's cluster, the holds of ended jobs do not count.
     ///
+    /// 1. Refuses a locked backup (B13).
+    /// 2. Writes the tombstone, which deletes the backup. In a full store, removes the marker.
+    /// 3. With `force`, removes the readers' holds. After a crash before that, the backup is
+    ///    deleted and its data is still held, and the call can be repeated (B5).
+    ///
     /// # Errors
     /// As for [`Self::delete`], and those of the coordinator.
     #[doc(hidden)]
@@ -143,6 +159,14 @@ impl Repository {
 
     /// Deletes a backup in a store that has no room for its tombstone. A hold protects nothing without the marker, so the
     /// backup must have no holder.
+    ///
+    /// 1. Refuses if another job that may be running holds the backup, or a reader without `force`.
+    /// 2. Reads the marker, and removes it.
+    /// 3. Tries the tombstone again. If it fits now, and a new hold or a lock has appeared since
+    ///    step 1, writes the marker back so that pruning keeps the data (B5).
+    ///
+    /// A crash after step 2 leaves the backup deleted without its marker. A reader that arrived in
+    /// between may then get errors, but never wrong data (B6).
     async fn delete_marker(
         &self,
         cluster: ClusterId,

@@ -14,6 +14,12 @@ use crate::{BackupId, Error, Reply, Repository, now_unix_ms};
 impl Repository {
     /// Sets or extends the lock of a backup with all its volumes. md99 0.4.0 refuses the repository from then on.
     ///
+    /// 1. Raises the repository's format. A crash can therefore leave the new format without a
+    ///    lock, but never a lock that an older release would ignore (B13).
+    /// 2. Writes the lock.
+    /// 3. Looks for the tombstone, and withdraws a new lock if a deletion came first. After a crash
+    ///    before that, the lock keeps the deleted backup's data until it ends.
+    ///
     /// # Errors
     /// [`Error::Locked`] if a longer lock exists, [`Error::UnknownBackup`], and those of the store.
     #[doc(hidden)]
@@ -72,6 +78,7 @@ impl Repository {
         Ok(end)
     }
 
+    /// Fails with [`Error::Locked`] until the backup's longest lock has ended (B13).
     pub(crate) async fn check_unlocked(
         &self,
         cluster: ClusterId,

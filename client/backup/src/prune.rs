@@ -102,6 +102,16 @@ impl Repository {
     }
 
     /// With `estimates`, sparse packs are counted instead of being downloaded and compacted.
+    ///
+    /// 1. Surveys the store, and deletes nothing if a running job holds a backup whose marker is
+    ///    gone (B3).
+    /// 2. Walks the tree of every published or held backup. An error ends the run here (B4).
+    /// 3. Deletes ended holds, then obsolete markers and tombstones, and then unused packs.
+    /// 4. Writes the tombstones that did not fit during the survey.
+    /// 5. Compacts each sparse pack: stores the copy, and then deletes the object that it replaces.
+    ///
+    /// A crash in step 3 leaves unused packs for the next run, but no marker without its data. A
+    /// crash in step 5 leaves two objects for one pack, and the next run keeps the smaller.
     pub(crate) fn prune_packs<'a>(
         &'a self,
         cluster: ClusterId,
@@ -228,6 +238,16 @@ impl Repository {
     }
 
     /// The order of these steps is what makes pruning safe (B3).
+    ///
+    /// 1. Lists packs and holds, and then asks which jobs are running. A job that starts in between
+    ///    has no object in the listing, so its packs cannot pass for abandoned.
+    /// 2. Lists markers and tombstones, and writes a tombstone for each ended job without a marker.
+    ///    That cancels a marker whose upload outlives its job.
+    /// 3. Lists holds and locks again. A holder that missed a tombstone of step 2 had written its
+    ///    hold by then, so this listing has it (B5, B13).
+    /// 4. Confirms that the attempt is still current, and classifies the markers.
+    ///
+    /// The survey deletes nothing, so a crash in it loses nothing.
     async fn survey(
         &self,
         cluster: ClusterId,

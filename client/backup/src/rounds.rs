@@ -69,6 +69,15 @@ impl Wanted {
 impl Repository {
     /// Runs a round, or resumes it from the coordinator's checkpoint. Damage is a result, and not an error.
     ///
+    /// 1. Lists the packs, asks which jobs are running, and then reads the markers (B12).
+    /// 2. Reads every page. A needed pack is suspect if it is lost, truncated or recorded as
+    ///    damaged, or has an unreadable page.
+    /// 3. Reads the round's share of the other packs, and saves checkpoints until one is suspect.
+    /// 4. Reads the suspects as a restore would, and records the damage.
+    ///
+    /// The checkpoint has no suspects. After a crash, the next attempt finds them again, because it
+    /// repeats steps 1 and 2 in full, and step 3 from before the first suspect.
+    ///
     /// # Errors
     /// Those of the store and the coordinator.
     #[doc(hidden)]

@@ -304,6 +304,14 @@ impl Repository {
     /// Checks and records a group's promotion, and returns its new counter. The former primary's next backup then fails.
     /// The caller rolls the group back to the applied backup before it serves the volumes. The call may be repeated.
     ///
+    /// 1. Lists the repository, checks the group and chooses the counter (B10).
+    /// 2. Writes a claim for each member.
+    /// 3. Without `force`, lists and checks again. Of two standbys that race, at least one sees the
+    ///    other's claim and is refused.
+    ///
+    /// A crash in step 2 leaves claims for only some members. A repeated call gets the same
+    /// counter, because a volume's own claim does not raise it.
+    ///
     /// # Errors
     /// [`Error::NotPromotable`]. Without `force`, also those of the store.
     pub async fn promote(

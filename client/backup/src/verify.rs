@@ -37,6 +37,9 @@ struct Verifier<'a> {
 impl Reader {
     /// Downloads and checks the whole volume. Damage is a result, and not an error.
     ///
+    /// Damage is recorded only at the end, and only if the marker still exists (B6). Pruning
+    /// removes a marker before its data, so a pruned pack is never recorded as damaged.
+    ///
     /// # Errors
     /// Those of the store.
     pub fn verify<'a>(&'a self, progress: &'a Progress) -> Reply<'a, Verification> {

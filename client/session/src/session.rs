@@ -301,6 +301,14 @@ fn propose(
 }
 
 /// Proposes an in-sync set, and repeats the same request for as long as its result is in doubt (R2).
+///
+/// 1. Takes one request id for all attempts. If the leader fails after the commit, the next attempt
+///    gets the recorded response, and the change is not applied twice.
+/// 2. Sends the request until a response decides it. A timeout decides nothing, because the change
+///    may still commit.
+/// 3. If the cluster has forgotten the response, infers it from the committed set.
+///
+/// Once the volume has stopped, an undecided proposal ends as superseded.
 async fn decide_set(
     control: &ControlClient,
     volume: VolumeId,

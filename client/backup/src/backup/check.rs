@@ -10,6 +10,10 @@ use crate::tree::{Tree, Visited};
 use crate::{Coordinator, Error};
 
 /// The position of each tree that needs a lost or damaged pack, with one such pack. New damage is recorded.
+///
+/// 1. Lists the packs, and the records of damage.
+/// 2. Reads every page of a tree, and compares its pointers with both listings (B6).
+/// 3. Confirms that the attempt is still current, and only then records the lost packs.
 pub(super) async fn damaged_trees(
     blobs: &Blobs,
     coordinator: &dyn Coordinator,

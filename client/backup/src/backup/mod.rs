@@ -178,6 +178,15 @@ impl<'a> Job<'a> {
         })
     }
 
+    /// Runs the attempt to its end (B2).
+    ///
+    /// 1. Copies each unfinished volume in batches. Damage restarts the affected volumes (B6).
+    /// 2. Saves the last checkpoint, which commits the backup.
+    /// 3. Fails if another copy of a volume has been promoted meanwhile (B10).
+    /// 4. Writes the marker.
+    ///
+    /// The checkpoint of step 2 contains the marker. After a crash between steps 2 and 4, the next
+    /// attempt therefore checks the trees again and writes the same marker (B1).
     async fn run(mut self) -> Result<Backup, Error> {
         let total_bytes = self
             .state
@@ -326,6 +335,11 @@ impl<'a> Job<'a> {
     }
 
     /// Copies one batch, and stores its checkpoint. `next` is the segment after the batch, or `None` at the volume's end.
+    ///
+    /// The packs receive the new segments, then the changed pages, and the checkpoint last. The
+    /// call returns only once all of them are durable, so a saved checkpoint never refers to an
+    /// unfinished upload (B2). After a crash before the save, the next attempt copies the batch
+    /// again into new packs.
     async fn copy(
         &mut self,
         copier: &Copier<'_>,
@@ -373,6 +387,7 @@ impl<'a> Job<'a> {
     }
 }
 
+/// Reads the saved checkpoint, and checks that it belongs to this request's snapshots (B2).
 async fn resume(request: &BackupRequest, blobs: &Blobs, saved: &str) -> Result<Checkpoint, Error> {
     // `recover-cluster` can revive a job that had ended. Pruning removes a job's holds before its packs.
     if !blobs

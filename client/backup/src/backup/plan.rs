@@ -12,6 +12,13 @@ use crate::{Backup, BackupId, Error, VolumeRecord, tree};
 const OTHER_VOLUMES: usize = 4;
 
 /// The state of a job that has copied nothing.
+///
+/// 1. Refuses the volumes of a former primary (B10).
+/// 2. Writes the job's own hold, before any pack.
+/// 3. Holds each of this cluster's backups that the job will refer to (B3).
+///
+/// Nothing is saved here. After a crash, the next attempt plans again, and pruning removes the
+/// holds of both attempts once the job has ended.
 pub(super) async fn plan(request: &BackupRequest, blobs: &Blobs) -> Result<Checkpoint, Error> {
     let repository = &blobs.repository;
     let mut volumes: Vec<VolumeRecord> = request
@@ -135,6 +142,9 @@ struct Holds<'a> {
 
 impl Holds<'_> {
     /// Holds a backup until the job has ended. Returns false if the backup was deleted first (B5).
+    ///
+    /// The hold is written before the tombstone is looked for. If a deletion races with this call,
+    /// either the job sees the tombstone or pruning sees the hold.
     async fn take(&mut self, id: BackupId) -> Result<bool, Error> {
         if let Some(held) = self.outcomes.get(&id) {
             return Ok(*held);

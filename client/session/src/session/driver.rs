@@ -63,6 +63,9 @@ pub struct SessionDriver<'a> {
 impl<'a> SessionDriver<'a> {
     /// `name` identifies the owner to the nodes.
     ///
+    /// The catalogue is read under the new epoch before the volume can start, so that no write goes
+    /// to a generation that was frozen under an earlier owner (S1).
+    ///
     /// # Errors
     /// The volume's catalogue could not be read. The caller releases the session.
     pub async fn new(

@@ -128,6 +128,12 @@ impl Lease {
 /// Renews the leases that `leases` lists, periodically and whenever `renew_now` is notified. Never returns.
 ///
 /// The request is also the gateway's heartbeat, so it is sent even if no session is open.
+///
+/// 1. Reads the clock before it sends the request. However long the response or this process is
+///    delayed, a lease then ends here no later than on the leader (R3).
+/// 2. Extends each granted lease, and stops each volume whose session is superseded.
+/// 3. Without a response, changes no lease and retries. A lease that runs out stops the volume's
+///    replies, so a holder that is cut off needs no message to stop.
 pub async fn renew(
     control: &ControlClient,
     gateway: &str,

@@ -103,6 +103,9 @@ async fn fetch_catalogues(control: ControlClient, lease: Lease, mut wanted: watc
 
 /// Repeats a report until the cluster has answered it or the session has ended, and passes the answer to the volume. Each report
 /// has its own task, because one that waits for the volume's group must not delay the others (S4).
+///
+/// The volume gets its next command only after the cluster has accepted the report. If the gateway
+/// crashes, no step has therefore been taken that the cluster did not allow.
 pub(super) async fn deliver(control: ControlClient, lease: Lease, report: Report) {
     let volume = lease.volume;
     let mut logged = false;
