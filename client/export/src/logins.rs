@@ -173,7 +173,8 @@ impl<T: Transport> Logins<T> {
     /// the same path. Returns `None` if the session must not start, which includes the completion of `cancelled`.
     ///
     /// 1. The gateway asks the older sessions on the same path to end.
-    /// 2. So are the host's sessions from the same address under another port, if their keep-alive is overdue.
+    /// 2. It also ends the host's sessions from the same address under another port, if their
+    ///    keep-alive is overdue.
     /// 3. The login waits until those sessions are gone, which is after the device has finished their commands (R4).
     pub async fn enter(
         &self,

@@ -165,6 +165,9 @@ impl SessionTable {
 
     /// Replaces the access lists, which are keyed by target name, and ends the sessions that they no longer admit. From
     /// the first call on, a target without a list admits no login.
+    ///
+    /// A session that logged in while the metadata was stale also ends, unless the new list admits
+    /// its login without a key.
     pub fn restrict(&self, policies: BTreeMap<String, Policy>) {
         let mut state = self.state();
         for row in state.rows.values_mut() {

@@ -58,6 +58,13 @@ impl Repeats {
     }
 
     /// Notes a request just before it goes to the disk. Returns false if it is a late write, which must not go there.
+    ///
+    /// 1. The connection forgets the repetitions whose originals can no longer arrive.
+    /// 2. The write is late if it equals a repetition that has been overwritten since.
+    /// 3. It marks the other connections' repetitions that it overlaps as overwritten, unless it
+    ///    equals them.
+    /// 4. Among a connection's first writes, it is recorded as a possible repetition for each older
+    ///    connection.
     pub(crate) fn admits(&mut self, number: u64, request: &BlockRequest) -> bool {
         let (bytes, data) = match request {
             BlockRequest::Write { offset, data, .. } => {

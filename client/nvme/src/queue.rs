@@ -370,6 +370,9 @@ impl Queue {
     }
 
     /// Fails an operation, asks for its data, or returns it whole.
+    ///
+    /// The controller gets a command only with all its data, and a fused pair only together. A lost
+    /// connection or a digest error during the transfer therefore leaves the volume unchanged.
     fn dispatch(&mut self, mut operation: Operation) -> Option<Submission> {
         if operation.has_failed() {
             // The other command of a fused operation is retried only together with the one that failed.

@@ -233,6 +233,10 @@ impl Arbiter {
     }
 
     /// Handles an input.
+    ///
+    /// After the input, the jobs that have got their locks begin. The queued changes are then
+    /// decided one at a time, and none while raft is storing a record. Each change is thus planned
+    /// from the committed record.
     pub fn step(&mut self, input: Input, out: &mut Vec<Output>) {
         match input {
             Input::Submit {
@@ -350,6 +354,11 @@ impl Arbiter {
         Some(submitter)
     }
 
+    /// Adds a job, which begins once it has its lock.
+    ///
+    /// An update locks its range exclusively, so no other session's write can fall between its read
+    /// and its write. Reservations are checked when the job begins, because a preemption may take
+    /// effect while it waits.
     fn submit(&mut self, number: u64, tag: u64, request: Request, out: &mut Vec<Output>) {
         let request = match request {
             Request::Block(request) => match self.try_submit(number, tag, &request) {
@@ -427,6 +436,11 @@ impl Arbiter {
     }
 
     /// Starts a job that has got its lock, unless it was aborted in the same step.
+    ///
+    /// 1. The job is checked against the shared state as it is now.
+    /// 2. An update submits its read. A confirmation or a change submits a flush, which a gateway
+    ///    that has lost the volume cannot complete (R1). Any other request goes to the device
+    ///    unchanged.
     fn begin(&mut self, id: u64, out: &mut Vec<Output>) {
         let Some(job) = self.jobs.get_mut(id) else {
             return;
@@ -478,6 +492,14 @@ impl Arbiter {
         });
     }
 
+    /// Continues a job whose request the device has completed.
+    ///
+    /// - An update is admitted again between its read and its write, because a preemption may have
+    ///   taken effect meanwhile. It keeps its lock until the write has ended.
+    /// - A failed confirmation is repeated, because the flush may only have reported a cache loss
+    ///   (R9). A change is queued only after a flush has succeeded.
+    /// - A sanitize operation stops at its first failure. The stored record still marks it as
+    ///   unfinished, so reads and writes stay refused, even after a take-over.
     fn completed(&mut self, id: u64, outcome: BlockOutcome, out: &mut Vec<Output>) {
         if let Some(Submitter { session, tag }) = self.try_complete(id, &outcome) {
             return out.push(Output::Ended {
@@ -541,6 +563,11 @@ impl Arbiter {
         }
     }
 
+    /// Aborts a job as far as its stage allows (R4).
+    ///
+    /// A job that only waits ends at once. A request at the device is aborted there, and the job
+    /// keeps its lock until the request completes. An update's write, a change that raft may have
+    /// stored and a sanitize operation run to their end.
     fn abort(&mut self, id: u64, out: &mut Vec<Output>) {
         let Some(job) = self.jobs.get_mut(id) else {
             return;
@@ -561,6 +588,12 @@ impl Arbiter {
         }
     }
 
+    /// Ends a job:
+    ///
+    /// 1. Its lock is released.
+    /// 2. Its session gets the result. A sanitize operation has no session, and passes the result
+    ///    to the commands that await it.
+    /// 3. Each preemption that was waiting only for this write completes.
     fn end(&mut self, id: u64, result: Result<BlockOutcome, Refusal>, out: &mut Vec<Output>) {
         let job = self.jobs.remove(id, &mut self.granted);
         if job.session.is_some() {
@@ -703,6 +736,10 @@ impl Arbiter {
     }
 
     /// Takes a sanitize operation's next step.
+    ///
+    /// The record is marked before the first request, and cleared only after the last flush. A
+    /// crash in between leaves a failed operation, and never a half-erased volume that hosts can
+    /// read.
     fn sanitize(&mut self, id: u64, out: &mut Vec<Output>) {
         let Some(Job {
             stage: Stage::Sanitizing(sanitizer),

@@ -217,6 +217,11 @@ impl Forwarder {
         self.nexuses.keys().copied().collect()
     }
 
+    /// Records a session's call, and sends it if the nexus is on a link.
+    ///
+    /// Commands and task management functions are kept until they are answered, so that they
+    /// survive a take-over. The abort of an unsent command completes at once. The abort of a sent
+    /// command waits for the owner's result, or until no owner can run the command any more (R4).
     fn call(&mut self, id: u64, call: Call, out: &mut Vec<Output>) {
         let Some(nexus) = self.nexuses.get_mut(&id) else {
             return;
@@ -274,6 +279,11 @@ impl Forwarder {
         }
     }
 
+    /// Sends queued commands while the link is alive and its window has room.
+    ///
+    /// The initiator's deadline is checked just before each command is sent. A command that was
+    /// held during a take-over therefore never runs after the initiator has repeated it on the
+    /// other path.
     fn send_queued(&mut self, now: u64, out: &mut Vec<Output>) {
         while let Some(link) = self
             .link
@@ -308,6 +318,11 @@ impl Forwarder {
         }
     }
 
+    /// Handles a message from the owner.
+    ///
+    /// Each beat is echoed before any later command is sent, because the echo dates those commands
+    /// for the owner's [`LinkLease`]. The first beat gives the epoch, which decides whether each
+    /// nexus resumes.
     fn reply(&mut self, now: u64, reply: Reply, out: &mut Vec<Output>) {
         let Some(link) = &mut self.link else { return };
         link.heard_ms = now;
@@ -368,6 +383,14 @@ impl Forwarder {
     }
 
     /// Puts a nexus on the current link, or drops its session.
+    ///
+    /// 1. The session is dropped if its initiator has been silent for too long.
+    /// 2. It is also dropped if its last link failed and the epoch is not newer, because nothing
+    ///    fences the commands of that link (R1). A drained nexus waits for a newer epoch instead.
+    /// 3. The nexus opens. After a RESERVE it opens as a new nexus, so that a unit attention tells
+    ///    the initiator that the reservation is gone.
+    /// 4. The pending aborts complete, the functions are sent again, and the commands are queued
+    ///    again in their original order.
     fn open(&mut self, now: u64, id: u64, epoch: Epoch, out: &mut Vec<Output>) {
         let nexus = self.nexuses.get_mut(&id).expect("listed by the caller");
         match nexus.placement {
@@ -429,6 +452,11 @@ impl Forwarder {
         true
     }
 
+    /// Ends the link. Its nexuses keep their commands for the next link, with two exceptions that
+    /// drop the session:
+    ///
+    /// - The link was inside the owner's process (R1).
+    /// - The owner may have run a command that must not run twice.
     fn unlink(&mut self, out: &mut Vec<Output>) {
         let Some(link) = self.link.take() else { return };
         out.push(Output::Unlink);

@@ -27,6 +27,8 @@ impl LinkLease {
     }
 
     /// Whether a message that has just been received may be used. If not, the link must end.
+    ///
+    /// The expiry is checked before an echo counts, so a late echo cannot revive the link.
     pub fn admits(&mut self, now: u64, timeout_ms: u64, request: &Request) -> bool {
         let is_expired = self.is_expired(now, timeout_ms);
         if let (Request::Echo(stamp), false) = (request, is_expired) {

@@ -156,6 +156,8 @@ impl Standby {
         self.replace(now, volume.session.epoch, volume, observations)
     }
 
+    /// Restarts the owner's grace period if a node hears the owner, or has only just returned. A
+    /// live owner needs time to reconnect to such a node.
     fn note(&mut self, now: u64, observations: &[Observation]) {
         self.grace_from.get_or_insert(now);
         for observation in observations {
@@ -169,6 +171,9 @@ impl Standby {
         }
     }
 
+    /// Decides the take-over from an owner that seems gone. It proceeds if the replicas have every
+    /// acknowledged write, or after [`REPLAY_GRACE_MS`] without a sign of life. Until then, the
+    /// owner may still replay the writes that a power cut has cost the replicas (R9).
     fn replace(
         &self,
         now: u64,

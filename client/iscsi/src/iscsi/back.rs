@@ -39,6 +39,15 @@ struct BackHalf {
 
 impl Target {
     /// Serves a link until it ends or expires, and then ends its nexuses. Spawn it on the device's thread.
+    ///
+    /// 1. The link replaces the previous link of its portal group.
+    /// 2. Each beat checks the link's lease, and ends the nexuses that the access list no longer
+    ///    admits.
+    /// 3. Each request is checked against that lease before it is used. A command that stalled in
+    ///    the network or in a frozen gateway thus ends the link, and cannot overwrite its
+    ///    repetition.
+    /// 4. When the link ends, its nexuses drop the calls that have not started, and abort the
+    ///    others.
     pub async fn serve_link(
         self: Rc<Self>,
         link: Link,
@@ -164,6 +173,15 @@ impl Target {
         }
     }
 
+    /// Runs the back half of a forwarded session.
+    ///
+    /// 1. The nexus logs in like a local session, so it first awaits the commands of the sessions
+    ///    that it replaces (R4).
+    /// 2. It runs the front's calls and returns their results, unless the device is gone (R1).
+    /// 3. It reports its end as `drained` only if the target is closing and none of its commands is
+    ///    running. The front may then repeat all unanswered commands at the next owner.
+    /// 4. After any other end it aborts its commands, and stays logged in until the device has
+    ///    finished them (R4).
     async fn serve_nexus(self: Rc<Self>, route: ReplyRoute, initiator: Initiator, resumed: bool) {
         let ReplyRoute {
             number,

@@ -234,6 +234,13 @@ pub(super) struct Connection<'a> {
 
 impl Connection<'_> {
     /// Serves until the session has ended and the device has finished all its commands. Returns why it ended.
+    ///
+    /// 1. The session runs until the connection fails, a ping times out, or either side ends it.
+    /// 2. The socket is shut down, so that the initiator gets no further response.
+    /// 3. All commands are aborted, and those at the device are awaited (R4). A login that replaces
+    ///    this session waits for that, so its writes cannot be overwritten by this session's.
+    ///
+    /// A device that is gone completes no request, so the connection then ends at once (R1).
     pub(super) async fn run(mut self) -> End {
         let mut state = self.state.clone();
         let mut limit = self.silence_limit.clone();
@@ -316,6 +323,17 @@ impl Connection<'_> {
         end
     }
 
+    /// Processes all pending input. Each round takes these steps:
+    ///
+    /// 1. An expired session ends before it uses any input. A gateway that wakes from a freeze thus
+    ///    runs no command that the initiator may have repeated on another path.
+    /// 2. The session gets the device's state and the lease before the completions. A flush is then
+    ///    judged against every cache loss that preceded its completion (R9).
+    /// 3. The events of other sessions and of the target are applied.
+    /// 4. The socket is read once, unless too much output is unsent (R11).
+    /// 5. The new requests are submitted, if the gate is open.
+    /// 6. Responses are written, unless the device is gone (R1).
+    /// 7. A front half forwards its calls.
     fn poll(&mut self, cx: &mut Context<'_>, barriers: &mut Vec<HeldBarrier>) -> Poll<End> {
         let mut reads = READS_PER_TURN;
         let mut readable = true;
@@ -418,6 +436,9 @@ impl Connection<'_> {
     }
 
     /// Reads once and processes every complete PDU.
+    ///
+    /// The expiry is checked again after the read, because the process may have been frozen since
+    /// the round began.
     fn read(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), End>> {
         ready!(self.read_socket(cx)).map_err(|_| End::Lost)?;
         let now = Instant::now();
@@ -459,6 +480,8 @@ impl Connection<'_> {
     }
 }
 
+/// Aborts the session's tasks for another session's function, and holds that function's barrier
+/// until they have ended (R4).
 pub(super) fn clear_tasks(
     session: &mut IscsiSession,
     clear: Clear,
@@ -475,6 +498,15 @@ pub(super) fn clear_tasks(
     session.clear(id, clear, out);
 }
 
+/// Carries out the session's outputs, except for the wire:
+///
+/// 1. The requests are submitted if the gate is open, and otherwise stay in `out`. They are counted
+///    first, because a request may end inside its submission.
+/// 2. Aborts follow, so that each finds its request. A request that the gate still holds is
+///    removed, and never reaches the device.
+/// 3. The barriers whose tasks have all ended are dropped.
+/// 4. This session's functions go to the other sessions. `others` is `None` once the connection has
+///    ended, because those functions get no response.
 pub(super) fn apply_outputs(
     out: &mut Outputs,
     path: &Path,

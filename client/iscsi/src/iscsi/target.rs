@@ -158,6 +158,11 @@ impl Target {
     }
 
     /// Like [`Self::serve`]. With `front`, the session forwards its commands.
+    ///
+    /// 1. The login is refused if the target is closing or full.
+    /// 2. The sessions that this one replaces end, and the device finishes their commands (R4).
+    /// 3. Only then is the last Login Response queued. The initiator cannot repeat a write earlier.
+    /// 4. The session stays registered until its own commands have ended, even after a revocation.
     pub(super) async fn serve_at(self: Rc<Self>, login: LoggedIn, front: Option<Rc<Front>>) {
         let LoggedIn {
             stream,

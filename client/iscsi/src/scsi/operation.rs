@@ -407,6 +407,9 @@ impl Operation {
     }
 
     /// Continues after the submitted request has completed.
+    ///
+    /// A preemption is checked first. A command with several requests, such as UNMAP or EXTENDED
+    /// COPY, therefore submits no further request after a PREEMPT AND ABORT.
     pub fn outcome(&mut self, outcome: BlockOutcome) -> Step {
         let block = self.block;
         if let Some(step) = self

@@ -165,6 +165,16 @@ fn is_within(extent: Extent, blocks: u64) -> bool {
         .is_some_and(|end| end <= blocks)
 }
 
+/// Starts any command. The first of these that applies gives the reply:
+///
+/// 1. INQUIRY, REPORT LUNS and REQUEST SENSE are always answered.
+/// 2. The LUN does not exist.
+/// 3. A unit attention is pending, so the host learns of a reset or a cache loss before its command
+///    has any effect.
+/// 4. The reservations, a sanitize operation or the volume's write protection refuse the command.
+/// 5. The command is invalid, or needs no device.
+///
+/// Otherwise the result is an operation, which has submitted nothing yet.
 #[inline(never)]
 fn start_any(cdb: &[u8; 16], lun: u64, nexus: &mut Nexus, info: &DeviceInfo, iqn: &str) -> Start {
     let present = is_lun_zero(lun);

@@ -132,6 +132,10 @@ async fn negotiate(
 }
 
 /// Serves requests until `NBD_CMD_DISC`, and then finishes the earlier ones.
+///
+/// Requests run concurrently, and each is answered only after the disk has completed it. A flush
+/// therefore covers every write whose reply the client had received (R9). A request holds its slots
+/// until the socket has taken its reply, so a client that does not read gets back-pressure (R11).
 async fn transmit(
     stream: Box<dyn Stream>,
     disk: &dyn Disk,
@@ -170,6 +174,11 @@ async fn transmit(
     Ok(socket.shutdown().await?)
 }
 
+/// Validates a request and performs it.
+///
+/// A change is checked against [`Repeats`] immediately before it goes to the disk. A late write
+/// closes the connection instead, because it would overwrite newer data that its client has written
+/// since reconnecting.
 async fn answer(
     disk: &dyn Disk,
     agreement: &Agreement,
@@ -191,6 +200,8 @@ async fn answer(
     })
 }
 
+/// Performs a valid request. A change that needs a flush for its FUA flag completes first, because
+/// a flush covers only the changes that were acknowledged before it started (R9).
 async fn perform(
     disk: &dyn Disk,
     agreement: &Agreement,

@@ -195,6 +195,12 @@ impl Io {
         self.history.acknowledge(losses);
     }
 
+    /// Starts a command.
+    ///
+    /// 1. A first command that reads block 0 completes a probe, which exempts the host from earlier
+    ///    cache losses (R9).
+    /// 2. The whole command is validated before its first request, so an invalid one has no effect.
+    /// 3. A refusal that depends on this gateway's state waits for a confirmation (R3).
     pub(super) fn submit(&mut self, queue: u16, mut submission: Submission, out: &mut Vec<Output>) {
         let command = submission.command;
         if std::mem::take(&mut self.is_probing)
@@ -234,6 +240,8 @@ impl Io {
         }
     }
 
+    /// Holds a refusal until a flush has shown that this gateway still owns the volume (R3). After
+    /// a take-over that flush never completes, so the host gets no outdated refusal.
     fn confirm(
         &mut self,
         queue: u16,
@@ -440,6 +448,15 @@ impl Io {
         self.take(tag);
     }
 
+    /// Completes a request's command, or submits the command's next request.
+    ///
+    /// - A refusal is confirmed first (R3). If the size or the write protection has changed by
+    ///   then, any refusal but a reservation conflict loses its Do Not Retry bit.
+    /// - A flush that may cover lost writes fails with Write Fault (R9), unless this controller had
+    ///   delivered that failure before the flush started. A flush that the device failed for a loss
+    ///   that does not affect this host is repeated.
+    /// - A fused pair gets two completions, the Compare's first.
+    /// - A deallocation checks for a preemption before each further range.
     pub(super) fn ended(
         &mut self,
         tag: u64,

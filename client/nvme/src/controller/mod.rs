@@ -199,6 +199,10 @@ impl Controller {
     }
 
     /// Takes a command. Queue 0 is the admin queue.
+    ///
+    /// I/O starts only while the controller is attached and running. Otherwise the command fails as
+    /// Inaccessible and is not held, so it cannot run later under another volume session. An ended
+    /// controller drops the command.
     pub fn submit(&mut self, queue: u16, submission: Submission, out: &mut Vec<Output>) {
         let status = match (&mut self.io, self.phase) {
             (_, Phase::Ended(_)) => return,
@@ -293,6 +297,9 @@ impl Controller {
     }
 
     /// Call when the volume session is gone. It completes no more requests (R1).
+    ///
+    /// An attached controller ends instead of waiting for the next session. Its sockets may hold a
+    /// write that the host has repeated elsewhere, and the new epoch would not fence that write.
     pub fn detach(&mut self, out: &mut Vec<Output>) {
         if self.io.take().is_some() && !mutant::is(Mutant::ControllerOutlivesEpoch) {
             self.end(End::Withdrawn, out);
@@ -330,6 +337,9 @@ impl Controller {
     }
 
     /// Takes the result of a request.
+    ///
+    /// An ended controller sends no completion. It only counts the request as finished, for
+    /// [`Self::is_drained`].
     pub fn ended(
         &mut self,
         tag: u64,
@@ -376,6 +386,10 @@ impl Controller {
     }
 
     /// Ends the controller, and aborts its requests. Only the first reason counts.
+    ///
+    /// The device may still execute those requests. Keep passing their results to [`Self::ended`]
+    /// until the controller is drained, because the host's next controller must not start earlier
+    /// (R4).
     pub fn end(&mut self, end: End, out: &mut Vec<Output>) {
         if !matches!(self.phase, Phase::Ended(_)) {
             self.phase = Phase::Ended(end);

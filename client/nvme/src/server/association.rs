@@ -303,6 +303,17 @@ impl<'a> Association<'a> {
         end
     }
 
+    /// Processes all pending input. The deadlines are checked first. Each round then takes these
+    /// steps:
+    ///
+    /// 1. The controller gets the device's state before the results. A flush is then judged against
+    ///    every cache loss that preceded its completion (R9).
+    /// 2. The queues are read, and their commands are submitted.
+    /// 3. Responses are written, unless the volume session is gone (R1) or the controller has
+    ///    ended. A controller that closes in order still sends its last responses.
+    /// 4. An ended controller closes its sockets and aborts its requests. The task finishes only
+    ///    once the volume has finished them, because the host's next controller waits for this task
+    ///    (R4).
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<End> {
         self.inbox.is_asleep.set(false);
         if self.control.is_raised() {
@@ -422,6 +433,11 @@ impl<'a> Association<'a> {
         self.controller.detach(&mut self.outputs);
     }
 
+    /// Applies the orders to end or close, and then attaches the controller if it may serve I/O.
+    ///
+    /// In this order, an ended controller never attaches. Attaching also requires that the host has
+    /// recognised the volume, and has no older controller on another route. That controller could
+    /// still deliver a write that the host repeats here.
     fn refresh(&mut self) {
         if let Some(why) = self.inbox.termination.take() {
             self.controller.end(End::Terminated(why), &mut self.outputs);
@@ -502,6 +518,17 @@ impl<'a> Association<'a> {
         has_read
     }
 
+    /// Starts the commands that a queue has buffered, and reads its socket at most once. Returns
+    /// whether it made progress.
+    ///
+    /// 1. An I/O queue pauses at the controller's memory limit (R11), and while a failed flush is
+    ///    on its way to the host (R9).
+    /// 2. The keep-alive timer is checked after the read and before its bytes are parsed. A gateway
+    ///    that wakes from a freeze thus starts no command that the host has repeated on another
+    ///    path.
+    /// 3. Admin traffic long enough after a delivered failure shows that the host was not resetting
+    ///    the controller. Only then does the loss count as reported for the host's other
+    ///    controllers.
     fn read_queue(
         &mut self,
         id: u16,
@@ -675,6 +702,8 @@ impl<'a> Association<'a> {
         matches!(self.loss, Some(LossReport::Sent { .. }))
     }
 
+    /// Lets I/O continue once the host's TCP has acknowledged the failed flush. If the connection
+    /// is lost first, the loss stays unreported, and the host's next flush fails too (R9).
     fn check_delivery(&mut self) {
         if let Some(LossReport::Sent {
             losses,

@@ -34,6 +34,9 @@ mod logout_response {
 
 impl IscsiSession {
     /// Aborts a command. Returns true if the device has it, so that it must be awaited.
+    ///
+    /// A command without a request in flight is dropped. Any other stays in the task set until its
+    /// request completes, because the device may already be executing it (R4).
     pub(super) fn abort(&mut self, tag: u64, out: &mut Outputs) -> bool {
         let task = self.tasks.get_mut(tag).expect("looked up by the caller");
         if !task.is_submitted() {
@@ -50,6 +53,9 @@ impl IscsiSession {
     }
 
     /// Aborts every command, and returns those that must be awaited.
+    ///
+    /// The waiting commands lose their turn first. The end of an aborted command would otherwise
+    /// admit one of them, and start it.
     fn abort_all(&mut self, out: &mut Outputs) -> BTreeSet<u64> {
         self.tasks.cancel_waiting();
         self.tasks
@@ -81,6 +87,13 @@ impl IscsiSession {
     }
 
     /// Starts a task management function, or returns the response code that refuses it.
+    ///
+    /// 1. The session aborts its own commands in the function's scope. An ABORT TASK for a command
+    ///    that has not been delivered reserves its CmdSN, so that the command never runs (§11.5.1).
+    /// 2. A function for the whole target also goes to the other sessions. A front half passes it
+    ///    to the owner. A read-only session affects no other session.
+    /// 3. The response waits until the device has finished every aborted command in all those
+    ///    sessions (R4). No such write can land after the initiator has seen the function complete.
     pub(super) fn manage(
         &mut self,
         request: &request::TaskManagement,
@@ -128,6 +141,9 @@ impl IscsiSession {
     }
 
     /// Aborts all tasks for another session's function. `id` appears in [`Outputs::cleared`] when they have ended.
+    ///
+    /// The commands end with TASK ABORTED, except in a cold reset, which closes the connection. The
+    /// requesting session awaits `id` even if this connection is lost meanwhile (R4).
     pub fn clear(&mut self, id: u64, clear: Clear, out: &mut Outputs) {
         // Tasks that their own initiator has already aborted get no status.
         for task in self
@@ -187,6 +203,8 @@ impl IscsiSession {
 
     // --- ending the session ---
 
+    /// Aborts all commands, and answers the logout once the device has finished them (R4). The
+    /// initiator may then repeat them in a new session.
     pub(super) fn log_out(&mut self, logout: &request::Logout, out: &mut Outputs) {
         match logout.reason {
             logout_reason::CLOSE_CONNECTION if logout.cid != self.cid => {

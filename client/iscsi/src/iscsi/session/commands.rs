@@ -19,6 +19,8 @@ use crate::scsi::sense::Sense;
 use crate::scsi::unit::{self, Reply, Start, Step};
 
 impl IscsiSession {
+    /// Creates the task for a command that is due. A task tag in use ends the session, because
+    /// later data and aborts could not be matched to their command.
     pub(super) fn command(
         &mut self,
         bhs: &Bhs,
@@ -45,6 +47,11 @@ impl IscsiSession {
         self.enqueue(tag, task, out);
     }
 
+    /// Adds a task, and starts it if the task set admits it.
+    ///
+    /// A refusal that needs confirming (R3) is recorded before the task advances, so that the
+    /// refusal is held. It waits for admission like any command, and so keeps its place among
+    /// ORDERED commands.
     pub(super) fn enqueue(&mut self, tag: u64, mut task: Task, out: &mut Outputs) {
         // The common case starts before its insertion, and so needs no look-up.
         if task.is_ready_transfer() && self.tasks.try_admit(&mut task) {
@@ -129,7 +136,16 @@ impl IscsiSession {
         }
     }
 
-    /// Takes a command's next step, if it has one: send its reply, submit it, or request more data.
+    /// Takes a command's next step, if it has one. It is called again after each Data-Out.
+    ///
+    /// 1. The command waits while unsolicited data is due, or while the receiver has its buffer.
+    /// 2. A reply that needs no confirmation is sent, even before admission.
+    /// 3. An admitted command with any other reply asks for its confirmation (R3), and for no data.
+    /// 4. A command with all its data goes to the device, or to the owner if the session forwards.
+    /// 5. Otherwise R2Ts request the missing data.
+    ///
+    /// No request precedes the last byte of data, so a connection that is lost during the transfer
+    /// leaves the volume unchanged.
     fn advance(&mut self, tag: u64, out: &mut Outputs) {
         let Some(task) = self.tasks.get_mut(tag) else {
             return;
@@ -236,6 +252,15 @@ impl IscsiSession {
     }
 
     /// Handles the completion of a device request.
+    ///
+    /// 1. A successful READ or WRITE with one response PDU is answered at once.
+    /// 2. The end of a confirmation releases the held reply, or BUSY if the reply may be outdated
+    ///    (R3).
+    /// 3. A flush is checked against the host's loss history (R9). It fails if it may cover lost
+    ///    writes. It is repeated if the device failed it for a loss that does not affect this host.
+    /// 4. Any other outcome goes to the operation, which submits its next request or finishes.
+    /// 5. An aborted command ends only here, once the device has finished its request (R4). The
+    ///    functions and the logout that awaited it are answered last.
     pub fn complete(&mut self, tag: u64, outcome: BlockOutcome, out: &mut Outputs) {
         let task = self
             .tasks
@@ -281,6 +306,8 @@ impl IscsiSession {
                 });
                 self.apply(tag, step, out);
                 if reports_loss {
+                    // The response is already on the wire, in the backlog or among the returns. The
+                    // loss counts as reported only once the initiator has acknowledged it.
                     self.unacknowledged_loss = Some(LossReport {
                         exp_stat_sn: self.stat_sn.wrapping_add(self.backlog.statuses()),
                         losses: self.nexus.losses(),
@@ -332,6 +359,11 @@ impl IscsiSession {
         self.deliver(tag, answer, out);
     }
 
+    /// Removes a task and sends its answer. A back half returns the answer to its front instead.
+    ///
+    /// The task leaves the window first, so that the response's MaxCmdSN offers its place again.
+    /// Its read data is charged as unsent before further commands are admitted, so an initiator
+    /// that does not read cannot exceed the memory limit (R11).
     pub(super) fn deliver(&mut self, tag: u64, answer: Answer, out: &mut Outputs) {
         let task = self.remove(tag);
         let holds_memory = task.is_admitted() && !answer.data.is_empty();

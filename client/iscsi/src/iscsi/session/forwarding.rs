@@ -70,6 +70,9 @@ impl IscsiSession {
     }
 
     /// Gives a front half the result of a call.
+    ///
+    /// A cache loss that an answer reports is recorded after the answer is queued. The owner learns
+    /// of the acknowledgement through [`Call::LossHeard`], and fails flushes until then (R9).
     pub fn returned(&mut self, result: Return, out: &mut Outputs) {
         match result {
             // Even an aborted command gets its answer, which may carry a unit attention.
@@ -111,6 +114,9 @@ impl IscsiSession {
     }
 
     /// Call when a front half's calls will get no results. Its connection closes without a status for them.
+    ///
+    /// A status would claim to know whether the owner ran a command. Without one, the initiator
+    /// treats the commands as lost with their path.
     pub fn abandon_calls(&mut self, out: &mut Outputs) {
         out.close = Some(
             out.close
@@ -178,6 +184,9 @@ impl IscsiSession {
     }
 
     /// Gives a back half a call. A closing session starts nothing, so the front can repeat the call elsewhere.
+    ///
+    /// Aborts and acknowledgements apply even while the session closes, because they concern
+    /// commands that have already started.
     pub fn call(&mut self, call: Call, out: &mut Outputs) {
         let Half::Back {
             functions,

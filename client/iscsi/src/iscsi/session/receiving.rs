@@ -36,6 +36,12 @@ impl IscsiSession {
     }
 
     /// Handles a PDU from the initiator.
+    ///
+    /// 1. A closing session ignores the PDU, and a data digest error ends the session.
+    /// 2. The PDU's ExpStatSN may acknowledge a failed flush (R9). This precedes the dispatch, so
+    ///    that a flush in the same PDU does not fail again for the same loss.
+    /// 3. Write data and immediate requests run at once. Other requests run in CmdSN order
+    ///    (§4.2.2.1), followed by the early requests that were waiting for them.
     pub fn receive(&mut self, now: Instant, pdu: Pdu, out: &mut Outputs) {
         self.heard(now);
         if out.close.is_some() || self.closing {
@@ -95,6 +101,8 @@ impl IscsiSession {
         }
     }
 
+    /// Runs a request that is due. A logout or a pending close drops all later requests, so no
+    /// command starts behind it.
     fn dispatch(&mut self, bhs: &Bhs, request: Request, mut data: Vec<u8>, out: &mut Outputs) {
         if self.logout.is_some() || out.close.is_some() {
             return;

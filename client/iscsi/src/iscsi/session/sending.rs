@@ -21,6 +21,8 @@ pub(super) mod reject {
 }
 
 impl IscsiSession {
+    /// Sends a PDU behind all earlier ones. A PDU in the backlog gets its StatSN only when it
+    /// leaves, so the numbers rise in the order of the wire.
     pub(super) fn send(
         &mut self,
         body: Body,
