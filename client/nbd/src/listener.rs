@@ -108,10 +108,14 @@ impl Listener {
             let accepted = self.accept().await;
             while connections.try_join_next().is_some() {}
             match accepted {
-                Ok((_, client, _)) if connections.len() >= MAX_CONNECTIONS => {
+                Ok(Accepted { client, .. }) if connections.len() >= MAX_CONNECTIONS => {
                     tracing::warn!(%client, limit = MAX_CONNECTIONS, "too many NBD connections; closing the new one");
                 }
-                Ok((stream, client, tls)) => drop(connections.spawn(boxed_client(
+                Ok(Accepted {
+                    stream,
+                    client,
+                    tls,
+                }) => drop(connections.spawn(boxed_client(
                     stream,
                     client,
                     tls,
@@ -126,23 +130,39 @@ impl Listener {
         }
     }
 
-    /// Also returns the client's description for the log, and the TLS that it must start.
-    async fn accept(&self) -> io::Result<(Box<dyn Stream>, String, Option<TlsAcceptor>)> {
+    async fn accept(&self) -> io::Result<Accepted> {
         match &self.0 {
             Socket::Unix { listener, .. } => {
                 let (stream, _) = listener.accept().await?;
                 let client = format!("pid {}", stream.peer_cred()?.pid().unwrap_or_default());
                 SockRef::from(&stream).set_send_buffer_size(UNIX_SEND_BYTES)?;
-                Ok((Box::new(Unix::new(stream)?), client, None))
+                Ok(Accepted {
+                    stream: Box::new(Unix::new(stream)?),
+                    client,
+                    tls: None,
+                })
             }
             Socket::Tcp { listener, tls } => {
                 let (stream, address) = listener.accept().await?;
                 stream.set_nodelay(true)?;
                 SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE)?;
-                Ok((Box::new(stream), address.to_string(), Some(tls.clone())))
+                Ok(Accepted {
+                    stream: Box::new(stream),
+                    client: address.to_string(),
+                    tls: Some(tls.clone()),
+                })
             }
         }
     }
+}
+
+/// A connection that the listener has accepted.
+struct Accepted {
+    stream: Box<dyn Stream>,
+    /// The client's description for the log.
+    client: String,
+    /// The TLS that the client must start.
+    tls: Option<TlsAcceptor>,
 }
 
 /// The box keeps the connection's loop in this crate, which is optimised for speed. The caller is optimised for size.

@@ -101,6 +101,13 @@ pub(crate) struct Connect {
     pub host_name: String,
 }
 
+/// Whether the response to a Connect command tells the host to authenticate.
+#[derive(Clone, Copy)]
+pub(crate) enum Authentication {
+    Required,
+    NotRequired,
+}
+
 impl Connect {
     pub(crate) fn parse(
         Submission {
@@ -158,15 +165,11 @@ impl Connect {
     }
 
     /// The command's successful completion.
-    pub(crate) fn accept(&self, controller: u16, must_authenticate: bool) -> Completion {
-        Completion::with_result(
-            self.id,
-            u64::from(controller)
-                | if must_authenticate {
-                    MUST_AUTHENTICATE
-                } else {
-                    0
-                },
-        )
+    pub(crate) fn accept(&self, controller: u16, authentication: Authentication) -> Completion {
+        let flags = match authentication {
+            Authentication::Required => MUST_AUTHENTICATE,
+            Authentication::NotRequired => 0,
+        };
+        Completion::with_result(self.id, u64::from(controller) | flags)
     }
 }

@@ -256,13 +256,11 @@ impl Forwarder {
                 Some(pending) if pending.sent => pending.aborted = true,
                 Some(_) => {
                     nexus.commands.remove(tag);
-                    self.queue.retain(|queued| {
-                        *queued
-                            != Queued {
-                                nexus: id,
-                                tag: *tag,
-                            }
-                    });
+                    let aborted = Queued {
+                        nexus: id,
+                        tag: *tag,
+                    };
+                    self.queue.retain(|queued| *queued != aborted);
                     return out.push(Output::Return {
                         nexus: id,
                         result: Return::Aborted(*tag),

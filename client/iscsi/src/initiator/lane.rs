@@ -102,7 +102,7 @@ struct Slot {
     read: Vec<u8>,
     write: Vec<u8>,
     /// Bytes of read data received.
-    got: usize,
+    received: usize,
     busy: bool,
 }
 
@@ -123,6 +123,13 @@ struct Incoming {
     missing: usize,
     padding: usize,
     status: Option<u8>,
+}
+
+/// The direction of a command's data, if it has any.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Direction {
+    In,
+    Out,
 }
 
 /// A logged-in session.
@@ -214,7 +221,7 @@ impl Lane {
         cdb[1] = 0x10;
         cdb[13] = 32;
         self.run_alone(cdb, 32, timeout)?;
-        if self.slots[0].got < 12 {
+        if self.slots[0].received < 12 {
             return Err(Error::Protocol("READ CAPACITY data is too short"));
         }
         let number = self.slots[0].read[..12]
@@ -233,8 +240,8 @@ impl Lane {
         let until = std::time::Instant::now() + timeout;
         let mut ended = Vec::new();
         for left in (0..ATTENTIONS).rev() {
-            self.slots[0].got = 0;
-            self.command(0, cdb, false, len);
+            self.slots[0].received = 0;
+            self.command(0, cdb, Direction::In, len);
             while ended.is_empty() {
                 if std::time::Instant::now() >= until {
                     return Err(Error::LoginTimeout);
@@ -286,7 +293,7 @@ impl Lane {
             );
         }
         self.slots[slot].busy = true;
-        self.slots[slot].got = 0;
+        self.slots[slot].received = 0;
         match self.terms.max_cmd_sn.ahead_of(self.terms.cmd_sn) {
             Some(_) if self.waiting.is_empty() => self.send(slot, cdb),
             _ => self.waiting.push_back((slot, cdb)),
@@ -295,10 +302,16 @@ impl Lane {
 
     fn send(&mut self, slot: usize, cdb: [u8; 16]) {
         let len = if cdb[0] == 0x91 { 0 } else { self.bytes as u32 };
-        self.command(slot, cdb, cdb[0] == 0x8a, len);
+        let direction = if cdb[0] == 0x8a {
+            Direction::Out
+        } else {
+            Direction::In
+        };
+        self.command(slot, cdb, direction, len);
     }
 
-    fn command(&mut self, slot: usize, cdb: [u8; 16], write: bool, len: u32) {
+    fn command(&mut self, slot: usize, cdb: [u8; 16], direction: Direction, len: u32) {
+        let write = direction == Direction::Out;
         let cmd_sn = self.terms.cmd_sn;
         self.terms.cmd_sn = cmd_sn.plus(1);
         let first = if write {
@@ -483,11 +496,11 @@ impl Lane {
             ahead = &mut ahead[..room];
         }
         let mut direct = 0;
-        let got = match &self.incoming {
+        let received = match &self.incoming {
             Some(incoming) if self.start == self.end && incoming.missing >= DIRECT => {
                 direct = incoming.missing;
                 let slot = &mut self.slots[incoming.slot];
-                let place = &mut slot.read[slot.got..slot.got + direct];
+                let place = &mut slot.read[slot.received..slot.received + direct];
                 rustix::io::readv(
                     &self.stream,
                     &mut [IoSliceMut::new(place), IoSliceMut::new(ahead)],
@@ -495,17 +508,17 @@ impl Lane {
             }
             _ => rustix::io::readv(&self.stream, &mut [IoSliceMut::new(ahead)]),
         };
-        match got {
+        match received {
             Ok(0) => return Err(Error::ConnectionLost),
-            Ok(got) => {
-                let placed = got.min(direct);
+            Ok(received) => {
+                let placed = received.min(direct);
                 if let Some(incoming) = &mut self.incoming
                     && placed > 0
                 {
                     incoming.missing -= placed;
-                    self.slots[incoming.slot].got += placed;
+                    self.slots[incoming.slot].received += placed;
                 }
-                self.end += got - placed;
+                self.end += received - placed;
             }
             Err(Errno::AGAIN | Errno::INTR) => return Ok(()),
             Err(_) => return Err(Error::ConnectionLost),
@@ -525,9 +538,9 @@ impl Lane {
         if let Some(incoming) = &mut self.incoming {
             let slot = &mut self.slots[incoming.slot];
             let here = (self.end - self.start).min(incoming.missing);
-            slot.read[slot.got..slot.got + here]
+            slot.read[slot.received..slot.received + here]
                 .copy_from_slice(&self.buffer[self.start..self.start + here]);
-            slot.got += here;
+            slot.received += here;
             incoming.missing -= here;
             self.start += here;
             if incoming.missing > 0 || self.end - self.start < incoming.padding {
@@ -586,7 +599,8 @@ impl Lane {
             Body::DataIn(data) => {
                 let slot = self.slot(data.itt)?;
                 let place = &self.slots[slot];
-                if data.offset as usize != place.got || place.got + len > place.read.len() {
+                if data.offset as usize != place.received || place.received + len > place.read.len()
+                {
                     return Err(Error::Protocol("unexpected read data"));
                 }
                 let status = data.status.map(|(status, _)| status);

@@ -164,7 +164,11 @@ async fn handle_connection(stream: TcpStream, peer: SocketAddr, registry: Regist
     let logged_in = timeout(LOGIN_TIME, login(stream, peer, &mut state, &registry)).await;
     match logged_in.unwrap_or(Err(Failure::TimedOut)) {
         Ok(None) => {}
-        Ok(Some((connection, agreed, local))) => {
+        Ok(Some(DiscoveryLogin {
+            connection,
+            agreed,
+            local,
+        })) => {
             let session = discovery(
                 connection,
                 *agreed,
@@ -197,13 +201,21 @@ async fn handle_connection(stream: TcpStream, peer: SocketAddr, registry: Regist
     }
 }
 
+/// A connection that has logged in to a discovery session.
+struct DiscoveryLogin {
+    connection: LoginConnection,
+    agreed: Box<Agreed>,
+    /// The address that the initiator connected to.
+    local: SocketAddr,
+}
+
 /// Runs the login. Returns a discovery session to the caller, and hands a normal session to its target.
 async fn login(
     stream: TcpStream,
     peer: SocketAddr,
     login: &mut Login,
     registry: &Registry,
-) -> Result<Option<(LoginConnection, Box<Agreed>, SocketAddr)>, Failure> {
+) -> Result<Option<DiscoveryLogin>, Failure> {
     proto_frame::runtime::socket::tune(&stream)?;
     let local = canonical(stream.local_addr()?);
     let seen = SeenFrom {
@@ -276,7 +288,11 @@ async fn login(
                         .receiver
                         .set(digests, super::login::OUR_SEGMENT as usize);
                     connection.wire.set(digests);
-                    return Ok(Some((connection, agreed, local)));
+                    return Ok(Some(DiscoveryLogin {
+                        connection,
+                        agreed,
+                        local,
+                    }));
                 };
                 let login = LoggedIn {
                     stream: connection.stream.into_std()?,
@@ -336,7 +352,8 @@ async fn discovery(
                 exp_cmd_sn = exp_cmd_sn.plus(1);
             }
         };
-        let (body, data, end) = match request {
+        let is_logout = matches!(request, Request::Logout(_));
+        let (body, data) = match request {
             Request::Text(text) if pdu.digest_ok => {
                 step(text.cmd_sn, text.immediate);
                 if outgoing.is_empty() {
@@ -370,7 +387,6 @@ async fn discovery(
                         ttt,
                     },
                     data,
-                    false,
                 )
             }
             Request::NopOut(nop) => {
@@ -387,7 +403,6 @@ async fn discovery(
                         ttt: NO_TAG,
                     },
                     data,
-                    false,
                 )
             }
             Request::Logout(logout) => {
@@ -400,14 +415,12 @@ async fn discovery(
                         time2retain: 0,
                     },
                     Bytes::new(),
-                    true,
                 )
             }
             // §11.17.1: not allowed in a discovery session.
             _ => (
                 Body::Reject { reason: 0x04 },
                 Bytes::copy_from_slice(&pdu.bhs.0),
-                false,
             ),
         };
         let response = Response {
@@ -418,7 +431,7 @@ async fn discovery(
         };
         stat_sn = stat_sn.wrapping_add(1);
         connection.send(response, data).await?;
-        if end {
+        if is_logout {
             return Ok(());
         }
     }

@@ -329,10 +329,11 @@ static RESERVED_BITS: [[u8; 16]; COMMANDS.len()] = {
 
 fn row_index(opcode: u8, service_action: u16) -> Option<usize> {
     let first = usize::from(FIRST_ROW[usize::from(opcode)]);
-    let is_it = |row: &Row| row.opcode == opcode && row.action.is_none_or(|a| a == service_action);
+    let is_match =
+        |row: &Row| row.opcode == opcode && row.action.is_none_or(|a| a == service_action);
     COMMANDS[first..]
         .iter()
-        .position(is_it)
+        .position(is_match)
         .map(|skipped| first + skipped)
 }
 

@@ -19,7 +19,7 @@ use tokio_rustls::TlsAcceptor;
 
 use self::replies::{Replies, Reply};
 use self::requests::Requests;
-use crate::handshake::{self, Agreement, GREETING, Handshake, Next};
+use crate::handshake::{self, Agreement, Handshake, INITIAL_HANDSHAKE, Next};
 use crate::repeats::Repeats;
 use crate::reply::{self, Answer};
 use crate::request::{Header, Work};
@@ -102,7 +102,7 @@ async fn negotiate(
     export: &Export,
     tls: Option<&TlsAcceptor>,
 ) -> Result<Option<(Box<dyn Stream>, Agreement)>, ConnectionError> {
-    stream.write_all(GREETING).await?;
+    stream.write_all(INITIAL_HANDSHAKE).await?;
     let mut handshake = Handshake::new(export, tls.is_some(), stream.read_u32().await?)?;
     loop {
         let mut header = [0; 16];

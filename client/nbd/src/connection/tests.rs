@@ -89,7 +89,7 @@ async fn connect(requests: &[Vec<u8>]) -> (DuplexStream, DuplexStream) {
 async fn errors(mut client: DuplexStream) -> Vec<u8> {
     let mut received = Vec::new();
     client.read_to_end(&mut received).await.unwrap();
-    received[GREETING.len() + 10..]
+    received[INITIAL_HANDSHAKE.len() + 10..]
         .chunks(16)
         .map(|reply| reply[7])
         .collect()
@@ -195,7 +195,7 @@ async fn data_survives_partial_reads_and_writes_of_the_socket() {
                 .await
                 .unwrap();
             client
-                .read_exact(&mut [0; GREETING.len() + 10])
+                .read_exact(&mut [0; INITIAL_HANDSHAKE.len() + 10])
                 .await
                 .unwrap();
             client
@@ -238,7 +238,7 @@ async fn late_write_closes_its_connection_and_leaves_the_newer_data() {
     let serve = |server: DuplexStream| serve_among(Box::new(server), &disk, None, Some(&repeats));
     let (old_end, _, ()) = tokio::join!(biased; serve(old_server), serve(new_server), async move {
         for client in [&mut old, &mut new] {
-            client.read_exact(&mut [0; GREETING.len() + 10]).await.unwrap();
+            client.read_exact(&mut [0; INITIAL_HANDSHAKE.len() + 10]).await.unwrap();
         }
         write(&mut new, 1).await.unwrap();
         write(&mut old, 2).await.expect("both connections may write the same block");

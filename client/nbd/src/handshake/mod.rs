@@ -15,7 +15,7 @@ use client_block::block::SECTOR;
 use crate::{ConnectionError, Context, Export, MAX_OPTION_BYTES, MAX_TRANSFER_BYTES};
 
 /// It offers `FIXED_NEWSTYLE` and `NO_ZEROES`.
-pub(crate) const GREETING: &[u8] = b"NBDMAGICIHAVEOPT\0\x03";
+pub(crate) const INITIAL_HANDSHAKE: &[u8] = b"NBDMAGICIHAVEOPT\0\x03";
 const FIXED_NEWSTYLE: u32 = 1;
 const NO_ZEROES: u32 = 2;
 const REPLY_MAGIC: u64 = 0x0003_e889_0455_65a9;

@@ -89,7 +89,8 @@ impl Controller {
         let connect = async {
             let (mut association, granted) = Association::open(portal, options).await?;
             for queue_id in 1..=granted {
-                let (connection, _) = association.admin.open_queue(queue_id, IO_DEPTH).await?;
+                let IoQueue { connection, .. } =
+                    association.admin.open_queue(queue_id, IO_DEPTH).await?;
                 association
                     .queues
                     .push(connection.spawn(&association.admin.fate));
@@ -101,19 +102,19 @@ impl Controller {
             .unwrap_or(Err(Error::Timeout))
     }
 
-    /// Like [`Self::connect`], but the caller drives the I/O queues. Each comes with the depth that it allows.
+    /// Like [`Self::connect`], but the caller drives the I/O queues.
     pub(super) async fn with_queues(
         portal: SocketAddr,
         options: &Options,
         depth: usize,
-    ) -> Result<(Self, Vec<(Connection, usize)>), Error> {
+    ) -> Result<(Self, Vec<IoQueue>), Error> {
         let connect = async {
             let (association, granted) = Association::open(portal, options).await?;
             let mut queues = Vec::new();
             for queue_id in 1..=granted {
                 queues.push(association.admin.open_queue(queue_id, depth).await?);
             }
-            if let Some((connection, _)) = queues.first_mut() {
+            if let Some(IoQueue { connection, .. }) = queues.first_mut() {
                 association.admin.scan(connection).await?;
             }
             Ok((Self(Arc::new(association)), queues))
@@ -266,13 +267,12 @@ impl Controller {
         self.0.admin.options.nsid
     }
 
-    /// The block size, and the most blocks that one command may transfer.
-    fn geometry(&self) -> (u32, u32) {
+    fn geometry(&self) -> Geometry {
         let block_len = self.namespace().block_len.max(1);
-        (
+        Geometry {
             block_len,
-            (self.identity().max_transfer as u32 / block_len).clamp(1, MAX_BLOCKS),
-        )
+            max_blocks: (self.identity().max_transfer as u32 / block_len).clamp(1, MAX_BLOCKS),
+        }
     }
 
     /// Reads logical blocks, with several commands if the controller's transfer limit requires it.
@@ -280,9 +280,12 @@ impl Controller {
     /// # Errors
     /// The controller has ended, or a command failed. The same holds for the methods below.
     pub async fn read(&self, lba: u64, blocks: u32) -> Result<Bytes, Error> {
-        let (block_len, limit) = self.geometry();
+        let Geometry {
+            block_len,
+            max_blocks,
+        } = self.geometry();
         let mut all = BytesMut::new();
-        for (first, count) in pieces(blocks, limit) {
+        for (first, count) in pieces(blocks, max_blocks) {
             let command =
                 Command::read(self.nsid(), lba + u64::from(first), count).input(count * block_len);
             let data = self.checked(command).await?;
@@ -296,8 +299,11 @@ impl Controller {
 
     /// Writes whole logical blocks.
     pub async fn write(&self, lba: u64, mut data: Bytes, fua: bool) -> Result<(), Error> {
-        let (block_len, limit) = self.geometry();
-        for (first, count) in pieces(data.len() as u32 / block_len, limit) {
+        let Geometry {
+            block_len,
+            max_blocks,
+        } = self.geometry();
+        for (first, count) in pieces(data.len() as u32 / block_len, max_blocks) {
             let command = Command::write(self.nsid(), lba + u64::from(first), count, fua);
             self.checked(command.output(data.split_to((count * block_len) as usize)))
                 .await?;
@@ -338,7 +344,7 @@ impl Controller {
         expected: Bytes,
         data: Bytes,
     ) -> Result<[Completion; 2], Error> {
-        let blocks = data.len() as u32 / self.geometry().0;
+        let blocks = data.len() as u32 / self.geometry().block_len;
         let compare = Command {
             fuse: 1,
             ..Command::compare(self.nsid(), lba, blocks).output(expected)
@@ -349,6 +355,20 @@ impl Controller {
         };
         self.submit([compare, write]).await
     }
+}
+
+/// How a transfer is divided into commands.
+struct Geometry {
+    block_len: u32,
+    /// The most blocks that one command may transfer.
+    max_blocks: u32,
+}
+
+/// A connected I/O queue.
+pub(super) struct IoQueue {
+    pub(super) connection: Connection,
+    /// The depth that the controller allows, which may be less than the requested one.
+    pub(super) depth: usize,
 }
 
 /// Splits `blocks` into pieces, each a first block and a count of at most `limit`.
@@ -490,8 +510,8 @@ impl Admin {
         Ok(last.min(granted as u16).min((granted >> 16) as u16) + 1)
     }
 
-    /// Connects an I/O queue, and returns it with its depth, which may be less than `depth`.
-    async fn open_queue(&self, queue_id: u16, depth: usize) -> Result<(Connection, usize), Error> {
+    /// Connects an I/O queue.
+    async fn open_queue(&self, queue_id: u16, depth: usize) -> Result<IoQueue, Error> {
         if self.max_depth < 2 {
             return Err(Error::Unsupported("the controller's queues are too short"));
         }
@@ -507,12 +527,8 @@ impl Admin {
             depth,
             in_capsule,
         };
-        Ok((
-            Connection::open(self.portal, &self.options, request)
-                .await?
-                .0,
-            depth,
-        ))
+        let (connection, _) = Connection::open(self.portal, &self.options, request).await?;
+        Ok(IoQueue { connection, depth })
     }
 
     /// Sends the commands of Linux's first scan. They tell a gateway that this host has no unflushed writes (R9).

@@ -11,6 +11,7 @@ use rustix::io::Errno;
 use uuid::Uuid;
 
 use super::command::{Command, Status};
+use super::controller::IoQueue;
 use super::queue::{Done, MAX_SLOTS, Queue, Slot, Transfer, unless_lost};
 use super::{Controller, Error, Options};
 
@@ -71,7 +72,11 @@ impl Lane {
             }
             options.io_queues -= queues.len() as u16;
             options.host_id = Uuid::from_u128(options.host_id.as_u128().wrapping_add(1));
-            for (connection, credit) in queues {
+            for IoQueue {
+                connection,
+                depth: credit,
+            } in queues
+            {
                 let stream = connection.stream.into_std().map_err(unusable)?;
                 stream.set_nonblocking(false).map_err(unusable)?;
                 stream.set_read_timeout(Some(TURN)).map_err(unusable)?;

@@ -281,21 +281,21 @@ impl Queue {
         };
         let ahead = IoSliceMut::new(&mut self.buffer[self.end..room]);
         let mut placed = 0;
-        let got = match &mut self.incoming {
+        let received = match &mut self.incoming {
             Some(incoming) if incoming.missing >= DIRECT => {
                 let slot = &mut self.slots[incoming.slot];
                 let place =
                     IoSliceMut::new(&mut slot.read[slot.moved..slot.moved + incoming.missing]);
-                let got = rustix::io::readv(socket, &mut [place, ahead])?;
-                placed = got.min(incoming.missing);
+                let received = rustix::io::readv(socket, &mut [place, ahead])?;
+                placed = received.min(incoming.missing);
                 incoming.missing -= placed;
                 slot.moved += placed;
-                got
+                received
             }
             _ => rustix::io::readv(socket, &mut [ahead])?,
         };
-        self.end += got - placed;
-        if got == 0 {
+        self.end += received - placed;
+        if received == 0 {
             Err(io::ErrorKind::UnexpectedEof.into())
         } else {
             Ok(())

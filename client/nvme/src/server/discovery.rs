@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::connection::{Broken, Connection};
 use super::registry::Registry;
 use crate::command::Status;
-use crate::connect::Connect;
+use crate::connect::{Authentication, Connect};
 use crate::controller::Identity;
 use crate::controller::admin::Admin;
 use crate::controller::discovery::Directory;
@@ -40,7 +40,7 @@ pub(super) async fn serve(
     let mut listed_at = Instant::now();
     connection
         .queue
-        .complete(connect.accept(CONTROLLER_ID, false));
+        .complete(connect.accept(CONTROLLER_ID, Authentication::NotRequired));
     loop {
         let left = Duration::from_millis(
             admin

@@ -14,7 +14,7 @@ use super::discovery;
 use super::registry::{Arrival, Registry};
 use crate::auth::{self, Exchange, Nonces};
 use crate::command::Status;
-use crate::connect::{Connect, DISCOVERY_NQN, Refusal};
+use crate::connect::{Authentication, Connect, DISCOVERY_NQN, Refusal};
 use crate::limits::CONNECT_TIME;
 use crate::queue::Queue;
 
@@ -153,9 +153,14 @@ async fn handshake(
     let controller = reserved
         .as_ref()
         .map_or(connect.controller, |(id, _)| id.number);
+    let authentication = if grant.chap.is_some() {
+        Authentication::Required
+    } else {
+        Authentication::NotRequired
+    };
     connection
         .queue
-        .complete(connect.accept(controller, grant.chap.is_some()));
+        .complete(connect.accept(controller, authentication));
     let is_mutual = authenticate(&mut connection, connect, &grant).await?;
     // From here on, a refusal closes the connection before the handshake's last response. The host then retries.
     let Some((id, queues)) = reserved else {

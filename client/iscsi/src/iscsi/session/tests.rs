@@ -13,7 +13,6 @@ use crate::iscsi::pdu::response::DataIn;
 use crate::iscsi::pdu::wire::{Digests, Pdu, Receiver};
 use crate::iscsi::pdu::{BHS_LEN, Bhs, Request, Response, request};
 use crate::scsi::status;
-use crate::scsi::unit::Reply;
 
 struct Fixture {
     session: IscsiSession,
