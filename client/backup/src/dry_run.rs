@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::format::names::Name;
+use crate::prune::Compaction;
 use crate::store::{Object, Store};
 use crate::{BackupId, Coordinator, Error, Progress, Pruned, Reply, Repository};
 
@@ -78,7 +79,7 @@ impl Repository {
                 let jobs = Jobs { running, holds };
                 let progress = Progress::default();
                 result = repository
-                    .prune_packs(query.cluster, &jobs, &progress, true)
+                    .prune_packs(query.cluster, &jobs, &progress, Compaction::Estimate)
                     .await?;
             }
             let marker = |path: &String| match Name::parse(path) {

@@ -13,6 +13,13 @@ use crate::format::names::{HOLDS, Holder, Name};
 use crate::listing::MAX_MARKER_BYTES;
 use crate::{Backup, BackupId, Coordinator, Error, Reply, Repository};
 
+/// A backup that a reader has opened.
+pub(crate) struct OpenedBackup {
+    pub backup: Backup,
+    /// The reader has an effective hold, so pruning keeps the data.
+    pub protected: bool,
+}
+
 impl Repository {
     /// Reads the marker of a backup that is not deleted. A hold that was written before this call protects the backup.
     pub(crate) async fn published(
@@ -35,7 +42,7 @@ impl Repository {
         }
     }
 
-    /// Holds a backup for a reader. Returns the marker, and whether the hold is effective.
+    /// Holds a backup for a reader.
     ///
     /// 1. If an earlier attempt has confirmed the hold, reads the marker and ignores a tombstone.
     /// 2. Otherwise writes the hold, unless it exists or the store cannot be written.
@@ -49,14 +56,17 @@ impl Repository {
         cluster: ClusterId,
         id: BackupId,
         holder: Uuid,
-    ) -> Result<(Backup, bool), Error> {
+    ) -> Result<OpenedBackup, Error> {
         let hold = Name::Hold(id, Holder::Reader(holder));
         let confirmation = Name::Confirmation(id, holder);
         let is_resumed = self.exists(cluster, hold).await?;
         if is_resumed
             && (self.exists(cluster, confirmation).await? || planted!(UnconfirmedHoldTrusted))
         {
-            return Ok((self.unpruned(cluster, id).await?, true));
+            return Ok(OpenedBackup {
+                backup: self.unpruned(cluster, id).await?,
+                protected: true,
+            });
         }
         let protected = is_resumed || self.put_flag_if_writable(cluster, hold).await?;
         match self.published(cluster, id).await {
@@ -64,7 +74,7 @@ impl Repository {
                 if protected {
                     self.put_flag_if_writable(cluster, confirmation).await?;
                 }
-                Ok((backup, protected))
+                Ok(OpenedBackup { backup, protected })
             }
             Err(error) => {
                 // An earlier attempt's hold stays, because its confirmation may still arrive.

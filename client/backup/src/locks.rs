@@ -18,7 +18,7 @@ impl Repository {
     ///    lock, but never a lock that an older release would ignore (B13).
     /// 2. Writes the lock.
     /// 3. Looks for the tombstone, and withdraws a new lock if a deletion came first. After a crash
-    ///    before that, the lock keeps the deleted backup's data until it ends.
+    ///    before that, the lock remains as a hold on the deleted backup until it ends.
     ///
     /// # Errors
     /// [`Error::Locked`] if a longer lock exists, [`Error::UnknownBackup`], and those of the store.

@@ -38,6 +38,14 @@ pub struct Pruned {
     pub damaged_objects: Vec<String>,
 }
 
+/// What pruning does with packs that are mostly unused.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Compaction {
+    Perform,
+    /// Counts the packs and their unused bytes, without downloading them.
+    Estimate,
+}
+
 /// What pruning has learnt from its listings.
 #[derive(Default)]
 struct Survey {
@@ -80,7 +88,7 @@ impl Repository {
         coordinator: &'a dyn Coordinator,
         progress: &'a Progress,
     ) -> Reply<'a, Pruned> {
-        self.prune_packs(cluster, coordinator, progress, false)
+        self.prune_packs(cluster, coordinator, progress, Compaction::Perform)
     }
 
     /// Whether the cluster has packs, but neither a marker nor a tombstone. Pruning would delete all those packs.
@@ -101,7 +109,7 @@ impl Repository {
         })
     }
 
-    /// With `estimates`, sparse packs are counted instead of being downloaded and compacted.
+    /// One run of pruning.
     ///
     /// 1. Surveys the store, and deletes nothing if a running job holds a backup whose marker is
     ///    gone (B3).
@@ -111,13 +119,13 @@ impl Repository {
     /// 5. Compacts each sparse pack: stores the copy, and then deletes the object that it replaces.
     ///
     /// A crash in step 3 leaves unused packs for the next run, but no marker without its data. A
-    /// crash in step 5 leaves two objects for one pack, and the next run keeps the smaller.
+    /// crash in step 5 may leave two objects for one pack, and the next run keeps the smaller.
     pub(crate) fn prune_packs<'a>(
         &'a self,
         cluster: ClusterId,
         coordinator: &'a dyn Coordinator,
         progress: &'a Progress,
-        estimates: bool,
+        compaction: Compaction,
     ) -> Reply<'a, Pruned> {
         Box::pin(async move {
             let mut survey = self.survey(cluster, coordinator).await?;
@@ -208,7 +216,7 @@ impl Repository {
             // Each copy needs room until its original is deleted, so the smallest ones come first.
             sparse.sort_by_key(|(_, _, usage)| usage.bytes);
             for (pack, object, usage) in sparse {
-                if estimates {
+                if compaction == Compaction::Estimate {
                     pruned.compacted_packs += 1;
                     pruned.freed_bytes += object.size - usage.bytes;
                 } else if let Some(copy) = self.compacted(&blobs, pack, &object, usage).await? {

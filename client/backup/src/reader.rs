@@ -11,6 +11,7 @@ use crate::Reply;
 use crate::blobs::Blobs;
 use crate::cache::Cache;
 use crate::format::page::Pointer;
+use crate::holds::OpenedBackup;
 use crate::tree::Tree;
 use crate::{Backup, BackupId, Error, PARALLEL_REQUESTS, Repository, VolumeRecord};
 
@@ -45,9 +46,12 @@ impl Repository {
         volume: usize,
         holder: Option<Uuid>,
     ) -> Result<Reader, Error> {
-        let (backup, protected) = match holder {
+        let OpenedBackup { backup, protected } = match holder {
             Some(holder) => self.hold(cluster, id, holder).await?,
-            None => (self.unpruned(cluster, id).await?, false),
+            None => OpenedBackup {
+                backup: self.unpruned(cluster, id).await?,
+                protected: false,
+            },
         };
         if volume >= backup.volumes.len() {
             return Err(Error::UnknownBackup(format!(

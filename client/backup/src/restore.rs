@@ -28,6 +28,14 @@ pub enum Base<'a> {
     Unknown(&'a dyn Source),
 }
 
+/// The segments of one leaf that a restore must write.
+struct LeafChanges {
+    /// The segment after the leaf.
+    end: u64,
+    /// Each segment with its pointer, which is `None` for zeroes.
+    changes: Vec<(u64, Option<Pointer>)>,
+}
+
 /// Consecutive segments that are either zeroes, or adjacent blobs of one pack.
 pub(crate) struct Run {
     pub segments: Range<u64>,
@@ -84,7 +92,10 @@ impl Reader {
             let mut unrecorded = 0;
             progress.start(from.min(size), size);
             while next < end {
-                let (leaf_end, changes) = self.next_changes(base, next..end).await?;
+                let LeafChanges {
+                    end: leaf_end,
+                    changes,
+                } = self.next_changes(base, next..end).await?;
                 assert!(
                     changes.iter().all(|(at, _)| (next..leaf_end).contains(at)),
                     "a change lies outside its leaf"
@@ -120,12 +131,8 @@ impl Reader {
         offset(segments.start)..offset(segments.end)
     }
 
-    /// The segments to write in the next leaf that may have any, and the segment after that leaf.
-    async fn next_changes(
-        &self,
-        base: Base<'_>,
-        rest: Range<u64>,
-    ) -> Result<(u64, Vec<(u64, Option<Pointer>)>), Error> {
+    /// The segments to write in the next leaf that may have any.
+    async fn next_changes(&self, base: Base<'_>, rest: Range<u64>) -> Result<LeafChanges, Error> {
         let tree = self.tree();
         let old = match base {
             Base::Zeroes => tree.empty(),
@@ -146,11 +153,14 @@ impl Reader {
                         changes.push((segment, new));
                     }
                 }
-                return Ok((end, changes));
+                return Ok(LeafChanges { end, changes });
             }
         };
         let Some(Leaves { first, new, old }) = tree.next_difference(old, rest.start).await? else {
-            return Ok((rest.end, Vec::new()));
+            return Ok(LeafChanges {
+                end: rest.end,
+                changes: Vec::new(),
+            });
         };
         let end = rest.end.min(first + tree.fanout());
         let differs = |segment: &u64| {
@@ -159,7 +169,10 @@ impl Reader {
         let changes = (rest.start.max(first)..end)
             .filter(differs)
             .map(|segment| (segment, new.get(segment - first)));
-        Ok((end, changes.collect()))
+        Ok(LeafChanges {
+            end,
+            changes: changes.collect(),
+        })
     }
 
     /// The id of a segment of `source`; `None` for zeroes.

@@ -51,6 +51,19 @@ struct Stored {
     is_original: bool,
 }
 
+/// The result of reading one pack.
+struct PackCheck {
+    pack: PackId,
+    /// False unless the listed object has all used blobs intact. Pruning may have replaced it.
+    is_intact: bool,
+}
+
+/// The packs below `position` have been read, unless they are dated `fresh_unix_s` or later.
+struct Checkpoint {
+    position: u64,
+    fresh_unix_s: u64,
+}
+
 /// A pack to read. It may have been written after the listing.
 struct Wanted {
     pack: PackId,
@@ -95,8 +108,13 @@ impl Repository {
             let running = coordinator.running().await?;
             let saved = coordinator.load().await?;
             let resumed = saved.as_deref().and_then(parse_checkpoint);
-            let (done, fresh_unix_s) =
-                resumed.unwrap_or_else(|| (0, first_fresh_unix_s(&packs, &running)));
+            let Checkpoint {
+                position: done,
+                fresh_unix_s,
+            } = resumed.unwrap_or_else(|| Checkpoint {
+                position: 0,
+                fresh_unix_s: first_fresh_unix_s(&packs, &running),
+            });
             let mut result = self.read_markers(cluster).await?;
 
             let mut usage: BTreeMap<PackId, Usage> = BTreeMap::new();
@@ -252,7 +270,7 @@ impl Repository {
         let mut suspects = BTreeSet::new();
         let mut count: u64 = 0;
         while let Some(read) = reads.next().await {
-            let (pack, is_intact) = read?;
+            let PackCheck { pack, is_intact } = read?;
             if !is_intact {
                 suspects.insert(pack);
             }
@@ -266,26 +284,25 @@ impl Repository {
         Ok(suspects)
     }
 
-    /// Returns false unless the listed object has all used blobs intact. Pruning may have replaced it.
-    async fn read_pack(
-        &self,
-        wanted: Wanted,
-        progress: &Progress,
-    ) -> Result<(PackId, bool), Error> {
+    async fn read_pack(&self, wanted: Wanted, progress: &Progress) -> Result<PackCheck, Error> {
         let Wanted {
             pack,
             stored,
             usage,
         } = wanted;
+        let suspect = PackCheck {
+            pack,
+            is_intact: false,
+        };
         let Some(Stored {
             object,
             is_original,
         }) = stored
         else {
-            return Ok((pack, false));
+            return Ok(suspect);
         };
         let bytes = match self.store.get(&object.path, 0..MAX_PACK_BYTES).await {
-            Err(Error::Missing(_)) => return Ok((pack, false)),
+            Err(Error::Missing(_)) => return Ok(suspect),
             read => read?,
         };
         progress.transfer(bytes.len() as u64);
@@ -293,7 +310,10 @@ impl Repository {
         let keys = self.keys.clone();
         let is_intact =
             compute(move || pack::is_intact(&keys, pack, &bytes, &usage, is_original)).await?;
-        Ok((pack, is_intact || planted!(AlteredPackUnnoticed)))
+        Ok(PackCheck {
+            pack,
+            is_intact: is_intact || planted!(AlteredPackUnnoticed),
+        })
     }
 }
 
@@ -314,10 +334,13 @@ fn first_fresh_unix_s(packs: &BTreeMap<PackId, Stored>, running: &BTreeSet<Backu
         .fold(newest, u64::min)
 }
 
-/// `POSITION DATE`: the packs below that position have been read, unless they have that date or a later one.
-fn parse_checkpoint(text: &str) -> Option<(u64, u64)> {
+/// The stored form is `POSITION DATE`.
+fn parse_checkpoint(text: &str) -> Option<Checkpoint> {
     let (position, fresh_unix_s) = text.split_once(' ')?;
-    Some((position.parse().ok()?, fresh_unix_s.parse().ok()?))
+    Some(Checkpoint {
+        position: position.parse().ok()?,
+        fresh_unix_s: fresh_unix_s.parse().ok()?,
+    })
 }
 
 impl VerifiedRound {

@@ -38,6 +38,23 @@ pub struct Applied {
     pub is_final: bool,
 }
 
+/// The order of a lineage's backups (B9). The fields are compared from first to last.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Rank {
+    promotion: u64,
+    primary: VolumeId,
+    layer: Generation,
+    is_final: bool,
+}
+
+/// Whether a promotion may lose writes or make a second primary (B10).
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PromotionMode {
+    /// The group must hold the final backup, and no other copy may have claimed the role.
+    Planned,
+    Forced,
+}
+
 /// Why a standby cannot be promoted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotPromotable {
@@ -67,8 +84,13 @@ pub enum NotPromotable {
 impl Applied {
     /// Orders a lineage's backups without a clock, and whichever of them are deleted. The primary's id decides between two
     /// forced promotions that got the same number.
-    pub(crate) fn rank(self) -> (u64, VolumeId, Generation, bool) {
-        (self.promotion, self.primary, self.layer, self.is_final)
+    pub(crate) fn rank(self) -> Rank {
+        Rank {
+            promotion: self.promotion,
+            primary: self.primary,
+            layer: self.layer,
+            is_final: self.is_final,
+        }
     }
 }
 
@@ -262,9 +284,9 @@ impl Listing {
     pub(crate) fn plan_promotion(
         &self,
         group: &[Standby],
-        force: bool,
+        mode: PromotionMode,
     ) -> Result<u64, NotPromotable> {
-        if !force {
+        if mode == PromotionMode::Planned {
             group
                 .iter()
                 .try_for_each(|member| self.check_switch(member))?;
@@ -297,7 +319,7 @@ impl Listing {
 /// # Errors
 /// [`NotPromotable::Empty`] or [`NotPromotable::Mixed`].
 pub fn forced_promotion(group: &[Standby]) -> Result<u64, Error> {
-    Ok(Listing::default().plan_promotion(group, true)?)
+    Ok(Listing::default().plan_promotion(group, PromotionMode::Forced)?)
 }
 
 impl Repository {
@@ -320,9 +342,14 @@ impl Repository {
         group: &[Standby],
         force: bool,
     ) -> Result<u64, Error> {
+        let mode = if force {
+            PromotionMode::Forced
+        } else {
+            PromotionMode::Planned
+        };
         let promotion = match self.list().await {
             Err(_) if force => return forced_promotion(group),
-            listing => listing?.plan_promotion(group, force)?,
+            listing => listing?.plan_promotion(group, mode)?,
         };
         for member in group {
             let claim = Claim {
@@ -336,7 +363,9 @@ impl Repository {
             }
         }
         if !force && !planted!(ClaimUnchecked) {
-            self.list().await?.plan_promotion(group, false)?;
+            self.list()
+                .await?
+                .plan_promotion(group, PromotionMode::Planned)?;
         }
         Ok(promotion)
     }

@@ -33,15 +33,27 @@ const LOADED_PER_SEGMENT: usize = 256;
 pub(super) struct Known {
     /// By the start of their ids.
     segments: Mutex<HashMap<[u8; 8], Pointer>>,
-    /// The held trees that are not fully loaded, in reverse order, each with its next segment.
-    unloaded: Vec<(Pointer, u64)>,
+    /// The held trees that are not fully loaded, in reverse order.
+    unloaded: Vec<UnloadedTree>,
     loaded: usize,
     allowance: usize,
 }
 
+struct UnloadedTree {
+    root: Pointer,
+    next_segment: u64,
+}
+
 impl Known {
     pub fn new(held: Vec<Pointer>) -> Self {
-        let unloaded = held.into_iter().rev().map(|root| (root, 0)).collect();
+        let unloaded = held
+            .into_iter()
+            .rev()
+            .map(|root| UnloadedTree {
+                root,
+                next_segment: 0,
+            })
+            .collect();
         Self {
             segments: Mutex::default(),
             unloaded,
@@ -61,13 +73,13 @@ impl Known {
         self.allowance =
             MAX_LOADED_SEGMENTS.min(self.allowance + segments as usize * LOADED_PER_SEGMENT);
         while self.loaded < self.allowance
-            && let Some((root, from)) = self.unloaded.pop()
+            && let Some(UnloadedTree { root, next_segment }) = self.unloaded.pop()
         {
             let tree = Tree {
                 blobs,
                 root: Some(root),
             };
-            let leaves = match tree.next_difference(tree.empty(), from).await {
+            let leaves = match tree.next_difference(tree.empty(), next_segment).await {
                 Err(error) if error.is_damage() => None,
                 found => found?,
             };
@@ -80,7 +92,10 @@ impl Known {
                 self.insert(it);
             }
             self.loaded += tree.fanout() as usize;
-            self.unloaded.push((root, leaves.first + tree.fanout()));
+            self.unloaded.push(UnloadedTree {
+                root,
+                next_segment: leaves.first + tree.fanout(),
+            });
         }
         Ok(())
     }
@@ -170,7 +185,7 @@ impl Copier<'_> {
                         }
                     },
                 };
-                edits.push((segment, pointer));
+                edits.push(Edit { segment, pointer });
             }
             read_bytes += bytes.end - bytes.start;
             self.progress.reach(self.earlier_bytes + bytes.end);

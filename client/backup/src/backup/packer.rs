@@ -15,8 +15,12 @@ use crate::{BackupId, Error, Progress, Reply};
 /// Uploads in flight. One more pack may wait, and one more is being filled.
 const PARALLEL_UPLOADS: usize = 3;
 
-/// A segment, and its new pointer.
-pub(super) type Edit = (u64, Option<Pointer>);
+/// A segment's new pointer.
+pub(super) struct Edit {
+    pub segment: u64,
+    /// `None` for zeroes.
+    pub pointer: Option<Pointer>,
+}
 
 pub(super) struct Packer<'a> {
     blobs: &'a Blobs,
@@ -123,11 +127,11 @@ impl<'a> Packer<'a> {
     ) -> Result<Option<Pointer>, Error> {
         let segments = self.blobs.repository.geometry.fanout.pow(ROOT_LEVEL + 1);
         assert!(
-            edits.is_sorted_by(|a, b| a.0 < b.0),
+            edits.is_sorted_by(|a, b| a.segment < b.segment),
             "edits of one page must be adjacent and distinct"
         );
         assert!(
-            edits.last().is_none_or(|last| last.0 < segments),
+            edits.last().is_none_or(|last| last.segment < segments),
             "an edit beyond the tree would wrap around"
         );
         self.edit_page(root, ROOT_LEVEL, edits).await
@@ -147,11 +151,13 @@ impl<'a> Packer<'a> {
             let span = fanout.pow(level);
             let old_page = self.blobs.page(old).await?;
             let mut page = Page::clone(&old_page);
-            let children: Vec<&[Edit]> = edits.chunk_by(|a, b| a.0 / span == b.0 / span).collect();
+            let children: Vec<&[Edit]> = edits
+                .chunk_by(|a, b| a.segment / span == b.segment / span)
+                .collect();
             for edits in children {
-                let index = edits[0].0 / span % fanout;
+                let index = edits[0].segment / span % fanout;
                 let child = if level == 0 {
-                    edits[0].1
+                    edits[0].pointer
                 } else {
                     self.edit_page(page.get(index), level - 1, edits).await?
                 };

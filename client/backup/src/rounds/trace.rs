@@ -16,7 +16,7 @@ struct Tracer<'a> {
     blobs: &'a Blobs,
     suspects: &'a BTreeSet<PackId>,
     /// Whether each blob that was read is damaged, or is a page above damage.
-    known: HashMap<(PackId, u16), bool>,
+    is_damaged: HashMap<(PackId, u16), bool>,
     /// The first error of each pack.
     damage: BTreeMap<PackId, Error>,
 }
@@ -34,7 +34,7 @@ pub(super) async fn trace(
         let mut tracer = Tracer {
             blobs,
             suspects,
-            known: HashMap::new(),
+            is_damaged: HashMap::new(),
             damage: BTreeMap::new(),
         };
         let mut damaged: Vec<(BackupId, usize)> = Vec::new();
@@ -74,7 +74,7 @@ impl Tracer<'_> {
     fn page(&mut self, pointer: Pointer, level: u32) -> Reply<'_, bool> {
         Box::pin(async move {
             let key = (pointer.pack, pointer.slot);
-            if let Some(is_damaged) = self.known.get(&key) {
+            if let Some(is_damaged) = self.is_damaged.get(&key) {
                 return Ok(*is_damaged);
             }
             let blobs = self.blobs;
@@ -90,7 +90,7 @@ impl Tracer<'_> {
                     self.segment(child).await?
                 };
             }
-            self.known.insert(key, is_damaged);
+            self.is_damaged.insert(key, is_damaged);
             Ok(is_damaged)
         })
     }
@@ -100,7 +100,7 @@ impl Tracer<'_> {
             return Ok(false);
         }
         let key = (pointer.pack, pointer.slot);
-        if let Some(is_damaged) = self.known.get(&key) {
+        if let Some(is_damaged) = self.is_damaged.get(&key) {
             return Ok(*is_damaged);
         }
         if matches!(self.damage.get(&pointer.pack), Some(Error::Missing(_))) {
@@ -110,7 +110,7 @@ impl Tracer<'_> {
         if let Err(error) = blobs.read(pointer).await {
             return self.fail(pointer, error);
         }
-        self.known.insert(key, false);
+        self.is_damaged.insert(key, false);
         Ok(false)
     }
 
@@ -118,7 +118,7 @@ impl Tracer<'_> {
         if !error.is_damage() {
             return Err(error);
         }
-        self.known.insert((pointer.pack, pointer.slot), true);
+        self.is_damaged.insert((pointer.pack, pointer.slot), true);
         self.damage.entry(pointer.pack).or_insert(error);
         Ok(true)
     }

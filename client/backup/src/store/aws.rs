@@ -104,12 +104,15 @@ pub(super) fn resolve(
             .map(PathBuf::from)
             .or_else(|| Some(Path::new(&variable("HOME")?).join(".aws").join(file)))
     };
-    let config = read(shared("AWS_CONFIG_FILE", "config").as_deref(), false)?;
+    let config = read(
+        shared("AWS_CONFIG_FILE", "config").as_deref(),
+        Presence::Optional,
+    )?;
     let credentials = match &access.credentials_file {
-        Some(path) => read(Some(path), true)?,
+        Some(path) => read(Some(path), Presence::Required)?,
         None => read(
             shared("AWS_SHARED_CREDENTIALS_FILE", "credentials").as_deref(),
-            false,
+            Presence::Optional,
         )?,
     };
     let mut profile = section(&config, &format!("profile {name}"));
@@ -211,7 +214,7 @@ pub(super) fn resolve(
         endpoint: endpoint.as_deref().map(check_endpoint).transpose()?,
         region,
         ca_pem: ca_bundle
-            .map(|path| read(Some(&path), true).map(|pem| pem.to_string()))
+            .map(|path| read(Some(&path), Presence::Required).map(|pem| pem.to_string()))
             .transpose()?,
         path_style: access.path_style.or(style.map(|style| style == "path")),
         credentials,
@@ -283,7 +286,14 @@ fn check_endpoint(url: &str) -> Result<String, Error> {
     Ok(url.into())
 }
 
-fn read(path: Option<&Path>, required: bool) -> Result<Zeroizing<String>, Error> {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Presence {
+    Required,
+    /// A missing or inaccessible file counts as empty.
+    Optional,
+}
+
+fn read(path: Option<&Path>, presence: Presence) -> Result<Zeroizing<String>, Error> {
     let Some(path) = path else {
         return Ok(Zeroizing::default());
     };
@@ -291,7 +301,7 @@ fn read(path: Option<&Path>, required: bool) -> Result<Zeroizing<String>, Error>
         Ok(text) => Ok(text.into()),
         // A service's sandbox may hide its home directory.
         Err(error)
-            if !required
+            if presence == Presence::Optional
                 && matches!(
                     error.kind(),
                     ErrorKind::NotFound | ErrorKind::PermissionDenied

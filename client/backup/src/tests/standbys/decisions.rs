@@ -7,6 +7,7 @@ use proto_cluster::cluster::{AppliedBackup, HeldSnapshot, StandbyBase, StandbyVo
 
 use super::{cluster, volume};
 use crate::format::names::Claim;
+use crate::standby::PromotionMode;
 use crate::tests::support::{id, record};
 use crate::{Backup, Listing, NotPromotable, Standby, convert};
 
@@ -83,15 +84,18 @@ fn planned_switch_needs_the_final_backup_from_after_a_recovery() {
     let resumed = backup(2, 4, 200);
     let running = listing(&[&before, &resumed]);
     assert_eq!(
-        running.plan_promotion(&holding(&before), false),
+        running.plan_promotion(&holding(&before), PromotionMode::Planned),
         Err(NotPromotable::NotDemoted)
     );
     let demoted = listing(&[&before, &resumed, &last]);
     assert_eq!(
-        demoted.plan_promotion(&holding(&before), false),
+        demoted.plan_promotion(&holding(&before), PromotionMode::Planned),
         Err(NotPromotable::Behind)
     );
-    assert_eq!(demoted.plan_promotion(&holding(&last), false), Ok(1));
+    assert_eq!(
+        demoted.plan_promotion(&holding(&last), PromotionMode::Planned),
+        Ok(1)
+    );
 }
 
 /// Why a group that holds every volume of `applied` is not up to date.
