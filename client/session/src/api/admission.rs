@@ -38,8 +38,15 @@ pub(super) struct Occupancy {
     owner: Option<String>,
     /// Time since the leader last heard from that session; `None` if it never has.
     owner_silent_ms: Option<u64>,
-    /// The gateway heard most recently, a remote one only if no other is up, and the time since then.
-    gateway: Option<(String, u64)>,
+    /// The gateway heard most recently, a remote one only if no other is up.
+    gateway: Option<HeardGateway>,
+}
+
+#[derive(Clone, Debug)]
+struct HeardGateway {
+    name: String,
+    /// Time since the leader last heard from the gateway.
+    silent_ms: u64,
 }
 
 impl Occupancy {
@@ -54,15 +61,17 @@ impl Occupancy {
             .sessions
             .iter()
             .find(|s| s.volume == volume.id && s.epoch == volume.session.epoch);
-        let gateways = status
-            .gateways
-            .iter()
-            .filter_map(|g| Some((g.name.clone(), age(g.heard_unix_ms?))));
+        let gateways = status.gateways.iter().filter_map(|g| {
+            Some(HeardGateway {
+                name: g.name.clone(),
+                silent_ms: age(g.heard_unix_ms?),
+            })
+        });
         // Only its own gateway's name supersedes a live maintenance session.
         let is_live = volume.is_in_maintenance()
             && report.is_some_and(|report| age(report.heard_unix_ms) < LEASE_MS);
-        let gateways =
-            gateways.filter(|(name, _)| !is_live || volume.session.owner() == Some(name));
+        let gateways = gateways
+            .filter(|HeardGateway { name, .. }| !is_live || volume.session.owner() == Some(name));
         Self {
             volume: volume.name.clone(),
             own_name: (status.view.feature_level >= FeatureLevel::LIBRARY_SESSIONS)
@@ -76,7 +85,7 @@ impl Occupancy {
                 volume.session.owner().map(str::to_owned)
             },
             owner_silent_ms: report.map(|report| age(report.heard_unix_ms)),
-            gateway: gateways.min_by_key(|(name, silent_ms)| {
+            gateway: gateways.min_by_key(|HeardGateway { name, silent_ms }| {
                 (
                     *silent_ms >= LEASE_MS,
                     status.view.is_remote(name),
@@ -132,7 +141,7 @@ pub(super) fn decide(occupancy: Occupancy, waited: bool) -> Result<Admission, Er
     match (occupancy.own_name, occupancy.gateway) {
         (Some(_), _) if occupancy.may_borrow && !is_claimed => Ok(Admission::Claim),
         (Some(own_name), _) => Ok(Admission::Open(own_name)),
-        (None, Some((gateway, silent_ms))) if silent_ms < LEASE_MS => Ok(Admission::Open(gateway)),
+        (None, Some(gateway)) if gateway.silent_ms < LEASE_MS => Ok(Admission::Open(gateway.name)),
         (None, None) if !waited => Ok(Admission::Undecided),
         (None, _) => Err(Error::NoGateway),
     }
@@ -154,7 +163,10 @@ mod tests {
     fn below_level_4_only_a_volume_without_a_live_owner_is_opened_in_a_gateways_name() {
         let free = Occupancy {
             volume: "v".into(),
-            gateway: Some(("g".into(), 10)),
+            gateway: Some(HeardGateway {
+                name: "g".into(),
+                silent_ms: 10,
+            }),
             ..Occupancy::default()
         };
         let owned = |owner_silent_ms| Occupancy {
@@ -196,7 +208,10 @@ mod tests {
             ),
             (
                 Occupancy {
-                    gateway: Some(("g".into(), LEASE_MS)),
+                    gateway: Some(HeardGateway {
+                        name: "g".into(),
+                        silent_ms: LEASE_MS,
+                    }),
                     ..free.clone()
                 },
                 false,

@@ -44,6 +44,12 @@ struct InFlight {
     is_write: bool,
 }
 
+/// A request in flight that changes blocks.
+struct WriteInFlight {
+    tag: u64,
+    bytes: Range<u64>,
+}
+
 pub(super) struct Queue {
     pub(super) device: Rc<dyn BlockDevice>,
     state: watch::Receiver<DeviceState>,
@@ -51,8 +57,7 @@ pub(super) struct Queue {
     losses: LossHistory,
     next_tag: Cell<u64>,
     in_flight: RefCell<FxHashMap<u64, InFlight>>,
-    /// The tag and the bytes of each request in flight that changes blocks.
-    writes: RefCell<Vec<(u64, Range<u64>)>>,
+    writes: RefCell<Vec<WriteInFlight>>,
     /// Requests that overlap a cancelled write, and flushes to repeat.
     deferred: RefCell<Vec<Submission>>,
     retry: Notify,
@@ -93,7 +98,7 @@ impl Queue {
             matches!(request, BlockRequest::Flush).then(|| self.losses.stamp(*self.state.borrow()));
         let is_write = !bytes.is_empty() && !matches!(request, BlockRequest::Read { .. });
         if is_write {
-            self.writes.borrow_mut().push((tag, bytes));
+            self.writes.borrow_mut().push(WriteInFlight { tag, bytes });
         }
         self.in_flight.borrow_mut().insert(
             tag,
@@ -111,9 +116,9 @@ impl Queue {
     /// A device may reorder requests, and a caller cannot wait for a write that it has cancelled. The queue waits on
     /// its behalf, so that the cancelled write cannot overwrite newer data.
     fn overlaps_cancelled_write(&self, bytes: &Range<u64>) -> bool {
-        self.writes.borrow().iter().any(|(tag, write)| {
-            write.start.max(bytes.start) < write.end.min(bytes.end)
-                && self.in_flight.borrow()[tag].reply.is_closed()
+        self.writes.borrow().iter().any(|write| {
+            write.bytes.start.max(bytes.start) < write.bytes.end.min(bytes.end)
+                && self.in_flight.borrow()[&write.tag].reply.is_closed()
         })
     }
 
@@ -161,7 +166,7 @@ impl CompletionSink for Queue {
             let mut writes = self.writes.borrow_mut();
             let at = writes
                 .iter()
-                .position(|(write, _)| *write == tag)
+                .position(|write| write.tag == tag)
                 .expect("listed when it started");
             writes.swap_remove(at);
         }

@@ -69,23 +69,25 @@ impl Service {
     }
 }
 
-/// Waits until `gateway` serves the volume, and returns its portal group tag; or with `false`, until it no longer does.
-async fn until_serving_is(
-    wanted: bool,
-    views: &mut ViewReceiver,
-    volume: VolumeId,
-    gateway: &str,
-) -> u16 {
+/// Waits until `gateway` serves the volume, and returns its portal group tag.
+async fn until_serving(views: &mut ViewReceiver, volume: VolumeId, gateway: &str) -> u16 {
     loop {
-        let view = views.borrow_and_update();
-        let found = view
-            .volume(volume)
-            .and_then(|volume| volume.tag_of(gateway));
-        if found.is_some() == wanted {
-            return found.unwrap_or_default();
+        if let Some(tag) = current_tag(views, volume, gateway) {
+            return tag;
         }
         views.changed().await;
     }
+}
+
+async fn until_not_serving(views: &mut ViewReceiver, volume: VolumeId, gateway: &str) {
+    while current_tag(views, volume, gateway).is_some() {
+        views.changed().await;
+    }
+}
+
+/// The gateway's portal group tag in the newest view, which is marked as seen.
+fn current_tag(views: &mut ViewReceiver, volume: VolumeId, gateway: &str) -> Option<u16> {
+    views.borrow_and_update().volume(volume)?.tag_of(gateway)
 }
 
 #[tonic::async_trait]
@@ -139,11 +141,7 @@ impl Forwarding for Service {
             return Err(Status::unavailable("it does not serve the volume"));
         };
         let mut views = listener.views.clone();
-        let Ok(tag) = timeout(
-            OPENING_TIMEOUT,
-            until_serving_is(true, &mut views, volume, &gateway),
-        )
-        .await
+        let Ok(tag) = timeout(OPENING_TIMEOUT, until_serving(&mut views, volume, &gateway)).await
         else {
             return Err(Status::failed_precondition("it has another partner"));
         };
@@ -164,7 +162,7 @@ impl Forwarding for Service {
                 }
             };
             let replaced = async {
-                until_serving_is(false, &mut views, volume, &gateway).await;
+                until_not_serving(&mut views, volume, &gateway).await;
                 sleep(DISMISSAL_TIMEOUT).await;
             };
             tokio::select! {

@@ -49,6 +49,13 @@ pub struct Lease {
     opened_ms: u64,
 }
 
+/// A session's part of a renewal request.
+struct Renewal {
+    request: SessionRenewal,
+    /// The session is about to serve.
+    is_opening: bool,
+}
+
 impl Lease {
     pub(super) fn new(
         volume: VolumeId,
@@ -71,12 +78,11 @@ impl Lease {
     /// The session's complete report at `now`, whatever the leader already has.
     pub fn report(&self, now: u64) -> Option<SessionReport> {
         self.renewal(&mut Reporter::new(now, unix_ms()), now)
-            .0
+            .request
             .report
     }
 
-    /// The session's part of a renewal, and whether the session is about to serve.
-    fn renewal(&self, reporter: &mut Reporter, now: u64) -> (SessionRenewal, bool) {
+    fn renewal(&self, reporter: &mut Reporter, now: u64) -> Renewal {
         let volume = self.volume;
         let epoch = self.epoch;
         let mirrors = self.status.lock().unwrap_or_else(PoisonError::into_inner);
@@ -96,14 +102,14 @@ impl Lease {
         };
         let waits = mirrors.is_empty() || mirrors.iter().any(|mirror| mirror.waits.is_some());
         let report = reporter.report((volume, epoch), now, sample);
-        (
-            SessionRenewal {
+        Renewal {
+            request: SessionRenewal {
                 volume,
                 epoch,
                 report,
             },
-            waits && now < self.opened_ms + OPENING_MS,
-        )
+            is_opening: waits && now < self.opened_ms + OPENING_MS,
+        }
     }
 
     /// Applies the result of a renewal sent at `sent_ms`. A late result for an earlier session is ignored (R3).
@@ -151,6 +157,7 @@ pub async fn renew(
         let (renewals, opening): (Vec<_>, Vec<_>) = leases
             .iter()
             .map(|lease| lease.renewal(&mut reporter, sent_ms))
+            .map(|renewal| (renewal.request, renewal.is_opening))
             .unzip();
         let pause = match control.renew_leases(gateway, renewals, RENEW_TIMEOUT).await {
             Ok(answer) => {

@@ -19,11 +19,16 @@ pub(super) struct SessionSample<'a> {
     pub locked: Option<Reason>,
 }
 
+/// One moment on both clocks. Later steps of the wall clock do not affect reports.
+struct ClockOrigin {
+    monotonic_ms: u64,
+    unix_ms: u64,
+}
+
 /// Reports on the sessions of one gateway, and leaves out what the leader has already. Idle volumes then add next to
 /// nothing to a renewal.
 pub(super) struct Reporter {
-    /// One moment on the monotonic clock and on the wall clock. Later steps of the wall clock do not affect reports.
-    origin: (u64, u64),
+    origin: ClockOrigin,
     /// The reports that the leader has, or is being sent.
     sent: BTreeMap<(VolumeId, Epoch), SessionReport>,
     /// Those of the previous renewal.
@@ -34,7 +39,10 @@ pub(super) struct Reporter {
 impl Reporter {
     pub(super) fn new(now: u64, unix_ms: u64) -> Self {
         Self {
-            origin: (now, unix_ms),
+            origin: ClockOrigin {
+                monotonic_ms: now,
+                unix_ms,
+            },
             sent: BTreeMap::new(),
             held: BTreeMap::new(),
             has_omitted: false,
@@ -51,7 +59,7 @@ impl Reporter {
         let report = self.build(now, sample);
         let is_held = self.held.get(&session) == Some(&report);
         let changed = (!is_held).then(|| SessionReport {
-            sent_unix_ms: self.wall(now),
+            sent_unix_ms: self.to_unix_ms(now),
             ..report.clone()
         });
         self.has_omitted |= is_held;
@@ -69,8 +77,8 @@ impl Reporter {
         std::mem::take(&mut self.has_omitted) && !is_complete
     }
 
-    fn wall(&self, at: u64) -> u64 {
-        (self.origin.1 + at).saturating_sub(self.origin.0)
+    fn to_unix_ms(&self, at: u64) -> u64 {
+        (self.origin.unix_ms + at).saturating_sub(self.origin.monotonic_ms)
     }
 
     fn build(&self, now: u64, sample: SessionSample<'_>) -> SessionReport {
@@ -133,7 +141,7 @@ impl Reporter {
         let mut report = ReplicaReport {
             replica: replica.replica,
             condition: ReplicaCondition::InSync,
-            since_unix_ms: self.wall(replica.since),
+            since_unix_ms: self.to_unix_ms(replica.since),
             regions_todo: 0,
             regions_total: 0,
             bytes_copied: 0,

@@ -104,8 +104,9 @@ async fn fetch_catalogues(control: ControlClient, lease: Lease, mut wanted: watc
 /// Repeats a report until the cluster has answered it or the session has ended, and passes the answer to the volume. Each report
 /// has its own task, because one that waits for the volume's group must not delay the others (S4).
 ///
-/// The volume gets its next command only after the cluster has accepted the report. If the gateway
-/// crashes, no step has therefore been taken that the cluster did not allow.
+/// The report is repeated across a change of leader. The volume gets the command to switch or to
+/// resume only once the cluster has accepted the report. A crash of the gateway ends the session,
+/// which cancels the pending snapshot (S3).
 pub(super) async fn deliver(control: ControlClient, lease: Lease, report: Report) {
     let volume = lease.volume;
     let mut logged = false;
