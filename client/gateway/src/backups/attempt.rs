@@ -37,9 +37,14 @@ pub(super) struct Attempt {
     /// The job as it was when the attempt began.
     pub job: BackupJob,
     pub progress: Progress,
-    /// The last error, and how far the work had come. It is reported until the work gets further.
-    failure: Mutex<Option<(JobFailure, u64)>>,
+    failure: Mutex<Option<LastFailure>>,
     failure_changed: Notify,
+}
+
+/// The last error. It is reported until the work gets further than `done_bytes`.
+struct LastFailure {
+    failure: JobFailure,
+    done_bytes: u64,
 }
 
 /// The result of work that has run to its end.
@@ -54,11 +59,10 @@ pub(super) struct Outcome {
 
 impl Attempt {
     pub fn new(context: Arc<Context>, job: BackupJob) -> Self {
-        let failure = Mutex::new(
-            job.failure
-                .clone()
-                .map(|failure| (failure, job.progress.done_bytes)),
-        );
+        let failure = Mutex::new(job.failure.clone().map(|failure| LastFailure {
+            failure,
+            done_bytes: job.progress.done_bytes,
+        }));
         Self {
             context,
             job,
@@ -132,9 +136,10 @@ impl Attempt {
                 }
             };
             is_stuck = error.is_damage() || matches!(error, Error::UnknownBackup(_));
-            let previous = self
-                .failure()
-                .replace((convert::failure(&error), self.measure().done_bytes));
+            let previous = self.failure().replace(LastFailure {
+                failure: convert::failure(&error),
+                done_bytes: self.measure().done_bytes,
+            });
             self.failure_changed.notify_one();
             if previous.is_none() {
                 tracing::warn!(job, %error, "job interrupted; retrying");
@@ -145,7 +150,7 @@ impl Attempt {
         }
     }
 
-    fn failure(&self) -> MutexGuard<'_, Option<(JobFailure, u64)>> {
+    fn failure(&self) -> MutexGuard<'_, Option<LastFailure>> {
         self.failure.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -156,20 +161,20 @@ impl Attempt {
 
     /// Reports why a follower has nothing to apply.
     pub fn set_stall(&self, message: String) {
-        *self.failure() = Some((
-            JobFailure {
+        *self.failure() = Some(LastFailure {
+            failure: JobFailure {
                 kind: FailureKind::Behind,
                 message,
             },
-            u64::MAX,
-        ));
+            done_bytes: u64::MAX,
+        });
         self.failure_changed.notify_one();
     }
 
     /// Withdraws that report, and leaves any other failure.
     pub fn clear_stall(&self) {
         self.failure()
-            .take_if(|(failure, _)| failure.kind == FailureKind::Behind);
+            .take_if(|last| last.failure.kind == FailureKind::Behind);
         self.failure_changed.notify_one();
     }
 
@@ -199,8 +204,8 @@ impl Attempt {
             let _ = timeout(REPORT_INTERVAL, self.failure_changed.notified()).await;
             let progress = self.measure();
             self.failure()
-                .take_if(|(_, done_bytes)| progress.done_bytes > *done_bytes);
-            let failure = self.failure().as_ref().map(|(failure, _)| failure.clone());
+                .take_if(|last| progress.done_bytes > last.done_bytes);
+            let failure = self.failure().as_ref().map(|last| last.failure.clone());
             let step = JobStep::Progress { progress, failure };
             if step == reported {
                 continue;

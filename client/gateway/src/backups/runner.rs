@@ -57,9 +57,19 @@ struct Runner {
     host: Arc<BackupHost>,
     views: ViewReceiver,
     /// Started with the first job.
-    threads: Option<(Runtime, Arc<Context>)>,
-    /// The epoch and the task of each attempt.
-    running: BTreeMap<Uuid, (u64, JoinHandle<()>)>,
+    threads: Option<JobThreads>,
+    /// By job id.
+    running: BTreeMap<Uuid, RunningAttempt>,
+}
+
+struct JobThreads {
+    runtime: Runtime,
+    context: Arc<Context>,
+}
+
+struct RunningAttempt {
+    epoch: u64,
+    task: JoinHandle<()>,
 }
 
 impl Runner {
@@ -67,7 +77,7 @@ impl Runner {
         let mut next_review = Instant::now();
         loop {
             let view = self.views.borrow_and_update();
-            self.running.retain(|id, (epoch, task)| {
+            self.running.retain(|id, RunningAttempt { epoch, task }| {
                 if !view
                     .backups
                     .job(*id)
@@ -149,7 +159,7 @@ impl Runner {
         if self.host.control.report_job(&report).await.is_err() {
             return;
         }
-        let Some((runtime, context)) = &self.threads else {
+        let Some(JobThreads { runtime, context }) = &self.threads else {
             return;
         };
         job.epoch = job.epoch.saturating_add(1);
@@ -162,23 +172,23 @@ impl Runner {
         );
         self.running.insert(
             job.id,
-            (
-                job.epoch,
-                runtime.spawn(Attempt::new(context.clone(), job).run()),
-            ),
+            RunningAttempt {
+                epoch: job.epoch,
+                task: runtime.spawn(Attempt::new(context.clone(), job).run()),
+            },
         );
     }
 }
 
 impl Drop for Runner {
     fn drop(&mut self) {
-        if let Some((runtime, _)) = self.threads.take() {
+        if let Some(JobThreads { runtime, .. }) = self.threads.take() {
             runtime.shutdown_background();
         }
     }
 }
 
-fn start_threads(host: &BackupHost, views: &ViewReceiver) -> io::Result<(Runtime, Arc<Context>)> {
+fn start_threads(host: &BackupHost, views: &ViewReceiver) -> io::Result<JobThreads> {
     // On Linux, both calls are about the calling thread. A thread that keeps its priority only competes more.
     let nice = getpriority_process(None).unwrap_or(0) + NICENESS;
     let runtime = Builder::new_multi_thread()
@@ -199,7 +209,10 @@ fn start_threads(host: &BackupHost, views: &ViewReceiver) -> io::Result<(Runtime
         asked: host.repository_asked.subscribe(),
         updates: Semaphore::new(MAX_UPDATES),
     };
-    Ok((runtime, Arc::new(context)))
+    Ok(JobThreads {
+        runtime,
+        context: Arc::new(context),
+    })
 }
 
 /// Releases the holds that are no longer needed, and forgets removed repositories. Every gateway that has the repository

@@ -133,8 +133,8 @@ impl<'a> Filler<'a> {
             .as_deref()
             .and_then(parse_checkpoint)
         {
-            Some((reached, _)) if reached > position => return Ok(()),
-            Some((reached, offset)) if reached == position => offset,
+            Some(reached) if reached.position > position => return Ok(()),
+            Some(reached) if reached.position == position => reached.offset,
             _ => 0,
         };
         if volume.size() > reader.size() && !matches!(base, Base::Zeroes) {
@@ -158,9 +158,18 @@ impl<'a> Filler<'a> {
     }
 }
 
-fn parse_checkpoint(text: &str) -> Option<(usize, u64)> {
+/// The job's volumes before `position` are complete, and that volume is complete below `offset`.
+struct Checkpoint {
+    position: usize,
+    offset: u64,
+}
+
+fn parse_checkpoint(text: &str) -> Option<Checkpoint> {
     let (position, offset) = text.split_once(' ')?;
-    Some((position.parse().ok()?, offset.parse().ok()?))
+    Some(Checkpoint {
+        position: position.parse().ok()?,
+        offset: offset.parse().ok()?,
+    })
 }
 
 struct Target<'a> {

@@ -20,11 +20,17 @@ struct State {
     revision: u64,
     /// By target name.
     lists: BTreeMap<String, VolumeAccess>,
-    /// The lists that came with sessions and are newer than `revision`, each with its own revision.
-    newer: BTreeMap<String, (u64, VolumeAccess)>,
+    /// The lists that came with sessions and are newer than `revision`.
+    newer: BTreeMap<String, SessionList>,
     secrets: BTreeMap<String, ChapSecrets>,
     /// The targets that lack a secret.
     awaiting: Vec<String>,
+}
+
+/// An access list that came with a session.
+struct SessionList {
+    revision: u64,
+    list: VolumeAccess,
 }
 
 pub(super) struct Access {
@@ -83,9 +89,13 @@ impl Access {
     pub(super) fn adopt(&self, target: &str, revision: u64, list: &VolumeAccess) {
         let mut state = self.state();
         if (1..revision).contains(&state.revision) {
-            state
-                .newer
-                .insert(target.to_owned(), (revision, list.clone()));
+            state.newer.insert(
+                target.to_owned(),
+                SessionList {
+                    revision,
+                    list: list.clone(),
+                },
+            );
             if state.lists.get(target) != Some(list) {
                 self.update(&mut state);
             }
@@ -95,12 +105,12 @@ impl Access {
     fn update(&self, state: &mut State) {
         state
             .newer
-            .retain(|_, (revision, _)| *revision > state.revision);
+            .retain(|_, newer| newer.revision > state.revision);
         state.lists.extend(
             state
                 .newer
                 .iter()
-                .map(|(target, (_, list))| (target.clone(), list.clone())),
+                .map(|(target, newer)| (target.clone(), newer.list.clone())),
         );
         self.enforce(state);
         if !state.awaiting.is_empty() {

@@ -22,6 +22,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use zeroize::Zeroizing;
 
+use super::keys::VolumeAge;
 use super::{RepositorySettings, Shared};
 use crate::backups;
 
@@ -244,7 +245,7 @@ async fn serve(shared: Arc<Shared>, mut stream: UnixStream) -> io::Result<()> {
             )
         }
     };
-    let (recorded, unlocked) = shared.keys.state(name);
+    let key = shared.keys.state(name);
     let cluster = shared.control.tls().identity().map(|it| it.cluster);
     let cluster = cluster.or_else(|| shared.views.get().map(|views| views.borrow().id));
     let configured = shared
@@ -255,8 +256,8 @@ async fn serve(shared: Arc<Shared>, mut stream: UnixStream) -> io::Result<()> {
     let reply = Reply {
         gateway: shared.config.name.clone(),
         cluster,
-        recorded,
-        unlocked,
+        recorded: key.recorded,
+        unlocked: key.unlocked,
         configured,
         error: done.as_ref().err().map(Reason::to_string),
         reason: done.err(),
@@ -275,19 +276,24 @@ async fn unlock(
 ) -> Result<(), Reason> {
     forbid_core_dumps();
     proto_cluster::check::check_name("name", name).map_err(failed)?;
+    let age = if is_new {
+        VolumeAge::New
+    } else {
+        VolumeAge::Existing
+    };
     shared
         .keys
         .unlock(
             name,
             volume,
             key.decode().ok_or_else(|| failed("the key is invalid"))?,
-            is_new,
+            age,
         )
         .await
 }
 
 async fn lock(shared: &Shared, name: &str, force: bool, forget: bool) -> Result<(), Reason> {
-    let is_unlocked = shared.keys.state(name).1;
+    let is_unlocked = shared.keys.state(name).unlocked;
     let open = shared
         .sessions()
         .values()

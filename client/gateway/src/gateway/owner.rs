@@ -268,8 +268,8 @@ impl SessionUser for Hosts<'_> {
 
     fn apply(&mut self, action: HostAction) {
         match action {
-            HostAction::Offer => self.export.offer(true),
-            HostAction::Withdraw => self.export.offer(false),
+            HostAction::Offer => self.export.offer(),
+            HostAction::Withdraw => self.export.withdraw(),
             HostAction::Disconnect => {
                 let volume = &self.opened.volume.name;
                 tracing::warn!(%volume, "cut off from the cluster: dropping initiators so that they fail over");

@@ -38,7 +38,20 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// The tasks that run fronts.
 #[derive(Default)]
 pub(super) struct Fronts {
-    running: BTreeMap<VolumeId, (Option<OpenFront>, JoinHandle<()>)>,
+    running: BTreeMap<VolumeId, FrontTask>,
+}
+
+struct FrontTask {
+    /// `None` while the front closes.
+    open: Option<OpenFront>,
+    task: JoinHandle<()>,
+}
+
+/// Where the volume's owner runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OwnerLocation {
+    ThisGateway,
+    OtherGateway,
 }
 
 /// Dropping it closes the front.
@@ -63,9 +76,9 @@ impl Fronts {
                 && volume.is_served_by(&shared.config.name)
                 && shared.keys.why_locked(volume).is_none()
         };
-        self.running.retain(|_, (_, task)| !task.is_finished());
-        for (volume, (stop, _)) in &mut self.running {
-            stop.take_if(|front| {
+        self.running.retain(|_, front| !front.task.is_finished());
+        for (volume, running) in &mut self.running {
+            running.open.take_if(|front| {
                 view.volume(*volume)
                     .filter(serves)
                     .is_none_or(|it| view.target_name(it) != front.target)
@@ -80,7 +93,7 @@ impl Fronts {
             if self
                 .running
                 .get(&volume.id)
-                .is_some_and(|(stop, _)| stop.is_some())
+                .is_some_and(|front| front.open.is_some())
             {
                 continue;
             }
@@ -94,27 +107,27 @@ impl Fronts {
                 stopped,
             );
             let task = tokio::spawn(async move {
-                if let Some((_, closing)) = closing {
-                    let _ = closing.await;
+                if let Some(closing) = closing {
+                    let _ = closing.task.await;
                 }
                 front.await;
             });
             self.running.insert(
                 volume.id,
-                (
-                    Some(OpenFront {
+                FrontTask {
+                    open: Some(OpenFront {
                         target: view.target_name(volume),
                         _stop: stop,
                     }),
                     task,
-                ),
+                },
             );
         }
     }
 
     /// Closes all fronts, and waits until their sessions have ended.
     pub(super) async fn close(self) {
-        let tasks: Vec<_> = self.running.into_values().map(|(_, task)| task).collect();
+        let tasks: Vec<_> = self.running.into_values().map(|front| front.task).collect();
         futures::future::join_all(tasks).await;
     }
 }
@@ -213,12 +226,12 @@ impl Partner {
     }
 
     /// Hands a link to the front, and waits until the front has let go of it.
-    async fn run_link(&self, (requests, replies): Ends, local: bool) {
+    async fn run_link(&self, (requests, replies): Ends, owner: OwnerLocation) {
         let (held, released) = oneshot::channel();
         self.send(FrontCommand::Link(front::Link {
             requests,
             replies,
-            local,
+            local: owner == OwnerLocation::ThisGateway,
             held,
         }));
         let _ = released.await;
@@ -236,7 +249,8 @@ impl Partner {
                 .volume(self.volume)
                 .and_then(|volume| volume.tag_of(&self.shared.config.name));
             if let Some((listener, tag)) = listener.zip(tag) {
-                self.run_link(listener.link(tag, None), true).await;
+                self.run_link(listener.link(tag, None), OwnerLocation::ThisGateway)
+                    .await;
                 sleep(ROUND_DELAYS[0]).await;
                 continue;
             }
@@ -267,7 +281,7 @@ impl Partner {
                                 }
                             );
                             last_error.clear();
-                            self.run_link(ends, false).await;
+                            self.run_link(ends, OwnerLocation::OtherGateway).await;
                             tracing::info!(
                                 volume,
                                 owner = owner_name,

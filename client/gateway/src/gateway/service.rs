@@ -29,6 +29,13 @@ const MAX_REPORTED: u64 = 10_000;
 /// Regions between two reports of progress.
 const PROGRESS_EVERY: u64 = 32;
 
+/// What a comparison of replicas does with a difference.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnDifference {
+    Report,
+    Repair,
+}
+
 pub(super) struct Service {
     shared: Arc<Shared>,
 }
@@ -38,7 +45,8 @@ impl Service {
         Self { shared }
     }
 
-    fn start(&self, volume: &[u8], repair: bool) -> Result<Response<Events>, Status> {
+    fn start(&self, volume: &[u8], action: OnDifference) -> Result<Response<Events>, Status> {
+        let repair = action == OnDifference::Repair;
         let volume =
             volume_id("volume", volume).map_err(|bad| Status::invalid_argument(bad.to_string()))?;
         let (sender, receiver) = mpsc::channel(64);
@@ -244,14 +252,14 @@ impl gateway_server::Gateway for Service {
         &self,
         request: Request<pb::VerifyVolumeRequest>,
     ) -> Result<Response<Events>, Status> {
-        self.start(&request.into_inner().volume, false)
+        self.start(&request.into_inner().volume, OnDifference::Report)
     }
 
     async fn scrub_volume(
         &self,
         request: Request<pb::ScrubVolumeRequest>,
     ) -> Result<Response<Events>, Status> {
-        self.start(&request.into_inner().volume, true)
+        self.start(&request.into_inner().volume, OnDifference::Repair)
     }
 
     async fn stats(

@@ -20,7 +20,13 @@ pub(super) struct Nat {
     addresses: Vec<IpAddr>,
     portal: SocketAddr,
     registry: Registry,
-    listeners: Mutex<(BTreeSet<IpAddr>, JoinSet<()>)>,
+    listeners: Mutex<Listeners>,
+}
+
+#[derive(Default)]
+struct Listeners {
+    listening: BTreeSet<IpAddr>,
+    tasks: JoinSet<()>,
 }
 
 impl Nat {
@@ -43,7 +49,7 @@ impl Nat {
 
     /// Listens on the addresses that the gateway's own portal does not cover. Repeat the call after a failure.
     pub(super) fn listen(&self) -> Result<(), FloatingError> {
-        let (listening, tasks) = &mut *self
+        let Listeners { listening, tasks } = &mut *self
             .listeners
             .lock()
             .unwrap_or_else(PoisonError::into_inner);

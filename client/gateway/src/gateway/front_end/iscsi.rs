@@ -92,7 +92,7 @@ impl FrontEnd for Iscsi {
                 target
                     .rsplit(':')
                     .next()
-                    .is_some_and(|name| keys.state(name).0.is_some())
+                    .is_some_and(|name| keys.state(name).recorded.is_some())
             };
             let mut routes = Route::all(view, &self.gateway);
             routes.retain(|target, route| {

@@ -115,8 +115,17 @@ pub(super) struct ExportHandle {
 }
 
 impl ExportHandle {
-    /// Starts or stops taking logins. Stop before the volume session ends.
-    pub(super) fn offer(&self, is_offered: bool) {
+    /// Starts taking logins.
+    pub(super) fn offer(&self) {
+        self.set_offered(true);
+    }
+
+    /// Stops taking logins. Call it before the volume session ends.
+    pub(super) fn withdraw(&self) {
+        self.set_offered(false);
+    }
+
+    fn set_offered(&self, is_offered: bool) {
         for offer in self.offers.iter() {
             offer.set(is_offered);
         }

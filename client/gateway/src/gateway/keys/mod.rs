@@ -18,6 +18,7 @@ use proto_base::id::VolumeId;
 use proto_cluster::cluster::{Reason, ReasonCode, VolumeInfo};
 use tokio::sync::watch;
 
+pub(super) use self::ring::VolumeAge;
 use self::ring::{Known, Lock, Record, Ring};
 pub(super) use self::session::SessionKey;
 pub use self::startup::UnlockConfig;
@@ -37,6 +38,14 @@ pub(super) struct Keys {
     /// The volumes whose last attempt to unlock from the configuration failed.
     failing: Mutex<BTreeSet<VolumeId>>,
     changed: watch::Sender<()>,
+}
+
+/// What the gateway has under one volume name.
+pub(super) struct KeyState {
+    /// The id of the key in the record.
+    pub recorded: Option<proto_cluster::cluster::KeyId>,
+    /// That key is in memory.
+    pub unlocked: bool,
 }
 
 impl Keys {
@@ -133,15 +142,15 @@ impl Keys {
         self.changed.subscribe()
     }
 
-    /// The id of the key that the record has under this name, and whether that key is present.
-    pub(super) fn state(&self, name: &str) -> (Option<proto_cluster::cluster::KeyId>, bool) {
+    pub(super) fn state(&self, name: &str) -> KeyState {
         let ring = self.ring();
-        (
-            ring.record
+        KeyState {
+            recorded: ring
+                .record
                 .get(&name.to_ascii_lowercase())
                 .map(|known| known.key_id),
-            ring.key(name).is_some(),
-        )
+            unlocked: ring.key(name).is_some(),
+        }
     }
 
     /// Records the volume durably, and then takes its key.
@@ -150,16 +159,16 @@ impl Keys {
         name: &str,
         id: VolumeId,
         key: VolumeKey,
-        is_new: bool,
+        age: VolumeAge,
     ) -> Result<(), Reason> {
-        let _one = self.changing.lock().await;
+        let _lock = self.changing.lock().await;
         let record = self.ring().recorded(
             name,
             Known {
                 volume: id,
                 key_id: key.id(),
             },
-            is_new,
+            age,
         );
         let record = record.ok_or_else(|| self.disagreement(name))?;
         self.store(&record).await?;
@@ -177,7 +186,7 @@ impl Keys {
     /// Drops the volume's key, and with `forget` its entry in the record. The result lives until the last session that
     /// uses the key has ended.
     pub(super) async fn lock(&self, name: &str, forget: bool) -> Result<Weak<VolumeKey>, Reason> {
-        let _one = self.changing.lock().await;
+        let _lock = self.changing.lock().await;
         let mut record = self.ring().record.clone();
         record.retain(|known, _| !(forget && known.eq_ignore_ascii_case(name)));
         self.store(&record).await?;

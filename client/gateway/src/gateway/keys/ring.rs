@@ -21,6 +21,14 @@ pub(super) struct Known {
 /// The known volumes, by their names in lower case, as in target names.
 pub(super) type Record = BTreeMap<String, Known>;
 
+/// The volume that a key unlocks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::gateway) enum VolumeAge {
+    /// It has just been created, so an entry under its name is that of an earlier volume.
+    New,
+    Existing,
+}
+
 /// Why a gateway does not serve a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::gateway) enum Lock {
@@ -89,8 +97,8 @@ impl Ring {
     }
 
     /// The record after an unlock; `None` if the key contradicts it. The key of a new volume replaces an older entry.
-    pub(super) fn recorded(&self, name: &str, known: Known, is_new: bool) -> Option<Record> {
-        if !is_new
+    pub(super) fn recorded(&self, name: &str, known: Known, age: VolumeAge) -> Option<Record> {
+        if age == VolumeAge::Existing
             && self.decide_for(name, known.volume, Some(known.key_id)) == Err(Lock::Disagrees)
         {
             return None;
@@ -153,7 +161,7 @@ mod tests {
                     volume: id,
                     key_id: key.id(),
                 },
-                true,
+                VolumeAge::New,
             )
             .unwrap();
         ring.insert("db", key);
@@ -178,7 +186,7 @@ mod tests {
                     volume: id,
                     key_id: key.id(),
                 },
-                false,
+                VolumeAge::Existing,
             )
             .unwrap();
         assert_eq!(ring.decide_for("Backup", id, key_id), Err(Lock::NoKey));
@@ -204,9 +212,13 @@ mod tests {
             volume: other_id,
             key_id: Hex([9; 32]),
         };
-        assert_eq!(ring.recorded("backup", recreated.clone(), false), None);
         assert_eq!(
-            ring.recorded("backup", recreated.clone(), true).unwrap()["backup"],
+            ring.recorded("backup", recreated.clone(), VolumeAge::Existing),
+            None
+        );
+        assert_eq!(
+            ring.recorded("backup", recreated.clone(), VolumeAge::New)
+                .unwrap()["backup"],
             recreated
         );
     }

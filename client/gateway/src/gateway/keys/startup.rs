@@ -10,6 +10,7 @@ use proto_cluster::cluster::{KeyId, Reason, ReasonCode, VolumeInfo};
 use serde::{Deserialize, Serialize};
 use tokio::task::{JoinSet, spawn_blocking};
 
+use super::VolumeAge;
 use crate::gateway::local::failed;
 use crate::gateway::{GatewayConfig, GatewayError, Shared};
 
@@ -160,6 +161,6 @@ async fn attempt(shared: &Shared, entry: &UnlockConfig, volume: &VolumeInfo) -> 
         .map_err(|error| Reason::new(ReasonCode::KeyRejected, error.to_string()))?;
     shared
         .keys
-        .unlock(&entry.volume, volume.id, key, false)
+        .unlock(&entry.volume, volume.id, key, VolumeAge::Existing)
         .await
 }
