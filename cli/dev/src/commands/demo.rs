@@ -60,12 +60,19 @@ struct Phase {
     verdict: String,
 }
 
+/// The bytes that one session has copied between replicas.
+#[derive(Clone, Copy, Default)]
+struct Copied {
+    epoch: u64,
+    bytes: u64,
+}
+
 struct Demo {
     running: EndOnDrop,
     cluster: Cluster,
     phases: Vec<Phase>,
-    /// The session's epoch and the bytes it had copied when the phase began.
-    copied: (u64, u64),
+    /// As of the start of the phase.
+    copied: Copied,
     size: u64,
     seconds: u64,
 }
@@ -170,7 +177,7 @@ async fn all(dir: &Path, args: &DemoArgs, seed: u64) -> Outcome {
         running,
         cluster,
         phases: Vec::new(),
-        copied: (0, 0),
+        copied: Copied::default(),
         size,
         seconds,
     };
@@ -291,10 +298,10 @@ impl Demo {
         let after = self.session_copied().await?;
         self.copied = after;
         // A new session's counter starts at zero.
-        let resynced = if before.0 == after.0 {
-            after.1.saturating_sub(before.1)
+        let resynced = if before.epoch == after.epoch {
+            after.bytes.saturating_sub(before.bytes)
         } else {
-            after.1
+            after.bytes
         };
         let (wrong, _) = load.wrong();
         let verdict = if wrong == 0 {
@@ -396,8 +403,7 @@ impl Demo {
         }
     }
 
-    /// The session's epoch, and the bytes it has copied between replicas.
-    async fn session_copied(&self) -> Outcome<(u64, u64)> {
+    async fn session_copied(&self) -> Outcome<Copied> {
         let (_, volume) = self.volume().await?;
         let gateway = self
             .running
@@ -415,9 +421,16 @@ impl Demo {
         )
         .await;
         let found = found.map_err(silent)?;
-        Ok(found.map_or((volume.session.epoch.0, 0), |stats| {
-            (stats.epoch, stats.resync_bytes + stats.reconcile_bytes)
-        }))
+        Ok(match found {
+            Some(stats) => Copied {
+                epoch: stats.epoch,
+                bytes: stats.resync_bytes + stats.reconcile_bytes,
+            },
+            None => Copied {
+                epoch: volume.session.epoch.0,
+                bytes: 0,
+            },
+        })
     }
 
     fn print_table(&self) {

@@ -55,6 +55,14 @@ struct Pending {
     broken: Vec<Victim>,
 }
 
+/// How the cluster sees a daemon.
+struct Presence {
+    /// The leader sees the member as up. Always false for a gateway.
+    is_up: bool,
+    /// The node holds an in-sync scratch replica, or the gateway owns the scratch volume.
+    serves_scratch: bool,
+}
+
 impl Drill {
     /// Runs the scenarios until one fails, then removes the scratch volume.
     pub async fn run(&mut self, scenarios: &[Scenario], results: &mut Results) {
@@ -342,9 +350,10 @@ impl Drill {
                 Ok(status) => status,
                 Err(failure) => return Ok(Poll::Pending(failure.to_string())),
             };
-            let present = wave
-                .iter()
-                .find(|victim| self.presence(&status, &victim.daemon) != (false, false));
+            let present = wave.iter().find(|victim| {
+                let presence = self.presence(&status, &victim.daemon);
+                presence.is_up || presence.serves_scratch
+            });
             Ok(present.map_or(Poll::Ready(()), |victim| {
                 Poll::Pending(format!("{} is still up", victim.daemon.name))
             }))
@@ -390,7 +399,7 @@ impl Drill {
         };
         match victims
             .iter()
-            .find(|victim| self.presence(&status, &victim.daemon).0)
+            .find(|victim| self.presence(&status, &victim.daemon).is_up)
         {
             Some(victim) => Err(Failure::new(format!(
                 "{} came back before the drill restored it",
@@ -401,28 +410,28 @@ impl Drill {
         }
     }
 
-    /// Whether the leader sees this member as up, and whether it holds an in-sync scratch replica. For a gateway, the second
-    /// is whether it owns the scratch volume.
-    fn presence(&self, status: &ClusterStatus, daemon: &Daemon) -> (bool, bool) {
+    fn presence(&self, status: &ClusterStatus, daemon: &Daemon) -> Presence {
         if daemon.kind == Kind::Gateway {
-            return (
-                false,
-                self.scratch.facts(&status.view).gateway.as_ref() == Some(&daemon.name),
-            );
+            return Presence {
+                is_up: false,
+                serves_scratch: self.scratch.facts(&status.view).gateway.as_ref()
+                    == Some(&daemon.name),
+            };
         }
-        let up = status
+        let is_up = status
             .members
             .iter()
             .any(|member| member.up && status::name(&status.view, member.id) == daemon.name);
-        (
-            up,
-            self.scratch
+        Presence {
+            is_up,
+            serves_scratch: self
+                .scratch
                 .facts(&status.view)
                 .mirrors
                 .iter()
                 .flatten()
                 .any(|node| *node == daemon.name),
-        )
+        }
     }
 
     /// Waits until no victim accepts a connection. A restart may leave no leader to ask.

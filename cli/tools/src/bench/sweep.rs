@@ -29,7 +29,18 @@ pub fn shapes() -> Vec<Shape> {
 /// One direction on one target: for each request size, the IOPS by number of clients.
 struct Panel {
     title: String,
-    curves: Vec<(u64, Vec<(usize, f64)>)>,
+    curves: Vec<Curve>,
+}
+
+struct Curve {
+    request_bytes: u64,
+    points: Vec<CurvePoint>,
+}
+
+#[derive(Clone, Copy)]
+struct CurvePoint {
+    clients: usize,
+    iops: f64,
 }
 
 /// Nothing unless the run was a sweep.
@@ -40,16 +51,14 @@ fn panels(report: &Report) -> Vec<Panel> {
             let all = all.filter(|m| {
                 m.target == target && m.shape.writes() == writes && m.shape.block_size == bytes
             });
-            (
-                bytes,
-                all.map(|m| {
-                    (
-                        m.shape.queue_depth * usize::from(report.sessions),
-                        m.median().iops,
-                    )
-                })
-                .collect(),
-            )
+            let points = all.map(|m| CurvePoint {
+                clients: m.shape.queue_depth * usize::from(report.sessions),
+                iops: m.median().iops,
+            });
+            Curve {
+                request_bytes: bytes,
+                points: points.collect(),
+            }
         };
         let title = format!(
             "{} per second on {target}",
@@ -78,13 +87,15 @@ fn panels(report: &Report) -> Vec<Panel> {
 pub fn charts(report: &Report) -> Vec<String> {
     let chart = |panel: Panel| {
         let points = || {
-            panel
-                .curves
-                .iter()
-                .flat_map(|(bytes, curve)| curve.iter().map(move |point| (*bytes, *point)))
+            panel.curves.iter().flat_map(|curve| {
+                curve
+                    .points
+                    .iter()
+                    .map(move |point| (curve.request_bytes, *point))
+            })
         };
-        let highest = points().map(|(_, (_, iops))| iops).fold(1.0, f64::max);
-        let rows = points().map(|(bytes, (clients, iops))| {
+        let highest = points().map(|(_, point)| point.iops).fold(1.0, f64::max);
+        let rows = points().map(|(bytes, CurvePoint { clients, iops })| {
             let bar = "#".repeat((iops / highest * BAR_WIDTH).ceil() as usize);
             [
                 size::show(bytes),
@@ -107,11 +118,12 @@ pub(super) fn figures(report: &Report) -> Value {
     let counts = CLIENTS.map(|clients| (clients * usize::from(report.sessions)) as f64);
     let class = |index: usize| format!("s{index}");
     let figure = |Panel { title, curves }| {
-        let lines = curves.iter().enumerate().map(|(index, (_, curve))| Line {
+        let lines = curves.iter().enumerate().map(|(index, curve)| Line {
             class: class(index),
             points: curve
+                .points
                 .iter()
-                .map(|(clients, iops)| Some((*clients as f64, *iops)))
+                .map(|point| Some((point.clients as f64, point.iops)))
                 .collect(),
         });
         let lines = lines.collect();

@@ -31,7 +31,7 @@ struct Current {
     held: Option<Held>,
     /// The portal to try next.
     portal: usize,
-    made_before: bool,
+    was_connected: bool,
     /// When the last session was found to have ended.
     lost: Option<Instant>,
 }
@@ -165,10 +165,10 @@ impl Line {
         }
         let portal = self.portals[current.portal % self.portals.len()];
         let limit = LOGIN_TIMEOUT + FIRST_COMMAND_TIMEOUT;
-        let made = tokio::time::timeout(limit, Session::connect(portal, &self.options)).await;
-        match made.unwrap_or(Err(Error::LoginTimeout)) {
+        let login = tokio::time::timeout(limit, Session::connect(portal, &self.options)).await;
+        match login.unwrap_or(Err(Error::LoginTimeout)) {
             Ok(session) => {
-                if std::mem::replace(&mut current.made_before, true) {
+                if std::mem::replace(&mut current.was_connected, true) {
                     self.reconnects.fetch_add(1, Ordering::Relaxed);
                 }
                 let held = Held::new(session, self.ping);

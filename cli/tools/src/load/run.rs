@@ -361,7 +361,7 @@ impl Load {
             let range = at..(at + LONGEST).min(end);
             at = range.end;
             let writing = lock(&shared.history).begin_write(range);
-            write(shared, 0, writing, false).await?;
+            write(shared, 0, writing, Durability::Cached).await?;
         }
         self.flush().await.map(drop)
     }
@@ -531,7 +531,12 @@ async fn one(shared: &Shared, line: usize, rng: &mut Rng) -> Result<(), LoadErro
     if zeroes {
         zero(shared, line, writing, discard).await
     } else {
-        write(shared, line, writing, rng.below(20) == 0).await
+        let durability = if rng.below(20) == 0 {
+            Durability::Fua
+        } else {
+            Durability::Cached
+        };
+        write(shared, line, writing, durability).await
     }
 }
 
@@ -611,7 +616,21 @@ async fn read(shared: &Shared, line: usize, range: Sectors) -> Result<(), LoadEr
     Ok(())
 }
 
-async fn write(shared: &Shared, line: usize, writing: Writing, fua: bool) -> Result<(), LoadError> {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Durability {
+    /// Durable after the next flush.
+    Cached,
+    /// Durable when it is acknowledged.
+    Fua,
+}
+
+async fn write(
+    shared: &Shared,
+    line: usize,
+    writing: Writing,
+    durability: Durability,
+) -> Result<(), LoadError> {
+    let fua = durability == Durability::Fua;
     let issued = Instant::now();
     let range = writing.range();
     let data = Bytes::from(writing.content(shared.spec.seed));

@@ -23,7 +23,7 @@ impl Operator {
         waiter: &Waiter,
     ) -> Outcome {
         for victim in victims.iter() {
-            say(format!(">>> {}", instructions(victim, fault).0));
+            say(format!(">>> {}", instructions(victim, fault).inject));
         }
         if waiter.unbounded(self.confirmed()).await? {
             Ok(())
@@ -38,7 +38,7 @@ impl Operator {
     /// Without an answer the drill goes on: it waits for the victims to return in any case.
     pub(super) async fn mend(&mut self, victims: &[Victim], fault: Fault, waiter: &Waiter) {
         for victim in victims.iter() {
-            say(format!(">>> {}", instructions(victim, fault).1));
+            say(format!(">>> {}", instructions(victim, fault).restore));
         }
         let _ = waiter.unbounded(self.confirmed()).await;
     }
@@ -59,32 +59,39 @@ impl Operator {
     }
 }
 
-/// How to inject the fault, and how to remove it.
-fn instructions(victim: &Victim, fault: Fault) -> (String, String) {
+/// What the operator must do.
+struct Instructions {
+    inject: String,
+    restore: String,
+}
+
+fn instructions(victim: &Victim, fault: Fault) -> Instructions {
     let name = &victim.daemon.name;
     let host = format!("{name} (host {})", victim.daemon.host);
     match (fault, victim.whole_host) {
-        (Fault::Kill, true) => (
-            format!("Pull the power plug of {host}."),
-            format!("Power on {host}."),
-        ),
-        (Fault::Freeze, true) => (
-            format!("Pause {host}: suspend its virtual machine, or send its process SIGSTOP."),
-            format!("Resume {host}."),
-        ),
-        (Fault::Cut, _) => (
-            format!("Unplug the network of {host}."),
-            format!("Reconnect the network of {host}."),
-        ),
-        (Fault::Kill, false) => (
-            format!(
+        (Fault::Kill, true) => Instructions {
+            inject: format!("Pull the power plug of {host}."),
+            restore: format!("Power on {host}."),
+        },
+        (Fault::Freeze, true) => Instructions {
+            inject: format!(
+                "Pause {host}: suspend its virtual machine, or send its process SIGSTOP."
+            ),
+            restore: format!("Resume {host}."),
+        },
+        (Fault::Cut, _) => Instructions {
+            inject: format!("Unplug the network of {host}."),
+            restore: format!("Reconnect the network of {host}."),
+        },
+        (Fault::Kill, false) => Instructions {
+            inject: format!(
                 "Stop the process of {name} and keep it down. Leave its host on: the drill runs there."
             ),
-            format!("Start {name} again."),
-        ),
-        (Fault::Freeze, false) => (
-            format!("Send SIGSTOP to {name}."),
-            format!("Send SIGCONT to {name}."),
-        ),
+            restore: format!("Start {name} again."),
+        },
+        (Fault::Freeze, false) => Instructions {
+            inject: format!("Send SIGSTOP to {name}."),
+            restore: format!("Send SIGCONT to {name}."),
+        },
     }
 }

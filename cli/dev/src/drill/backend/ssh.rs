@@ -152,10 +152,19 @@ fn undo_unit(daemon: &Daemon, fault: Fault) -> String {
     ))
 }
 
-/// The directory and file of the drop-in that keeps a killed unit down. It is under /run, so a reboot removes it.
-fn drop_in(daemon: &Daemon) -> (String, String) {
+/// The quoted paths of the drop-in that keeps a killed unit down. It is under /run, so a reboot
+/// removes it.
+struct DropIn {
+    dir: String,
+    file: String,
+}
+
+fn drop_in(daemon: &Daemon) -> DropIn {
     let dir = format!("/run/systemd/system/{}.d", unit_name(daemon));
-    (quote(&dir), quote(&format!("{dir}/zz-md99-drill.conf")))
+    DropIn {
+        dir: quote(&dir),
+        file: quote(&format!("{dir}/zz-md99-drill.conf")),
+    }
 }
 
 fn check_script(daemon: &Daemon, cuts: bool) -> String {
@@ -200,7 +209,7 @@ fn arm_script(daemon: &Daemon, fault: Fault, undo_after: Duration) -> String {
     );
     if fault == Fault::Kill {
         // `systemctl stop` would also keep the unit down, but it stops dependent units, such as a user's mount.
-        let (dir, file) = drop_in(daemon);
+        let DropIn { dir, file } = drop_in(daemon);
         script += &format!(
             "\nmkdir -p {dir}\nprintf '[Service]\\nRestart=no\\n' >{file}\nsystemctl daemon-reload"
         );
@@ -263,7 +272,7 @@ fn mend_script(daemon: &Daemon, fault: Fault) -> String {
 
 /// Restores the unit's own restart policy.
 fn revert_script(daemon: &Daemon, fault: Fault) -> String {
-    let (dir, file) = drop_in(daemon);
+    let DropIn { dir, file } = drop_in(daemon);
     match fault {
         Fault::Kill => {
             format!("rm -f {file}; rmdir {dir} 2>/dev/null || true; systemctl daemon-reload")

@@ -114,12 +114,20 @@ pub enum Refusal {
     InUse(String),
 }
 
+/// Where to look up a name, which a gateway and a member may share.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Among {
+    Gateways,
+    Members,
+}
+
 /// Plans a scenario.
 ///
 /// # Errors
 /// When no choice of victims is safe. The reason is that of the preferred choice.
 pub fn plan(scenario: Scenario, method: Method, facts: &Facts) -> Result<Plan, Refusal> {
-    let named = |name: &Option<String>, gateway: bool, what| {
+    let named = |name: &Option<String>, among: Among, what| {
+        let gateway = among == Among::Gateways;
         let is_it = |daemon: &&Daemon| {
             Some(&daemon.name) == name.as_ref() && (daemon.kind == Kind::Gateway) == gateway
         };
@@ -150,8 +158,8 @@ pub fn plan(scenario: Scenario, method: Method, facts: &Facts) -> Result<Plan, R
             (pairs.filter(apart).collect(), 2)
         }
         Scenario::LoseGateway => {
-            named(&facts.scratch.partner, true, "second gateway")?;
-            let owner = named(&facts.scratch.gateway, true, "gateway")?;
+            named(&facts.scratch.partner, Among::Gateways, "second gateway")?;
+            let owner = named(&facts.scratch.gateway, Among::Gateways, "gateway")?;
             // Over ssh, a kill hits one service, so each daemon of the host is a victim.
             let shares_host = |daemon: &&Daemon| {
                 method == Method::Ssh && daemon.failure_domain == owner.failure_domain
@@ -167,9 +175,16 @@ pub fn plan(scenario: Scenario, method: Method, facts: &Facts) -> Result<Plan, R
                 1,
             )
         }
-        Scenario::LoseLeader => (vec![vec![named(&facts.leader, false, "raft leader")?]], 1),
+        Scenario::LoseLeader => (
+            vec![vec![named(&facts.leader, Among::Members, "raft leader")?]],
+            1,
+        ),
         Scenario::RestartGateway => (
-            vec![vec![named(&facts.scratch.gateway, true, "gateway")?]],
+            vec![vec![named(
+                &facts.scratch.gateway,
+                Among::Gateways,
+                "gateway",
+            )?]],
             1,
         ),
     };
