@@ -184,7 +184,7 @@ impl Disk {
     /// Fails if the disk or one of its partitions is in use. Otherwise the returned exclusive handle, if any, keeps
     /// it from being mounted.
     pub async fn claim(&self) -> Outcome<Option<File>> {
-        refuse(&self.uses(&Users::read()?, false))?;
+        refuse(&self.uses(&Users::read()?, MapHolder::Counted))?;
         // The kernel also knows of users that the tables omit, such as a mount in a container.
         let partitions: Vec<_> = self
             .holders()
@@ -203,7 +203,7 @@ impl Disk {
 
     /// Fails if anything but its multipath map uses this path. The map holds it exclusively, so it cannot be claimed.
     pub(crate) fn check_path_unused(&self) -> Outcome {
-        refuse(&self.uses(&Users::read()?, true))
+        refuse(&self.uses(&Users::read()?, MapHolder::Ignored))
     }
 
     async fn open_exclusively(&self) -> Outcome<Option<File>> {
@@ -250,8 +250,8 @@ impl Disk {
         children(&self.0.join("holders"))
     }
 
-    /// One sentence for each use of the disk or of a partition. With `is_path`, a multipath map does not count.
-    fn uses(&self, users: &Users, is_path: bool) -> Vec<String> {
+    /// One sentence for each use of the disk or of a partition.
+    fn uses(&self, users: &Users, maps: MapHolder) -> Vec<String> {
         let partitions = children(&self.0).filter(|dir| dir.join("partition").exists());
         let partitions = partitions.chain(self.holders().filter(|dir| is_mapped_partition(dir)));
         let mut uses = Vec::new();
@@ -269,8 +269,9 @@ impl Disk {
             if users.swaps.contains(&number) {
                 add("in use as swap".into());
             }
-            let is_expected =
-                |holder: &Path| is_mapped_partition(holder) || (is_path && is_map(holder));
+            let is_expected = |holder: &Path| {
+                is_mapped_partition(holder) || (maps == MapHolder::Ignored && is_map(holder))
+            };
             for holder in children(&dir.join("holders")).filter(|dir| !is_expected(dir)) {
                 let mapped = attribute(&holder, "dm/name");
                 add(format!(
@@ -282,7 +283,7 @@ impl Disk {
                     }
                 ));
             }
-            for (_, pid) in users.writers.iter().filter(|(path, _)| *path == node) {
+            for Writer { pid, .. } in users.writers.iter().filter(|it| it.node == node) {
                 add(format!("open for writing in process {pid}"));
             }
         }
@@ -313,14 +314,28 @@ pub fn has_udev() -> bool {
     Path::new(UDEV_SOCKET).exists()
 }
 
+/// Whether a multipath map that holds a disk counts as a use of it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum MapHolder {
+    Counted,
+    Ignored,
+}
+
+/// A process that has a device open for writing.
+#[derive(PartialEq)]
+struct Writer {
+    node: PathBuf,
+    pid: i32,
+}
+
 /// The users of this host's block devices.
 #[derive(Default)]
 struct Users {
     mounts: Vec<MountInfo>,
     /// As `MAJOR:MINOR`.
     swaps: Vec<String>,
-    /// Device nodes with the process that has each open for writing. Readers are left out because udev is one.
-    writers: Vec<(PathBuf, i32)>,
+    /// Readers are left out because udev is one.
+    writers: Vec<Writer>,
 }
 
 impl Users {
@@ -354,7 +369,10 @@ impl Users {
                     // Some versions keep every path open for writing.
                     && !process.stat().is_ok_and(|stat| stat.comm == "multipathd")
                 {
-                    writers.push((path, process.pid));
+                    writers.push(Writer {
+                        node: path,
+                        pid: process.pid,
+                    });
                 }
             }
         }
@@ -479,7 +497,10 @@ mod tests {
         };
         let check = |files: &[(&str, &str)], users: Users, expected: &[&str]| {
             let class = sysfs(files);
-            assert_eq!(Disk(class.path().join(DISK)).uses(&users, false), expected);
+            assert_eq!(
+                Disk(class.path().join(DISK)).uses(&users, MapHolder::Counted),
+                expected
+            );
         };
         check(&[], mounted("8:1", "/dev/sda1"), &[]);
         check(
@@ -521,7 +542,10 @@ mod tests {
             &["/dev/dm-1 is mounted on /mnt"],
         );
         let writer = Users {
-            writers: vec![("/dev/sdb".into(), 42)],
+            writers: vec![Writer {
+                node: "/dev/sdb".into(),
+                pid: 42,
+            }],
             ..Users::default()
         };
         check(&[], writer, &["/dev/sdb is open for writing in process 42"]);
@@ -533,29 +557,40 @@ mod tests {
             ("holders/dm-0/dm/uuid", "mpath-36"),
             ("holders/dm-0/dm/name", "tank"),
         ];
-        let uses = |more: &[(&str, &str)], users: Users, is_path| {
+        let uses = |more: &[(&str, &str)], users: Users, maps| {
             let class = sysfs(&[&map[..], more].concat());
-            Disk(class.path().join(DISK)).uses(&users, is_path)
+            Disk(class.path().join(DISK)).uses(&users, maps)
         };
-        assert_eq!(uses(&[], Users::default(), true), [""; 0]);
+        assert_eq!(uses(&[], Users::default(), MapHolder::Ignored), [""; 0]);
         assert_eq!(
-            uses(&[], Users::default(), false),
+            uses(&[], Users::default(), MapHolder::Counted),
             ["/dev/sdb is held by tank"]
         );
         assert_eq!(
-            uses(&[("holders/dm-1/dm/name", "vg-lv")], Users::default(), true),
+            uses(
+                &[("holders/dm-1/dm/name", "vg-lv")],
+                Users::default(),
+                MapHolder::Ignored
+            ),
             ["/dev/sdb is held by vg-lv"]
         );
         assert_eq!(
-            uses(&[("sdb1/holders/md0/dev", "9:0")], Users::default(), true),
+            uses(
+                &[("sdb1/holders/md0/dev", "9:0")],
+                Users::default(),
+                MapHolder::Ignored
+            ),
             ["/dev/sdb1 is held by md0"]
         );
         let writer = Users {
-            writers: vec![("/dev/sdb".into(), 42)],
+            writers: vec![Writer {
+                node: "/dev/sdb".into(),
+                pid: 42,
+            }],
             ..Users::default()
         };
         assert_eq!(
-            uses(&[], writer, true),
+            uses(&[], writer, MapHolder::Ignored),
             ["/dev/sdb is open for writing in process 42"]
         );
     }

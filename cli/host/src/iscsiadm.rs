@@ -14,6 +14,14 @@ const NAME_FILE: &str = "/etc/iscsi/initiatorname.iscsi";
 const SESSION_EXISTS: i32 = 15;
 const NO_OBJECTS_FOUND: i32 = 21;
 
+/// A resolved portal of a volume.
+#[derive(Clone, Copy, Debug)]
+pub struct TaggedPortal {
+    pub addr: SocketAddr,
+    /// The target portal group tag.
+    pub tag: u16,
+}
+
 /// Whether `open-iscsi.service`, which Red Hat calls `iscsi.service`, logs in at boot.
 #[derive(Clone, Copy, Debug)]
 pub enum Startup {
@@ -88,10 +96,10 @@ impl Iscsiadm {
         ))
     }
 
-    /// Leaves exactly one node record for each portal and its group tag, with our timeouts.
+    /// Leaves exactly one node record for each portal, with our timeouts.
     pub async fn set_records(
         &self,
-        portals: &[(SocketAddr, u16)],
+        portals: &[TaggedPortal],
         is_multipath: bool,
         startup: Startup,
     ) -> Outcome {
@@ -99,15 +107,15 @@ impl Iscsiadm {
         for other in records.iter().filter(|record| {
             portals
                 .iter()
-                .all(|(portal, _)| portal.to_string() != **record)
+                .all(|portal| portal.addr.to_string() != **record)
         }) {
             self.node(&["-p", other, "-o", "delete"], &[]).await?;
         }
-        for (portal, tag) in portals
+        for TaggedPortal { addr, tag } in portals
             .iter()
-            .filter(|(portal, _)| !records.contains(&portal.to_string()))
+            .filter(|portal| !records.contains(&portal.addr.to_string()))
         {
-            self.node(&["-p", &format!("{portal},{tag}"), "-o", "new"], &[])
+            self.node(&["-p", &format!("{addr},{tag}"), "-o", "new"], &[])
                 .await?;
         }
         let mut args = vec!["-o", "update"];

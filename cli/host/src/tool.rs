@@ -16,7 +16,13 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 pub struct Tool {
     path: PathBuf,
     /// The program and the arguments that precede `path`, to run it in other namespaces.
-    nsenter: Option<(PathBuf, String)>,
+    nsenter: Option<Nsenter>,
+}
+
+struct Nsenter {
+    program: PathBuf,
+    /// The argument `--target=PID`.
+    target: String,
 }
 
 impl Tool {
@@ -42,7 +48,10 @@ impl Tool {
         let path = files.find(|file| root.path(file).symlink_metadata().is_ok())?;
         Some(Self {
             path,
-            nsenter: Some((Self::find("nsenter")?.path, format!("--target={pid}"))),
+            nsenter: Some(Nsenter {
+                program: Self::find("nsenter")?.path,
+                target: format!("--target={pid}"),
+            }),
         })
     }
 
@@ -51,10 +60,10 @@ impl Tool {
         let mut command = std::process::Command::new(
             self.nsenter
                 .as_ref()
-                .map_or(&self.path, |(nsenter, _)| nsenter),
+                .map_or(&self.path, |nsenter| &nsenter.program),
         );
         // Device-mapper's tools wait for udev on a System V semaphore.
-        if let Some((_, target)) = &self.nsenter {
+        if let Some(Nsenter { target, .. }) = &self.nsenter {
             command
                 .args([target, "--mount", "--net", "--ipc", "--"])
                 .arg(&self.path);

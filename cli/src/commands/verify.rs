@@ -36,9 +36,7 @@ pub struct ScrubArgs {
 /// # Errors
 /// If replicas differ, a replica was skipped, or no gateway could run the comparison.
 pub async fn verify(config: Option<&Path>, args: VerifyArgs) -> Outcome {
-    let cluster = Cluster::find(config)?;
-    let found = compare(&cluster, &args.name, false, !args.json).await?;
-    print_result(&args.name, &found, false, args.json)
+    run(config, &args.name, OnDifference::Report, args.json).await
 }
 
 /// `cluster scrub-volume`.
@@ -46,9 +44,20 @@ pub async fn verify(config: Option<&Path>, args: VerifyArgs) -> Outcome {
 /// # Errors
 /// If a difference was not repaired, and otherwise as [`verify`].
 pub async fn scrub(config: Option<&Path>, args: ScrubArgs) -> Outcome {
+    run(config, &args.name, OnDifference::Repair, args.json).await
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnDifference {
+    Report,
+    Repair,
+}
+
+async fn run(config: Option<&Path>, name: &str, action: OnDifference, as_json: bool) -> Outcome {
+    let repair = action == OnDifference::Repair;
     let cluster = Cluster::find(config)?;
-    let found = compare(&cluster, &args.name, true, !args.json).await?;
-    print_result(&args.name, &found, true, args.json)
+    let found = compare(&cluster, name, repair, !as_json).await?;
+    print_result(name, &found, repair, as_json)
 }
 
 fn print_result(name: &str, found: &Found, repair: bool, as_json: bool) -> Outcome {

@@ -225,7 +225,10 @@ impl Input {
                 format::check_end(&self.name, &trailer)?;
             }
             let sectors = piece.split_to(piece.len() / SECTOR as usize * SECTOR as usize);
-            for (run, _) in runs(&sectors).filter(|(_, is_zero)| !is_zero) {
+            for run in runs(&sectors)
+                .filter(|run| !run.is_zero)
+                .map(|run| run.range)
+            {
                 let start = at + run.start as u64;
                 if passed < start {
                     found(Run::Zeroes(passed..start))?;

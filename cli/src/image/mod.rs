@@ -31,8 +31,14 @@ pub const PIECE_BYTES: usize = 1 << 20;
 pub const DEPTH: usize = 16;
 const BLOCK: usize = proto_base::limits::BLOCK_SIZE as usize;
 
-/// Splits `bytes` into runs of blocks, and says whether each run is all zeroes.
-fn runs(bytes: &[u8]) -> impl Iterator<Item = (Range<usize>, bool)> {
+/// Consecutive blocks that are all zeroes, or that all hold data.
+#[derive(Debug, PartialEq)]
+struct Run {
+    range: Range<usize>,
+    is_zero: bool,
+}
+
+fn runs(bytes: &[u8]) -> impl Iterator<Item = Run> {
     let is_zero = |block: &[u8]| *block == [0; BLOCK][..block.len()];
     let mut at = 0;
     std::iter::from_fn(move || {
@@ -43,7 +49,10 @@ fn runs(bytes: &[u8]) -> impl Iterator<Item = (Range<usize>, bool)> {
             .map(<[u8]>::len)
             .sum();
         at += len;
-        Some((at - len..at, zeroes))
+        Some(Run {
+            range: at - len..at,
+            is_zero: zeroes,
+        })
     })
 }
 
@@ -92,9 +101,18 @@ mod tests {
         bytes[2 * BLOCK - 1] = 1;
         bytes[2 * BLOCK] = 1;
         let expected = [
-            (0..BLOCK, true),
-            (BLOCK..3 * BLOCK, false),
-            (3 * BLOCK..bytes.len(), true),
+            Run {
+                range: 0..BLOCK,
+                is_zero: true,
+            },
+            Run {
+                range: BLOCK..3 * BLOCK,
+                is_zero: false,
+            },
+            Run {
+                range: 3 * BLOCK..bytes.len(),
+                is_zero: true,
+            },
         ];
         assert_eq!(runs(&bytes).collect::<Vec<_>>(), expected);
     }

@@ -199,7 +199,7 @@ impl Writer {
         while !self.is_sparse && self.at < offset {
             self.append(&ZEROES[..(offset - self.at).min(PIECE_BYTES as u64) as usize])?;
         }
-        for (run, _) in runs(bytes).filter(|(_, is_zero)| !is_zero) {
+        for run in runs(bytes).filter(|run| !run.is_zero).map(|run| run.range) {
             self.data_bytes += run.len() as u64;
             if self.is_sparse {
                 self.file

@@ -34,8 +34,15 @@ pub(super) struct Tracker {
     rising_ms: BTreeMap<String, u64>,
     /// By key, since when a fault that the receiver knows has been absent.
     absent_since_ms: BTreeMap<String, u64>,
-    /// By key, the time of the last recovery and the number of recent ones.
-    recoveries: BTreeMap<String, (u64, u32)>,
+    /// By key.
+    recoveries: BTreeMap<String, Recoveries>,
+}
+
+/// The recent recoveries from one fault.
+#[derive(Default)]
+struct Recoveries {
+    last_ms: u64,
+    count: u32,
 }
 
 /// Replicas that catch up belong to the fault that made them fall behind.
@@ -69,7 +76,7 @@ impl Tracker {
             .replace(now_ms)
             .map_or(0, |last| now_ms.saturating_sub(last));
         self.recoveries
-            .retain(|_, (at_ms, _)| now_ms.saturating_sub(*at_ms) < FLAP_WINDOW_MS);
+            .retain(|_, recent| now_ms.saturating_sub(recent.last_ms) < FLAP_WINDOW_MS);
 
         let is_known = |alert: &Alert| {
             open.iter()
@@ -125,7 +132,7 @@ impl Tracker {
             let doublings = self
                 .recoveries
                 .get(&alert.key)
-                .map_or(0, |(_, count)| *count);
+                .map_or(0, |recent| recent.count);
             let hold_ms = delay_ms << doublings.min(MAX_DOUBLINGS);
             is_due |= absent_ms >= hold_ms;
             if absent_ms >= hold_ms / 2 {
@@ -141,9 +148,9 @@ impl Tracker {
             self.rising_ms.remove(&alert.key);
         }
         for alert in &changes.resolved {
-            let (at_ms, count) = self.recoveries.entry(alert.key.clone()).or_default();
-            *at_ms = now_ms;
-            *count = count.saturating_add(1);
+            let recent = self.recoveries.entry(alert.key.clone()).or_default();
+            recent.last_ms = now_ms;
+            recent.count = recent.count.saturating_add(1);
         }
     }
 }

@@ -266,10 +266,10 @@ async fn enrol(
                 dirs.iter()
                     .filter(|dir| **dir != own && !is_taken(dir))
                     .for_each(discard_keys);
-                for (_, old) in outdated {
+                for RenamedConfig { backup, .. } in outdated {
                     render::aside(format!(
                         "the earlier configuration is now {}; copy your changes from it",
-                        old.display()
+                        backup.display()
                     ));
                 }
                 return Ok((plan, joined));
@@ -286,7 +286,7 @@ async fn enrol(
             }
             outdated
                 .iter()
-                .try_for_each(|(config, old)| layout::rename(old, config))?;
+                .try_for_each(|renamed| layout::rename(&renamed.backup, &renamed.config))?;
             layout::remove(&host.journal())?;
         }
         let kind = if is_taken {
@@ -324,9 +324,14 @@ async fn enrol(
     }
 }
 
-/// Renames the files of daemons whose state is gone, and returns each file's old and new path. With the new identities,
-/// they would pass for a finished set-up.
-fn set_aside(host: &Host<'_>, plan: &Plan) -> Outcome<Vec<(PathBuf, PathBuf)>> {
+struct RenamedConfig {
+    config: PathBuf,
+    backup: PathBuf,
+}
+
+/// Renames the files of daemons whose state is gone. With the new identities, they would pass for a
+/// finished set-up.
+fn set_aside(host: &Host<'_>, plan: &Plan) -> Outcome<Vec<RenamedConfig>> {
     let daemons = host.daemons_of(&plan.name);
     let stateless = daemons
         .iter()
@@ -335,11 +340,14 @@ fn set_aside(host: &Host<'_>, plan: &Plan) -> Outcome<Vec<(PathBuf, PathBuf)>> {
         .map(|daemon| host.layout.config(daemon.file()))
         .filter(|file| files::is_generated(file));
     let renames: Vec<_> = configs
-        .map(|config| (config.clone(), config.with_added_extension("old")))
+        .map(|config| RenamedConfig {
+            backup: config.with_added_extension("old"),
+            config,
+        })
         .collect();
     renames
         .iter()
-        .try_for_each(|(config, old)| layout::rename(config, old))?;
+        .try_for_each(|renamed| layout::rename(&renamed.config, &renamed.backup))?;
     Ok(renames)
 }
 

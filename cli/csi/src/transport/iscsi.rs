@@ -65,7 +65,7 @@ impl Transport for Iscsi {
             .await?;
         let portals: Vec<_> = portals
             .iter()
-            .map(|(portal, _)| portal.to_string())
+            .map(|portal| portal.addr.to_string())
             .collect();
         let attached = self
             .0

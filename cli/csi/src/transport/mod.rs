@@ -3,12 +3,12 @@
 mod iscsi;
 mod nvme;
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use cli_api::volumes::Limits;
 use cli_host::attach::{any_path, nvme_io_timeout};
 use cli_host::disk::{Disk, KernelSession};
+use cli_host::iscsiadm::TaggedPortal;
 use cli_host::root::Place;
 use cli_host::{Failure, Outcome};
 use proto_cluster::cluster::{Chap, Protocol, QosOptions};
@@ -125,8 +125,8 @@ pub fn for_empty_map(host: &Host, disk: Disk) -> Option<Box<dyn Transport>> {
     Some(Box::new(Iscsi::of_empty_map(host, disk)))
 }
 
-/// The portals whose names resolve, each with its tag.
-async fn resolve(target: &Target) -> Outcome<Vec<(SocketAddr, u16)>> {
+/// The portals whose names resolve.
+async fn resolve(target: &Target) -> Outcome<Vec<TaggedPortal>> {
     let mut portals = Vec::new();
     for Portal { address, tag } in &target.portals {
         let found = tokio::net::lookup_host(address)
@@ -134,7 +134,7 @@ async fn resolve(target: &Target) -> Outcome<Vec<(SocketAddr, u16)>> {
             .ok()
             .and_then(|mut found| found.next());
         portals.push(match found {
-            Some(found) => Ok((found, *tag)),
+            Some(addr) => Ok(TaggedPortal { addr, tag: *tag }),
             None => Err(Failure::new(format!(
                 "the portal {address} does not resolve"
             ))),

@@ -41,7 +41,7 @@ impl Transport for Nvme {
         let portals: Vec<_> = resolve(target)
             .await?
             .into_iter()
-            .map(|(portal, _)| portal)
+            .map(|portal| portal.addr)
             .collect();
         let attached = self
             .subsystem

@@ -7,7 +7,7 @@ use proto_cluster::cluster::{PoolClass, short_id};
 use serde_json::json;
 
 use super::jobs::{JobArgs, announce};
-use crate::commands::volume::{Gateways, print_created};
+use crate::commands::volume::{ExistingPartner, Gateways, print_created};
 use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
 use crate::keys::LocalGateways;
@@ -63,8 +63,8 @@ pub(super) async fn run(cluster: &Cluster, args: RestoreArgs) -> Outcome {
     let name = &args.name;
     proto_cluster::check::check_name("name", name)
         .map_err(|bad| Failure::usage(bad.to_string()))?;
-    args.gateways.check(false)?;
-    let mut gateways = args.gateways.request(false);
+    args.gateways.check(ExistingPartner::Keep)?;
+    let mut gateways = args.gateways.request(ExistingPartner::Keep);
     // Only a gateway on this host can be given the key of an encrypted volume.
     gateways.preferred = LocalGateways::find(cluster, name)
         .await

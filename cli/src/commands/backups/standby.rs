@@ -10,7 +10,7 @@ use serde_json::json;
 use super::jobs::{JobArgs, backup_names, watch};
 use super::restore::Shape;
 use crate::commands::snapshots::time;
-use crate::commands::volume::{Gateways, print_created};
+use crate::commands::volume::{ExistingPartner, Gateways, print_created};
 use crate::failure::{Failure, Outcome};
 use crate::render;
 use crate::volume::find;
@@ -170,8 +170,8 @@ pub(super) async fn demote(admin: &Admin, args: DemoteArgs) -> Outcome {
 }
 
 pub(super) async fn promote(admin: &Admin, args: PromoteArgs) -> Outcome {
-    args.gateways.check(false)?;
-    let gateways = (!args.no_export).then(|| args.gateways.request(false));
+    args.gateways.check(ExistingPartner::Keep)?;
+    let gateways = (!args.no_export).then(|| args.gateways.request(ExistingPartner::Keep));
     let request = PromoteVolume {
         volume: args.volume.clone(),
         force: args.force,

@@ -319,7 +319,7 @@ pub async fn connect(config: Option<&Path>, args: ConnectArgs) -> Outcome {
         render::json(&json!({
             "volume": name, "device": device, "kernel_device": disk.node(), "iqn": iqn, "portal": portal, "unit": unit,
             "protocol": volume.protocol(),
-            "portals": portals.all.iter().map(|(portal, _)| portal).collect::<Vec<_>>(),
+            "portals": portals.all.iter().map(|portal| portal.addr).collect::<Vec<_>>(),
             "multipath": multipath.is_some() && !is_deferred, "multipath_at_next_boot": multipath.is_some(),
         }));
     } else {

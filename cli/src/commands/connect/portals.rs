@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use cli_host::iscsiadm::TaggedPortal;
 use client_iscsi::initiator::{Error, Options, Session};
 use client_iscsi::iscsi::login;
 use proto_cluster::cluster::{ClusterView, PortalRole, VolumeInfo, VolumePortal};
@@ -20,8 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The portals of a volume, the owner's first.
 pub(super) struct Portals {
-    /// Each with its portal group tag.
-    pub all: Vec<(SocketAddr, u16)>,
+    pub all: Vec<TaggedPortal>,
     /// Those that answered a test login. There is at least one.
     pub reachable: Vec<SocketAddr>,
 }
@@ -74,15 +74,16 @@ pub(super) async fn check(
             .await
             .ok()
             .and_then(|mut found| found.next());
-        all.push((
-            addr.ok_or_else(|| unreachable(volume, portal, "the address does not resolve"))?,
-            portal.tag,
-        ));
+        all.push(TaggedPortal {
+            addr: addr
+                .ok_or_else(|| unreachable(volume, portal, "the address does not resolve"))?,
+            tag: portal.tag,
+        });
     }
     let tries = chosen
         .iter()
         .zip(&all)
-        .map(|(portal, (addr, _))| try_login(volume, portal, *addr, probe));
+        .map(|(portal, resolved)| try_login(volume, portal, resolved.addr, probe));
     let mut reachable = Vec::new();
     let mut failures = Vec::new();
     for outcome in futures::future::join_all(tries).await {
@@ -119,12 +120,12 @@ pub(super) fn check_reusable(
     let name = &volume.name;
     let conflict = if let Some(old) = session
         .portal
-        .filter(|old| portals.all.iter().all(|(new, _)| new != old))
+        .filter(|old| portals.all.iter().all(|new| new.addr != *old))
     {
         let portal = portals
             .all
             .iter()
-            .map(|(portal, _)| portal.to_string())
+            .map(|portal| portal.addr.to_string())
             .collect::<Vec<_>>()
             .join(" and ");
         format!(

@@ -51,7 +51,18 @@ pub struct ListArgs {
     json: bool,
 }
 
-async fn encrypted_volume(cluster: &Cluster, name: &str, allow_stale: bool) -> Outcome<VolumeInfo> {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Freshness {
+    Current,
+    MayBeStale,
+}
+
+async fn encrypted_volume(
+    cluster: &Cluster,
+    name: &str,
+    freshness: Freshness,
+) -> Outcome<VolumeInfo> {
+    let allow_stale = freshness == Freshness::MayBeStale;
     let status = cluster.admin().read_status(allow_stale).await?;
     render::warn_stale(status.stale);
     let volume = find(&status, name)?;
@@ -69,7 +80,7 @@ async fn encrypted_volume(cluster: &Cluster, name: &str, allow_stale: bool) -> O
 pub async fn add(config: Option<&Path>, args: AddArgs) -> Outcome {
     let cluster = Cluster::find(config)?;
     let name = &args.name;
-    let volume = encrypted_volume(&cluster, name, false).await?;
+    let volume = encrypted_volume(&cluster, name, Freshness::Current).await?;
     // Refuse what can be foreseen before the user types a passphrase.
     free_key_slot(&volume)?;
     let key = keys::open(name, &volume.options.encryption, &args.existing)
@@ -100,7 +111,7 @@ pub async fn remove(config: Option<&Path>, args: RemoveArgs) -> Outcome {
     let cluster = Cluster::find(config)?;
     let name = &args.name;
     let number = args.slot;
-    let volume = encrypted_volume(&cluster, name, false).await?;
+    let volume = encrypted_volume(&cluster, name, Freshness::Current).await?;
     let opened = keys::open(
         name,
         &remaining_key_slots(&volume, number)?,
@@ -122,7 +133,7 @@ pub async fn remove(config: Option<&Path>, args: RemoveArgs) -> Outcome {
 }
 
 pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
-    let slots = encrypted_volume(&Cluster::find(config)?, &args.name, true)
+    let slots = encrypted_volume(&Cluster::find(config)?, &args.name, Freshness::MayBeStale)
         .await?
         .options
         .encryption

@@ -129,12 +129,19 @@ fn check_complete(volume: &VolumeInfo, force: bool) -> Outcome {
     )
 }
 
+/// A range of a source.
+pub(super) struct Extent {
+    pub bytes: Range<u64>,
+    /// False if the range is known to read as zeroes.
+    pub is_mapped: bool,
+}
+
 /// A volume or a snapshot that can be read.
 pub(super) trait Source {
     async fn read(&self, bytes: Range<u64>) -> Outcome<Bytes>;
 
-    /// The runs from the start of `bytes`, and whether each may hold data. Empty if that is unknown.
-    async fn runs(&self, _bytes: Range<u64>) -> Outcome<Vec<(Range<u64>, bool)>> {
+    /// The extents from the start of `bytes`. Empty if the allocation is unknown.
+    async fn extents(&self, _bytes: Range<u64>) -> Outcome<Vec<Extent>> {
         Ok(Vec::new())
     }
 }
@@ -144,11 +151,12 @@ impl Source for VolumeHandle {
         Ok(VolumeHandle::read(self, bytes.start, (bytes.end - bytes.start) as usize).await?)
     }
 
-    async fn runs(&self, bytes: Range<u64>) -> Outcome<Vec<(Range<u64>, bool)>> {
+    async fn extents(&self, bytes: Range<u64>) -> Outcome<Vec<Extent>> {
         Ok(self
             .allocation(bytes.clone())
             .await?
             .runs(bytes.start)
+            .map(|(bytes, is_mapped)| Extent { bytes, is_mapped })
             .collect())
     }
 }
@@ -158,11 +166,12 @@ impl Source for SnapshotHandle {
         Ok(SnapshotHandle::read(self, bytes.start, (bytes.end - bytes.start) as usize).await?)
     }
 
-    async fn runs(&self, bytes: Range<u64>) -> Outcome<Vec<(Range<u64>, bool)>> {
+    async fn extents(&self, bytes: Range<u64>) -> Outcome<Vec<Extent>> {
         Ok(self
             .allocation(bytes.clone())
             .await?
             .runs(bytes.start)
+            .map(|(bytes, is_mapped)| Extent { bytes, is_mapped })
             .collect())
     }
 }
@@ -187,18 +196,22 @@ pub(super) async fn copy(
     });
     let mut at = 0;
     while at < size && !sender.is_closed() {
-        let mut runs = source.runs(at..size).await?;
-        if runs.is_empty() {
-            runs.push((at..size.min(at + UNKNOWN_BYTES), true));
+        let mut extents = source.extents(at..size).await?;
+        if extents.is_empty() {
+            extents.push(Extent {
+                bytes: at..size.min(at + UNKNOWN_BYTES),
+                is_mapped: true,
+            });
         }
-        at = runs[runs.len() - 1].0.end;
-        let ranges = runs
+        at = extents[extents.len() - 1].bytes.end;
+        let ranges = extents
             .into_iter()
-            .filter(|(_, is_mapped)| *is_mapped)
-            .flat_map(|(run, _)| {
-                run.clone()
+            .filter(|extent| extent.is_mapped)
+            .flat_map(|Extent { bytes, .. }| {
+                bytes
+                    .clone()
                     .step_by(PIECE_BYTES)
-                    .map(move |start| start..run.end.min(start + PIECE_BYTES as u64))
+                    .map(move |start| start..bytes.end.min(start + PIECE_BYTES as u64))
             });
         let read = |range: Range<u64>| async move {
             Ok::<_, Failure>((range.start, source.read(range).await?))

@@ -9,7 +9,7 @@ use client_admin::admin::{
 use proto_cluster::cluster::VolumeInfo;
 use serde_json::json;
 
-use crate::commands::volume::{Settings, print_created};
+use crate::commands::volume::{ExportTime, Settings, print_created};
 use crate::config::Cluster;
 use crate::failure::{ErrorKind, Failure, Outcome};
 use crate::image::{ExternalFiles, Input, Interrupts, LuksSecretArgs};
@@ -135,7 +135,10 @@ async fn create(
     };
     let size = plan.volume_size(&input.name, input.len.unwrap_or(0))?;
     let input = input.convert()?;
-    let new = args.settings.make(cluster, name, size, false).await?;
+    let new = args
+        .settings
+        .create_volume(cluster, name, size, ExportTime::Later)
+        .await?;
     let volume = admin.volume(name).await?;
     let target = ImportTarget {
         volume: volume.id,

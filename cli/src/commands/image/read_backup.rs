@@ -10,7 +10,7 @@ use clap::Args;
 use client_backup::{self as backup, Reader};
 use client_engine::crypt::Cipher;
 
-use super::export::{Source, copy};
+use super::export::{Extent, Source, copy};
 use crate::failure::{ErrorKind, Outcome};
 use crate::image::{Destination, Interrupts, LuksArgs};
 use crate::keys::SecretArgs;
@@ -130,14 +130,20 @@ impl Source for Download {
         Ok(plain.unwrap_or(stored))
     }
 
-    async fn runs(&self, bytes: Range<u64>) -> Outcome<Vec<(Range<u64>, bool)>> {
+    async fn extents(&self, bytes: Range<u64>) -> Outcome<Vec<Extent>> {
         let data = self
             .retrying(async || self.reader.next_data(bytes.start).await)
             .await?
             .unwrap_or(bytes.end);
         Ok(vec![
-            (bytes.start..data, false),
-            (data..bytes.end.min(data.saturating_add(WINDOW_BYTES)), true),
+            Extent {
+                bytes: bytes.start..data,
+                is_mapped: false,
+            },
+            Extent {
+                bytes: data..bytes.end.min(data.saturating_add(WINDOW_BYTES)),
+                is_mapped: true,
+            },
         ])
     }
 }

@@ -86,7 +86,7 @@ pub(super) async fn run(cluster: &Cluster, mut args: CreateArgs) -> Outcome {
             "snapshot {} already exists with these parameters",
             snapshot.name
         ));
-        print(&args.volumes, &snapshot, &[], false);
+        print(&args.volumes, &snapshot, &[], Provenance::Existing);
     }
     Ok(())
 }
@@ -109,7 +109,7 @@ async fn take(cluster: &Cluster, args: &CreateArgs, request: CreateSnapshot) -> 
     if let (Err(_), Err(failure)) = (&taken, &thawed) {
         render::aside(format!("warning: {failure}"));
     }
-    print(&args.volumes, &taken?, &frozen, true);
+    print(&args.volumes, &taken?, &frozen, Provenance::Created);
     let name = &plan.name;
     thawed.map_err(|failure| {
         failure.while_doing(&format!(
@@ -118,7 +118,14 @@ async fn take(cluster: &Cluster, args: &CreateArgs, request: CreateSnapshot) -> 
     })
 }
 
-fn print(volumes: &[String], snapshot: &Snapshot, frozen: &[PathBuf], created: bool) {
+/// Whether this command took the snapshot, or found it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Provenance {
+    Created,
+    Existing,
+}
+
+fn print(volumes: &[String], snapshot: &Snapshot, frozen: &[PathBuf], provenance: Provenance) {
     let name = &snapshot.name;
     render::result(&json!({
         "name": name,
@@ -127,7 +134,7 @@ fn print(volumes: &[String], snapshot: &Snapshot, frozen: &[PathBuf], created: b
         "keep_until_unix_ms": snapshot.keep_until_unix_ms,
         "frozen": frozen.iter().map(|path| path.to_string_lossy()).collect::<Vec<_>>(),
         "labels": snapshot.labels,
-        "created": created,
+        "created": provenance == Provenance::Created,
     }));
     for volume in volumes {
         render::line(format!("{volume}@{name}"));

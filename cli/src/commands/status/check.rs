@@ -5,16 +5,39 @@ use proto_cluster::cluster::{Alert, AlertHealth};
 
 use crate::failure::Outcome;
 
-/// `alerts` has the worst first.
+/// A monitoring plugin's result. The discriminant is the exit status.
+#[derive(Clone, Copy)]
+enum PluginState {
+    Ok = 0,
+    Warning = 1,
+    Critical = 2,
+    Unknown = 3,
+}
+
+impl PluginState {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Ok => "OK",
+            Self::Warning => "WARNING",
+            Self::Critical => "CRITICAL",
+            Self::Unknown => "UNKNOWN",
+        }
+    }
+}
+
+/// Returns the exit status and the line. `alerts` has the worst first.
 pub(super) fn verdict(alerts: Outcome<Vec<Alert>>) -> (i32, String) {
-    let (code, summary) = match alerts.as_deref() {
-        Err(failure) => (3, with_next(failure.cause(), failure.advice().as_deref())),
-        Ok([]) => (0, AlertHealth::Healthy.to_string()),
+    let (state, summary) = match alerts.as_deref() {
+        Err(failure) => (
+            PluginState::Unknown,
+            with_next(failure.cause(), failure.advice().as_deref()),
+        ),
+        Ok([]) => (PluginState::Ok, AlertHealth::Healthy.to_string()),
         Ok([worst, others @ ..]) => {
-            let code = if worst.health >= AlertHealth::Waiting {
-                2
+            let state = if worst.health >= AlertHealth::Waiting {
+                PluginState::Critical
             } else {
-                1
+                PluginState::Warning
             };
             let more = if others.is_empty() {
                 String::new()
@@ -22,7 +45,7 @@ pub(super) fn verdict(alerts: Outcome<Vec<Alert>>) -> (i32, String) {
                 format!(" (and {} more)", others.len())
             };
             (
-                code,
+                state,
                 format!(
                     "{}: {}{more}",
                     worst.health,
@@ -31,11 +54,11 @@ pub(super) fn verdict(alerts: Outcome<Vec<Alert>>) -> (i32, String) {
             )
         }
     };
-    let state = ["OK", "WARNING", "CRITICAL", "UNKNOWN"][code as usize];
+    let name = state.name();
     // A bar would begin the performance data.
     (
-        code,
-        format!("MD99 {state} - {}", printable(&summary).replace('|', "/")),
+        state as i32,
+        format!("MD99 {name} - {}", printable(&summary).replace('|', "/")),
     )
 }
 

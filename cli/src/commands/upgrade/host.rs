@@ -87,8 +87,13 @@ const WHEN_FREE: &str = r#"when_free() {
 pub(super) struct Shell {
     ssh: Ssh,
     timeout: Duration,
-    /// Each locked host's address, and the ssh process that holds its lock.
-    locks: RefCell<Vec<(String, Child)>>,
+    locks: RefCell<Vec<HostLock>>,
+}
+
+struct HostLock {
+    address: String,
+    /// The ssh process that holds the lock.
+    child: Child,
 }
 
 impl Shell {
@@ -128,7 +133,10 @@ impl Shell {
         while let Ok(line) = tokio::time::timeout(self.timeout, lines.next_line()).await {
             match line {
                 Ok(Some(line)) if line.ends_with("locked") => {
-                    self.locks.borrow_mut().push((host.address.clone(), child));
+                    self.locks.borrow_mut().push(HostLock {
+                        address: host.address.clone(),
+                        child,
+                    });
                     return Ok(());
                 }
                 // The login's start-up files may print something.
@@ -140,7 +148,7 @@ impl Shell {
     }
 
     fn check_locks(&self) -> Outcome {
-        for (address, child) in self.locks.borrow_mut().iter_mut() {
+        for HostLock { address, child } in self.locks.borrow_mut().iter_mut() {
             if !matches!(child.try_wait(), Ok(None)) {
                 return Err(Failure::new(format!(
                     "the ssh connection to {address} was lost"

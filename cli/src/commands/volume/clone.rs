@@ -10,7 +10,7 @@ use proto_cluster::cluster::{CloneSpec, OptionsChange, Protocol};
 use serde_json::json;
 
 use super::create::{Switch, adopt, created_json, print_created};
-use super::gateways::Gateways;
+use super::gateways::{ExistingPartner, Gateways};
 use super::options::protocol;
 use crate::commands::labels;
 use crate::config::Cluster;
@@ -115,7 +115,7 @@ pub async fn clone(config: Option<&Path>, args: CloneArgs) -> Outcome {
     let name = &args.name;
     proto_cluster::check::check_name("name", name)
         .map_err(|bad| Failure::usage(bad.to_string()))?;
-    args.gateways.check(false)?;
+    args.gateways.check(ExistingPartner::Keep)?;
     let labels = args.labels.labels()?;
     let cluster = Cluster::find(config)?;
     let admin = cluster
@@ -124,7 +124,7 @@ pub async fn clone(config: Option<&Path>, args: CloneArgs) -> Outcome {
     let origin = admin.volume(&args.origin.volume).await?;
     let slots = &origin.options.encryption;
     let local = LocalGateways::find(&cluster, name).await;
-    let mut gateways = args.gateways.request(false);
+    let mut gateways = args.gateways.request(ExistingPartner::Keep);
     if slots.is_encrypted() {
         // Only a gateway on this host can be given the key.
         gateways.preferred = local.names().into_iter().map(str::to_owned).collect();

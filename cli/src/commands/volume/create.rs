@@ -9,7 +9,7 @@ use client_engine::crypt::VolumeKey;
 use proto_base::limits::{MAX_MIRRORS, MAX_REPLICAS};
 use proto_cluster::cluster::{ClusterStatus, VolumeInfo, VolumeSpec};
 
-use super::gateways::Gateways;
+use super::gateways::{ExistingPartner, Gateways};
 use super::show::print_target;
 use crate::config::Cluster;
 use crate::daemon::StopSignals;
@@ -80,6 +80,14 @@ pub(crate) struct Settings {
     pub options: super::options::Create,
 }
 
+/// When a new volume is exported.
+#[derive(Clone, Copy)]
+pub(crate) enum ExportTime {
+    AtCreation,
+    /// The caller exports the volume, from [`NewVolume::owner`].
+    Later,
+}
+
 /// A volume that has just been created.
 pub(crate) struct NewVolume {
     /// The gateway that was chosen for it.
@@ -99,7 +107,7 @@ impl Settings {
         }
         proto_cluster::check::check_name("name", name)
             .map_err(|bad| Failure::usage(bad.to_string()))?;
-        self.gateways.check(false)
+        self.gateways.check(ExistingPartner::Keep)
     }
 
     fn admin(&self, cluster: &Cluster) -> Admin {
@@ -127,18 +135,18 @@ impl Settings {
             spec: self
                 .spec(name, size)
                 .map_err(|failure| failure.while_doing(&format!("creating volume {name}")))?,
-            gateways: (!self.no_export).then(|| self.gateways.request(false)),
+            gateways: (!self.no_export).then(|| self.gateways.request(ExistingPartner::Keep)),
             encrypted: self.options.encryption.is_wanted(),
         })
     }
 
-    /// Creates the volume, and gives its key to this host's gateways. Unless `export` is set, the caller exports it.
-    pub(crate) async fn make(
+    /// Creates the volume, and gives its key to this host's gateways.
+    pub(crate) async fn create_volume(
         &self,
         cluster: &Cluster,
         name: &str,
         size: u64,
-        export: bool,
+        export: ExportTime,
     ) -> Outcome<NewVolume> {
         let admin = self.admin(cluster);
         let encryption = &self.options.encryption;
@@ -153,10 +161,9 @@ impl Settings {
         }
         let mut spec = admin.plan_volume(request).await?;
         let key = encryption.generate(&mut spec).await.map_err(attempt)?;
-        let owner = if export {
-            spec.export.clone()
-        } else {
-            spec.export.take()
+        let owner = match export {
+            ExportTime::AtCreation => spec.export.clone(),
+            ExportTime::Later => spec.export.take(),
         };
         let mut stop = StopSignals::catch()?;
         admin
@@ -182,7 +189,7 @@ pub async fn create(config: Option<&Path>, args: CreateArgs) -> Outcome {
     let request = args.settings.request(&args.name, args.size)?;
     let create = async {
         args.settings
-            .make(&cluster, &args.name, args.size, true)
+            .create_volume(&cluster, &args.name, args.size, ExportTime::AtCreation)
             .await
             .map(drop)
     };

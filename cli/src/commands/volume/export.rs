@@ -6,7 +6,7 @@ use clap::Args;
 use client_admin::admin::ExportVolume;
 use proto_cluster::cluster::{IpNet, Protocol};
 
-use super::gateways::Gateways;
+use super::gateways::{ExistingPartner, Gateways};
 use super::options::protocol;
 use super::show::print_target;
 use crate::config::Cluster;
@@ -70,10 +70,15 @@ pub struct UnexportArgs {
 /// # Errors
 /// If the volume or gateway does not exist, or the gateway does not open the volume.
 pub async fn export(config: Option<&Path>, args: ExportArgs) -> Outcome {
-    args.gateways.check(args.no_ha)?;
+    let existing = if args.no_ha {
+        ExistingPartner::Drop
+    } else {
+        ExistingPartner::Keep
+    };
+    args.gateways.check(existing)?;
     let request = ExportVolume {
         volume: args.name.clone(),
-        gateways: args.gateways.request(args.no_ha),
+        gateways: args.gateways.request(existing),
         floating_ip: args.floating_ip.map(|ip| ip.0),
         read_only: (args.read_only || args.read_write).then_some(args.read_only),
         accept_incomplete: args.force,

@@ -17,9 +17,17 @@ pub(crate) struct Gateways {
     ha: bool,
 }
 
+/// What becomes of a volume's partner if the flags ask for none.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ExistingPartner {
+    Keep,
+    /// `--no-ha`.
+    Drop,
+}
+
 impl Gateways {
     /// Checks what needs no cluster.
-    pub(crate) fn check(&self, no_ha: bool) -> Outcome {
+    pub(crate) fn check(&self, existing: ExistingPartner) -> Outcome {
         match &self.gateway[..] {
             [_, _, _, ..] => Err(Failure::usage(
                 "a volume has at most two gateways: give --gateway once or twice",
@@ -27,18 +35,18 @@ impl Gateways {
             [owner, partner] if owner == partner => Err(Failure::usage(format!(
                 "--gateway names {owner} twice: the partner must be another gateway"
             ))),
-            [_, _] if no_ha => Err(Failure::usage(
+            [_, _] if existing == ExistingPartner::Drop => Err(Failure::usage(
                 "--no-ha leaves one gateway: give --gateway at most once",
             )),
             _ => Ok(()),
         }
     }
 
-    pub(crate) fn request(&self, no_ha: bool) -> GatewayRequest {
+    pub(crate) fn request(&self, existing: ExistingPartner) -> GatewayRequest {
         let partner = match self.gateway.get(1) {
             Some(named) => PartnerRequest::Named(named.clone()),
             None if self.ha => PartnerRequest::Any,
-            None if no_ha => PartnerRequest::Drop,
+            None if existing == ExistingPartner::Drop => PartnerRequest::Drop,
             None => PartnerRequest::Keep,
         };
         GatewayRequest {

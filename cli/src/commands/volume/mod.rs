@@ -17,10 +17,10 @@ mod trash;
 #[doc(hidden)]
 pub use clone::{CloneArgs, FlattenArgs, clone, flatten};
 pub use create::{CreateArgs, create};
-pub(crate) use create::{Settings, print_created};
+pub(crate) use create::{ExportTime, Settings, print_created};
 pub use delete::{DeleteArgs, delete};
 pub use export::{ExportArgs, UnexportArgs, export, unexport};
-pub(crate) use gateways::Gateways;
+pub(crate) use gateways::{ExistingPartner, Gateways};
 pub use recover::{RecoverArgs, recover};
 #[doc(hidden)]
 pub use rename::{RenameArgs, rename};

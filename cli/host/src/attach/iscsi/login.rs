@@ -12,7 +12,7 @@ use crate::attach::plan::{self, DeviceStep, Found, Layout, LoginStep, RecordStep
 use crate::attach::{Attached, any_path, wrong_disk};
 use crate::disk::{Disk, KernelSession};
 use crate::failure::{Failure, Outcome};
-use crate::iscsiadm::{Iscsiadm, Startup};
+use crate::iscsiadm::{Iscsiadm, Startup, TaggedPortal};
 use crate::wait::{DEVICE_TIMEOUT, wait_for};
 use crate::{node_record, udev};
 
@@ -33,7 +33,7 @@ impl IscsiTarget {
     /// `is_multipath` says that the volume has two gateways, even if `portals` names only one.
     pub async fn record(
         &self,
-        portals: &[(SocketAddr, u16)],
+        portals: &[TaggedPortal],
         is_multipath: bool,
         startup: Startup,
         chap: Option<&Chap>,

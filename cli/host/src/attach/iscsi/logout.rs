@@ -56,12 +56,19 @@ impl IscsiTarget {
     }
 }
 
+/// A dm-multipath device.
+struct MapWithPath {
+    map: Disk,
+    /// One of its paths; `None` if the map is empty.
+    path: Option<Disk>,
+}
+
 /// The sessions and devices that one logout checks and removes. A session that appears later is left alone.
 struct Logout<'a> {
     target: &'a IscsiTarget,
     sessions: Vec<KernelSession>,
-    /// The maps that still exist, each with one of its paths. There are two if the disks disagree on the WWID.
-    maps: Vec<(Disk, Option<Disk>)>,
+    /// The maps that still exist. There are two if the disks disagree on the WWID.
+    maps: Vec<MapWithPath>,
     /// The disks that are in a map.
     mapped: Vec<Disk>,
     plain: Vec<Disk>,
@@ -77,7 +84,7 @@ impl<'a> Logout<'a> {
                 .empty_map
                 .clone()
                 .filter(Disk::is_empty_map)
-                .map(|map| (map, None)),
+                .map(|map| MapWithPath { map, path: None }),
         );
         let mut mapped = Vec::new();
         let mut plain = Vec::new();
@@ -86,8 +93,11 @@ impl<'a> Logout<'a> {
                 plain.push(disk);
                 continue;
             };
-            if maps.iter().all(|(known, _)| known.name() != map.name()) {
-                maps.push((map, Some(disk.clone())));
+            if maps.iter().all(|known| known.map.name() != map.name()) {
+                maps.push(MapWithPath {
+                    map,
+                    path: Some(disk.clone()),
+                });
             }
             mapped.push(disk);
         }
@@ -103,10 +113,10 @@ impl<'a> Logout<'a> {
 
     async fn run(&mut self, step: DetachStep) -> Outcome {
         let target = self.target;
-        let map_paths = self.maps.iter().filter_map(|(_, path)| path.as_ref());
+        let map_paths = self.maps.iter().filter_map(|it| it.path.as_ref());
         match step {
             DetachStep::CheckMap => {
-                for (map, _) in &self.maps {
+                for MapWithPath { map, .. } in &self.maps {
                     // An open map cannot be removed, so the claim is only a check.
                     drop(map.claim().await?);
                 }
@@ -118,7 +128,7 @@ impl<'a> Logout<'a> {
                 }
             }
             DetachStep::StopQueueing => {
-                for (map, _) in &self.maps {
+                for MapWithPath { map, .. } in &self.maps {
                     target.multipath()?.stop_queueing(map).await?;
                 }
             }
@@ -128,14 +138,14 @@ impl<'a> Logout<'a> {
                 }
             }
             DetachStep::RemoveMap => {
-                while let Some((map, _)) = self.maps.last() {
+                while let Some(MapWithPath { map, .. }) = self.maps.last() {
                     self.remove(map).await?;
                     self.maps.pop();
                 }
             }
             DetachStep::RemoveMapWhenClosed => {
                 let multipath = target.multipath()?;
-                for (map, _) in &self.maps {
+                for MapWithPath { map, .. } in &self.maps {
                     if multipath.remove(map).await.is_err() {
                         multipath.remove_when_closed(map).await?;
                     }
@@ -152,7 +162,7 @@ impl<'a> Logout<'a> {
                 }
             }
             DetachStep::RestoreQueueing => {
-                for (map, _) in &self.maps {
+                for MapWithPath { map, .. } in &self.maps {
                     target.multipath()?.restore_queueing(map).await?;
                 }
             }

@@ -83,7 +83,7 @@ impl<'a> Subsystem<'a> {
             ..Options::new(nqn)
         };
         let Portals { all, reachable } = portals::check(volume, &chosen, &probe).await?;
-        let all: Vec<_> = all.into_iter().map(|(portal, _)| portal).collect();
+        let all: Vec<_> = all.into_iter().map(|portal| portal.addr).collect();
         let io_timeout = nvme_io_timeout(&volume.options.qos);
         self.record.write(&Record {
             portals: all.clone(),
