@@ -738,8 +738,8 @@ impl Arbiter {
     /// Takes a sanitize operation's next step.
     ///
     /// The record is marked before the first request, and cleared only after the last flush. A
-    /// crash in between leaves a failed operation, and never a half-erased volume that hosts can
-    /// read.
+    /// crash in between leaves a failed operation, which refuses reads and writes of the
+    /// half-erased volume.
     fn sanitize(&mut self, id: u64, out: &mut Vec<Output>) {
         let Some(Job {
             stage: Stage::Sanitizing(sanitizer),
