@@ -13,6 +13,7 @@
 
 pub mod data;
 pub mod lvm;
+mod released;
 pub mod replica;
 pub mod sandbox;
 pub mod store;

@@ -20,7 +20,7 @@ fn data(blocks: usize) -> Bytes {
         .into()
 }
 
-fn sums(c: &mut Criterion) {
+fn checksums(c: &mut Criterion) {
     let mut group = c.benchmark_group("block_sums");
     for blocks in [1, 16, 256] {
         let data = data(blocks);
@@ -34,11 +34,11 @@ fn sums(c: &mut Criterion) {
 
 fn write(blocks: usize) -> Request {
     let data = data(blocks);
-    let sums = block_sums(&data);
+    let checksums = block_sums(&data);
     Request::Write {
         block: BlockIndex(1000),
         fua: false,
-        sums,
+        sums: checksums,
         data,
     }
 }
@@ -90,6 +90,6 @@ criterion_group! {
         .sample_size(30)
         .warm_up_time(Duration::from_millis(300))
         .measurement_time(Duration::from_millis(1500));
-    targets = sums, codec
+    targets = checksums, codec
 }
 criterion_main!(benches);

@@ -146,7 +146,7 @@ pub mod names {
     pub const CLEAN_CLOSE: &str = "a session closes clean";
     pub const COPIED: &str = "a block is copied";
     pub const FENCED: &str = "an old owner is fenced while its lease is valid";
-    pub const OLD_IMAGE: &str = "a stale replica joins as new";
+    pub const STALE_REPLICA: &str = "a stale replica joins as new";
     pub const REPLAYED: &str = "the replay buffer is replayed";
     pub const REPLAYED_AGAIN: &str = "caches are lost during a replay";
     pub const LET_GO: &str = "replayed writes leave the buffer";
@@ -179,15 +179,15 @@ fn initial(cfg: &Config) -> State {
         version: if stale(slot) { 1 } else { 1 + first },
         clean: 0,
         clean_disk: 0,
-        whole: true,
+        cache_intact: true,
         newest: if stale(slot) {
             AttachId::new(1, 0)
         } else {
             attach(slot)
         },
         current: attach(slot),
-        told: !stale(slot),
-        kept: false,
+        set_stored: !stale(slot),
+        opened_intact: false,
         suspect: false,
         change: (first == 1 && !stale(slot) && cfg.cleans()).then_some(0),
         begun: u8::from(cfg.cleans()),
@@ -266,7 +266,7 @@ impl State {
             .iter()
             .enumerate()
             .all(|(i, other)| i == g || !other.lease);
-        let untouched = |r: &Replica| r.told && !r.suspect || r.kept;
+        let untouched = |r: &Replica| r.set_stored && !r.suspect || r.opened_intact;
         let untouched = (0..N)
             .filter(|slot| untouched(&self.r[*slot]))
             .map(bit)
@@ -292,7 +292,7 @@ impl State {
                 .iter_mut()
                 .enumerate()
                 .filter(|(slot, _)| self.g[g].members & bit(*slot) != 0);
-            for (_, r) in lost.filter(|(_, r)| !r.told) {
+            for (_, r) in lost.filter(|(_, r)| !r.set_stored) {
                 r.cut = true;
             }
         }
@@ -569,9 +569,9 @@ impl Config {
             out.push(Action::LeaseOver { g });
         }
         let mut probe = s.clone();
-        let (readable, bases, without) = probe.with_quietly(self, g);
+        let (readable, sources, without) = probe.with_quietly(self, g);
         out.extend(slots(readable).map(|slot| Action::ReadFrom { g, slot }));
-        out.extend(bases.into_iter().map(|slot| Action::Base { g, slot }));
+        out.extend(sources.into_iter().map(|slot| Action::Base { g, slot }));
         if without != 0 && without.count_ones() as u8 <= s.left.unreached {
             let unfenced = gw.members & without != 0;
             let over =
@@ -891,7 +891,7 @@ impl State {
         let planning = cx.g.eq.is_some_and(|eq| eq.stage == EqStage::Planning);
         (
             cx.readable(),
-            if planning { cx.bases() } else { Vec::new() },
+            if planning { cx.sources() } else { Vec::new() },
             cx.could_decide_without(),
         )
     }
@@ -1111,7 +1111,7 @@ fn sometimes() -> Vec<Property<Config>> {
             let [a, b] = &s.g;
             a.lease && a.phase == Phase::Serving && b.phase == Phase::Serving && b.epoch > a.epoch
         }),
-        Property::sometimes(names::OLD_IMAGE, |_, s: &State| {
+        Property::sometimes(names::STALE_REPLICA, |_, s: &State| {
             s.r.iter().any(|r| r.imaged)
                 && s.g.iter().any(|g| {
                     g.slots
@@ -1138,7 +1138,7 @@ fn sometimes() -> Vec<Property<Config>> {
         }),
         Property::sometimes(names::KILLED_ONLY, |_, s: &State| {
             s.g.iter().any(|g| {
-                let killed = |slot: usize| g.slots[slot].info_kept && g.slots[slot].restarted;
+                let killed = |slot: usize| g.slots[slot].reported_intact && g.slots[slot].restarted;
                 g.epoch > 1 && g.phase == Phase::Serving && slots(g.members).all(killed)
             })
         }),

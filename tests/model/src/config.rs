@@ -398,7 +398,7 @@ pub const CONFIGS: &[Config] = &[
             ..NONE
         },
         image_cleans: 1,
-        reaches: &[names::OLD_IMAGE, names::CLEANED],
+        reaches: &[names::STALE_REPLICA, names::CLEANED],
         ..BASE
     },
     Config {
@@ -413,7 +413,7 @@ pub const CONFIGS: &[Config] = &[
             ..NONE
         },
         image_cleans: 4,
-        reaches: &[names::OLD_IMAGE, names::CLEANED],
+        reaches: &[names::STALE_REPLICA, names::CLEANED],
         ..BASE
     },
     Config {
@@ -428,7 +428,7 @@ pub const CONFIGS: &[Config] = &[
             ..NONE
         },
         image_cleans: 0,
-        reaches: &[names::OLD_IMAGE, names::CLEANED],
+        reaches: &[names::STALE_REPLICA, names::CLEANED],
         ..BASE
     },
     Config {

@@ -110,10 +110,10 @@ impl Cx<'_> {
         let s = &mut self.g.slots[slot];
         s.as_new = r.clean < s.clean_acked || (s.attached_before && stored_epoch < self.g.epoch);
         s.attached_before = true;
-        s.restarted = !r.told;
-        s.info_told = r.told;
+        s.restarted = !r.set_stored;
+        s.reported_set_stored = r.set_stored;
         s.info_suspect = r.suspect;
-        s.info_kept = r.kept;
+        s.reported_intact = r.opened_intact;
         s.info_clean = r.clean;
         s.info_epoch = r.kept_epoch;
         s.info_version = r.version;
@@ -134,7 +134,7 @@ impl Cx<'_> {
     }
 
     /// `Mirror::evict`
-    fn give_up(&mut self, slot: usize) {
+    fn evict(&mut self, slot: usize) {
         let attach = AttachId(self.g.slots[slot].attach);
         let Slot {
             attaches,
@@ -189,8 +189,8 @@ impl Cx<'_> {
         if let Change::Storing { pending } = &mut self.g.change {
             *pending &= !bit(slot);
         }
-        if self.g.extra_bases & bit(slot) != 0 {
-            self.g.extra_bases &= !bit(slot);
+        if self.g.extra_sources & bit(slot) != 0 {
+            self.g.extra_sources &= !bit(slot);
             self.g.left_behind |= bit(slot);
             if self.g.settle == Settle::Unsettled && self.g.released {
                 self.g.settle = Settle::Blocked;
@@ -382,7 +382,7 @@ impl Cx<'_> {
             while self.g.lost != 0 {
                 let slot = self.g.lost.trailing_zeros() as usize;
                 self.g.lost &= !bit(slot);
-                self.give_up(slot);
+                self.evict(slot);
             }
             if matches!(self.g.phase, Phase::Off | Phase::Stopped | Phase::Closed)
                 || self.breach.is_some()
@@ -395,7 +395,7 @@ impl Cx<'_> {
             self.advance_settling();
             self.advance_joins();
             self.advance_equalise();
-            self.advance_kept();
+            self.advance_replay_buffer();
             self.advance_op();
             self.advance_flush();
             self.advance_clean();
@@ -419,7 +419,7 @@ impl Cx<'_> {
             self.g.replay.forget();
         }
         for slot in 0..N {
-            self.give_up(slot);
+            self.evict(slot);
         }
         self.g.lost = 0;
         if !self.in_doubt() {
@@ -434,7 +434,7 @@ impl Cx<'_> {
         self.g.settle_ended = false;
         self.g.released = false;
         self.g.left_behind = 0;
-        self.g.extra_bases = 0;
+        self.g.extra_sources = 0;
         self.g.awaited_before = false;
         self.g.writing = 0;
         self.g.covered = if self.g.tracked { self.g.flush_next } else { 0 };
@@ -486,7 +486,7 @@ impl Cx<'_> {
             return;
         }
         let reached = self.g.members & !missing;
-        self.find_old_images(reached);
+        self.find_stale_replicas(reached);
         let eligible: Mask = slots(reached)
             .filter(|s| !self.g.slots[*s].as_new)
             .map(bit)
@@ -496,18 +496,18 @@ impl Cx<'_> {
             .map(bit)
             .sum();
         let mut killed: Mask = slots(eligible)
-            .filter(|s| self.g.slots[*s].info_kept)
+            .filter(|s| self.g.slots[*s].reported_intact)
             .map(bit)
             .sum();
         if self.is(Mutant::KilledIsLost) {
             killed = 0;
         }
-        let whole = intact | killed;
+        let cache_intact = intact | killed;
         let complete = self.g.replay.complete;
         let mut blocked = false;
         let mut left_behind = 0;
         let keep = if intact != 0 && !self.is(Mutant::KeepRestarted) {
-            whole
+            cache_intact
         } else if eligible == 0 {
             return;
         } else {
@@ -543,7 +543,7 @@ impl Cx<'_> {
         self.g.incomplete =
             (self.g.members | self.g.awaited) & !keep != 0 && !self.is(Mutant::ReadBeforeRemoval);
         self.g.released = false;
-        self.g.extra_bases = 0;
+        self.g.extra_sources = 0;
         for slot in 0..N {
             if !self.g.slots[slot].is_answered() {
                 continue;
@@ -556,7 +556,7 @@ impl Cx<'_> {
                 self.start_join(slot);
             }
         }
-        if whole == 0 && !complete {
+        if cache_intact == 0 && !complete {
             // A replica judged stale is not trusted (R6). That includes one that was killed before it could store that this
             // session retained it, if another replica did store that.
             let held = self.untouched & self.g.members & !self.slots_where(|s| s.as_new);
@@ -568,7 +568,7 @@ impl Cx<'_> {
         let g = &*self.g;
         let current = |s: usize| {
             let slot = &g.slots[s];
-            slot.info_told
+            slot.reported_set_stored
                 && slot.info_epoch == g.epoch
                 && slot.info_version == g.version
                 && slot.info_clean == g.clean
@@ -580,7 +580,7 @@ impl Cx<'_> {
         if store {
             self.store_set(keep);
         }
-        if whole == 0 && !self.g.replay.is_empty() {
+        if cache_intact == 0 && !self.g.replay.is_empty() {
             self.begin_replay();
         } else {
             self.begin_serving();
@@ -650,7 +650,7 @@ impl Cx<'_> {
     }
 
     /// Removes durable writes from the replay buffer.
-    fn advance_kept(&mut self) {
+    fn advance_replay_buffer(&mut self) {
         let guarded = self.g.phase != Phase::Replaying || self.is(Mutant::ReplayUnderOldFlush);
         let all = self.everyone_counts() || self.is(Mutant::LetGoWithoutAll);
         if self.g.replay.is_empty() || !guarded || !all {
@@ -682,7 +682,7 @@ impl Cx<'_> {
         }
     }
 
-    fn find_old_images(&mut self, reached: Mask) {
+    fn find_stale_replicas(&mut self, reached: Mask) {
         if self.is(Mutant::KeepOldImage) {
             return;
         }
@@ -740,7 +740,7 @@ impl Cx<'_> {
         if self.is_settled() && !self.g.settle_ended {
             self.g.settle_ended = true;
             self.g.replay.complete = true;
-            self.g.extra_bases = 0;
+            self.g.extra_sources = 0;
             self.kept |= self.live_members();
             for slot in slots(self.live_members()) {
                 self.settle_suspects(slot);
@@ -775,7 +775,7 @@ impl Cx<'_> {
         for slot in slots(self.g.left_behind) {
             if !self.g.slots[slot].as_new {
                 self.g.slots[slot].suspect = self.g.slots[slot].listed.expect("listed").1;
-                self.g.extra_bases |= bit(slot);
+                self.g.extra_sources |= bit(slot);
             }
         }
         self.g.settle = Settle::Unsettled;
@@ -819,12 +819,12 @@ impl Cx<'_> {
         match self.g.change {
             Change::Flushing { members, no } if members == live => {
                 if self.flushed(no, live) {
-                    let owed = self.g.left_behind | self.g.extra_bases;
+                    let owed = self.g.left_behind | self.g.extra_sources;
                     self.propose(live, self.g.awaited | owed);
                 }
             }
             _ if self.is(Mutant::NoSurvivorFlush) => {
-                let owed = self.g.left_behind | self.g.extra_bases;
+                let owed = self.g.left_behind | self.g.extra_sources;
                 self.propose(live, self.g.awaited | owed);
             }
             _ => {
@@ -1025,19 +1025,19 @@ impl Cx<'_> {
                 }
                 let mut values = slots(eq.participants).map(|s| eq.values[s]);
                 let first = values.next();
-                let bases = self.bases();
-                if bases.is_empty() && !self.is(Mutant::JoinToNobody) {
+                let sources = self.sources();
+                if sources.is_empty() && !self.is(Mutant::JoinToNobody) {
                     self.g.eq = Some(Equalise { failed: true, ..eq });
                     return self.end_equalise();
                 }
-                if values.all(|v| Some(v) == first) || bases.is_empty() {
+                if values.all(|v| Some(v) == first) || sources.is_empty() {
                     return self.end_equalise();
                 }
                 self.g.eq = Some(Equalise {
                     stage: EqStage::Planning,
                     ..eq
                 });
-                if let [base] = bases[..] {
+                if let [base] = sources[..] {
                     self.copy_from(base);
                 }
             }
@@ -1072,12 +1072,12 @@ impl Cx<'_> {
     }
 
     /// The best-ranked repair sources. The code takes the first of them, and the model any.
-    pub fn bases(&self) -> Vec<usize> {
+    pub fn sources(&self) -> Vec<usize> {
         let Some(eq) = self.g.eq else {
             return Vec::new();
         };
         let released = self.g.released && self.g.settle == Settle::Unsettled;
-        let extra = if released { self.g.extra_bases } else { 0 };
+        let extra = if released { self.g.extra_sources } else { 0 };
         let ranked: Vec<(u8, usize)> = slots(eq.participants)
             .filter(|s| eq.values[*s] != 0)
             .filter(|s| self.g.slots[*s].role == Role::Member || extra & bit(*s) != 0)
@@ -1088,7 +1088,7 @@ impl Cx<'_> {
                     _ if self.is(Mutant::KeepRestarted) => 0,
                     (false, false) => 0,
                     // A killed replica is intact, whereas one that lost power may lack acknowledged writes.
-                    _ if slot.info_kept && !self.is(Mutant::KilledRanksAsCut) => 1,
+                    _ if slot.reported_intact && !self.is(Mutant::KilledRanksAsCut) => 1,
                     _ if dirty => 2,
                     _ => 3,
                 };

@@ -128,14 +128,14 @@ impl Replica {
                     // The bit on disk changes when the pass ends.
                     self.dirty = false;
                     self.suspect = false;
-                    self.whole = true;
+                    self.cache_intact = true;
                 }
                 Taken::Begun
             }
             What::Settle { flush } => {
                 if flush <= self.completed || !cfg.cleans() {
                     self.suspect = false;
-                    self.whole = true;
+                    self.cache_intact = true;
                 }
                 Taken::Gone
             }
@@ -147,7 +147,7 @@ impl Replica {
                 self.clean = self.clean.max(clean);
                 self.clean_disk = self.clean;
                 self.kept_epoch = self.epoch;
-                self.told = true;
+                self.set_stored = true;
                 Taken::Answered(0)
             }
             What::MarkDirty => {
@@ -223,7 +223,7 @@ impl Replica {
         self.flushing = None;
         self.newest = AttachId::new(self.epoch, 0);
         self.current = AttachId::NONE;
-        self.told = false;
+        self.set_stored = false;
         self.suspect = self.dirty;
         self.change = None;
         self.begun = 0;
@@ -232,22 +232,22 @@ impl Replica {
 
     /// Cuts the power. The disk keeps this value, dirty bit and clear number.
     pub fn cut(&mut self, cfg: &Config, value: u8, dirty: bool, clean: u8) {
-        let whole = self.whole;
+        let cache_intact = self.cache_intact;
         self.lose(value, dirty, clean);
         match cfg.mutant {
-            Some(Mutant::KeptAfterCut) => self.kept = whole,
-            Some(Mutant::WholeAfterCut) => self.whole = whole,
+            Some(Mutant::KeptAfterCut) => self.opened_intact = cache_intact,
+            Some(Mutant::WholeAfterCut) => self.cache_intact = cache_intact,
             _ => {}
         }
     }
 
     /// Fails a sync. Writes that were not durable may vanish from the cache, although the host does not restart.
     pub fn fault(&mut self, cfg: &Config, value: u8) {
-        let whole = self.whole;
+        let cache_intact = self.cache_intact;
         self.lose(value, self.dirty_disk, self.clean_disk);
         if cfg.mutant == Some(Mutant::KeptAfterFault) {
-            self.kept = whole;
-            self.whole = whole;
+            self.opened_intact = cache_intact;
+            self.cache_intact = cache_intact;
         }
     }
 
@@ -259,8 +259,8 @@ impl Replica {
         self.dirty_disk = dirty;
         self.clean = clean;
         self.clean_disk = clean;
-        self.whole = !dirty;
-        self.kept = false;
+        self.cache_intact = !dirty;
+        self.opened_intact = false;
         self.restart();
     }
 
@@ -271,7 +271,7 @@ impl Replica {
         }
         self.dirty = self.dirty_disk;
         self.clean = self.clean_disk;
-        self.kept = self.whole;
+        self.opened_intact = self.cache_intact;
         self.restart();
     }
 
@@ -282,7 +282,7 @@ impl Replica {
         self.kept_epoch = image.kept_epoch;
         self.version = image.version;
         self.imaged = true;
-        self.whole = false;
+        self.cache_intact = false;
         self.restart();
     }
 }

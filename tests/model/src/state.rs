@@ -73,12 +73,12 @@ pub struct Replica {
     pub clean: u8,
     pub clean_disk: u8,
     /// The replica has lost no write that it answered.
-    pub whole: bool,
+    pub cache_intact: bool,
     // The process.
     pub newest: AttachId,
     pub current: AttachId,
-    pub told: bool,
-    pub kept: bool,
+    pub set_stored: bool,
+    pub opened_intact: bool,
     pub suspect: bool,
     /// The newest flush that had begun when the region's last change under this attach was complete.
     pub change: Option<u8>,
@@ -268,8 +268,8 @@ pub struct Slot {
     pub as_new: bool,
     /// From the attach reply: suspect regions, cache state, last clear, epoch and set version.
     pub info_suspect: bool,
-    pub info_kept: bool,
-    pub info_told: bool,
+    pub reported_intact: bool,
+    pub reported_set_stored: bool,
     pub info_clean: u8,
     pub info_epoch: u8,
     pub info_version: u8,
@@ -293,8 +293,8 @@ impl Slot {
         restarted: false,
         as_new: false,
         info_suspect: false,
-        info_kept: false,
-        info_told: false,
+        reported_intact: false,
+        reported_set_stored: false,
         info_clean: 0,
         info_epoch: 0,
         info_version: 0,
@@ -309,7 +309,7 @@ impl Slot {
     /// Forgets the attach reply once it has been evaluated.
     pub fn forget_info(&mut self) {
         self.info_suspect = false;
-        self.info_told = false;
+        self.reported_set_stored = false;
         self.info_clean = 0;
         self.info_epoch = 0;
         self.info_version = 0;
@@ -508,7 +508,7 @@ pub struct Gateway {
     pub settle_ended: bool,
     pub released: bool,
     pub left_behind: Mask,
-    pub extra_bases: Mask,
+    pub extra_sources: Mask,
     pub awaited_before: bool,
     /// The mirror opened without a replica that could later be a repair source, so reads wait.
     pub incomplete: bool,
@@ -548,7 +548,7 @@ impl Gateway {
         settle_ended: true,
         released: false,
         left_behind: 0,
-        extra_bases: 0,
+        extra_sources: 0,
         awaited_before: false,
         incomplete: false,
         op: None,
@@ -785,9 +785,9 @@ impl Replica {
         let f = flags(&[
             self.dirty,
             self.dirty_disk,
-            self.whole,
-            self.told,
-            self.kept,
+            self.cache_intact,
+            self.set_stored,
+            self.opened_intact,
             self.suspect,
             self.cut,
         ]);
@@ -939,7 +939,7 @@ impl Gateway {
         ]);
         h.bytes([
             m(self.left_behind),
-            m(self.extra_bases),
+            m(self.extra_sources),
             ranks.rank(self.closing_flush),
         ]);
         match self.settle {
@@ -1148,7 +1148,7 @@ impl fmt::Debug for State {
             let marks = [
                 (r.dirty_disk, "dirty"),
                 (r.suspect, "suspect"),
-                (!r.told, "untold"),
+                (!r.set_stored, "untold"),
                 (r.cut, "cut"),
                 (r.imaged, "old image"),
             ];

@@ -223,7 +223,7 @@ impl World {
             return;
         }
         if let Some((fault, until)) = self.injector.pending {
-            if self.is_whole() || self.env.now() >= until {
+            if self.is_healthy() || self.env.now() >= until {
                 self.injector.pending = None;
                 self.work.set_paused(false);
                 self.replace_files(fault);
@@ -309,18 +309,18 @@ impl World {
 
     /// Whether the cluster is fully healthy: all replicas are in sync, the volume is closed cleanly or has an owner
     /// that is evicting none, every process runs, and nothing is cut, slow or failing.
-    fn is_whole(&self) -> bool {
+    fn is_healthy(&self) -> bool {
         let Some(volume) = self.model.committed().living() else {
             return false;
         };
-        self.is_volume_whole(volume)
+        self.is_volume_healthy(volume)
             && self
                 .snapshots
                 .companion()
-                .is_none_or(|id| self.is_volume_whole(&self.model.committed().volumes[&id]))
+                .is_none_or(|id| self.is_volume_healthy(&self.model.committed().volumes[&id]))
             && !self.snapshots.is_branching()
             && self.model.try_current().is_some_and(|v| v.id == volume.id)
-            && self.net.is_whole()
+            && self.net.is_healthy()
             && self.env.frozen().is_empty()
             && self
                 .nodes
@@ -329,7 +329,7 @@ impl World {
             && self.replicas.iter().all(|r| r.gone || r.is_open)
     }
 
-    pub(super) fn is_volume_whole(&self, volume: &VolumeInfo) -> bool {
+    pub(super) fn is_volume_healthy(&self, volume: &VolumeInfo) -> bool {
         let in_sync = volume
             .mirrors
             .iter()
@@ -352,7 +352,7 @@ impl World {
     fn is_held_back(&mut self, fault: Fault) -> bool {
         if let Some(until) = self.injector.returning_until {
             let back = self.env.now() > until + 90 * SECOND
-                || self.env.now() + 29 * SECOND > until && self.is_whole();
+                || self.env.now() + 29 * SECOND > until && self.is_healthy();
             if back {
                 self.injector.returning_until = None;
             }
@@ -637,7 +637,7 @@ impl World {
     /// Loses or rolls back the faulty node's files. That needs a healthy cluster, which is rare among other faults, so
     /// they pause for it.
     fn replace_files(&mut self, fault: Fault) {
-        if !self.is_whole() {
+        if !self.is_healthy() {
             if self.injector.is_injecting() && !self.injector.has_waited.contains(&fault) {
                 self.injector.has_waited.push(fault);
                 self.injector.pending = Some((fault, self.env.now() + PAUSE_FOR));

@@ -243,7 +243,7 @@ impl World {
 
     /// Every process runs, every disk works and no link is cut.
     fn is_fault_free(&mut self) -> bool {
-        self.net.is_whole()
+        self.net.is_healthy()
             && !self.net.has_slow_host()
             && self.env.frozen().is_empty()
             && self.nodes.iter().all(|n| n.is_fault_free(self.env.now()))
@@ -268,7 +268,7 @@ impl World {
             || if is_closed {
                 is_in_sync
             } else {
-                self.is_volume_whole(volume) && mirrors.all(|m| m.is_settled())
+                self.is_volume_healthy(volume) && mirrors.all(|m| m.is_settled())
             }
     }
 

@@ -96,14 +96,14 @@ fn parse() -> Result<Args, String> {
 }
 
 #[cfg(not(feature = "mutants"))]
-fn look_for_mutants(_: &Args) -> ExitCode {
+fn search_for_mutants(_: &Args) -> ExitCode {
     eprintln!("{NO_MUTANTS}");
     ExitCode::from(2)
 }
 
 /// Plants each fault in turn, and runs seeds until it is caught.
 #[cfg(feature = "mutants")]
-fn look_for_mutants(args: &Args) -> ExitCode {
+fn search_for_mutants(args: &Args) -> ExitCode {
     use proto::mutant::Mutant;
     use sim::Checker;
     use sim::mutants::{Plan, first_seed, hunt, plan, run_healthy, run_planted, setup_for};
@@ -308,7 +308,7 @@ fn main() -> ExitCode {
     // A panic is reported in its seed's line.
     std::panic::set_hook(Box::new(|_| ()));
     if args.mutants {
-        return look_for_mutants(&args);
+        return search_for_mutants(&args);
     }
     let from = args.from.unwrap_or(1);
     let seeds = args

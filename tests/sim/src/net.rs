@@ -112,7 +112,7 @@ impl Net {
     }
 
     /// Whether nothing is cut anywhere.
-    pub(crate) fn is_whole(&self) -> bool {
+    pub(crate) fn is_healthy(&self) -> bool {
         self.cuts.is_empty()
     }
 

@@ -78,6 +78,13 @@ struct Sample {
     losses: u64,
 }
 
+/// A duration, and when it was measured.
+#[derive(Clone, Copy, Debug)]
+struct Measured {
+    ms: u64,
+    at: u64,
+}
+
 /// Tracks the liveness of one connection.
 #[derive(Debug)]
 pub struct Liveness {
@@ -87,8 +94,8 @@ pub struct Liveness {
     /// Nothing has been received since the last ping.
     awaiting: bool,
     resting: bool,
-    /// What a congested network adds to [`SILENT_MS`], and when that was measured.
-    grace: (u64, u64),
+    /// What a congested network adds to [`SILENT_MS`].
+    grace: Measured,
     full: bool,
     nearby_grace_ms: u64,
     sample: Sample,
@@ -101,8 +108,8 @@ pub struct Liveness {
     /// The volume's node timeout.
     timeout_ms: u64,
     alert_until: Option<u64>,
-    /// The longest recent round trip of a ping, and when it ended.
-    peak: (u64, u64),
+    /// The longest recent round trip of a ping.
+    peak: Measured,
 }
 
 impl Liveness {
@@ -114,7 +121,7 @@ impl Liveness {
             checked: now,
             awaiting: false,
             resting: false,
-            grace: (0, now),
+            grace: Measured { ms: 0, at: now },
             full: false,
             nearby_grace_ms: 0,
             sample: Sample {
@@ -126,7 +133,7 @@ impl Liveness {
             partial_since: None,
             timeout_ms: SILENT_MS,
             alert_until: None,
-            peak: (0, now),
+            peak: Measured { ms: 0, at: now },
         }
     }
 
@@ -159,8 +166,11 @@ impl Liveness {
             queued_at => {
                 self.carried_until = self.carried_until.max(queued_at.min(self.pinged));
                 let round_trip = self.heard.saturating_sub(queued_at);
-                if round_trip >= self.peak.0 || self.heard >= self.peak.1 + PEAK_LASTS_MS {
-                    self.peak = (round_trip, self.heard);
+                if round_trip >= self.peak.ms || self.heard >= self.peak.at + PEAK_LASTS_MS {
+                    self.peak = Measured {
+                        ms: round_trip,
+                        at: self.heard,
+                    };
                 }
             }
         }
@@ -216,8 +226,11 @@ impl Liveness {
         self.full = slow && stats.unacknowledged > stats.segment_bytes;
         let delay_ms = stats.rtt_ms + if lossy { LOSS_MS } else { 0 };
         let grace_ms = (4 * delay_ms.saturating_sub(TOLERATED_RTT_MS)).min(MAX_GRACE_MS);
-        if grace_ms >= self.grace.0 || now >= self.grace.1 + GRACE_LASTS_MS {
-            self.grace = (grace_ms, now);
+        if grace_ms >= self.grace.ms || now >= self.grace.at + GRACE_LASTS_MS {
+            self.grace = Measured {
+                ms: grace_ms,
+                at: now,
+            };
         }
         // A node whose disk hangs stops reading and sends keepalives. That is no backlog of the network's.
         let waiting = now >= self.carried_until + BACKLOG_MS;
@@ -237,7 +250,7 @@ impl Liveness {
     pub fn network(&self) -> Network {
         Network {
             full: self.full,
-            grace_ms: self.grace.0,
+            grace_ms: self.grace.ms,
         }
     }
 
@@ -246,18 +259,21 @@ impl Liveness {
     pub fn on_nearby(&mut self, now: u64, nearby: Network, held_back: impl FnOnce() -> bool) {
         self.nearby_grace_ms = nearby.grace_ms;
         if nearby.full && held_back() {
-            self.grace = (self.grace.0.max(HELD_BACK_GRACE_MS), now);
+            self.grace = Measured {
+                ms: self.grace.ms.max(HELD_BACK_GRACE_MS),
+                at: now,
+            };
         }
     }
 
     /// The silence after which the node counts as failed. It grows if the network has lately been congested.
     pub fn limit_ms(&self) -> u64 {
         let measured_ms = if self.alert_until.is_some() {
-            PEAK_FACTOR * self.peak.0
+            PEAK_FACTOR * self.peak.ms
         } else {
             SILENT_MS
         };
-        measured_ms.min(SILENT_MS).max(self.timeout_ms) + self.grace.0.max(self.nearby_grace_ms)
+        measured_ms.min(SILENT_MS).max(self.timeout_ms) + self.grace.ms.max(self.nearby_grace_ms)
     }
 
     /// Whether the link pings rarely, because nothing waits for the node.
@@ -300,7 +316,10 @@ impl Liveness {
             self.heard = now;
         } else if self.alert_until.is_some() && gap_ms > ALERT_PAUSE_MS {
             // The host is short of CPU, and a node may share it.
-            self.peak = (self.peak.0.max(gap_ms), now);
+            self.peak = Measured {
+                ms: self.peak.ms.max(gap_ms),
+                at: now,
+            };
         }
         self.checked = now;
         if now.saturating_sub(self.heard) >= self.limit_ms() {

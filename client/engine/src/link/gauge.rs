@@ -22,8 +22,9 @@ pub struct Gauge {
     is_local: bool,
     is_distant: bool,
     slow_until: u64,
-    /// The time of the last sample, and the bytes moved until then.
-    last: (u64, u64),
+    sampled_at: u64,
+    /// The bytes moved until `sampled_at`.
+    moved_bytes: u64,
 }
 
 impl Gauge {
@@ -33,13 +34,15 @@ impl Gauge {
             is_local,
             is_distant: stats.min_rtt_ms >= DISTANT_RTT_MS,
             slow_until: 0,
-            last: (now, 0),
+            sampled_at: now,
+            moved_bytes: 0,
         }
     }
 
     /// Takes in TCP's statistics, and the bytes received plus those acknowledged so far.
     pub fn on_sample(&mut self, now: u64, stats: &TcpStats, moved_bytes: u64) {
-        let (since, before) = std::mem::replace(&mut self.last, (now, moved_bytes));
+        let since = std::mem::replace(&mut self.sampled_at, now);
+        let before = std::mem::replace(&mut self.moved_bytes, moved_bytes);
         let moved = moved_bytes.saturating_sub(before);
         let rate = moved / now.saturating_sub(since).max(1);
         self.is_distant = stats.min_rtt_ms >= DISTANT_RTT_MS;
@@ -51,7 +54,7 @@ impl Gauge {
     }
 
     pub fn reach(&self) -> Reach {
-        if self.is_distant || self.last.0 < self.slow_until {
+        if self.is_distant || self.sampled_at < self.slow_until {
             Reach::Slow
         } else if self.is_local {
             Reach::Local

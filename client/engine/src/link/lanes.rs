@@ -25,6 +25,13 @@ struct Lane {
     unanswered: u64,
 }
 
+/// The period over which bulk traffic is counted.
+#[derive(Clone, Copy, Debug, Default)]
+struct Period {
+    since: u64,
+    bytes: u64,
+}
+
 /// The frames that are queued for one node. Times are in milliseconds.
 #[derive(Debug, Default)]
 pub struct Lanes {
@@ -39,8 +46,7 @@ pub struct Lanes {
     barriers: usize,
     held: Vec<Encoded>,
     unsent_bulk: u64,
-    /// The start of the current period, and its bulk bytes.
-    period: (u64, u64),
+    period: Period,
     /// While the link is busy: the end of the last period that kept it so.
     busy_at: Option<u64>,
 }
@@ -90,7 +96,7 @@ impl Lanes {
         let result = send(frames);
         let sent_bulk = self.unsent_bulk.min((before - frames.bytes()) as u64);
         self.unsent_bulk -= sent_bulk;
-        self.period.1 += sent_bulk;
+        self.period.bytes += sent_bulk;
         result
     }
 
@@ -106,7 +112,7 @@ impl Lanes {
     /// Records a reply other than a ping's. Returns true if held frames were queued.
     #[inline]
     pub fn on_reply(&mut self, lane: usize, kind: Kind, payload_bytes: usize) -> bool {
-        self.period.1 += bulk(payload_bytes);
+        self.period.bytes += bulk(payload_bytes);
         let unanswered = &mut self.lanes[lane].unanswered;
         *unanswered = unanswered.saturating_sub(kind.is_answered().into());
         if kind != Kind::Lane {
@@ -121,12 +127,15 @@ impl Lanes {
 
     /// Judges the recent traffic. Returns true if the link has just become busy.
     pub fn review(&mut self, now: u64) -> bool {
-        let (since, bytes) = self.period;
+        let Period { since, bytes } = self.period;
         if now < since + PERIOD_MS {
             return false;
         }
         let bytes = bytes * PERIOD_MS / (now - since);
-        self.period = (now, 0);
+        self.period = Period {
+            since: now,
+            bytes: 0,
+        };
         let begins = self.busy_at.is_none() && bytes >= WIDEN_BYTES && self.key.is_some();
         self.busy_at = match self.busy_at {
             Some(_) if bytes >= WIDEN_BYTES / 4 => Some(now),

@@ -12,7 +12,8 @@ use futures::future::select_all;
 use proto_base::id::{AttachId, ClusterId, NodeId, VolumeId};
 use proto_base::limits::MAX_LANES;
 use proto_frame::frame::{
-    Capabilities, Code, Encoded, FrameReader, Header, Kind, PeerRole, Reply, Request, recycle_sums,
+    Capabilities, Code, Encoded, FrameReader, Header, Kind, PeerRole, Reply, Request,
+    recycle_checksums,
 };
 use proto_frame::runtime::dial;
 use proto_frame::runtime::wire::{ReceiveError, Wire};
@@ -31,7 +32,8 @@ use crate::mirror::{Congestion, Reach};
 /// Timeout for connecting to one address, including the handshake.
 const CONNECT: Duration = Duration::from_millis(1_500);
 /// The first and the longest delay between connection attempts. The delay doubles each time.
-const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
+const FIRST_RETRY: Duration = Duration::from_millis(50);
+const MAX_RETRY: Duration = Duration::from_millis(500);
 /// How often a link with several lanes checks whether they are still needed.
 const LANES_POLL: Duration = Duration::from_millis(20);
 /// The delay after a failed attempt to connect more lanes.
@@ -116,8 +118,11 @@ impl LinkQueue {
         let request = request.for_peer(self.capabilities());
         let frame = request.encode_in(&mut self.heads.borrow_mut(), channel, attach, tag);
         self.push(frame);
-        if let Request::Write { sums, .. } = request {
-            recycle_sums(sums);
+        if let Request::Write {
+            sums: checksums, ..
+        } = request
+        {
+            recycle_checksums(checksums);
         }
     }
 
@@ -188,7 +193,7 @@ pub async fn run_as(tls: &Tls, config: LinkConfig, queue: &LinkQueue, events: &d
         volume,
         name: config.name,
     };
-    let mut pause = RETRY.0;
+    let mut pause = FIRST_RETRY;
     let mut last_error = String::new();
     loop {
         queue.moved.set(false);
@@ -204,7 +209,7 @@ pub async fn run_as(tls: &Tls, config: LinkConfig, queue: &LinkQueue, events: &d
             }) => {
                 tracing::debug!(node = %config.node, ?capabilities, "connected");
                 queue.capabilities.set(capabilities);
-                pause = RETRY.0;
+                pause = FIRST_RETRY;
                 last_error.clear();
                 let key = capabilities
                     .has(Capabilities::LANES)
@@ -240,7 +245,7 @@ pub async fn run_as(tls: &Tls, config: LinkConfig, queue: &LinkQueue, events: &d
         }
         events.down(config.node);
         tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(RETRY.1);
+        pause = (pause * 2).min(MAX_RETRY);
     }
 }
 

@@ -18,9 +18,9 @@ use super::phase::{FinalFlush, Phase};
 use super::range_lock::{LockOwner, Locks};
 use super::reconcile::Reconciler;
 use super::redefine::{Redefiner, SlotChange};
-use super::repair::{self, Equaliser, Load};
+use super::repair::{self, Compared, Equaliser, Load};
 use super::replay::ReplayBuffer;
-use super::replicas::{Purpose, Rejection, Replicas};
+use super::replicas::{Divergence, Purpose, Rejection, Replicas};
 use super::resync::Resync;
 use super::status;
 use super::step::Step;
@@ -29,6 +29,13 @@ use super::types::{
     Congestion, Desired, Event, FaultReason, Input, MirrorConfig, MirrorOp, MirrorStatus, Output,
     Proximity, SetDecision, StopReason,
 };
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum CloseOutcome {
+    /// No region is dirty.
+    Clean,
+    Unclean,
+}
 
 /// One mirror of an open volume. See the [module documentation](super).
 pub struct Mirror {
@@ -63,7 +70,7 @@ impl Mirror {
         let replicas = Replicas::new(now, &cfg);
         Self {
             volume_bytes: None,
-            phase: Phase::opening(now, false),
+            phase: Phase::opening(now),
             locks: Locks::default(),
             flusher: Flusher::new(),
             set: InSyncSet::new(&cfg, &replicas),
@@ -543,7 +550,7 @@ impl Mirror {
     fn advance_repair(&mut self, step: &mut Step) {
         for region in self.equaliser.take_regions_to_poll() {
             let (equaliser, mut cx) = self.equaliser();
-            if let Some((id, comparison)) = equaliser.poll(step, &mut cx, region) {
+            if let Some(Compared { id, comparison }) = equaliser.poll(step, &mut cx, region) {
                 self.foreground.on_compared(step, id, comparison);
             }
         }
@@ -661,7 +668,7 @@ impl Mirror {
             }
             (Purpose::Equalise(region), reply) => {
                 let (equaliser, mut cx) = self.equaliser();
-                if let Some((id, comparison)) =
+                if let Some(Compared { id, comparison }) =
                     equaliser.on_reply(step, &mut cx, region, slot, tag, reply)
                 {
                     self.foreground.on_compared(step, id, comparison);
@@ -854,11 +861,11 @@ impl Mirror {
         let written = self
             .foreground
             .regions_being_written()
-            .map(|region| (region, true));
-        let equalised = self
-            .equaliser
-            .regions_on(slot)
-            .map(|r| (r, self.reconciler.pending().contains(r)));
+            .map(|region| (region, Divergence::Stale));
+        let equalised = self.equaliser.regions_on(slot).map(|region| {
+            let is_pending = self.reconciler.pending().contains(region);
+            (region, Divergence::stale_if(is_pending))
+        });
         let serving = self.phase.is_serving();
         let in_doubt = written.chain(equalised);
         let Some(unanswered) = self.replicas.evict(step, slot, reason, serving, in_doubt) else {
@@ -1076,7 +1083,7 @@ impl Mirror {
     /// So does a proposal that is in doubt, because raft may still commit it (R2).
     fn reopen(&mut self, step: &mut Step) {
         if matches!(self.phase, Phase::Closing(_)) && self.replay.is_empty() {
-            return self.finish_close(step, false);
+            return self.finish_close(step, CloseOutcome::Unclean);
         }
         self.replicas.reset(step);
         self.locks = Locks::default();
@@ -1088,8 +1095,7 @@ impl Mirror {
         self.equaliser.reset();
         self.layers.reset();
         self.foreground.reset(step);
-        self.phase
-            .enter(Phase::opening(step.now, self.phase.is_closing()));
+        self.phase.enter(self.phase.reopening(step.now));
     }
 
     // ---- closing --------------------------------------------------------------------------------------------
@@ -1102,7 +1108,9 @@ impl Mirror {
         }
         match &mut self.phase {
             // There is nothing to replay. Dirty regions stay dirty.
-            Phase::Opening { .. } if self.replay.is_empty() => self.finish_close(step, false),
+            Phase::Opening { .. } if self.replay.is_empty() => {
+                self.finish_close(step, CloseOutcome::Unclean)
+            }
             Phase::Opening { then_close, .. } | Phase::Replaying { then_close, .. } => {
                 *then_close = true
             }
@@ -1145,13 +1153,20 @@ impl Mirror {
             self.replicas
                 .send(step, slot, Purpose::Detach, Request::Detach);
         }
-        self.finish_close(step, self.dirty.is_empty());
+        let outcome = if self.dirty.is_empty() {
+            CloseOutcome::Clean
+        } else {
+            CloseOutcome::Unclean
+        };
+        self.finish_close(step, outcome);
     }
 
-    fn finish_close(&mut self, step: &mut Step, clean: bool) {
+    fn finish_close(&mut self, step: &mut Step, outcome: CloseOutcome) {
         self.foreground.fail_withheld(step);
         self.phase.enter(Phase::Closed);
-        step.emit(Output::Closed { clean });
+        step.emit(Output::Closed {
+            clean: outcome == CloseOutcome::Clean,
+        });
     }
 
     fn stop(&mut self, step: &mut Step, reason: StopReason) {

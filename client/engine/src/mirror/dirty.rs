@@ -27,7 +27,7 @@ use super::limits;
 use super::mask::Mask;
 use super::reconcile::Reconciler;
 use super::region_set::RegionSet;
-use super::replicas::{Purpose, Replicas};
+use super::replicas::{Divergence, Purpose, Replicas};
 use super::step::Step;
 
 /// The bounds of the time that a region must be idle before its bit is cleared.
@@ -194,16 +194,17 @@ impl DirtyRegions {
 
     // ---- tracking -------------------------------------------------------------------------------------------
 
-    /// A change to `region` is about to be sent to `targets`. See [`Replicas::record_change`] for `stale`.
+    /// A change to `region` is about to be sent to `targets`. See [`Replicas::record_change`] for
+    /// `divergence`.
     pub fn begin_change(
         &mut self,
         replicas: &mut Replicas,
         region: RegionIndex,
         targets: Mask,
-        stale: bool,
+        divergence: Divergence,
     ) {
         self.mark(region);
-        replicas.record_change(region, targets, stale);
+        replicas.record_change(region, targets, divergence);
     }
 
     fn mark(&mut self, region: RegionIndex) {

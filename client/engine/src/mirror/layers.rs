@@ -43,6 +43,22 @@ impl Default for Stored {
     }
 }
 
+/// The pending change that is being sealed.
+#[derive(Clone, Copy, Debug)]
+struct PendingSeal {
+    version: u64,
+    stage: Sealing,
+}
+
+impl PendingSeal {
+    fn new(version: u64) -> Self {
+        Self {
+            version,
+            stage: Sealing::Draining,
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Sealing {
     Draining,
@@ -70,8 +86,7 @@ pub struct Layers {
     generation: Generation,
     /// See [`Catalogue::sealed`].
     required: u64,
-    /// The version of the pending change, and how far it has come.
-    sealing: Option<(u64, Sealing)>,
+    sealing: Option<PendingSeal>,
     /// As last reported.
     state: LayerState,
 }
@@ -113,7 +128,7 @@ impl Layers {
         let Some(catalogue) = self.next.take() else {
             return;
         };
-        self.sealing.take_if(|(version, _)| {
+        self.sealing.take_if(|PendingSeal { version, .. }| {
             catalogue
                 .pending
                 .is_none_or(|pending| pending.version != *version)
@@ -125,13 +140,15 @@ impl Layers {
     /// Switches to `generation` (S2), and begins to seal the pending change `version`.
     pub fn seal(&mut self, version: u64, generation: Generation) {
         self.generation = generation;
-        self.sealing = Some((version, Sealing::Draining));
+        self.sealing = Some(PendingSeal::new(version));
     }
 
     /// Every attach has ended, and with it a flush in flight.
     pub fn reset(&mut self) {
-        if let Some((_, stage @ Sealing::Flushing(_))) = &mut self.sealing {
-            *stage = Sealing::Draining;
+        if let Some(seal) = &mut self.sealing
+            && matches!(seal.stage, Sealing::Flushing(_))
+        {
+            seal.stage = Sealing::Draining;
         }
     }
 
@@ -139,14 +156,17 @@ impl Layers {
     pub fn on_forced_member(&mut self) {
         let unreported = self
             .sealing
-            .filter(|(version, _)| *version != self.state.sealed);
-        self.sealing = unreported.map(|(version, _)| (version, Sealing::Draining));
+            .filter(|seal| seal.version != self.state.sealed);
+        self.sealing = unreported.map(|seal| PendingSeal::new(seal.version));
     }
 
     /// The watermark that a replica needs in order to enter the in-sync set.
     pub fn watermark(&self) -> u64 {
         match self.sealing {
-            Some((version, Sealing::Raising)) => version,
+            Some(PendingSeal {
+                version,
+                stage: Sealing::Raising,
+            }) => version,
             _ => self.required,
         }
     }
@@ -322,7 +342,10 @@ impl Layers {
                 Room::DiskError => Some(Failure::TimedOut),
             };
         }
-        if let Some((version, Sealing::Raising)) = self.sealing
+        if let Some(PendingSeal {
+            version,
+            stage: Sealing::Raising,
+        }) = self.sealing
             && damaged.is_none()
             && to_raise.is_empty()
             && cx.set.allows_acknowledgements(cx.replicas)
@@ -343,7 +366,7 @@ impl Layers {
     /// 3. `Raising`: the watermarks rise. They come last, so that no crash leaves a watermark over a layer with lost
     ///    writes (S7).
     fn advance_sealing(&mut self, step: &mut Step, cx: &mut Context<impl Fn(Generation) -> bool>) {
-        let Some((_, stage)) = &mut self.sealing else {
+        let Some(PendingSeal { stage, .. }) = &mut self.sealing else {
             return;
         };
         let required = cx.set.required(cx.replicas);

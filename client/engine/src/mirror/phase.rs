@@ -64,10 +64,18 @@ impl Name {
 }
 
 impl Phase {
-    pub fn opening(now: u64, then_close: bool) -> Self {
+    pub fn opening(now: u64) -> Self {
         Self::Opening {
             opening: Opening::new(now),
-            then_close,
+            then_close: false,
+        }
+    }
+
+    /// The phase in which the mirror opens again. A close that was requested stays requested.
+    pub fn reopening(&self, now: u64) -> Self {
+        Self::Opening {
+            opening: Opening::new(now),
+            then_close: self.is_closing(),
         }
     }
 
@@ -177,11 +185,11 @@ mod tests {
 
     #[test]
     fn close_request_survives_a_reopening() {
-        let mut phase = Phase::opening(0, false);
+        let mut phase = Phase::opening(0);
         phase.enter(Phase::Serving);
         assert!(!phase.is_closing());
         phase.enter(Phase::Closing(FinalFlush::default()));
-        phase.enter(Phase::opening(1, phase.is_closing()));
+        phase.enter(phase.reopening(1));
         assert!(phase.is_closing() && !phase.runs_requests());
     }
 

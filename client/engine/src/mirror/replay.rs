@@ -34,7 +34,7 @@ use super::flush::Flusher;
 use super::in_sync::InSyncSet;
 use super::limits;
 use super::mask::Mask;
-use super::replicas::{Purpose, Replicas};
+use super::replicas::{Divergence, Purpose, Replicas};
 use super::step::Step;
 use super::types::Event;
 
@@ -299,7 +299,7 @@ impl Replay {
             let request = write.request();
             let targets = replicas.live();
             for region in regions_of(write.block, write.count) {
-                dirty.begin_change(replicas, region, targets, true);
+                dirty.begin_change(replicas, region, targets, Divergence::Stale);
             }
             replicas.send_write(step, targets, Purpose::Replay(self.next), request);
             self.in_flight.insert(self.next, targets);

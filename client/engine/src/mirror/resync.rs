@@ -22,7 +22,7 @@ use super::in_sync::InSyncSet;
 use super::mask::Mask;
 use super::reconcile::Reconciler;
 use super::region_set::RegionSet;
-use super::replicas::{Absence, JoinStage, Purpose, RegionLists, Replicas};
+use super::replicas::{Absence, Divergence, JoinStage, Purpose, RegionLists, Replicas};
 use super::step::Step;
 use super::types::Event;
 
@@ -232,8 +232,8 @@ impl Resync<'_> {
         let join = self.replicas[slot]
             .join_mut()
             .expect("the replica is joining");
-        for (region, stale) in backlog {
-            join.add_to_backlog(region, stale);
+        for (region, divergence) in backlog {
+            join.add_to_backlog(region, divergence);
         }
         step.log(Event::Joining {
             replica,
@@ -276,7 +276,7 @@ impl Resync<'_> {
         lists: &RegionLists,
         members: Mask,
         absence: Option<&Absence>,
-    ) -> Vec<(RegionIndex, bool)> {
+    ) -> Vec<(RegionIndex, Divergence)> {
         let unchanged = self.unchanged_regions(lists, members, absence);
         // A replica that lost its cache may be stale in any dirty region.
         let absence = absence.filter(|absence| !absence.lost_cache());
@@ -293,10 +293,8 @@ impl Resync<'_> {
             .filter(|region| lists.allocated.contains(*region) && !unchanged.contains(*region)))
         .filter(|region| absence.is_none_or(|absence| absence.may_differ(*region, suspect)))
         .map(|region| {
-            (
-                region,
-                absence.is_none_or(|absence| absence.is_stale(region)),
-            )
+            let is_stale = absence.is_none_or(|absence| absence.is_stale(region));
+            (region, Divergence::stale_if(is_stale))
         })
         .collect()
     }

@@ -14,10 +14,23 @@ use super::{LinkInput, Output, Source};
 use crate::mirror::ReplicaDef;
 
 /// The first and the longest wait of a query that no replica can answer. The wait doubles each time.
-const RETRY_MS: (u64, u64) = (5, 250);
+const FIRST_RETRY_MS: u64 = 5;
+const MAX_RETRY_MS: u64 = 250;
 
-/// The request's id, and a number that is never reused.
-pub(super) type QueryId = (u64, u64);
+/// Sorts by request, so that the queries of one request form a range.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct QueryId {
+    request: u64,
+    /// Never reused.
+    number: u64,
+}
+
+impl QueryId {
+    const MIN: Self = Self {
+        request: 0,
+        number: 0,
+    };
+}
 
 /// One mirror of one source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -96,13 +109,16 @@ pub(super) struct Queries {
 impl Queries {
     pub fn ask(&mut self, now: u64, request: u64, query: Query) {
         self.last_number += 1;
-        let id = (request, self.last_number);
+        let id = QueryId {
+            request,
+            number: self.last_number,
+        };
         let open = Open {
             query,
             opened_at: now,
             verdicts: BTreeMap::new(),
             is_scheduled: false,
-            delay_ms: RETRY_MS.0,
+            delay_ms: FIRST_RETRY_MS,
         };
         self.open.insert(id, open);
         self.schedule(id);
@@ -110,8 +126,9 @@ impl Queries {
 
     /// Drops all queries of a request.
     pub fn cancel(&mut self, request: u64) {
+        let id = |number| QueryId { request, number };
         self.open
-            .extract_if((request, 0)..=(request, u64::MAX), |_, _| true)
+            .extract_if(id(0)..=id(u64::MAX), |_, _| true)
             .for_each(drop);
         self.answered.retain(|(id, ..)| *id != request);
         if self.open.is_empty() {
@@ -153,7 +170,7 @@ impl Queries {
         }
         let due: Vec<_> = self
             .delayed
-            .extract_if(..(now + 1, (0, 0)), |_| true)
+            .extract_if(..(now + 1, QueryId::MIN), |_| true)
             .collect();
         for (_, id) in due {
             let Some(open) = self.open.get_mut(&id) else {
@@ -196,7 +213,7 @@ impl Queries {
             .open
             .iter()
             .filter(|(_, open)| open.opened_at <= since && is_silent(&open.query.target));
-        stalled.map(|(id, _)| id.0).collect()
+        stalled.map(|(id, _)| id.request).collect()
     }
 
     fn schedule(&mut self, id: QueryId) {
@@ -260,7 +277,7 @@ impl Queries {
 
     fn end(&mut self, id: QueryId, answer: Answer) {
         if let Some(open) = self.open.remove(&id) {
-            self.answered.push_back((id.0, open.query, answer));
+            self.answered.push_back((id.request, open.query, answer));
         }
     }
 
@@ -309,7 +326,7 @@ impl Queries {
             }
             _ => {
                 self.delayed.insert((now + open.delay_ms, id));
-                open.delay_ms = RETRY_MS.1.min(open.delay_ms * 2);
+                open.delay_ms = MAX_RETRY_MS.min(open.delay_ms * 2);
             }
         }
         true
@@ -322,17 +339,24 @@ fn fits(query: Query, reply: &Reply, has_origin: bool) -> bool {
         (_, Reply::Partial { absent, .. }) if !has_origin && *absent != [0; 4] => false,
         (
             ReaderQuery::Read { count, .. },
-            Reply::Read { block, sums, data }
+            Reply::Read {
+                block,
+                sums: checksums,
+                data,
+            }
             | Reply::Partial {
-                block, sums, data, ..
+                block,
+                sums: checksums,
+                data,
+                ..
             },
         ) => {
-            let is_whole =
-                sums.len() == count as usize && data.len() as u64 == u64::from(count) * BLOCK_SIZE;
-            let mut blocks = data.chunks(BLOCK_SIZE as usize).zip(sums).enumerate();
-            let is_intact =
-                blocks.all(|(at, (data, sum))| is_absent(reply, at) || block_sum(data) == *sum);
-            *block == query.block() && is_whole && is_intact
+            let has_valid_length = checksums.len() == count as usize
+                && data.len() as u64 == u64::from(count) * BLOCK_SIZE;
+            let mut blocks = data.chunks(BLOCK_SIZE as usize).zip(checksums).enumerate();
+            let is_intact = blocks
+                .all(|(at, (data, checksum))| is_absent(reply, at) || block_sum(data) == *checksum);
+            *block == query.block() && has_valid_length && is_intact
         }
         (
             ReaderQuery::Changes { .. } | ReaderQuery::Mapped { .. },

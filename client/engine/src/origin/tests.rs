@@ -112,7 +112,7 @@ impl Fake {
                     .clone()
                     .flat_map(|block| self.data(in_volume(block)))
                     .collect();
-                let sums = data.chunks(BLOCK_SIZE as usize).map(block_sum).collect();
+                let checksums = data.chunks(BLOCK_SIZE as usize).map(block_sum).collect();
                 data[0] ^= u8::from(fault == Some(Fault::Corrupts));
                 let mut absent = [0; 4];
                 for (at, block) in blocks.enumerate() {
@@ -122,13 +122,13 @@ impl Fake {
                 if absent == [0; 4] {
                     Reply::Read {
                         block,
-                        sums,
+                        sums: checksums,
                         data: data.into(),
                     }
                 } else {
                     Reply::Partial {
                         block,
-                        sums,
+                        sums: checksums,
                         data: data.into(),
                         absent,
                     }

@@ -171,7 +171,11 @@ impl SessionSupervisor {
             let cut_off_at = conditions.lease_until.max(self.opened_at) + LEASE_MS;
             let is_path = now < cut_off_at || !conditions.has_other_gateway;
             let was_offered = self.is_offered;
-            self.offer(is_path, out);
+            if is_path {
+                self.offer(out);
+            } else {
+                self.withdraw(out);
+            }
             if was_offered && !is_path {
                 out.push(SupervisorOutput::Hosts(HostAction::Disconnect));
             }
@@ -180,7 +184,7 @@ impl SessionSupervisor {
             };
         // Unexporting must end the hosts' sessions, even if a verify or scrub still needs the volume.
         } else if was_exported || conditions.want == Want::Nothing {
-            self.offer(false, out);
+            self.withdraw(out);
             self.phase = Phase::Closing {
                 deadline: now + CLOSE_TIMEOUT_MS,
             };
@@ -188,18 +192,22 @@ impl SessionSupervisor {
         }
     }
 
-    fn offer(&mut self, is_offered: bool, out: &mut Vec<SupervisorOutput>) {
-        if std::mem::replace(&mut self.is_offered, is_offered) != is_offered {
-            out.push(SupervisorOutput::Hosts(if is_offered {
-                HostAction::Offer
-            } else {
-                HostAction::Withdraw
-            }));
+    fn offer(&mut self, out: &mut Vec<SupervisorOutput>) {
+        if !self.is_offered {
+            self.is_offered = true;
+            out.push(SupervisorOutput::Hosts(HostAction::Offer));
+        }
+    }
+
+    fn withdraw(&mut self, out: &mut Vec<SupervisorOutput>) {
+        if self.is_offered {
+            self.is_offered = false;
+            out.push(SupervisorOutput::Hosts(HostAction::Withdraw));
         }
     }
 
     fn end(&mut self, end: SessionEnd, out: &mut Vec<SupervisorOutput>) {
-        self.offer(false, out);
+        self.withdraw(out);
         self.phase = Phase::Ended;
         out.push(SupervisorOutput::Ended(end));
     }

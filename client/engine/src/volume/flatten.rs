@@ -37,12 +37,19 @@ pub(super) enum Task {
 }
 
 #[derive(Debug)]
+struct Running {
+    task: Task,
+    /// The number of its steps in flight.
+    steps: usize,
+}
+
+#[derive(Debug)]
 pub(super) struct Flatten {
     /// The part of the origin whose mapped ranges are not known yet.
     unknown: Range<u64>,
     to_copy: VecDeque<Range<u64>>,
-    /// By id, each with the number of its steps in flight.
-    tasks: BTreeMap<u64, (Task, usize)>,
+    /// By id.
+    tasks: BTreeMap<u64, Running>,
     resume_at: u64,
     restore: Option<Restore>,
 }
@@ -116,7 +123,7 @@ impl Flatten {
         } else {
             MAX_BYTES
         };
-        let bytes = |(task, _): &(Task, usize)| match task {
+        let bytes = |running: &Running| match &running.task {
             Task::Check(range) | Task::Read(range) => range.end - range.start,
             Task::Map(_) => max_bytes,
         };
@@ -148,13 +155,19 @@ impl Flatten {
         } else {
             Task::Map(self.unknown.clone())
         };
-        self.tasks.insert(id, (task.clone(), 1));
+        self.tasks.insert(
+            id,
+            Running {
+                task: task.clone(),
+                steps: 1,
+            },
+        );
         Some(task)
     }
 
     /// The offset of the read with this id.
     pub fn offset_of(&self, id: u64) -> Option<u64> {
-        if let (Task::Read(range), _) = self.tasks.get(&id)? {
+        if let Task::Read(range) = &self.tasks.get(&id)?.task {
             Some(range.start)
         } else {
             None
@@ -177,12 +190,14 @@ impl Flatten {
     pub fn on_split(&mut self, id: u64, pieces: usize) {
         self.tasks
             .entry(id)
-            .and_modify(|(_, steps)| *steps = pieces);
+            .and_modify(|running| running.steps = pieces);
     }
 
     pub fn on_filled(&mut self, id: u64) {
-        self.tasks.entry(id).and_modify(|(_, steps)| *steps -= 1);
-        self.tasks.retain(|_, (_, steps)| *steps > 0);
+        self.tasks
+            .entry(id)
+            .and_modify(|running| running.steps -= 1);
+        self.tasks.retain(|_, running| running.steps > 0);
     }
 
     /// One piece of a check has ended. The volume may lack these ranges of it.
@@ -209,7 +224,8 @@ impl Flatten {
         let Some(restore) = &mut self.restore else {
             return false;
         };
-        if let Some((Task::Read(range), _)) = self.tasks.remove(&id)
+        if let Some(running) = self.tasks.remove(&id)
+            && let Task::Read(range) = running.task
             && !mutant::is(Mutant::RestoreSkipsDamage)
         {
             restore.damaged.push(range);
@@ -219,7 +235,7 @@ impl Flatten {
 
     /// A step of a task has failed, so all of it is repeated later.
     pub fn on_failed(&mut self, now: u64, id: u64) {
-        let Some((task, _)) = self.tasks.remove(&id) else {
+        let Some(Running { task, .. }) = self.tasks.remove(&id) else {
             return;
         };
         self.resume_at = now + RETRY_MS;

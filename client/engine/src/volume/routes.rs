@@ -11,10 +11,24 @@ use crate::mirror::{MirrorConfig, Reach};
 /// mirror uses the index plus this.
 const SECOND_CHANNEL: u32 = MAX_MIRRORS as u32;
 
+/// Where the frames of one replica slot go.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Route {
+    pub node: NodeId,
+    pub channel: u32,
+}
+
+/// One replica slot of one mirror.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SlotAddress {
+    pub mirror: usize,
+    pub slot: usize,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Routes {
     /// By mirror and slot.
-    slots: Vec<[Option<(NodeId, u32)>; MAX_REPLICAS]>,
+    slots: Vec<[Option<Route>; MAX_REPLICAS]>,
     linked: BTreeSet<NodeId>,
     reach: BTreeMap<NodeId, Reach>,
     /// The nodes on the owner's host.
@@ -40,14 +54,14 @@ impl Routes {
         let channel = channels
             .find(|channel| self.find(node, *channel).is_none())
             .expect("the range is endless");
-        self.slots[mirror][slot] = Some((node, channel));
+        self.slots[mirror][slot] = Some(Route { node, channel });
     }
 
     /// Returns the slot's node if no other slot uses it. It then counts as unlinked.
     pub fn remove(&mut self, mirror: usize, slot: usize) -> Option<NodeId> {
-        let (node, _) = self.slots[mirror][slot]
+        let Route { node, .. } = self.slots[mirror][slot]
             .take()
-            .filter(|(node, _)| !self.uses(*node))?;
+            .filter(|route| !self.uses(route.node))?;
         self.reach.remove(&node);
         self.local.remove(&node);
         self.linked.remove(&node);
@@ -55,20 +69,19 @@ impl Routes {
     }
 
     /// The node and channel of a slot in the definition.
-    pub fn of(&self, mirror: usize, slot: usize) -> (NodeId, u32) {
+    pub fn of(&self, mirror: usize, slot: usize) -> Route {
         self.slots[mirror][slot].expect("the slot is in the definition")
     }
 
     /// The mirror and slot that a reply belongs to.
-    pub fn find(&self, node: NodeId, channel: u32) -> Option<(usize, usize)> {
+    pub fn find(&self, node: NodeId, channel: u32) -> Option<SlotAddress> {
         let mirror = (channel % SECOND_CHANNEL) as usize;
-        Some((
-            mirror,
-            self.slots
-                .get(mirror)?
-                .iter()
-                .position(|route| *route == Some((node, channel)))?,
-        ))
+        let slot = self
+            .slots
+            .get(mirror)?
+            .iter()
+            .position(|route| *route == Some(Route { node, channel }))?;
+        Some(SlotAddress { mirror, slot })
     }
 
     /// The mirrors and slots on a node.
@@ -82,8 +95,12 @@ impl Routes {
         self.on(node).next().is_some()
     }
 
-    pub fn set_linked(&mut self, node: NodeId, linked: bool) {
-        if linked && self.uses(node) {
+    pub fn on_link_down(&mut self, node: NodeId) {
+        self.linked.remove(&node);
+    }
+
+    pub fn on_link_up(&mut self, node: NodeId) {
+        if self.uses(node) {
             self.linked.insert(node);
         } else {
             self.linked.remove(&node);
@@ -112,7 +129,7 @@ impl Routes {
     pub fn all(&self) -> impl Iterator<Item = (usize, usize, NodeId)> {
         let all = (0..self.slots.len())
             .flat_map(|mirror| (0..MAX_REPLICAS).map(move |slot| (mirror, slot)));
-        all.filter_map(|(mirror, slot)| Some((mirror, slot, self.slots[mirror][slot]?.0)))
+        all.filter_map(|(mirror, slot)| Some((mirror, slot, self.slots[mirror][slot]?.node)))
     }
 
     pub fn is_linked(&self, node: NodeId) -> bool {

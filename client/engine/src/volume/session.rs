@@ -1,237 +1,43 @@
 //! The state machine of an open volume: splits requests over the mirrors, merges their results, and enforces the
 //! lease (R3).
 
+mod interface;
 mod layers;
 mod payloads;
 mod zeroings;
 
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::sync::Arc;
 
 use bytes::Bytes;
-use proto_base::catalogue::{Catalogue, Report};
-use proto_base::id::{AttachId, BlockIndex, NodeId, RegionIndex, ReplicaId, SetVersion};
+use proto_base::id::{AttachId, BlockIndex, NodeId};
 use proto_base::limits::{BLOCK_SIZE, MAX_DISCARD_BLOCKS, MAX_QUERY_BLOCKS, MAX_REQUEST_BLOCKS};
 use proto_base::mutant::{self, Mutant};
-use proto_cluster::cluster::{QosOptions, Redefinition, WritePath};
+use proto_cluster::cluster::QosOptions;
 use proto_cluster::stats::ThrottleSample;
-use proto_frame::frame::{Header, Reply, Request};
+use proto_frame::frame::{Header, Reply};
 use rustc_hash::FxHashMap;
 
+pub use self::interface::{Ended, SessionInput, SessionOutput};
 use self::layers::OriginUse;
 use self::zeroings::{ZeroRequest, Zeroings};
 use super::distance::{Action, Distance};
 use super::flushes::FlushPolicy;
 use super::nearby::Surroundings;
-use super::offload::{Offload, Work};
+use super::offload::Offload;
 use super::progress::Progress;
-use super::routes::Routes;
+use super::routes::{Route, Routes, SlotAddress};
 use super::snapshot::Snapshots;
 use super::stripe::{Piece, Stripe};
 use super::throttle::{Submission, Throttle, extent};
 use crate::allocation::Allocation;
 use crate::block::{BlockOutcome, BlockRequest};
-use crate::crypt::{Encryption, Layer, VolumeKey};
+use crate::crypt::{Encryption, Layer};
 use crate::mirror::{
-    Comparison, Congestion, Desired, Event, Input, Mirror, MirrorConfig, MirrorOp, MirrorStatus,
-    OpOutcome, Output, Reach, SetDecision, StopReason,
+    Comparison, Input, Mirror, MirrorConfig, MirrorOp, MirrorStatus, OpOutcome, Output,
 };
 
 use crate::origin;
-
-/// An input to an open volume. The caller chooses each request's `id`, which must be unique among those in flight
-/// and below 2^63.
-#[derive(Clone, Debug)]
-pub enum SessionInput {
-    Submit {
-        id: u64,
-        request: BlockRequest,
-    },
-    /// Like `Submit`. Requesters get equal shares of the limits.
-    SubmitFor {
-        id: u64,
-        requester: u64,
-        request: BlockRequest,
-    },
-    /// A flush that reaches every replica, and so proves that no other session has attached (R3).
-    #[doc(hidden)]
-    Confirm {
-        id: u64,
-    },
-    /// Every later owner will write through during this session's lease, so flushes may leave out mirrors (R9).
-    #[doc(hidden)]
-    SkipIdleFlushes,
-    /// Replaces the limits on IOPS and bandwidth.
-    Limit(QosOptions),
-    /// Starts the throttled requests that are due; see [`VolumeSession::release_at`].
-    Release,
-    Abort {
-        id: u64,
-    },
-    /// See [`BlockDevice::query_allocation`](crate::block::BlockDevice::query_allocation).
-    Allocation {
-        id: u64,
-        bytes: Range<u64>,
-    },
-    /// Compares a region of a mirror across its replicas; with `repair`, equalises it.
-    Compare {
-        id: u64,
-        mirror: usize,
-        region: RegionIndex,
-        repair: bool,
-    },
-    LinkUp {
-        node: NodeId,
-    },
-    LinkDown {
-        node: NodeId,
-    },
-    /// The network delays the link to this node.
-    Congested {
-        node: NodeId,
-        congestion: Congestion,
-    },
-    /// What the link to this node is like. Until the first such input, writes to the node are not relayed.
-    Reach {
-        node: NodeId,
-        reach: Reach,
-    },
-    WritePath(WritePath),
-    #[doc(hidden)]
-    Surroundings(Surroundings),
-    /// The node's data plane has moved to another `host:port`.
-    Moved {
-        node: NodeId,
-        addr: String,
-    },
-    Reply {
-        node: NodeId,
-        channel: u32,
-        tag: u64,
-        attach: AttachId,
-        reply: Reply,
-    },
-    SetDecided {
-        mirror: usize,
-        decision: SetDecision,
-    },
-    /// What the metadata asks of each mirror, in stripe order.
-    Desire(Vec<Desired>),
-    Recover,
-    /// Limits the bytes per second that a resync of the volume compares.
-    LimitResync(Option<u64>),
-    /// The volume's committed size, and that of each mirror. See [`Input::Grow`].
-    Grow {
-        bytes: u64,
-        blocks: Vec<u64>,
-    },
-    /// Gives a locked session its key.
-    Unlock(Arc<VolumeKey>),
-    /// A committed catalogue. One that is not newer than the last is ignored.
-    #[doc(hidden)]
-    Catalogue(Arc<Catalogue>),
-    /// The answer to [`Report::Ready`]: all owners of the group are ready (S4).
-    #[doc(hidden)]
-    Switch {
-        version: u64,
-    },
-    /// The answer to [`Report::Switched`]: all of them have switched.
-    #[doc(hidden)]
-    Resume {
-        version: u64,
-    },
-    /// Where the volume's origin, and the origins below that, can be read.
-    #[doc(hidden)]
-    Sources(Vec<origin::Source>),
-    #[doc(hidden)]
-    Origin(origin::LinkInput),
-    /// The answer to a [`SessionOutput::Fetch`].
-    #[doc(hidden)]
-    Fetched(origin::Output),
-    /// The result of a [`SessionOutput::Work`].
-    #[doc(hidden)]
-    Worked {
-        id: u64,
-        pieces: Vec<Bytes>,
-    },
-    Close,
-    Tick,
-}
-
-/// An action for the volume's driver.
-#[derive(Clone, Debug)]
-pub enum SessionOutput {
-    Send {
-        node: NodeId,
-        channel: u32,
-        attach: AttachId,
-        tag: u64,
-        request: Request,
-    },
-    /// The request has ended, under a live lease.
-    Ended {
-        id: u64,
-        ended: Ended,
-    },
-    ProposeSet {
-        mirror: usize,
-        version: SetVersion,
-        members: Vec<ReplicaId>,
-        awaited: Vec<ReplicaId>,
-    },
-    /// Answer it with [`SessionInput::SetDecided`], like a proposed set.
-    ProposeRedefinition {
-        mirror: usize,
-        version: SetVersion,
-        members: Vec<ReplicaId>,
-        step: Redefinition,
-    },
-    /// The volume has its first replica on this node. Keep a link to this `host:port` from now on.
-    Connect {
-        node: NodeId,
-        addr: String,
-    },
-    /// The volume has no replica left on this node. Close the link.
-    Disconnect {
-        node: NodeId,
-    },
-    /// The caches of all of a mirror's replicas were lost, along with acknowledged writes (R8). `own` is set if this
-    /// session acknowledged some of them, and not only earlier sessions.
-    PowerOn {
-        mirror: usize,
-        own: bool,
-    },
-    Stop(StopReason),
-    /// Every mirror has closed.
-    Closed {
-        clean: bool,
-    },
-    Log {
-        mirror: usize,
-        event: Event,
-    },
-    /// Tell the cluster, under the session's epoch, until it has answered definitely.
-    #[doc(hidden)]
-    Report(Report),
-    #[doc(hidden)]
-    Origin(origin::LinkOutput),
-    #[doc(hidden)]
-    Fetch(origin::Fetch),
-    /// Run this on another thread.
-    #[doc(hidden)]
-    Work {
-        id: u64,
-        work: Work,
-    },
-}
-
-/// How a request ended.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ended {
-    Block(BlockOutcome),
-    Compared(Comparison),
-}
 
 /// A request whose parts are in flight.
 #[derive(Debug)]
@@ -282,6 +88,14 @@ struct Wanted {
 impl Wanted {
     /// For an operation that returns no data.
     const NOTHING: Self = Self { skip: 0, take: 0 };
+}
+
+/// Which mirrors a flush reaches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum FlushScope {
+    AllMirrors,
+    /// A mirror with nothing to flush is left out (R9).
+    SkipIdle,
 }
 
 /// A part that has not been submitted yet.
@@ -442,7 +256,7 @@ impl VolumeSession {
                 },
                 out,
             ),
-            SessionInput::Confirm { id } => self.flush(now, id, false, out),
+            SessionInput::Confirm { id } => self.flush(now, id, FlushScope::AllMirrors, out),
             SessionInput::SkipIdleFlushes => self.flushes.allow_skipping(),
             SessionInput::Limit(limits) => {
                 self.throttle.set(now, &limits);
@@ -482,11 +296,11 @@ impl VolumeSession {
                 );
             }
             SessionInput::LinkUp { node } => {
-                self.routes.set_linked(node, true);
+                self.routes.on_link_up(node);
                 self.for_node(now, node, out, |slot| Input::LinkUp { slot });
             }
             SessionInput::LinkDown { node } => {
-                self.routes.set_linked(node, false);
+                self.routes.on_link_down(node);
                 self.for_node(now, node, out, |slot| Input::LinkDown { slot });
             }
             SessionInput::Congested { node, congestion } => {
@@ -561,7 +375,7 @@ impl VolumeSession {
             SessionInput::Switch { version } => self.snapshots.on_switch(now, version),
             SessionInput::Resume { version } => self.snapshots.on_resume(version),
             SessionInput::Sources(sources) => self.on_sources(sources),
-            SessionInput::Origin(input) => self.origin.tell(origin::Input::Link(input)),
+            SessionInput::Origin(input) => self.origin.queue(origin::Input::Link(input)),
             SessionInput::Fetched(answer) => self.on_reader(now, answer, out),
             SessionInput::Worked { id, pieces } => self.on_worked(now, id, pieces, out),
             SessionInput::Close => {
@@ -591,7 +405,7 @@ impl VolumeSession {
                     mirror.rest_for(busy);
                 }
                 if self.snapshots.catalogue().origin.is_some() {
-                    self.origin.tell(origin::Input::Tick);
+                    self.origin.queue(origin::Input::Tick);
                 }
                 self.all(now, &Input::Tick, out);
             }
@@ -654,7 +468,7 @@ impl VolumeSession {
         reply: Reply,
         out: &mut Vec<SessionOutput>,
     ) {
-        if let Some((mirror, slot)) = self.routes.find(node, channel) {
+        if let Some(SlotAddress { mirror, slot }) = self.routes.find(node, channel) {
             self.mirrors[mirror].step_reply(now, slot, tag, attach, reply, &mut self.scratch);
             if !self.scratch.is_empty() {
                 self.apply_outputs(now, mirror, out);
@@ -783,7 +597,7 @@ impl VolumeSession {
                     tag,
                     request,
                 } => {
-                    let (node, channel) = self.routes.of(mirror, slot);
+                    let Route { node, channel } = self.routes.of(mirror, slot);
                     out.push(SessionOutput::Send {
                         node,
                         channel,
@@ -1038,14 +852,20 @@ impl VolumeSession {
             }
             BlockRequest::Flush => {
                 self.flushes.on_flush();
-                return self.flush(now, id, self.flushes.may_skip(), out);
+                let scope = if self.flushes.may_skip() {
+                    FlushScope::SkipIdle
+                } else {
+                    FlushScope::AllMirrors
+                };
+                return self.flush(now, id, scope, out);
             }
         }
         self.start(now, id, Pending::new(ops.len()), ops, out);
     }
 
     /// A flush that needs no mirror ends at once, but its reply still waits for the lease (R3).
-    fn flush(&mut self, now: u64, id: u64, may_skip: bool, out: &mut Vec<SessionOutput>) {
+    fn flush(&mut self, now: u64, id: u64, scope: FlushScope, out: &mut Vec<SessionOutput>) {
+        let may_skip = scope == FlushScope::SkipIdle;
         let is_needed =
             |mirror: &usize| !(may_skip && self.mirrors[*mirror].has_nothing_to_flush());
         let ops: Vec<PartOp> = (0..self.mirrors.len())
@@ -1204,7 +1024,7 @@ impl VolumeSession {
         let since = (!matches!(op, MirrorOp::Compare { .. })).then_some(now);
         let may_need_origin = self.snapshots.catalogue().version > 0
             && matches!(op, MirrorOp::Read { .. } | MirrorOp::Merge { .. });
-        let kept = may_need_origin.then(|| op.clone());
+        let for_retry = may_need_origin.then(|| op.clone());
         self.parts.insert(
             id,
             Part {
@@ -1213,7 +1033,7 @@ impl VolumeSession {
                 mirror,
                 wanted,
                 since,
-                op: kept,
+                op: for_retry,
                 is_aborted: false,
             },
         );

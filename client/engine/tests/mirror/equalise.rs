@@ -14,20 +14,20 @@ use super::rig::{Frame, Rig, replica_id};
 enum Past {
     Intact,
     /// Intact again: it lost its cache earlier, and its regions were reconciled since.
-    Settled,
+    Reconciled,
     Killed,
     PowerCut,
 }
-use Past::{Intact, Killed, PowerCut, Settled};
+use Past::{Intact, Killed, PowerCut, Reconciled};
 
 /// Takes over replicas in the given states, and returns what a read sees. `None` is a medium error.
-fn settle(found: [(Past, Block); 3]) -> Option<u8> {
+fn reconcile(found: [(Past, Block); 3]) -> Option<u8> {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     for (replica, (past, block)) in rig.replicas.iter_mut().zip(found) {
         match past {
             Intact => {}
-            Settled => replica.kept = false,
+            Reconciled => replica.kept = false,
             Killed => replica.kill(),
             PowerCut => replica.cut_power(),
         }
@@ -95,7 +95,7 @@ fn repair_source_after_take_over_depends_on_what_each_replica_lost() {
             Some(2),
         ),
         (
-            [(Killed, bad(1)), (Settled, good(2)), (Killed, bad(1))],
+            [(Killed, bad(1)), (Reconciled, good(2)), (Killed, bad(1))],
             Some(2),
         ),
         (
@@ -121,7 +121,7 @@ fn repair_source_after_take_over_depends_on_what_each_replica_lost() {
         ),
     ] {
         assert_eq!(
-            settle(found.clone()),
+            reconcile(found.clone()),
             right,
             "{:?}",
             found.map(|(past, b)| (past, b.data[0], b.bad))
@@ -149,7 +149,7 @@ fn awaited_replica_is_trusted_only_if_it_lost_nothing() {
                     (others, Block::good(2))
                 };
                 match past {
-                    Intact | Settled => {}
+                    Intact | Reconciled => {}
                     Killed => rig.replicas[slot].kill(),
                     PowerCut => rig.replicas[slot].cut_power(),
                 }
@@ -347,11 +347,11 @@ fn scrub_counts_only_its_own_repairs() {
     for slot in 0..3 {
         rig.replicas[slot].blocks.insert(3, Block::bad(7));
     }
-    let looked = rig.compare(0, false);
+    let comparison = rig.compare(0, false);
     assert_eq!(
         (
-            rig.compared(looked).differ.len(),
-            rig.compared(looked).repaired
+            rig.compared(comparison).differ.len(),
+            rig.compared(comparison).repaired
         ),
         (1, 0)
     );
@@ -1199,7 +1199,7 @@ fn block_marked_bad_cannot_confirm_another_copy() {
         ..Block::bad(1)
     };
     assert_eq!(
-        settle([
+        reconcile([
             (Killed, Block::bad(2)),
             (Killed, Block::bad(1)),
             (Killed, marked_bad)

@@ -73,7 +73,7 @@ pub struct Replica {
     /// The last restart lost no data.
     pub kept: bool,
     /// A kill now would lose no data either.
-    whole: bool,
+    cache_intact: bool,
     pub rebuilt: bool,
     pub flushed: FlushNo,
 }
@@ -96,7 +96,7 @@ impl Replica {
             told: false,
             accounted: false,
             kept: true,
-            whole: true,
+            cache_intact: true,
             rebuilt: false,
             flushed: FlushNo(0),
         }
@@ -131,13 +131,13 @@ impl Replica {
                 .is_none_or(|disk| disk.data != held.data);
         }
         self.restart();
-        self.kept = self.whole;
+        self.kept = self.cache_intact;
     }
 
     /// It restarts with what is on its disk.
     pub fn cut_power(&mut self) {
         self.kept = false;
-        self.whole = false;
+        self.cache_intact = false;
         self.blocks = self.disk.clone();
         self.restart();
     }
@@ -154,7 +154,7 @@ impl Replica {
         *self = Self {
             rebuilt: true,
             kept: false,
-            whole: false,
+            cache_intact: false,
             ..Self::new(self.id, self.size)
         };
         self.dirty = (0..self.regions()).map(|r| (r, FlushNo(0))).collect();
@@ -221,20 +221,20 @@ impl Replica {
                             .map_or(zeroes.clone(), |b| b.data.clone())
                     })
                     .collect();
-                let sums = data.iter().map(|d| block_sum(d)).collect();
+                let checksums = data.iter().map(|d| block_sum(d)).collect();
                 return Reply::Read {
                     block: *block,
-                    sums,
+                    sums: checksums,
                     data: data.concat().into(),
                 };
             }
             Request::Write {
                 block,
                 fua,
-                sums,
+                sums: checksums,
                 data,
             } => {
-                for i in 0..sums.len() {
+                for i in 0..checksums.len() {
                     let data = data.slice(i * BLOCK_SIZE as usize..(i + 1) * BLOCK_SIZE as usize);
                     self.change(
                         block.0 + i as u64,
@@ -244,7 +244,7 @@ impl Replica {
                         }),
                     );
                 }
-                self.make_durable(*fua, *block, sums.len() as u32);
+                self.make_durable(*fua, *block, checksums.len() as u32);
             }
             Request::WriteZeroes { block, count, .. } | Request::Discard { block, count } => {
                 for b in block.0..block.0 + u64::from(*count) {
@@ -308,7 +308,7 @@ impl Replica {
                 for e in entries.iter() {
                     self.suspect.remove(&e.region.0);
                 }
-                self.whole |= self.suspect.is_empty();
+                self.cache_intact |= self.suspect.is_empty();
             }
             Request::MarkAllDirty => {
                 self.dirty = (0..self.regions()).map(|r| (r, self.flushed)).collect()
@@ -331,18 +331,18 @@ impl Replica {
             Request::Hashes { block, count, key } => {
                 let hash = |b: u64| {
                     let held = self.blocks.get(&b);
-                    let sum = held
+                    let checksum = held
                         .map_or_else(|| block_sum(&filled(0)), |b| block_sum(&b.data))
                         .to_le_bytes();
                     BlockHash {
-                        hash: std::array::from_fn(|i| key[i] ^ sum[i % 4]),
+                        hash: std::array::from_fn(|i| key[i] ^ checksum[i % 4]),
                         intact: held.is_none_or(|b| !b.bad),
                         readable: held.is_none_or(|b| !b.marked_bad && !b.unreadable),
                         allocated: held.is_some(),
                         absent: false,
                         sum: match held {
                             Some(b) if b.bad && !b.unreadable => KnownSum::Lost,
-                            _ => KnownSum::Is(u32::from_le_bytes(sum)),
+                            _ => KnownSum::Is(u32::from_le_bytes(checksum)),
                         },
                     }
                 };

@@ -421,7 +421,7 @@ impl Rig {
     }
 
     /// Whether all replicas are in sync and identical, no request is open and no region is dirty.
-    pub fn is_whole(&self) -> bool {
+    pub fn is_healthy(&self) -> bool {
         let status = self.mirror.status();
         let blocks: BTreeSet<u64> = self
             .replicas
@@ -458,7 +458,7 @@ impl Rig {
             self.up(s);
         }
         for _ in 0..60 {
-            if self.is_whole() {
+            if self.is_healthy() {
                 return;
             }
             self.run(1_000);
@@ -469,7 +469,7 @@ impl Rig {
             .map(|r| (&r.dirty, &r.suspect, r.blocks.len()))
             .collect();
         panic!(
-            "not whole: {:?}\nopen {:?}\ndirty {dirty:?}",
+            "not healthy: {:?}\nopen {:?}\ndirty {dirty:?}",
             self.mirror.status(),
             self.open.keys()
         );
@@ -479,10 +479,10 @@ impl Rig {
 
     /// Corrupts a block on the only in-sync replica, and makes its disk refuse a write to another block. Checks that
     /// the corrupt block still gives an error after the region is reconciled.
-    pub fn must_report_corruption(&mut self, slot: usize, block: u64, beside: u64) {
+    pub fn must_report_corruption(&mut self, slot: usize, block: u64, neighbour: u64) {
         self.replicas[slot].blocks.insert(block, Block::bad(66));
         self.refuse(slot, Kind::Write, Code::NoSpace);
-        self.write(beside, 8);
+        self.write(neighbour, 8);
         self.heal(slot, Kind::Write);
         let read = self.read(block);
         self.run(1_000);

@@ -541,7 +541,7 @@ fn first_replicas_back_do_not_reconcile_what_the_others_may_hold() {
 }
 
 /// Replica 0, which two regions were waiting for, is back, and the first region has been reconciled.
-fn half_settled() -> Rig {
+fn half_reconciled() -> Rig {
     let mut rig = orphan(0);
     rig.run(10_000);
     for slot in 0..3 {
@@ -558,7 +558,7 @@ fn half_settled() -> Rig {
 
 #[test]
 fn reconciled_and_rewritten_region_is_not_taken_from_the_awaited_replica() {
-    let mut rig = half_settled();
+    let mut rig = half_reconciled();
     let read = rig.read(7);
     rig.run(100);
     assert_eq!(rig.got(read), Some(2));
@@ -1024,7 +1024,7 @@ fn forced_recovery_adopts_the_replica_that_left_last() {
 
 #[test]
 fn replica_that_missed_writes_is_not_a_source_when_a_refused_write_is_reconciled() {
-    let mut rig = half_settled();
+    let mut rig = half_reconciled();
     rig.run(100);
     rig.down(0);
     let write = rig.write(7, 3);

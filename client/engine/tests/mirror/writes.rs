@@ -651,7 +651,7 @@ fn joining_replica_listed_before_a_refused_write_is_equalised_there() {
 }
 
 /// The only in-sync disk has refused a write that a replica about to enter the set completed.
-fn full_beside_one_with_room() -> (Rig, u64) {
+fn one_full_replica_and_one_with_room() -> (Rig, u64) {
     let mut rig = Rig::new(2);
     rig.down(1);
     rig.write(300, 7);
@@ -668,7 +668,7 @@ fn full_beside_one_with_room() -> (Rig, u64) {
 
 #[test]
 fn replica_with_free_space_takes_over_when_all_in_sync_disks_are_full() {
-    let (mut rig, write) = full_beside_one_with_room();
+    let (mut rig, write) = one_full_replica_and_one_with_room();
     assert_eq!(
         (rig.ended.get(&write), rig.members()),
         (None, vec![0]),
@@ -682,7 +682,7 @@ fn replica_with_free_space_takes_over_when_all_in_sync_disks_are_full() {
 
 #[test]
 fn closing_mirror_does_not_wait_for_a_replica_with_free_space() {
-    let (mut rig, write) = full_beside_one_with_room();
+    let (mut rig, write) = one_full_replica_and_one_with_room();
     rig.step(Input::Close);
     assert_eq!(rig.ended.get(&write), Some(&OpOutcome::NoSpace));
     rig.heal(1, Kind::Flush);

@@ -33,6 +33,19 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 /// Attaches per connection. Further ones are answered `Busy`.
 pub(super) const MAX_CHANNELS: usize = 256;
 
+/// Identifies a request in flight on one link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) struct RequestKey {
+    channel: u32,
+    tag: u64,
+}
+
+impl RequestKey {
+    pub(super) fn new(channel: u32, tag: u64) -> Self {
+        Self { channel, tag }
+    }
+}
+
 /// A connection that has completed its handshake.
 pub(super) struct Conn {
     pub(super) id: ConnId,
@@ -42,8 +55,8 @@ pub(super) struct Conn {
     sender: Sender,
     out: RefCell<Outgoing>,
     heartbeat: RefCell<Heartbeat>,
-    /// Payload bytes of each large request in flight, by channel and tag.
-    large: RefCell<BTreeMap<(u32, u64), usize>>,
+    /// Payload bytes of each large request in flight.
+    large: RefCell<BTreeMap<RequestKey, usize>>,
     large_bytes: Cell<usize>,
     wake: Notify,
     closing: Cell<bool>,
@@ -82,10 +95,10 @@ impl Conn {
     }
 
     /// Queues a reply; [`flush`](Self::flush) sends it.
-    pub(super) fn push(&self, header: (u32, u64), frame: Encoded) {
+    pub(super) fn push(&self, request: RequestKey, frame: Encoded) {
         let might_read = self.may_read();
         if !self.large.borrow().is_empty()
-            && let Some(bytes) = self.large.borrow_mut().remove(&header)
+            && let Some(bytes) = self.large.borrow_mut().remove(&request)
         {
             self.large_bytes.set(self.large_bytes.get() - bytes);
         }
@@ -113,11 +126,11 @@ impl Conn {
             Request::Payload { .. } => return,
             _ => header.payload_len as usize,
         };
-        self.count_bytes((header.channel, header.tag), bytes);
+        self.count_bytes(RequestKey::new(header.channel, header.tag), bytes);
     }
 
-    /// Counts the payload of the request with this channel and tag, until it is answered.
-    pub(super) fn count_bytes(&self, request: (u32, u64), bytes: usize) {
+    /// Counts the payload of the request until it is answered.
+    pub(super) fn count_bytes(&self, request: RequestKey, bytes: usize) {
         if bytes >= MIN_COUNTED_BYTES {
             // A correct gateway never reuses a tag in flight. Duplicates count once.
             let before = self
@@ -310,7 +323,10 @@ mod tests {
             code: proto_frame::frame::Code::Busy,
             block: 0,
         };
-        conn.push((1, 0), refused.encode(1, AttachId::default(), 0));
+        conn.push(
+            RequestKey::new(1, 0),
+            refused.encode(1, AttachId::default(), 0),
+        );
         conn.flush();
         assert!(conn.may_read());
         tokio::time::timeout(Duration::from_secs(5), conn.wake.notified())
@@ -327,7 +343,10 @@ mod tests {
             &read,
         );
         for tag in 0..32 {
-            conn.push((1, tag), refused.encode(1, AttachId::default(), tag));
+            conn.push(
+                RequestKey::new(1, tag),
+                refused.encode(1, AttachId::default(), tag),
+            );
         }
         assert_eq!(conn.large_bytes.get(), 0);
     }
@@ -357,7 +376,10 @@ mod tests {
             data,
         };
         for tag in 0..32 {
-            conn.push((1, tag), answer.encode(1, AttachId::default(), tag));
+            conn.push(
+                RequestKey::new(1, tag),
+                answer.encode(1, AttachId::default(), tag),
+            );
         }
         assert!(!conn.may_read());
     }

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use super::copy_window::{CopyWindow, Due, REPLY_TIMEOUT_MS};
 use super::shard::{CopyEnded, ReplicaCell, Shard};
 use super::{Trust, now_ms};
-use crate::replica::{CopyError, CopyToken, MAX_COPIES_OUT};
+use crate::replica::{CopyError, CopyToken, MAX_COPIES_IN_FLIGHT};
 
 /// The timeout for connecting to one address, including the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -33,7 +33,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// An idle connection is closed after this time.
 const IDLE: Duration = Duration::from_secs(30);
 /// Copies queued or in flight to one peer, for all mirrors of a volume. Further ones fail as unreachable.
-const MAX_COPIES: usize = MAX_MIRRORS * MAX_COPIES_OUT;
+const MAX_COPIES: usize = MAX_MIRRORS * MAX_COPIES_IN_FLIGHT;
 /// Copies are batched into writes of up to this many bytes, because most are a single block.
 const BATCH_BYTES: usize = 64 << 10;
 
@@ -58,10 +58,17 @@ pub(super) struct Peer {
     wake: Notify,
 }
 
+/// Each volume has its own connection to another node.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct PeerKey {
+    addr: String,
+    volume: VolumeId,
+}
+
 /// The peers of a shard.
 #[derive(Default)]
 pub(super) struct Peers {
-    peers: BTreeMap<(String, VolumeId), Rc<Peer>>,
+    peers: BTreeMap<PeerKey, Rc<Peer>>,
 }
 
 impl Peers {
@@ -77,7 +84,10 @@ impl Peers {
         token: CopyToken,
         request: Request,
     ) -> bool {
-        let key = (to.addr.clone(), volume);
+        let key = PeerKey {
+            addr: to.addr.clone(),
+            volume,
+        };
         let peer = self.peers.entry(key.clone()).or_insert_with(|| {
             let peer = Rc::<Peer>::default();
             tokio::task::spawn_local(run(shard.clone(), cluster, key, peer.clone()));
@@ -99,7 +109,7 @@ impl Peers {
         true
     }
 
-    fn forget(&mut self, key: &(String, VolumeId)) {
+    fn forget(&mut self, key: &PeerKey) {
         self.peers.remove(key);
     }
 }
@@ -153,9 +163,9 @@ pub(super) async fn connect(
 }
 
 /// Connects, and sends until the connection is idle or fails. Then fails the remaining copies.
-async fn run(shard: Shard, cluster: ClusterId, key: (String, VolumeId), peer: Rc<Peer>) {
-    let addr = &key.0;
-    let volume = key.1;
+async fn run(shard: Shard, cluster: ClusterId, key: PeerKey, peer: Rc<Peer>) {
+    let addr = &key.addr;
+    let volume = key.volume;
     let trust = shard.trust();
     let ended = async {
         let Connected {

@@ -25,6 +25,7 @@ use super::shard::{self, Command, Failed, How, ShardConfig, Sweeps};
 use super::{Trust, server, thread_of};
 use crate::lvm::Placed;
 use crate::lvm::tags::Owner;
+pub use crate::released::{is_unmade, made_as};
 use crate::replica::layout::{Layout, PAGE};
 use crate::replica::{Create, DiskIo, OpenError, ReplicaIds};
 use crate::store::{
@@ -306,12 +307,12 @@ impl DataPlane {
         } else {
             Create::Clean
         };
-        let create = made_as(found, new);
+        let create = creation_mode(found, new);
         if !found.meta {
             return self.format_and_open(&spec, files, create).await;
         }
         match self.open(&spec, files.clone(), How::Open).await {
-            Err(ReplicaProblem::Open { error, .. }) if is_unmade(&error) => {
+            Err(ReplicaProblem::Open { error, .. }) if holds_no_replica(&error) => {
                 self.format_and_open(&spec, files, create).await
             }
             other => other,
@@ -362,7 +363,7 @@ impl DataPlane {
             .files(spec, Purpose::Open { may_rebuild })
             .await?;
         // A recreated replica reports its loss at each attach until it has been resynchronised in full (R6).
-        let create = made_as(found, Create::Lost);
+        let create = creation_mode(found, Create::Lost);
         let error = if found.meta {
             match self
                 .open(spec, at_stored_size(&files, spec).await?, How::Open)
@@ -375,7 +376,7 @@ impl DataPlane {
             OpenError::NoSuperblock { empty: true }
         };
         match error {
-            error if may_rebuild && is_unmade(&error) => {
+            error if may_rebuild && holds_no_replica(&error) => {
                 tracing::error!(replica = %spec.replica, pool = %spec.pool, %error,
                     "the replica's metadata is lost; recreating it for a resync");
                 if create == Create::Lost {
@@ -712,7 +713,7 @@ async fn remove_leftover_area(files: &ReplicaFiles) {
 }
 
 /// How to create a replica that has no metadata. Existing data is kept, but not trusted.
-pub fn made_as(found: Found, otherwise: Create) -> Create {
+pub(crate) fn creation_mode(found: Found, otherwise: Create) -> Create {
     if found.data {
         Create::Rebuilt
     } else {
@@ -721,7 +722,7 @@ pub fn made_as(found: Found, otherwise: Create) -> Create {
 }
 
 /// Whether the files hold no replica, or only remains that are safe to overwrite.
-pub fn is_unmade(error: &OpenError) -> bool {
+pub(crate) fn holds_no_replica(error: &OpenError) -> bool {
     matches!(
         error,
         OpenError::NoSuperblock { .. } | OpenError::Truncated { .. }

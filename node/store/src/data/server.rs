@@ -120,10 +120,10 @@ async fn read_handshake(
     threads: &[mpsc::Sender<Command>],
 ) -> Result<(), HandshakeError> {
     proto_frame::runtime::socket::tune(&socket)?;
-    let (mut greeting, identity) = trust.tls.accept_for_frames(socket).await?;
+    let (mut handshake, identity) = trust.tls.accept_for_frames(socket).await?;
     let (header, request) = loop {
-        greeting.receive().await?;
-        if let Some(header) = greeting.reader.peek()? {
+        handshake.receive().await?;
+        if let Some(header) = handshake.reader.peek()? {
             if header.kind != Kind::Hello || header.is_reply {
                 return Err(HandshakeError::NotHello(header.kind));
             }
@@ -131,7 +131,7 @@ async fn read_handshake(
                 return Err(FrameError::Malformed("handshake").into());
             }
         }
-        if let Some(request) = greeting.reader.request()? {
+        if let Some(request) = handshake.reader.request()? {
             break request;
         }
     };
@@ -145,12 +145,12 @@ async fn read_handshake(
         return Err(HandshakeError::NotHello(header.kind));
     };
     if let Err(denied) = trust.authorise(&identity, role, &name) {
-        refuse(greeting, &header, &Rejection::from(&denied).reply()).await;
+        refuse(handshake, &header, &Rejection::from(&denied).reply()).await;
         return Err(HandshakeError::Denied(denied));
     }
     if theirs != cluster {
         refuse(
-            greeting,
+            handshake,
             &header,
             &Reply::Failed {
                 kind: Kind::Hello,
@@ -170,7 +170,7 @@ async fn read_handshake(
         tag: header.tag,
     };
     let adopt = Command::Adopt {
-        wire: greeting.into_wire()?,
+        wire: handshake.into_wire()?,
         hello,
         identity,
     };
@@ -184,8 +184,8 @@ async fn read_handshake(
 }
 
 /// Tells the peer why it is refused, if it still listens.
-async fn refuse(mut greeting: Greeting, hello: &Header, reply: &Reply) {
-    let _ = greeting
+async fn refuse(mut handshake: Greeting, hello: &Header, reply: &Reply) {
+    let _ = handshake
         .send(
             reply
                 .encode(hello.channel, AttachId::default(), hello.tag)

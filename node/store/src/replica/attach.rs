@@ -14,11 +14,11 @@ use proto_base::mutant::{self, Mutant};
 use proto_frame::frame::{Code, Kind, Reply};
 
 use super::interface::ConnId;
-use super::ops::MAX_COPIES_OUT;
+use super::ops::MAX_COPIES_IN_FLIGHT;
 use super::requests::Origin;
 
 /// Limit on concurrent incoming copies from peers. Further copies are refused with `Busy`.
-pub(super) const MAX_INCOMING_COPIES: usize = (MAX_REPLICAS - 1) * MAX_COPIES_OUT;
+pub(super) const MAX_INCOMING_COPIES: usize = (MAX_REPLICAS - 1) * MAX_COPIES_IN_FLIGHT;
 
 /// Why a request is refused before it starts.
 #[derive(Clone, Copy, Debug)]

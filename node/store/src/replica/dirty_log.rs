@@ -108,7 +108,7 @@ pub(super) enum Waiter {
     /// An update of the history.
     History,
     /// Nothing waits, but the pass must run.
-    Nobody,
+    Background,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -280,8 +280,8 @@ impl DirtyLog {
 
     /// Lets the next pass run without a waiter. Something must be queued for it.
     fn want_pass(&mut self) {
-        if !self.queued.waiters.contains(&Waiter::Nobody) {
-            self.queued.waiters.push(Waiter::Nobody);
+        if !self.queued.waiters.contains(&Waiter::Background) {
+            self.queued.waiters.push(Waiter::Background);
         }
     }
 
@@ -442,7 +442,7 @@ impl DirtyLog {
     /// Queues superblocks that record a clean stop, once. The replica must not change a block afterwards.
     pub(super) fn store_clean_stop(&mut self) {
         if !std::mem::replace(&mut self.has_stopped, true) {
-            self.store_superblock(Waiter::Nobody);
+            self.store_superblock(Waiter::Background);
         }
     }
 

@@ -145,7 +145,7 @@ impl PageCodec {
         layout::encode_map(out, index, ReplicaId(id), map);
         let page = &mut out[start..];
         for word in 0..MAP_WORDS {
-            let bad = ones(map.unverified[word]).filter(|bit| map.is_disowned(word * 64 + bit));
+            let bad = ones(map.unverified[word]).filter(|bit| map.is_marked_bad(word * 64 + bit));
             let marks = bad.fold(map.explicit_zero[word], |marks, bit| marks | 1 << bit);
             page[MARKS + word * 8..][..8].copy_from_slice(&marks.to_le_bytes());
         }
@@ -165,7 +165,7 @@ impl PageCodec {
         if !layout::is_intact(page, PageKind::Map, index, ReplicaId(id)) {
             if !mutant::is(Mutant::OldContentsTrusted) {
                 for block in 0..MAP_BLOCKS as usize {
-                    map.disown(block);
+                    map.mark_bad(block);
                 }
             }
             return (map, damaged);
@@ -183,7 +183,7 @@ impl PageCodec {
             let marks = word_at(MARKS + word * 8);
             map.explicit_zero[word] = marks & !map.allocated[word];
             for bit in ones(marks & map.allocated[word]) {
-                map.disown(word * 64 + bit);
+                map.mark_bad(word * 64 + bit);
             }
         }
         (map, damaged)

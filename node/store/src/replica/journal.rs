@@ -227,11 +227,11 @@ impl Journal {
         self.versions += 1;
         let number = self.current;
         let oldest = self.oldest;
-        let whole = self.intact;
+
         let page = JournalPage {
             number,
             oldest,
-            whole,
+            whole: self.intact,
             records: self.records.clone(),
         };
         let slot = number % JOURNAL_PAGES * 2 + version % 2;

@@ -28,7 +28,7 @@ pub const JOURNAL_SLOTS: u64 = JOURNAL_PAGES * 2;
 /// Records in a page of the allocation journal.
 pub const JOURNAL_RECORDS: usize = (PAGE as usize - HEADER - JOURNAL_HEADER) / JOURNAL_RECORD_BYTES;
 
-/// The checksum value that marks an unverified block as bad. See [`MapPage::disown`].
+/// The checksum value that marks an unverified block as bad. See [`MapPage::mark_bad`].
 pub(super) const BAD_CHECKSUM: u32 = u32::MAX;
 
 const HEADER: usize = 64;
@@ -154,8 +154,8 @@ impl MapPage {
         bit(&self.unverified, i)
     }
     /// Allocates block `i` with this checksum.
-    pub fn set(&mut self, i: usize, sum: u32) {
-        self.sums[i] = sum;
+    pub fn set(&mut self, i: usize, checksum: u32) {
+        self.sums[i] = checksum;
         self.explicit_zero[i / 64] &= !(1 << (i % 64));
         self.allocated[i / 64] |= 1 << (i % 64);
         self.unverified[i / 64] &= !(1 << (i % 64));
@@ -179,23 +179,27 @@ impl MapPage {
     }
 
     /// Marks block `i` as unverified.
-    pub fn distrust(&mut self, i: usize) {
+    pub(crate) fn mark_unverified(&mut self, i: usize) {
         self.explicit_zero[i / 64] &= !(1 << (i % 64));
         self.allocated[i / 64] |= 1 << (i % 64);
         self.unverified[i / 64] |= 1 << (i % 64);
     }
     /// Marks block `i` as bad. It is unverified, and its contents must never be accepted, for example because they are
     /// older than another replica's.
-    pub fn disown(&mut self, i: usize) {
-        self.distrust(i);
+    pub(crate) fn mark_bad(&mut self, i: usize) {
+        self.mark_unverified(i);
         self.sums[i] = BAD_CHECKSUM;
     }
     /// Whether block `i` was marked bad and has not been written since.
     ///
     /// An older journal record may still name such a block, so the journal cannot show that it was rewritten. A write
     /// to it is therefore flushed before it is acknowledged.
-    pub fn is_disowned(&self, i: usize) -> bool {
+    pub(crate) fn is_marked_bad(&self, i: usize) -> bool {
         self.is_unverified(i) && self.sums[i] == BAD_CHECKSUM
+    }
+    /// Whether block `i` was marked bad and has not been written since.
+    pub fn is_disowned(&self, i: usize) -> bool {
+        self.is_marked_bad(i)
     }
     /// Whether any block of region `r` (0, 1 or 2) of the page is allocated or an explicit zero.
     pub fn region_in_use(&self, r: usize) -> bool {
@@ -228,12 +232,12 @@ pub fn encode_map(out: &mut BytesMut, index: u64, replica: ReplicaId, map: &MapP
     header(out, PageKind::Map, index, replica);
     out.put_bytes(0, PAGE as usize - HEADER);
     let page = &mut out[start..];
-    for (r, sums) in page[SECTOR..]
+    for (r, checksums) in page[SECTOR..]
         .chunks_exact_mut(MAP_CHECKSUMS_BYTES)
         .take(MAP_REGIONS as usize)
         .enumerate()
     {
-        for (to, from) in sums
+        for (to, from) in checksums
             .as_chunks_mut::<4>()
             .0
             .iter_mut()
@@ -366,14 +370,14 @@ pub fn decode_map(
         return (map, bad);
     }
     for (r, bad) in bad.iter_mut().enumerate() {
-        let sums = &page[checksums_of(r)];
-        *bad = page[crc_of(r)] != crc32fast::hash(sums).to_le_bytes();
+        let checksums = &page[checksums_of(r)];
+        *bad = page[crc_of(r)] != crc32fast::hash(checksums).to_le_bytes();
         if *bad {
             continue;
         }
         for (to, from) in map.sums[r * REGION_BLOCKS as usize..]
             .iter_mut()
-            .zip(sums.as_chunks::<4>().0)
+            .zip(checksums.as_chunks::<4>().0)
         {
             *to = u32::from_le_bytes(*from);
         }
@@ -399,25 +403,25 @@ pub(super) fn salvage_region(page: &[u8], region: usize, map: &mut MapPage) {
         .map(|word| u64::from_le_bytes(*word))
         .collect();
     let (allocated, unverified) = words.split_at(words.len() / 2);
-    for (i, sum) in page[checksums_of(region)]
+    for (i, checksum) in page[checksums_of(region)]
         .as_chunks::<4>()
         .0
         .iter()
         .enumerate()
     {
         let at = region * REGION_BLOCKS as usize + i;
-        let sum = u32::from_le_bytes(*sum);
-        if map.is_disowned(at) || map.is_zero(at) {
+        let checksum = u32::from_le_bytes(*checksum);
+        if map.is_marked_bad(at) || map.is_zero(at) {
             continue;
         }
         if !bit(allocated, i) {
             map.clear(at);
             continue;
         }
-        map.set(at, sum);
+        map.set(at, checksum);
         // With a checksum of 0, this sector is from a version of the page in which the block was unallocated.
-        if bit(unverified, i) || sum == 0 {
-            map.distrust(at);
+        if bit(unverified, i) || checksum == 0 {
+            map.mark_unverified(at);
         }
     }
 }
@@ -440,11 +444,11 @@ pub fn encode_journal(
     out: &mut BytesMut,
     slot: u64,
     replica: ReplicaId,
-    era: [u8; 16],
+    cache_generation: [u8; 16],
     page: &JournalPage,
 ) {
     encode(out, PageKind::Journal, slot, replica, |mut out| {
-        out.put_slice(&era);
+        out.put_slice(&cache_generation);
         out.put_u64_le(page.number);
         out.put_u64_le(page.oldest);
         out.put_u32_le(page.records.len() as u32);
@@ -461,11 +465,11 @@ pub fn decode_journal(
     page: &[u8],
     slot: u64,
     replica: ReplicaId,
-    era: [u8; 16],
+    cache_generation: [u8; 16],
 ) -> Option<JournalPage> {
     let payload = payload(page, PageKind::Journal, slot, replica)?;
     let (header, records) = payload.split_at(JOURNAL_HEADER);
-    if header[..16] != era {
+    if header[..16] != cache_generation {
         return None;
     }
     let u64_at =
@@ -483,11 +487,11 @@ pub fn decode_journal(
             )
         });
     let records = records.collect();
-    let whole = header[36] == 1;
+    let is_intact = header[36] == 1;
     Some(JournalPage {
         number: u64_at(16),
         oldest: u64_at(24),
-        whole,
+        whole: is_intact,
         records,
     })
 }

@@ -39,6 +39,7 @@ pub(super) type Lap = [u64; 3];
 /// The contents of a block in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LoggedBlock {
+    /// The CRC-32 of `data`.
     pub sum: u32,
     pub data: Bytes,
 }
@@ -222,11 +223,11 @@ impl LogReader {
     }
 
     fn take_data(&mut self, entries: &[(u64, u32)], bytes: &Bytes) {
-        let logged = |(&(block, sum), data): (&(u64, u32), &[u8])| {
+        let logged = |(&(block, checksum), data): (&(u64, u32), &[u8])| {
             (
                 block,
                 LoggedBlock {
-                    sum,
+                    sum: checksum,
                     data: bytes.slice_ref(data),
                 },
             )
@@ -236,11 +237,11 @@ impl LogReader {
             .zip(bytes.chunks_exact(PAGE_BYTES))
             .map(logged)
             .collect();
-        let is_whole = self
+        let is_intact = self
             .doubtful
             .iter()
             .all(|(_, logged)| block_sum(&logged.data) == logged.sum);
-        if is_whole || mutant::is(Mutant::TornRecordReplayed) {
+        if is_intact || mutant::is(Mutant::TornRecordReplayed) {
             self.contents.blocks.extend(self.doubtful.drain(..));
         }
     }

@@ -18,6 +18,8 @@
 //!
 //! Layout 4 does not sweep, because it never trusts a block whose allocation is unknown (see `format`).
 
+mod entries;
+
 use std::collections::BTreeSet;
 use std::ops::Range;
 
@@ -25,18 +27,16 @@ use bytes::{Bytes, BytesMut};
 use proto_base::id::{BlockIndex, RegionIndex};
 use proto_base::limits::{BLOCK_SIZE, REGION_BLOCKS};
 use proto_base::mutant::{self, Mutant};
-use proto_frame::frame::KnownSum;
 
+pub(super) use self::entries::Entries;
 use super::ById;
 use super::bitset::{BitSet, Run, add_to_runs, runs};
-use super::block_mask::BlockMask;
 use super::dirty_log::{DirtyLog, Pattern, Waiter};
 use super::disk::{Disk, Io};
 use super::flush::Flusher;
 use super::format::PageCodec;
-use super::history::Version;
 use super::interface::{DiskData, DiskIo, FileKind, Notice, Output};
-use super::layout::{BAD_CHECKSUM, MAP_BLOCKS, MAP_REGIONS, MapPage, PAGE, header_checksum};
+use super::layout::{MAP_BLOCKS, MAP_REGIONS, MapPage, PAGE, header_checksum};
 use super::requests::Requests;
 
 /// Pages that stay cached when a replica has been idle for [`IDLE_MS`].
@@ -65,6 +65,13 @@ struct FailedRead {
 pub(super) struct MapWrite {
     pages: Run,
     bytes: Bytes,
+}
+
+/// Pages that share one buffer.
+struct EncodedPages {
+    bytes: Bytes,
+    /// Some page allocates blocks.
+    allocates: bool,
 }
 
 /// A snapshot of all modified pages, for a flush pass.
@@ -296,7 +303,7 @@ impl MapCache {
         for (i, checksum) in (at..).zip(checksums) {
             if !map.is_allocated(i) || map.is_unverified(i) {
                 allocates = true;
-                marked_bad |= map.is_disowned(i);
+                marked_bad |= map.is_marked_bad(i);
                 add_to_runs(fresh, page * MAP_BLOCKS + i as u64);
             }
             map.set(i, *checksum);
@@ -313,97 +320,6 @@ impl MapCache {
     #[cfg(test)]
     pub(super) fn set_hard_limit(&mut self, pages: usize) {
         self.hard_limit = pages;
-    }
-}
-
-/// A copy of the map entries of up to 256 blocks. Versions in the snapshot area may replace them.
-#[derive(Clone, Debug)]
-pub(super) struct Entries {
-    pub(super) checksums: Vec<u32>,
-    allocated: BlockMask,
-    unverified: BlockMask,
-    explicit_zero: BlockMask,
-    /// The blocks that the layer leaves to its parent or to the origin.
-    pub(super) absent: BlockMask,
-    /// Each block's slot in the snapshot area, or 0 for the data extent. Empty if no block has a slot.
-    slots: Vec<u32>,
-}
-
-impl Entries {
-    fn unallocated(count: u64) -> Self {
-        Self {
-            checksums: vec![0; count as usize],
-            allocated: BlockMask::EMPTY,
-            unverified: BlockMask::EMPTY,
-            explicit_zero: BlockMask::EMPTY,
-            absent: BlockMask::EMPTY,
-            slots: Vec::new(),
-        }
-    }
-
-    pub(super) fn all_absent(count: u64) -> Self {
-        let mut entries = Self::unallocated(count);
-        entries.mark_unwritten_absent();
-        entries
-    }
-
-    pub(super) fn mark_unwritten_absent(&mut self) {
-        for i in 0..self.checksums.len() {
-            self.absent.insert_if(
-                i,
-                !self.allocated.contains(i) && !self.explicit_zero.contains(i),
-            );
-        }
-    }
-
-    /// Lets a version decide block `i`.
-    pub(super) fn replace(&mut self, i: usize, version: Version) {
-        let is_zero = version.slot == Version::ZERO;
-        let is_bad = !version.has_data() && version.slot != Version::ZERO;
-        self.allocated.set(i, !is_zero);
-        self.unverified.set(i, is_bad);
-        self.explicit_zero.set(i, is_zero);
-        self.absent.set(i, false);
-        self.checksums[i] = if is_bad {
-            BAD_CHECKSUM
-        } else {
-            version.checksum
-        };
-        if version.has_data() {
-            self.slots.resize(self.checksums.len(), 0);
-            self.slots[i] = version.slot;
-        }
-    }
-
-    pub(super) fn absent(&self, i: usize) -> bool {
-        self.absent.contains(i)
-    }
-
-    pub(super) fn has_slots(&self) -> bool {
-        !self.slots.is_empty()
-    }
-
-    pub(super) fn slot(&self, i: usize) -> u32 {
-        self.slots.get(i).copied().unwrap_or(0)
-    }
-
-    pub(super) fn allocated(&self, i: usize) -> bool {
-        self.allocated.contains(i)
-    }
-    pub(super) fn unverified(&self, i: usize) -> bool {
-        self.unverified.contains(i)
-    }
-    /// The stored checksum of an allocated block, unless it was lost.
-    pub(super) fn checksum(&self, i: usize) -> KnownSum {
-        if self.unverified(i) {
-            KnownSum::Lost
-        } else {
-            KnownSum::Is(self.checksums[i])
-        }
-    }
-    /// See [`MapPage::is_disowned`].
-    pub(super) fn marked_bad(&self, i: usize) -> bool {
-        self.unverified(i) && self.checksums[i] == BAD_CHECKSUM
     }
 }
 
@@ -721,7 +637,7 @@ impl MapCache {
         *left -= 1;
         if failed {
             for i in at..at + count {
-                map.distrust(i as usize);
+                map.mark_unverified(i as usize);
             }
             slot.modified = true;
         }
@@ -835,7 +751,7 @@ impl MapCache {
                     first: page,
                     count: 1,
                 };
-                let (bytes, _) = self.encode(&[pages], disk.codec());
+                let bytes = self.encode(&[pages], disk.codec()).bytes;
                 MapWrite { pages, bytes }.submit(WriteReason::WriteBack, disk, out);
             }
         }
@@ -881,7 +797,10 @@ impl MapCache {
         // Short writes share a buffer, because only large buffers are pooled and aligned for direct I/O.
         while taken.len() < writes.len() {
             let batch = fitting_one_buffer(&writes[taken.len()..]);
-            let (mut bytes, allocates) = self.encode(batch, codec);
+            let EncodedPages {
+                mut bytes,
+                allocates,
+            } = self.encode(batch, codec);
             any_allocates |= allocates;
             for &pages in batch {
                 taken.push(MapWrite {
@@ -896,9 +815,8 @@ impl MapCache {
         }
     }
 
-    /// Encodes runs of modified pages, and marks them as being written. Also returns whether any of them allocates
-    /// blocks.
-    fn encode(&mut self, writes: &[Run], codec: &PageCodec) -> (Bytes, bool) {
+    /// Encodes runs of modified pages, and marks them as being written.
+    fn encode(&mut self, writes: &[Run], codec: &PageCodec) -> EncodedPages {
         let pages: u64 = writes.iter().map(|run| run.count).sum();
         let mut bytes = proto_frame::runtime::buffer::take((pages * PAGE) as usize);
         let mut encoded = BytesMut::with_capacity(PAGE as usize);
@@ -921,7 +839,10 @@ impl MapCache {
             self.written[page as usize] = header_checksum(&encoded).expect("a page has a header");
             self.modified.remove(&page);
         }
-        (proto_frame::runtime::buffer::freeze(bytes), any_allocates)
+        EncodedPages {
+            bytes: proto_frame::runtime::buffer::freeze(bytes),
+            allocates: any_allocates,
+        }
     }
 
     /// Pages have been written, by a flush or as a write-back.

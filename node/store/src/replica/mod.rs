@@ -85,7 +85,7 @@ pub use interface::{
     DiskIo, FaultReason, FileKind, FileLengths, GrowError, Input, Notice, OpId, OpenError,
     OpenReport, Output, ReplicaIds,
 };
-pub(crate) use ops::MAX_COPIES_OUT;
+pub(crate) use ops::MAX_COPIES_IN_FLIGHT;
 pub use ops::block_hash;
 #[doc(hidden)]
 pub use unflushed::{CHECKSUM_MEMORY_WORDS, ChecksumMemory};

@@ -907,7 +907,7 @@ impl Opener<'_> {
                     .map(|b| (b % MAP_BLOCKS) as usize)
                 {
                     if !map.is_allocated(at) {
-                        map.distrust(at);
+                        map.mark_unverified(at);
                         marked += 1;
                         if !self.disk.has_old_contents() {
                             self.unflushed.expect_zeroes(page * MAP_BLOCKS + at as u64);
@@ -996,7 +996,7 @@ impl Opener<'_> {
         }
         if self.state.clean_stop.is_some() {
             // No attach is answered before this pass has removed the record, so no write precedes it.
-            self.dirty.store_superblock(Waiter::Nobody);
+            self.dirty.store_superblock(Waiter::Background);
         }
         let Self {
             dirty,

@@ -1,6 +1,7 @@
 //! The table of requests in flight, and what every request has in common.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use proto_base::id::{AttachId, BlockIndex, FlushNo, Generation};
 use proto_base::limits::REGION_BLOCKS;
@@ -119,8 +120,8 @@ pub(super) struct OpState {
     pub(super) changing: Changing,
     /// The request has changed the disk or the block map.
     pub(super) touched: bool,
-    /// First and last map page that the request pins in the cache.
-    pub(super) pinned: Option<(u64, u64)>,
+    /// The map pages that the request pins in the cache.
+    pub(super) pinned: Range<u64>,
     /// The request holds a repair slot.
     pub(super) repairing: bool,
     pub(super) owner: Owner,
@@ -141,7 +142,7 @@ impl OpState {
             ended: false,
             changing: Changing::Nothing,
             touched: false,
-            pinned: None,
+            pinned: 0..0,
             repairing: false,
             owner: if kind.is_readers() {
                 Owner::Reader

@@ -168,13 +168,19 @@ impl Unflushed {
     /// The list counts only if it is of this page-cache generation, was complete, and knows the current superblock. A
     /// new list is marked void before its header changes and is published last, so a kill in between leaves no list
     /// that counts.
-    pub(super) fn open(&mut self, era: [u8; 16], superblock: u64, has_stopped_cleanly: bool) {
-        if era == [0; 16] {
+    pub(super) fn open(
+        &mut self,
+        cache_generation: [u8; 16],
+        superblock: u64,
+        has_stopped_cleanly: bool,
+    ) {
+        if cache_generation == [0; 16] {
             self.memory = None;
         }
-        let era: [u32; 4] = std::array::from_fn(|i| u32::from_le_bytes(era.as_chunks().0[i]));
+        let cache_generation: [u32; 4] =
+            std::array::from_fn(|i| u32::from_le_bytes(cache_generation.as_chunks().0[i]));
         let list = self.memory().and_then(|memory| {
-            let is_current = era
+            let is_current = cache_generation
                 .iter()
                 .zip(memory)
                 .all(|(own, stored)| stored.load(Relaxed) == *own);
@@ -208,7 +214,7 @@ impl Unflushed {
         }
         if let Some(memory) = self.memory() {
             memory[STATE].store(0, SeqCst);
-            for (stored, value) in memory.iter().zip(era) {
+            for (stored, value) in memory.iter().zip(cache_generation) {
                 stored.store(value, SeqCst);
             }
             memory[HEAD].store(0, SeqCst);
@@ -430,7 +436,7 @@ impl Unflushed {
 mod tests {
     use super::*;
 
-    const ERA: [u8; 16] = [1; 16];
+    const CACHE_GENERATION: [u8; 16] = [1; 16];
 
     fn memory() -> ChecksumMemory {
         Arc::new(
@@ -440,16 +446,16 @@ mod tests {
         )
     }
 
-    fn opened(memory: &ChecksumMemory, era: [u8; 16]) -> Unflushed {
+    fn opened(memory: &ChecksumMemory, cache_generation: [u8; 16]) -> Unflushed {
         let mut list = Unflushed::default();
         list.set_memory(memory.clone());
-        list.open(era, 1, false);
+        list.open(cache_generation, 1, false);
         list.plan_adoptions(|_| true, Some);
         list
     }
 
     fn complete(memory: &ChecksumMemory) -> Unflushed {
-        let mut list = opened(memory, ERA);
+        let mut list = opened(memory, CACHE_GENERATION);
         assert!(!list.is_complete(), "new memory proves nothing");
         list.set_complete();
         list
@@ -472,7 +478,10 @@ mod tests {
         write(&mut list, 5, &[1, 2]);
         write(&mut list, 5, &[3]);
         list.list(5, Generation(0), &[4]);
-        let blocks = opened(&memory, ERA).next_adoption().unwrap().blocks;
+        let blocks = opened(&memory, CACHE_GENERATION)
+            .next_adoption()
+            .unwrap()
+            .blocks;
         assert_eq!(
             (blocks[&5].answered, &blocks[&5].unanswered[..]),
             (Some(3), &[4][..])
@@ -490,7 +499,7 @@ mod tests {
         list.end(slow, true);
         list.flushed();
         assert!(
-            opened(&memory, ERA)
+            opened(&memory, CACHE_GENERATION)
                 .next_adoption()
                 .unwrap()
                 .blocks
@@ -503,8 +512,8 @@ mod tests {
     fn the_list_outlasts_a_flush_during_its_adoption() {
         let memory = memory();
         write(&mut complete(&memory), 1, &[1]);
-        flush(&mut opened(&memory, ERA));
-        assert!(opened(&memory, ERA).is_adopting());
+        flush(&mut opened(&memory, CACHE_GENERATION));
+        assert!(opened(&memory, CACHE_GENERATION).is_adopting());
     }
 
     #[test]
@@ -519,7 +528,7 @@ mod tests {
                 flush(&mut list);
                 write(&mut list, 9, &[8]);
             }
-            let mut next = opened(&memory, ERA);
+            let mut next = opened(&memory, CACHE_GENERATION);
             assert_eq!(next.is_complete(), flushes);
             assert_eq!(
                 next.next_adoption().map(|it| it.blocks[&9].answered),
@@ -534,7 +543,7 @@ mod tests {
         write(&mut complete(&memory), 1, &[1]);
         let mut next = Unflushed::default();
         next.set_memory(memory);
-        next.open(ERA, 2, false);
+        next.open(CACHE_GENERATION, 2, false);
         assert!(!next.is_complete());
     }
 

@@ -6,7 +6,7 @@ use std::ops::{Deref, DerefMut};
 /// Enough for devices with 512-byte and 4096-byte sectors.
 pub(super) const ALIGNMENT: usize = 4096;
 /// Bytes of free buffers that a thread keeps; more go back to the allocator (R11).
-const KEPT_BYTES: usize = 8 << 20;
+const MAX_POOLED_BYTES: usize = 8 << 20;
 /// Buffers are pooled in powers of two up to 1 MiB, the largest request.
 const CLASSES: usize = 9;
 
@@ -84,7 +84,7 @@ impl Drop for AlignedBuf {
         // The pool is gone while its thread ends; the allocator takes the buffer then.
         let _ = POOL.try_with(|pool| {
             let mut pool = pool.borrow_mut();
-            if class < CLASSES && pool.bytes + memory.len() <= KEPT_BYTES {
+            if class < CLASSES && pool.bytes + memory.len() <= MAX_POOLED_BYTES {
                 pool.bytes += memory.len();
                 pool.free[class].push(memory);
             }

@@ -20,7 +20,7 @@ use rustix::io::Errno;
 
 use super::file::{self, FilePair, FileProblem, Part};
 use super::medium::Medium;
-use super::open::{IoMode, open_private};
+use super::open::{IfMissing, IoMode, open_private};
 use super::{container, describe, device};
 use crate::replica::history::PoolShare;
 use crate::replica::layout::PAGE;
@@ -63,7 +63,7 @@ impl Area {
     /// The area beside a container in a directory. An existing file is opened at once, so that it cannot be lost later.
     pub(super) fn in_directory(container: &FilePair) -> Result<Self, FileProblem> {
         let area = Self::default();
-        match area.open_file(container, false) {
+        match area.open_file(container, IfMissing::Fail) {
             Ok(_) | Err(FileProblem::Missing { .. }) => Ok(area),
             Err(problem) => Err(problem),
         }
@@ -130,10 +130,14 @@ impl Area {
         }
     }
 
-    fn open_file(&self, container: &FilePair, create: bool) -> Result<Arc<FilePair>, FileProblem> {
+    fn open_file(
+        &self,
+        container: &FilePair,
+        if_missing: IfMissing,
+    ) -> Result<Arc<FilePair>, FileProblem> {
         let path = file::path(container.dir(), container.replica(), FileKind::Area);
         let problem = |source| FileProblem::opening(&path, source);
-        let opened = open_private(&path, create).map_err(problem)?;
+        let opened = open_private(&path, if_missing).map_err(problem)?;
         file::lock(&opened, &path)?;
         let second = File::open(&path).map_err(problem)?;
         let mut area = container
@@ -195,7 +199,9 @@ impl Area {
             None if container.is_displaced() => {
                 return Err(io::Error::other("the replica's file has been displaced"));
             }
-            None => self.open_file(container, true).map_err(into_io)?,
+            None => self
+                .open_file(container, IfMissing::Create)
+                .map_err(into_io)?,
         };
         let allocate =
             || rustix::fs::fallocate(area.part(Part::Data), FallocateFlags::empty(), offset, len);
@@ -322,7 +328,7 @@ impl FilePair {
 
     /// Whether these files must pass `io` on to their area.
     pub(super) fn is_for_area(&self, io: &DiskIo) -> bool {
-        describe(io).1 == FileKind::Area && !self.is_area()
+        describe(io).file == FileKind::Area && !self.is_area()
     }
 
     /// The open area, if `io` reads, writes or syncs it.

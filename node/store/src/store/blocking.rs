@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use super::engine::Finished;
-use super::{FilePair, describe, outcome};
+use super::engine::{Finished, Queued};
+use super::{Description, FilePair, describe, outcome};
 use crate::replica::DiskIo;
 
 /// Threads per engine and device. Further operations wait in a queue, which the replicas' own limits bound.
@@ -32,7 +32,7 @@ struct Pool {
 
 #[derive(Debug, Default)]
 struct State {
-    queue: VecDeque<(u64, Arc<FilePair>, DiskIo)>,
+    queue: VecDeque<Queued>,
     threads: usize,
     idle: usize,
     closed: bool,
@@ -65,7 +65,7 @@ impl BlockingEngine {
             })
         });
         let mut state = pool.state.lock().expect("not poisoned");
-        state.queue.push_back((number, files, io));
+        state.queue.push_back(Queued { number, files, io });
         if state.idle < state.queue.len() && state.threads < MAX_THREADS {
             let working = pool.clone();
             match std::thread::Builder::new()
@@ -99,9 +99,9 @@ impl Pool {
     fn work(&self) {
         let mut state = self.state.lock().expect("not poisoned");
         loop {
-            if let Some((number, files, io)) = state.queue.pop_front() {
+            if let Some(Queued { number, files, io }) = state.queue.pop_front() {
                 drop(state);
-                let (what, file, offset) = describe(&io);
+                let Description { what, file, offset } = describe(&io);
                 let result = outcome(&files, what, file, offset, files.execute(&io));
                 drop((files, io));
                 self.sink

@@ -14,7 +14,7 @@ use std::sync::{Arc, Once};
 use rustix::fs::FallocateFlags;
 use rustix::mm::{MapFlags, ProtFlags};
 
-use super::era;
+use super::cache_generation;
 use crate::replica::{CHECKSUM_MEMORY_WORDS, ChecksumMemory};
 
 const BYTES: usize = CHECKSUM_MEMORY_WORDS * size_of::<AtomicU32>();
@@ -79,7 +79,7 @@ fn map(path: &Path) -> io::Result<Mapping> {
 
 /// The memory of the replica whose files `key` identifies. The caller must hold the files' lock.
 pub(super) fn open(key: &str) -> Option<ChecksumMemory> {
-    let path = era::path(&era::checksums_key(key))?;
+    let path = cache_generation::path(&cache_generation::checksums_key(key))?;
     match map(&path) {
         Ok(mapping) => Some(Arc::new(mapping)),
         Err(error) => {
@@ -112,8 +112,8 @@ mod tests {
             0
         );
         assert_eq!(last(open(&key).unwrap(), 8), 7);
-        era::end(&key);
+        cache_generation::end(&key);
         assert_eq!(last(open(&key).unwrap(), 9), 0);
-        era::end(&key);
+        cache_generation::end(&key);
     }
 }

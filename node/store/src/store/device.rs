@@ -12,7 +12,7 @@ use rustix::io::Errno;
 use rustix::ioctl::{Setter, opcode};
 
 use super::aligned::ALIGNMENT;
-use super::era;
+use super::cache_generation;
 use super::file::{FileProblem, LOCK_WAIT};
 
 /// Opens a device with `O_EXCL`. The claim of a killed predecessor lasts until its last I/O has ended (R1).
@@ -75,29 +75,29 @@ pub(super) fn thin_chunk_bytes(device: u64) -> u64 {
         .max(64 << 10)
 }
 
-/// Names one activation of a replica's device; see [`era`].
+/// Names one activation of a replica's device; see [`cache_generation`].
 ///
 /// Completed direct writes outlive a killed process, but may sit in a volatile disk cache that is lost while the device is
 /// inactive. Device-mapper reuses device numbers, so the key adds the kernel's disk sequence number (Linux 5.15) and the
 /// inode of the device node, both of which change with every activation.
-pub(super) fn era_key(replica: ReplicaId, node: &Metadata) -> String {
+pub(super) fn cache_key(replica: ReplicaId, node: &Metadata) -> String {
     let major = rustix::fs::major(node.rdev());
     let minor = rustix::fs::minor(node.rdev());
     let sequence = std::fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/diskseq"))
         .unwrap_or_default();
     format!(
         "{}{major}.{minor}-{:x}-{}",
-        era_prefix(replica),
+        cache_key_prefix(replica),
         node.ino(),
         sequence.trim()
     )
 }
 
-fn era_prefix(replica: ReplicaId) -> String {
+fn cache_key_prefix(replica: ReplicaId) -> String {
     format!("device-{replica}-")
 }
 
 /// Removes what `/run/md99` records about the device of a deleted replica. Blocks.
 pub fn forget_device(replica: ReplicaId) {
-    era::end_all(&era_prefix(replica));
+    cache_generation::end_all(&cache_key_prefix(replica));
 }

@@ -11,7 +11,7 @@ use proto_frame::runtime::workers;
 use super::allowance::{self, Allowance};
 use super::blocking::{BlockingEngine, Sink};
 use super::uring::{UringEngine, UringWaiter};
-use super::{FilePair, ReplicaFiles, describe, outcome};
+use super::{Description, FilePair, ReplicaFiles, describe, outcome};
 use crate::replica::{DiskData, DiskError, DiskIo, FileKind};
 
 /// The largest write that is copied into the page cache inline. After a throttled write, the smaller limit applies
@@ -60,6 +60,23 @@ impl EngineKind {
     }
 }
 
+/// An operation that has not started yet.
+#[derive(Debug)]
+pub(super) struct Queued {
+    pub number: u64,
+    pub files: Arc<FilePair>,
+    pub io: DiskIo,
+}
+
+/// A sync in flight in the backend.
+#[derive(Debug)]
+struct RunningSync {
+    number: u64,
+    files: Arc<FilePair>,
+    /// The mask from [`synced_by`].
+    parts: u8,
+}
+
 /// One data thread's engine.
 #[derive(Debug)]
 pub struct Engine {
@@ -68,13 +85,12 @@ pub struct Engine {
     writes_wait_until: Option<Instant>,
     /// Operations in flight in the backend.
     in_flight: usize,
-    /// Syncs in flight in the backend: their number, their files, and the mask from [`synced_by`].
-    syncs: Vec<(u64, Arc<FilePair>, u8)>,
+    syncs: Vec<RunningSync>,
     /// Syncs that wait for another sync of the same file. The kernel reports a writeback error to only one of several
     /// concurrent syncs (R9).
-    queued_syncs: VecDeque<(u64, Arc<FilePair>, DiskIo)>,
+    queued_syncs: VecDeque<Queued>,
     /// A sync or commit that may run inline.
-    held: Option<(u64, Arc<FilePair>, DiskIo)>,
+    held: Option<Queued>,
     /// Maps a sync to another one that it covers, and that completes with it.
     merged: HashMap<u64, u64>,
     inline_syncs: Allowance,
@@ -163,7 +179,7 @@ impl Engine {
     }
 
     /// Executes the operation inline if it is unlikely to block. Otherwise returns `None`.
-    pub fn in_place(
+    pub(crate) fn run_inline(
         &mut self,
         files: &ReplicaFiles,
         io: &DiskIo,
@@ -178,7 +194,7 @@ impl Engine {
             _ if files.is_direct() || files.is_for_area(io) || is_large(io) => None,
             DiskIo::Punch { .. } => None,
             _ if files.in_memory() => {
-                let (what, file, offset) = describe(io);
+                let Description { what, file, offset } = describe(io);
                 Some(outcome(files, what, file, offset, files.execute(io)))
             }
             DiskIo::Read { file, offset, len } if *len <= MAX_INLINE_READ => files
@@ -199,7 +215,7 @@ impl Engine {
                 };
                 let pause = THROTTLE_PAUSE.max((ended - began) * allowance::PAUSE);
                 self.writes_wait_until = throttled.then(|| ended + pause);
-                let (what, file, offset) = describe(io);
+                let Description { what, file, offset } = describe(io);
                 Some(outcome(files, what, file, offset, result))
             }
             _ => None,
@@ -218,14 +234,15 @@ impl Engine {
             Disk::One(device) if device != files.device() => self.disk = Disk::Several,
             _ => {}
         }
-        if let Some((
-            first,
-            held,
-            DiskIo::Sync {
-                file: FileKind::Data,
-                ..
-            },
-        )) = &self.held
+        if let Some(Queued {
+            number: first,
+            files: held,
+            io:
+                DiskIo::Sync {
+                    file: FileKind::Data,
+                    ..
+                },
+        }) = &self.held
             && matches!(io, DiskIo::Sync { .. })
             && Arc::ptr_eq(held, files)
             && files.data_has_all()
@@ -234,7 +251,11 @@ impl Engine {
             self.merged.insert(*first, number);
             return;
         }
-        if let Some((number, files, io)) = self.held.replace((number, files.clone(), io)) {
+        if let Some(Queued { number, files, io }) = self.held.replace(Queued {
+            number,
+            files: files.clone(),
+            io,
+        }) {
             self.dispatch(number, files, io);
         }
     }
@@ -243,9 +264,13 @@ impl Engine {
         let syncs = synced_by(&files, &io);
         if syncs != 0 {
             if self.has_to_wait(&files, syncs) {
-                return self.queued_syncs.push_back((number, files, io));
+                return self.queued_syncs.push_back(Queued { number, files, io });
             }
-            self.syncs.push((number, files.clone(), syncs));
+            self.syncs.push(RunningSync {
+                number,
+                files: files.clone(),
+                parts: syncs,
+            });
         }
         self.in_flight += 1;
         match &mut self.backend {
@@ -258,19 +283,17 @@ impl Engine {
     fn has_to_wait(&self, files: &Arc<FilePair>, syncs: u8) -> bool {
         let same =
             |other: &Arc<FilePair>, parts: u8| Arc::ptr_eq(other, files) && parts & syncs != 0;
-        self.syncs
-            .iter()
-            .any(|(_, other, parts)| same(other, *parts))
+        self.syncs.iter().any(|sync| same(&sync.files, sync.parts))
             || self
                 .queued_syncs
                 .iter()
-                .any(|(_, other, io)| same(other, synced_by(other, io)))
+                .any(|sync| same(&sync.files, synced_by(&sync.files, &sync.io)))
     }
 
     /// Starts all queued operations with one system call. One sync may be held back for [`sync_here`](Self::sync_here).
     pub fn kick(&mut self) {
         if !self.may_sync_inline()
-            && let Some((number, files, io)) = self.held.take()
+            && let Some(Queued { number, files, io }) = self.held.take()
         {
             self.dispatch(number, files, io);
         }
@@ -283,7 +306,7 @@ impl Engine {
     /// the disk must be fast and otherwise idle, and no replica on another disk may be kept waiting. A logical volume can be
     /// suspended for any time, and its commits need no second thread.
     fn may_sync_inline(&self) -> bool {
-        let Some((number, files, io)) = &self.held else {
+        let Some(Queued { number, files, io }) = &self.held else {
             return false;
         };
         let is_small = match io {
@@ -303,13 +326,13 @@ impl Engine {
 
     /// Runs the held sync inline, if there is one. Call this only when the thread has no other work.
     pub fn sync_here(&mut self, into: &mut Vec<Finished>) {
-        let Some((number, files, io)) = self.held.take() else {
+        let Some(Queued { number, files, io }) = self.held.take() else {
             return;
         };
         let began = Instant::now();
         let result = files.execute(&io);
         self.inline_syncs.waited(began, began.elapsed());
-        let (what, file, offset) = describe(&io);
+        let Description { what, file, offset } = describe(&io);
         into.push((number, outcome(&files, what, file, offset, result)));
         self.complete_merged(into, into.len() - 1);
     }
@@ -340,9 +363,12 @@ impl Engine {
         }
         self.in_flight -= into.len() - before;
         if !self.syncs.is_empty() {
-            self.syncs
-                .retain(|(number, ..)| !into[before..].iter().any(|(ended, _)| ended == number));
-            for (number, files, io) in std::mem::take(&mut self.queued_syncs) {
+            self.syncs.retain(|sync| {
+                !into[before..]
+                    .iter()
+                    .any(|(ended, _)| *ended == sync.number)
+            });
+            for Queued { number, files, io } in std::mem::take(&mut self.queued_syncs) {
                 self.dispatch(number, files, io);
             }
         }

@@ -1,4 +1,6 @@
-//! Page-cache generations, called eras in the code. Within one generation, a process sees everything that earlier
+//! Page-cache generations, which the released names call eras.
+//!
+//! Within one generation, a process sees everything that earlier
 //! processes wrote to a replica's files, whether it was synced or not.
 //!
 //! A generation ends with a reboot, and with any error after which the kernel may have dropped written data. The kernel
@@ -8,20 +10,22 @@
 //! generation.
 //!
 //! With direct I/O the cache in question is the disk's own: it too outlives a killed process, but not a power cut. A block
-//! device is named by `device::era_key`.
+//! device is named by `device::cache_key`.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
+pub use crate::released::Era;
+
 /// Identifies a page-cache generation.
-pub type Era = [u8; 16];
+pub(crate) type CacheGeneration = [u8; 16];
 
 /// An unknown generation, in which no unsynced write can be trusted.
 pub const UNKNOWN: Era = [0; 16];
 
 /// The kernel's boot id.
-pub(super) static BOOT_ID: LazyLock<Era> = LazyLock::new(|| {
+pub(super) static BOOT_ID: LazyLock<CacheGeneration> = LazyLock::new(|| {
     const PATH: &str = "/proc/sys/kernel/random/boot_id";
     let id = std::fs::read_to_string(PATH).map_err(|e| e.to_string());
     match id.and_then(|id| uuid::Uuid::parse_str(id.trim()).map_err(|e| e.to_string())) {
@@ -36,22 +40,22 @@ pub(super) static BOOT_ID: LazyLock<Era> = LazyLock::new(|| {
 /// Where generations are recorded: under `/run` for a service, otherwise under `$XDG_RUNTIME_DIR`.
 static DIR: LazyLock<Option<PathBuf>> = LazyLock::new(|| {
     let of_user = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
-    let made = [Some(PathBuf::from("/run")), of_user]
+    let writable = [Some(PathBuf::from("/run")), of_user]
         .into_iter()
         .flatten()
         .map(|dir| dir.join("md99"))
         .find(|dir| {
             // The directory may exist but belong to another user.
             let probe = dir.join(format!(".{}", std::process::id()));
-            let made = std::fs::create_dir_all(dir).and_then(|()| std::fs::write(&probe, b""));
-            made.and_then(|()| std::fs::remove_file(&probe)).is_ok()
+            let written = std::fs::create_dir_all(dir).and_then(|()| std::fs::write(&probe, b""));
+            written.and_then(|()| std::fs::remove_file(&probe)).is_ok()
         });
-    if made.is_none() {
+    if writable.is_none() {
         tracing::warn!(
             "cannot create /run/md99 or $XDG_RUNTIME_DIR/md99; unflushed writes will not survive if this process is killed"
         );
     }
-    made
+    writable
 });
 
 pub(super) fn path(key: &str) -> Option<PathBuf> {
@@ -60,7 +64,7 @@ pub(super) fn path(key: &str) -> Option<PathBuf> {
 
 /// The current generation of the files that `key` identifies. Starts a new one if there is none. The caller must hold
 /// the files' lock.
-pub(super) fn present(key: &str) -> Era {
+pub(super) fn current(key: &str) -> CacheGeneration {
     let path = path(key);
     if *BOOT_ID == UNKNOWN {
         return UNKNOWN;
@@ -78,7 +82,7 @@ pub(super) fn present(key: &str) -> Era {
     }
 }
 
-fn read_or_create(path: &Path) -> io::Result<Era> {
+fn read_or_create(path: &Path) -> io::Result<CacheGeneration> {
     match proto_base::file::read(path) {
         Ok(bytes) if bytes.len() == 16 => return Ok(bytes.try_into().expect("sixteen bytes")),
         // A process was killed while it wrote the file.
@@ -141,15 +145,15 @@ mod tests {
     #[test]
     fn a_generation_lasts_until_it_is_ended() {
         let key = format!("test-{}", std::process::id());
-        let first = present(&key);
+        let first = current(&key);
         assert_ne!(first, UNKNOWN, "the tests need a writable /run");
-        assert_eq!(present(&key), first);
+        assert_eq!(current(&key), first);
         end(&key);
-        let second = present(&key);
+        let second = current(&key);
         assert!(second != first && second != UNKNOWN);
         // A torn file starts a new generation.
         std::fs::write(path(&key).expect("there is a directory"), [1; 7]).expect("it is ours");
-        let third = present(&key);
+        let third = current(&key);
         assert!(third != second && third != UNKNOWN);
         end(&key);
     }
@@ -158,12 +162,13 @@ mod tests {
     #[test]
     fn a_generation_depends_on_the_boot_id() {
         let key = format!("test-boot-{}", std::process::id());
-        let era = present(&key);
+        let generation = current(&key);
         let number = std::fs::read(path(&key).expect("there is a directory")).expect("it was made");
         assert!(
-            era.iter()
+            generation
+                .iter()
                 .zip(&number)
-                .map(|(era, number)| era ^ number)
+                .map(|(byte, number)| byte ^ number)
                 .eq(BOOT_ID.iter().copied())
         );
         end(&key);

@@ -28,7 +28,7 @@ use rustix::io::{Errno, ReadWriteFlags};
 use super::aligned::AlignedBuf;
 use super::area::Area;
 use super::medium::Medium;
-use super::open::{IoMode, open_private};
+use super::open::{IfMissing, IoMode, open_private};
 use super::tamper::Observed;
 use super::{container, device};
 use crate::replica::layout::Layout;
@@ -58,8 +58,8 @@ pub struct FilePair {
     meta_writes: Writes,
     dir: PathBuf,
     replica: ReplicaId,
-    /// See [`era_key`](Self::era_key).
-    era_key: String,
+    /// See [`cache_key`](Self::cache_key).
+    cache_key: String,
     in_memory: bool,
     device: u64,
     direct: bool,
@@ -236,7 +236,7 @@ impl FilePair {
     ) -> Result<(Self, Found), FileProblem> {
         let open = |file| {
             let path = path(dir, replica, file);
-            let opened = open_private(&path, create)
+            let opened = open_private(&path, IfMissing::create_if(create))
                 .map_err(|source| FileProblem::opening(&path, source))?;
             lock(&opened, &path)?;
             let meta = opened
@@ -275,7 +275,7 @@ impl FilePair {
         );
         if container.is_device {
             files.device = metadata.rdev();
-            files.era_key = device::era_key(replica, &metadata);
+            files.cache_key = device::cache_key(replica, &metadata);
         }
         files.container = Some(container);
         Ok(files)
@@ -331,7 +331,7 @@ impl FilePair {
         let dir = dir.to_owned();
         let device = data_stat.dev();
         let unsynced_data = AtomicU64::new(u64::MAX);
-        let era_key = era_key(&meta_stat);
+        let cache_key = cache_key(&meta_stat);
         Self {
             data,
             meta,
@@ -341,7 +341,7 @@ impl FilePair {
             meta_writes,
             dir,
             replica,
-            era_key,
+            cache_key,
             in_memory,
             device,
             direct: false,
@@ -362,7 +362,7 @@ impl FilePair {
             map_writes: Writes::new(),
             meta_writes: Writes::new(),
             dir: self.dir.clone(),
-            era_key: self.era_key.clone(),
+            cache_key: self.cache_key.clone(),
             container: self.container.clone(),
             area: self.area.clone(),
             observed: self.observed.clone(),
@@ -641,11 +641,11 @@ impl FilePair {
         })
     }
 
-    /// Identifies the files on this host for as long as they exist; see [`era`](super::era). The key is computed at
+    /// Identifies the files on this host for as long as they exist; see [`super::cache_generation`]. The key is computed at
     /// open, because `fstat` fails once a file system has shut down after an error, which is when the generation must
     /// end.
-    pub(crate) fn era_key(&self) -> &str {
-        &self.era_key
+    pub(crate) fn cache_key(&self) -> &str {
+        &self.cache_key
     }
 
     /// Drops the files' clean pages from the page cache. That includes pages whose writeback failed, so the next read
@@ -778,7 +778,7 @@ fn write_durably(file: &File, offset: u64, bytes: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-pub(super) fn era_key(meta: &std::fs::Metadata) -> String {
+pub(super) fn cache_key(meta: &std::fs::Metadata) -> String {
     // A device node is identified by its device number.
     if meta.rdev() != 0 {
         return format!("{:x}-{:x}", meta.rdev(), meta.ino());
@@ -881,7 +881,7 @@ pub fn delete(dir: &Path, replica: ReplicaId) -> Result<bool, FileProblem> {
         .into_iter()
         .filter_map(|path| path.metadata().ok())
     {
-        super::era::end(&era_key(&meta));
+        super::cache_generation::end(&cache_key(&meta));
     }
     let [redo, unfinished] = super::grow3::redo_paths(dir, replica);
     let [area, data] = [FileKind::Area, FileKind::Data].map(|file| path(dir, replica, file));

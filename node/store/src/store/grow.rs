@@ -23,7 +23,7 @@ use super::container::{
 use super::file::{self, Container, FilePair, FileProblem, Part};
 use super::medium::Medium;
 use super::open::{self, StoreSpec};
-use super::{descriptor, era, grow3};
+use super::{cache_generation, descriptor, grow3};
 use crate::replica::format::PageCodec;
 use crate::replica::layout::{BITMAP_BITS, Layout, PAGE, PageKind};
 use crate::replica::superblock::Superblock;
@@ -82,7 +82,7 @@ impl FilePair {
         let len = self.extend(spec)?;
         // The journal must not count afterwards: map pages that only it names are not copied, and a failed sync may drop
         // writes that it names.
-        era::end(self.era_key());
+        cache_generation::end(self.cache_key());
         grow(self.part(Part::Data), len, container.format, spec)
             .map_err(|source| self.problem(source))
     }

@@ -21,7 +21,7 @@ use proto_base::limits::{BLOCK_SIZE, MAX_MIRROR_SIZE};
 use super::file::{FilePair, Part};
 use super::grow::present_runs;
 use super::medium::Medium;
-use super::open::open_private;
+use super::open::{IfMissing, open_private};
 use crate::replica::Format;
 use crate::replica::format::PageCodec;
 use crate::replica::layout::{Layout, PAGE, PageKind};
@@ -57,7 +57,7 @@ pub(super) fn commit(files: &FilePair, blocks: u64) -> io::Result<()> {
         replica: old.ids.replica,
     };
     let [committed, unfinished] = redo_paths(files.dir(), old.ids.replica);
-    let image = open_private(&unfinished, true)?;
+    let image = open_private(&unfinished, IfMissing::Create)?;
     image.set_len(0)?;
 
     let grown = Superblock {

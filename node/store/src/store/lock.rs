@@ -10,7 +10,7 @@ use std::path::Path;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
-use super::{FileProblem, era, file};
+use super::{FileProblem, cache_generation, file};
 
 /// An exclusive claim to a directory, until it is dropped or the process ends.
 #[derive(Debug)]
@@ -30,11 +30,11 @@ impl DirectoryLock {
         let Ok(metadata) = dir.metadata() else {
             return Ok(None);
         };
-        let key = format!("pool-{}", file::era_key(&metadata));
+        let key = format!("pool-{}", file::cache_key(&metadata));
         if let Some(held) = held.filter(|held| held.key == key) {
             return Ok(Some(held));
         }
-        let Some(path) = era::path(&key) else {
+        let Some(path) = cache_generation::path(&key) else {
             return Ok(None);
         };
         let Ok(file) = File::options()

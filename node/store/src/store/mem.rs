@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use proto_base::id::ReplicaId;
 
-use super::era::Era;
+use super::cache_generation::CacheGeneration;
 use crate::replica::history::CATALOGUE_COPY_BYTES;
 use crate::replica::layout::Layout;
 use crate::replica::{DiskData, DiskError, DiskIo, FileKind, FileLengths};
@@ -40,14 +40,14 @@ impl MemPool {
         let mut replicas = self.replicas.lock().expect("not poisoned");
         if create {
             let fault = self.fault.clone();
-            let era = AtomicU64::new(1);
+            let cache_generation = AtomicU64::new(1);
             let new = || {
                 Arc::new(MemFiles {
                     data: Default::default(),
                     meta: Default::default(),
                     catalogue: Default::default(),
                     area: Default::default(),
-                    era,
+                    cache_generation,
                     fault,
                 })
             };
@@ -68,7 +68,7 @@ pub struct MemFiles {
     /// Empty until it is first used.
     catalogue: Mutex<Vec<u8>>,
     area: Mutex<Vec<u8>>,
-    era: AtomicU64,
+    cache_generation: AtomicU64,
     fault: Arc<Mutex<Option<Fault>>>,
 }
 
@@ -111,14 +111,14 @@ impl MemFiles {
         }
     }
 
-    /// See [`super::era`].
-    pub fn era(&self) -> Era {
-        u128::from(self.era.load(Ordering::Relaxed)).to_le_bytes()
+    /// See [`super::cache_generation`].
+    pub(crate) fn cache_generation(&self) -> CacheGeneration {
+        u128::from(self.cache_generation.load(Ordering::Relaxed)).to_le_bytes()
     }
 
-    /// See [`super::era`].
-    pub fn end_era(&self) {
-        self.era.fetch_add(1, Ordering::Relaxed);
+    /// See [`super::cache_generation`].
+    pub(crate) fn end_cache_generation(&self) {
+        self.cache_generation.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Changes a file's bytes, to simulate corruption.
@@ -135,7 +135,7 @@ impl MemFiles {
         if let Some(error) = fault.and_then(|fault| fault(io)) {
             return Err(error);
         }
-        let addressed = super::describe(io).1;
+        let addressed = super::describe(io).file;
         if addressed == FileKind::Catalogue {
             self.file(addressed)
                 .resize(2 * CATALOGUE_COPY_BYTES as usize, 0);

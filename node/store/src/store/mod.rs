@@ -8,7 +8,8 @@
 //! - [`descriptor`]: the volume descriptor that each replica carries;
 //! - `device`, `medium`, `aligned`: block devices and direct I/O;
 //! - `checksum_memory`: the checksums of unflushed writes, where they outlive a killed process;
-//! - [`era`]: page-cache generations, which tell whether earlier processes' unsynced writes still exist;
+//! - [`era`], imported as `cache_generation`: page-cache generations, which tell whether earlier
+//!   processes' unsynced writes still exist;
 //! - `lock`: gives a directory to one pool of this host;
 //! - `tamper`: detects and undoes what other programs do to open replicas' files;
 //! - [`mem`]: replica files in memory with fault injection, for tests;
@@ -42,6 +43,8 @@ mod tamper;
 mod tests;
 pub mod uring;
 
+use era as cache_generation;
+
 pub(crate) use area::AreaVolume;
 pub use container::container_bytes;
 pub use descriptor::VolumeDescriptor;
@@ -50,6 +53,7 @@ pub use engine::{Engine, EngineKind, EngineWaiter, Finished};
 pub use file::{FilePair, FileProblem, Found};
 pub use grow::check_room;
 pub use mem::{MemFiles, MemPool};
+pub(crate) use open::IfMissing;
 pub use open::{DeviceState, IoMode, LayoutVersion, StoreSpec, open_device, open_in_directory};
 pub use tamper::{Tampering, Watched, discard_partial_copies};
 
@@ -111,26 +115,26 @@ impl ReplicaFiles {
     }
 
     /// The current page-cache generation, for a core that is about to open.
-    pub fn era(&self) -> era::Era {
+    pub(crate) fn cache_generation(&self) -> cache_generation::CacheGeneration {
         match self {
-            Self::File(files) => era::present(files.era_key()),
-            Self::Mem(files) => files.era(),
+            Self::File(files) => cache_generation::current(files.cache_key()),
+            Self::Mem(files) => files.cache_generation(),
         }
     }
 
     /// The memory in which a core that is about to open finds and lists unflushed checksums.
     pub(crate) fn checksum_memory(&self) -> Option<crate::replica::ChecksumMemory> {
         match self {
-            Self::File(files) => checksum_memory::open(files.era_key()),
+            Self::File(files) => checksum_memory::open(files.cache_key()),
             Self::Mem(_) => None,
         }
     }
 
     /// Ends the page-cache generation, because a failed sync may have dropped writes.
-    pub fn end_era(&self) {
+    pub(crate) fn end_cache_generation(&self) {
         match self {
-            Self::File(files) => era::end(files.era_key()),
-            Self::Mem(files) => files.end_era(),
+            Self::File(files) => cache_generation::end(files.cache_key()),
+            Self::Mem(files) => files.end_cache_generation(),
         }
     }
 
@@ -178,9 +182,15 @@ pub(crate) fn outcome(
     })
 }
 
-/// An operation's name, file and offset, for the log.
-pub(crate) fn describe(io: &DiskIo) -> (&'static str, FileKind, u64) {
-    match io {
+/// An operation, as the log shows it.
+pub(crate) struct Description {
+    what: &'static str,
+    file: FileKind,
+    offset: u64,
+}
+
+pub(crate) fn describe(io: &DiskIo) -> Description {
+    let (what, file, offset) = match io {
         DiskIo::Read { file, offset, .. } => ("read", *file, *offset),
         DiskIo::Write { file, offset, .. } => ("write", *file, *offset),
         DiskIo::Punch { offset, .. } => ("punch", FileKind::Data, *offset),
@@ -189,5 +199,6 @@ pub(crate) fn describe(io: &DiskIo) -> (&'static str, FileKind, u64) {
         DiskIo::Provide { offset, .. } => ("allocation of snapshot space", FileKind::Area, *offset),
         DiskIo::Release { offset, .. } => ("release of snapshot space", FileKind::Area, *offset),
         DiskIo::RemoveArea => ("removal of the snapshot area", FileKind::Area, 0),
-    }
+    };
+    Description { what, file, offset }
 }

@@ -15,7 +15,7 @@ use super::container::{self, DESCRIPTORS, Header, SUPERBLOCKS, container_bytes};
 use super::descriptor::{self, SIDE_FILE_COPIES, VolumeDescriptor};
 use super::file::{self, Container, FilePair, FileProblem, Found, Part};
 use super::medium::Medium;
-use super::{device, era};
+use super::{cache_generation, device};
 use crate::replica::format::PageCodec;
 use crate::replica::layout::{Layout, PAGE};
 use crate::replica::superblock::BadCopy;
@@ -90,7 +90,7 @@ pub fn open_in_directory(
     let has_pair = exists(&file::path(dir, replica, FileKind::Meta))?
         || exists(&file::path(dir, replica, FileKind::Data))?;
     if exists(&path)? || !has_pair && create.is_some_and(|layout| layout != LayoutVersion::V3) {
-        let file = open_private(&path, create.is_some())
+        let file = open_private(&path, IfMissing::create_if(create.is_some()))
             .map_err(|source| FileProblem::opening(&path, source))?;
         return open_container(
             file,
@@ -257,7 +257,7 @@ impl FilePair {
         {
             tracing::warn!(path = %path.display(), %error, "cannot store the volume descriptor");
             // The failed sync may have dropped a predecessor's writes, and the kernel reports that only once.
-            era::end(self.era_key());
+            cache_generation::end(self.cache_key());
             self.drop_cache();
         }
         Ok(Found {
@@ -372,19 +372,32 @@ fn refuse_foreign(
 pub(super) fn store_side_file(dir: &Path, spec: &StoreSpec) -> Result<(), FileProblem> {
     let path = file::side_file_path(dir, spec.ids.replica);
     let is_new = !path.exists();
-    let stored = open_private(&path, true).and_then(|file| {
+    let stored = open_private(&path, IfMissing::Create).and_then(|file| {
         descriptor::store(&file, SIDE_FILE_COPIES, Format::V3, spec.ids, &spec.volume)
     });
     stored.map_err(|source| FileProblem::Io { path, source })?;
     if is_new { file::sync_dir(dir) } else { Ok(()) }
 }
 
+/// What opening does if the file does not exist.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum IfMissing {
+    Create,
+    Fail,
+}
+
+impl IfMissing {
+    pub(super) fn create_if(create: bool) -> Self {
+        if create { Self::Create } else { Self::Fail }
+    }
+}
+
 /// Opens a file that only its owner may read, since it holds volume data or keys.
-pub(super) fn open_private(path: &Path, create: bool) -> io::Result<File> {
+pub(super) fn open_private(path: &Path, if_missing: IfMissing) -> io::Result<File> {
     OpenOptions::new()
         .read(true)
         .write(true)
-        .create(create)
+        .create(if_missing == IfMissing::Create)
         .truncate(false)
         .mode(0o600)
         .open(path)

@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 
-use super::era;
+use super::cache_generation;
 use super::file::{self, FilePair, FileProblem, Part};
 use super::medium::Medium;
-use super::open::open_private;
+use super::open::{IfMissing, open_private};
 use crate::replica::layout::PAGE;
 use crate::replica::superblock::Superblock;
 use crate::replica::{DiskData, DiskIo, FileKind};
@@ -40,11 +40,18 @@ pub enum Tampering {
 /// A file's ctime, in seconds and nanoseconds.
 type ChangeTime = (i64, i64);
 
+/// Identifies a file on this host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Inode {
+    device: u64,
+    number: u64,
+}
+
 /// What has been observed of a replica's open files.
 #[derive(Debug)]
 pub(super) struct Observed {
-    /// Device and inode of the data file and of the meta file.
-    inodes: [(u64, u64); 2],
+    /// Of the data file and of the meta file.
+    inodes: [Inode; 2],
     /// The files' change times at the last inspection, and the superblock's generation then.
     last: Mutex<([ChangeTime; 2], Option<u64>)>,
     /// Whether a copy has taken the files' place. The lock is held during the copy.
@@ -98,8 +105,11 @@ impl Observed {
     }
 }
 
-fn inode(stat: &Metadata) -> (u64, u64) {
-    (stat.dev(), stat.ino())
+fn inode(stat: &Metadata) -> Inode {
+    Inode {
+        device: stat.dev(),
+        number: stat.ino(),
+    }
 }
 
 fn is_gone(error: &io::Error) -> bool {
@@ -126,7 +136,7 @@ impl FilePair {
     }
 
     /// Each physical file with its path and inode, the data file first.
-    fn physical(&self) -> impl Iterator<Item = (&File, PathBuf, (u64, u64))> {
+    fn physical(&self) -> impl Iterator<Item = (&File, PathBuf, Inode)> {
         let parts = [(Part::Data, FileKind::Data), (Part::Meta, FileKind::Meta)]
             .into_iter()
             .zip(self.observed.inodes);
@@ -140,7 +150,7 @@ impl FilePair {
     fn physical_with<'a>(
         &'a self,
         area: Option<&'a Self>,
-    ) -> impl Iterator<Item = (&'a File, PathBuf, (u64, u64))> {
+    ) -> impl Iterator<Item = (&'a File, PathBuf, Inode)> {
         self.physical()
             .chain(area.into_iter().flat_map(Self::physical))
     }
@@ -237,10 +247,9 @@ impl FilePair {
         let here = self.dir().ancestors().find_map(|dir| dir.metadata().ok());
         let is_deleted = |file: &File| file.metadata().is_ok_and(|stat| stat.nlink() == 0);
         let area = self.opened_area();
-        self.physical_with(area.as_deref())
-            .any(|(file, _, (device, _))| {
-                is_deleted(file) && here.as_ref().is_some_and(|h| h.dev() == device)
-            })
+        self.physical_with(area.as_deref()).any(|(file, _, inode)| {
+            is_deleted(file) && here.as_ref().is_some_and(|h| h.dev() == inode.device)
+        })
     }
 
     /// Whether a path no longer leads to its open file. The snapshot area does not count.
@@ -299,7 +308,7 @@ impl FilePair {
             .physical_with(area.as_deref())
             .any(|(file, ..)| file.sync_data().is_err())
         {
-            era::end(self.era_key());
+            cache_generation::end(self.cache_key());
             self.drop_cache();
         }
         let displaced: Vec<_> = self.displaced(area.as_deref()).collect();
@@ -321,7 +330,7 @@ impl FilePair {
             }
         })?;
         file::sync_dir(self.dir())?;
-        era::pass_on(self.era_key(), &file::era_key(&meta));
+        cache_generation::pass_on(self.cache_key(), &file::cache_key(&meta));
         *restored = true;
         Ok(())
     }
@@ -335,7 +344,7 @@ impl FilePair {
         for (_, path) in self.displaced(area.as_deref()) {
             set_aside(&path).map_err(|source| FileProblem::Io { path, source })?;
         }
-        era::end(self.era_key());
+        cache_generation::end(self.cache_key());
         file::delete(self.dir(), self.replica()).map(drop)
     }
 }
@@ -372,7 +381,7 @@ pub fn discard_partial_copies(dir: &Path) {
 
 /// Copies the allocated pages of `from`, which may be open for direct I/O, and syncs the copy.
 fn copy_sparse(from: &File, to: &Path) -> io::Result<()> {
-    let to = open_private(to, true)?;
+    let to = open_private(to, IfMissing::Create)?;
     let len = from.metadata()?.len();
     to.set_len(0)?;
     to.set_len(len)?;

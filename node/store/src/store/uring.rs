@@ -26,9 +26,9 @@ use tokio::io::unix::AsyncFd;
 
 use super::aligned::{AlignedBuf, is_aligned};
 use super::blocking::{BlockingEngine, Sink};
-use super::engine::{Finished, is_large};
+use super::engine::{Finished, Queued, is_large};
 use super::file::SyncStep;
-use super::{FilePair, describe, outcome};
+use super::{Description, FilePair, describe, outcome};
 use crate::replica::{DiskData, DiskIo, FileKind};
 
 /// Operations in flight in the ring. Further ones wait, and the replicas' own limits bound their number.
@@ -56,8 +56,6 @@ pub struct UringEngine {
     /// areas, and for [`Route::Threads`].
     threads: BlockingEngine,
 }
-
-type Queued = (u64, Arc<FilePair>, DiskIo);
 
 /// The address of a replica's files, which its operations keep alive.
 type ReplicaKey = usize;
@@ -190,8 +188,8 @@ impl UringEngine {
         }
         let replica = key_of(&files);
         if let Some(queue) = self.waiting.get_mut(&replica) {
-            queue.push_back((number, files, io));
-        } else if let Some(queued) = self.try_start((number, files, io)) {
+            queue.push_back(Queued { number, files, io });
+        } else if let Some(queued) = self.try_start(Queued { number, files, io }) {
             self.waiting.entry(replica).or_default().push_back(queued);
         }
     }
@@ -212,12 +210,13 @@ impl UringEngine {
     }
 
     /// Starts an operation, or returns it if it must wait.
-    fn try_start(&mut self, (number, files, io): Queued) -> Option<Queued> {
+    fn try_start(&mut self, queued: Queued) -> Option<Queued> {
+        let Queued { number, files, io } = queued;
         let held = self.held.get(&key_of(&files)).copied().unwrap_or(0);
         match route(held, self.free.len()) {
             Route::Ring => self.take_slot(number, files, io),
             Route::Threads => self.threads.submit(number, files, io),
-            Route::Wait => return Some((number, files, io)),
+            Route::Wait => return Some(Queued { number, files, io }),
         }
         None
     }
@@ -481,7 +480,7 @@ impl Running {
             }
             _ => Ok(DiskData::None),
         };
-        let (what, file, offset) = describe(&self.io);
+        let Description { what, file, offset } = describe(&self.io);
         if let DiskIo::Write { bytes, .. } = &self.io {
             self.files.wrote(file, offset, bytes.len());
         }

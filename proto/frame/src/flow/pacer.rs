@@ -14,8 +14,10 @@ const QUEUE_MS_PER_HALVING: f64 = 16.0;
 const LARGE_BYTES: f64 = 1_048_576.0;
 /// Smaller packets would be mostly headers.
 const MIN_WINDOW_BYTES: u64 = 512;
-/// The window after a pause, in segments: TCP's initial window, which paced connections share down to the second value.
-const INITIAL_SEGMENTS: (u64, u64) = (10, 3);
+/// The window after a pause, in segments: TCP's initial window, which paced connections share.
+const INITIAL_SEGMENTS: u64 = 10;
+/// The smallest share of [`INITIAL_SEGMENTS`].
+const MIN_INITIAL_SEGMENTS: u64 = 3;
 /// The most that the window grows in one round.
 const MAX_GROWTH: u64 = 4;
 /// The window shrinks to what was sent in this time, because the network may have become slower during a pause.
@@ -31,6 +33,29 @@ const COMPETE_MS: u64 = 30_000;
 /// Rounds up to this long are awaited without a timer, whose resolution would slow a fast network down.
 const FAST_ROUND_MS: u64 = 2;
 const MAX_RETRY_MS: u64 = 20;
+
+/// The period over which the use of the window is measured.
+#[derive(Clone, Copy, Debug)]
+struct UsagePeriod {
+    since: u64,
+    /// The stream offset at `since`.
+    sent_before: u64,
+}
+
+/// How much of the link a round got.
+#[derive(Clone, Copy, Debug)]
+enum Share {
+    Enough,
+    /// The window is at most [`STARVED_BYTES`] for all sharers together.
+    Starved,
+}
+
+/// The delay that other traffic causes.
+#[derive(Clone, Copy, Debug)]
+struct ForeignDelay {
+    delay_ms: u64,
+    until: u64,
+}
 
 /// The time until one write is acknowledged.
 #[derive(Clone, Copy, Debug)]
@@ -57,11 +82,9 @@ pub struct Pacer {
     sent_at: u64,
     round: Option<Round>,
     last_round_ms: u64,
-    /// When the current usage period began, and the stream offset at that time.
-    usage: (u64, u64),
+    usage: UsagePeriod,
     starved_rounds: u32,
-    /// The delay that other traffic causes, and until when it counts.
-    foreign: (u64, u64),
+    foreign: ForeignDelay,
     /// What the wall clock is ahead of `now`, modulo [`COMPETE_MS`].
     phase_ms: u64,
 }
@@ -79,9 +102,15 @@ impl Pacer {
             sent_at: now,
             round: None,
             last_round_ms: 0,
-            usage: (now, 0),
+            usage: UsagePeriod {
+                since: now,
+                sent_before: 0,
+            },
             starved_rounds: 0,
-            foreign: (0, 0),
+            foreign: ForeignDelay {
+                delay_ms: 0,
+                until: 0,
+            },
             phase_ms: (unix_ms + COMPETE_MS - now % COMPETE_MS) % COMPETE_MS,
         };
         pacer.window = pacer.initial_window(1);
@@ -107,7 +136,7 @@ impl Pacer {
 
     /// The bytes that may be written now.
     pub fn allowance(&mut self, now: u64, sharers: u64) -> u64 {
-        let (since, sent_before) = self.usage;
+        let UsagePeriod { since, sent_before } = self.usage;
         if now >= since + USAGE_MS {
             let used = if now >= self.sent_at + USAGE_MS {
                 0
@@ -115,7 +144,10 @@ impl Pacer {
                 self.sent - sent_before
             };
             self.window = self.window.min(used.max(self.initial_window(sharers)));
-            self.usage = (now, self.sent);
+            self.usage = UsagePeriod {
+                since: now,
+                sent_before: self.sent,
+            };
         }
         self.room()
     }
@@ -176,21 +208,32 @@ impl Pacer {
         } else if round.lasted_ms > target {
             let used = self.window.min(delivered.max(self.initial_window(sharers)));
             self.window = ((used + 3 * fitting(round.lasted_ms)) / 4).max(MIN_WINDOW_BYTES);
-            self.end_round(now, round.lasted_ms, self.window * sharers <= STARVED_BYTES);
+            let share = if self.window * sharers <= STARVED_BYTES {
+                Share::Starved
+            } else {
+                Share::Enough
+            };
+            self.end_round(now, round.lasted_ms, share);
         } else if elapsed <= 2 * target {
             self.window = self
                 .window
                 .max(fitting(elapsed).min(delivered * MAX_GROWTH));
-            self.end_round(now, round.lasted_ms, false);
+            self.end_round(now, round.lasted_ms, Share::Enough);
         }
     }
 
-    fn end_round(&mut self, now: u64, took_ms: u64, starved: bool) {
+    fn end_round(&mut self, now: u64, took_ms: u64, share: Share) {
         self.last_round_ms = took_ms;
-        self.starved_rounds = if starved { self.starved_rounds + 1 } else { 0 };
+        self.starved_rounds = match share {
+            Share::Starved => self.starved_rounds + 1,
+            Share::Enough => 0,
+        };
         if self.starved_rounds >= STARVED_ROUNDS {
             let until = now + COMPETE_MS - (now + self.phase_ms) % COMPETE_MS;
-            self.foreign = ((took_ms * 3 / 2).min(MAX_FOREIGN_MS), until);
+            self.foreign = ForeignDelay {
+                delay_ms: (took_ms * 3 / 2).min(MAX_FOREIGN_MS),
+                until,
+            };
             self.starved_rounds = 0;
         }
     }
@@ -201,12 +244,12 @@ impl Pacer {
             .log2()
             .max(0.0);
         let queue_ms = QUEUE_MS + (halvings * QUEUE_MS_PER_HALVING) as u64;
-        let (foreign_ms, until) = self.foreign;
-        self.min_rtt_ms + self.min_rtt_ms / 4 + queue_ms + if now < until { foreign_ms } else { 0 }
+        let ForeignDelay { delay_ms, until } = self.foreign;
+        self.min_rtt_ms + self.min_rtt_ms / 4 + queue_ms + if now < until { delay_ms } else { 0 }
     }
 
     fn initial_window(&self, sharers: u64) -> u64 {
-        self.segment_bytes * (INITIAL_SEGMENTS.0 / sharers).max(INITIAL_SEGMENTS.1)
+        self.segment_bytes * (INITIAL_SEGMENTS / sharers).max(MIN_INITIAL_SEGMENTS)
     }
 
     /// The free part of the window, unless it would make a needlessly small packet.

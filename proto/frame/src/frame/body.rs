@@ -3,7 +3,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use uuid::Uuid;
 
-use super::checksums::{crc32, empty_sums};
+use super::checksums::{crc32, empty_checksums};
 use super::{Encoded, FrameError, HEADER_LEN, Header};
 
 /// The size of a buffer that heads share.
@@ -146,17 +146,17 @@ impl<'a> BodyReader<'a> {
             .map_err(|_| FrameError::Malformed(self.what))
     }
     /// Reads the rest of the body as exactly `n` checksums.
-    pub(super) fn sums(&mut self, n: u32) -> Result<Vec<u32>, FrameError> {
+    pub(super) fn checksums(&mut self, n: u32) -> Result<Vec<u32>, FrameError> {
         let bytes = self.bytes(n as usize * 4)?;
-        let mut sums = empty_sums(n as usize);
-        sums.extend(
+        let mut checksums = empty_checksums(n as usize);
+        checksums.extend(
             bytes
                 .as_chunks::<4>()
                 .0
                 .iter()
                 .map(|b| u32::from_le_bytes(*b)),
         );
-        Ok(sums)
+        Ok(checksums)
     }
     /// Fails unless the whole body has been read.
     pub(super) fn end(self) -> Result<(), FrameError> {

@@ -26,7 +26,7 @@ thread_local! {
 
 /// An empty list with room for `count` checksums.
 #[inline]
-pub(super) fn empty_sums(count: usize) -> Vec<u32> {
+pub(super) fn empty_checksums(count: usize) -> Vec<u32> {
     if count == 0 || count > SHORT_LIST {
         return Vec::with_capacity(count);
     }
@@ -37,20 +37,20 @@ pub(super) fn empty_sums(count: usize) -> Vec<u32> {
 
 /// Copies checksums, into a recycled list if there is one.
 #[inline]
-pub fn copy_sums(sums: &[u32]) -> Vec<u32> {
-    let mut copy = empty_sums(sums.len());
-    copy.extend_from_slice(sums);
+pub fn copy_checksums(checksums: &[u32]) -> Vec<u32> {
+    let mut copy = empty_checksums(checksums.len());
+    copy.extend_from_slice(checksums);
     copy
 }
 
 /// Keeps a short list's memory for this thread's next request.
 #[inline]
-pub fn recycle_sums(mut sums: Vec<u32>) {
-    if sums.capacity() == SHORT_LIST {
-        sums.clear();
+pub fn recycle_checksums(mut checksums: Vec<u32>) {
+    if checksums.capacity() == SHORT_LIST {
+        checksums.clear();
         SPARE_LISTS.with_borrow_mut(|spare| {
             if spare.len() < MAX_SPARE_LISTS {
-                spare.push(sums);
+                spare.push(checksums);
             }
         });
     }
@@ -73,30 +73,30 @@ pub fn block_sum(block: &[u8]) -> u32 {
 /// The CRC-32 of each block of `data`, whose length is a multiple of the block size.
 pub fn block_sums(data: &[u8]) -> Vec<u32> {
     look_up(data).unwrap_or_else(|| {
-        let mut sums = empty_sums(data.len() / BLOCK);
-        sums.extend(data.chunks_exact(BLOCK).map(block_sum));
-        sums
+        let mut checksums = empty_checksums(data.len() / BLOCK);
+        checksums.extend(data.chunks_exact(BLOCK).map(block_sum));
+        checksums
     })
 }
 
 /// The index of the first block of `data` that does not match its checksum.
-pub fn first_mismatch(data: &[u8], sums: &[u32]) -> Option<usize> {
+pub fn first_mismatch(data: &[u8], checksums: &[u32]) -> Option<usize> {
     match look_up(data) {
         Some(computed) => computed
             .iter()
-            .zip(sums)
-            .position(|(computed, sum)| computed != sum),
+            .zip(checksums)
+            .position(|(computed, checksum)| computed != checksum),
         None => data
             .chunks_exact(BLOCK)
-            .zip(sums)
-            .position(|(block, sum)| block_sum(block) != *sum),
+            .zip(checksums)
+            .position(|(block, checksum)| block_sum(block) != *checksum),
     }
 }
 
 /// The CRC-32 of a block of zeroes, which is the checksum of an unallocated block.
 pub fn zero_block_sum() -> u32 {
-    static SUM: LazyLock<u32> = LazyLock::new(|| block_sum(&[0; BLOCK]));
-    *SUM
+    static CHECKSUM: LazyLock<u32> = LazyLock::new(|| block_sum(&[0; BLOCK]));
+    *CHECKSUM
 }
 
 /// Computes the checksums of `data` on this thread, and returns the same bytes. The checksums are kept while the result or
@@ -105,8 +105,8 @@ pub fn checksum_ahead(data: Bytes) -> Bytes {
     if data.len() < MIN_LOOKUP_BYTES {
         return data;
     }
-    let sums = block_sums(&data);
-    computed().insert(data.as_ptr().addr(), sums);
+    let checksums = block_sums(&data);
+    computed().insert(data.as_ptr().addr(), checksums);
     Bytes::from_owner(Checksummed(data))
 }
 
@@ -122,9 +122,10 @@ fn look_up(data: &[u8]) -> Option<Vec<u32>> {
     }
     let address = data.as_ptr().addr();
     let computed = computed();
-    let (start, sums) = computed.range(..=address).next_back()?;
+    let (start, checksums) = computed.range(..=address).next_back()?;
     let first = Some(address - start).filter(|offset| offset.is_multiple_of(BLOCK))? / BLOCK;
-    sums.get(first..first + data.len() / BLOCK)
+    checksums
+        .get(first..first + data.len() / BLOCK)
         .map(<[u32]>::to_vec)
 }
 
@@ -163,23 +164,23 @@ mod tests {
             (18 * BLOCK, false),
         ] {
             let slice = &whole[start..start + 16 * BLOCK];
-            let mut sums: Vec<u32> = slice.chunks(BLOCK).map(block_sum).collect();
+            let mut checksums: Vec<u32> = slice.chunks(BLOCK).map(block_sum).collect();
             assert_eq!(
                 (look_up(slice).is_some(), &block_sums(slice)),
-                (is_known, &sums),
+                (is_known, &checksums),
                 "at {start}"
             );
-            assert_eq!(first_mismatch(slice, &sums), None);
-            sums[5] ^= 1;
-            assert_eq!(first_mismatch(slice, &sums), Some(5));
+            assert_eq!(first_mismatch(slice, &checksums), None);
+            checksums[5] ^= 1;
+            assert_eq!(first_mismatch(slice, &checksums), Some(5));
         }
     }
 
     #[test]
     fn a_recycled_list_keeps_its_memory_and_loses_its_checksums() {
-        let first = copy_sums(&[1, 2, 3]);
+        let first = copy_checksums(&[1, 2, 3]);
         let at = first.as_ptr();
-        recycle_sums(first);
+        recycle_checksums(first);
         let second = block_sums(&[5; BLOCK]);
         assert_eq!(second.as_ptr(), at);
         assert_eq!(second, [crc32fast::hash(&[5; BLOCK])]);
@@ -189,10 +190,10 @@ mod tests {
     fn checksums_are_forgotten_before_their_bytes_can_change() {
         let whole = payload();
         let slice = checksum_ahead(whole.clone()).slice(..BLOCK);
-        let sums = look_up(&whole).expect("a slice keeps them");
+        let checksums = look_up(&whole).expect("a slice keeps them");
         drop(slice);
         let mut reused = whole.try_into_mut().expect("no other handle is left");
         reused[BLOCK] ^= 1;
-        assert_eq!(first_mismatch(&reused, &sums), Some(1));
+        assert_eq!(first_mismatch(&reused, &checksums), Some(1));
     }
 }

@@ -34,7 +34,7 @@ mod tests;
 pub use capabilities::Capabilities;
 pub use checksums::{block_sum, block_sums, zero_block_sum};
 #[doc(hidden)]
-pub use checksums::{checksum_ahead, copy_sums, first_mismatch, recycle_sums};
+pub use checksums::{checksum_ahead, copy_checksums, first_mismatch, recycle_checksums};
 pub use header::{FLAG_FUA, HEADER_LEN, Header, REPLY_BIT};
 pub use outgoing::Outgoing;
 pub use reader::FrameReader;

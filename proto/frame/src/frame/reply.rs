@@ -5,7 +5,7 @@ use proto_base::id::{AttachId, AttachNo, BlockIndex, Epoch, Generation, Incarnat
 use proto_base::limits::{BLOCK_SIZE, MAX_ALLOCATION_RUNS, REGION_BLOCKS};
 
 use super::body::{BodyReader, assemble};
-use super::request::{put_set, put_sums, read_mask, read_set};
+use super::request::{put_checksums, put_set, read_mask, read_set};
 use super::{Capabilities, Encoded, FrameError, Header, Kind, SetView};
 
 /// The result code of a request.
@@ -215,6 +215,7 @@ pub enum Reply {
     Attached(AttachInfo),
     Read {
         block: BlockIndex,
+        /// The CRC-32 of each block.
         sums: Vec<u32>,
         data: Bytes,
     },
@@ -229,6 +230,7 @@ pub enum Reply {
     /// A read of a volume with an origin. The blocks named by the bits of `absent` hold zeroes here (S11).
     Partial {
         block: BlockIndex,
+        /// The CRC-32 of each block.
         sums: Vec<u32>,
         data: Bytes,
         absent: [u64; 4],
@@ -324,22 +326,28 @@ impl Reply {
                 put_set(b, &info.set);
                 b.put_u64_le(info.asked);
             }),
-            Self::Read { block, sums, data } => {
+            Self::Read {
+                block,
+                sums: checksums,
+                data,
+            } => {
                 header.block = block.0;
-                header.count = sums.len() as u32;
-                assemble(header, data.clone(), sums.len() * 4, |b| put_sums(b, sums))
+                header.count = checksums.len() as u32;
+                assemble(header, data.clone(), checksums.len() * 4, |b| {
+                    put_checksums(b, checksums)
+                })
             }
             Self::Partial {
                 block,
-                sums,
+                sums: checksums,
                 data,
                 absent,
             } => {
                 header.block = block.0;
-                header.count = sums.len() as u32;
+                header.count = checksums.len() as u32;
                 header.flags = FLAG_PARTIAL;
-                assemble(header, data.clone(), sums.len() * 4 + 32, |b| {
-                    put_sums(b, sums);
+                assemble(header, data.clone(), checksums.len() * 4 + 32, |b| {
+                    put_checksums(b, checksums);
                     for word in absent {
                         b.put_u64_le(*word);
                     }
@@ -408,8 +416,8 @@ impl Reply {
                             | u8::from(h.readable) << 1
                             | u8::from(h.allocated) << 2;
                         b.put_u8(is | known << 3 | u8::from(h.absent) << 5);
-                        if let KnownSum::Is(sum) = h.sum {
-                            b.put_u32_le(sum);
+                        if let KnownSum::Is(checksum) = h.sum {
+                            b.put_u32_le(checksum);
                         }
                     }
                 })
@@ -458,7 +466,7 @@ impl Reply {
                 asked: b.later_u64()?,
             }),
             Kind::Read => {
-                let sums = b.sums(header.count)?;
+                let checksums = b.checksums(header.count)?;
                 if payload.len() as u64 != u64::from(header.count) * BLOCK_SIZE {
                     return Err(FrameError::Length {
                         what: "payload",
@@ -470,13 +478,13 @@ impl Reply {
                 if header.flags & FLAG_PARTIAL == 0 {
                     Self::Read {
                         block,
-                        sums,
+                        sums: checksums,
                         data: payload,
                     }
                 } else {
                     Self::Partial {
                         block,
-                        sums,
+                        sums: checksums,
                         data: payload,
                         absent: read_mask(&mut b)?,
                     }
@@ -496,9 +504,12 @@ impl Reply {
                     room: room.ok_or(FrameError::Malformed("room"))?,
                 }
             }
-            Kind::ListLayers => {
-                Self::Layers(b.sums(header.count)?.into_iter().map(Generation).collect())
-            }
+            Kind::ListLayers => Self::Layers(
+                b.checksums(header.count)?
+                    .into_iter()
+                    .map(Generation)
+                    .collect(),
+            ),
             Kind::Measure => {
                 let layers = (0..header.count).map(|_| Ok((Generation(b.u32()?), b.u32()?)));
                 let next = (header.block > 0).then_some(BlockIndex(header.block));

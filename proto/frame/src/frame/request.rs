@@ -39,6 +39,7 @@ pub enum Kind {
     Flush = 0x07,
     ListRegions = 0x08,
     Clean = 0x09,
+    /// Marks regions as reconciled.
     Settle = 0x0a,
     MarkAllDirty = 0x0b,
     StoreSet = 0x0c,
@@ -47,7 +48,9 @@ pub enum Kind {
     CopyWrite = 0x0f,
     Ping = 0x10,
     Detach = 0x11,
+    /// Recomputes the checksums of blocks.
     Restamp = 0x12,
+    /// Marks blocks as bad.
     Distrust = 0x13,
     Allocation = 0x14,
     Grow = 0x15,
@@ -219,6 +222,7 @@ pub enum Request {
     Write {
         block: BlockIndex,
         fua: bool,
+        /// The CRC-32 of each block.
         sums: Vec<u32>,
         data: Bytes,
     },
@@ -263,6 +267,7 @@ pub enum Request {
         replica: ReplicaId,
         block: BlockIndex,
         count: u32,
+        /// The CRC-32 of each block.
         sums: Vec<u32>,
         data: Bytes,
     },
@@ -285,6 +290,7 @@ pub enum Request {
     WriteHeader {
         block: BlockIndex,
         fua: bool,
+        /// The CRC-32 of each block.
         sums: Vec<u32>,
     },
     /// The data for the `WriteHeader` with the same attach and tag. The node also sends it on to `forward`.
@@ -319,6 +325,7 @@ pub enum Request {
     /// Durably writes the blocks that are absent in the root layer, and ignores the others (S11).
     Fill {
         block: BlockIndex,
+        /// The CRC-32 of each block.
         sums: Vec<u32>,
         data: Bytes,
     },
@@ -507,10 +514,16 @@ impl Request {
                     }
                 })
             }
-            Self::Fill { block, sums, data } => {
+            Self::Fill {
+                block,
+                sums: checksums,
+                data,
+            } => {
                 header.block = block.0;
-                header.count = sums.len() as u32;
-                assemble(header, data.clone(), sums.len() * 4, |b| put_sums(b, sums))
+                header.count = checksums.len() as u32;
+                assemble(header, data.clone(), checksums.len() * 4, |b| {
+                    put_checksums(b, checksums)
+                })
             }
             Self::Reader { replica, query } => {
                 let (layer, since, block, count) = match *query {
@@ -586,14 +599,14 @@ impl Request {
             Self::Write {
                 block,
                 fua,
-                sums,
+                sums: checksums,
                 data,
             } => {
                 header.block = block.0;
-                header.count = sums.len() as u32;
+                header.count = checksums.len() as u32;
                 header.flags = if *fua { FLAG_FUA } else { 0 };
-                assemble_in(heads, header, data.clone(), sums.len() * 4, |b| {
-                    put_sums(b, sums)
+                assemble_in(heads, header, data.clone(), checksums.len() * 4, |b| {
+                    put_checksums(b, checksums)
                 })
             }
             Self::WriteZeroes { block, count, fua } => {
@@ -658,14 +671,14 @@ impl Request {
                 replica,
                 block,
                 count,
-                sums,
+                sums: checksums,
                 data,
             } => {
                 header.block = block.0;
                 header.count = *count;
-                assemble(header, data.clone(), 16 + sums.len() * 4, |b| {
+                assemble(header, data.clone(), 16 + checksums.len() * 4, |b| {
                     b.put_slice(&replica.to_bytes());
-                    put_sums(b, sums);
+                    put_checksums(b, checksums);
                 })
             }
             Self::Restamp { block, blocks } | Self::Distrust { block, blocks } => {
@@ -683,11 +696,17 @@ impl Request {
                 header.block = *blocks;
                 assemble(header, none, 8, |b| b.put_u64_le(*volume_bytes))
             }
-            Self::WriteHeader { block, fua, sums } => {
+            Self::WriteHeader {
+                block,
+                fua,
+                sums: checksums,
+            } => {
                 header.block = block.0;
-                header.count = sums.len() as u32;
+                header.count = checksums.len() as u32;
                 header.flags = if *fua { FLAG_FUA } else { 0 };
-                assemble(header, none, sums.len() * 4, |b| put_sums(b, sums))
+                assemble(header, none, checksums.len() * 4, |b| {
+                    put_checksums(b, checksums)
+                })
             }
             Self::Payload {
                 replica,
@@ -753,19 +772,23 @@ impl Request {
             },
             Kind::Write | Kind::Fill => {
                 range(block, count, MAX_REQUEST_BLOCKS)?;
-                let sums = b.sums(count)?;
-                exact("payload", payload.len(), sums.len() * BLOCK_SIZE as usize)?;
+                let checksums = b.checksums(count)?;
+                exact(
+                    "payload",
+                    payload.len(),
+                    checksums.len() * BLOCK_SIZE as usize,
+                )?;
                 if header.kind == Kind::Fill {
                     Self::Fill {
                         block,
-                        sums,
+                        sums: checksums,
                         data: payload,
                     }
                 } else {
                     Self::Write {
                         block,
                         fua,
-                        sums,
+                        sums: checksums,
                         data: payload,
                     }
                 }
@@ -826,17 +849,21 @@ impl Request {
             Kind::CopyWrite => {
                 range(block, count, MAX_REQUEST_BLOCKS)?;
                 let replica = ReplicaId(b.uuid()?);
-                let sums = if b.remaining() == 0 {
+                let checksums = if b.remaining() == 0 {
                     Vec::new()
                 } else {
-                    b.sums(count)?
+                    b.checksums(count)?
                 };
-                exact("payload", payload.len(), sums.len() * BLOCK_SIZE as usize)?;
+                exact(
+                    "payload",
+                    payload.len(),
+                    checksums.len() * BLOCK_SIZE as usize,
+                )?;
                 Self::CopyWrite {
                     replica,
                     block,
                     count,
-                    sums,
+                    sums: checksums,
                     data: payload,
                 }
             }
@@ -855,7 +882,7 @@ impl Request {
             Kind::WriteHeader => Self::WriteHeader {
                 block,
                 fua,
-                sums: b.sums(range(block, count, MAX_REQUEST_BLOCKS)?)?,
+                sums: b.checksums(range(block, count, MAX_REQUEST_BLOCKS)?)?,
             },
             Kind::Payload => Self::Payload {
                 replica: ReplicaId(b.uuid()?),
@@ -1025,8 +1052,8 @@ fn exact(what: &'static str, found: usize, expected: usize) -> Result<(), FrameE
     }
 }
 
-pub(super) fn put_sums(b: &mut bytes::BytesMut, sums: &[u32]) {
-    for s in sums {
+pub(super) fn put_checksums(b: &mut bytes::BytesMut, checksums: &[u32]) {
+    for s in checksums {
         b.extend_from_slice(&s.to_le_bytes());
     }
 }

@@ -41,7 +41,7 @@ fn requests() -> Vec<(Request, &'static str)> {
         attach: ATTACH,
     };
     let data = block(0x55);
-    let sums = block_sums(&block(0x55));
+    let checksums = block_sums(&block(0x55));
     vec![
         (
             Request::Hello {
@@ -92,7 +92,7 @@ fn requests() -> Vec<(Request, &'static str)> {
             Request::Write {
                 block: BlockIndex(0x10),
                 fua: true,
-                sums: sums.clone(),
+                sums: checksums.clone(),
                 data: data.clone(),
             },
             concat!(
@@ -233,7 +233,7 @@ fn requests() -> Vec<(Request, &'static str)> {
                 replica: ReplicaId(id(0xa3)),
                 block: BlockIndex(0x10),
                 count: 1,
-                sums,
+                sums: checksums,
                 data,
             },
             concat!(
@@ -426,7 +426,7 @@ fn replies() -> Vec<(Reply, &'static str)> {
         absent: false,
     };
     let data = block(0x55);
-    let sums = block_sums(&block(0x55));
+    let checksums = block_sums(&block(0x55));
     vec![
         (
             Reply::Done(Kind::Write),
@@ -478,7 +478,7 @@ fn replies() -> Vec<(Reply, &'static str)> {
         (
             Reply::Read {
                 block: BlockIndex(0x10),
-                sums,
+                sums: checksums,
                 data,
             },
             concat!(

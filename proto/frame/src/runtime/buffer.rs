@@ -19,7 +19,7 @@ const LARGEST: usize = 1 << 20;
 const BLOCK_CLASS: usize = (LARGEST / SMALLEST).ilog2() as usize + 1;
 const CLASSES: usize = BLOCK_CLASS + 1;
 /// Maximum bytes in the pool (R11). It matches what a volume's mirrors release with one flush.
-const KEPT: usize = 64 << 20;
+const MAX_POOLED_BYTES: usize = 64 << 20;
 /// The shortest time for which a buffer is unused before it is freed.
 const IDLE: Duration = Duration::from_millis(500);
 
@@ -44,7 +44,7 @@ struct Pool {
     /// The lowest number of free buffers in each class since `released_at`.
     idle: [usize; CLASSES],
     /// Total bytes in the pool.
-    kept: usize,
+    pooled_bytes: usize,
     released_at: Option<Instant>,
 }
 
@@ -53,7 +53,7 @@ impl Pool {
         Self {
             free: [const { Vec::new() }; CLASSES],
             idle: [0; CLASSES],
-            kept: 0,
+            pooled_bytes: 0,
             released_at: None,
         }
     }
@@ -61,15 +61,15 @@ impl Pool {
     fn take(&mut self, class: usize) -> Option<Vec<u8>> {
         let buffer = self.free[class].pop()?;
         self.idle[class] = self.idle[class].min(self.free[class].len());
-        self.kept -= buffer.capacity();
+        self.pooled_bytes -= buffer.capacity();
         Some(buffer)
     }
 
     /// Takes the buffer, unless the pool is full.
     fn keep(&mut self, buffer: &mut Vec<u8>) {
         let class = class_for(buffer.capacity()).expect("only such buffers are pooled");
-        if self.kept + buffer.capacity() <= KEPT {
-            self.kept += buffer.capacity();
+        if self.pooled_bytes + buffer.capacity() <= MAX_POOLED_BYTES {
+            self.pooled_bytes += buffer.capacity();
             self.free[class].push(std::mem::take(buffer));
         }
     }
@@ -83,7 +83,7 @@ impl Pool {
                 removed.extend(free.drain(..*idle));
                 *idle = free.len();
             }
-            self.kept -= removed.iter().map(Vec::capacity).sum::<usize>();
+            self.pooled_bytes -= removed.iter().map(Vec::capacity).sum::<usize>();
         }
         removed
     }
@@ -191,11 +191,11 @@ mod tests {
         let at = buffer.as_ptr();
         pool.keep(&mut buffer);
         assert_eq!(
-            (pool.take(class_for(60_000).unwrap()), pool.kept),
+            (pool.take(class_for(60_000).unwrap()), pool.pooled_bytes),
             (None, 128 << 10)
         );
         let again = pool.take(class_for(80_000).unwrap()).unwrap();
-        assert_eq!((again.as_ptr(), pool.kept), (at, 0));
+        assert_eq!((again.as_ptr(), pool.pooled_bytes), (at, 0));
     }
 
     #[test]
@@ -250,7 +250,10 @@ mod tests {
 
     #[test]
     fn a_pool_keeps_no_more_than_its_limit() {
-        assert_eq!(pool_of(KEPT / LARGEST + 3, LARGEST).kept, KEPT);
+        assert_eq!(
+            pool_of(MAX_POOLED_BYTES / LARGEST + 3, LARGEST).pooled_bytes,
+            MAX_POOLED_BYTES
+        );
     }
 
     #[test]
@@ -270,6 +273,9 @@ mod tests {
         let mut used = pool.take(0).unwrap();
         pool.keep(&mut used);
         assert_eq!(pool.remove_idle(now + IDLE).len(), 2, "one was needed");
-        assert_eq!((pool.remove_idle(now + 2 * IDLE).len(), pool.kept), (1, 0));
+        assert_eq!(
+            (pool.remove_idle(now + 2 * IDLE).len(), pool.pooled_bytes),
+            (1, 0)
+        );
     }
 }

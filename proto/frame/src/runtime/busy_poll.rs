@@ -19,10 +19,12 @@ const POLL_TIME: Duration = Duration::from_millis(1);
 const SLOW: Duration = Duration::from_millis(2);
 /// A longer gap between requests is counted as this long.
 const PAUSE: Duration = Duration::from_millis(12);
-/// Minimum requests and duration of a trial.
-const TRIAL: (u32, Duration) = (32, Duration::from_millis(4));
+/// A trial ends when it has reached both of these.
+const MIN_TRIAL_REQUESTS: u32 = 32;
+const MIN_TRIAL_DURATION: Duration = Duration::from_millis(4);
 /// Minimum and maximum number of trials between two trials of the other mode.
-const TRIALS: (f64, f64) = (8.0, 128.0);
+const MIN_TRIALS: f64 = 8.0;
+const MAX_TRIALS: f64 = 128.0;
 /// Trials of the slower mode are spaced so that they cost this fraction of the time.
 const SPENT: f64 = 1.0 / 64.0;
 /// Minimum cost charged to a trial that polled without benefit, because it kept a CPU busy.
@@ -57,7 +59,7 @@ impl Trials {
         };
         self.requests = self.requests.saturating_add(requests);
         self.took += (now - last).min(PAUSE);
-        if self.requests >= TRIAL.0 && self.took >= TRIAL.1 {
+        if self.requests >= MIN_TRIAL_REQUESTS && self.took >= MIN_TRIAL_DURATION {
             let each = std::mem::take(&mut self.took) / std::mem::take(&mut self.requests);
             self.ended(each);
         }
@@ -66,8 +68,8 @@ impl Trials {
     fn ended(&mut self, each: Duration) {
         match self.before {
             Some(before) if self.left == 0 => {
-                let looked = self.polls();
-                let (polling, sleeping) = if looked {
+                let polled = self.polls();
+                let (polling, sleeping) = if polled {
                     (each, before)
                 } else {
                     (before, each)
@@ -75,12 +77,12 @@ impl Trials {
                 let gain = (1.0 - polling.div_duration_f64(sleeping)).clamp(-BELIEVED, BELIEVED);
                 self.gain += (gain - self.gain) * WEIGHT;
                 let lost = each.div_duration_f64(before) - 1.0;
-                let spent = if looked && gain <= MIN_GAIN {
+                let spent = if polled && gain <= MIN_GAIN {
                     lost.max(MIN_WASTE)
                 } else {
                     lost
                 };
-                self.left = (spent / SPENT).clamp(TRIALS.0, TRIALS.1) as u32;
+                self.left = (spent / SPENT).clamp(MIN_TRIALS, MAX_TRIALS) as u32;
             }
             Some(_) => self.left -= 1,
             // A slow trial does not poll in either mode, so it cannot be the baseline for the next one.
@@ -205,21 +207,21 @@ mod tests {
         /// percentage that arrived while it was polling.
         fn run(&mut self, seconds: u64, together: u32, polling_us: u64, sleeping_us: u64) -> u32 {
             let until = self.now + Duration::from_secs(seconds);
-            let mut looked = 0;
+            let mut polled = 0;
             let mut all = 0;
             while self.now < until {
                 let polls = self.polling.polls(self.now);
                 self.now += Duration::from_micros(if polls { polling_us } else { sleeping_us });
                 self.polling.trials.borrow_mut().count(self.now, together);
                 self.polling.arrived(self.now);
-                looked += u32::from(polls);
+                polled += u32::from(polls);
                 all += 1;
             }
-            looked * 100 / all
+            polled * 100 / all
         }
 
         /// Like `run`, after the thread has had time to adapt.
-        fn settled(&mut self, together: u32, polling_us: u64, sleeping_us: u64) -> u32 {
+        fn steady_percent(&mut self, together: u32, polling_us: u64, sleeping_us: u64) -> u32 {
             self.run(10, together, polling_us, sleeping_us);
             self.run(10, together, polling_us, sleeping_us)
         }
@@ -228,34 +230,34 @@ mod tests {
     #[test]
     fn a_thread_polls_only_while_that_is_faster() {
         let mut thread = Loaded::new();
-        assert!(thread.settled(1, 100, 150) >= 95);
+        assert!(thread.steady_percent(1, 100, 150) >= 95);
         // A CPU-bound process appears, and later goes away.
         assert!(
-            thread.settled(1, 300, 150) <= 1,
+            thread.steady_percent(1, 300, 150) <= 1,
             "a much slower mode is seldom tried"
         );
-        assert!(thread.settled(1, 100, 150) >= 95);
+        assert!(thread.steady_percent(1, 100, 150) >= 95);
     }
 
     #[test]
     fn a_gain_too_small_is_not_worth_a_processor() {
-        assert!(Loaded::new().settled(1, 490, 500) <= 4);
-        assert!(Loaded::new().settled(1, 450, 500) >= 88);
+        assert!(Loaded::new().steady_percent(1, 490, 500) <= 4);
+        assert!(Loaded::new().steady_percent(1, 450, 500) >= 88);
     }
 
     #[test]
     fn the_decision_adapts_to_the_queue_depth() {
         let mut thread = Loaded::new();
-        assert!(thread.settled(32, 600, 600) <= 4);
-        assert!(thread.settled(4, 150, 200) >= 90);
+        assert!(thread.steady_percent(32, 600, 600) <= 4);
+        assert!(thread.steady_percent(4, 150, 200) >= 90);
     }
 
     #[test]
     fn a_lightly_loaded_thread_never_polls() {
         let mut thread = Loaded::new();
-        thread.settled(1, 100, 150);
-        assert_eq!(thread.settled(1, 2_500, 3_000), 0);
-        assert_eq!(thread.settled(1, 100_000, 100_000), 0);
+        thread.steady_percent(1, 100, 150);
+        assert_eq!(thread.steady_percent(1, 2_500, 3_000), 0);
+        assert_eq!(thread.steady_percent(1, 100_000, 100_000), 0);
         assert!(
             thread.run(1, 1, 100, 150) >= 90,
             "it has not forgotten what pays"
@@ -265,7 +267,7 @@ mod tests {
     #[test]
     fn replies_without_requests_keep_no_thread_awake() {
         let mut thread = Loaded::new();
-        thread.settled(1, 100, 150);
+        thread.steady_percent(1, 100, 150);
         thread.polling.arrived(thread.now + SLOW);
         assert!(thread.polling.polls(thread.now + SLOW));
         thread.polling.arrived(thread.now + PAUSE);
@@ -309,7 +311,7 @@ mod tests {
     #[test]
     fn polling_ends_when_nothing_arrives() {
         let mut thread = Loaded::new();
-        thread.settled(1, 100, 150);
+        thread.steady_percent(1, 100, 150);
         assert!(thread.polling.polls(thread.now + POLL_TIME / 2));
         assert!(!thread.polling.polls(thread.now + POLL_TIME));
     }

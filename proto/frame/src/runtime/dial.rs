@@ -183,7 +183,7 @@ mod tests {
     const LIMIT: Duration = Duration::from_millis(500);
 
     /// A server that greets each connection with one byte.
-    async fn greeter() -> SocketAddr {
+    async fn start_server() -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
         tokio::spawn(async move {
@@ -194,7 +194,7 @@ mod tests {
         addr
     }
 
-    async fn greeted(mut stream: TcpStream) -> io::Result<SocketAddr> {
+    async fn handshake(mut stream: TcpStream) -> io::Result<SocketAddr> {
         stream.read_u8().await?;
         stream.peer_addr()
     }
@@ -219,11 +219,11 @@ mod tests {
                 Err(io::Error::other("no server"))
             }
         });
-        let addr = greeter().await;
+        let addr = start_server().await;
         let name = format!("ports-{}", addr.port());
         let (first, second) = tokio::join!(
-            names.connect(&name, LIMIT, greeted),
-            names.connect(&name, LIMIT, greeted)
+            names.connect(&name, LIMIT, handshake),
+            names.connect(&name, LIMIT, handshake)
         );
         assert_eq!(
             (
@@ -240,8 +240,8 @@ mod tests {
             .wait_for(|name| name.error == "no server")
             .await
             .unwrap();
-        assert_eq!(names.connect(&name, LIMIT, greeted).await.unwrap(), addr);
-        let unknown = names.connect("other", LIMIT, greeted).await.unwrap_err();
+        assert_eq!(names.connect(&name, LIMIT, handshake).await.unwrap(), addr);
+        let unknown = names.connect("other", LIMIT, handshake).await.unwrap_err();
         assert_eq!(unknown.to_string(), "cannot resolve other: no server");
     }
 
@@ -249,13 +249,13 @@ mod tests {
     async fn a_silent_address_is_passed_over_and_tried_last_afterwards() {
         let names = Names::new(ports);
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let addr = greeter().await;
+        let addr = start_server().await;
         let name = format!(
             "ports-{}-{}",
             silent.local_addr().unwrap().port(),
             addr.port()
         );
-        assert_eq!(names.connect(&name, LIMIT, greeted).await.unwrap(), addr);
+        assert_eq!(names.connect(&name, LIMIT, handshake).await.unwrap(), addr);
         assert_eq!(names.refresh(&name).borrow().addrs[0], addr);
     }
 }

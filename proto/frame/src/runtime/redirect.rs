@@ -4,10 +4,16 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// For each redirected `host:port`: its substitute, and whether to use that next.
-static TABLE: Mutex<BTreeMap<String, (String, bool)>> = Mutex::new(BTreeMap::new());
+struct Substitute {
+    addr: String,
+    /// The next connection goes to `addr`, and not to the original.
+    is_used: bool,
+}
 
-fn table() -> MutexGuard<'static, BTreeMap<String, (String, bool)>> {
+/// By redirected `host:port`.
+static TABLE: Mutex<BTreeMap<String, Substitute>> = Mutex::new(BTreeMap::new());
+
+fn table() -> MutexGuard<'static, BTreeMap<String, Substitute>> {
     TABLE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -15,7 +21,15 @@ fn table() -> MutexGuard<'static, BTreeMap<String, (String, bool)>> {
 pub fn set(substitutes: impl IntoIterator<Item = (String, String)>) {
     *table() = substitutes
         .into_iter()
-        .map(|(from, to)| (from, (to, true)))
+        .map(|(from, addr)| {
+            (
+                from,
+                Substitute {
+                    addr,
+                    is_used: true,
+                },
+            )
+        })
         .collect();
 }
 
@@ -30,12 +44,12 @@ pub async fn with<T, E, F: Future<Output = Result<T, E>>>(
 ) -> Result<T, E> {
     let substitute = table()
         .get(addr)
-        .filter(|(_, is_used)| *is_used)
-        .map(|(to, _)| to.clone());
+        .filter(|substitute| substitute.is_used)
+        .map(|substitute| substitute.addr.clone());
     let was_used = substitute.is_some();
     let result = connect(substitute.unwrap_or_else(|| addr.to_owned())).await;
-    if let Some((_, is_used)) = table().get_mut(addr) {
-        *is_used = was_used == result.is_ok();
+    if let Some(substitute) = table().get_mut(addr) {
+        substitute.is_used = was_used == result.is_ok();
     }
     result
 }

@@ -220,10 +220,10 @@ fn durable_block(r: &Replica, block: u64) -> Result<Option<&[u8]>, Unreadable> {
 
 /// Whether a block on the medium matches its stored checksum. `None` if it is unallocated or has no checksum.
 fn matches_checksum(r: &Replica, block: u64) -> Option<bool> {
-    let Version::Data(bytes, sum) = head_versions(r, block..block + 1)[0] else {
+    let Version::Data(bytes, checksum) = head_versions(r, block..block + 1)[0] else {
         return None;
     };
-    Some(bytes.is_some_and(|bytes| block_sum(bytes) == sum))
+    Some(bytes.is_some_and(|bytes| block_sum(bytes) == checksum))
 }
 
 /// A map page on the medium, if its presence bit is set. A power cut may leave a page without its bit.

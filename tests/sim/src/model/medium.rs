@@ -36,8 +36,8 @@ pub enum Version<'a> {
 impl<'a> Version<'a> {
     /// The data, if it matches its checksum.
     fn verified(self) -> Option<&'a Bytes> {
-        if let Self::Data(Some(bytes), sum) = self {
-            (block_sum(bytes) == sum).then_some(bytes)
+        if let Self::Data(Some(bytes), checksum) = self {
+            (block_sum(bytes) == checksum).then_some(bytes)
         } else {
             None
         }

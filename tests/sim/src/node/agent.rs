@@ -63,7 +63,7 @@ impl Replicas {
             is_faulted: false,
             cache_generation: 0,
             is_added: placed.is_added,
-            unmade: None,
+            creation_mode: None,
             retry_at: 0,
             gone: false,
             has_stopped_cleanly: false,
@@ -236,7 +236,7 @@ impl World {
             data: r.files && written,
             meta: r.files,
         };
-        r.unmade = if !created {
+        r.creation_mode = if !created {
             Some(made_as(
                 found,
                 if r.is_added {
@@ -250,7 +250,7 @@ impl World {
         } else {
             None
         };
-        match (found.meta, r.unmade) {
+        match (found.meta, r.creation_mode) {
             (true, _) => self.open_core(replica, None),
             (false, Some(create)) => self.make_files(replica, create),
             // The files are gone, and the replica may no longer belong here. It is unavailable until the metadata is

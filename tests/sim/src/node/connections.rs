@@ -460,15 +460,15 @@ impl World {
         if let Some((due @ (Due::Nothing | Due::ReportSlow), delay)) =
             self.bottlenecks.check_copy(self.env.now(), node, tag)
         {
-            let is_told = |s: &Served| {
+            let is_notified = |s: &Served| {
                 due == Due::ReportSlow && s.role == PeerRole::Gateway && s.volume == volume
             };
-            let told = self.nodes[node]
+            let notified = self.nodes[node]
                 .served
                 .iter()
-                .filter(|(_, served)| is_told(served))
+                .filter(|(_, served)| is_notified(served))
                 .map(|(conn, _)| *conn);
-            for conn in told.collect::<Vec<_>>() {
+            for conn in notified.collect::<Vec<_>>() {
                 self.answer_frame(
                     conn,
                     0,

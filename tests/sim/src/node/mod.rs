@@ -159,7 +159,7 @@ pub struct Replica {
     /// It was added to an existing mirror.
     is_added: bool,
     /// How to create the replica if its files turn out to be empty.
-    unmade: Option<Create>,
+    creation_mode: Option<Create>,
     /// The earliest time for the next open.
     retry_at: u64,
     /// The replica was deleted because of its tombstone.
@@ -736,7 +736,7 @@ impl World {
                             replica,
                         );
                     }
-                    match self.replicas[replica].unmade {
+                    match self.replicas[replica].creation_mode {
                         Some(create) if is_unmade(&error) => {
                             return self.make_files(replica, create);
                         }

@@ -96,12 +96,17 @@ fn probe_answered(
     reply: Reply,
 ) {
     match reply {
-        Reply::Read { sums, data, .. } => {
-            check_probed_data(env, replicas, model, probe, &sums, &data, [0; 4])
-        }
+        Reply::Read {
+            sums: checksums,
+            data,
+            ..
+        } => check_probed_data(env, replicas, model, probe, &checksums, &data, [0; 4]),
         Reply::Partial {
-            sums, data, absent, ..
-        } => check_probed_data(env, replicas, model, probe, &sums, &data, absent),
+            sums: checksums,
+            data,
+            absent,
+            ..
+        } => check_probed_data(env, replicas, model, probe, &checksums, &data, absent),
         Reply::Allocation { runs, .. } => {
             check_changes(env, counters, replicas, model, probe, &runs)
         }
@@ -138,7 +143,7 @@ fn check_probed_data(
     replicas: &Replicas,
     model: &mut Model,
     probe: &Probe,
-    sums: &[u32],
+    checksums: &[u32],
     data: &Bytes,
     absent: [u64; 4],
 ) {
@@ -149,7 +154,7 @@ fn check_probed_data(
         };
         if absent[i / 64] >> (i % 64) & 1 == 1 {
             model.observe_block(env, probe.image, block, None, &place);
-        } else if block_sum(&bytes) == sums[i] {
+        } else if block_sum(&bytes) == checksums[i] {
             model.observe_block(env, probe.image, block, Some(Content::of(&bytes)), &place);
         } else if !model.may_have_bad_version(replicas, probe.replica, at) {
             env.fail(

@@ -174,11 +174,11 @@ fn a_resting_link_pings_rarely_and_a_request_gets_the_usual_timeout() {
 
 /// The silence until a link gives up, if requests wait from `start` on.
 fn wait_tolerated(live: &mut Liveness, start: u64, timeout_ms: u64) -> u64 {
-    let gives_up = |now: &u64| {
+    let times_out = |now: &u64| {
         live.on_waiting(*now, timeout_ms);
         *now >= live.next() && live.look(*now) == Due::GiveUp
     };
-    (start..start + 10_000).find(gives_up).unwrap() - start
+    (start..start + 10_000).find(times_out).unwrap() - start
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 use proto_base::id::{BlockIndex, Generation, RegionIndex};
 use proto_base::limits::{BLOCK_SIZE, MAX_DISCARD_BLOCKS, MAX_QUERY_BLOCKS, MAX_REQUEST_BLOCKS};
-use proto_frame::frame::{Request, block_sums, copy_sums, recycle_sums};
+use proto_frame::frame::{Request, block_sums, copy_checksums, recycle_checksums};
 
 use crate::mirror::block_mask::{first_block, regions_of};
 use crate::mirror::replay::Payload;
@@ -221,7 +221,7 @@ impl Command {
             } => Request::Write {
                 block,
                 fua,
-                sums: copy_sums(checksums),
+                sums: copy_checksums(checksums),
                 data: data.clone(),
             },
             Kind::Zero { discard: true } if !fua => Request::Discard { block, count },
@@ -234,7 +234,7 @@ impl Command {
     /// Gives up the checksums of a write that will not be sent again.
     pub fn recycle(&mut self) {
         if let Kind::Write { checksums, .. } = &mut self.kind {
-            recycle_sums(std::mem::take(checksums));
+            recycle_checksums(std::mem::take(checksums));
         }
     }
 

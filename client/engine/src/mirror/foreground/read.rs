@@ -12,7 +12,7 @@ use proto_base::id::BlockIndex;
 use proto_base::limits::BLOCK_SIZE;
 use proto_base::mutant::{self, Mutant};
 use proto_frame::frame::{
-    Code, Reply, Request, WhatNext, first_mismatch, recycle_sums, zero_block_sum,
+    Code, Reply, Request, WhatNext, first_mismatch, recycle_checksums, zero_block_sum,
 };
 
 use super::balance::ReadBalancer;
@@ -213,7 +213,7 @@ impl Read {
                 if mismatch.is_none() && checksums.contains(&zero_block_sum()) {
                     self.zeroes_from.insert(slot);
                 }
-                recycle_sums(checksums);
+                recycle_checksums(checksums);
                 if let Some(offset) = mismatch
                     && !mutant::is(Mutant::SumsUnchecked)
                 {

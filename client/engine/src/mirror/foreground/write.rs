@@ -12,7 +12,7 @@ use proto_frame::frame::{Code, Reply, WhatNext};
 use super::command::Command;
 use super::context::Context;
 use crate::mirror::mask::Mask;
-use crate::mirror::replicas::{Purpose, Replicas};
+use crate::mirror::replicas::{Divergence, Purpose, Replicas};
 use crate::mirror::step::Step;
 use crate::mirror::types::OpOutcome;
 
@@ -57,7 +57,8 @@ impl Write {
         command.generation = cx.generation;
         let targets = cx.replicas.live();
         for region in command.regions() {
-            cx.dirty.begin_change(cx.replicas, region, targets, true);
+            cx.dirty
+                .begin_change(cx.replicas, region, targets, Divergence::Stale);
         }
         cx.replicas
             .send_write(step, targets, Purpose::Op(id), command.write_request());

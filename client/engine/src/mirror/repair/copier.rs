@@ -12,7 +12,7 @@ use proto_base::limits::BLOCK_SIZE;
 use proto_base::mutant::{self, Mutant};
 use proto_frame::frame::{Code, CopyTarget, Reply, Request, block_sum};
 
-use super::planner::Plan;
+use super::planner::{CopyRoute, Erasure, Plan};
 use crate::mirror::block_mask::{BlockMask, first_block};
 use crate::mirror::mask::Mask;
 use crate::mirror::replicas::{Purpose, Replicas};
@@ -25,8 +25,8 @@ const RELAY_MS: u64 = 60_000;
 /// What copiers learn and count over the whole session.
 #[derive(Debug, Default)]
 pub struct CopyLog {
-    /// The (source, target) slots whose nodes could not reach each other, and when that was found.
-    unroutable: BTreeMap<(usize, usize), u64>,
+    /// The routes whose nodes could not reach each other, and when that was found.
+    unroutable: BTreeMap<CopyRoute, u64>,
     copied_bytes: u64,
     reconciled_bytes: u64,
     recomputed_blocks: u64,
@@ -37,7 +37,7 @@ impl CopyLog {
     /// another failure would end the join.
     pub fn retry_routes_to(&mut self, now: u64, target: usize) {
         self.unroutable
-            .retain(|(_, to), found_at| *to != target || now < *found_at + RELAY_MS);
+            .retain(|route, found_at| route.target != target || now < *found_at + RELAY_MS);
     }
 
     pub fn copied_bytes(&self) -> u64 {
@@ -99,8 +99,8 @@ pub struct Copier {
     participants: Mask,
     recompute: BTreeMap<usize, BlockMask>,
     mark_bad: BTreeMap<usize, BlockMask>,
-    erase: BTreeMap<(usize, bool), BlockMask>,
-    copies: BTreeMap<(usize, usize), BlockMask>,
+    erase: BTreeMap<Erasure, BlockMask>,
+    copies: BTreeMap<CopyRoute, BlockMask>,
     relays: VecDeque<Relay>,
     in_flight: BTreeMap<u64, Task>,
     failed: bool,
@@ -161,7 +161,7 @@ impl Copier {
             if !self.recompute.is_empty() || !self.mark_bad.is_empty() || !self.erase.is_empty() {
                 self.send_map_updates(step, replicas);
             } else if !self.copies.is_empty() {
-                for ((source, target), blocks) in std::mem::take(&mut self.copies) {
+                for (CopyRoute { source, target }, blocks) in std::mem::take(&mut self.copies) {
                     self.send_copy(step, replicas, log, source, target, blocks);
                 }
             } else if let Some(relay) = self.relays.pop_front() {
@@ -242,7 +242,7 @@ impl Copier {
                 Task::Mark,
             );
         }
-        for ((slot, zero), blocks) in std::mem::take(&mut self.erase) {
+        for (Erasure { slot, zero }, blocks) in std::mem::take(&mut self.erase) {
             self.send(
                 step,
                 replicas,
@@ -271,7 +271,7 @@ impl Copier {
             // A target that is still live needs another run, with another source.
             self.failed |= replicas[target].is_live();
             self.skipped_copies = true;
-        } else if log.unroutable.contains_key(&(source, target)) {
+        } else if log.unroutable.contains_key(&CopyRoute { source, target }) {
             let relay = |(offset, count)| Relay {
                 source,
                 target,
@@ -335,7 +335,8 @@ impl Copier {
                 self.failed = true;
                 let unreachable = code == Code::PeerUnreachable;
                 if unreachable {
-                    log.unroutable.insert((source, target), step.now);
+                    log.unroutable
+                        .insert(CopyRoute { source, target }, step.now);
                 }
                 // Part of the copy may still be in transit, and would overwrite whatever is written after the unlock.
                 if !mutant::is(Mutant::KeepTargetOfLateCopy) {

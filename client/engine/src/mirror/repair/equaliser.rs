@@ -20,7 +20,7 @@ use crate::mirror::limits::{MAX_BACKGROUND_REGIONS, MAX_DEMANDED_REGIONS};
 use crate::mirror::mask::Mask;
 use crate::mirror::range_lock::{LockOwner, Locks};
 use crate::mirror::reconcile::Reconciler;
-use crate::mirror::replicas::{Purpose, Replicas, Sent};
+use crate::mirror::replicas::{Divergence, Purpose, Replicas, Sent};
 use crate::mirror::step::Step;
 use crate::mirror::types::{Comparison, MirrorConfig};
 
@@ -45,6 +45,21 @@ pub struct Load {
     pub closing: bool,
     /// When the volume last had a request in progress.
     pub last_request_at: u64,
+}
+
+/// The result for a volume request that has asked for a comparison.
+#[derive(Debug)]
+pub struct Compared {
+    pub id: u64,
+    pub comparison: Comparison,
+}
+
+/// The volume request that has asked for a comparison.
+#[derive(Clone, Copy, Debug)]
+struct Requester {
+    id: u64,
+    /// The region is also equalised.
+    repair: bool,
 }
 
 /// A run, and why it was started.
@@ -172,14 +187,22 @@ impl Equaliser {
         while self.has_room()
             && let Some(region) = self.next_urgent(now, cx.reconciler, load.closing)
         {
-            self.start(step, cx, region, None, false);
+            self.start(step, cx, region, None);
         }
         for _ in 0..self.scheduler.queued_compares() {
             let Some(request) = self.scheduler.next_compare() else {
                 break;
             };
             if self.has_room() && self.may_start(now, request.region) {
-                self.start(step, cx, request.region, Some(request.id), !request.repair);
+                self.start(
+                    step,
+                    cx,
+                    request.region,
+                    Some(Requester {
+                        id: request.id,
+                        repair: request.repair,
+                    }),
+                );
             } else {
                 self.scheduler.queue_compare(request);
             }
@@ -226,7 +249,7 @@ impl Equaliser {
                 scheduler::next_background(cx.reconciler, cx.replicas, |r| self.may_start(now, r))
         {
             self.throttle.on_start(now, self.region_bytes(region));
-            self.start(step, cx, region, None, false);
+            self.start(step, cx, region, None);
             // The run has already ended if it had no participant.
             if let Some(job) = self.jobs.get_mut(&region) {
                 job.throttled = true;
@@ -248,14 +271,14 @@ impl Equaliser {
         step: &mut Step,
         cx: &mut Context,
         region: RegionIndex,
-        requester: Option<u64>,
-        compare_only: bool,
+        requester: Option<Requester>,
     ) {
+        let compare_only = requester.is_some_and(|requester| !requester.repair);
         let count = block_count(region, self.mirror_blocks);
         let is_thorough = requester.is_some() || self.scheduler.has_repair(region);
         let job = Job {
             run: Run::new(region, count, compare_only, is_thorough),
-            requester,
+            requester: requester.map(|requester| requester.id),
             throttled: false,
             locked_at: 0,
         };
@@ -305,7 +328,7 @@ impl Equaliser {
                 cx.replicas,
                 region,
                 run.participants(),
-                cx.reconciler.pending().contains(region),
+                Divergence::stale_if(cx.reconciler.pending().contains(region)),
             );
         }
         let finished = self.poll(step, cx, region);
@@ -327,7 +350,7 @@ impl Equaliser {
         slot: usize,
         tag: u64,
         reply: Reply,
-    ) -> Option<(u64, Comparison)> {
+    ) -> Option<Compared> {
         self.jobs.get_mut(&region)?.run.on_reply(
             step,
             cx.replicas,
@@ -381,7 +404,7 @@ impl Equaliser {
         step: &mut Step,
         cx: &mut Context,
         region: RegionIndex,
-    ) -> Option<(u64, Comparison)> {
+    ) -> Option<Compared> {
         let job = self
             .jobs
             .get_mut(&region)
@@ -419,7 +442,7 @@ impl Equaliser {
         cx: &mut Context,
         region: RegionIndex,
         outcome: Option<Outcome>,
-    ) -> Option<(u64, Comparison)> {
+    ) -> Option<Compared> {
         let Job {
             run,
             requester,
@@ -447,7 +470,10 @@ impl Equaliser {
             }
             self.on_equalised(step, cx, region, run.participants(), &outcome);
         }
-        requester.map(|id| (id, outcome.comparison))
+        requester.map(|id| Compared {
+            id,
+            comparison: outcome.comparison,
+        })
     }
 
     fn on_equalised(

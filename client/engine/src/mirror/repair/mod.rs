@@ -26,4 +26,4 @@ mod scheduler;
 mod throttle;
 mod zeroes;
 
-pub use equaliser::{Context, Equaliser, Load};
+pub use equaliser::{Compared, Context, Equaliser, Load};

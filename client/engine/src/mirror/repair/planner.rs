@@ -68,6 +68,21 @@ pub struct Region {
     pub is_layered: bool,
 }
 
+/// The slots between which blocks are copied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CopyRoute {
+    pub source: usize,
+    pub target: usize,
+}
+
+/// Where and how blocks are erased.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Erasure {
+    pub slot: usize,
+    /// The blocks become explicit zeroes. Otherwise they become absent.
+    pub zero: bool,
+}
+
 /// What the comparison found, and what makes the region equal.
 #[derive(Debug, Default)]
 pub struct Plan {
@@ -75,10 +90,10 @@ pub struct Plan {
     pub comparison: Comparison,
     /// By slot: source blocks that match no checksum, and whose checksum is recomputed before they are copied.
     pub recompute: BTreeMap<usize, BlockMask>,
-    /// By (source, target): the blocks to copy.
-    pub copies: BTreeMap<(usize, usize), BlockMask>,
-    /// By (target, whether they are zero): the blocks to erase, because the source has no data for them.
-    pub erase: BTreeMap<(usize, bool), BlockMask>,
+    /// The blocks to copy.
+    pub copies: BTreeMap<CopyRoute, BlockMask>,
+    /// The blocks to erase, because the source has no data for them.
+    pub erase: BTreeMap<Erasure, BlockMask>,
     /// By slot: stale blocks on joining replicas for which no member has a good copy. They must never be served.
     pub mark_bad: BTreeMap<usize, BlockMask>,
     /// The replicas that had bad blocks. All of those are replaced, unless `leaves_bad` is set.
@@ -177,12 +192,18 @@ impl Plan {
             if region.is_layered && !source.hashes[i].allocated {
                 let is_zero = !source.hashes[i].absent && !mutant::is(Mutant::ZeroCopiedAsAbsent);
                 self.erase
-                    .entry((target.slot, is_zero))
+                    .entry(Erasure {
+                        slot: target.slot,
+                        zero: is_zero,
+                    })
                     .or_default()
                     .insert(i);
             } else {
                 self.copies
-                    .entry((source.slot, target.slot))
+                    .entry(CopyRoute {
+                        source: source.slot,
+                        target: target.slot,
+                    })
                     .or_default()
                     .insert(i);
             }

@@ -197,6 +197,7 @@ mod tests {
             scrub(&[data, written, zero], false)
                 .copies
                 .into_keys()
+                .map(|route| (route.source, route.target))
                 .collect::<Vec<_>>(),
             [(1, 0), (1, 2)]
         );

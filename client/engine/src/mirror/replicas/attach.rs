@@ -5,7 +5,7 @@ use proto_base::mutant::{self, Mutant};
 use proto_frame::frame::{AttachInfo, CleanEntry};
 
 use super::in_flight::Sent;
-use super::join::{Absence, Backlog, Join, JoinStage};
+use super::join::{Absence, Backlog, Divergence, Join, JoinStage};
 use super::listing::{Listing, RegionLists};
 use crate::mirror::layers::Stored;
 use crate::mirror::region_set::RegionSet;
@@ -231,7 +231,7 @@ impl Attach {
         self.bad_map.insert(region);
         // A join's listing may predate the damage, or the join may already have equalised the region.
         if let Some(join) = self.join_mut() {
-            join.add_to_backlog(region, false);
+            join.add_to_backlog(region, Divergence::MayDiffer);
         }
     }
 

@@ -50,6 +50,25 @@ impl JoinStage {
     }
 }
 
+/// How a replica's copy of a region may differ from that of the in-sync replicas.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Divergence {
+    /// The replica may have missed a write, and so may hold old data.
+    Stale,
+    /// The replica has missed no write, but may lack a repair or hold damaged blocks.
+    MayDiffer,
+}
+
+impl Divergence {
+    pub fn stale_if(is_stale: bool) -> Self {
+        if is_stale {
+            Self::Stale
+        } else {
+            Self::MayDiffer
+        }
+    }
+}
+
 /// The regions in which a replica may differ from the members.
 #[derive(Clone, Debug, Default)]
 pub struct Backlog {
@@ -60,9 +79,9 @@ pub struct Backlog {
 }
 
 impl Backlog {
-    pub fn add(&mut self, region: RegionIndex, stale: bool) {
+    pub fn add(&mut self, region: RegionIndex, divergence: Divergence) {
         self.regions.insert(region);
-        if stale {
+        if divergence == Divergence::Stale {
             self.stale.insert(region);
         }
     }
@@ -119,8 +138,8 @@ impl Join {
         &self.backlog
     }
 
-    pub fn add_to_backlog(&mut self, region: RegionIndex, stale: bool) {
-        self.backlog.add(region, stale);
+    pub fn add_to_backlog(&mut self, region: RegionIndex, divergence: Divergence) {
+        self.backlog.add(region, divergence);
     }
 
     /// Notes that `region` now equals the members'. Returns whether it was in the backlog.
@@ -185,8 +204,8 @@ impl Absence {
         }
     }
 
-    pub fn add(&mut self, region: RegionIndex, stale: bool) {
-        self.backlog.add(region, stale);
+    pub fn add(&mut self, region: RegionIndex, divergence: Divergence) {
+        self.backlog.add(region, divergence);
     }
 
     /// Checks the record against what the returning replica reports. `None`: the replica may have been rolled back.

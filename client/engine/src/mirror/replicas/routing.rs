@@ -39,6 +39,13 @@ pub struct Route {
     pub others: Mask,
 }
 
+/// The slot that forwards a payload, and the slot that receives it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Hop {
+    relay: usize,
+    target: usize,
+}
+
 #[derive(Clone, Copy, Debug)]
 struct Pause {
     until: u64,
@@ -49,8 +56,7 @@ struct Pause {
 pub struct Router {
     path: WritePath,
     reach: [Reach; MAX_REPLICAS],
-    /// By relay and target.
-    pauses: BTreeMap<(usize, usize), Pause>,
+    pauses: BTreeMap<Hop, Pause>,
 }
 
 impl Router {
@@ -66,7 +72,7 @@ impl Router {
     pub fn forget(&mut self, slot: usize) {
         self.reach[slot] = Reach::default();
         self.pauses
-            .retain(|(relay, target), _| *relay != slot && *target != slot);
+            .retain(|hop, _| hop.relay != slot && hop.target != slot);
     }
 
     /// Whether a second copy from the gateway to this replica costs more than a wait for the relay.
@@ -118,7 +124,10 @@ impl Router {
         let route = |relay: usize| {
             let works = |target: &usize| {
                 self.pauses
-                    .get(&(relay, *target))
+                    .get(&Hop {
+                        relay,
+                        target: *target,
+                    })
                     .is_none_or(|pause| now >= pause.until)
             };
             Route {
@@ -135,13 +144,13 @@ impl Router {
 
     /// A payload from `relay` has not reached `target` intact. Returns the length of the pause if this starts one.
     pub fn on_failure(&mut self, now: u64, relay: usize, target: usize) -> Option<u64> {
-        let length_ms = match self.pauses.get(&(relay, target)) {
+        let length_ms = match self.pauses.get(&Hop { relay, target }) {
             Some(last) if now < last.until => return None,
             Some(last) if now < last.until + MAX_PAUSE_MS => (2 * last.length_ms).min(MAX_PAUSE_MS),
             _ => PAUSE_MS,
         };
         self.pauses.insert(
-            (relay, target),
+            Hop { relay, target },
             Pause {
                 until: now + length_ms,
                 length_ms,

@@ -6,7 +6,7 @@ use proto_base::mutant::{self, Mutant};
 use proto_frame::frame::{AttachInfo, Code};
 
 use super::attach::Attach;
-use super::join::{Absence, Join, JoinStage};
+use super::join::{Absence, Divergence, Join, JoinStage};
 use crate::mirror::types::{
     FaultReason, MirrorConfig, ReplicaDef, ReplicaStatus, Standing, StopReason,
 };
@@ -311,15 +311,15 @@ impl Slot {
     }
 
     /// `region` is about to change without this replica.
-    pub(super) fn on_missed_change(&mut self, region: RegionIndex, stale: bool) {
+    pub(super) fn on_missed_change(&mut self, region: RegionIndex, divergence: Divergence) {
         if let Some(absence) = &mut self.absence
             && !mutant::is(Mutant::AbsenceForgotten)
         {
-            absence.add(region, stale);
+            absence.add(region, divergence);
         }
         // A join takes no part in equalising until its listing is complete, and that listing may omit the region.
         if let Some(join) = self.join_mut() {
-            join.add_to_backlog(region, stale);
+            join.add_to_backlog(region, divergence);
         }
     }
 
@@ -331,7 +331,7 @@ impl Slot {
         reason: FaultReason,
         had_hung_request: bool,
         serving: bool,
-        in_doubt: impl Iterator<Item = (RegionIndex, bool)>,
+        in_doubt: impl Iterator<Item = (RegionIndex, Divergence)>,
     ) -> bool {
         let attach = self
             .attach
@@ -343,8 +343,8 @@ impl Slot {
         if let Some(absence) = &mut self.absence
             && !was_attaching
         {
-            for (region, stale) in in_doubt {
-                absence.add(region, stale);
+            for (region, divergence) in in_doubt {
+                absence.add(region, divergence);
             }
         }
         if was_member && now.saturating_sub(self.since) >= STABLE_MS {

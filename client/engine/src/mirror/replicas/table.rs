@@ -11,7 +11,7 @@ use proto_frame::frame::{Code, Kind, RegionWindow, Reply, Request, SetView};
 
 use super::attach::Attach;
 use super::in_flight::{InFlight, Purpose, Sent};
-use super::join::JoinStage;
+use super::join::{Divergence, JoinStage};
 use super::listing::Progress;
 use super::slot::{REATTACH_MS, Slot};
 use super::writer::{Table, Writer};
@@ -393,7 +393,7 @@ impl Replicas {
         slot: usize,
         reason: FaultReason,
         serving: bool,
-        in_doubt: impl Iterator<Item = (RegionIndex, bool)>,
+        in_doubt: impl Iterator<Item = (RegionIndex, Divergence)>,
     ) -> Option<Vec<(u64, Sent)>> {
         step.emit(Output::GiveUp {
             slot,
@@ -520,16 +520,16 @@ impl Replicas {
         });
     }
 
-    /// Records that `region` is about to change on `targets` only. `stale`: the other replicas will lack new data,
-    /// rather than only a repair.
-    pub fn record_change(&mut self, region: RegionIndex, targets: Mask, stale: bool) {
+    /// Records that `region` is about to change on `targets` only. `divergence` says whether the
+    /// other replicas will lack new data, or only a repair.
+    pub fn record_change(&mut self, region: RegionIndex, targets: Mask, divergence: Divergence) {
         for (_, slot) in self
             .slots
             .iter_mut()
             .enumerate()
             .filter(|(index, _)| !targets.contains(*index))
         {
-            slot.on_missed_change(region, stale);
+            slot.on_missed_change(region, divergence);
         }
     }
 

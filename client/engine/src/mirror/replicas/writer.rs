@@ -1,7 +1,7 @@
 //! Sends data writes, directly or through a relay, and supplies the payloads that a relay does not deliver.
 
 use proto_base::id::{AttachId, BlockIndex};
-use proto_frame::frame::{RelayTarget, Reply, Request, WhatNext, copy_sums};
+use proto_frame::frame::{RelayTarget, Reply, Request, WhatNext, copy_checksums};
 
 use super::in_flight::{InFlight, Purpose, Sent};
 use super::relayed::{Relayed, Share};
@@ -49,12 +49,12 @@ fn copy_of(request: &Request) -> Request {
         Request::Write {
             block,
             fua,
-            sums,
+            sums: checksums,
             data,
         } => Request::Write {
             block: *block,
             fua: *fua,
-            sums: copy_sums(sums),
+            sums: copy_checksums(checksums),
             data: data.clone(),
         },
         request => request.clone(),
@@ -98,7 +98,7 @@ impl Writer {
             Request::Write {
                 block,
                 fua,
-                sums,
+                sums: checksums,
                 data,
             },
         ) = request.parts()
@@ -108,7 +108,7 @@ impl Writer {
             let header = Request::WriteHeader {
                 block: *block,
                 fua: *fua,
-                sums: sums.clone(),
+                sums: checksums.clone(),
             }
             .in_layer(generation);
             let relay_tag = table.send(step, relay, purpose, header.clone());

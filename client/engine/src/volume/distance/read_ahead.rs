@@ -43,8 +43,21 @@ struct Stream {
 struct Segment {
     /// The request that fetches it.
     fetch: u64,
-    /// The data, and when it arrived.
-    data: Option<(Bytes, u64)>,
+    data: Option<Fetched>,
+}
+
+#[derive(Debug)]
+struct Fetched {
+    data: Bytes,
+    arrived_at: u64,
+}
+
+/// A fetch in flight.
+#[derive(Debug)]
+struct Fetch {
+    /// The index of its segment, which may have been dropped since.
+    index: u64,
+    began: u64,
 }
 
 /// One segment's part of a read.
@@ -63,8 +76,8 @@ pub(in crate::volume) struct ReadAhead {
     streams: VecDeque<Stream>,
     /// By offset divided by the segment size.
     segments: BTreeMap<u64, Segment>,
-    /// The segment and start time of each fetch in flight. The segment may have been dropped since.
-    fetches: BTreeMap<u64, (u64, u64)>,
+    /// By request.
+    fetches: BTreeMap<u64, Fetch>,
     /// Reads that wait for fetches.
     readers: BTreeMap<u64, (Range<u64>, Vec<Piece>)>,
     window_bytes: u64,
@@ -101,7 +114,7 @@ impl ReadAhead {
             segment
                 .data
                 .as_ref()
-                .is_none_or(|(_, since)| now < since + KEEP_MS)
+                .is_none_or(|fetched| now < fetched.arrived_at + KEEP_MS)
         });
     }
 
@@ -144,7 +157,7 @@ impl ReadAhead {
         for (index, range) in early {
             let fetch = actions.issue(|own| Action::Start(own, read(&range)));
             self.segments.insert(index, Segment { fetch, data: None });
-            self.fetches.insert(fetch, (index, now));
+            self.fetches.insert(fetch, Fetch { index, began: now });
         }
         if is_served {
             let pieces = self
@@ -168,7 +181,7 @@ impl ReadAhead {
         outcome: BlockOutcome,
         actions: &mut Actions,
     ) {
-        let Some((index, began)) = self.fetches.remove(&fetch) else {
+        let Some(Fetch { index, began }) = self.fetches.remove(&fetch) else {
             return;
         };
         let is_cached = self
@@ -211,7 +224,10 @@ impl ReadAhead {
                 index,
                 Segment {
                     fetch,
-                    data: Some((data, now)),
+                    data: Some(Fetched {
+                        data,
+                        arrived_at: now,
+                    }),
                 },
             );
         }
@@ -274,7 +290,7 @@ impl ReadAhead {
             (bytes.start.max(start) - start) as usize..(bytes.end.min(end) - start) as usize;
         let segment = &self.segments[&index];
         let piece = match &segment.data {
-            Some((data, _)) => Piece::Ready(data.slice(range)),
+            Some(Fetched { data, .. }) => Piece::Ready(data.slice(range)),
             None => Piece::Awaited(segment.fetch, range),
         };
         if bytes.end >= end {

@@ -17,6 +17,14 @@ use crate::origin::{self, Fetch, ReadError, Reader};
 use crate::volume::flatten::{Flatten, Task};
 use crate::volume::snapshot::Action;
 
+/// A read in flight for a [`Task::Check`].
+#[derive(Debug)]
+struct CheckRead {
+    task: u64,
+    /// In bytes of the volume.
+    range: Range<u64>,
+}
+
 /// A clone's use of its origin.
 #[derive(Default)]
 pub(super) struct OriginUse {
@@ -32,8 +40,8 @@ pub(super) struct OriginUse {
     flatten: Option<Flatten>,
     /// For each `Fill` in flight, the flattening's task.
     fills: BTreeMap<u64, u64>,
-    /// For each read of a [`Task::Check`] in flight, that task and the read's range in the volume.
-    checks: BTreeMap<u64, (u64, Range<u64>)>,
+    /// By operation.
+    checks: BTreeMap<u64, CheckRead>,
     /// The catalogue version under which `Filled` was last reported.
     reported: u64,
     is_closed: bool,
@@ -91,7 +99,7 @@ impl OriginUse {
         self.reader.is_idle() && self.flatten.as_ref().is_none_or(Flatten::is_done)
     }
 
-    pub(super) fn tell(&mut self, input: origin::Input) {
+    pub(super) fn queue(&mut self, input: origin::Input) {
         self.inputs.push(input);
     }
 
@@ -162,7 +170,7 @@ impl VolumeSession {
             // The replicas have all of its blocks now, and it may be deleted at any moment.
             self.origin.flatten = None;
             for op in std::mem::take(&mut self.origin.waiting).into_keys() {
-                self.origin.tell(origin::Input::Cancel { id: op });
+                self.origin.queue(origin::Input::Cancel { id: op });
                 self.origin
                     .retries
                     .extend(self.parts[&op].op.clone().map(|again| (op, again)));
@@ -191,7 +199,7 @@ impl VolumeSession {
     pub(super) fn abort_at_origin(&mut self, op: u64) -> bool {
         let is_waiting = self.origin.waiting.remove(&op).is_some();
         if is_waiting {
-            self.origin.tell(origin::Input::Cancel { id: op });
+            self.origin.queue(origin::Input::Cancel { id: op });
             self.part_ended(op, OpOutcome::Aborted);
         }
         is_waiting
@@ -234,7 +242,7 @@ impl VolumeSession {
             }
             return;
         }
-        if let Some((task, range)) = self.origin.checks.remove(&op) {
+        if let Some(CheckRead { task, range }) = self.origin.checks.remove(&op) {
             let missing = missing_runs(range, outcome);
             if let Some(flatten) = &mut self.origin.flatten {
                 flatten.on_checked(task, &missing);
@@ -275,7 +283,7 @@ impl VolumeSession {
         };
         let offset = incomplete.offset + span.start * BLOCK_SIZE;
         let len = (span.end - span.start) * BLOCK_SIZE;
-        self.origin.tell(origin::Input::Read {
+        self.origin.queue(origin::Input::Read {
             id: op,
             offset,
             len: len as u32,
@@ -442,9 +450,13 @@ impl VolumeSession {
             let id = self.next_op;
             let offset = self.stripe.volume_offset(piece.mirror, piece.offset);
             self.next_op += 1;
-            self.origin
-                .checks
-                .insert(id, (task, offset..offset + piece.len));
+            self.origin.checks.insert(
+                id,
+                CheckRead {
+                    task,
+                    range: offset..offset + piece.len,
+                },
+            );
             let block = BlockIndex(piece.offset / BLOCK_SIZE);
             let count = (piece.len / BLOCK_SIZE) as u32;
             self.mirror(
@@ -531,7 +543,7 @@ impl VolumeSession {
 
     /// The chain of sources has changed, so the reads that found a source deleted can go on.
     pub(super) fn on_sources(&mut self, sources: Vec<origin::Source>) {
-        self.origin.tell(origin::Input::Sources(sources));
+        self.origin.queue(origin::Input::Sources(sources));
         for op in std::mem::take(&mut self.origin.stalled) {
             if self.origin.waiting.remove(&op).is_some() {
                 self.origin

@@ -148,7 +148,7 @@ impl VolumeSession {
             }
             Some(Step::AskOrigin(bytes)) => self
                 .origin
-                .tell(origin::Input::Mapped { id: number, bytes }),
+                .queue(origin::Input::Mapped { id: number, bytes }),
             Some(Step::Zero(ranges)) => {
                 let is_covered = zeroing.rest().is_empty();
                 for bytes in ranges {
@@ -220,7 +220,7 @@ impl VolumeSession {
             .remove(&number)
             .expect("the request is open");
         if zeroing.awaits_origin_since().is_some() {
-            self.origin.tell(origin::Input::Cancel { id: number });
+            self.origin.queue(origin::Input::Cancel { id: number });
         }
         let own = self
             .zeroings

@@ -63,6 +63,13 @@ impl Requester {
     }
 }
 
+/// Orders requests by their requester's clock, and then by arrival.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    clock: Nanos,
+    number: u64,
+}
+
 /// The requester that is next in one direction.
 struct Nominee {
     key: u64,
@@ -70,7 +77,7 @@ struct Nominee {
     /// When the limits allow its request.
     ready_at: Nanos,
     /// The lower goes first if both directions are allowed.
-    rank: (Nanos, u64),
+    rank: Rank,
 }
 
 /// The limits of one volume.
@@ -280,7 +287,10 @@ impl Throttle {
                 key,
                 direction,
                 ready_at: self.ready_at(direction) - advance,
-                rank: (clocks[TOTAL], number),
+                rank: Rank {
+                    clock: clocks[TOTAL],
+                    number,
+                },
             })
         };
         [READ, WRITE].map(nominee).into_iter().flatten()

@@ -96,14 +96,14 @@ impl Rig {
     }
 
     fn header(&mut self, tag: u64) -> Vec<Output> {
-        let sums = block_sums(&data(tag));
+        let checksums = block_sums(&data(tag));
         self.send(
             PeerRole::Gateway,
             tag,
             Request::WriteHeader {
                 block: BlockIndex(tag),
                 fua: true,
-                sums,
+                sums: checksums,
             },
         )
     }

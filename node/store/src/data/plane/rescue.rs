@@ -82,7 +82,7 @@ impl DataPlane {
             Some(Tampering::Overwritten) => {
                 self.take_out_of_service(spec, "its file was overwritten")
                     .await?;
-                ReplicaFiles::File(files.clone()).end_era();
+                ReplicaFiles::File(files.clone()).end_cache_generation();
                 let mut last = None;
                 for _ in 0..QUIET_STEPS {
                     let changed = on(&files, |files| Ok(files.changed_at())).await?;

@@ -21,18 +21,25 @@ use crate::data::{ReplicaProblem, ReplicaSpec};
 use crate::lvm::tags::Owner;
 use crate::store::file::{self, Usage};
 use crate::store::lock::DirectoryLock;
-use crate::store::{self, FilePair, FileProblem, Found, IoMode};
+use crate::store::{self, FilePair, FileProblem, Found, IfMissing, IoMode};
 
 /// The timeout for checking that a pool's directory exists.
 const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long `status` mentions that replica files were tampered with.
 const TAMPERING_SHOWN: Duration = Duration::from_secs(3_600);
 
+/// Whether a pool's directory must be a mount point.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Mount {
+    Required,
+    Optional,
+}
+
 #[derive(Debug)]
 pub struct DirectoryPool {
     path: PathBuf,
     io: IoMode,
-    require_mount: bool,
+    mount: Mount,
     /// When replica files were last rescued, and what had been done to them.
     tampering: Mutex<Option<(Instant, &'static str)>>,
     /// The marker file's contents.
@@ -77,14 +84,14 @@ impl DirectoryPool {
         name: &str,
         path: PathBuf,
         io: IoMode,
-        require_mount: bool,
+        mount: Mount,
         owner: Owner,
     ) -> Self {
         let dir = path.clone();
         let make = move || {
             ownership::check_path(&dir).map_err(io::Error::other)?;
             store::discard_partial_copies(&dir);
-            if require_mount || dir.is_dir() {
+            if mount == Mount::Required || dir.is_dir() {
                 return Ok(());
             }
             create_directory(&dir)?;
@@ -93,7 +100,7 @@ impl DirectoryPool {
         };
         let failure =
             match tokio::time::timeout(DISK_TIMEOUT, tokio::task::spawn_blocking(make)).await {
-                Ok(Ok(made)) => made.err().map(|error| error.to_string()),
+                Ok(Ok(created)) => created.err().map(|error| error.to_string()),
                 _ => Some("the disk does not respond".to_owned()),
             };
         if let Some(error) = failure {
@@ -102,7 +109,7 @@ impl DirectoryPool {
         Self {
             path,
             io,
-            require_mount,
+            mount,
             tampering: Mutex::default(),
             mark: Marker {
                 pool: name.to_owned(),
@@ -137,9 +144,9 @@ impl DirectoryPool {
                 self.must_be_mounted().await?;
             }
             self.must_own().await?;
-            return self.open(spec, true).await;
+            return self.open(spec, IfMissing::Create).await;
         };
-        let opened = self.open(spec, false).await;
+        let opened = self.open(spec, IfMissing::Fail).await;
         let Err(ReplicaProblem::Files(FileProblem::Missing { path })) = &opened else {
             return opened;
         };
@@ -151,7 +158,7 @@ impl DirectoryPool {
         self.must_own().await?;
         tracing::error!(replica = %spec.replica, pool = %spec.pool, path = %path.display(),
             "the replica is lost; recreating it for a resync");
-        self.open(spec, true).await
+        self.open(spec, IfMissing::Create).await
     }
 
     pub(super) async fn delete(
@@ -188,7 +195,7 @@ impl DirectoryPool {
         let examine = move || {
             let is_suspect = self.unmounted.load(Ordering::Acquire);
             let identity = ownership::check_path(&self.path)
-                .and_then(|()| check_mount_point(&self.path, self.require_mount))
+                .and_then(|()| check_mount_point(&self.path, self.mount))
                 .and_then(|()| {
                     if is_suspect {
                         file::must_be_marked(&self.path, &self.mark)
@@ -220,7 +227,7 @@ impl DirectoryPool {
     /// Checks that the displaced `files` may be put back. If they were deleted from this very file system, a missing
     /// directory or marker went with them, and is recreated. Blocks.
     pub(in crate::data) fn reclaim(&self, files: &FilePair) -> Result<(), FileProblem> {
-        check_mount_point(&self.path, self.require_mount)?;
+        check_mount_point(&self.path, self.mount)?;
         match file::must_be_marked(&self.path, &self.mark) {
             Err(FileProblem::Unmounted { .. }) if files.was_deleted_here() => {
                 create_directory(&self.path).map_err(|source| FileProblem::Io {
@@ -243,8 +250,8 @@ impl DirectoryPool {
 
     async fn must_be_mount_point(&self) -> Result<(), ReplicaProblem> {
         let dir = self.path.clone();
-        if self.require_mount {
-            blocking(move || check_mount_point(&dir, true)).await
+        if self.mount == Mount::Required {
+            blocking(move || check_mount_point(&dir, Mount::Required)).await
         } else {
             Ok(())
         }
@@ -253,13 +260,13 @@ impl DirectoryPool {
     async fn open(
         &self,
         spec: &ReplicaSpec,
-        create: bool,
+        if_missing: IfMissing,
     ) -> Result<(FilePair, Found), ReplicaProblem> {
         let dir = self.path.clone();
         let io = self.io;
         let mark = self.mark.clone();
         let store_spec = spec.store_spec();
-        let create = create.then_some(spec.layout);
+        let create = (if_missing == IfMissing::Create).then_some(spec.layout);
         let open = move || {
             let files = store::open_in_directory(&dir, &store_spec, io, create)?;
             let marked = file::mark(&dir, &mark);
@@ -285,8 +292,8 @@ impl DirectoryPool {
     }
 }
 
-fn check_mount_point(dir: &Path, is_required: bool) -> Result<(), FileProblem> {
-    if is_required && !is_mount_point(dir) {
+fn check_mount_point(dir: &Path, mount: Mount) -> Result<(), FileProblem> {
+    if mount == Mount::Required && !is_mount_point(dir) {
         Err(FileProblem::NotMountPoint {
             path: dir.to_owned(),
         })

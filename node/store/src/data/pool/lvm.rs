@@ -87,12 +87,18 @@ pub enum Progress {
     Numbered,
 }
 
+#[derive(Debug)]
+struct Attempt {
+    started: Instant,
+    error: Option<LvmError>,
+}
+
 #[derive(Debug, Default)]
 struct State {
     /// The latest report that succeeded.
     report: Option<Report>,
-    /// When the latest report was started, and its error if it failed.
-    attempt: Option<(Instant, Option<LvmError>)>,
+    /// The latest attempt to get a report.
+    attempt: Option<Attempt>,
     /// The commands that failed in the latest round of maintenance.
     failures: Vec<LvmError>,
     /// The names of logical volumes that replace lost ones, and when they were created.
@@ -482,7 +488,7 @@ impl LvmPool {
             .state()
             .attempt
             .as_ref()
-            .is_none_or(|(started, _)| *started <= asked)
+            .is_none_or(|attempt| attempt.started <= asked)
         {
             self.refresh().await;
         }
@@ -496,8 +502,11 @@ impl LvmPool {
         let error = report.map(|report| state.report = Some(report)).err();
         let previous = state
             .attempt
-            .replace((started, error.clone()))
-            .and_then(|(_, error)| error);
+            .replace(Attempt {
+                started,
+                error: error.clone(),
+            })
+            .and_then(|attempt| attempt.error);
         if let Some(error) = error.filter(|error| previous.as_ref() != Some(error)) {
             tracing::error!(pool = %self.settings.name, %error, "LVM pool is unavailable");
         }
@@ -507,7 +516,9 @@ impl LvmPool {
     fn latest_report(&self) -> Result<Report, LvmProblem> {
         let state = self.state();
         match &state.attempt {
-            Some((_, Some(error))) => Err(error.clone().into()),
+            Some(Attempt {
+                error: Some(error), ..
+            }) => Err(error.clone().into()),
             _ => state.report.clone().ok_or(LvmProblem::NotReady),
         }
     }

@@ -18,6 +18,7 @@ use proto_base::id::ReplicaId;
 
 pub use diagnosis::is_mount_point;
 pub(super) use directory::DirectoryPool;
+use directory::Mount;
 #[doc(hidden)]
 pub use directory::create_directory;
 pub(super) use list::PoolList;
@@ -96,16 +97,20 @@ pub(super) enum Backend {
 impl Pool {
     /// Never fails: one failed disk must not keep the other pools, or the node's vote, from the cluster.
     pub(super) async fn start(spec: PoolSpec, owner: Owner) -> Self {
-        let directory = async |path, io, require_mount| {
+        let directory = async |path, io, mount| {
             Backend::Directory(Arc::new(
-                DirectoryPool::start(&spec.name, path, io, require_mount, owner).await,
+                DirectoryPool::start(&spec.name, path, io, mount, owner).await,
             ))
         };
         let backend = match spec.place.clone() {
-            PoolPlace::Directory(path) => directory(path, IoMode::Auto, false).await,
-            PoolPlace::BufferedDirectory(path) => directory(path, IoMode::Buffered, false).await,
-            PoolPlace::DirectDirectory(path) => directory(path, IoMode::Direct, false).await,
-            PoolPlace::MountPoint(path, io) => directory(path, io, true).await,
+            PoolPlace::Directory(path) => directory(path, IoMode::Auto, Mount::Optional).await,
+            PoolPlace::BufferedDirectory(path) => {
+                directory(path, IoMode::Buffered, Mount::Optional).await
+            }
+            PoolPlace::DirectDirectory(path) => {
+                directory(path, IoMode::Direct, Mount::Optional).await
+            }
+            PoolPlace::MountPoint(path, io) => directory(path, io, Mount::Required).await,
             PoolPlace::Lvm(target) => {
                 let settings = Settings {
                     name: spec.name.clone(),

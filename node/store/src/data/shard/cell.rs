@@ -308,14 +308,14 @@ impl ReplicaCell {
             mirror: spec.mirror,
             replica: spec.replica,
         };
-        let era = self.core_files().era();
+        let cache_generation = self.core_files().cache_generation();
         let format = self.core_files().disk_format();
         let blocks = self.core_files().blocks().unwrap_or(spec.blocks());
         let config = Config {
             ids,
             blocks,
             incarnation,
-            era,
+            era: cache_generation,
             map_cache_pages,
         };
         let mut out = Vec::new();
@@ -370,7 +370,7 @@ impl ReplicaCell {
             "replica can't be opened");
         if matches!(error, OpenError::Disk { .. }) {
             // A failed sync drops the pages that it should have written.
-            self.core_files().end_era();
+            self.core_files().end_cache_generation();
             let mut inner = self.inner.borrow_mut();
             if inner.waiters.is_empty() && inner.reopen_pause_ms < MAX_REOPEN_PAUSE_MS {
                 // The replica was open before, and its disk may recover soon.
@@ -388,7 +388,7 @@ impl ReplicaCell {
     /// the next core must trust neither the journal nor the listed checksums (R2, R10).
     pub(super) fn faulted(&self, reason: FaultReason) {
         self.intactness.set(false);
-        self.core_files().end_era();
+        self.core_files().end_cache_generation();
         let pause = self.inner.borrow_mut().retry_later(reason.to_string());
         let spec = &self.spec;
         tracing::error!(volume = %spec.volume, replica = %spec.replica, pool = %spec.pool, %reason,

@@ -9,7 +9,7 @@ use proto_frame::runtime::wire::Sender;
 
 use super::command::Hello;
 use super::lanes::Lanes;
-use crate::data::channel::Conn;
+use crate::data::channel::{Conn, RequestKey};
 use crate::replica::ConnId;
 
 /// Connections per data thread. Further ones are closed.
@@ -80,13 +80,14 @@ impl Connections {
     /// Records the connection that a request to a replica has arrived on.
     pub(super) fn on_request(&mut self, via: &Conn, header: &Header) {
         if header.kind.is_answered() {
-            self.lanes.on_request(via.id, (header.channel, header.tag));
+            self.lanes
+                .on_request(via.id, RequestKey::new(header.channel, header.tag));
         }
     }
 
     /// The connection that will carry the reply to a request of `owner`.
     pub(super) fn carrier(&self, owner: ConnId, channel: u32, tag: u64) -> Option<Rc<Conn>> {
-        self.get(self.lanes.carrier(owner, (channel, tag)))
+        self.get(self.lanes.carrier(owner, RequestKey::new(channel, tag)))
     }
 
     pub(super) fn get(&self, id: ConnId) -> Option<Rc<Conn>> {
@@ -108,7 +109,7 @@ impl Connections {
     ) {
         let via = match reply.kind() {
             Kind::Ping | Kind::Lane | Kind::Payload => conn.id,
-            _ => self.lanes.on_reply(conn.id, (channel, tag)),
+            _ => self.lanes.on_reply(conn.id, RequestKey::new(channel, tag)),
         };
         let Some(conn) = (if via == conn.id {
             Some(conn)
@@ -117,7 +118,10 @@ impl Connections {
         }) else {
             return;
         };
-        conn.push((channel, tag), reply.encode(channel, attach, tag));
+        conn.push(
+            RequestKey::new(channel, tag),
+            reply.encode(channel, attach, tag),
+        );
         if !self.unflushed.iter().any(|known| known.id == conn.id) {
             self.unflushed.push(conn.clone());
         }

@@ -54,7 +54,7 @@ impl DiskQueue {
     fn start(&mut self, cell: &Rc<ReplicaCell>, op: OpId, io: DiskIo) {
         let files = cell.core_files();
         let counted = cell.counters().begin(&io);
-        if let Some(result) = self.engine.in_place(&files, &io) {
+        if let Some(result) = self.engine.run_inline(&files, &io) {
             cell.counters().end(&counted, result.is_ok());
             self.completed.push_back((cell.clone(), op, result));
             return;

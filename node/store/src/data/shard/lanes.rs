@@ -9,14 +9,15 @@ use proto_base::limits::MAX_LANES;
 use proto_frame::frame::Code;
 use rustc_hash::FxHashMap;
 
+use crate::data::channel::RequestKey;
 use crate::replica::ConnId;
 
 #[derive(Debug)]
 struct Link {
     key: u64,
     others: Vec<ConnId>,
-    /// The lane of each unanswered request that did not arrive on lane 0, by channel and tag.
-    carriers: FxHashMap<(u32, u64), ConnId>,
+    /// The lane of each unanswered request that did not arrive on lane 0.
+    carriers: FxHashMap<RequestKey, ConnId>,
 }
 
 #[derive(Debug, Default)]
@@ -74,7 +75,7 @@ impl Lanes {
     }
 
     /// Records that a request, which will be answered, has arrived on a lane other than 0.
-    pub(super) fn on_request(&mut self, via: ConnId, request: (u32, u64)) {
+    pub(super) fn on_request(&mut self, via: ConnId, request: RequestKey) {
         if let Some(link) = self
             .owners
             .get(&via)
@@ -85,7 +86,7 @@ impl Lanes {
     }
 
     /// The connection that brought an unanswered request of `owner`.
-    pub(super) fn carrier(&self, owner: ConnId, request: (u32, u64)) -> ConnId {
+    pub(super) fn carrier(&self, owner: ConnId, request: RequestKey) -> ConnId {
         self.links
             .get(&owner)
             .and_then(|link| link.carriers.get(&request))
@@ -94,7 +95,7 @@ impl Lanes {
     }
 
     /// Like [`carrier`](Self::carrier), and forgets the request.
-    pub(super) fn on_reply(&mut self, owner: ConnId, request: (u32, u64)) -> ConnId {
+    pub(super) fn on_reply(&mut self, owner: ConnId, request: RequestKey) -> ConnId {
         self.links
             .get_mut(&owner)
             .and_then(|link| link.carriers.remove(&request))
@@ -150,9 +151,9 @@ mod tests {
         let mut lanes = Lanes::default();
         lanes.join(FIRST, 7, 0, |_| true).unwrap();
         lanes.join(SECOND, 7, 1, |_| true).unwrap();
-        lanes.on_request(SECOND, (3, 9));
+        lanes.on_request(SECOND, RequestKey::new(3, 9));
         assert_eq!(
-            [(3, 8), (3, 9), (3, 9)].map(|request| lanes.on_reply(FIRST, request)),
+            [8, 9, 9].map(|tag| lanes.on_reply(FIRST, RequestKey::new(3, tag))),
             [FIRST, SECOND, FIRST]
         );
         assert_eq!(

@@ -69,6 +69,14 @@ const BACKGROUND_TURN: Duration = Duration::from_micros(100);
 /// hash so slowly that the gateway would evict a healthy replica.
 const FOREGROUND_SHARES: u32 = 8;
 
+/// Why a replica is closed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum CloseKind {
+    Ordinary,
+    /// The replica has a tombstone.
+    Retire,
+}
+
 #[derive(Clone, Debug)]
 pub(super) struct ShardConfig {
     pub(super) cluster: ClusterId,
@@ -262,7 +270,9 @@ impl Shard {
         {
             tracing::warn!("disk operations are still in flight; stopping anyway");
             // If a sync in flight fails, no process will learn of it.
-            self.open_files().iter().for_each(ReplicaFiles::end_era);
+            self.open_files()
+                .iter()
+                .for_each(ReplicaFiles::end_cache_generation);
         }
         self.with(|thread| {
             thread.disk.drop_background();
@@ -322,7 +332,7 @@ fn final_sync(files: &ReplicaFiles) {
         if let Err(error) = pair.execute(&DiskIo::Sync { file, map: true }) {
             tracing::warn!(path = %pair.path(file).display(), %error, "final sync failed");
             // The kernel will not report the error to the next process, which must not trust the page cache.
-            files.end_era();
+            files.end_cache_generation();
         }
     }
 }
@@ -497,7 +507,7 @@ impl Thread {
                 Output::Opened(report) => cell.opened(&report),
                 Output::OpenFailed(error) => cell.open_failed(error),
                 Output::Faulted(reason) => cell.faulted(reason),
-                Output::EraOver => cell.core_files().end_era(),
+                Output::EraOver => cell.core_files().end_cache_generation(),
                 Output::Notice(notice) => cell.log(notice),
             }
         }
@@ -583,8 +593,8 @@ impl Thread {
                 )
             }
             Command::Sample { done } => _ = done.send(self.replicas.sample()),
-            Command::Close { replica, done } => self.close(replica, false, done),
-            Command::Retire { replica, done } => self.close(replica, true, done),
+            Command::Close { replica, done } => self.close(replica, CloseKind::Ordinary, done),
+            Command::Retire { replica, done } => self.close(replica, CloseKind::Retire, done),
         }
         self.pump();
     }
@@ -629,7 +639,7 @@ impl Thread {
         }
     }
 
-    fn close(&mut self, replica: ReplicaId, retired: bool, done: oneshot::Sender<()>) {
+    fn close(&mut self, replica: ReplicaId, kind: CloseKind, done: oneshot::Sender<()>) {
         let Some(cell) = self.replicas.remove(replica) else {
             let _ = done.send(());
             return;
@@ -637,7 +647,7 @@ impl Thread {
         cell.begin_close(done);
         // Requests in flight will get no reply, so their connections are closed. Nothing waits for an idle replica that
         // has left its mirror, and closing would evict the volume's other replicas on this node.
-        let is_unused = retired && !cell.has_io_in_flight();
+        let is_unused = kind == CloseKind::Retire && !cell.has_io_in_flight();
         for conn in self.conns.iter() {
             let has_read = conn.read_replicas.borrow_mut().remove(&replica);
             if is_unused {

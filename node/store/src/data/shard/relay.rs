@@ -6,7 +6,7 @@ use std::rc::Rc;
 use proto_frame::frame::{Code, Header, Kind, Reply, Request};
 
 use super::{ReplicaCell, Thread};
-use crate::data::channel::Conn;
+use crate::data::channel::{Conn, RequestKey};
 use crate::data::matcher::{Origin, Output};
 use crate::data::now_ms;
 use crate::replica::Input;
@@ -103,7 +103,7 @@ impl Thread {
                     None if relayed && via.is_overloaded() => (from, refusal(Code::Busy)),
                     None => {
                         if let Request::Write { data, .. } = request.parts().1 {
-                            via.count_bytes((channel, tag), data.len());
+                            via.count_bytes(RequestKey::new(channel, tag), data.len());
                         }
                         return self.input(
                             cell,

@@ -10,7 +10,7 @@ use crate::replica::interface::{
     CopyError, CopyToken, DiskData, DiskError, FaultReason, FileKind, OpId, Output,
 };
 use crate::replica::layout::{BITMAP_BITS, PAGE};
-use crate::replica::ops::{Body, Next};
+use crate::replica::ops::{Body, Next, SentPiece};
 use crate::replica::phase::Phase;
 use crate::replica::requests::Op;
 
@@ -146,7 +146,7 @@ impl ReplicaCore {
         out: &mut Vec<Output>,
     ) {
         // The request may have ended with its attach.
-        let Some((id, piece)) = self.repairs.sent(token) else {
+        let Some(SentPiece { id, piece }) = self.repairs.sent(token) else {
             return;
         };
         let Some(op) = self.requests.take(id) else {
@@ -230,7 +230,7 @@ impl ReplicaCore {
                     .history
                     .step_done(None)
                     .expect("the step has succeeded"),
-                Waiter::Stream | Waiter::Nobody => {}
+                Waiter::Stream | Waiter::Background => {}
                 Waiter::Op(id) => {
                     let Some(op) = self.requests.take(id) else {
                         continue;

@@ -9,6 +9,7 @@ use super::ReplicaCore;
 use crate::replica::attach::Refusal;
 use crate::replica::block_mask::BlockMask;
 use crate::replica::dirty_log::Waiter;
+use crate::replica::history::Folded;
 use crate::replica::interface::{AttachEnd, CloseReason, Output};
 use crate::replica::ops::{
     AllocationOp, Body, Change, Context, CopyOp, HashOp, Mark, MeasureOp, Next, ReadOp, RecomputeOp,
@@ -150,24 +151,24 @@ impl ReplicaCore {
                 fua,
                 sums: checksums,
                 data,
-            } => change(Change::data(block, fua, checksums, data)),
+            } => change(Change::data(block, checksums, data).with_fua(fua)),
             Request::CopyWrite {
                 block,
                 count,
                 sums: checksums,
                 data,
                 ..
-            } if checksums.is_empty() && data.is_empty() => {
-                change(Change::zeroes(block, count, false))
-            }
+            } if checksums.is_empty() && data.is_empty() => change(Change::zeroes(block, count)),
             Request::CopyWrite {
                 block,
                 sums: checksums,
                 data,
                 ..
-            } => change(Change::data(block, false, checksums, data)),
-            Request::WriteZeroes { block, count, fua } => change(Change::zeroes(block, count, fua)),
-            Request::Discard { block, count } => change(Change::zeroes(block, count, false)),
+            } => change(Change::data(block, checksums, data)),
+            Request::WriteZeroes { block, count, fua } => {
+                change(Change::zeroes(block, count).with_fua(fua))
+            }
+            Request::Discard { block, count } => change(Change::zeroes(block, count)),
             Request::Distrust { block, blocks } => change(Change::marks(
                 block,
                 BlockMask::from_wire(blocks),
@@ -186,7 +187,7 @@ impl ReplicaCore {
                 block,
                 sums: checksums,
                 data,
-            } => Body::Change(Change::data(block, true, checksums, data)),
+            } => Body::Change(Change::data(block, checksums, data).with_fua(true)),
             Request::Hashes { block, count, key } => Body::Hash(HashOp::new(block, count, key)),
             Request::CopyTo {
                 block,
@@ -289,7 +290,7 @@ impl ReplicaCore {
                         // The replica is about to be resynchronised in full, so none of its snapshots counts as
                         // complete (S7).
                         if self.history.reset_watermark(&mut self.superblock) {
-                            self.dirty.store_superblock(Waiter::Nobody);
+                            self.dirty.store_superblock(Waiter::Background);
                         }
                         self.dirty.mark_all_dirty(self.disk.layout(), waiter);
                         Next::Wait
@@ -430,7 +431,7 @@ impl ReplicaCore {
             ),
             Owner::Adoption => self.unflushed.adopted(has_failed),
             Owner::Sweep(region) => {
-                let (clears, waiters) = self.history.sweep.folded(region, has_failed);
+                let Folded { clears, waiters } = self.history.sweep.folded(region, has_failed);
                 // A region that the gateway has changed meanwhile stays dirty until the gateway clears it (R6).
                 if clears && !self.changes.has_changed(region as u32) {
                     self.dirty.clear_own(region);
@@ -444,10 +445,8 @@ impl ReplicaCore {
     /// Releases the request's regions, pinned pages and repair slot.
     pub(super) fn release(&mut self, mut op: OpState) {
         op.end_changes(&mut self.changes, self.flush.begun());
-        if let Some((first, last)) = op.pinned {
-            for page in first..=last {
-                self.map.unpin(page);
-            }
+        for page in op.pinned.clone() {
+            self.map.unpin(page);
         }
         if let Some(position) = op.listed {
             self.unflushed.end(position, false);

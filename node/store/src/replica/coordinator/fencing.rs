@@ -23,13 +23,13 @@ impl ReplicaCore {
             return;
         }
         // The new attach reads released blocks as zeroes, so a later process must not find them in the journal.
-        let journal_settled = !self.disk.has_old_contents() || self.journal.is_settled();
+        let is_journal_idle = !self.disk.has_old_contents() || self.journal.is_settled();
         let idle = self.requests.has_only_readers() || mutant::is(Mutant::AttachWithoutDrain);
         // A wanted flush may belong to a request of an ended attach that overwrote blocks marked bad. Later requests
         // see those blocks as good, so a later process must see them as good too.
         let drained =
             idle && !self.dirty.is_running() && !self.flush.is_running() && !self.flush.is_wanted();
-        if !drained || !journal_settled || !self.log.is_empty() || self.unflushed.is_adopting() {
+        if !drained || !is_journal_idle || !self.log.is_empty() || self.unflushed.is_adopting() {
             return;
         }
         let stored = self.superblock.epoch;

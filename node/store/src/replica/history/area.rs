@@ -256,8 +256,8 @@ impl Area {
 
     /// See [`Space::begin_packing`]. A move is admitted like a write, so it needs the reserve and room for its own leaves.
     pub(super) fn begin_packing(&mut self, most: u64) -> bool {
-        let kept = 2 * self.reserve();
-        self.space.begin_packing(kept, most)
+        let reserved = 2 * self.reserve();
+        self.space.begin_packing(reserved, most)
     }
 
     /// Has the next checkpoint move these blocks' leaves out of the chunks that are being emptied. It must have been admitted.

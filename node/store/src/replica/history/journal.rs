@@ -16,6 +16,13 @@ use crate::replica::layout::PAGE;
 /// Most pages in one disk write. Changes wait while more are queued (R11).
 const MAX_QUEUED_PAGES: usize = 64;
 
+/// A request that waits until all pages below `end` are written.
+#[derive(Debug)]
+struct Waiter {
+    id: u64,
+    end: u64,
+}
+
 #[derive(Debug)]
 pub(super) struct Journal {
     /// All pages below this number have been written, and so many more are being written.
@@ -26,8 +33,7 @@ pub(super) struct Journal {
     filling: Vec<Version>,
     /// All pages below this number are durable.
     synced: u64,
-    /// Requests that wait until all pages below a number are written.
-    waiters: VecDeque<(u64, u64)>,
+    waiters: VecDeque<Waiter>,
     sync: Option<Sync>,
 }
 
@@ -89,7 +95,7 @@ impl Journal {
     /// Returns whether the pages below `end` have been written. Otherwise request `id` resumes when they are.
     pub fn written_or_wait(&mut self, end: u64, id: u64) -> bool {
         if self.written < end {
-            self.waiters.push_back((end, id));
+            self.waiters.push_back(Waiter { id, end });
         }
         self.written >= end
     }
@@ -161,9 +167,12 @@ impl Journal {
     pub fn on_written(&mut self) -> Vec<u64> {
         assert!(self.writing > 0, "no write of the journal is running");
         self.written += std::mem::take(&mut self.writing);
-        std::iter::from_fn(|| self.waiters.pop_front_if(|(end, _)| *end <= self.written))
-            .map(|(_, id)| id)
-            .collect()
+        std::iter::from_fn(|| {
+            self.waiters
+                .pop_front_if(|waiter| waiter.end <= self.written)
+        })
+        .map(|waiter| waiter.id)
+        .collect()
     }
 
     pub fn on_synced(&mut self) {

@@ -44,7 +44,7 @@ pub(super) use self::open::{LoadError, Loaded, Loader, ReadResult};
 pub use self::pages::CATALOGUE_COPY_BYTES;
 pub(super) use self::pages::Version;
 use self::sweep::Sweep;
-pub(super) use self::sweep::{Task, step_budget};
+pub(super) use self::sweep::{Folded, Task, step_budget};
 pub(super) use self::tree::Tree;
 use self::update::Update;
 use super::block_hash;

@@ -85,14 +85,21 @@ enum Stage {
     Done,
 }
 
+/// The first and the last key of a leaf.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct KeySpan {
+    first: u64,
+    last: u64,
+}
+
 #[derive(Debug)]
 struct Scan {
     root: Root,
     index: Index,
     space: Space,
     data_slots: u64,
-    /// The first and the last key of each leaf.
-    spans: Vec<(u64, u64)>,
+    /// One for each leaf.
+    spans: Vec<KeySpan>,
 }
 
 #[derive(Debug)]
@@ -484,8 +491,10 @@ impl Loader {
                 }
                 scan.data_slots += u64::from(version.has_data());
             }
-            scan.spans
-                .push((versions[0].key(), versions[versions.len() - 1].key()));
+            scan.spans.push(KeySpan {
+                first: versions[0].key(),
+                last: versions[versions.len() - 1].key(),
+            });
             scan.index.add_leaf(number as usize, versions, is_second);
         }
         if !self.queue.is_empty() {
@@ -499,7 +508,7 @@ impl Loader {
             mut spans,
         } = *scan;
         spans.sort_unstable();
-        if !spans.is_sorted_by(|a, b| a.1 < b.0) {
+        if !spans.is_sorted_by(|a, b| a.last < b.first) {
             return Err(INDEX_LOST);
         }
         index.opened();

@@ -21,6 +21,27 @@ const RETRY_MS: u64 = 2_000;
 /// One pass of the sweep folds this share of the slots in use, or `MIN_AHEAD` chunks if that is more.
 const FOLD_PASSES: u64 = 16;
 
+/// A backed chunk with a free slot. The emptiest chunks sort first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct OpenChunk {
+    /// The number of its slots that are taken.
+    taken: u32,
+    chunk: u32,
+}
+
+impl OpenChunk {
+    fn empty(chunk: u32) -> Self {
+        Self { taken: 0, chunk }
+    }
+}
+
+/// Slots that only requests with an id below `next_id` may still read.
+#[derive(Debug)]
+struct Draining {
+    next_id: u64,
+    slots: Vec<u32>,
+}
+
 #[derive(Debug)]
 pub(super) struct Space {
     chunk_slots: u32,
@@ -28,14 +49,13 @@ pub(super) struct Space {
     /// The taken slots of each chunk; `None` if it is not backed.
     chunks: Vec<Option<u32>>,
     /// The backed chunks with a free slot, by their taken slots. The chunk being filled is not among them.
-    open: BTreeSet<(u32, u32)>,
+    open: BTreeSet<OpenChunk>,
     filling: Option<u32>,
     free: u64,
     used: u64,
     /// Slots that the index on the disk may still name (S12).
     freed: Vec<u32>,
-    /// Slots that only requests up to some id may still read.
-    draining: VecDeque<(u64, Vec<u32>)>,
+    draining: VecDeque<Draining>,
     /// Of these chunks, those that count as not backed may be backed after all.
     doubtful: Range<u32>,
     changing: Option<Change>,
@@ -109,21 +129,21 @@ impl Space {
                 old.is_none(),
                 "S12: chunk {chunk} was provided while it was backed"
             );
-            self.open.insert((0, chunk));
+            self.open.insert(OpenChunk::empty(chunk));
             self.free += u64::from(self.chunk_slots);
         }
     }
 
     /// All slots in use have been claimed. An empty chunk may have been released, so it must be provided again before it is used.
     pub fn opened(&mut self) {
-        while let Some((0, chunk)) = self.open.first().copied() {
+        while let Some(OpenChunk { taken: 0, chunk }) = self.open.first().copied() {
             self.unback(chunk);
         }
         self.doubtful = 0..self.chunks.len() as u32;
     }
 
     fn unback(&mut self, chunk: u32) {
-        self.open.remove(&(0, chunk));
+        self.open.remove(&OpenChunk::empty(chunk));
         assert_eq!(
             self.chunks[chunk as usize].take(),
             Some(0),
@@ -154,21 +174,21 @@ impl Space {
         self.spare = None;
     }
 
-    /// Chooses the emptiest chunks for packing: as many as leave `kept` slots free, and `most` slots at most. Returns whether
+    /// Chooses the emptiest chunks for packing: as many as leave `reserved` slots free, and `most` slots at most. Returns whether
     /// there are any.
-    pub fn begin_packing(&mut self, kept: u64, most: u64) -> bool {
+    pub fn begin_packing(&mut self, reserved: u64, most: u64) -> bool {
         if let Some(chunk) = self.filling.take() {
-            self.open.insert((
-                self.chunks[chunk as usize].expect("the chunk is backed"),
+            self.open.insert(OpenChunk {
+                taken: self.chunks[chunk as usize].expect("the chunk is backed"),
                 chunk,
-            ));
+            });
         }
-        let count = self.free.saturating_sub(kept).min(most) / self.chunk_slots();
+        let count = self.free.saturating_sub(reserved).min(most) / self.chunk_slots();
         self.vacating = self
             .open
             .iter()
             .take(count as usize)
-            .map(|(_, chunk)| *chunk)
+            .map(|open| open.chunk)
             .collect();
         self.is_packing()
     }
@@ -247,9 +267,12 @@ impl Space {
             self.free += 1;
         }
         if self.filling != Some(chunk) {
-            self.open.remove(&(old, chunk));
+            self.open.remove(&OpenChunk { taken: old, chunk });
             if *count < self.chunk_slots {
-                self.open.insert((*count, chunk));
+                self.open.insert(OpenChunk {
+                    taken: *count,
+                    chunk,
+                });
             }
         }
     }
@@ -303,7 +326,7 @@ impl Space {
             self.open
                 .iter()
                 .rev()
-                .find(|(_, chunk)| !self.vacating.contains(chunk))
+                .find(|open| !self.vacating.contains(&open.chunk))
         } else {
             None
         };
@@ -311,7 +334,7 @@ impl Space {
             .or(self.open.first())
             .expect("the caller has checked");
         self.open.remove(&entry);
-        entry.1
+        entry.chunk
     }
 
     /// Like [`Self::allocate`], for data. Unless the sweep packs, the slots spare the pool a host's write.
@@ -352,7 +375,7 @@ impl Space {
 
     /// The checkpoint is durable. Requests with an id below `next_id` may still be reading its slots.
     pub fn drain(&mut self, next_id: u64, slots: Vec<u32>) {
-        self.draining.push_back((next_id, slots));
+        self.draining.push_back(Draining { next_id, slots });
     }
 
     pub fn is_draining(&self) -> bool {
@@ -362,9 +385,9 @@ impl Space {
     /// Frees the slots that no request reads any more. Returns whether there were any.
     pub fn drained(&mut self, oldest_reader: u64) -> bool {
         let before = self.draining.len();
-        while let Some((_, slots)) = self
+        while let Some(Draining { slots, .. }) = self
             .draining
-            .pop_front_if(|(next_id, _)| *next_id <= oldest_reader)
+            .pop_front_if(|draining| draining.next_id <= oldest_reader)
         {
             for slot in slots {
                 self.give_back(slot);
@@ -441,10 +464,10 @@ impl Space {
         if !may_release {
             return None;
         }
-        let kept = self
+        let reserved = self
             .spare
             .map_or(most_free, |spare| spare.clamp(least_free, most_free));
-        let surplus = self.free.saturating_sub(kept) / chunk_slots;
+        let surplus = self.free.saturating_sub(reserved) / chunk_slots;
         let old_free = self.free;
         let chunks = self
             .take_doubtful(MAX_AHEAD)
@@ -459,9 +482,13 @@ impl Space {
         if most == 0 {
             return None;
         }
-        let last = self.open.range(..(1, 0)).next_back()?.1;
+        let first_in_use = OpenChunk { taken: 1, chunk: 0 };
+        let last = self.open.range(..first_in_use).next_back()?.chunk;
         let mut chunks = last + 1..last + 1;
-        while (chunks.len() as u64) < most && self.open.contains(&(0, chunks.start.wrapping_sub(1)))
+        while (chunks.len() as u64) < most
+            && self
+                .open
+                .contains(&OpenChunk::empty(chunks.start.wrapping_sub(1)))
         {
             chunks.start -= 1;
             self.unback(chunks.start);

@@ -61,6 +61,14 @@ struct Fold {
     borrowed: u64,
 }
 
+/// What follows from the end of a fold.
+pub(in crate::replica) struct Folded {
+    /// The region's dirty bit is to be cleared.
+    pub clears: bool,
+    /// The requests to resume.
+    pub waiters: Vec<u64>,
+}
+
 #[derive(Debug, Default)]
 pub(in crate::replica) struct Sweep {
     /// The next region to visit.
@@ -163,8 +171,8 @@ impl Sweep {
         }
     }
 
-    /// A fold has ended. Returns whether to clear its region's dirty bit, and the requests to resume.
-    pub fn folded(&mut self, region: u64, has_failed: bool) -> (bool, Vec<u64>) {
+    /// A fold has ended.
+    pub fn folded(&mut self, region: u64, has_failed: bool) -> Folded {
         self.window
             .as_mut()
             .expect("a window outlives its folds")
@@ -178,7 +186,10 @@ impl Sweep {
             self.loan.repay(fold.borrowed);
             self.skip(region);
         }
-        (fold.clears, std::mem::take(&mut self.waiters))
+        Folded {
+            clears: fold.clears,
+            waiters: std::mem::take(&mut self.waiters),
+        }
     }
 
     /// Visits some regions, and returns the requests to start. While the replica `is_busy`, those take at most half of the time.

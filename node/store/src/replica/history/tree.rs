@@ -8,11 +8,19 @@ use proto_base::catalogue::Catalogue;
 
 use super::pages::Version;
 
+/// Consecutive generations that belong to one layer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct GenerationRange {
+    first: u32,
+    last: u32,
+    layer: usize,
+}
+
 #[derive(Debug)]
 pub(in crate::replica) struct Tree {
     pub catalogue: Arc<Catalogue>,
-    /// Ascending ranges of generations, as first, last and layer.
-    generations: Vec<(u32, u32, usize)>,
+    /// In ascending order.
+    generations: Vec<GenerationRange>,
     /// Each layer's descendants and itself, as a range of the numbers that a depth-first walk gives them.
     subtrees: Vec<Range<usize>>,
     children: Vec<Vec<usize>>,
@@ -29,7 +37,11 @@ impl Tree {
                 layer
                     .generations
                     .iter()
-                    .map(|(first, last)| (first.0, last.0, at)),
+                    .map(|(first, last)| GenerationRange {
+                        first: first.0,
+                        last: last.0,
+                        layer: at,
+                    }),
             );
             if let Some(parent) = layer.parent.and_then(|parent| catalogue.position(parent)) {
                 sizes[parent] += sizes[at];
@@ -60,9 +72,9 @@ impl Tree {
 
     /// The layer that a generation belongs to.
     pub fn layer_of(&self, generation: u32) -> Option<usize> {
-        let (first, _, layer) = self.generations.get(
+        let GenerationRange { first, layer, .. } = self.generations.get(
             self.generations
-                .partition_point(|range| range.1 < generation),
+                .partition_point(|range| range.last < generation),
         )?;
         (*first <= generation).then_some(*layer)
     }

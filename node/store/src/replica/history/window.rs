@@ -17,14 +17,20 @@ use super::space::Space;
 /// How often a pass is repeated for the regions that it skipped. A region that is always being written must not stop the sweep.
 const MAX_REPEATS: u32 = 3;
 
+/// The first region and the lowest slot of the versions beyond the window.
+#[derive(Clone, Copy, Debug)]
+struct Postponed {
+    region: u64,
+    slot: u32,
+}
+
 #[derive(Debug)]
 pub(super) struct Window {
     /// The slots to fold. They include those of earlier passes, back to the last pass in which a fold failed.
     slots: Range<u32>,
     /// The most slots in use that one pass adds.
     most: u64,
-    /// The first region and the lowest slot of the versions beyond the window.
-    postponed: Option<(u64, u32)>,
+    postponed: Option<Postponed>,
     repeats: u32,
     /// A fold has ended since the area last returned space.
     has_folded: bool,
@@ -80,8 +86,12 @@ impl Window {
             if version.slot < self.slots.start {
                 is_behind = true;
             } else {
-                let (first, lowest) = self.postponed.unwrap_or((region, version.slot));
-                self.postponed = Some((first.min(region), lowest.min(version.slot)));
+                let slot = version.slot;
+                let earlier = self.postponed.unwrap_or(Postponed { region, slot });
+                self.postponed = Some(Postponed {
+                    region: earlier.region.min(region),
+                    slot: earlier.slot.min(slot),
+                });
             }
         }
         is_behind
@@ -114,7 +124,7 @@ impl Window {
         has_snapshots: bool,
     ) -> Option<u64> {
         area.space.end_packing();
-        let Some((region, slot)) = self.postponed else {
+        let Some(Postponed { region, slot }) = self.postponed else {
             // With a snapshot, the hosts' writes use the free slots, and other layers would keep the chunks.
             let is_stuck =
                 std::mem::take(&mut self.is_starved) && available < area.space.chunk_slots();

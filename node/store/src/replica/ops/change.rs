@@ -45,40 +45,30 @@ pub(in crate::replica) enum Mark {
 }
 
 impl Change {
-    fn new(block: BlockIndex, count: u64, what: What, fua: bool) -> Self {
+    fn new(block: BlockIndex, count: u64, what: What) -> Self {
         Self {
             blocks: block.0..block.0.saturating_add(count),
             what,
-            fua,
+            fua: false,
         }
     }
 
-    pub(in crate::replica) fn data(
-        block: BlockIndex,
-        fua: bool,
-        checksums: Vec<u32>,
-        data: Bytes,
-    ) -> Self {
-        Self::new(
-            block,
-            checksums.len() as u64,
-            What::Data(checksums, data),
-            fua,
-        )
+    pub(in crate::replica) fn with_fua(mut self, fua: bool) -> Self {
+        self.fua = fua;
+        self
     }
 
-    pub(in crate::replica) fn zeroes(block: BlockIndex, count: u32, fua: bool) -> Self {
-        Self::new(block, count.into(), What::Zeroes, fua)
+    pub(in crate::replica) fn data(block: BlockIndex, checksums: Vec<u32>, data: Bytes) -> Self {
+        Self::new(block, checksums.len() as u64, What::Data(checksums, data))
+    }
+
+    pub(in crate::replica) fn zeroes(block: BlockIndex, count: u32) -> Self {
+        Self::new(block, count.into(), What::Zeroes)
     }
 
     /// A process that lost a bad mark would report the outdated block as good, so that mark is durable at once.
     pub(in crate::replica) fn marks(block: BlockIndex, mask: BlockMask, mark: Mark) -> Self {
-        Self::new(
-            block,
-            mask.end(),
-            What::Marks(mask, mark),
-            mark == Mark::Bad,
-        )
+        Self::new(block, mask.end(), What::Marks(mask, mark)).with_fua(mark == Mark::Bad)
     }
 
     pub(super) fn first(&self) -> BlockIndex {
@@ -134,7 +124,7 @@ impl Change {
     /// Checks the change, and chooses the request that carries it out. A change of the root layer first waits for any
     /// fold of its blocks, which would otherwise overwrite it with an older version (S9).
     pub(super) fn route(&mut self, op: &OpState, cx: &mut Context) -> Result<Next, Next> {
-        let is_whole = match &self.what {
+        let has_valid_length = match &self.what {
             What::Data(_, data) => {
                 data.len() as u64 == self.count() * BLOCK_SIZE
                     && self.count() <= MAX_REQUEST_BLOCKS.into()
@@ -143,19 +133,19 @@ impl Change {
             What::Marks(..) => true,
         };
         let needs_marks = matches!(op.kind, Kind::Erase | Kind::Fill);
-        if !is_whole
+        if !has_valid_length
             || !cx.disk.in_range(self.first(), self.count())
             || needs_marks && !cx.disk.has_old_contents()
         {
             return Err(Next::Fail(Code::Invalid, 0));
         }
         let body = if cx.layer(op)? > 0 {
-            Body::Version(VersionOp::new(self.take(), false))
+            Body::Version(VersionOp::new(self.take()))
         } else if !cx.history.sweep.is_clear_or_wait(&self.blocks, op.id) {
             return Err(Next::Wait);
         } else if matches!(self.what, What::Zeroes) {
             // The range may be too large to look at first.
-            Body::Version(VersionOp::new(self.take(), true))
+            Body::Version(VersionOp::before_home(self.take()))
         } else if op.kind == Kind::Fill || !cx.newest(&self.blocks, 0, Scope::Own, op)?.is_empty() {
             Body::Home(HomeOp::new(self.take()))
         } else {

@@ -24,7 +24,7 @@ pub(in crate::replica) struct CopyOp {
     /// The map entries at the start of the copy.
     map: Option<Entries>,
     /// The data that the preceding hash has read.
-    kept: Runs,
+    cached: Runs,
     /// The number of pieces started. The next field counts those still in flight.
     next: usize,
     in_flight: u32,
@@ -39,7 +39,7 @@ impl CopyOp {
             target,
             pieces: Vec::new(),
             map: None,
-            kept: Runs::default(),
+            cached: Runs::default(),
             next: 0,
             in_flight: 0,
             failed: None,
@@ -94,7 +94,7 @@ impl CopyOp {
                 .filter(|piece| piece.on_disk)
                 .map(|piece| piece.count)
                 .sum();
-            self.kept = cx.repairs.hashed().on_copy(cx.now, block.0, allocated);
+            self.cached = cx.repairs.hashed().on_copy(cx.now, block.0, allocated);
             self.map = Some(map);
         }
         Ok(self.fill_window(op, cx))
@@ -113,7 +113,7 @@ impl CopyOp {
             self.in_flight += 1;
             if !piece.on_disk {
                 self.send(index as u32, Vec::new(), Bytes::new(), op, cx);
-            } else if let Some(data) = self.kept.get(self.block.0 + piece.at, piece.count)
+            } else if let Some(data) = self.cached.get(self.block.0 + piece.at, piece.count)
                 && let Ok(checksums) = self.verify(piece, &data)
             {
                 self.send(index as u32, checksums, data, op, cx);

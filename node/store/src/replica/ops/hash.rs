@@ -7,7 +7,7 @@ use proto_base::mutant::{self, Mutant};
 use proto_frame::frame::{BlockHash, Code, KnownSum, Reply, block_sum, zero_block_sum};
 use proto_frame::runtime::buffer;
 
-use super::hashed::Runs;
+use super::hashed::{Runs, UnverifiedBlock};
 use super::repair::{Piece, pieces};
 use super::resolve::Scope;
 use super::{Context, Next};
@@ -40,9 +40,9 @@ pub(in crate::replica) struct HashOp {
     map: Option<Entries>,
     hashes: Vec<BlockHash>,
     /// The data that is kept for a copy.
-    kept: Runs,
+    cached: Runs,
     /// The blocks whose checksums a gateway may recompute, with the checksums of their data.
-    unverified: Vec<(u64, u32)>,
+    unverified: Vec<UnverifiedBlock>,
     /// The layer is complete, so a block that fails its checksum is bad (S7).
     is_covered: bool,
 }
@@ -57,7 +57,7 @@ impl HashOp {
             next: 0,
             map: None,
             hashes: Vec::new(),
-            kept: Runs::default(),
+            cached: Runs::default(),
             unverified: Vec::new(),
             is_covered: false,
         }
@@ -83,7 +83,7 @@ impl HashOp {
         }
         let map = cx.resolve(block, count, Scope::Own, op)?;
         let layer = cx.layer(op)?;
-        let mut hashes = vec![self.without_data(&[0; BLOCK_SIZE as usize], false); count as usize];
+        let mut hashes = vec![self.without_data(&[0; BLOCK_SIZE as usize]); count as usize];
         let absent = self.absent();
         for i in (0..count as usize).filter(|i| map.absent(*i)) {
             hashes[i] = absent;
@@ -102,7 +102,7 @@ impl HashOp {
                 .and_then(|id| catalogue.position(id))
                 .expect("it is not the root");
             let below = cx.resolve_in(parent, block, count, Scope::Visible, op)?;
-            let zero = self.without_data(b"zero", false);
+            let zero = self.without_data(b"zero");
             for i in (0..count).filter(|i| is_zero(*i)).map(|i| i as usize) {
                 hashes[i] = if below.allocated(i) || below.absent(i) {
                     zero
@@ -126,7 +126,7 @@ impl HashOp {
         Ok(self.fill_window(op, cx))
     }
 
-    fn without_data(&self, contents: &[u8], absent: bool) -> BlockHash {
+    fn without_data(&self, contents: &[u8]) -> BlockHash {
         let hash = block_hash(&self.key, contents);
         let checksum = KnownSum::Is(zero_block_sum());
         BlockHash {
@@ -135,19 +135,20 @@ impl HashOp {
             readable: true,
             allocated: false,
             sum: checksum,
-            absent,
+            absent: false,
         }
     }
 
     fn absent(&self) -> BlockHash {
-        self.without_data(
-            if mutant::is(Mutant::AbsentHashesAsZero) {
-                &[0; BLOCK_SIZE as usize]
-            } else {
-                b"absent"
-            },
-            true,
-        )
+        let contents: &[u8] = if mutant::is(Mutant::AbsentHashesAsZero) {
+            &[0; BLOCK_SIZE as usize]
+        } else {
+            b"absent"
+        };
+        BlockHash {
+            absent: true,
+            ..self.without_data(contents)
+        }
     }
 
     /// Fills the window with reads, and replies once the last piece is hashed.
@@ -161,7 +162,7 @@ impl HashOp {
         }
         cx.repairs.hashed().replace(
             self.block.0,
-            std::mem::take(&mut self.kept),
+            std::mem::take(&mut self.cached),
             std::mem::take(&mut self.unverified),
         );
         Next::Reply(Reply::Hashes(std::mem::take(&mut self.hashes)))
@@ -219,7 +220,10 @@ impl HashOp {
                         && (self.is_covered || !cx.unflushed.may_lag(block, actual, is_suspect));
                     let is_bad = map.marked_bad(i) || is_damaged;
                     if !intact && !is_bad {
-                        self.unverified.push((block, actual));
+                        self.unverified.push(UnverifiedBlock {
+                            block,
+                            checksum: actual,
+                        });
                     }
                     self.hashes[i] = BlockHash {
                         hash: block_hash(
@@ -237,7 +241,7 @@ impl HashOp {
                 }
                 let bytes = buffer::freeze(bytes);
                 if cx.repairs.hashed().is_keeping(cx.now) {
-                    self.kept.add(self.block.0 + piece.at, bytes);
+                    self.cached.add(self.block.0 + piece.at, bytes);
                 }
             }
             None if piece.count == 1 => {

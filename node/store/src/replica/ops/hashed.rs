@@ -37,12 +37,20 @@ impl Runs {
     }
 }
 
+/// A block whose checksum a gateway may ask to recompute.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::replica) struct UnverifiedBlock {
+    pub block: u64,
+    /// Of the data that was hashed.
+    pub checksum: u32,
+}
+
 /// By region, oldest first.
 #[derive(Debug)]
 pub(in crate::replica) struct Hashed {
     regions: VecDeque<(u64, Runs)>,
-    /// For each region, its unverified blocks with the checksums of their data.
-    unverified: VecDeque<(u64, Vec<(u64, u32)>)>,
+    /// For each region, its unverified blocks.
+    unverified: VecDeque<(u64, Vec<UnverifiedBlock>)>,
     keeps_until_ms: u64,
     bulk_blocks: u64,
 }
@@ -68,7 +76,7 @@ impl Hashed {
     }
 
     /// A hash of the region of `block` has ended.
-    pub(super) fn replace(&mut self, block: u64, runs: Runs, unverified: Vec<(u64, u32)>) {
+    pub(super) fn replace(&mut self, block: u64, runs: Runs, unverified: Vec<UnverifiedBlock>) {
         self.take(block);
         self.take_unverified(block);
         if !unverified.is_empty() {
@@ -87,7 +95,7 @@ impl Hashed {
     }
 
     /// The unverified blocks that the last hash of the region of `block` has found.
-    pub(in crate::replica) fn take_unverified(&mut self, block: u64) -> Vec<(u64, u32)> {
+    pub(in crate::replica) fn take_unverified(&mut self, block: u64) -> Vec<UnverifiedBlock> {
         let at = self
             .unverified
             .iter()

@@ -310,7 +310,7 @@ impl HomeOp {
                 cx.flush.blocks_released();
             }
             match mark {
-                Mark::Bad => map.disown(at),
+                Mark::Bad => map.mark_bad(at),
                 Mark::Zero if cx.history.has_origin() => map.set_zero(at),
                 Mark::Zero | Mark::Absent => map.clear(at),
             }

@@ -35,8 +35,8 @@ pub(super) use read::ReadOp;
 pub(super) use recompute::RecomputeOp;
 use release::ReleaseOp;
 pub(super) use relocate::RelocateOp;
-pub(crate) use repair::MAX_COPIES_OUT;
-pub(super) use repair::Repairs;
+pub(crate) use repair::MAX_COPIES_IN_FLIGHT;
+pub(super) use repair::{Repairs, SentPiece};
 use version::VersionOp;
 pub(super) use write::WriteOp;
 use zero::ZeroOp;
@@ -300,7 +300,7 @@ impl Context<'_> {
         for page in first..=last {
             self.map.pin(page);
         }
-        op.pinned = Some((first, last));
+        op.pinned = first..last + 1;
     }
 
     /// Lists the checksums of a write to the home, before it is submitted (R10). Generation 0 names the root layer even if the

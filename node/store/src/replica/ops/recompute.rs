@@ -9,6 +9,7 @@ use proto_base::mutant::{self, Mutant};
 use proto_frame::frame::{Code, KnownSum, block_sum};
 use proto_frame::runtime::buffer;
 
+use super::hashed::UnverifiedBlock;
 use super::repair::{Piece, pieces};
 use super::resolve::Scope;
 use super::version::{admit, area};
@@ -66,17 +67,19 @@ impl RecomputeOp {
     pub(in crate::replica) fn recompute(
         block: BlockIndex,
         mask: BlockMask,
-        hashed: Vec<(u64, u32)>,
+        hashed: Vec<UnverifiedBlock>,
     ) -> Self {
-        let expected = hashed.into_iter().map(|(block, checksum)| {
-            (
-                block,
-                Expected {
-                    answered: None,
-                    unanswered: vec![checksum],
-                },
-            )
-        });
+        let expected = hashed
+            .into_iter()
+            .map(|UnverifiedBlock { block, checksum }| {
+                (
+                    block,
+                    Expected {
+                        answered: None,
+                        unanswered: vec![checksum],
+                    },
+                )
+            });
         Self::new(block, mask, Task::Recompute, expected.collect())
     }
 
@@ -162,7 +165,7 @@ impl RecomputeOp {
                 .filter(|i| self.mask.contains(*i as usize))
                 .map(|i| locate(block.0 + i))
             {
-                cx.map.modify(page).disown(at);
+                cx.map.modify(page).mark_bad(at);
             }
             op.touched = true;
             // The mark must be durable before the reply. A process that lost it would report the outdated block as

@@ -24,15 +24,24 @@ const PIECE_BLOCKS: u64 = 64;
 /// single block.
 pub(super) const MAX_COPY_WINDOW: u32 = 32;
 /// Limit on one replica's outgoing copy messages in flight.
-pub(crate) const MAX_COPIES_OUT: usize = MAX_REPAIRS * MAX_COPY_WINDOW as usize;
+pub(crate) const MAX_COPIES_IN_FLIGHT: usize = MAX_REPAIRS * MAX_COPY_WINDOW as usize;
+
+/// What a copy message carries.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::replica) struct SentPiece {
+    /// The copy request.
+    pub id: u64,
+    /// The index among its pieces.
+    pub piece: u32,
+}
 
 /// The repair slots, and what repair requests share.
 #[derive(Debug, Default)]
 pub(in crate::replica) struct Repairs {
     running: usize,
     queue: VecDeque<u64>,
-    /// Copy messages in flight, by token: the request and its piece.
-    sent: ById<u64, (u64, u32)>,
+    /// Copy messages in flight, by token.
+    sent: ById<u64, SentPiece>,
     hashed: Hashed,
 }
 
@@ -63,11 +72,11 @@ impl Repairs {
     }
 
     pub(super) fn sending(&mut self, token: CopyToken, id: u64, piece: u32) {
-        self.sent.insert(token.0, (id, piece));
+        self.sent.insert(token.0, SentPiece { id, piece });
     }
 
     /// A copy message has been answered. Returns its request and piece.
-    pub(in crate::replica) fn sent(&mut self, token: CopyToken) -> Option<(u64, u32)> {
+    pub(in crate::replica) fn sent(&mut self, token: CopyToken) -> Option<SentPiece> {
         self.sent.remove(&token.0)
     }
 

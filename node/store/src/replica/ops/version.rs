@@ -139,10 +139,18 @@ impl OwnVersions {
 }
 
 impl VersionOp {
-    pub(super) fn new(change: Change, precedes_home: bool) -> Self {
+    /// Zeroes the root's versions in the area, and then the home.
+    pub(super) fn before_home(change: Change) -> Self {
+        Self {
+            precedes_home: true,
+            ..Self::new(change)
+        }
+    }
+
+    pub(super) fn new(change: Change) -> Self {
         Self {
             change,
-            precedes_home,
+            precedes_home: false,
             pattern: Pattern::Scattered,
             stage: Stage::MarkingDirty,
         }

@@ -162,7 +162,7 @@ impl WriteOp {
             if error.is_some() {
                 // The blocks may hold a part of the write, so they must not count as holes.
                 for (page, at) in punched[piece as usize].range().map(locate) {
-                    cx.map.modify(page).distrust(at);
+                    cx.map.modify(page).mark_unverified(at);
                 }
             }
             return Next::Fail(*code, self.block.0).once_idle(op);
@@ -179,7 +179,7 @@ impl WriteOp {
                 .map
                 .set_checksums(page, i, &self.checksums[at..at + n], &mut fresh)
             {
-                // A block was marked bad, and only a flush can store that this has ended. See `MapPage::is_disowned`.
+                // A block was marked bad, and only a flush can store that this has ended. See `MapPage::is_marked_bad`.
                 self.fua = true;
                 cx.flush.want();
             }

@@ -142,7 +142,7 @@ impl ZeroOp {
             let map = cx.map.get(page).expect("the map page is in memory");
             if (at..at + n as usize).any(|i| map.is_allocated(i)) {
                 let known = self.marked_bad.len();
-                let marked_bad = (at..at + n as usize).filter(|i| map.is_disowned(*i));
+                let marked_bad = (at..at + n as usize).filter(|i| map.is_marked_bad(*i));
                 self.marked_bad
                     .extend(marked_bad.map(|i| page * MAP_BLOCKS + i as u64));
                 if self.marked_bad.len() > known {
@@ -209,9 +209,9 @@ impl ZeroOp {
                     let (page, at) = locate(block);
                     let map = cx.map.modify(page);
                     if self.marked_bad.binary_search(&block).is_ok() {
-                        map.disown(at)
+                        map.mark_bad(at)
                     } else {
-                        map.distrust(at)
+                        map.mark_unverified(at)
                     }
                 }
             }

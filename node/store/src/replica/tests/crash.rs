@@ -337,7 +337,7 @@ impl World {
                         "block {block} shows old contents"
                     );
                     if killed && !rotten {
-                        let bytes = bytes.expect("restamped");
+                        let bytes = bytes.expect("the checksum was recomputed");
                         let kept = self.model[b].kept();
                         let found = content_of(block, &bytes, &kept);
                         assert!(

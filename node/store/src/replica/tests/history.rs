@@ -1003,8 +1003,8 @@ fn s12_an_index_whose_leaves_overlap_is_refused() {
         new[word * 4..][..4].copy_from_slice(&to);
     }
     assert!(new.starts_with(b"m9ix"));
-    let sum = crc32fast::hash(&new[8..512]);
-    new[4..8].copy_from_slice(&sum.to_le_bytes());
+    let checksum = crc32fast::hash(&new[8..512]);
+    new[4..8].copy_from_slice(&checksum.to_le_bytes());
     area[..2 * B].copy_from_slice(&new.repeat(2));
     assert!(volume.rig.reopen().as_ref().unwrap().lost_history);
 }

@@ -45,7 +45,7 @@ fn newest_page(rig: &Rig) -> Option<JournalPage> {
             &rig.meta.current[at..at + B],
             slot,
             ids().replica,
-            [rig.era; 16],
+            [rig.cache_generation; 16],
         )
     };
     (0..JOURNAL_SLOTS)
@@ -61,7 +61,7 @@ fn records(rig: &Rig) -> Vec<(u64, u32)> {
 fn r9_the_first_flush_after_a_kill_covers_earlier_writes() {
     let mut rig = Rig::attached();
     // Disable the journal, because recovering it would sync the data.
-    rig.era = 0;
+    rig.cache_generation = 0;
     rig.kill();
     rig.attach(1, 2);
     rig.done(write(0, 256, 1));
@@ -191,7 +191,7 @@ fn a_fault_drops_the_cache_and_the_journal_with_it() {
     assert!(rig.faulted.is_some());
     rig.fail = Box::new(|_| None);
     // As the driver does.
-    rig.era += 1;
+    rig.cache_generation += 1;
     rig.kill();
     assert_eq!(report(&rig).journal_blocks, 0);
     rig.kill();
@@ -226,7 +226,7 @@ fn journaled_data_that_cannot_be_synced_is_not_trusted() {
     assert_eq!(rig.opened.as_ref().unwrap().as_ref().unwrap_err(), &failed);
     rig.fail = Box::new(|_| None);
     // As the driver does.
-    rig.era += 1;
+    rig.cache_generation += 1;
     rig.kill();
     assert_eq!(report(&rig).journal_blocks, 0, "another try does not help");
     rig.attach(1, 2);
@@ -591,7 +591,7 @@ fn a_fault_loses_the_intact_flag() {
     rig.fail = Box::new(|io| matches!(io, DiskIo::Sync { .. }).then_some(DiskError::Io));
     rig.ask(Request::Flush { flush: FlushNo(2) });
     rig.fail = Box::new(|_| None);
-    rig.era += 1;
+    rig.cache_generation += 1;
     rig.kill();
     assert!(!rig.attach(1, 2).kept);
     rig.kill();
@@ -676,15 +676,15 @@ fn a_journal_is_not_trusted_after_a_process_that_did_not_maintain_it() {
         let mut rig = Rig::attached();
         rig.done(write(3, 1, 1));
         rig.flush(1);
-        rig.era = between;
+        rig.cache_generation = between;
         rig.kill();
         rig.attach(1, 2);
         rig.done(write(5, 1, 2));
-        rig.era = 1;
+        rig.cache_generation = 1;
         rig.kill();
         assert!(
             !rig.attach(1, 3).kept,
-            "block 5 is gone (era {between} in between)"
+            "block 5 is gone (cache generation {between} in between)"
         );
     }
 }
@@ -692,7 +692,7 @@ fn a_journal_is_not_trusted_after_a_process_that_did_not_maintain_it() {
 #[test]
 fn nothing_is_journaled_without_a_cache_generation() {
     let mut rig = Rig::attached();
-    rig.era = 0;
+    rig.cache_generation = 0;
     rig.kill();
     rig.attach(1, 2);
     rig.trace.clear();

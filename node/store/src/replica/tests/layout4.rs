@@ -270,8 +270,8 @@ fn every_block_state_survives_encoding() {
     let codec = written().codec();
     let mut map = MapPage::empty();
     map.set(1, 77);
-    map.distrust(300);
-    map.disown(301);
+    map.mark_unverified(300);
+    map.mark_bad(301);
     map.explicit_zero[11] = 1 << 63;
     let mut page = BytesMut::new();
     codec.encode_map(&mut page, 3, &map);

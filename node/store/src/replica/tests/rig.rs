@@ -132,7 +132,7 @@ pub struct Rig {
     pub conn: ConnId,
     incarnation: u64,
     /// The page-cache generation.
-    pub era: u8,
+    pub cache_generation: u8,
     /// The map cache limit for the next open.
     pub cache_pages: usize,
     /// What the sweep may hold, also after the next open.
@@ -279,7 +279,7 @@ impl Rig {
             attach: attach_id(0, 0),
             conn: ConnId(1),
             incarnation: 1,
-            era: 1,
+            cache_generation: 1,
             cache_pages: 64,
             share: Some(history::PoolShare::UNLIMITED),
             checksum_memory: None,
@@ -310,7 +310,7 @@ impl Rig {
         };
         let config = Config {
             map_cache_pages: self.cache_pages,
-            era: [self.era; 16],
+            era: [self.cache_generation; 16],
             ..config(self.incarnation)
         };
         self.core = ReplicaCore::open_as(self.format, config, lengths, &mut out);
@@ -332,7 +332,7 @@ impl Rig {
         self.core = ReplicaCore::create_as(
             format,
             Config {
-                era: [self.era; 16],
+                era: [self.cache_generation; 16],
                 ..config(1)
             },
             create,
@@ -362,7 +362,7 @@ impl Rig {
         self.log.crash(rng);
         self.catalogue.crash(rng);
         self.area.crash(rng);
-        self.era += 1;
+        self.cache_generation += 1;
         self.reopen();
     }
 
@@ -378,7 +378,7 @@ impl Rig {
 
     /// A power cut in which every unsynced write happens to survive.
     pub fn power_cut_that_kept_everything(&mut self) {
-        self.era += 1;
+        self.cache_generation += 1;
         self.kill();
     }
 
@@ -469,7 +469,7 @@ impl Rig {
                 Output::Opened(report) => self.opened = Some(Ok(report)),
                 Output::OpenFailed(error) => self.opened = Some(Err(error)),
                 Output::Faulted(reason) => self.faulted = Some(reason),
-                Output::EraOver => self.era += 1,
+                Output::EraOver => self.cache_generation += 1,
                 Output::Grow { blocks, .. } => self.growing = Some(blocks),
                 Output::Notice(notice) => self.notices.push(notice),
             }
@@ -530,9 +530,9 @@ impl Rig {
             let verified = |map: &layout::MapPage, i| map.is_allocated(i) && !map.is_unverified(i);
             for i in (0..768).filter(|i| verified(&new, *i) && !verified(&old, *i)) {
                 let at = (page as usize * 768 + i) * B;
-                let sum = proto_frame::frame::block_sum(&self.data.durable[at..at + B]);
+                let checksum = proto_frame::frame::block_sum(&self.data.durable[at..at + B]);
                 assert_eq!(
-                    sum, new.sums[i],
+                    checksum, new.sums[i],
                     "R10: block {i} of map page {page} is allocated before its data"
                 );
             }
@@ -680,8 +680,12 @@ impl Rig {
     /// Reads blocks, and returns their data or the error code.
     pub fn bytes(&mut self, block: u64, count: u32) -> Result<Bytes, Code> {
         match self.ask(read(block, count)) {
-            Reply::Read { data, sums, .. } => {
-                assert_eq!(block_sums(&data), sums, "checksums match the data");
+            Reply::Read {
+                data,
+                sums: checksums,
+                ..
+            } => {
+                assert_eq!(block_sums(&data), checksums, "checksums match the data");
                 Ok(data)
             }
             Reply::Failed { code, .. } => Err(code),

@@ -140,7 +140,7 @@ fn golden_map_page() {
     assert_eq!(
         hex(&bytes[512..520]),
         "0102030400000000",
-        "first region's sums"
+        "first region's checksums"
     );
     assert_eq!(
         hex(&bytes[64..72]),
@@ -150,7 +150,7 @@ fn golden_map_page() {
     assert_eq!(
         hex(&bytes[512 + 2044..512 + 2048]),
         "ddccbbaa",
-        "second region's sums"
+        "second region's checksums"
     );
     assert_eq!(
         hex(&bytes[64 + 64 + 24..64 + 64 + 32]),
@@ -163,10 +163,10 @@ fn golden_map_page() {
         "third region's unverified blocks"
     );
     for r in 0..3 {
-        let sums = &bytes[512 + r * 1024..][..1024];
+        let checksums = &bytes[512 + r * 1024..][..1024];
         assert_eq!(
             bytes[256 + r * 4..][..4],
-            crc32fast::hash(sums).to_le_bytes()
+            crc32fast::hash(checksums).to_le_bytes()
         );
     }
     assert_eq!(bytes[4..8], crc32fast::hash(&bytes[8..512]).to_le_bytes());
@@ -196,14 +196,14 @@ fn a_torn_map_page_keeps_its_other_regions() {
         bytes
     };
     let mut map = MapPage::empty();
-    for (i, sum) in [(3, 77), (300, 78), (700, 79)] {
-        map.set(i, sum);
+    for (i, checksum) in [(3, 77), (300, 78), (700, 79)] {
+        map.set(i, checksum);
     }
-    map.distrust(301);
+    map.mark_unverified(301);
     let before = encoded(&map);
     let was = map.clone();
-    for (i, sum) in [(3, 177), (200, 178)] {
-        map.set(i, sum);
+    for (i, checksum) in [(3, 177), (200, 178)] {
+        map.set(i, checksum);
     }
     let after = encoded(&map);
     for sectors in 0..256u32 {
@@ -274,9 +274,15 @@ fn golden_journal_page() {
     assert_eq!(bytes[4..8], crc32fast::hash(&bytes[8..]).to_le_bytes());
     assert_eq!(hex(&bytes[8..8 + golden.len() / 2]), golden);
     assert!(bytes[8 + golden.len() / 2..].iter().all(|b| *b == 0));
-    let decode = |bytes: &[u8], slot, era| layout::decode_journal(bytes, slot, ids().replica, era);
+    let decode = |bytes: &[u8], slot, cache_generation| {
+        layout::decode_journal(bytes, slot, ids().replica, cache_generation)
+    };
     assert_eq!(decode(&bytes, 3, [0xee; 16]), Some(page));
-    assert_eq!(decode(&bytes, 3, [0xed; 16]), None, "another era");
+    assert_eq!(
+        decode(&bytes, 3, [0xed; 16]),
+        None,
+        "another cache generation"
+    );
     assert_eq!(decode(&bytes, 2, [0xee; 16]), None, "another place");
     bytes[70] ^= 1;
     assert_eq!(decode(&bytes, 3, [0xee; 16]), None, "torn");
@@ -443,8 +449,8 @@ fn metadata_of_another_layout_is_refused_by_its_version() {
     for copy in 0..2 {
         let page = &mut rig.meta.current[copy * B..(copy + 1) * B];
         page[8] = 2;
-        let sum = crc32fast::hash(&page[..B - 4]);
-        page[B - 4..].copy_from_slice(&sum.to_le_bytes());
+        let checksum = crc32fast::hash(&page[..B - 4]);
+        page[B - 4..].copy_from_slice(&checksum.to_le_bytes());
     }
     let expected = layout::LAYOUT_VERSION;
     assert_eq!(rig.reopen(), &Err(OpenError::Layout { found: 2, expected }));
@@ -628,8 +634,8 @@ fn metadata_of_another_layout_is_refused_though_its_first_superblock_is_bad() {
     rig.meta.current[100] ^= 1;
     let page = &mut rig.meta.current[B..2 * B];
     page[8] = 2;
-    let sum = crc32fast::hash(&page[..B - 4]);
-    page[B - 4..].copy_from_slice(&sum.to_le_bytes());
+    let checksum = crc32fast::hash(&page[..B - 4]);
+    page[B - 4..].copy_from_slice(&checksum.to_le_bytes());
     let expected = layout::LAYOUT_VERSION;
     assert_eq!(rig.reopen(), &Err(OpenError::Layout { found: 2, expected }));
 }

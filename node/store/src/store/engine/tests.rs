@@ -16,10 +16,10 @@ async fn run_batch(engine: &mut Engine, ios: &[(&Arc<FilePair>, DiskIo)]) {
     let mut left = ios.len();
     while left > 0 {
         engine.kick();
-        for (i, (_, files, parts)) in engine.syncs.iter().enumerate() {
-            let same = engine.syncs[..i]
-                .iter()
-                .any(|(_, f, p)| Arc::ptr_eq(f, files) && p & parts != 0);
+        for (i, sync) in engine.syncs.iter().enumerate() {
+            let same = engine.syncs[..i].iter().any(|other| {
+                Arc::ptr_eq(&other.files, &sync.files) && other.parts & sync.parts != 0
+            });
             assert!(!same, "two syncs of one file at a time");
         }
         engine.sync_here(&mut ended);

@@ -167,16 +167,19 @@ fn files_restored_from_a_copy_have_a_new_generation_key() {
     std::fs::copy(&meta, &copy).unwrap();
     std::fs::remove_file(&meta).unwrap();
     std::fs::copy(&copy, &meta).unwrap();
-    assert_ne!(era_key(&std::fs::metadata(&meta).unwrap()), files.era_key());
+    assert_ne!(
+        cache_key(&std::fs::metadata(&meta).unwrap()),
+        files.cache_key()
+    );
 }
 
 /// `fstat` fails on xfs once the file system has shut down.
 #[test]
 fn the_generation_key_survives_a_file_system_shutdown() {
     let (_dir, mut files) = created();
-    let key = files.era_key().to_owned();
+    let key = files.cache_key().to_owned();
     files.meta = File::open("/dev/null").unwrap();
-    assert_eq!(files.era_key(), key);
+    assert_eq!(files.cache_key(), key);
 }
 
 /// Syncing `/dev/null` fails.

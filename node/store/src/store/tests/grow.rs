@@ -215,8 +215,8 @@ fn growing_ends_the_page_cache_generation() {
     };
     drop(Replica::start(open(600), &spec(600)).unwrap());
     let (files, _) = open(5000);
-    let before = era::present(files.era_key());
+    let before = cache_generation::current(files.cache_key());
     files.grow(&spec(5000)).unwrap();
-    assert_ne!(era::present(files.era_key()), before);
-    era::end(files.era_key());
+    assert_ne!(cache_generation::current(files.cache_key()), before);
+    cache_generation::end(files.cache_key());
 }

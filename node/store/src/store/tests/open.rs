@@ -286,7 +286,7 @@ async fn exercise_engines(files: FilePair) {
         ] {
             assert!(
                 engine
-                    .in_place(&ReplicaFiles::File(files.clone()), &io)
+                    .run_inline(&ReplicaFiles::File(files.clone()), &io)
                     .is_none()
             );
             engine.submit(1, &files, io);
@@ -338,9 +338,9 @@ impl Drop for LoopDevice {
 }
 
 #[tokio::test]
-async fn a_block_device_is_exclusive_returns_space_and_has_an_era_per_activation() {
+async fn a_block_device_is_exclusive_returns_space_and_has_a_cache_generation_per_activation() {
     let (_dir, backing) = written_device();
-    let mut era_keys = Vec::new();
+    let mut cache_keys = Vec::new();
     for sector_bytes in ["512", "4096"] {
         let Some(device) = LoopDevice::attach(&backing, sector_bytes) else {
             assert!(
@@ -349,17 +349,17 @@ async fn a_block_device_is_exclusive_returns_space_and_has_an_era_per_activation
             );
             return eprintln!("skipped: cannot set up a loop device");
         };
-        era_keys.push(
+        cache_keys.push(
             on_device(&device.0, DeviceState::Made)
                 .files
-                .era_key()
+                .cache_key()
                 .to_owned(),
         );
         let mut replica = on_device(&device.0, DeviceState::Made);
         assert_eq!(
-            replica.files.era_key(),
-            era_keys.last().unwrap(),
-            "the next process keeps the era"
+            replica.files.cache_key(),
+            cache_keys.last().unwrap(),
+            "the next process keeps the cache generation"
         );
         assert!(matches!(
             open_device(
@@ -384,7 +384,7 @@ async fn a_block_device_is_exclusive_returns_space_and_has_an_era_per_activation
         assert_eq!([5, 256].map(|block| replica.read(block)), [1, 0]);
         exercise_engines(replica.files).await;
     }
-    assert_ne!(era_keys[0], era_keys[1]);
+    assert_ne!(cache_keys[0], cache_keys[1]);
 }
 
 #[test]

@@ -10,7 +10,7 @@ use proto_base::id::*;
 use proto_frame::frame::{Reply, Request, SetView, block_sums};
 use uuid::Uuid;
 
-use crate::data::plane::made_as;
+use crate::data::plane::creation_mode;
 use crate::replica::*;
 use crate::store::*;
 
@@ -81,7 +81,7 @@ impl Replica {
                 &mut out,
             )
         } else {
-            let create = made_as(found, Create::Clean);
+            let create = creation_mode(found, Create::Clean);
             files.format(spec, create).unwrap();
             ReplicaCore::create_as(files.disk_format(), config, create, &mut out)
         };

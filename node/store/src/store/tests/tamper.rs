@@ -33,7 +33,7 @@ fn for_each_kind(test: impl Fn(&Path, Replica, &dyn Fn() -> Replica)) {
 #[test]
 fn deleted_files_are_restored_with_later_writes_and_their_page_cache_generation() {
     for_each_kind(|dir, mut replica, reopen| {
-        let generation = era::present(replica.files.era_key());
+        let generation = cache_generation::current(replica.files.cache_key());
         for entry in fs::read_dir(dir).unwrap() {
             fs::remove_file(entry.unwrap().path()).unwrap();
         }
@@ -46,8 +46,11 @@ fn deleted_files_are_restored_with_later_writes_and_their_page_cache_generation(
         drop(replica);
         let mut replica = reopen();
         assert_eq!([5, 6, 900].map(|block| replica.read(block)), [1, 0, 2]);
-        assert_eq!(era::present(replica.files.era_key()), generation);
-        era::end(replica.files.era_key());
+        assert_eq!(
+            cache_generation::current(replica.files.cache_key()),
+            generation
+        );
+        cache_generation::end(replica.files.cache_key());
     });
 }
 

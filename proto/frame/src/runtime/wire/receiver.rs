@@ -225,9 +225,9 @@ impl Decryption {
             let mut read = ReadBuf::new(&mut buffer[MAX_RECORD_BYTES..]);
             ready!(Pin::new(socket).poll_read(cx, &mut read))?;
             let bytes = read.filled().len();
-            let kept = self.incomplete.len();
-            let input = &mut buffer[MAX_RECORD_BYTES - kept..MAX_RECORD_BYTES + bytes];
-            input[..kept].copy_from_slice(&self.incomplete);
+            let carried_over = self.incomplete.len();
+            let input = &mut buffer[MAX_RECORD_BYTES - carried_over..MAX_RECORD_BYTES + bytes];
+            input[..carried_over].copy_from_slice(&self.incomplete);
             let used = self.decrypt(input, reader, drain)?;
             self.incomplete.clear();
             self.incomplete.extend_from_slice(&input[used..]);

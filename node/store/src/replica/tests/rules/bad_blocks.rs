@@ -6,12 +6,12 @@ use super::*;
 fn r10_a_write_with_wrong_checksums_is_refused() {
     let mut rig = Rig::attached();
     let data = pattern(0, 2, 1);
-    let mut sums = block_sums(&data);
-    sums[1] ^= 1;
+    let mut checksums = block_sums(&data);
+    checksums[1] ^= 1;
     let request = Request::Write {
         block: BlockIndex(0),
         fua: false,
-        sums,
+        sums: checksums,
         data,
     };
     assert_eq!(
@@ -254,15 +254,15 @@ fn r10_a_block_can_be_marked_bad_whatever_its_checksum() {
     let mut data = pattern(0, 1, 1).to_vec();
     let end = !crc32fast::hash(&data[..B - 4]);
     data[B - 4..].copy_from_slice(&end.to_le_bytes());
-    let sums = block_sums(&data);
-    assert_eq!(sums, [u32::MAX]);
+    let checksums = block_sums(&data);
+    assert_eq!(checksums, [u32::MAX]);
     let mut rig = Rig::attached();
     let block = BlockIndex(0);
     let blocks = [1, 0, 0, 0];
     rig.done(Request::Write {
         block,
         fua: false,
-        sums,
+        sums: checksums,
         data: data.into(),
     });
     let found = hashes(&mut rig, 0, 1);

@@ -20,11 +20,11 @@ fn a_copy_sends_the_disk_contents_and_completes_with_the_last_reply() {
             Request::CopyWrite {
                 block,
                 count,
-                sums,
+                sums: checksums,
                 data,
                 ..
             } => {
-                assert_eq!(&block_sums(data), sums);
+                assert_eq!(&block_sums(data), checksums);
                 (block.0, *count, data.is_empty())
             }
             other => panic!("{other:?}"),
@@ -427,7 +427,7 @@ fn r11_outgoing_copies_stay_within_the_limit_that_peers_expect() {
         rig.send(copy.clone());
     }
     rig.run();
-    assert_eq!(rig.sent.len(), MAX_COPIES_OUT);
+    assert_eq!(rig.sent.len(), MAX_COPIES_IN_FLIGHT);
 }
 
 #[test]

@@ -7,10 +7,15 @@ fn r10_unallocated_blocks_read_as_zeroes_without_the_disk() {
     let mut rig = Rig::attached();
     rig.data.current.fill(0xee);
     rig.trace.clear();
-    let Reply::Read { data, sums, .. } = rig.ask(read(0, 256)) else {
+    let Reply::Read {
+        data,
+        sums: checksums,
+        ..
+    } = rig.ask(read(0, 256))
+    else {
         panic!()
     };
-    assert!(data.iter().all(|b| *b == 0) && sums.iter().all(|s| *s == zero_block_sum()));
+    assert!(data.iter().all(|b| *b == 0) && checksums.iter().all(|s| *s == zero_block_sum()));
     assert!(rig.trace.is_empty());
     rig.done(write(1, 1, 5));
     let bytes = rig.bytes(0, 3).unwrap();
