@@ -6,7 +6,7 @@ use std::path::Path;
 use client_admin::admin::Error;
 pub use client_admin::admin::ErrorKind;
 use client_control::control::ControlError;
-use proto_cluster::cluster::CodedRefusal;
+use proto_cluster::cluster::Refused;
 
 /// Why a command failed.
 #[derive(Clone, Debug)]
@@ -107,8 +107,8 @@ impl From<Error> for Failure {
     }
 }
 
-impl From<CodedRefusal> for Failure {
-    fn from(refusal: CodedRefusal) -> Self {
+impl From<Refused> for Failure {
+    fn from(refusal: Refused) -> Self {
         Self(refusal.into())
     }
 }
@@ -175,7 +175,7 @@ impl std::error::Error for Failure {}
 
 #[cfg(test)]
 mod tests {
-    use proto_cluster::cluster::{ObjectKind, Refusal};
+    use proto_cluster::cluster::{ObjectKind, Refusal, TooOld};
 
     use super::*;
 
@@ -198,16 +198,16 @@ mod tests {
 
     #[test]
     fn a_step_is_worded_as_a_command_and_also_given_as_data() {
-        let failure = Failure::from(CodedRefusal::needs_level("a label", "needs level 4"));
+        let failure = Failure::from(Refused::from(TooOld::ForSnapshots));
         let next = "upgrade every member, then run `cluster finish-upgrade`";
         assert_eq!(
             failure.to_string(),
-            format!("a label: needs level 4\n  next: {next}")
+            format!("snapshots: need feature level 4\n  next: {next}")
         );
         let expected = serde_json::json!({
             "code": "needs-upgrade",
             "reason": "upgrade-needed",
-            "message": "a label: needs level 4",
+            "message": "snapshots: need feature level 4",
             "next": next,
             "step": {"action": "finish-upgrade"},
         });

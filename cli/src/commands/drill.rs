@@ -262,7 +262,7 @@ pub async fn run(config: Option<&Path>, args: DrillArgs) -> Outcome {
         check_rebuild_starts(&status.view, args.timeout)?;
     }
     if args.scenarios.contains(&Scenario::ManageVolumes) {
-        status.view.feature_level.require_coded(
+        status.view.feature_level.check_feature(
             proto_cluster::level::FeatureLevel::DEGRADED_CREATION,
             "manage-volumes",
         )?;

@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use client_control::control::{JoinError, JoinFailure, JoinPlan, Joined, MemberPlan, join_coded};
+use client_control::control::{JoinError, JoinFailure, JoinPlan, Joined, MemberPlan, join_cluster};
 use client_gateway::gateway::GatewayConfig;
 use node_daemon::daemon::identity;
 use proto_base::id::NodeId;
@@ -254,7 +254,7 @@ async fn enrol(
             admin,
             ..request(&plan)
         };
-        let JoinFailure { error, code } = match join_coded(token, &asked).await {
+        let JoinFailure { error, code } = match join_cluster(token, &asked).await {
             Ok(joined) => {
                 let is_taken = |dir: &&PathBuf| {
                     joined

@@ -16,3 +16,4 @@ mod events;
 pub mod healing;
 pub mod raft;
 pub mod recovery;
+mod released;

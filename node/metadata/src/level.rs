@@ -1,6 +1,6 @@
 //! The feature level that each command needs, and the rule that admits a command at the cluster's level.
 
-use proto_cluster::cluster::{CodedRefusal, Pool, Refusal, is_library_client};
+use proto_cluster::cluster::{Pool, Refused, is_library_client};
 use proto_cluster::level::FeatureLevel;
 
 use super::state::healing::HealingCommand;
@@ -72,21 +72,16 @@ impl Metadata {
     /// older members never see it, and again when it applies the command.
     ///
     /// # Errors
-    /// [`Refusal::Invalid`], which names the level that is needed.
-    pub fn admit(&self, command: &Command) -> Result<(), Refusal> {
-        Ok(self.admit_coded(command)?)
-    }
-
-    /// Like [`Self::admit`], with the code and the next step of a refusal.
+    /// A refusal that names the level that is needed.
     #[doc(hidden)]
-    pub fn admit_coded(&self, command: &Command) -> Result<(), CodedRefusal> {
+    pub fn check_level(&self, command: &Command) -> Result<(), Refused> {
         let needed = command.needed_level();
         match command {
             Command::RaiseFeatureLevel { .. } if needed.is_supported() => Ok(()),
             Command::ReportPools { .. } => self
                 .feature_level()
-                .require_coded(needed, "this pool report"),
-            _ => self.feature_level().require_coded(needed, "this request"),
+                .check_feature(needed, "this pool report"),
+            _ => self.feature_level().check_feature(needed, "this request"),
         }
     }
 }

@@ -14,12 +14,13 @@ pub mod command;
 mod level;
 mod parts;
 pub mod placement;
+mod released;
 pub mod snapshot;
 pub mod state;
 
 pub use command::{Command, Proposal};
 pub use parts::notifiers::NotifierCommand;
-pub use parts::security::unknown_token_coded;
+
 pub use state::healing::creation::has_enough_replicas;
 pub use state::{Answer, Metadata};
 

@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 use proto_base::id::NodeId;
 use proto_base::limits::{BLOCK_SIZE, MAX_MIRROR_SIZE, MAX_MIRRORS, MAX_REPLICAS};
 use proto_cluster::check::check_name;
-use proto_cluster::cluster::{CodedRefusal, HealingView, NextStep, Refusal, VolumeSpec};
+use proto_cluster::cluster::{BadValue, HealingView, Refusal, Refused, VolumeSpec};
 use proto_placement::rooms::{MAX_CHUNK, Room, Rooms};
 
 pub use self::areas::{check_flatten, is_nearly_full, rooms_for_clone};
@@ -33,7 +33,7 @@ pub const MAX_FILE_MIRROR_SIZE: u64 = MAX_MIRROR_SIZE - (32 << 30);
 pub type Space = BTreeMap<NodeId, BTreeMap<String, u64>>;
 
 /// Removes the directory pools if the volume's replicas are too large for files.
-fn pools_for_size(spec: &VolumeSpec, rooms: &Rooms) -> Result<Rooms, CodedRefusal> {
+fn pools_for_size(spec: &VolumeSpec, rooms: &Rooms) -> Result<Rooms, Refused> {
     let size = mirror_size(spec, 0);
     let mut rooms = rooms.clone();
     if size > MAX_FILE_MIRROR_SIZE {
@@ -41,13 +41,11 @@ fn pools_for_size(spec: &VolumeSpec, rooms: &Rooms) -> Result<Rooms, CodedRefusa
             pools.retain(|_, room| room.extent_bytes > 0);
         }
         if rooms.values().filter(|pools| !pools.is_empty()).count() < spec.replicas as usize {
-            let why = format!(
-                "a mirror would have {} GiB, but at most {} GiB fit in a directory pool",
-                size.div_ceil(1 << 30),
-                MAX_FILE_MIRROR_SIZE >> 30
-            );
-            return Err(CodedRefusal::invalid("size", why)
-                .advising("use more --stripes", NextStep::UseMoreStripes));
+            return Err(BadValue::FileMirrorSize {
+                size,
+                most: MAX_FILE_MIRROR_SIZE,
+            }
+            .into());
         }
     }
     Ok(rooms)
@@ -64,53 +62,43 @@ pub struct MirrorPlan {
 
 /// Validates the parts of a spec that do not depend on the cluster.
 ///
-/// The state machine stores these refusals, so their text must not change (see [`super::state`]).
-///
 /// # Errors
 /// [`Refusal::Invalid`], naming the invalid parameter.
 pub fn check_spec(spec: &VolumeSpec) -> Result<(), Refusal> {
     check_name("volume name", &spec.name)?;
-    let invalid = |what: &str, why: String| Err(Refusal::invalid(what, why));
+    let invalid = |bad: BadValue| Err(Refused::from(bad).stored());
     if spec.size == 0 {
-        return invalid("size", "is 0".into());
+        return invalid(BadValue::SizeZero);
     }
     if !spec.size.is_multiple_of(BLOCK_SIZE) {
-        return invalid(
-            "size",
-            format!("{} bytes is not a multiple of {BLOCK_SIZE}", spec.size),
-        );
+        return invalid(BadValue::SizeUnaligned { size: spec.size });
     }
     if spec.replicas == 0 || spec.replicas as usize > MAX_REPLICAS {
-        return invalid(
-            "replicas",
-            format!("{} is not from 1 to {MAX_REPLICAS}", spec.replicas),
-        );
+        return invalid(BadValue::Replicas {
+            replicas: spec.replicas,
+        });
     }
     if spec.stripes == 0 || spec.stripes as usize > MAX_MIRRORS {
-        return invalid(
-            "stripes",
-            format!("{} is not from 1 to {MAX_MIRRORS}", spec.stripes),
-        );
+        return invalid(BadValue::Stripes {
+            stripes: spec.stripes,
+        });
     }
     let chunk = spec.chunk_size;
     if !chunk.is_power_of_two() || u64::from(chunk) < BLOCK_SIZE || chunk > MAX_CHUNK {
-        return invalid(
-            "chunk size",
-            format!("{chunk} is not a power of two from {BLOCK_SIZE} to {MAX_CHUNK}"),
-        );
+        return invalid(BadValue::ChunkSize {
+            size: chunk,
+            most: MAX_CHUNK,
+        });
     }
     if spec.min_in_sync == 0 || spec.min_in_sync > spec.replicas {
-        return invalid(
-            "min-in-sync",
-            format!("{} is not from 1 to {}", spec.min_in_sync, spec.replicas),
-        );
+        return invalid(BadValue::MinInSync {
+            minimum: spec.min_in_sync,
+            replicas: spec.replicas,
+        });
     }
     let largest = mirror_size(spec, 0);
     if largest > MAX_MIRROR_SIZE {
-        return invalid(
-            "size",
-            format!("a mirror would have {largest} bytes, at most {MAX_MIRROR_SIZE} are allowed"),
-        );
+        return invalid(BadValue::MirrorSize { size: largest });
     }
     Ok(())
 }
@@ -163,7 +151,7 @@ pub fn place_in_zones(
     spec: &VolumeSpec,
     rooms: &Rooms,
     healing: &HealingView,
-) -> Result<Vec<MirrorPlan>, CodedRefusal> {
+) -> Result<Vec<MirrorPlan>, Refused> {
     check_spec(spec)?;
     let rooms = pools_for_size(spec, rooms)?;
     let mut left: Vec<(NodeId, BTreeMap<String, Room>)> = rooms

@@ -1,8 +1,7 @@
 //! The replicated state, and the dispatch of commands to the submodules that apply them.
 //!
 //! Refusals are stored among the remembered answers, so their text is part of the state. Members of different versions
-//! must hold identical state: do not reword a refusal that [`Metadata::apply`] can return, including the text that
-//! [`CodedRefusal::advising`] appends. Its code and its next step are not stored, and may change.
+//! must hold identical state, so never reword a [`Refused`] that a command can get.
 
 pub mod access;
 #[doc(hidden)]
@@ -189,20 +188,17 @@ impl Metadata {
 
     /// Applies the entry `index`, which the leader of `term` appended. Entries must arrive in order, once each.
     ///
+    /// A new refusal is also returned in its typed form, which is not part of the state.
+    ///
     /// # Panics
     /// When an index is skipped or repeated.
-    pub fn apply(&mut self, index: u64, term: u64, proposal: Proposal) -> Answer {
-        self.apply_coded(index, term, proposal).0
-    }
-
-    /// Like [`Self::apply`]. A new refusal also comes with its code and its next step, which are not part of the state.
     #[doc(hidden)]
-    pub fn apply_coded(
+    pub fn apply_entry(
         &mut self,
         index: u64,
         term: u64,
         proposal: Proposal,
-    ) -> (Answer, Option<CodedRefusal>) {
+    ) -> (Answer, Option<Refused>) {
         self.advance(index);
         // Clients base requests on a revision (`since`). If a long run of commands changes nothing, the revision must
         // still stay ahead of the forgotten answers, or every new request would be refused.
@@ -214,9 +210,9 @@ impl Metadata {
             return (answer, None);
         }
         let mut change = Change(false);
-        let (answer, coded) = match self.execute_and_account(term, command, &mut change) {
+        let (answer, refused) = match self.execute_and_account(term, command, &mut change) {
             Ok(answer) => (answer, None),
-            Err(coded) => (Answer::Refused(coded.refusal.clone()), Some(coded)),
+            Err(refused) => (Answer::Refused(refused.stored()), Some(refused)),
         };
         if change.0 {
             self.tidy_trash(&mut change);
@@ -224,7 +220,7 @@ impl Metadata {
             self.revision = index;
         }
         self.answers.remember(request, index, &answer);
-        (answer, coded)
+        (answer, refused)
     }
 
     fn execute(
@@ -232,8 +228,8 @@ impl Metadata {
         term: u64,
         command: Command,
         change: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
-        self.admit_coded(&command)?;
+    ) -> Result<Answer, Refused> {
+        self.check_level(&command)?;
         self.guard_backups(&command)?;
         let done = |()| Answer::Done;
         match command {

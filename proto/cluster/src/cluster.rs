@@ -13,6 +13,7 @@ mod healing;
 mod iqn;
 mod labels;
 mod library;
+mod lifecycle;
 mod links;
 mod membership;
 mod names;
@@ -34,6 +35,7 @@ mod rotation;
 mod scsi;
 mod security;
 mod snapshots;
+mod stored_volume;
 mod trash;
 mod unverified;
 mod volume;
@@ -63,6 +65,8 @@ pub use self::iqn::*;
 pub use self::labels::*;
 pub use self::library::*;
 #[doc(hidden)]
+pub use self::lifecycle::*;
+#[doc(hidden)]
 pub use self::links::*;
 pub use self::membership::*;
 #[doc(hidden)]
@@ -76,7 +80,7 @@ pub use self::qos::*;
 pub use self::reach::*;
 pub use self::reason::*;
 #[doc(hidden)]
-pub use self::refusal::{CodedRefusal, RefusalCode};
+pub use self::refusal::*;
 pub use self::remote::*;
 pub use self::report::*;
 pub use self::resize::*;
@@ -85,6 +89,8 @@ pub use self::scsi::*;
 pub use self::security::*;
 #[doc(hidden)]
 pub use self::snapshots::*;
+#[doc(hidden)]
+pub use self::stored_volume::SnapshotDocument;
 #[doc(hidden)]
 pub use self::trash::*;
 #[doc(hidden)]

@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde::de::{DeserializeOwned, Error};
 
 use crate::check::{BadMessage, Checked};
-use crate::cluster::{ApiToken, BackupJob, Backups, Notifier, VolumeSnapshots};
+use crate::cluster::{ApiToken, BackupJob, Backups, Notifier, SnapshotDocument};
 
 fn decode<T: DeserializeOwned>(
     json: &[u8],
@@ -66,7 +66,7 @@ documents!(
     ApiToken,
     Backups,
     Notifier,
-    VolumeSnapshots,
+    SnapshotDocument,
     Vec<(usize, BackupJob)>
 );
 

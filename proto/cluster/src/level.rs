@@ -8,10 +8,8 @@ use std::fmt;
 use proto_base::mutant::{self, Mutant};
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{
-    ClusterStatus, CodedRefusal, MirrorInfo, NextStep, OpenedSession, Pool, Refusal, RefusalCode,
-    VolumeInfo,
-};
+use crate::cluster::{ClusterStatus, MirrorInfo, OpenedSession, Pool, Refused, TooOld, VolumeInfo};
+pub use crate::released::check_members;
 
 /// A set of features. Each level includes all lower levels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -127,19 +125,18 @@ impl FeatureLevel {
     /// Checks that a cluster at this level may use `feature`, which level `needed` introduces.
     ///
     /// # Errors
-    /// [`Refusal::Invalid`], which names the command that raises the level.
-    pub fn require(self, needed: Self, feature: &str) -> Result<(), Refusal> {
-        Ok(self.require_coded(needed, feature)?)
-    }
-
-    /// Like [`Self::require`], with the code and the next step.
+    /// [`TooOld::Cluster`].
     #[doc(hidden)]
-    pub fn require_coded(self, needed: Self, feature: &str) -> Result<(), CodedRefusal> {
+    pub fn check_feature(self, needed: Self, feature: &str) -> Result<(), Refused> {
         if self >= needed {
             return Ok(());
         }
-        let why = format!("needs feature level {needed}, but the cluster is at level {self}");
-        Err(CodedRefusal::needs_level(feature, why))
+        Err(TooOld::Cluster {
+            feature: feature.to_owned(),
+            needed,
+            level: self,
+        }
+        .into())
     }
 }
 
@@ -257,24 +254,20 @@ impl VolumeInfo {
     /// Checks that a gateway that runs `software` may open this volume.
     ///
     /// # Errors
-    /// [`Refusal::Invalid`] when the volume uses a feature that the gateway lacks.
-    pub fn admit_gateway(&self, gateway: &str, software: &Software) -> Result<(), Refusal> {
-        Ok(self.admit_gateway_coded(gateway, software)?)
-    }
-
-    /// Like [`Self::admit_gateway`], with the code and the next step.
+    /// The volume uses a feature that the gateway lacks.
     #[doc(hidden)]
-    pub fn admit_gateway_coded(
-        &self,
-        gateway: &str,
-        software: &Software,
-    ) -> Result<(), CodedRefusal> {
+    pub fn check_gateway(&self, gateway: &str, software: &Software) -> Result<(), Refused> {
         let needed = self.gateway_level();
         if software.level >= needed {
             return Ok(());
         }
-        let why = format!("needs feature level {needed}, but {gateway} runs {software}");
-        Err(CodedRefusal::old_gateway(&self.name, gateway, why))
+        Err(TooOld::Gateway {
+            volume: self.name.clone(),
+            gateway: gateway.to_owned(),
+            needed,
+            software: software.clone(),
+        }
+        .into())
     }
 }
 
@@ -309,36 +302,21 @@ impl ClusterStatus {
 /// Checks that every member is known to support `level`.
 ///
 /// # Errors
-/// [`Refusal::Invalid`], which names each member that is too old or whose software is unconfirmed.
-pub fn check_members<'a>(
-    level: FeatureLevel,
-    members: impl IntoIterator<Item = (&'a str, Option<&'a Software>)>,
-) -> Result<(), Refusal> {
-    Ok(check_members_coded(level, members)?)
-}
-
-/// Like [`check_members`], with the code and the next step.
+/// A refusal that names each member that is too old or whose software is unconfirmed.
 #[doc(hidden)]
-pub fn check_members_coded<'a>(
+pub fn check_raise<'a>(
     level: FeatureLevel,
     members: impl IntoIterator<Item = (&'a str, Option<&'a Software>)>,
-) -> Result<(), CodedRefusal> {
-    let obstacle = |(name, software): (&str, Option<&Software>)| match software {
-        Some(software) if software.level >= level => None,
-        Some(software) => Some(format!("{name} runs {software}")),
-        None => Some(format!(
-            "the version of {name} cannot be confirmed because it does not answer"
-        )),
-    };
-    let obstacles: Vec<String> = members.into_iter().filter_map(obstacle).collect();
-    if obstacles.is_empty() {
+) -> Result<(), Refused> {
+    let members: Vec<_> = members
+        .into_iter()
+        .filter(|(_, software)| software.is_none_or(|software| software.level < level))
+        .map(|(name, software)| (name.to_owned(), software.cloned()))
+        .collect();
+    if members.is_empty() {
         return Ok(());
     }
-    let what = format!("cannot raise the feature level to {level}");
-    Err(
-        CodedRefusal::new(RefusalCode::UpgradeNeeded, what, obstacles.join("; "))
-            .next(NextStep::FinishUpgrade),
-    )
+    Err(TooOld::Members { level, members }.into())
 }
 
 #[cfg(test)]

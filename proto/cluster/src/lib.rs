@@ -11,5 +11,6 @@ pub mod cluster;
 pub mod disk_health;
 pub mod json;
 pub mod level;
+mod released;
 pub mod stats;
 pub mod wall_clock;

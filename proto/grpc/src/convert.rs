@@ -20,6 +20,7 @@ mod stats;
 mod volume;
 mod write_path;
 
+pub use crate::released::{refusal_to_status, status_to_refusal};
 use proto_base::id::*;
 pub use proto_cluster::check::{
     BadMessage, MAX_NAME, MAX_TEXT, check_name, cluster_id, mirror_id, replica_id, volume_id,
@@ -28,7 +29,6 @@ use proto_cluster::check::{Checked, RequestIdMessage, need, uuid};
 use proto_cluster::cluster::*;
 use proto_cluster::json::{Document, from_document, to_document};
 use proto_cluster::level::{FeatureLevel, Software};
-pub use proto_tls::status::{refusal_to_status, status_to_refusal};
 use uuid::Uuid;
 
 #[doc(hidden)]
@@ -514,11 +514,18 @@ mod tests {
                 ..Default::default()
             },
             options: Default::default(),
+            lifecycle: Lifecycle {
+                hidden: true,
+                protected: true,
+                claim: Some("tool".into()),
+                import_incomplete: true,
+                ..Lifecycle::default()
+            },
             snapshots: VolumeSnapshots {
                 catalogue: 9,
                 stored: 8,
                 count: 2,
-                hidden: true,
+
                 ..Default::default()
             },
             created_unix_ms: 6,

@@ -1,7 +1,7 @@
 //! The service through which `enable-tls` moves one daemon over. No secret passes through it.
 
-use proto_cluster::cluster::{CodedRefusal, Principal, TlsMode};
-use proto_tls::status::coded_status;
+use proto_cluster::cluster::{Malformed, Principal, TlsMode};
+use proto_tls::status::to_status;
 use proto_tls::tls::{CredentialError, Identity, Tls, unix_ms};
 use tonic::{Request, Response, Status};
 
@@ -58,16 +58,15 @@ impl Enrolment for Enrol {
         let pb::Certificates { ca, identity } = request.into_inner();
         if Identity::of_certificate(&identity).is_none_or(|named| named.principal != self.principal)
         {
-            return Err(coded_status(CodedRefusal::invalid(
-                "certificate",
-                format!("is not for {}", self.principal),
-            )));
+            return Err(to_status(Malformed::Certificate {
+                expected: self.principal.clone(),
+            }));
         }
         self.change(move |tls| tls.install(&ca, &identity)).await
     }
 
     async fn raise_mode(&self, request: Request<pb::RaiseModeRequest>) -> Answer {
-        let mode = TlsMode::try_from(request.into_inner().mode).map_err(coded_status)?;
+        let mode = TlsMode::try_from(request.into_inner().mode).map_err(to_status)?;
         self.change(move |tls| tls.raise_mode(mode)).await
     }
 }

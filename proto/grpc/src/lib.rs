@@ -7,4 +7,5 @@
 pub mod convert;
 pub mod enrol;
 pub mod pb;
+mod released;
 pub mod support;

@@ -22,7 +22,7 @@ pub fn subjects<'a>(
         .flat_map(|(volume, mirror)| mirror.replicas.iter().map(move |r| (volume, mirror, r)));
     // A drain moves what the trash holds if it can, but does not wait for it.
     let is_awaited =
-        |volume: &VolumeInfo| !volume.snapshots.reclaimable || !matches!(goal, Goal::Drain { .. });
+        |volume: &VolumeInfo| !volume.lifecycle.reclaimable || !matches!(goal, Goal::Drain { .. });
     replicas
         .filter(|(volume, _, replica)| is_subject(goal, replica) && is_awaited(volume))
         .collect()
@@ -39,10 +39,10 @@ pub fn is_subject(goal: &Goal, replica: &ReplicaInfo) -> bool {
 /// Runs a check for room as if the trash were empty. The scheduler purges entries when a new replica needs their room.
 pub fn despite_trash<T>(
     cluster: &ObservedCluster,
-    check: impl Fn(&ObservedCluster) -> Result<T, CodedRefusal>,
-) -> Result<T, CodedRefusal> {
+    check: impl Fn(&ObservedCluster) -> Result<T, Refused>,
+) -> Result<T, Refused> {
     match check(cluster) {
-        Err(refusal) if refusal.code == RefusalCode::NoTarget => {
+        Err(refusal) if refusal.explain().code == RefusalCode::NoTarget => {
             let emptied = with_empty_trash(cluster.view);
             check(&ObservedCluster {
                 view: &emptied,
@@ -57,7 +57,7 @@ pub fn despite_trash<T>(
 ///
 /// # Errors
 /// A refusal that names the first replica or node in the way.
-pub fn accept(cluster: &ObservedCluster, goals: Vec<Goal>) -> Result<Vec<Job>, CodedRefusal> {
+pub fn accept(cluster: &ObservedCluster, goals: Vec<Goal>) -> Result<Vec<Job>, Refused> {
     let job = |goal| Job {
         goal,
         started_unix_ms: cluster.unix_ms,
@@ -93,19 +93,7 @@ pub fn accept(cluster: &ObservedCluster, goals: Vec<Goal>) -> Result<Vec<Job>, C
             if after.replicas.len() == MAX_REPLICAS
                 && cluster.presence(volume, mirror, replica) != Presence::Absent
             {
-                let name = volume.name.clone();
-                let replicas = MAX_REPLICAS as u32 - 1;
-                let why =
-                    format!("has {MAX_REPLICAS} replicas, so none can be added before one leaves");
-                let advice = format!("run `cluster set-volume {name} --replicas {replicas}` first");
-                let refusal = refusal(volume, mirror, why).because(RefusalCode::LimitReached);
-                return Err(refusal.advising(
-                    advice,
-                    NextStep::LowerReplicas {
-                        volume: name,
-                        replicas,
-                    },
-                ));
+                return Err(no_place(volume, mirror, NoPlace::MostReplicas));
             }
             match layout.target_for(&job.goal, &after, replica) {
                 Some(spot) => layout.take(&spot, mirror, Some(replica)),
@@ -116,17 +104,24 @@ pub fn accept(cluster: &ObservedCluster, goals: Vec<Goal>) -> Result<Vec<Job>, C
     Ok(jobs)
 }
 
-fn refusal(volume: &VolumeInfo, mirror: &MirrorInfo, why: String) -> CodedRefusal {
+fn no_place(volume: &VolumeInfo, mirror: &MirrorInfo, why: NoPlace) -> Refused {
     let index = volume
         .mirrors
         .iter()
         .position(|it| it.id == mirror.id)
         .unwrap_or_default();
-    CodedRefusal::new(
-        RefusalCode::NoTarget,
-        format!("mirror {index} of volume {}", volume.name),
+    let volume = volume.name.clone();
+    Refused::Mirror {
+        mirror: MirrorName { volume, index },
         why,
-    )
+    }
+}
+
+fn needed_room(volume: &VolumeInfo, mirror: &MirrorInfo) -> NeededRoom {
+    NeededRoom {
+        bytes: mirror.size,
+        class: volume.options.class,
+    }
 }
 
 /// The member's name, or its id if it has been removed.
@@ -142,13 +137,8 @@ fn no_target(
     volume: &VolumeInfo,
     mirror: &MirrorInfo,
     leaving: &ReplicaInfo,
-) -> CodedRefusal {
-    let refuse = |why: String| refusal(volume, mirror, why);
-    let size = format!(
-        "{} MiB{}",
-        mirror.size.div_ceil(1 << 20),
-        volume.options.class.qualifier()
-    );
+) -> Refused {
+    let need = needed_room(volume, mirror);
     let chosen = match goal {
         Goal::Move { to, .. } => Some(to.node),
         // If the new node already holds this mirror, any other node would have done.
@@ -158,49 +148,33 @@ fn no_target(
         Goal::Rebalance => None,
     };
     let Some(node) = chosen else {
-        let advice = format!(
-            "add a node, or lower the count with `cluster set-volume {} --replicas N`",
-            volume.name
-        );
-        return refuse(format!(
-            "needs another running node with {size} unassigned and no replica of this mirror"
-        ))
-        .advising(
-            advice,
-            NextStep::MakeRoom {
-                volume: volume.name.clone(),
-            },
-        );
+        return no_place(volume, mirror, NoPlace::NoNode { need });
     };
     let name = name(cluster.view, node);
     let is_own_pool =
         matches!(goal, Goal::Move { to, .. } if to.pool.as_ref() == Some(&leaving.pool));
-    match mirror.replicas.iter().find(|replica| replica.node == node) {
-        Some(other) if other != leaving => refuse(format!(
-            "already has a replica on {name}; choose another node"
-        )),
+    let pool = leaving.pool.clone();
+    let why = match mirror.replicas.iter().find(|replica| replica.node == node) {
+        Some(other) if other != leaving => NoPlace::NodeHasReplica { node: name },
         Some(_) if cluster.view.feature_level >= FeatureLevel::SNAPSHOTS && is_own_pool => {
-            refuse(format!(
-                "needs {size} unassigned in pool {} of {name} while it is recreated there",
-                leaving.pool
-            ))
+            NoPlace::OwnPoolFull {
+                need,
+                node: name,
+                pool,
+            }
         }
-        Some(_) => refuse(format!(
-            "is in pool {} of {name}; choose another pool with {size} unassigned",
-            leaving.pool
-        )),
-        None => refuse(format!(
-            "needs {size}, and {name} has no such room in a usable pool"
-        ))
-        .advising(
-            format!("see `cluster show-node {name}`"),
-            NextStep::ShowNode { node: name },
-        ),
-    }
+        Some(_) => NoPlace::NoOtherPool {
+            need,
+            node: name,
+            pool,
+        },
+        None => NoPlace::NodeFull { need, node: name },
+    };
+    no_place(volume, mirror, why)
 }
 
 /// Checks that the goal's places and replica exist, and that its targets take replicas.
-fn check_places(cluster: &ObservedCluster, goal: &Goal) -> Result<(), CodedRefusal> {
+fn check_places(cluster: &ObservedCluster, goal: &Goal) -> Result<(), Refused> {
     let view = cluster.view;
     let has_pool = |place: &Place| {
         view.pools
@@ -208,19 +182,17 @@ fn check_places(cluster: &ObservedCluster, goal: &Goal) -> Result<(), CodedRefus
             .any(|pool| place.covers(pool.node, &pool.name))
     };
     let check_node = |node: NodeId| match view.member(node) {
-        None => Err(CodedRefusal::not_found(ObjectKind::Member, node)),
-        Some(member) if member.role != Role::Node => Err(CodedRefusal::new(
-            RefusalCode::NodeUnusable,
-            &member.name,
-            "is a witness, without pools",
-        )
-        .next(NextStep::list(Objects::Nodes))),
+        None => Err(Refused::not_found(ObjectKind::Member, node)),
+        Some(member) if member.role != Role::Node => Err(MemberRefusal::Witness {
+            member: member.name.clone(),
+        }
+        .into()),
         Some(_) => Ok(()),
     };
     goal.nodes().try_for_each(check_node)?;
     let unknown_pool = |place: &Place| {
         let pool = place.pool.as_deref().unwrap_or_default();
-        Err(CodedRefusal::not_found(
+        Err(Refused::not_found(
             ObjectKind::Pool,
             format!("{pool} on {}", name(view, place.node)),
         ))
@@ -231,14 +203,14 @@ fn check_places(cluster: &ObservedCluster, goal: &Goal) -> Result<(), CodedRefus
             return unknown_pool(from);
         }
         Goal::Drain { from, to } if *to == Some(from.node) => {
-            return Err(CodedRefusal::invalid(
-                name(view, from.node),
-                "cannot replace itself",
-            ));
+            return Err(MemberRefusal::ReplacesItself {
+                node: name(view, from.node),
+            }
+            .into());
         }
         Goal::Drain { to, .. } => Vec::from_iter(*to),
         Goal::Move { replica, .. } if is_empty => {
-            return Err(CodedRefusal::not_found(ObjectKind::Replica, replica));
+            return Err(Refused::not_found(ObjectKind::Replica, replica));
         }
         Goal::Move { to, .. } if to.pool.is_some() && !has_pool(to) => return unknown_pool(to),
         Goal::Move { to, .. } => vec![to.node],
@@ -256,17 +228,9 @@ fn check_places(cluster: &ObservedCluster, goal: &Goal) -> Result<(), CodedRefus
         .map(|node| (node, name(view, node)))
     {
         Some((node, name)) if cluster.up.contains(&node) => {
-            Err(
-                CodedRefusal::new(RefusalCode::NodeUnusable, &name, "is in maintenance").advising(
-                    format!("run `cluster maintenance {name} off` first"),
-                    NextStep::EndMaintenance { node: name.clone() },
-                ),
-            )
+            Err(MemberRefusal::InMaintenance { node: name }.into())
         }
-        Some((_, name)) => Err(
-            CodedRefusal::new(RefusalCode::NodeUnusable, &name, "is down")
-                .advising("start it first", NextStep::StartNode { node: name }),
-        ),
+        Some((_, name)) => Err(MemberRefusal::Down { node: name }.into()),
         None => Ok(()),
     }
 }
@@ -279,24 +243,21 @@ pub fn check_redundancy(
     cluster: &ObservedCluster,
     volume: VolumeId,
     replicas: Option<u32>,
-) -> Result<(), CodedRefusal> {
+) -> Result<(), Refused> {
     let volume = cluster
         .view
         .volume(volume)
-        .ok_or(CodedRefusal::not_found(ObjectKind::Volume, volume))?;
+        .ok_or(Refused::not_found(ObjectKind::Volume, volume))?;
     if let Some(old) = volume
         .session
         .owner()
         .filter(|owner| cluster.gateways.get(*owner) == Some(&false))
     {
-        return Err(CodedRefusal::new(
-            RefusalCode::UpgradeNeeded,
-            format!("volume {}", volume.name),
-            format!("upgrade gateway {old} first"),
-        )
-        .next(NextStep::UpgradeGateway {
-            gateway: old.into(),
-        }));
+        return Err(TooOld::GatewayForRedundancy {
+            volume: volume.name.clone(),
+            gateway: old.to_owned(),
+        }
+        .into());
     }
     // The state machine refuses a count out of range.
     let Some(wanted) = replicas.filter(|n| *n > volume.replicas && *n as usize <= MAX_REPLICAS)
@@ -309,14 +270,12 @@ pub fn check_redundancy(
             let Some(spot) = layout.target(&mirror, None, |node, pool| {
                 layout.is_in_class(&mirror, node, pool)
             }) else {
-                let why = format!(
-                    "{wanted} replicas need as many nodes, each with {} MiB{} unassigned, and only {} qualify",
-                    mirror.size.div_ceil(1 << 20),
-                    volume.options.class.qualifier(),
-                    mirror.replicas.len()
-                );
-                return Err(refusal(volume, &mirror, why)
-                    .advising("add a node", NextStep::AddNodes { replicas: None }));
+                let why = NoPlace::TooFewNodes {
+                    need: needed_room(volume, &mirror),
+                    wanted: wanted as usize,
+                    available: mirror.replicas.len(),
+                };
+                return Err(no_place(volume, &mirror, why));
             };
             layout.take(&spot, &mirror, None);
             let (node, pool) = spot;

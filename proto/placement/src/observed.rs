@@ -151,7 +151,7 @@ impl<'a> ObservedCluster<'a> {
     /// So many failures at once are more likely a network or power fault, and rebuilding would fill the other nodes.
     pub fn outage(&self) -> Vec<NodeId> {
         let healing = &self.view.healing;
-        let needed = mirrors(self.view).filter(|(volume, _)| !volume.snapshots.reclaimable);
+        let needed = mirrors(self.view).filter(|(volume, _)| !volume.lifecycle.reclaimable);
         let holders: BTreeSet<NodeId> = needed
             .flat_map(|(_, m)| &m.replicas)
             .map(|r| r.node)

@@ -74,7 +74,7 @@ pub fn rooms_beside<'a>(
                 .is_some_and(|pool| !is_charged(volume, pool))
     };
     // The trash gives up its space on demand; see `shortage`.
-    let volumes = volumes.filter(|volume| !volume.snapshots.reclaimable);
+    let volumes = volumes.filter(|volume| !volume.lifecycle.reclaimable);
     for (volume, mirror) in volumes.flat_map(|it| it.mirrors.iter().map(move |mirror| (it, mirror)))
     {
         for replica in mirror.placed().filter(|replica| !is_free(volume, replica)) {

@@ -171,7 +171,7 @@ pub fn awaiting_room(view: &ClusterView, node: NodeId) -> BTreeSet<&str> {
     let purged = view
         .volumes
         .iter()
-        .filter(|it| it.state == VolumeState::Deleting && it.snapshots.reclaimable);
+        .filter(|it| it.state == VolumeState::Deleting && it.lifecycle.reclaimable);
     let mut pools: BTreeSet<&str> = purged
         .flat_map(replicas)
         .filter(|it| it.0 == node)
@@ -195,7 +195,7 @@ struct Holding {
 fn holding(view: &ClusterView, entry: &VolumeInfo, pool: &Pool) -> Holding {
     let chain = std::iter::successors(Some(entry), |volume| {
         view.volume(volume.snapshots.origin?.volume)
-            .filter(|origin| origin.snapshots.reclaimable)
+            .filter(|origin| origin.lifecycle.reclaimable)
     });
     let mut held = Holding::default();
     for volume in chain.take(MAX_ORIGINS + 1) {
@@ -205,7 +205,7 @@ fn holding(view: &ClusterView, entry: &VolumeInfo, pool: &Pool) -> Holding {
             let areas =
                 (size + area_bytes(pool, false)).saturating_mul(volume.snapshots.layers.into());
             held.area_bytes = held.area_bytes.saturating_add(areas);
-            if volume.snapshots.reclaimable {
+            if volume.lifecycle.reclaimable {
                 held.replica_bytes = held.replica_bytes.saturating_add(size);
             }
         }

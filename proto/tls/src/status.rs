@@ -1,18 +1,11 @@
-//! A refusal in a gRPC status, with or without its code and next step.
+//! A refusal in a gRPC status.
 
-use proto_cluster::cluster::{CodedRefusal, NextStep, Refusal, RefusalCode};
+use proto_cluster::cluster::{Explanation, NextStep, Refusal, RefusalCode, Refused};
 use proto_cluster::json::{from_document, to_document};
 use proto_messages::pb;
 
-/// Converts a refusal to a gRPC status, with the structured refusal in the details and its text as the message.
-pub fn refusal_to_status(refusal: Refusal) -> tonic::Status {
-    let code = grpc_code(&refusal);
-    let message = refusal.to_string();
-    let details = prost::Message::encode_to_vec(&pb::Refusal::from(refusal));
-    tonic::Status::with_details(code, message, details.into())
-}
-
-fn grpc_code(refusal: &Refusal) -> tonic::Code {
+/// The status code that a refusal travels with.
+pub fn grpc_code(refusal: &Refusal) -> tonic::Code {
     use tonic::Code;
     match refusal {
         Refusal::NotLeader { .. } | Refusal::Unavailable { .. } => Code::Unavailable,
@@ -30,23 +23,14 @@ fn grpc_code(refusal: &Refusal) -> tonic::Code {
     }
 }
 
-/// The refusal in a gRPC status; `None` for other errors, such as transport errors.
-pub fn status_to_refusal(status: &tonic::Status) -> Option<Refusal> {
-    if status.details().is_empty() {
-        return None;
-    }
-    let refusal: pb::Refusal = prost::Message::decode(status.details()).ok()?;
-    refusal.try_into().ok()
-}
-
-/// Like [`refusal_to_status`], with the code and the next step in the details.
-pub fn coded_status(refusal: impl Into<CodedRefusal>) -> tonic::Status {
-    let CodedRefusal {
+/// A status with the refusal's sentence as the message, and its fields, code and next step in the details.
+pub fn to_status(refused: impl Into<Refused>) -> tonic::Status {
+    let Explanation {
         refusal,
         code,
         step,
         bare_cause,
-    } = refusal.into();
+    } = refused.into().explain();
     let status = grpc_code(&refusal);
     let message = refusal.to_string();
     let details = pb::Refusal {
@@ -62,8 +46,8 @@ pub fn coded_status(refusal: impl Into<CodedRefusal>) -> tonic::Status {
     )
 }
 
-/// Like [`status_to_refusal`], with the code and the next step.
-pub fn status_to_coded(status: &tonic::Status) -> Option<CodedRefusal> {
+/// The refusal in a status; `None` for other errors, such as transport errors.
+pub fn from_status(status: &tonic::Status) -> Option<Refused> {
     let details: pb::Refusal = prost::Message::decode(status.details()).ok()?;
     let pb::Refusal {
         kind,
@@ -77,50 +61,63 @@ pub fn status_to_coded(status: &tonic::Status) -> Option<CodedRefusal> {
     })
     .ok()?;
     if code.is_empty() {
-        return Some(CodedRefusal::recognise(refusal));
+        return Some(Explanation::recognise(refusal).into());
     }
-    let step = from_document::<NextStep>("step", &step).ok().map(Box::new);
+    let step = from_document::<NextStep>("step", &step).ok();
     // If the step is from a later release, the advice in the whole sentence takes its place.
     let bare_cause = (step.is_some() && !cause.is_empty()).then_some(cause);
-    Some(CodedRefusal {
+    Some(Refused::from(Explanation {
         refusal,
         code: code.parse().unwrap_or(RefusalCode::Other),
         step,
         bare_cause,
-    })
+    }))
 }
 
 #[cfg(test)]
 mod tests {
+    use proto_cluster::cluster::TooOld;
+    use proto_cluster::level::{FeatureLevel, Software};
+
     use super::*;
 
-    fn too_old() -> CodedRefusal {
-        CodedRefusal::old_gateway("tank", "a", "needs feature level 4, but a runs 0.3.0")
+    fn too_old() -> Refused {
+        Refused::from(TooOld::Gateway {
+            volume: "tank".into(),
+            gateway: "a".into(),
+            needed: FeatureLevel(4),
+            software: Software::unreported(),
+        })
+    }
+
+    fn read(status: &tonic::Status) -> Option<Explanation> {
+        from_status(status).map(|refused| refused.explain())
+    }
+
+    fn with_details(details: &pb::Refusal) -> tonic::Status {
+        let details = prost::Message::encode_to_vec(details).into();
+        tonic::Status::with_details(tonic::Code::InvalidArgument, "", details)
     }
 
     #[test]
     fn code_and_step_survive_the_wire_and_change_nothing_for_older_programs() {
-        let coded = coded_status(too_old());
-        let plain = refusal_to_status(too_old().into());
-        assert_eq!(status_to_coded(&coded), Some(too_old()));
-        assert_eq!(
-            (coded.code(), coded.message()),
-            (plain.code(), plain.message())
-        );
-        assert_eq!(status_to_refusal(&coded), Some(too_old().refusal));
-        assert_eq!(status_to_coded(&tonic::Status::internal("elsewhere")), None);
+        let status = to_status(too_old());
+        assert_eq!(read(&status), Some(too_old().explain()));
+        assert_eq!(status.code(), tonic::Code::InvalidArgument);
+        assert_eq!(status.message(), too_old().stored().to_string());
+        let details: pb::Refusal = prost::Message::decode(status.details()).unwrap();
+        assert_eq!(Refusal::try_from(details), Ok(too_old().stored()));
+        assert_eq!(read(&tonic::Status::internal("elsewhere")), None);
     }
 
     #[test]
     fn only_a_refusal_without_a_code_is_recognised_by_its_sentence() {
+        let without_code = with_details(&too_old().stored().into());
+        assert_eq!(read(&without_code), Some(too_old().explain()));
+        let lookalike = Refused::from(too_old().stored());
         assert_eq!(
-            status_to_coded(&refusal_to_status(too_old().into())),
-            Some(too_old())
-        );
-        let lookalike = CodedRefusal::from(too_old().refusal);
-        assert_eq!(
-            status_to_coded(&coded_status(lookalike.clone())),
-            Some(lookalike)
+            read(&to_status(lookalike.clone())),
+            Some(lookalike.explain())
         );
     }
 
@@ -130,15 +127,9 @@ mod tests {
             code: "on-fire".into(),
             step: br#"{"action": "extinguish"}"#.to_vec(),
             cause: "it burns".into(),
-            ..pb::Refusal::from(too_old().refusal)
+            ..pb::Refusal::from(too_old().stored())
         };
-        let details = prost::Message::encode_to_vec(&details).into();
-        let read = status_to_coded(&tonic::Status::with_details(
-            tonic::Code::InvalidArgument,
-            "",
-            details,
-        ))
-        .unwrap();
+        let read = read(&with_details(&details)).unwrap();
         assert_eq!(
             (read.code, read.cause()),
             (RefusalCode::Other, too_old().to_string())

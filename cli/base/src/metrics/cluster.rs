@@ -92,7 +92,7 @@ pub(super) fn add(page: &mut Page, status: &ClusterStatus) {
         .iter()
         .filter(|volume| volume.state == VolumeState::Ready)
     {
-        if volume.snapshots.trash.is_some() {
+        if volume.lifecycle.trash.is_some() {
             let labels = &Labels::default().and("volume", &volume.name);
             page.gauge(
                 "volume_in_trash",
@@ -213,7 +213,7 @@ fn add_snapshots(page: &mut Page, status: &ClusterStatus, volume: &VolumeInfo) {
         labels,
         is_missed,
     );
-    if summary.protected {
+    if volume.lifecycle.protected {
         page.gauge(
             "volume_protected",
             "1 for a volume that cannot be deleted, rolled back or overwritten.",
@@ -221,7 +221,7 @@ fn add_snapshots(page: &mut Page, status: &ClusterStatus, volume: &VolumeInfo) {
             1,
         );
     }
-    if summary.is_only_for_clones() {
+    if volume.lifecycle.is_only_for_clones() {
         page.gauge(
             "volume_kept_for_clones",
             "1 for a deleted volume that its clones still read from.",

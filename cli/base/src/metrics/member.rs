@@ -202,7 +202,7 @@ fn storage(page: &mut Page, labels: &Labels, sample: &MemberSample, view: &Clust
             replica.area_bytes,
         );
         let is_full =
-            replica.area_full && volume.is_some_and(|volume| !volume.snapshots.reclaimable);
+            replica.area_full && volume.is_some_and(|volume| !volume.lifecycle.reclaimable);
         page.gauge(
             "replica_snapshot_area_full",
             "1 if its snapshot area cannot grow.",

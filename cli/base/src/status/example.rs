@@ -52,6 +52,7 @@ pub(crate) fn status() -> ClusterStatus {
         created_unix_ms: 1,
         access: Default::default(),
         snapshots: Default::default(),
+        lifecycle: Default::default(),
         healing: Default::default(),
     };
     let member = |id| Member {

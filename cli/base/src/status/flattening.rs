@@ -14,7 +14,7 @@ pub(super) fn add_volume(status: &ClusterStatus, volume: &VolumeInfo, report: &m
     let trashed: Vec<_> = view
         .volumes
         .iter()
-        .filter(|it| it.snapshots.reclaimable)
+        .filter(|it| it.lifecycle.reclaimable)
         .collect();
     if !volume.is_due_for_flattening(&|id| view.volume(id), &trashed) {
         return;

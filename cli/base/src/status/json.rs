@@ -29,7 +29,7 @@ pub fn volume_json(status: &ClusterStatus, volume: &VolumeInfo) -> Value {
     value["partner"] = json!(volume.partner());
     value["borrowed_by"] = json!(volume.borrower());
     value["incomplete"] = json!(volume.is_incomplete());
-    value["protected"] = json!(volume.snapshots.protected);
+    value["protected"] = json!(volume.lifecycle.protected);
     value["portals"] = json!(status.view.portals(volume));
     value["access"] = crate::volume::access::json(&volume.access);
     value["owner_heard"] = json!(heard);

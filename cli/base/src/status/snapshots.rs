@@ -414,7 +414,7 @@ pub(super) fn add_usage(status: &ClusterStatus, areas: &Areas, report: &mut Repo
             "count": snapshots.count,
             "bytes": bytes,
             "clones": snapshots.clones,
-            "kept_for_clones": snapshots.is_only_for_clones(),
+            "kept_for_clones": volume.lifecycle.is_only_for_clones(),
             "missed": missed(status, volume),
         }));
         let last = schedule.and_then(|schedule| schedule.last_unix_ms);

@@ -154,20 +154,20 @@ fn volumes(status: &ClusterStatus) -> Section {
         .flat_map(|volume| expanded(status, volume))
         .collect();
     let (kept, live): (Vec<&VolumeInfo>, Vec<_>) =
-        all.iter().partition(|volume| volume.snapshots.hidden);
+        all.iter().partition(|volume| volume.lifecycle.hidden);
     let size = size::show(
         live.iter()
             .map(|volume| volume.size)
             .fold(0, u64::saturating_add),
     );
-    let live_bad = bad.iter().filter(|volume| !volume.snapshots.hidden).count();
+    let live_bad = bad.iter().filter(|volume| !volume.lifecycle.hidden).count();
     let mut totals = format!(
         "volumes: {}; {size} in total",
         tally(status, live.len(), "healthy", (live_bad, "unhealthy"))
     );
     let (trashed, kept): (Vec<&VolumeInfo>, Vec<_>) = kept
         .into_iter()
-        .partition(|it| it.snapshots.trash.is_some());
+        .partition(|it| it.lifecycle.trash.is_some());
     if !trashed.is_empty() {
         totals += &format!("; {} in the trash", trashed.len());
     }

@@ -43,7 +43,7 @@ fn degraded_volume_in_the_trash_is_no_finding() {
     let mut status = status();
     lose_replica(&mut status, 2, ReasonCode::ConnectionLost);
     assert_eq!(judge(&status).health, Health::Degraded);
-    status.view.volumes[0].snapshots.reclaimable = true;
+    status.view.volumes[0].lifecycle.reclaimable = true;
     assert_eq!(judge(&status).health, Health::Healthy);
 }
 
@@ -631,12 +631,12 @@ fn a_borrowed_volume_is_no_fault_and_an_unfinished_import_is() {
     status.view.volumes[0].session.state = SessionState::Open {
         gateway: "cluster.7.a@host".into(),
     };
-    status.view.volumes[0].healing.claim = Some("cluster.7.a@host".into());
+    status.view.volumes[0].lifecycle.claim = Some("cluster.7.a@host".into());
     assert_eq!(findings(&status), ["HEALTHY volume-borrowed 1"]);
-    status.view.volumes[0].healing.incomplete = true;
+    status.view.volumes[0].lifecycle.import_incomplete = true;
     assert_eq!(findings(&status), ["HEALTHY volume-borrowed 1"]);
     status.view.volumes[0].export = None;
-    status.view.volumes[0].healing.claim = None;
+    status.view.volumes[0].lifecycle.claim = None;
     status.view.volumes[0].session.state = SessionState::Closed {
         gateway: "cluster.7.a@host".into(),
         clean: false,
@@ -648,7 +648,7 @@ fn a_borrowed_volume_is_no_fault_and_an_unfinished_import_is() {
     );
 
     let mut reopened = self::status();
-    reopened.view.volumes[0].healing.incomplete = true;
+    reopened.view.volumes[0].lifecycle.import_incomplete = true;
     assert_eq!(findings(&reopened), ["WAITING import-incomplete 1"]);
 }
 

@@ -144,7 +144,7 @@ pub(super) fn header(status: &ClusterStatus, report: &Report, findings: usize) -
 
 /// A volume's size, state, export and session.
 pub(super) fn volume_line(status: &ClusterStatus, volume: &VolumeInfo) -> String {
-    if let Some(entry) = &volume.snapshots.trash {
+    if let Some(entry) = &volume.lifecycle.trash {
         return format!(
             "volume {}: {}, in the trash as {}",
             volume.name,
@@ -152,7 +152,7 @@ pub(super) fn volume_line(status: &ClusterStatus, volume: &VolumeInfo) -> String
             entry.name
         );
     }
-    if volume.snapshots.hidden && volume.state == VolumeState::Ready {
+    if volume.lifecycle.hidden && volume.state == VolumeState::Ready {
         let clones = snapshots::count(volume.snapshots.clones, "clone");
         return format!(
             "volume {}: {}, deleted, and kept for {clones}",

@@ -32,7 +32,7 @@ pub(super) fn is_unhealthy(status: &ClusterStatus, volume: &VolumeInfo) -> bool 
 
 pub(super) fn add_volume(status: &ClusterStatus, volume: &VolumeInfo, report: &mut Report) {
     // The trash is repaired like any volume, but its faults need no operator.
-    if volume.snapshots.reclaimable {
+    if volume.lifecycle.reclaimable {
         return;
     }
     super::healing::add_too_few(status, volume, report);

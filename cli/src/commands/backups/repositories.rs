@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
-use client_admin::admin::{Admin, Error};
+use client_admin::admin::Admin;
 use client_backup::Key;
 use client_gateway::gateway::RepositorySettings;
 use proto_cluster::level::FeatureLevel;
@@ -77,10 +77,8 @@ pub(super) async fn add(cluster: &Cluster, args: AddArgs) -> Outcome {
     let place = location.to_string();
     let view = admin.status().await?.view;
     view.feature_level
-        .require_coded(FeatureLevel::BACKUPS, "a backup")?;
-    view.backups
-        .check_repository(name, &place)
-        .map_err(|refusal| Error::from(&refusal))?;
+        .check_feature(FeatureLevel::BACKUPS, "a backup")?;
+    view.backups.check_repository(name, &place)?;
 
     let local = LocalGateways::find(cluster, name)
         .await

@@ -50,7 +50,7 @@ pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
     let status = admin.read_status(true).await?;
     let areas: Areas = admin.sample_replicas(&status).await.iter().collect();
     let is_listed =
-        |volume: &&VolumeInfo| !volume.snapshots.hidden && args.filter.matches(volume.labels());
+        |volume: &&VolumeInfo| !volume.lifecycle.hidden && args.filter.matches(volume.labels());
     let volumes: Vec<_> = status.view.volumes.iter().filter(is_listed).collect();
     if args.json {
         let all: Vec<_> = volumes
@@ -327,7 +327,7 @@ pub async fn show(config: Option<&Path>, args: ShowArgs) -> Outcome {
             size::show(data)
         ));
     }
-    if volume.snapshots.protected {
+    if volume.lifecycle.protected {
         render::line(format!("  {:<12} on", "protection"));
     }
     for (what, value) in snapshot_lines(&status, volume, origin) {

@@ -69,7 +69,7 @@ fn needed_volumes(status: &ClusterStatus) -> impl Iterator<Item = &VolumeInfo> {
         .view
         .volumes
         .iter()
-        .filter(|volume| volume.state == VolumeState::Ready && !volume.snapshots.reclaimable)
+        .filter(|volume| volume.state == VolumeState::Ready && !volume.lifecycle.reclaimable)
 }
 
 fn has_stale_replica(facts: &ObservedCluster<'_>, volume: &VolumeInfo, node: NodeId) -> bool {
@@ -161,7 +161,7 @@ mod tests {
         assert_eq!(held(&status), [false, false]);
         status.view.volumes[0].mirrors[0].in_sync.members.pop();
         assert_eq!(held(&status), [false, true]);
-        status.view.volumes[0].snapshots.reclaimable = true;
+        status.view.volumes[0].lifecycle.reclaimable = true;
         assert_eq!(held(&status), [false, false]);
     }
 

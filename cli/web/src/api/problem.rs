@@ -186,21 +186,27 @@ impl IntoResponse for Problem {
 
 #[cfg(test)]
 mod tests {
-    use proto_cluster::cluster::CodedRefusal;
+    use proto_cluster::cluster::{
+        BadValue, MirrorName, NeededRoom, NoPlace, OverLimit, PoolClass, Refused,
+    };
     use serde_json::json;
 
     use super::*;
 
     #[test]
     fn advice_names_routes_and_fields_instead_of_flags() {
-        let refusal =
-            CodedRefusal::new(RefusalCode::NoTarget, "mirror 0", "has no node to move to")
-                .advising(
-                    "use --replicas",
-                    NextStep::MakeRoom {
-                        volume: "db".into(),
-                    },
-                );
+        let refusal = Refused::Mirror {
+            mirror: MirrorName {
+                volume: "db".into(),
+                index: 0,
+            },
+            why: NoPlace::NoNode {
+                need: NeededRoom {
+                    bytes: 1 << 20,
+                    class: PoolClass::Auto,
+                },
+            },
+        };
         let problem = json!(Problem::from(Error::from(refusal)).body());
         assert_eq!(problem["reason"], "no-target");
         assert_eq!(
@@ -218,12 +224,14 @@ mod tests {
 
     #[test]
     fn only_a_bad_value_points_to_the_document() {
-        let step = |code| {
-            Problem::from(Error::from(CodedRefusal::new(code, "a", "b")))
-                .step
-                .map(|step| *step)
-        };
-        assert_eq!(step(RefusalCode::Invalid), Some(NextStep::CorrectRequest));
-        assert_eq!(step(RefusalCode::LastOne), Some(NextStep::RemoveCause));
+        let step = |refused: Refused| Problem::from(Error::from(refused)).step.map(|step| *step);
+        assert_eq!(
+            step(BadValue::SizeZero.into()),
+            Some(NextStep::CorrectRequest)
+        );
+        assert_eq!(
+            step(OverLimit::Settings { most: 1 }.into()),
+            Some(NextStep::RemoveCause)
+        );
     }
 }

@@ -53,7 +53,7 @@ impl<'a> Context<'a> {
     pub fn add_volumes(&self, snapshot: &mut Snapshot) {
         let mut volumes: Vec<&VolumeInfo> = self.status.view.volumes.iter().collect();
         // The trash has a list of its own.
-        volumes.retain(|volume| volume.snapshots.trash.is_none() || !volume.snapshots.reclaimable);
+        volumes.retain(|volume| volume.lifecycle.trash.is_none() || !volume.lifecycle.reclaimable);
         // A deleted volume's name may be in use again, and a look-up by name must find the new volume.
         volumes
             .sort_by_key(|volume| (&volume.name, volume.state == cluster::VolumeState::Deleting));
@@ -165,7 +165,7 @@ impl<'a> Context<'a> {
         match (volume.state, health) {
             (cluster::VolumeState::Creating, _) => VolumeState::Creating,
             (cluster::VolumeState::Deleting, _) => VolumeState::Deleting,
-            (_, Health::Healthy) if volume.snapshots.hidden => VolumeState::KeptForClones,
+            (_, Health::Healthy) if volume.lifecycle.hidden => VolumeState::KeptForClones,
             _ if !self.is_current => {
                 if sample.is_some_and(|sample| sample.report.blocked.is_some()) {
                     VolumeState::Waiting

@@ -234,8 +234,12 @@ impl Admin {
         }
         let ApiTokenStatus { name, role, .. } = self.whoami().await?;
         if role < least {
-            let why = format!("API token {name} has the role {role}, which may not {action}");
-            return Err(CodedRefusal::token_denied(why).into());
+            return Err(Refused::from(TokenDenial::Action {
+                token: name.to_string(),
+                role,
+                action: action.to_string(),
+            })
+            .into());
         }
         Ok(())
     }

@@ -7,7 +7,7 @@ use std::fmt;
 use client_control::control::ControlError;
 use client_engine::crypt::KeyError;
 use proto_base::size;
-use proto_cluster::cluster::{ClusterView, CodedRefusal, NextStep, Refusal, RefusalCode};
+use proto_cluster::cluster::{ClusterView, Explanation, NextStep, Refusal, RefusalCode, Refused};
 use proto_cluster::level::FeatureLevel;
 
 /// The result of an operation.
@@ -142,7 +142,7 @@ impl Error {
     pub(super) fn of_control(error: &ControlError) -> Self {
         match error {
             ControlError::Refused(refusal) => refusal.into(),
-            ControlError::Coded(coded) => Self::from(&**coded),
+            ControlError::Explained(explanation) => Self::from(&**explanation),
             ControlError::NoAnswer {
                 tried,
                 waited_ms,
@@ -187,7 +187,7 @@ impl Error {
     }
 
     /// The request is malformed, so it was not sent.
-    pub(super) fn usage(refusal: CodedRefusal) -> Self {
+    pub(super) fn usage(refusal: Refused) -> Self {
         Self {
             kind: ErrorKind::Usage,
             ..refusal.into()
@@ -197,12 +197,12 @@ impl Error {
 
 /// Refuses a feature that the cluster's level does not allow. An older member would ignore it, or not answer at all.
 pub(super) fn require_level(view: &ClusterView, needed: FeatureLevel, feature: &str) -> Result {
-    Ok(view.feature_level.require_coded(needed, feature)?)
+    Ok(view.feature_level.check_feature(needed, feature)?)
 }
 
 /// The kind follows from the refusal's variant, unless the code contradicts it.
-fn kind_of(coded: &CodedRefusal) -> ErrorKind {
-    match (coded.code, &coded.refusal) {
+fn kind_of(explanation: &Explanation) -> ErrorKind {
+    match (explanation.code, &explanation.refusal) {
         (RefusalCode::NotFound, _) => ErrorKind::NotFound,
         (RefusalCode::AlreadyExists | RefusalCode::AdminExists, _) => ErrorKind::AlreadyExists,
         (RefusalCode::InUse | RefusalCode::HoldsReplicas | RefusalCode::AlreadyGranted, _) => {
@@ -225,9 +225,9 @@ fn kind_of(coded: &CodedRefusal) -> ErrorKind {
     }
 }
 
-impl From<&CodedRefusal> for Error {
-    fn from(coded: &CodedRefusal) -> Self {
-        let message = match &coded.refusal {
+impl From<&Explanation> for Error {
+    fn from(explanation: &Explanation) -> Self {
+        let message = match &explanation.refusal {
             Refusal::NoSpace {
                 place,
                 wanted,
@@ -239,24 +239,26 @@ impl From<&CodedRefusal> for Error {
                     size::show(*wanted)
                 )
             }
-            _ => coded.cause(),
+            _ => explanation.cause(),
         };
         Self {
-            step: coded.step.as_deref().cloned(),
-            ..kind_of(coded).error(message).because(coded.code)
+            step: explanation.step.clone(),
+            ..kind_of(explanation)
+                .error(message)
+                .because(explanation.code)
         }
     }
 }
 
-impl From<CodedRefusal> for Error {
-    fn from(coded: CodedRefusal) -> Self {
-        Self::from(&coded)
+impl From<Refused> for Error {
+    fn from(refused: Refused) -> Self {
+        Self::from(&refused.explain())
     }
 }
 
 impl From<&Refusal> for Error {
     fn from(refusal: &Refusal) -> Self {
-        CodedRefusal::recognise(refusal.clone()).into()
+        Self::from(&Explanation::recognise(refusal.clone()))
     }
 }
 

@@ -51,7 +51,7 @@ pub fn losses(view: &ClusterView, node: NodeId) -> Vec<MirrorLoss<'_>> {
     for volume in view
         .volumes
         .iter()
-        .filter(|it| it.state == VolumeState::Ready && !it.snapshots.reclaimable)
+        .filter(|it| it.state == VolumeState::Ready && !it.lifecycle.reclaimable)
     {
         for (index, mirror) in volume.mirrors.iter().enumerate() {
             let (here, mut others): (Vec<_>, Vec<_>) =

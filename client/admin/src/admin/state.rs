@@ -148,7 +148,7 @@ pub(super) fn kept_volume<'a>(status: &'a ClusterStatus, name: &str) -> Result<&
         .view
         .volumes
         .iter()
-        .find(|volume| volume.snapshots.hidden && volume.name == name);
+        .find(|volume| volume.lifecycle.hidden && volume.name == name);
     hidden.map_or_else(|| volume(status, name), Ok)
 }
 
@@ -164,7 +164,7 @@ pub(super) fn check_no_library_client(status: &ClusterStatus, volume: &VolumeInf
     } else {
         None
     };
-    let Some(client) = volume.healing.claim.as_deref().or(live_client) else {
+    let Some(client) = volume.lifecycle.claim.as_deref().or(live_client) else {
         return Ok(());
     };
     if let Some(job) = status.view.backups.writer_of(volume.id) {

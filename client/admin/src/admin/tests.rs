@@ -59,6 +59,7 @@ fn tank() -> VolumeInfo {
         resync_limit: None,
         resize: Default::default(),
         snapshots: Default::default(),
+        lifecycle: Default::default(),
         options: Default::default(),
         created_unix_ms: 0,
         access: Default::default(),
@@ -268,7 +269,7 @@ fn a_take_over_fails_an_export_only_if_the_request_names_the_owner() {
 #[test]
 fn an_unfinished_import_is_exported_only_on_request_and_after_its_program_has_ended() {
     let mut status = cluster(&CLIENTS);
-    status.view.volumes[0].healing.incomplete = true;
+    status.view.volumes[0].lifecycle.import_incomplete = true;
     let forced = ExportVolume {
         accept_incomplete: true,
         ..Default::default()
@@ -309,13 +310,19 @@ fn the_code_of_a_refusal_decides_its_kind_and_the_step_replaces_its_advice() {
         node: "a".into(),
         pool: None,
     };
-    let coded = CodedRefusal::new(RefusalCode::HoldsReplicas, "a", "is not empty")
-        .advising("drain it", step.clone());
-    let error = Error::control("removing", &ControlError::Coded(Box::new(coded)));
+    let refused = Refused::from(MemberRefusal::HoldsReplicas {
+        node: "a".into(),
+        pool: None,
+        volumes: vec!["db".into()],
+    });
+    let error = Error::control(
+        "removing",
+        &ControlError::Explained(Box::new(refused.explain())),
+    );
     assert_eq!(
         error,
         ErrorKind::InUse
-            .error("removing: a: is not empty")
+            .error("removing: cannot remove a: it holds replicas of db")
             .because(RefusalCode::HoldsReplicas)
             .step(step)
     );

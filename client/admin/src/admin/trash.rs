@@ -192,7 +192,7 @@ impl Admin {
         Box::pin(async move {
             let status = self.volume_status(name).await?;
             let volume = super::state::volume(&status, name)?;
-            if volume.snapshots.protected == on {
+            if volume.lifecycle.protected == on {
                 return Ok(());
             }
             require_level(&status.view, FeatureLevel::TRASH, "protecting a volume")?;

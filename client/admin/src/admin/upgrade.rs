@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, join, join_all};
 use proto_cluster::cluster::{ClusterStatus, NextStep, Refusal};
-use proto_cluster::level::{FeatureLevel, Software, check_members};
+use proto_cluster::level::{FeatureLevel, Software, check_raise};
 use proto_grpc::convert::sender_software;
 use proto_grpc::pb;
 use proto_grpc::pb::admin_client::AdminClient;
@@ -33,8 +33,8 @@ impl Admin {
             let level = highest_level(&status).max(FeatureLevel::SUPPORTED);
             if level > previous {
                 // The leader checks again. This check covers a leader that is too old to know the request.
-                check_members(level, status.confirmed_software())
-                    .map_err(|refusal| blocked(&refusal))?;
+                check_raise(level, status.confirmed_software())
+                    .map_err(|refused| blocked(&refused.stored()))?;
                 self.control.finish_upgrade(level).await.map_err(|error| {
                     match error.refusal() {
                         Some(refusal @ Refusal::Invalid { .. }) => blocked(refusal),

@@ -267,7 +267,7 @@ impl Admin {
         let mut timer = ReplicaTimer::new(FREE_TIMEOUT);
         loop {
             let status = poller.status().await?;
-            let Some(left) = status.view.volume(id).filter(|it| !it.snapshots.hidden) else {
+            let Some(left) = status.view.volume(id).filter(|it| !it.lifecycle.hidden) else {
                 return Ok(status);
             };
             let waiting: Vec<&ReplicaInfo> =
@@ -340,7 +340,7 @@ pub(super) fn plan(
     }
     if !spec.options.labels.is_empty() {
         require_level(&status.view, FeatureLevel::LABELS, "a label")?;
-        check_labels(&spec.options.labels).map_err(|refusal| Error::from(&refusal))?;
+        check_labels(&spec.options.labels)?;
     }
     require_level(&status.view, spec.options.needed_level(), "this option")?;
     if encrypted {

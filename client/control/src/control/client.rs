@@ -51,7 +51,7 @@ use proto_cluster::level::{FeatureLevel, Software};
 use proto_grpc::pb;
 use proto_grpc::pb::admin_client::AdminClient;
 use proto_grpc::pb::control_client::ControlClient as ControlStub;
-use proto_tls::status::status_to_coded;
+use proto_tls::status::from_status;
 use proto_tls::tls::{ApiCredential, Dial, Expect, Tls};
 use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
@@ -133,8 +133,8 @@ pub enum ControlError {
     },
     /// Takes the place of [`Self::Refused`], only for a client from [`ControlClient::with_codes`].
     #[doc(hidden)]
-    #[error("{0}")]
-    Coded(Box<CodedRefusal>),
+    #[error("{}", .0.refusal)]
+    Explained(Box<Explanation>),
 }
 
 /// Why one member gave no answer to a request that is not repeated at another member.
@@ -152,7 +152,7 @@ impl ControlError {
     pub fn refusal(&self) -> Option<&Refusal> {
         match self {
             Self::Refused(refusal) => Some(refusal),
-            Self::Coded(coded) => Some(&coded.refusal),
+            Self::Explained(explanation) => Some(&explanation.refusal),
             _ => None,
         }
     }
@@ -277,7 +277,7 @@ impl ControlClient {
         }
     }
 
-    /// A client with the same connections, which returns refusals as [`ControlError::Coded`].
+    /// A client with the same connections, which returns refusals as [`ControlError::Explained`].
     #[doc(hidden)]
     #[must_use]
     pub fn with_codes(&self) -> Self {
@@ -287,11 +287,11 @@ impl ControlClient {
         }
     }
 
-    fn refused(&self, coded: CodedRefusal) -> ControlError {
+    fn refused(&self, refused: Refused) -> ControlError {
         if self.returns_codes {
-            ControlError::Coded(Box::new(coded))
+            ControlError::Explained(Box::new(refused.explain()))
         } else {
-            ControlError::Refused(coded.refusal)
+            ControlError::Refused(refused.stored())
         }
     }
 
@@ -474,7 +474,7 @@ impl ControlClient {
         route: &Route<String>,
         timeout: Duration,
         ask: &mut impl FnMut(Via) -> F,
-    ) -> Result<Tried<T>, CodedRefusal>
+    ) -> Result<Tried<T>, Refused>
     where
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
@@ -494,12 +494,12 @@ impl ControlClient {
         match tokio::time::timeout(timeout, ask(channel)).await {
             Err(_) => Ok(Tried::Doubt("no answer in time".into(), false)),
             Ok(Ok(answer)) => Ok(Tried::Answered(answer.into_inner())),
-            Ok(Err(status)) => match status_to_coded(&status) {
+            Ok(Err(status)) => match from_status(&status).map(|refused| refused.explain()) {
                 // A denial is not a refusal, because it says nothing about earlier attempts (R2).
                 _ if proto_tls::tls::denial(&status).is_some() => {
                     Ok(Tried::Denied(proto_tls::tls::describe(&status)))
                 }
-                Some(CodedRefusal {
+                Some(Explanation {
                     refusal: Refusal::NotLeader { leader },
                     ..
                 }) => Ok(Tried::Redirected(
@@ -507,17 +507,17 @@ impl ControlClient {
                     "not the leader, and no leader is known".into(),
                 )),
                 // Another cluster's member has taken over the address of one of ours.
-                Some(CodedRefusal {
+                Some(Explanation {
                     refusal: refusal @ Refusal::OtherCluster { .. },
                     ..
                 }) if self.inner.cluster.get().is_some() => {
                     Ok(Tried::Redirected(None, refusal.to_string()))
                 }
                 // A leader without a quorum may still have appended the request to its log.
-                Some(CodedRefusal { refusal, .. }) if refusal.may_retry() => {
+                Some(Explanation { refusal, .. }) if refusal.may_retry() => {
                     Ok(Tried::Doubt(refusal.to_string(), true))
                 }
-                Some(refusal) => Err(refusal),
+                Some(explanation) => Err(explanation.into()),
                 None => Ok(Tried::Doubt(transport_error(&status), false)),
             },
         }

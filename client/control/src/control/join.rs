@@ -5,11 +5,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use proto_base::id::NodeId;
-use proto_cluster::cluster::{ClusterView, Member, Principal, Refusal, RefusalCode};
+use proto_cluster::cluster::{
+    ClusterView, Explanation, Member, Principal, Refusal, RefusalCode, Refused, SecurityRefusal,
+};
 use proto_cluster::level::Software;
 use proto_grpc::pb;
 use proto_grpc::pb::credentials_client::CredentialsClient;
-use proto_tls::status::status_to_coded;
+use proto_tls::status::from_status;
 use proto_tls::tls::{
     CredentialDir, CredentialError, Denied, Dial, Expect, Identity, Tls, TlsError, Token, describe,
     identity_in, unix_ms,
@@ -117,6 +119,16 @@ pub struct JoinFailure {
     pub code: Option<RefusalCode>,
 }
 
+impl JoinFailure {
+    fn refused(refused: &Refused) -> Self {
+        let Explanation { refusal, code, .. } = refused.explain();
+        Self {
+            error: JoinError::Refused(refusal),
+            code: Some(code),
+        }
+    }
+}
+
 impl<E: Into<JoinError>> From<E> for JoinFailure {
     fn from(error: E) -> Self {
         Self {
@@ -130,14 +142,7 @@ impl<E: Into<JoinError>> From<E> for JoinFailure {
 ///
 /// # Errors
 /// See [`JoinError`].
-pub async fn join(token: &Token, plan: &JoinPlan) -> Result<Joined, JoinError> {
-    join_coded(token, plan)
-        .await
-        .map_err(|failure| failure.error)
-}
-
-/// Like [`join`], with the code of a refusal.
-pub async fn join_coded(token: &Token, plan: &JoinPlan) -> Result<Joined, JoinFailure> {
+pub async fn join_cluster(token: &Token, plan: &JoinPlan) -> Result<Joined, JoinFailure> {
     let joiner = |name: &String, dir: &PathBuf| {
         let dir = CredentialDir::new(dir);
         if let Some(foreign) =
@@ -254,11 +259,8 @@ async fn call(token: &Token, request: &pb::JoinRequest) -> Result<pb::JoinReply,
                             wrong = Some((addr.clone(), why))
                         }
                         Some(TlsError::Denied(Denied::Expired { .. })) if !in_doubt => {
-                            let error = JoinError::Refused(Refusal::invalid("clock", why));
-                            return Err(JoinFailure {
-                                error,
-                                code: Some(RefusalCode::ClockSkew),
-                            });
+                            let refusal = SecurityRefusal::ClockAfterExpiry { error: why };
+                            return Err(JoinFailure::refused(&refusal.into()));
                         }
                         _ => {}
                     }
@@ -272,12 +274,9 @@ async fn call(token: &Token, request: &pb::JoinRequest) -> Result<pb::JoinReply,
             };
             let why = match tokio::time::timeout(TRY_TIMEOUT, node.join(request)).await {
                 Ok(Ok(reply)) => return Ok(reply.into_inner()),
-                Ok(Err(status)) => match status_to_coded(&status) {
-                    Some(coded) if !coded.refusal.may_retry() => {
-                        return Err(JoinFailure {
-                            error: JoinError::Refused(coded.refusal),
-                            code: Some(coded.code),
-                        });
+                Ok(Err(status)) => match from_status(&status) {
+                    Some(refused) if !refused.stored().may_retry() => {
+                        return Err(JoinFailure::refused(&refused));
                     }
                     _ => describe(&status),
                 },

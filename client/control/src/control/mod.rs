@@ -9,7 +9,9 @@ mod watch;
 #[doc(hidden)]
 pub use client::MemberError;
 pub use client::{ControlClient, ControlConfig, ControlError};
-pub use join::{JoinError, JoinPlan, Joined, MemberPlan, join, readmit};
+pub use join::{JoinError, JoinPlan, Joined, MemberPlan, readmit};
 #[doc(hidden)]
-pub use join::{JoinFailure, join_coded};
+pub use join::{JoinFailure, join_cluster};
 pub use watch::ViewReceiver;
+
+pub use crate::released::join;

@@ -11,7 +11,7 @@ use client_backup::{Access, Error, Key, Location, Repository};
 use client_control::control::ViewReceiver;
 use client_engine::crypt::forbid_core_dumps;
 use proto_cluster::check::check_name;
-use proto_cluster::cluster::{CodedRefusal, Reason, ReasonCode};
+use proto_cluster::cluster::{Reason, ReasonCode, Refused};
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 use zeroize::{Zeroize, Zeroizing};
@@ -186,7 +186,7 @@ pub(crate) enum AddError {
     #[error("the repository's name is invalid")]
     InvalidName,
     #[error("{0}")]
-    Refused(CodedRefusal),
+    Refused(Refused),
     #[error("the repository has another key than before")]
     OtherKey,
     #[error(transparent)]

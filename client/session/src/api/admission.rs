@@ -78,7 +78,7 @@ impl Occupancy {
                 .then(|| own_name.to_owned()),
             may_borrow,
             export: volume.export.clone(),
-            claim: volume.healing.claim.clone(),
+            claim: volume.lifecycle.claim.clone(),
             owner: if volume.is_in_maintenance() {
                 None
             } else {

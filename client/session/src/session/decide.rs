@@ -49,7 +49,7 @@ pub fn wants(
 
 /// Whether hosts may use the volume. A hidden volume stays only for its clones (S9).
 fn may_offer(volume: &VolumeInfo) -> bool {
-    !volume.is_incomplete() && !volume.snapshots.hidden
+    !volume.is_incomplete() && !volume.lifecycle.hidden
 }
 
 /// Whether the cluster has closed the session without its owner, as a rollback does with a maintenance session (S10). Its lease

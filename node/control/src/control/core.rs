@@ -16,10 +16,11 @@ use node_metadata::command::{LeaseVerdict, PlannedMirror, PlannedReplica};
 use node_metadata::state::LibraryCommand;
 use node_metadata::state::api_tokens::ApiTokenCommand;
 use node_metadata::{Answer, Command, Metadata, Proposal};
-use node_raft::core::{Committed, Output as RaftOutput, Persist, RaftCore};
+use node_raft::core::{Committed, NotProposed, Output as RaftOutput, Persist, RaftCore};
 use proto_base::catalogue::{self, Catalogue};
 use proto_base::id::*;
 use proto_base::mutant::{self, Mutant};
+use proto_cluster::check::BadMessage;
 use proto_cluster::cluster::*;
 use proto_cluster::level::{FeatureLevel, Software};
 use proto_placement::rooms::Rooms;
@@ -441,10 +442,10 @@ impl ControlCore {
             .collect();
         for ticket in late {
             let why = match self.raft.leader() {
-                Some(_) => "no quorum confirmed the request in time",
-                None => "there is no leader",
+                Some(_) => NotReady::NoQuorum,
+                None => NotReady::NoLeader,
             };
-            self.answer(ticket, Err(CodedRefusal::unavailable(why)), out);
+            self.answer(ticket, Err(why.into()), out);
         }
         self.retry_rounds(now);
         self.propose_reconfiguration(now);
@@ -541,8 +542,11 @@ impl ControlCore {
 
     fn request(&mut self, now: Now, ticket: Ticket, request: Request, out: &mut Vec<Output>) {
         if self.waiting.len() >= MAX_WAITING {
-            let why = format!("this member already has {MAX_WAITING} pending requests");
-            return self.answer(ticket, Err(CodedRefusal::unavailable(why)), out);
+            return self.answer(
+                ticket,
+                Err(NotReady::TooManyRequests { most: MAX_WAITING }.into()),
+                out,
+            );
         }
         let (software, request) = match request {
             Request::FromGateway(software, request) => (software, *request),
@@ -578,13 +582,7 @@ impl ControlCore {
             }
             // Until it has applied an entry of its own term, a leader may lack committed state.
             if self.leases.leading_since().is_none() {
-                return self.answer(
-                    ticket,
-                    Err(CodedRefusal::unavailable(
-                        "the leader has just been elected",
-                    )),
-                    out,
-                );
+                return self.answer(ticket, Err(NotReady::JustElected.into()), out);
             }
         }
         if let Request::Lead(_, Command::Library(LibraryCommand::Claim { client, .. })) = &request {
@@ -616,9 +614,8 @@ impl ControlCore {
             } => {
                 self.borrowers.heard(&gateway);
                 let known = self.machine.volumes().get(&volume);
-                let admitted = known.map_or(Ok(()), |known| {
-                    known.admit_gateway_coded(&gateway, &software)
-                });
+                let admitted =
+                    known.map_or(Ok(()), |known| known.check_gateway(&gateway, &software));
                 self.versions
                     .gateway_reported(&self.machine, &gateway, software);
                 admitted.and_then(|()| self.open(now, ticket, request, volume, gateway, take_over))
@@ -686,14 +683,8 @@ impl ControlCore {
                 report,
             } => self.report(now, ticket, request, (volume, epoch), report),
             Request::StaleStatus => unreachable!("answered above"),
-            Request::FromProvisioner(..) => Err(CodedRefusal::invalid(
-                "request",
-                "names its API token twice",
-            )),
-            Request::FromGateway(..) => Err(CodedRefusal::invalid(
-                "request",
-                "states its software twice",
-            )),
+            Request::FromProvisioner(..) => Err(Malformed::TokenTwice.into()),
+            Request::FromGateway(..) => Err(Malformed::SoftwareTwice.into()),
         };
         if let Err(refusal) = outcome {
             let refusal = self.make_room(now, refusal, &snapshotted);
@@ -707,26 +698,23 @@ impl ControlCore {
         ticket: Ticket,
         request: RequestId,
         command: Command,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         if let Command::RaiseFeatureLevel { level } = command {
             self.versions
                 .check_raise(&self.machine, level, |id| self.is_up(id))?;
         }
-        self.machine.admit_coded(&command)?;
+        self.machine.check_level(&command)?;
         if is_reconfiguration(&command) {
-            return Err(CodedRefusal::invalid(
-                "request",
-                "only the leader changes the voters",
-            ));
+            return Err(Malformed::ChangeOfVoters.into());
         }
         self.form_first();
         let proposal = Proposal { request, command };
         let bytes = proposal
             .encode()
-            .map_err(|bad| CodedRefusal::invalid("request", bad))?;
+            .map_err(|bad| BadMessage::new("request", bad))?;
         self.raft
             .propose(bytes)
-            .map_err(CodedRefusal::unavailable)?;
+            .map_err(|NotProposed::Dropped| NotReady::ProposalDropped)?;
         self.waiting.insert(
             ticket,
             (now.boot_ms + REQUEST_MS, Waiting::Applied(request.id)),
@@ -743,12 +731,7 @@ impl ControlCore {
         self.heard.get(&id.0).is_some_and(|heard| heard.up)
     }
 
-    fn plan(
-        &self,
-        now: Now,
-        request: RequestId,
-        spec: VolumeSpec,
-    ) -> Result<Command, CodedRefusal> {
+    fn plan(&self, now: Now, request: RequestId, spec: VolumeSpec) -> Result<Command, Refused> {
         let (volume, mirrors) = self.place(request, &spec, &self.machine.rooms())?;
         let spec = VolumeSpec {
             stripes: mirrors.len() as u32,
@@ -769,7 +752,7 @@ impl ControlCore {
         request: RequestId,
         spec: &VolumeSpec,
         all: &Rooms,
-    ) -> Result<(VolumeId, Vec<PlannedMirror>), CodedRefusal> {
+    ) -> Result<(VolumeId, Vec<PlannedMirror>), Refused> {
         let id = |kind: &str, a: usize, b: usize| {
             Uuid::new_v5(&request.id, format!("{kind} {a} {b}").as_bytes())
         };
@@ -819,10 +802,10 @@ impl ControlCore {
         volume: VolumeId,
         gateway: String,
         take_over: bool,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let known = self.machine.volumes().get(&volume);
         let session = &known
-            .ok_or_else(|| CodedRefusal::not_found(ObjectKind::Volume, volume))?
+            .ok_or_else(|| Refused::not_found(ObjectKind::Volume, volume))?
             .session;
         let epoch = session.epoch;
         let ended = self.leases.ended(volume, session, now.boot_ms);
@@ -939,12 +922,7 @@ impl ControlCore {
         }
     }
 
-    fn answer(
-        &mut self,
-        ticket: Ticket,
-        answer: Result<Reply, CodedRefusal>,
-        out: &mut Vec<Output>,
-    ) {
+    fn answer(&mut self, ticket: Ticket, answer: Result<Reply, Refused>, out: &mut Vec<Output>) {
         if let Some((_, Waiting::Applied(request))) = self.waiting.remove(&ticket)
             && let Some(tickets) = self.by_request.get_mut(&request)
         {
@@ -953,14 +931,15 @@ impl ControlCore {
                 self.by_request.remove(&request);
             }
         }
-        let answer = answer.map_err(|mut coded| {
-            coded.refusal.name_members(|id| {
+        let answer = answer.map_err(|refused| {
+            let mut explanation = refused.explain();
+            explanation.refusal.name_members(|id| {
                 self.machine
                     .members()
                     .get(&id)
                     .map(|member| member.name.as_str())
             });
-            self.refusals.note(coded)
+            self.refusals.note(explanation)
         });
         out.push(Output::Answer(ticket, answer));
     }
@@ -1123,9 +1102,9 @@ impl ControlCore {
             _ => (None, None),
         };
         let is_membership = matches!(proposal.command, Command::Membership(_));
-        let (answer, coded) = self.machine.apply_coded(index, term, proposal);
-        if let Some(coded) = coded {
-            self.refusals.note(coded);
+        let (answer, refused) = self.machine.apply_entry(index, term, proposal);
+        if let Some(refused) = refused {
+            self.refusals.note(refused.explain());
         }
         self.is_snapshot_outdated |=
             self.follow_roster()? || is_membership && answer == Answer::Done;
@@ -1151,16 +1130,16 @@ impl ControlCore {
 
     /// The code and the next step of a refusal in an [`Output::Answer`].
     #[doc(hidden)]
-    pub fn explain(&self, refusal: Refusal) -> CodedRefusal {
-        self.refusals.explain(refusal)
+    pub fn explain(&self, refusal: Refusal) -> Refused {
+        self.refusals.explain(refusal).into()
     }
 
     /// Builds the reply to a remembered answer from the current state.
-    fn reply(&self, now: Now, answer: Answer) -> Result<Reply, CodedRefusal> {
+    fn reply(&self, now: Now, answer: Answer) -> Result<Reply, Refused> {
         let revision = self.machine.revision();
         let volume = |id: VolumeId| {
             let found = self.machine.volumes().get(&id).cloned();
-            found.ok_or_else(|| CodedRefusal::not_found(ObjectKind::Volume, id))
+            found.ok_or_else(|| Refused::not_found(ObjectKind::Volume, id))
         };
         match answer {
             Answer::Done => Ok(Reply::Done(revision)),
@@ -1224,11 +1203,7 @@ impl ControlCore {
             let reply = match then {
                 // `init` and `dev up` wait for a status, and must not return before the level is set.
                 AfterRound::Status { .. } if is_settling => {
-                    self.answer(
-                        ticket,
-                        Err(CodedRefusal::unavailable("the cluster is being formed")),
-                        out,
-                    );
+                    self.answer(ticket, Err(NotReady::Forming.into()), out);
                     continue;
                 }
                 AfterRound::Catalogue(volume, epoch) => {

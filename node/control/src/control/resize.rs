@@ -8,7 +8,7 @@ use proto_base::id::{NodeId, VolumeId};
 use proto_base::limits::BLOCK_SIZE;
 use proto_base::pool::footprint::container_bytes;
 use proto_cluster::cluster::{
-    ClusterStatus, ClusterView, CodedRefusal, Refusal, VolumeInfo, VolumeResize,
+    ClusterStatus, ClusterView, Refusal, Refused, VolumeInfo, VolumeResize,
 };
 use proto_cluster::level::FeatureLevel;
 use proto_placement::rooms::{is_charged, rooms};
@@ -18,15 +18,11 @@ use proto_placement::shortage::{trash_in_pool, with_empty_trash};
 ///
 /// # Errors
 /// The size is invalid, a pool lacks room, or the cluster or the volume's gateway is too old.
-pub fn request(
-    status: &ClusterStatus,
-    volume: VolumeId,
-    size: u64,
-) -> Result<Command, CodedRefusal> {
+pub fn request(status: &ClusterStatus, volume: VolumeId, size: u64) -> Result<Command, Refused> {
     status
         .view
         .feature_level
-        .require_coded(FeatureLevel::HEALING, "resizing a volume")?;
+        .check_feature(FeatureLevel::HEALING, "resizing a volume")?;
     if let Some(volume) = status
         .view
         .volume(volume)
@@ -51,7 +47,7 @@ pub fn request(
             gateway
                 .software
                 .iter()
-                .try_for_each(|software| grown.admit_gateway_coded(&gateway.name, software))?;
+                .try_for_each(|software| grown.check_gateway(&gateway.name, software))?;
         }
     }
     let absent = status
@@ -88,7 +84,7 @@ struct Lack {
     available: u64,
 }
 
-fn check_room(view: &ClusterView, volume: &VolumeInfo, size: u64) -> Result<(), CodedRefusal> {
+fn check_room(view: &ClusterView, volume: &VolumeInfo, size: u64) -> Result<(), Refused> {
     let Some(Lack {
         node,
         pool,

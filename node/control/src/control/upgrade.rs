@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 
 use node_metadata::{Command, Metadata, Proposal};
 use proto_base::id::{ClusterId, NodeId};
-use proto_cluster::cluster::{ClusterDefinition, CodedRefusal, RequestId};
-use proto_cluster::level::{FeatureLevel, Software, check_members_coded};
+use proto_cluster::cluster::{ClusterDefinition, NotReady, Refused, RequestId};
+use proto_cluster::level::{FeatureLevel, Software, check_raise};
 use uuid::Uuid;
 
 /// When this many members have reported their software, the reports of unknown ones are dropped.
@@ -94,12 +94,12 @@ impl Versions {
         machine: &Metadata,
         level: FeatureLevel,
         is_up: impl Fn(NodeId) -> bool,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         if machine.members().is_empty() {
-            return Err(CodedRefusal::unavailable("the cluster is being formed"));
+            return Err(NotReady::Forming.into());
         }
         let members = machine.members().values();
-        check_members_coded(
+        check_raise(
             level,
             members.map(|member| (member.name.as_str(), self.confirmed(member.id, &is_up))),
         )

@@ -212,7 +212,7 @@ pub(super) fn between(old: &VolumeInfo, new: &VolumeInfo) -> Vec<ClusterEvent> {
         };
         add(Info, None, message);
     }
-    if after.is_only_for_clones() && !before.is_only_for_clones() {
+    if new.lifecycle.is_only_for_clones() && !old.lifecycle.is_only_for_clones() {
         add(
             Info,
             None,

@@ -8,7 +8,7 @@ use proto_cluster::cluster::*;
 pub(super) fn describe(request: &TrashRequest, view: &ClusterView) -> ClusterEvent {
     let name_of = |id: &VolumeId| match view.volume(*id) {
         Some(volume) => volume
-            .snapshots
+            .lifecycle
             .trash
             .as_ref()
             .map_or(&volume.name, |entry| &entry.name)
@@ -68,10 +68,10 @@ pub(super) fn between<'a>(
         .into_iter()
         .filter_map(move |(volume, TrashEntry { name, .. })| {
             let (severity, cause) = match new.volume(volume.id) {
-                Some(after) if after.snapshots.trash.is_some() || !after.is_deleted() => {
+                Some(after) if after.lifecycle.trash.is_some() || !after.is_deleted() => {
                     return None;
                 }
-                Some(after) if after.snapshots.evicted => (Warning, " early, to make room"),
+                Some(after) if after.lifecycle.evicted => (Warning, " early, to make room"),
                 _ => (Info, ""),
             };
             let message = format!("deleted volume {name} was purged from the trash{cause}");

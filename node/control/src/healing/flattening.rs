@@ -15,7 +15,7 @@ pub(crate) fn next(machine: &Metadata, now: Stamp) -> Option<SnapshotCommand> {
     let volumes = machine.volumes();
     let trashed: Vec<_> = volumes
         .values()
-        .filter(|it| it.snapshots.reclaimable)
+        .filter(|it| it.lifecycle.reclaimable)
         .collect();
     let mut due: Vec<_> = volumes
         .values()
@@ -29,7 +29,7 @@ pub(crate) fn next(machine: &Metadata, now: Stamp) -> Option<SnapshotCommand> {
         .values()
         .filter(|it| it.snapshots.is_flattening() && it.snapshots.restore.is_none());
     let holders: Vec<_> = running
-        .filter(|it| !it.snapshots.reclaimable)
+        .filter(|it| !it.lifecycle.reclaimable)
         .map(|volume| cluster.owner_token(volume.id))
         .collect();
     // A remote gateway would copy every block over its slow link.

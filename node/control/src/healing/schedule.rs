@@ -22,7 +22,7 @@ const RECLAIM_MS: u64 = 15_000;
 /// What only the leader can judge.
 pub(crate) trait Admission {
     /// Checks that a snapshot of the volumes has room, and that their gateways support it.
-    fn admit(&self, volumes: &[VolumeId]) -> Result<(), CodedRefusal>;
+    fn admit(&self, volumes: &[VolumeId]) -> Result<(), Refused>;
     /// Those of the volumes whose snapshot areas can hardly grow any more.
     fn cramped(&self, volumes: &[VolumeId]) -> Vec<VolumeId>;
 }

@@ -91,7 +91,7 @@ impl Scheduler {
         if view
             .volumes
             .iter()
-            .all(|volume| volume.snapshots.trash.is_none())
+            .all(|volume| volume.lifecycle.trash.is_none())
         {
             return Vec::new();
         }
@@ -101,7 +101,7 @@ impl Scheduler {
         let layout = Layout::new(view, is_usable);
         let mut needs = self.needs(cluster, &layout, Vec::new());
         needs.retain(|need| {
-            let can_copy = !need.volume.snapshots.reclaimable
+            let can_copy = !need.volume.lifecycle.reclaimable
                 && !cluster.copies(need.volume, need.mirror).is_empty();
             can_copy && !matches!(need.add, Addition::None) && target(&layout, need).is_none()
         });
@@ -342,7 +342,7 @@ impl Scheduler {
             } else {
                 MAX_REPLICAS
             };
-            (need.volume.snapshots.reclaimable, urgency)
+            (need.volume.lifecycle.reclaimable, urgency)
         });
         needs
     }

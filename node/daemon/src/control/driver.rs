@@ -13,7 +13,7 @@ use node_raft::core::Persist;
 use node_raft::log_store::{LogError, LogStore};
 use proto_base::id::NodeId;
 use proto_cluster::cluster::{
-    ClusterEvent, ClusterStatus, ClusterView, CodedRefusal, EventQuery, Refusal, RequestId,
+    ClusterEvent, ClusterStatus, ClusterView, EventQuery, NotReady, Refusal, Refused, RequestId,
 };
 use proto_cluster::level::Software;
 use proto_tls::tls::Tls;
@@ -55,7 +55,7 @@ pub enum DriverError {
 #[allow(clippy::large_enum_variant, reason = "control requests are rare")]
 enum Event {
     Messages(Vec<Message>),
-    Request(Request, oneshot::Sender<Result<Reply, CodedRefusal>>),
+    Request(Request, oneshot::Sender<Result<Reply, Refused>>),
     Software(u64, Software),
     Disconnected(u64),
     Delivery(Delivery),
@@ -90,15 +90,10 @@ impl ControlHandle {
     /// Asks the core. Cancelling it does not withdraw the request.
     ///
     /// # Errors
-    /// The refusal; [`Refusal::Unavailable`] when the member is shutting down.
-    pub async fn ask(&self, request: Request) -> Result<Reply, Refusal> {
-        Ok(self.ask_coded(request).await?)
-    }
-
-    /// Like [`Self::ask`], with the code and the next step of a refusal.
-    pub(crate) async fn ask_coded(&self, request: Request) -> Result<Reply, CodedRefusal> {
+    /// The refusal, or [`NotReady::ShuttingDown`].
+    pub(crate) async fn request(&self, request: Request) -> Result<Reply, Refused> {
         let (sender, answer) = oneshot::channel();
-        let down = || CodedRefusal::unavailable("the member is shutting down");
+        let down = || Refused::from(NotReady::ShuttingDown);
         self.events
             .send(Event::Request(request, sender))
             .await
@@ -129,7 +124,11 @@ impl ControlHandle {
         command: Command,
     ) -> Result<Reply, Refusal> {
         loop {
-            match self.ask(Request::Forward(request, command.clone())).await {
+            match self
+                .request(Request::Forward(request, command.clone()))
+                .await
+                .map_err(Refusal::from)
+            {
                 Err(refusal) if refusal.may_retry() && !self.events.is_closed() => {
                     tokio::time::sleep(TICK * 2).await;
                 }
@@ -175,7 +174,7 @@ impl ControlHandle {
         let _ = self.events.send(Event::State(sender)).await;
         answer
             .await
-            .map_err(|_| Refusal::unavailable("the member is shutting down"))
+            .map_err(|_| Refused::from(NotReady::ShuttingDown).stored())
     }
 
     /// The cluster's events that this member has applied, and the revision up to which they cover the metadata.
@@ -187,7 +186,7 @@ impl ControlHandle {
         let _ = self.events.send(Event::List(query, sender)).await;
         answer
             .await
-            .map_err(|_| Refusal::unavailable("the member is shutting down"))
+            .map_err(|_| Refused::from(NotReady::ShuttingDown).stored())
     }
 
     /// This member's own status, without volumes and sessions.
@@ -196,7 +195,7 @@ impl ControlHandle {
         let _ = self.events.send(Event::Liveness(sender)).await;
         answer
             .await
-            .map_err(|_| Refusal::unavailable("the member is shutting down"))
+            .map_err(|_| Refused::from(NotReady::ShuttingDown).stored())
     }
 
     /// Follows what this member has applied.
@@ -381,7 +380,7 @@ struct Driver {
     publication: Publication,
     /// The answers that wait for the next view, because a requester expects to find its command there.
     held: Vec<(Ticket, Result<Reply, Refusal>)>,
-    answers: BTreeMap<Ticket, oneshot::Sender<Result<Reply, CodedRefusal>>>,
+    answers: BTreeMap<Ticket, oneshot::Sender<Result<Reply, Refused>>>,
     last_ticket: Ticket,
     outputs: Vec<Output>,
 }

@@ -31,7 +31,7 @@ use proto_grpc::pb::admin_server::Admin;
 use proto_grpc::pb::control_server::Control;
 use proto_grpc::pb::raft_server::Raft;
 use proto_grpc::{convert, pb};
-use proto_tls::status::coded_status;
+use proto_tls::status::to_status;
 use proto_tls::tls::{Denied, Tls, caller};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::Stream;
@@ -125,13 +125,12 @@ impl Services {
         };
         let named = named.to_str().ok().and_then(|id| id.parse().ok());
         let theirs: ClusterId = named.ok_or_else(|| {
-            coded_status(CodedRefusal::invalid(
-                pb::CLUSTER_HEADER,
-                "is not the UUID of a cluster",
-            ))
+            to_status(Malformed::ClusterHeader {
+                header: pb::CLUSTER_HEADER,
+            })
         })?;
         match self.formed.get() {
-            Some((ours, _)) if *ours != theirs => Err(coded_status(Refusal::OtherCluster {
+            Some((ours, _)) if *ours != theirs => Err(to_status(Refusal::OtherCluster {
                 ours: *ours,
                 theirs,
             })),
@@ -144,16 +143,15 @@ impl Services {
     }
 
     fn of_cluster(&self) -> Result<&(ClusterId, ControlHandle), Status> {
-        let why = "this member has no cluster yet: form one with `cluster init`";
         self.formed
             .get()
-            .ok_or_else(|| coded_status(CodedRefusal::unavailable(why)))
+            .ok_or_else(|| to_status(NotReady::Unformed))
     }
 
     async fn ask(&self, request: Request) -> Result<Reply, Status> {
         events::ask_and_record(self.handle()?, request)
             .await
-            .map_err(coded_status)
+            .map_err(to_status)
     }
 
     /// The refusal is retryable while the trash gives up the room that the volume needs.
@@ -166,14 +164,14 @@ impl Services {
         let planned = node_control::control::resize::request(status, volume, size);
         if planned
             .as_ref()
-            .is_err_and(|coded| matches!(coded.refusal, Refusal::NoSpace { .. }))
+            .is_err_and(|refused| matches!(refused.stored(), Refusal::NoSpace { .. }))
         {
             self.ask(Request::FreeTrash(
                 node_control::control::resize::trash_in_way(&status.view, volume, size),
             ))
             .await?;
         }
-        planned.map_err(coded_status)
+        planned.map_err(to_status)
     }
 
     /// Validates the request id of a message, and commits the message's command.
@@ -202,14 +200,11 @@ impl Services {
 /// The error for a request id that was used for two different requests.
 fn unexpected(reply: &Reply) -> Status {
     tracing::warn!(?reply, "a request id was used twice");
-    coded_status(CodedRefusal::invalid(
-        "request id",
-        "was already used for another request",
-    ))
+    to_status(Malformed::ReusedRequestId)
 }
 
 fn bad(bad: BadMessage) -> Status {
-    coded_status(bad)
+    to_status(bad)
 }
 
 fn filled(text: String) -> Option<String> {
@@ -227,8 +222,7 @@ fn gateway_name(name: String) -> Result<Option<String>, Status> {
 /// RFC 3722 §6.2 does not allow '_' in a target's name. Existing volumes keep their names.
 fn check_new_name(volume: &str) -> Result<(), Status> {
     if volume.contains('_') {
-        let why = "contains '_', which iSCSI names do not allow; use '-' instead";
-        return Err(coded_status(CodedRefusal::invalid("volume name", why)));
+        return Err(to_status(BadValue::UnderscoreInName));
     }
     Ok(())
 }
@@ -299,9 +293,7 @@ impl Services {
             let revision = opened.revision;
             let view = self.view_with(|view| view.revision >= revision).await?;
             if view.revision < revision || opened.is_too_early(view.feature_level, level) {
-                let why =
-                    "a gateway of this release must wait for the previous owner's lease to end";
-                return Err(coded_status(CodedRefusal::unavailable(why)));
+                return Err(to_status(NotReady::EarlierLease));
             }
         }
         Ok(Response::new(opened.into()))
@@ -322,7 +314,7 @@ impl Control for Services {
         let request = RequestId::try_from(message.request).map_err(bad)?;
         let gateway = message
             .gateway
-            .ok_or_else(|| coded_status(CodedRefusal::invalid("gateway", "is missing")))?;
+            .ok_or_else(|| to_status(Malformed::Missing { field: "gateway" }))?;
         self.commit(
             request,
             Command::RegisterGateway {
@@ -372,11 +364,10 @@ impl Control for Services {
         self.bind_gateway(&rpc, &rpc.get_ref().gateway)?;
         let message = rpc.into_inner();
         if message.sessions.len() > MAX_RENEWALS {
-            let why = format!(
-                "{} of them, at most {MAX_RENEWALS} are allowed",
-                message.sessions.len()
-            );
-            return Err(coded_status(CodedRefusal::invalid("sessions", why)));
+            return Err(to_status(Malformed::Renewals {
+                count: message.sessions.len(),
+                most: MAX_RENEWALS,
+            }));
         }
         let sessions = message
             .sessions
@@ -495,15 +486,19 @@ impl Admin for Services {
     }
 
     async fn init(&self, rpc: Rpc<pb::InitRequest>) -> Answer<pb::InitReply> {
-        let missing = || coded_status(CodedRefusal::invalid("definition", "is missing"));
+        let missing = || {
+            to_status(Malformed::Missing {
+                field: "definition",
+            })
+        };
         let definition = rpc.into_inner().definition.ok_or_else(missing)?;
         let definition = ClusterDefinition::try_from(definition).map_err(bad)?;
-        let down = |_| coded_status(CodedRefusal::unavailable("the member is shutting down"));
+        let down = |_| to_status(NotReady::ShuttingDown);
         if let Some((ours, _)) = self.formed.get() {
             return if *ours == definition.id {
                 Ok(Response::new(pb::InitReply {}))
             } else {
-                Err(coded_status(Refusal::OtherCluster {
+                Err(to_status(Refusal::OtherCluster {
                     ours: *ours,
                     theirs: definition.id,
                 }))
@@ -514,8 +509,8 @@ impl Admin for Services {
             .send((definition, sender))
             .await
             .map_err(|error| error.0.1)
-            .map_err(|_| coded_status(CodedRefusal::unavailable("the member is shutting down")))?;
-        done.await.map_err(down)?.map_err(coded_status)?;
+            .map_err(|_| to_status(NotReady::ShuttingDown))?;
+        done.await.map_err(down)?.map_err(to_status)?;
         Ok(Response::new(pb::InitReply {}))
     }
 
@@ -568,10 +563,7 @@ impl Admin for Services {
         let message = rpc.into_inner();
         let level = FeatureLevel::from_wire(message.level);
         if level == FeatureLevel::BASE {
-            return Err(coded_status(CodedRefusal::invalid(
-                "level",
-                "must be 2 or higher",
-            )));
+            return Err(to_status(BadValue::FeatureLevel));
         }
         self.done(message.request, Command::RaiseFeatureLevel { level })
             .await
@@ -582,7 +574,7 @@ impl Admin for Services {
         let prefix = message
             .prefix
             .parse()
-            .map_err(|why: String| coded_status(CodedRefusal::invalid("prefix", why)))?;
+            .map_err(|why: String| to_status(BadMessage::new("prefix", why)))?;
         self.done(message.request, Command::SetIqnPrefix { prefix })
             .await
     }

@@ -308,7 +308,7 @@ pub fn first_state(
             request: RequestId { id, since: 0 },
             command,
         };
-        if let Answer::Refused(refusal) = machine.apply(index, 1, proposal) {
+        if let (Answer::Refused(refusal), _) = machine.apply_entry(index, 1, proposal) {
             return Err(refusal);
         }
     }

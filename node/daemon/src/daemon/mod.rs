@@ -32,6 +32,7 @@ use node_metadata::Command;
 use node_raft::core::{CoreConfig, RaftCore};
 use node_raft::log_store::{LogError, LogStore, RedbStore};
 use proto_base::id::ClusterId;
+use proto_cluster::check::BadMessage;
 use proto_cluster::cluster::{ClusterDefinition, Refusal, Role};
 use proto_tls::tls::Tls;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -389,7 +390,7 @@ async fn first_definition(
         match config.fits(&definition) {
             Ok(()) => return (definition, tell),
             Err(why) => {
-                let _ = tell.send(Err(Refusal::invalid("definition", why)));
+                let _ = tell.send(Err(BadMessage::new("definition", why).into()));
             }
         }
     }

@@ -65,7 +65,7 @@ async fn observe(
         if leads && Instant::now() >= step_at {
             step_at = Instant::now() + INTERVAL;
             let status = if chronicle.needs_reports()
-                && let Reply::Status(status) = handle.ask(Request::StaleStatus).await?
+                && let Reply::Status(status) = handle.request(Request::StaleStatus).await?
             {
                 *status
             } else {

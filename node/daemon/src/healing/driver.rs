@@ -28,7 +28,7 @@ pub async fn run(handle: ControlHandle, own: proto_base::id::NodeId) {
         let mut scheduler = Scheduler::default();
         let mut term = None;
         let mut replacer = GatewayReplacer::default();
-        while let Ok(Reply::Status(status)) = handle.ask(Request::StaleStatus).await
+        while let Ok(Reply::Status(status)) = handle.request(Request::StaleStatus).await
             && status.leader_since_unix_ms.is_some()
             && *term.get_or_insert(status.term) == status.term
         {
@@ -37,7 +37,7 @@ pub async fn run(handle: ControlHandle, own: proto_base::id::NodeId) {
             let entries = scheduler.trash_in_way(&cluster);
             if !entries.is_empty() {
                 // The answer only says that the nodes are freeing the space.
-                _ = handle.ask(Request::FreeTrash(entries)).await;
+                _ = handle.request(Request::FreeTrash(entries)).await;
             }
             let replacements = replacer.step(now().boot_ms, &status);
             let healing = healing.into_iter().map(Command::Healing);
@@ -48,7 +48,7 @@ pub async fn run(handle: ControlHandle, own: proto_base::id::NodeId) {
                     id: uuid::Uuid::new_v4(),
                     since: status.view.revision,
                 };
-                if let Err(refusal) = handle.ask(Request::Lead(request, command)).await {
+                if let Err(refusal) = handle.request(Request::Lead(request, command)).await {
                     tracing::info!(%refusal, "the scheduled command was refused");
                 }
             }

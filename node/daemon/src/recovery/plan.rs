@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 use node_metadata::Metadata;
 use node_metadata::state::recovery::Recovered;
 use proto_base::id::{ClusterId, NodeId};
-use proto_cluster::cluster::{ClusterDefinition, IqnPrefix, MAX_VOTERS, Member, Refusal, Role};
+use proto_cluster::cluster::{
+    ClusterDefinition, IqnPrefix, MAX_VOTERS, Member, MemberRefusal, Refusal, Refused, Role,
+};
 
 use super::report::Survivor;
 use super::volumes::{self, Origin, VolumePlan};
@@ -82,10 +84,7 @@ pub fn plan(situation: &Situation, reports: &[Survivor]) -> Result<Plan, Refusal
     let answers = |member: &Member| reports.iter().any(|report| report.member.id == member.id);
     let (survivors, others): (Vec<_>, Vec<_>) = members.values().cloned().partition(answers);
     if survivors.iter().all(|member| member.role != Role::Node) {
-        return Err(Refusal::invalid(
-            "cannot recover",
-            "no storage node answers; start those that have survived",
-        ));
+        return Err(Refused::from(MemberRefusal::NoNodeSurvives).stored());
     }
     // Former voters could form a quorum of their own, so they are removed. Without metadata, any member may have voted.
     let has_voted = |id: NodeId| {

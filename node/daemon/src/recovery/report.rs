@@ -10,7 +10,7 @@ use node_store::store::offline::Label;
 use proto_base::catalogue::Catalogue;
 use proto_base::id::NodeId;
 use proto_cluster::check::{BadMessage, check_name};
-use proto_cluster::cluster::{Member, Refusal};
+use proto_cluster::cluster::{Malformed, Member, Refusal, Refused};
 use proto_grpc::convert::{optional, unless_default};
 use proto_grpc::pb;
 
@@ -106,12 +106,11 @@ impl TryFrom<pb::InspectReply> for Survivor {
         let replica = |it: pb::FoundReplica| {
             check_name("pool", &it.pool)?;
             let superblock = Superblock::decode(&it.superblock)
-                .map_err(|_| Refusal::invalid("superblock", "is damaged"))?;
+                .map_err(|_| Refused::from(Malformed::Superblock).stored())?;
             let catalogue = (!it.catalogue.is_empty())
                 .then(|| Catalogue::decode(&it.catalogue))
                 .transpose();
-            let catalogue =
-                catalogue.map_err(|bad| Refusal::invalid("catalogue", bad.to_string()))?;
+            let catalogue = catalogue.map_err(|bad| BadMessage::new("catalogue", bad))?;
             Ok(FoundReplica {
                 node: member.id,
                 pool: it.pool,
@@ -134,7 +133,7 @@ impl TryFrom<pb::InspectReply> for Survivor {
                 .map(Member::try_from)
                 .collect::<Result<_, _>>()?,
             metadata: Metadata::decode(&pb.metadata)
-                .map_err(|bad| Refusal::invalid("metadata", bad.to_string()))?,
+                .map_err(|bad| BadMessage::new("metadata", bad))?,
             term: pb.term,
             problems: pb.problems,
             member,

@@ -268,6 +268,7 @@ fn describe(
         healing: Default::default(),
         resize: Default::default(),
         snapshots: Default::default(),
+        lifecycle: Default::default(),
         options: spec.options,
     })
 }

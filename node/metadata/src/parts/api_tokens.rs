@@ -29,7 +29,7 @@ impl ApiTokens {
         unix_ms: u64,
         volumes: &Volumes,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         self.prune(volumes, change);
         match request {
             ApiTokenRequest::Create { spec, hash, limits } => {
@@ -131,15 +131,13 @@ impl ApiTokens {
             .ok_or_else(|| BadSnapshot::senseless("the API tokens are invalid"))
     }
 
-    fn named(&self, name: &str) -> Result<&ApiToken, CodedRefusal> {
-        self.by_name.get(name).ok_or_else(|| {
-            invalid(name, "does not exist")
-                .because(RefusalCode::NotFound)
-                .next(NextStep::list(Objects::ApiTokens))
-        })
+    fn named(&self, name: &str) -> Result<&ApiToken, Refused> {
+        self.by_name
+            .get(name)
+            .ok_or_else(|| fault(name, ApiTokenFault::Unknown))
     }
 
-    fn store(&mut self, token: ApiToken, change: &mut Change) -> Result<(), CodedRefusal> {
+    fn store(&mut self, token: ApiToken, change: &mut Change) -> Result<(), Refused> {
         check_token(&token)?;
         change.0 |= self.by_name.get(&token.name) != Some(&token);
         self.by_name.insert(token.name.clone(), token);
@@ -153,7 +151,7 @@ impl ApiTokens {
         limits: Vec<LimitChange>,
         unix_ms: u64,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let ApiTokenSpec {
             name,
             role,
@@ -163,30 +161,20 @@ impl ApiTokens {
         } = spec;
         let old = self.by_name.get(&name);
         if old.is_some() && !replace {
-            return Err(invalid(&name, "already exists")
-                .because(RefusalCode::AlreadyExists)
-                .next(NextStep::ChooseName));
+            return Err(fault(&name, ApiTokenFault::Exists));
         }
         if old.is_none() && self.by_name.len() >= MAX_API_TOKENS {
-            return Err(
-                invalid(&name, format!("there are {MAX_API_TOKENS} tokens already"))
-                    .because(RefusalCode::LimitReached)
-                    .advising(
-                        "revoke one first",
-                        NextStep::RemoveSome {
-                            objects: Objects::ApiTokens,
-                        },
-                    ),
-            );
+            return Err(OverLimit::ApiTokens {
+                name,
+                most: MAX_API_TOKENS,
+            }
+            .into());
         }
         if self.by_name.values().any(|token| token.hash == hash) {
-            return Err(invalid(&name, "its secret is already in use"));
+            return Err(fault(&name, ApiTokenFault::SecretInUse));
         }
         if ttl_ms.is_some_and(|ttl_ms| !(1..=MAX_API_TOKEN_TTL_MS).contains(&ttl_ms)) {
-            return Err(invalid(
-                &name,
-                "its lifetime must be positive, and at most 3650 days",
-            ));
+            return Err(fault(&name, ApiTokenFault::Lifetime));
         }
         let volumes = old.map(|old| old.volumes.clone()).unwrap_or_default();
         let inherited = if role == ApiRole::Provisioner {
@@ -219,15 +207,12 @@ impl ApiTokens {
         name: Option<&str>,
         volumes: &Volumes,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let bytes = volumes.live(volume)?.quota_bytes();
         if let Some(name) = name {
             let token = self.named(name)?;
             if token.role != ApiRole::Provisioner || token.revoked {
-                return Err(invalid(
-                    name,
-                    "only a provisioner that is not revoked can be given a volume",
-                ));
+                return Err(fault(name, ApiTokenFault::CannotOwn));
             }
             if !token.volumes.contains(&volume) {
                 check_quota(token, bytes, volumes)?;
@@ -282,55 +267,43 @@ impl ApiTokens {
 }
 
 /// Checks that the token's quota has `wanted` bytes left.
-pub(crate) fn check_quota(
-    token: &ApiToken,
-    wanted: u64,
-    volumes: &Volumes,
-) -> Result<(), CodedRefusal> {
+pub(crate) fn check_quota(token: &ApiToken, wanted: u64, volumes: &Volumes) -> Result<(), Refused> {
     let Some(quota) = token.quota_bytes else {
         return Ok(());
     };
     let available = quota.saturating_sub(token.used_bytes(volumes.iter()));
     if wanted > available {
-        let place = format!("the quota of API token {}", token.name);
-        let refusal = CodedRefusal::from(Refusal::NoSpace {
-            place,
+        let token = token.name.clone();
+        return Err(OverLimit::Quota {
+            token,
             wanted,
             available,
-        });
-        return Err(refusal
-            .because(RefusalCode::QuotaExceeded)
-            .next(NextStep::RaiseQuota {
-                token: token.name.clone(),
-            }));
+        }
+        .into());
     }
     Ok(())
 }
 
-fn check_token(token: &ApiToken) -> Result<(), CodedRefusal> {
+fn check_token(token: &ApiToken) -> Result<(), Refused> {
     check_name("API token", &token.name)?;
     let why = if token.hash.len() != 64 || !token.hash.bytes().all(|byte| byte.is_ascii_hexdigit())
     {
-        "its hash is malformed"
+        ApiTokenFault::MalformedHash
     } else if token.role != ApiRole::Provisioner && token.quota_bytes.is_some() {
-        "only a provisioner has a quota"
+        ApiTokenFault::QuotaWithoutProvisioner
     } else if token.role != ApiRole::Provisioner && !is_default(&token.tenancy) {
-        "only a provisioner has limits"
+        ApiTokenFault::LimitsWithoutProvisioner
     } else if token.role != ApiRole::Provisioner && !token.volumes.is_empty() {
-        return Err(invalid(
-            &token.name,
-            "it owns volumes, so it must stay a provisioner",
-        )
-        .advising(
-            "`cluster give-volume` changes their owner",
-            NextStep::RemoveCause,
-        ));
+        ApiTokenFault::OwnsVolumes
     } else {
         return Ok(());
     };
-    Err(invalid(&token.name, why))
+    Err(fault(&token.name, why))
 }
 
-fn invalid(name: &str, why: impl ToString) -> CodedRefusal {
-    CodedRefusal::invalid(format!("API token {name:.64}"), why)
+fn fault(name: &str, fault: ApiTokenFault) -> Refused {
+    Refused::ApiToken {
+        name: name.to_owned(),
+        fault,
+    }
 }

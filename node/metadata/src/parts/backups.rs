@@ -35,12 +35,12 @@ impl BackupState {
         Self { state }
     }
 
-    pub(crate) fn repository(&self, name: &str) -> Result<&RepositoryInfo, CodedRefusal> {
+    pub(crate) fn repository(&self, name: &str) -> Result<&RepositoryInfo, Refused> {
         check_name("repository name", name)?;
         self.state
             .repositories
             .get(name)
-            .ok_or_else(|| CodedRefusal::not_found(ObjectKind::Repository, name))
+            .ok_or_else(|| Refused::not_found(ObjectKind::Repository, name))
     }
 
     pub(crate) fn add_repository(
@@ -50,7 +50,7 @@ impl BackupState {
         key_id: Option<String>,
         gateways: BTreeSet<String>,
         registered: &Gateways,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         check_name("repository name", &name)?;
         check_text("location", &location)?;
         key_id.iter().try_for_each(|id| check_text("key id", id))?;
@@ -63,12 +63,7 @@ impl BackupState {
         };
         let repository = self.state.repositories.entry(name.clone()).or_insert(new);
         if repository.key_id != key_id {
-            let why = "has another key than before; remove it with `cluster remove-repository`, and add it again";
-            return Err(CodedRefusal::new(
-                RefusalCode::WrongState,
-                format!("repository {name}"),
-                why,
-            ));
+            return Err(Conflict::RepositoryKeyChanged { repository: name }.into());
         }
         repository.gateways.extend(gateways);
         Ok(())
@@ -79,15 +74,11 @@ impl BackupState {
         &mut self,
         name: &str,
         volumes: &Volumes,
-    ) -> Result<Vec<HeldSnapshot>, CodedRefusal> {
+    ) -> Result<Vec<HeldSnapshot>, Refused> {
         self.repository(name)?;
-        let needed = |state: String| {
-            CodedRefusal::state(
-                RefusalCode::StillNeeded,
-                ObjectKind::Repository,
-                name,
-                state,
-            )
+        let needed = |state| Refused::Repository {
+            name: name.to_owned(),
+            state,
         };
         let is_routine =
             |job: &BackupJob| job.work.is_scheduled_round() || job.work.drill().is_some();
@@ -96,12 +87,7 @@ impl BackupState {
             .active_jobs()
             .find(|job| job.repository == name && !is_routine(job))
         {
-            return Err(
-                needed(format!("in use by job {}", short_id(job.id))).advising(
-                    "wait for it, or run `cluster cancel-job`",
-                    NextStep::AwaitJob { job: job.id },
-                ),
-            );
+            return Err(needed(RepositoryIs::UsedByJob { job: job.id }));
         }
         let needs_it = |volume: &&VolumeInfo| {
             self.state
@@ -114,7 +100,9 @@ impl BackupState {
                     .is_some_and(|restore| restore.backup.repository == name)
         };
         if let Some(volume) = volumes.iter().find(needs_it) {
-            return Err(needed(format!("the source of volume {}", volume.name)));
+            return Err(needed(RepositoryIs::Source {
+                volume: volume.name.clone(),
+            }));
         }
         let (own, others): (Vec<_>, Vec<_>) = self
             .state
@@ -127,14 +115,9 @@ impl BackupState {
             .find(|it| it.schedule.is_some())
             .and_then(|it| volumes.get(&it.volume))
         {
-            return Err(
-                needed(format!("in the schedule of volume {}", volume.name)).advising(
-                    "change that with `cluster set-schedule`",
-                    NextStep::ChangeSchedule {
-                        volume: volume.name.clone(),
-                    },
-                ),
-            );
+            return Err(needed(RepositoryIs::Scheduled {
+                volume: volume.name.clone(),
+            }));
         }
         self.state.repositories.remove(name);
         self.state.records = others;
@@ -299,22 +282,16 @@ impl BackupState {
     }
 }
 
-pub(crate) fn check_text(what: &str, text: &str) -> Result<(), CodedRefusal> {
+pub(crate) fn check_text(field: &'static str, text: &str) -> Result<(), Refused> {
     if text.is_empty() || text.len() > MAX_BACKUP_TEXT || text.chars().any(char::is_control) {
-        return Err(CodedRefusal::invalid(
-            what,
-            format!("must have 1 to {MAX_BACKUP_TEXT} bytes, and no control character"),
-        ));
+        return Err(BadValue::BackupText { field }.into());
     }
     Ok(())
 }
 
-pub(crate) fn check_limit(limit: Option<u64>) -> Result<(), CodedRefusal> {
+pub(crate) fn check_limit(limit: Option<u64>) -> Result<(), Refused> {
     if limit.is_some_and(|limit| limit < MIN_JOB_LIMIT) {
-        return Err(CodedRefusal::bad_setting(
-            RequestSetting::JobLimit,
-            format!("is less than {} KiB a second", MIN_JOB_LIMIT >> 10),
-        ));
+        return Err(BadValue::JobLimit.into());
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use proto_base::catalogue::Catalogue;
 use proto_base::id::{Generation, VolumeId};
-use proto_cluster::cluster::{CodedRefusal, VolumeState};
+use proto_cluster::cluster::{Malformed, Refused, VolumeState};
 use serde::{Deserialize, Serialize};
 
 use super::Volumes;
@@ -215,14 +215,15 @@ impl Catalogues {
         &mut self,
         found: BTreeMap<VolumeId, Catalogue>,
         volumes: &Volumes,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         for (id, catalogue) in found
             .into_iter()
             .filter(|(_, catalogue)| catalogue.version > 0)
         {
-            catalogue
-                .check()
-                .map_err(|bad| CodedRefusal::invalid(format!("volume {id}"), bad))?;
+            catalogue.check().map_err(|bad| Malformed::Catalogue {
+                volume: id,
+                error: bad.to_string(),
+            })?;
             let history = self.histories.entry(id).or_default();
             if history.catalogue.version < catalogue.version {
                 history.catalogue = Arc::new(catalogue);

@@ -55,12 +55,9 @@ impl EventLog {
         through: u64,
         level: FeatureLevel,
         owner_of: &dyn Fn(&str) -> Option<String>,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         if events.len() > MAX_BATCH || !events.iter().all(ClusterEvent::is_valid) {
-            return Err(CodedRefusal::invalid(
-                "events",
-                "are too many, or one has an invalid text",
-            ));
+            return Err(Malformed::Events.into());
         }
         for event in events {
             self.append(event, level, owner_of);

@@ -2,9 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use proto_cluster::cluster::{
-    CodedRefusal, GatewayInfo, NextStep, ObjectKind, Objects, RefusalCode,
-};
+use proto_cluster::cluster::{GatewayInfo, ObjectKind, OverLimit, Refused};
 
 use super::Change;
 
@@ -38,9 +36,9 @@ impl Gateways {
     pub(crate) fn require<'a>(
         &self,
         names: impl IntoIterator<Item = &'a String>,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         match names.into_iter().find(|name| !self.contains(name)) {
-            Some(unknown) => Err(CodedRefusal::not_found(ObjectKind::Gateway, unknown)),
+            Some(unknown) => Err(Refused::not_found(ObjectKind::Gateway, unknown)),
             None => Ok(()),
         }
     }
@@ -49,16 +47,9 @@ impl Gateways {
         &mut self,
         gateway: GatewayInfo,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         if !self.by_name.contains_key(&gateway.name) && self.by_name.len() >= MAX_GATEWAYS {
-            return Err(CodedRefusal::new(
-                RefusalCode::LimitReached,
-                "gateway",
-                format!("there are {MAX_GATEWAYS} already"),
-            )
-            .next(NextStep::RemoveSome {
-                objects: Objects::Gateways,
-            }));
+            return Err(OverLimit::Gateways { most: MAX_GATEWAYS }.into());
         }
         let known = self.by_name.insert(gateway.name.clone(), gateway.clone());
         change.0 |= known != Some(gateway);

@@ -28,7 +28,7 @@ impl Healing {
         &self.state
     }
 
-    pub(crate) fn configure(&mut self, update: SettingsUpdate) -> Result<(), CodedRefusal> {
+    pub(crate) fn configure(&mut self, update: SettingsUpdate) -> Result<(), Refused> {
         let merge = |new: Option<u64>, old| new.map_or(old, |new| Some(new).filter(|new| *new > 0));
         let old = self.state.settings;
         let new = HealingSettings {
@@ -46,7 +46,7 @@ impl Healing {
         node: NodeId,
         zone: Option<String>,
         members: &Members,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         if let Some(zone) = zone {
             check_name("zone", &zone)?;
             members.require(node)?;
@@ -62,7 +62,7 @@ impl Healing {
         node: NodeId,
         on: bool,
         members: &Members,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         if on {
             members.require(node)?;
             self.state.maintenance.insert(node);
@@ -73,7 +73,7 @@ impl Healing {
     }
 
     /// A subject has at most one job, so a new goal replaces the old one.
-    pub(crate) fn start_jobs(&mut self, new: Vec<Job>) -> Result<(), CodedRefusal> {
+    pub(crate) fn start_jobs(&mut self, new: Vec<Job>) -> Result<(), Refused> {
         let mut jobs = self.state.jobs.clone();
         for job in new {
             if !jobs.iter().any(|known| known.goal == job.goal) {
@@ -82,17 +82,7 @@ impl Healing {
             }
         }
         if jobs.len() > MAX_JOBS {
-            return Err(CodedRefusal::new(
-                RefusalCode::LimitReached,
-                "jobs",
-                format!("at most {MAX_JOBS} are allowed"),
-            )
-            .advising(
-                "wait for some to finish",
-                NextStep::RemoveSome {
-                    objects: Objects::Jobs,
-                },
-            ));
+            return Err(OverLimit::HealingJobs { most: MAX_JOBS }.into());
         }
         self.state.jobs = jobs;
         Ok(())
@@ -129,26 +119,23 @@ impl Healing {
     }
 }
 
-fn check_settings(settings: &HealingSettings) -> Result<(), CodedRefusal> {
-    for (name, time) in [
+fn check_settings(settings: &HealingSettings) -> Result<(), Refused> {
+    for (field, time) in [
         ("rebuild-after", settings.rebuild_after_ms),
         ("scrub-every", settings.scrub_every_ms),
     ] {
         if time.is_some_and(|time| !TIMES_MS.contains(&time)) {
-            return Err(CodedRefusal::invalid(
-                name,
-                "must be from 1 second to 10 years",
-            ));
+            return Err(BadValue::HealingTime { field }.into());
         }
     }
     if settings
         .rebuild_limit
         .is_some_and(|limit| limit < MIN_RESYNC_LIMIT)
     {
-        return Err(CodedRefusal::invalid(
-            "rebuild-limit",
-            format!("must be at least {} KiB/s", MIN_RESYNC_LIMIT >> 10),
-        ));
+        return Err(BadValue::RebuildLimit {
+            least: MIN_RESYNC_LIMIT,
+        }
+        .into());
     }
     Ok(())
 }

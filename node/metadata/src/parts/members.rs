@@ -67,10 +67,10 @@ impl Members {
         self.by_id.get(&id)
     }
 
-    pub(crate) fn require(&self, id: NodeId) -> Result<&Member, CodedRefusal> {
+    pub(crate) fn require(&self, id: NodeId) -> Result<&Member, Refused> {
         self.by_id
             .get(&id)
-            .ok_or_else(|| CodedRefusal::not_found(ObjectKind::Member, id))
+            .ok_or_else(|| Refused::not_found(ObjectKind::Member, id))
     }
 
     pub(crate) fn is_leaving(&self, id: NodeId) -> bool {
@@ -93,11 +93,11 @@ impl Members {
         control_addr: String,
         data_addr: String,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let member = self
             .by_id
             .get_mut(&node)
-            .ok_or(CodedRefusal::not_found(ObjectKind::Member, node))?;
+            .ok_or(Refused::not_found(ObjectKind::Member, node))?;
         change.set(&mut member.control_addr, control_addr);
         change.set(&mut member.data_addr, data_addr);
         Ok(())
@@ -109,7 +109,7 @@ impl Members {
         node: NodeId,
         host: Option<String>,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         self.require(node)?;
         self.changeable()?;
         self.begin_change(change);
@@ -128,7 +128,7 @@ impl Members {
         &mut self,
         applicant: Applicant,
         change: &mut Change,
-    ) -> Result<Vec<NodeId>, CodedRefusal> {
+    ) -> Result<Vec<NodeId>, Refused> {
         self.add_with(applicant, false, change)
     }
 
@@ -138,7 +138,7 @@ impl Members {
         applicant: Applicant,
         keep_witnesses: bool,
         change: &mut Change,
-    ) -> Result<Vec<NodeId>, CodedRefusal> {
+    ) -> Result<Vec<NodeId>, Refused> {
         applicant.check()?;
         let Applicant {
             key,
@@ -170,18 +170,7 @@ impl Members {
             + new.len()
             > most
         {
-            let why = format!("a cluster has at most {most} of them");
-            return Err(CodedRefusal::new(
-                RefusalCode::LimitReached,
-                format!("cannot add a {role}"),
-                why,
-            )
-            .advising(
-                "remove one with `cluster remove-node`",
-                NextStep::RemoveSome {
-                    objects: Objects::Nodes,
-                },
-            ));
+            return Err(OverLimit::Members { role, most }.into());
         }
         let mut id = self.changeable()?;
         let mut added: Vec<Member> = Vec::new();
@@ -226,7 +215,7 @@ impl Members {
         observer: NodeId,
         found: Vec<DuplicateMember>,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         self.require(observer)?;
         let is_valid = |report: &DuplicateMember| {
             report.observer == observer
@@ -238,10 +227,7 @@ impl Members {
         if !found.iter().all(is_valid)
             || !self.are_members(&Vec::from_iter(found.iter().map(|report| report.node)))
         {
-            return Err(CodedRefusal::invalid(
-                "duplicates",
-                "must be the observer's own report of distinct members",
-            ));
+            return Err(Malformed::Duplicates.into());
         }
         let others = self
             .state
@@ -265,7 +251,7 @@ impl Members {
         &mut self,
         node: NodeId,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         self.changeable()?;
         self.begin_change(change);
         self.state.leaving.push(node);
@@ -294,7 +280,7 @@ impl Members {
     }
 
     /// Checks that the members can form a raft configuration, and returns the highest id that was ever assigned.
-    fn changeable(&self) -> Result<NodeId, CodedRefusal> {
+    fn changeable(&self) -> Result<NodeId, Refused> {
         let retired = if mutant::is(Mutant::IdReused) {
             NodeId(0)
         } else {
@@ -302,10 +288,7 @@ impl Members {
         };
         match self.by_id.keys().next_back().map(|last| retired.max(*last)) {
             Some(last) if last.0 < MAX_ID - 2 && !self.by_id.contains_key(&NodeId(0)) => Ok(last),
-            _ => Err(CodedRefusal::invalid(
-                "members",
-                "the cluster has none, or their ids are out of range",
-            )),
+            _ => Err(Malformed::MemberIds.into()),
         }
     }
 
@@ -377,7 +360,7 @@ impl Members {
 }
 
 /// Refuses a new member that has the name or an address of `other`.
-fn check_distinct(new: &Member, other: &Member) -> Result<(), CodedRefusal> {
+fn check_distinct(new: &Member, other: &Member) -> Result<(), Refused> {
     if new.name == other.name {
         return Err(Refusal::AlreadyExists {
             kind: ObjectKind::Member,
@@ -391,17 +374,11 @@ fn check_distinct(new: &Member, other: &Member) -> Result<(), CodedRefusal> {
         .into_iter()
         .find(is_taken)
     {
-        Some(addr) => {
-            let name = &other.name;
-            let why = format!(
-                "belongs to {name}; use another one, or run `cluster remove-node {name}` first"
-            );
-            Err(CodedRefusal::new(
-                RefusalCode::InUse,
-                format!("address {addr}"),
-                why,
-            ))
+        Some(addr) => Err(MemberRefusal::AddressTaken {
+            addr: addr.clone(),
+            member: other.name.clone(),
         }
+        .into()),
         None => Ok(()),
     }
 }

@@ -36,7 +36,7 @@ impl Notifiers {
         command: NotifierCommand,
         members: &Members,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         match command {
             NotifierCommand::Change(NotifierRequest::Add(spec)) => self.add(spec, members)?,
             NotifierCommand::Change(NotifierRequest::Remove { id }) => {
@@ -58,39 +58,31 @@ impl Notifiers {
         Ok(())
     }
 
-    fn position(&self, id: Uuid) -> Result<usize, CodedRefusal> {
+    fn position(&self, id: Uuid) -> Result<usize, Refused> {
         let found = self.0.iter().position(|notifier| notifier.spec.id == id);
-        found.ok_or_else(|| CodedRefusal::new(RefusalCode::NotFound, "the notifier", "was removed"))
+        found.ok_or_else(|| Conflict::NotifierRemoved.into())
     }
 
-    fn add(&mut self, spec: NotifierSpec, members: &Members) -> Result<(), CodedRefusal> {
+    fn add(&mut self, spec: NotifierSpec, members: &Members) -> Result<(), Refused> {
         spec.check()?;
-        let refuse = |code, why: &str| {
-            Err(CodedRefusal::new(
-                code,
-                format!("notifier {}", spec.name),
-                why,
-            ))
-        };
+
         if self
             .0
             .iter()
             .any(|known| known.spec.name == spec.name || known.spec.id == spec.id)
         {
-            return refuse(
-                RefusalCode::AlreadyExists,
-                "already exists; remove it first, or choose another name",
-            );
+            return Err(Conflict::NotifierExists { name: spec.name }.into());
         }
         if self.0.len() >= MAX_NOTIFIERS {
-            return refuse(
-                RefusalCode::LimitReached,
-                "a cluster has at most 8 notifiers; remove one first",
-            );
+            return Err(OverLimit::Notifiers {
+                name: spec.name,
+                most: MAX_NOTIFIERS,
+            }
+            .into());
         }
         if matches!(&spec.target, NotifierTarget::Command { member } if !members.by_id().contains_key(member))
         {
-            return refuse(RefusalCode::NotFound, "its member is not in the cluster");
+            return Err(Conflict::NotifierOfUnknownMember { name: spec.name }.into());
         }
         let at = self.0.partition_point(|known| known.spec.name < spec.name);
         self.0.insert(at, Notifier::new(spec));

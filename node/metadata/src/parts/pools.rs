@@ -43,27 +43,26 @@ impl Pools {
         pools: Vec<Pool>,
         members: &Members,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let member = members.require(node)?;
         if member.role != Role::Node {
-            return Err(CodedRefusal::new(
-                RefusalCode::NodeUnusable,
-                "pools",
-                format!("{} is a witness and has none", member.name),
-            ));
+            return Err(MemberRefusal::PoolsOfWitness {
+                member: member.name.clone(),
+            }
+            .into());
         }
         if pools.len() > MAX_POOLS {
-            return Err(CodedRefusal::new(
-                RefusalCode::LimitReached,
-                "pools",
-                format!("{} of them, at most {MAX_POOLS} are allowed", pools.len()),
-            ));
+            return Err(OverLimit::ReportedPools {
+                count: pools.len(),
+                most: MAX_POOLS,
+            }
+            .into());
         }
         if let Some(other) = pools.iter().find(|pool| pool.node != node) {
-            return Err(CodedRefusal::invalid(
-                "pool",
-                format!("{} is reported by another node", other.name),
-            ));
+            return Err(Malformed::PoolOfOtherNode {
+                pool: other.name.clone(),
+            }
+            .into());
         }
         let pools = pools
             .into_iter()
@@ -97,7 +96,7 @@ impl Pools {
         }
         let counted = volumes
             .iter()
-            .filter(|volume| !volume.snapshots.reclaimable);
+            .filter(|volume| !volume.lifecycle.reclaimable);
         for (volume, mirror) in
             counted.flat_map(|it| it.mirrors.iter().map(move |mirror| (it, mirror)))
         {

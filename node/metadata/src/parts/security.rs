@@ -76,19 +76,14 @@ impl SecurityState {
         }
     }
 
-    pub(crate) fn revoke_token(&mut self, id: &str) -> Result<(), CodedRefusal> {
-        let missing = || {
-            CodedRefusal::new(RefusalCode::NotFound, "token", format!("there is no {id}")).advising(
-                "`cluster list-tokens` lists them",
-                NextStep::list(Objects::JoinTokens),
-            )
-        };
+    pub(crate) fn revoke_token(&mut self, id: &str) -> Result<(), Refused> {
+        let missing = || Refused::from(SecurityRefusal::UnknownJoinToken { id: id.to_owned() });
         self.tokens.get_mut(id).ok_or_else(missing)?.info.revoked = true;
         Ok(())
     }
 
     /// Lists an admin identity that was issued without a join, unless it has been revoked.
-    pub(crate) fn add_admin(&mut self, name: String) -> Result<(), CodedRefusal> {
+    pub(crate) fn add_admin(&mut self, name: String) -> Result<(), Refused> {
         let admin = Principal::Admin(name);
         if !self.holders.contains(&admin) && self.revoked_at(&admin).is_none() {
             self.check_room_for_admin()?;
@@ -97,26 +92,13 @@ impl SecurityState {
         Ok(())
     }
 
-    pub(crate) fn revoke_admin(&mut self, name: String, index: u64) -> Result<(), CodedRefusal> {
+    pub(crate) fn revoke_admin(&mut self, name: String, index: u64) -> Result<(), Refused> {
         let admin = Principal::Admin(name);
         if !self.holders.contains(&admin) {
-            return Err(CodedRefusal::new(
-                RefusalCode::NotFound,
-                admin,
-                "there is no such identity",
-            )
-            .advising(
-                "`cluster list-admins` lists them",
-                NextStep::list(Objects::Admins),
-            ));
+            return Err(SecurityRefusal::UnknownAdmin { admin }.into());
         }
         if self.admins().count() == 1 {
-            return Err(
-                CodedRefusal::new(RefusalCode::LastOne, admin, "it is the last one").advising(
-                    "add another with `cluster create-admin`",
-                    NextStep::AddAdmin,
-                ),
-            );
+            return Err(SecurityRefusal::LastAdmin { admin }.into());
         }
         self.revoke(admin, index)
     }
@@ -127,7 +109,7 @@ impl SecurityState {
         name: &str,
         gateways: &Gateways,
         index: u64,
-    ) -> Result<bool, CodedRefusal> {
+    ) -> Result<bool, Refused> {
         let gateway = Principal::Gateway(name.to_owned());
         let is_known = gateways.contains(name) || self.holders.contains(&gateway);
         if !self.secure || !is_known {
@@ -187,24 +169,20 @@ impl SecurityState {
     }
 
     /// The token with this hash, if it can be used.
-    fn usable_token(&self, hash: &str, unix_ms: u64) -> Result<&TokenInfo, CodedRefusal> {
+    fn usable_token(&self, hash: &str, unix_ms: u64) -> Result<&TokenInfo, Refused> {
         let token = &self
             .tokens
             .values()
             .find(|known| known.hash == hash)
-            .ok_or_else(unknown_token_coded)?
+            .ok_or(JoinTokenFault::Unknown)?
             .info;
         match token.obstacle(unix_ms) {
-            Some(why) => Err(refuse_token(&format!("is {why}"))),
+            Some(obstacle) => Err(JoinTokenFault::Unusable { obstacle }.into()),
             None => Ok(token),
         }
     }
 
-    pub(crate) fn create_token(
-        &mut self,
-        token: TokenRecord,
-        unix_ms: u64,
-    ) -> Result<(), CodedRefusal> {
+    pub(crate) fn create_token(&mut self, token: TokenRecord, unix_ms: u64) -> Result<(), Refused> {
         if self.tokens.contains_key(&token.info.id) {
             return Ok(());
         }
@@ -216,15 +194,7 @@ impl SecurityState {
             .count()
             >= MAX_TOKENS
         {
-            let why = format!("there are {MAX_TOKENS} already");
-            return Err(
-                CodedRefusal::new(RefusalCode::LimitReached, "token", why).advising(
-                    "revoke some with `cluster revoke-token`",
-                    NextStep::RemoveSome {
-                        objects: Objects::JoinTokens,
-                    },
-                ),
-            );
+            return Err(OverLimit::JoinTokens { most: MAX_TOKENS }.into());
         }
         let is_crowded = self.tokens.len() >= 2 * MAX_TOKENS;
         self.tokens.retain(|_, known| {
@@ -237,30 +207,20 @@ impl SecurityState {
         Ok(())
     }
 
-    fn check_room_for_admin(&self) -> Result<(), CodedRefusal> {
+    fn check_room_for_admin(&self) -> Result<(), Refused> {
         if self.admins().count() < MAX_ADMINS {
             return Ok(());
         }
-        Err(CodedRefusal::new(
-            RefusalCode::LimitReached,
-            "admin",
-            format!("there are {MAX_ADMINS} already"),
-        )
-        .advising(
-            "revoke some with `cluster revoke-admin`",
-            NextStep::RemoveSome {
-                objects: Objects::Admins,
-            },
-        ))
+        Err(OverLimit::Admins { most: MAX_ADMINS }.into())
     }
 
-    fn revoke(&mut self, principal: Principal, revision: u64) -> Result<(), CodedRefusal> {
+    fn revoke(&mut self, principal: Principal, revision: u64) -> Result<(), Refused> {
         if self.revoked.len() >= MAX_REVOKED && self.revoked_at(&principal).is_none() {
-            return Err(CodedRefusal::new(
-                RefusalCode::LimitReached,
+            return Err(OverLimit::Revocations {
                 principal,
-                format!("{MAX_REVOKED} names are revoked already"),
-            ));
+                most: MAX_REVOKED,
+            }
+            .into());
         }
         self.holders.remove(&principal);
         self.revoked
@@ -271,20 +231,4 @@ impl SecurityState {
         });
         Ok(())
     }
-}
-
-/// The refusal of a secret that matches no token.
-pub fn unknown_token() -> Refusal {
-    unknown_token_coded().refusal
-}
-
-pub fn unknown_token_coded() -> CodedRefusal {
-    refuse_token("is unknown to this cluster, or expired long ago")
-}
-
-fn refuse_token(why: &str) -> CodedRefusal {
-    CodedRefusal::new(RefusalCode::JoinTokenRejected, "token", format!("it {why}")).advising(
-        "get a new one with `cluster create-token`",
-        NextStep::GetJoinToken,
-    )
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use proto_cluster::cluster::{CodedRefusal, IqnPrefix, RefusalCode};
+use proto_cluster::cluster::{Conflict, IqnPrefix, OverLimit, Refused};
 
 use super::Change;
 
@@ -31,13 +31,9 @@ impl Settings {
         key: String,
         value: Option<String>,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         if !self.by_key.contains_key(&key) && self.by_key.len() >= MAX_SETTINGS {
-            return Err(CodedRefusal::new(
-                RefusalCode::LimitReached,
-                "setting",
-                format!("there are {MAX_SETTINGS} already"),
-            ));
+            return Err(OverLimit::Settings { most: MAX_SETTINGS }.into());
         }
         let before = match value.clone() {
             Some(value) => self.by_key.insert(key, value),
@@ -66,14 +62,10 @@ impl Settings {
         prefix: IqnPrefix,
         has_volumes: bool,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let current = self.iqn_prefix();
         if prefix != current && has_volumes {
-            return Err(CodedRefusal::new(
-                RefusalCode::WrongState,
-                "IQN prefix",
-                format!("is {current}, and cannot change while volumes exist"),
-            ));
+            return Err(Conflict::IqnPrefixInUse { current }.into());
         }
         self.set(IQN_PREFIX.into(), Some(prefix.to_string()), change)
     }

@@ -81,61 +81,45 @@ impl Volumes {
     }
 
     /// The volume, unless its user has deleted it.
-    pub(crate) fn live(&self, id: VolumeId) -> Result<&VolumeInfo, CodedRefusal> {
+    pub(crate) fn live(&self, id: VolumeId) -> Result<&VolumeInfo, Refused> {
         let volume = self.kept(id)?;
-        if volume.snapshots.hidden {
-            let is_in_trash = volume.snapshots.trash.is_some();
-            let state = if is_in_trash {
-                "in the trash"
+        if volume.lifecycle.hidden {
+            let state = if volume.lifecycle.trash.is_some() {
+                VolumeIs::InTrash
             } else {
-                "deleted, and stays only for its clones"
-            }
-            .into();
-            return Err(Refusal::WrongState {
-                kind: ObjectKind::Volume,
-                name: volume.name.clone(),
-                state,
-            }
-            .into());
+                VolumeIs::KeptForClones
+            };
+            return Err(Refused::volume(&volume.name, state));
         }
         Ok(volume)
     }
 
     /// The volume, unless it is a tombstone. A hidden volume is still repaired and moved.
-    pub(crate) fn kept(&self, id: VolumeId) -> Result<&VolumeInfo, CodedRefusal> {
+    pub(crate) fn kept(&self, id: VolumeId) -> Result<&VolumeInfo, Refused> {
         let volume = self
             .by_id
             .get(&id)
-            .ok_or(CodedRefusal::not_found(ObjectKind::Volume, id))?;
+            .ok_or(Refused::not_found(ObjectKind::Volume, id))?;
         if volume.state == VolumeState::Deleting {
-            return Err(Refusal::WrongState {
-                kind: ObjectKind::Volume,
-                name: volume.name.clone(),
-                state: volume.state.to_string(),
-            }
-            .into());
+            return Err(Refused::volume(&volume.name, VolumeIs::In(volume.state)));
         }
         Ok(volume)
     }
 
     /// The volume in any state.
-    pub(crate) fn get_mut(&mut self, id: VolumeId) -> Result<&mut VolumeInfo, CodedRefusal> {
+    pub(crate) fn get_mut(&mut self, id: VolumeId) -> Result<&mut VolumeInfo, Refused> {
         self.by_id
             .get_mut(&id)
-            .ok_or(CodedRefusal::not_found(ObjectKind::Volume, id))
+            .ok_or(Refused::not_found(ObjectKind::Volume, id))
     }
 
-    pub(crate) fn kept_mut(&mut self, volume: VolumeId) -> Result<&mut VolumeInfo, CodedRefusal> {
+    pub(crate) fn kept_mut(&mut self, volume: VolumeId) -> Result<&mut VolumeInfo, Refused> {
         self.kept(volume)?;
         self.get_mut(volume)
     }
 
     /// The volume, if `epoch` is its open session.
-    pub(crate) fn owned(
-        &mut self,
-        id: VolumeId,
-        epoch: Epoch,
-    ) -> Result<&mut VolumeInfo, CodedRefusal> {
+    pub(crate) fn owned(&mut self, id: VolumeId, epoch: Epoch) -> Result<&mut VolumeInfo, Refused> {
         let volume = self.get_mut(id)?;
         if volume.session.epoch != epoch || volume.session.owner().is_none() {
             let gateway = match &volume.session.state {
@@ -161,7 +145,7 @@ impl Volumes {
         mirror: MirrorId,
         epoch: Epoch,
         expected: SetVersion,
-    ) -> Result<&mut MirrorInfo, CodedRefusal> {
+    ) -> Result<&mut MirrorInfo, Refused> {
         let unchecked = mutant::is(Mutant::StaleSetChange);
         let volume = if unchecked {
             self.get_mut(volume)?
@@ -169,7 +153,7 @@ impl Volumes {
             self.owned(volume, epoch)?
         };
         let found = volume.mirrors.iter_mut().find(|found| found.id == mirror);
-        let found = found.ok_or(CodedRefusal::not_found(ObjectKind::Mirror, mirror))?;
+        let found = found.ok_or(Refused::not_found(ObjectKind::Mirror, mirror))?;
         if found.in_sync.version != expected && !unchecked {
             return Err(Refusal::SetChanged {
                 mirror,
@@ -184,13 +168,13 @@ impl Volumes {
         &mut self,
         volume: VolumeId,
         mirror: MirrorId,
-    ) -> Result<&mut MirrorInfo, CodedRefusal> {
+    ) -> Result<&mut MirrorInfo, Refused> {
         let found = self
             .get_mut(volume)?
             .mirrors
             .iter_mut()
             .find(|found| found.id == mirror);
-        found.ok_or(CodedRefusal::not_found(ObjectKind::Mirror, mirror))
+        found.ok_or(Refused::not_found(ObjectKind::Mirror, mirror))
     }
 
     pub(crate) fn summary_mut(&mut self, volume: VolumeId) -> &mut VolumeSnapshots {
@@ -201,15 +185,23 @@ impl Volumes {
             .snapshots
     }
 
+    pub(crate) fn lifecycle_mut(&mut self, volume: VolumeId) -> &mut Lifecycle {
+        &mut self
+            .by_id
+            .get_mut(&volume)
+            .expect("the command has checked the volume")
+            .lifecycle
+    }
+
     /// Checks that a new volume's name and id are free, and that the cluster has room for it.
     pub(crate) fn check_new(
         &self,
         id: VolumeId,
         spec: &VolumeSpec,
         level: FeatureLevel,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let exists = |name: String| {
-            CodedRefusal::from(Refusal::AlreadyExists {
+            Refused::from(Refusal::AlreadyExists {
                 kind: ObjectKind::Volume,
                 name,
             })
@@ -222,20 +214,15 @@ impl Volumes {
         }
         let most = max_volumes(level);
         if self.by_id.len() >= most {
-            return Err(CodedRefusal::new(
-                RefusalCode::LimitReached,
-                "volume",
-                format!("there are {most} already"),
-            )
-            .next(NextStep::RemoveSome {
-                objects: Objects::Volumes,
-            }));
+            return Err(OverLimit::Volumes { most }.into());
         }
         let all_mirrors: usize = self.iter().map(VolumeInfo::stripes).sum();
         if all_mirrors + spec.stripes as usize > MAX_ALL_MIRRORS {
-            let why = format!("the cluster has {all_mirrors} of at most {MAX_ALL_MIRRORS} mirrors");
-            return Err(CodedRefusal::new(RefusalCode::LimitReached, "volume", why)
-                .advising("use fewer stripes", NextStep::UseFewerStripes));
+            return Err(OverLimit::Mirrors {
+                count: all_mirrors,
+                most: MAX_ALL_MIRRORS,
+            }
+            .into());
         }
         Ok(())
     }

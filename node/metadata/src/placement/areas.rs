@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 
 use proto_base::id::{NodeId, VolumeId};
-use proto_base::size::show;
 use proto_cluster::cluster::{
-    ClusterView, CodedRefusal, NextStep, Pool, Refusal, VolumeInfo, VolumeSpec,
+    ClusterView, OverLimit, Pool, Refusal, Refused, VolumeInfo, VolumeSpec,
 };
 use proto_placement::rooms::{Rooms, area_bytes, is_charged, is_thick, rooms};
 
@@ -64,7 +63,7 @@ pub fn rooms_for_clone(view: &ClusterView, spec: &VolumeSpec) -> Rooms {
 }
 
 /// Checks that a clone's pools can be charged its full size.
-pub fn check_flatten(view: &ClusterView, volume: &VolumeInfo) -> Result<(), CodedRefusal> {
+pub fn check_flatten(view: &ClusterView, volume: &VolumeInfo) -> Result<(), Refused> {
     let rooms = rooms(view);
     let mut needs = BTreeMap::new();
     for mirror in &volume.mirrors {
@@ -137,7 +136,7 @@ impl Metadata {
         &self,
         volumes: &[VolumeId],
         is_up: impl Fn(NodeId) -> bool,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let lacking = self
             .area_needs(volumes, &is_up)
             .into_iter()
@@ -149,17 +148,13 @@ impl Metadata {
             .members()
             .get(&pool.node)
             .map_or_else(|| pool.node.to_string(), |member| member.name.clone());
-        let place = format!(
-            "a snapshot needs {} of free space to grow into: pool {} of {node}",
-            show(wanted),
-            pool.name
-        );
-        Err(CodedRefusal::from(Refusal::NoSpace {
-            place,
+        Err(OverLimit::SnapshotArea {
+            node,
+            pool: pool.name.clone(),
             wanted,
             available: pool.free,
-        })
-        .next(NextStep::FreeSpace { can_shrink: false }))
+        }
+        .into())
     }
 
     /// The volumes whose areas can hardly grow any more, if all of them are to be snapshotted.

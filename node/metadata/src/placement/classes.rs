@@ -1,9 +1,7 @@
 //! Chooses the class of pools for a new volume.
 
 use proto_base::limits::MAX_MIRRORS;
-use proto_cluster::cluster::{
-    ClusterView, CodedRefusal, PoolClass, PoolClasses, Refusal, VolumeSpec,
-};
+use proto_cluster::cluster::{ClusterView, PoolClass, PoolClasses, Refusal, Refused, VolumeSpec};
 
 use super::{MirrorPlan, Rooms, check_spec, width};
 use crate::Metadata;
@@ -48,7 +46,7 @@ impl Metadata {
         all: &Rooms,
         up: &Rooms,
         view: &ClusterView,
-    ) -> Result<Vec<MirrorPlan>, CodedRefusal> {
+    ) -> Result<Vec<MirrorPlan>, Refused> {
         let stripes = if spec.stripes == VolumeSpec::AUTO {
             MAX_MIRRORS as u32
         } else {
@@ -83,7 +81,7 @@ impl Metadata {
             }
         }
         let mut refusal = last_refusal.expect("there is at least one set of classes");
-        if let Refusal::NoSpace { place, .. } = &mut refusal.refusal {
+        if let Refused::General(Refusal::NoSpace { place, .. }) = &mut refusal {
             place.push_str(&wanted.qualifier());
         }
         Err(refusal)

@@ -26,7 +26,7 @@ impl Metadata {
             .values()
             .filter(|volume| volume.state == VolumeState::Deleting);
         for mirror in deleted
-            .filter(|volume| !volume.snapshots.reclaimable)
+            .filter(|volume| !volume.lifecycle.reclaimable)
             .flat_map(|volume| &volume.mirrors)
         {
             for replica in mirror

@@ -3,7 +3,7 @@
 //! One mirror for each pool of a node uses every disk. A further mirror only adds logs and flushes to the same disks.
 
 use proto_base::limits::MAX_MIRRORS;
-use proto_cluster::cluster::{CodedRefusal, HealingView, VolumeSpec};
+use proto_cluster::cluster::{HealingView, Refused, VolumeSpec};
 
 use super::{MAX_FILE_MIRROR_SIZE, MirrorPlan, Rooms, place_in_zones};
 
@@ -43,7 +43,7 @@ pub(super) fn place(
     spec: &VolumeSpec,
     rooms: &Rooms,
     healing: &HealingView,
-) -> Result<Vec<MirrorPlan>, CodedRefusal> {
+) -> Result<Vec<MirrorPlan>, Refused> {
     let first = preferred(spec, rooms);
     let placed = place_in_zones(&first, rooms, healing);
     let free: u128 = rooms

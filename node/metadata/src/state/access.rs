@@ -61,7 +61,7 @@ impl Metadata {
         &mut self,
         command: AccessCommand,
         change: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
+    ) -> Result<Answer, Refused> {
         let id = command.volume();
         let volume = self.volumes.live(id)?;
         if let AccessCommand::AllowSole { entry, .. } = &command
@@ -71,17 +71,12 @@ impl Metadata {
                 .iter()
                 .find(|other| other.initiator != entry.initiator)
         {
-            let name = volume.name.clone();
-            let state = format!("already granted to {}", other.initiator);
-            return Err(CodedRefusal::state(
-                RefusalCode::AlreadyGranted,
-                ObjectKind::Volume,
-                name,
-                state,
-            )
-            .next(NextStep::RevokeInitiator {
-                initiator: other.initiator.clone(),
-            }));
+            return Err(Refused::volume(
+                &volume.name,
+                VolumeIs::Granted {
+                    initiator: other.initiator.clone(),
+                },
+            ));
         }
         let most = if self.feature_level >= FeatureLevel::MANY_VOLUMES {
             MAX_ALL_ENTRIES
@@ -89,9 +84,7 @@ impl Metadata {
             OLD_MAX_ALL_ENTRIES
         };
         let mut entries = volume.access.entries.clone();
-        let refuse = |why: String| {
-            CodedRefusal::invalid(format!("access list of volume {}", volume.name), why)
-        };
+        let name = || volume.name.clone();
         let find = |name: &String| {
             volume
                 .access
@@ -100,38 +93,33 @@ impl Metadata {
         };
         match command {
             AccessCommand::Allow { entry, .. } | AccessCommand::AllowSole { entry, .. } => {
-                entry.check().map_err(refuse)?;
+                entry.check().map_err(|error| BadValue::AccessEntry {
+                    volume: name(),
+                    error,
+                })?;
                 match find(&entry.initiator) {
                     Ok(at) => entries[at] = entry,
                     Err(_) if entries.len() >= MAX_ACCESS_ENTRIES => {
-                        return Err(refuse(format!("has {MAX_ACCESS_ENTRIES} entries already"))
-                            .because(RefusalCode::LimitReached)
-                            .advising(
-                                "revoke one first",
-                                NextStep::RemoveSome {
-                                    objects: Objects::Initiators,
-                                },
-                            ));
+                        return Err(OverLimit::AccessEntries {
+                            volume: name(),
+                            most: MAX_ACCESS_ENTRIES,
+                        }
+                        .into());
                     }
                     Err(_) if self.access_entries() >= most => {
-                        return Err(refuse(format!("the cluster has {most} entries"))
-                            .because(RefusalCode::LimitReached)
-                            .advising(
-                                "revoke one first",
-                                NextStep::RemoveSome {
-                                    objects: Objects::Initiators,
-                                },
-                            ));
+                        return Err(OverLimit::AllAccessEntries {
+                            volume: name(),
+                            most,
+                        }
+                        .into());
                     }
                     Err(at) => entries.insert(at, entry),
                 }
             }
             AccessCommand::Revoke { initiator, .. } => {
-                entries.remove(find(&initiator).map_err(|_| {
-                    refuse("has no such entry".into())
-                        .because(RefusalCode::NotFound)
-                        .next(NextStep::list_of(Objects::Initiators, &volume.name))
-                })?);
+                entries.remove(
+                    find(&initiator).map_err(|_| Conflict::UnknownInitiator { volume: name() })?,
+                );
             }
         }
         change.set(

@@ -48,7 +48,7 @@ impl Metadata {
         term: u64,
         command: ApiTokenCommand,
         change: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
+    ) -> Result<Answer, Refused> {
         match command {
             ApiTokenCommand::Provision { hash, command } => {
                 return self.provision(term, &hash, *command, change);
@@ -68,24 +68,24 @@ impl Metadata {
         hash: &str,
         command: Command,
         change: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
+    ) -> Result<Answer, Refused> {
         let token = self
             .api_tokens
             .iter()
             .find(|token| token.hash == hash && !token.revoked);
-        let token = token.ok_or_else(|| CodedRefusal::token_denied("the API token was revoked"))?;
-        let scope = self.scope_of(&command).map_err(|action| {
-            CodedRefusal::token_denied(format!(
-                "API token {} is a provisioner, which may not {action}",
-                token.name
-            ))
-        })?;
+        let token = token.ok_or(TokenDenial::RevokedBeforeCommit)?;
+        let scope = self
+            .scope_of(&command)
+            .map_err(|action| TokenDenial::ProvisionerAction {
+                token: token.name.clone(),
+                action: action.to_owned(),
+            })?;
         if let Some(foreign) = scope
             .volumes
             .iter()
             .find(|volume| !token.volumes.contains(volume))
         {
-            return Err(CodedRefusal::not_found(ObjectKind::Volume, foreign));
+            return Err(Refused::not_found(ObjectKind::Volume, foreign));
         }
         check_quota(token, scope.added_bytes, &self.volumes)?;
         self.check_limits(token, &command)?;

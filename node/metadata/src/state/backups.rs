@@ -78,7 +78,7 @@ impl Metadata {
         &mut self,
         command: BackupCommand,
         change: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
+    ) -> Result<Answer, Refused> {
         let before = self.backups.clone();
         match command {
             BackupCommand::Report { report, now } => self.apply_job_report(report, now, change)?,
@@ -180,7 +180,7 @@ impl Metadata {
         repository: Option<&str>,
         limit: Option<u64>,
         now: Stamp,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         check_group(volumes)?;
         check_limit(limit)?;
         repository

@@ -9,7 +9,7 @@ impl Metadata {
         &mut self,
         definition: ClusterDefinition,
         change: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
+    ) -> Result<Answer, Refused> {
         match self.cluster() {
             Some(ours) if ours != definition.id => {
                 return Err(Refusal::OtherCluster {
@@ -31,22 +31,21 @@ impl Metadata {
         &mut self,
         name: String,
         change: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
+    ) -> Result<Answer, Refused> {
         let serves =
             |v: &&VolumeInfo| v.is_served_by(&name) || v.session.owner() == Some(name.as_str());
         if let Some(volume) = self.volumes.iter().find(serves) {
-            return Err(CodedRefusal::new(
-                RefusalCode::InUse,
-                "gateway",
-                format!("{name} is to serve volume {}", volume.name),
-            )
-            .next(NextStep::MoveExports));
+            return Err(Conflict::GatewayServes {
+                gateway: name,
+                volume: volume.name.clone(),
+            }
+            .into());
         }
         let had_certificate = self
             .security
             .revoke_gateway(&name, &self.gateways, self.applied)?;
         if !self.gateways.remove(&name) && !had_certificate {
-            return Err(CodedRefusal::not_found(ObjectKind::Gateway, name));
+            return Err(Refused::not_found(ObjectKind::Gateway, name));
         }
         self.volumes.forget_partner(&name);
         change.0 = true;

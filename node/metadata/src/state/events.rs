@@ -40,7 +40,7 @@ impl Metadata {
         &mut self,
         command: EventsCommand,
         _: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
+    ) -> Result<Answer, Refused> {
         let EventsCommand::Record { events, through } = command;
         let owner_of = |name: &str| {
             let named = self.volumes.iter().filter(|volume| volume.name == name);

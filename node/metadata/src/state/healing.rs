@@ -99,7 +99,7 @@ impl Metadata {
         &mut self,
         command: HealingCommand,
         change: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
+    ) -> Result<Answer, Refused> {
         use HealingCommand::*;
         let before = self.healing.clone();
         match command {
@@ -210,19 +210,15 @@ impl Metadata {
         replicas: Option<u32>,
         min_in_sync: Option<u32>,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let volume = self.volumes.kept_mut(volume)?;
         let replicas = replicas.unwrap_or(volume.replicas);
         let minimum = min_in_sync.unwrap_or(volume.min_in_sync);
         if replicas == 0 || replicas as usize > MAX_REPLICAS {
-            return Err(CodedRefusal::invalid(
-                "replicas",
-                format!("{replicas} is not from 1 to {MAX_REPLICAS}"),
-            ));
+            return Err(BadValue::Replicas { replicas }.into());
         }
         if minimum == 0 || minimum > replicas {
-            let why = format!("{minimum} is not from 1 to the number of replicas, {replicas}");
-            return Err(CodedRefusal::invalid("min-in-sync", why));
+            return Err(BadValue::ChangedMinInSync { minimum, replicas }.into());
         }
         let fewest = volume
             .mirrors
@@ -231,13 +227,11 @@ impl Metadata {
             .min()
             .unwrap_or(0);
         if minimum > volume.min_in_sync && minimum as usize > fewest {
-            let why = format!(
-                "{minimum} would stop writes, because a mirror has only {fewest} in sync; \
-                 raise it once enough replicas are in sync"
-            );
-            return Err(
-                CodedRefusal::new(RefusalCode::Busy, "min-in-sync", why).next(NextStep::Retry)
-            );
+            return Err(Conflict::TooFewInSync {
+                minimum,
+                in_sync: fewest,
+            }
+            .into());
         }
         change.set(&mut volume.replicas, replicas);
         change.set(&mut volume.min_in_sync, minimum);
@@ -250,16 +244,13 @@ impl Metadata {
         id: VolumeId,
         gateway: String,
         change: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
+    ) -> Result<Answer, Refused> {
         let volume = self.volumes.kept(id)?;
         if volume.caretaker() != Some(&gateway) {
-            let state = format!("not assigned to {gateway} for maintenance");
-            return Err(Refusal::WrongState {
-                kind: ObjectKind::Volume,
-                name: volume.name.clone(),
-                state,
-            }
-            .into());
+            return Err(Refused::volume(
+                &volume.name,
+                VolumeIs::NotAssigned { gateway },
+            ));
         }
         // No lease is judged to have ended, so the new owner fences the old one or waits for it (R3).
         let verdict = LeaseVerdict {
@@ -277,13 +268,12 @@ impl Metadata {
         Ok(answer)
     }
 
-    fn forget_node(&mut self, node: NodeId, change: &mut Change) -> Result<(), CodedRefusal> {
+    fn forget_node(&mut self, node: NodeId, change: &mut Change) -> Result<(), Refused> {
         if let Some(member) = self.members.get(node) {
-            return Err(CodedRefusal::new(
-                RefusalCode::WrongState,
-                "node",
-                format!("{} is still a member", member.name),
-            ));
+            return Err(MemberRefusal::StillMember {
+                node: member.name.clone(),
+            }
+            .into());
         }
         self.healing.forget_node(node);
         self.volumes
@@ -296,10 +286,11 @@ impl Metadata {
         self.healing.check()?;
         let mut mirrors = self.volumes.iter().flat_map(|volume| &volume.mirrors);
         let is_used = !is_default(&self.healing)
-            || self
-                .volumes
-                .iter()
-                .any(|volume| !is_default(&volume.healing))
+            || self.volumes.iter().any(|volume| {
+                !is_default(&volume.healing)
+                    || volume.lifecycle.claim.is_some()
+                    || volume.lifecycle.import_incomplete
+            })
             || mirrors
                 .clone()
                 .any(|mirror| !is_default(&mirror.healing) || mirror.shares_a_node());

@@ -113,7 +113,7 @@ impl Metadata {
         &mut self,
         command: MembershipCommand,
         change: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
+    ) -> Result<Answer, Refused> {
         match command {
             MembershipCommand::Found { node, host } => {
                 self.members.record_founder(node, host, change)?;
@@ -148,26 +148,20 @@ impl Metadata {
         node: NodeId,
         force: bool,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         if self.is_removed(node) || self.members.is_leaving(node) {
             return Ok(());
         }
         let member = self.members.require(node)?;
-        let what = format!("cannot remove {}", member.name);
         if !self.members.keeps_a_node_without(node) {
-            return Err(CodedRefusal::new(
-                RefusalCode::LastOne,
-                what,
-                "it is the last storage node",
-            )
-            .advising(
-                "join another one first",
-                NextStep::AddNodes { replicas: None },
-            ));
+            return Err(MemberRefusal::LastNode {
+                node: member.name.clone(),
+            }
+            .into());
         }
         if !force && !mutant::is(Mutant::RemovedWithReplicas) {
             self.volumes
-                .check_vacant(&what, &member.name, None, |replica| replica.node == node)?;
+                .check_vacant(&member.name, None, |replica| replica.node == node)?;
         }
         self.members.mark_leaving(node, change)?;
         // A forced removal leaves the entries that have other replicas to be rebuilt.

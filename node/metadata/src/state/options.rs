@@ -13,7 +13,7 @@ use super::{Answer, Change, Metadata};
 use crate::snapshot::BadSnapshot;
 
 /// Validates the options of a volume against each other and against the volume.
-pub(super) fn check(volume: &VolumeInfo) -> Result<(), CodedRefusal> {
+pub(super) fn check(volume: &VolumeInfo) -> Result<(), Refused> {
     [
         qos::check,
         scsi::check,
@@ -24,11 +24,7 @@ pub(super) fn check(volume: &VolumeInfo) -> Result<(), CodedRefusal> {
     .iter()
     .try_for_each(|check| check(volume))?;
     if !NODE_TIMEOUTS_MS.contains(&volume.options.links.node_timeout()) {
-        let (least, most) = NODE_TIMEOUTS_MS.into_inner();
-        return Err(CodedRefusal::invalid(
-            "node timeout",
-            format!("must be {least} to {most} ms"),
-        ));
+        return Err(BadValue::NodeTimeout.into());
     }
     Ok(check_labels(volume.labels())?)
 }
@@ -39,7 +35,7 @@ impl Metadata {
         id: VolumeId,
         asked: OptionsChange,
         change: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
+    ) -> Result<Answer, Refused> {
         let mut volume = self.volumes.live(id)?.clone();
         if let Some(class) = asked.class {
             self.view_with(false, Vec::new())
@@ -69,7 +65,7 @@ impl Metadata {
             .try_for_each(|volume| {
                 let allowed = self
                     .feature_level
-                    .require_coded(volume.options.needed_level(), "an option");
+                    .check_feature(volume.options.needed_level(), "an option");
                 allowed.and_then(|()| check(volume)).map_err(|refusal| {
                     BadSnapshot::senseless(format!("volume {}: {refusal}", volume.id))
                 })

@@ -72,7 +72,7 @@ impl Metadata {
         &mut self,
         command: PartnersCommand,
         change: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
+    ) -> Result<Answer, Refused> {
         match command {
             PartnersCommand::TakeOver {
                 volume,
@@ -96,17 +96,18 @@ impl Metadata {
         lost: &str,
         successor: String,
         change: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
+    ) -> Result<Answer, Refused> {
         let id = self.volumes.live(volume)?.id;
         self.gateways.require([&successor])?;
         let volume = self.volumes.get_mut(id)?;
         let is_unchanged = volume.gateways().eq(expected.iter().map(String::as_str));
         if !is_unchanged || !volume.is_served_by(lost) || volume.is_served_by(&successor) {
-            let why = format!(
-                "{successor} cannot replace {lost}: the gateways of volume {} have changed",
-                volume.name
-            );
-            return Err(CodedRefusal::new(RefusalCode::Outdated, "gateway", why));
+            return Err(Conflict::GatewaysChanged {
+                volume: volume.name.clone(),
+                lost: lost.to_owned(),
+                successor,
+            }
+            .into());
         }
         let owner = volume.export.clone();
         let partner = volume.options.failover.partner.clone();
@@ -127,7 +128,7 @@ impl Metadata {
         from: String,
         replaces: Epoch,
         change: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
+    ) -> Result<Answer, Refused> {
         let id = self.volumes.live(volume)?.id;
         let volume = self.volumes.get_mut(id)?;
         let epoch = volume.session.epoch;
@@ -141,11 +142,12 @@ impl Metadata {
             .into());
         }
         if !volume.gateways().eq([from.as_str(), gateway.as_str()]) {
-            let why = format!(
-                "{gateway} is not the partner of {from} for volume {}",
-                volume.name
-            );
-            return Err(CodedRefusal::new(RefusalCode::Outdated, "gateway", why));
+            return Err(Conflict::NotPartner {
+                volume: volume.name.clone(),
+                owner: from,
+                gateway,
+            }
+            .into());
         }
         // The owner has closed the volume for a library client, which is no failure.
         if let Some(borrower) = volume.borrower() {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use proto_base::catalogue::Catalogue;
 use proto_base::id::{NodeId, VolumeId};
+use proto_cluster::check::BadMessage;
 use proto_cluster::cluster::*;
 use proto_cluster::level::FeatureLevel;
 
@@ -72,6 +73,6 @@ impl Metadata {
             .recover(definition.members, retired_ids, &voters, lost)?;
         self.forget_members(deleted);
         Self::decode(&self.encode())
-            .map_err(|bad| Refusal::invalid("the recovered metadata", bad.to_string()))
+            .map_err(|bad| BadMessage::new("the recovered metadata", bad).into())
     }
 }

@@ -23,31 +23,22 @@ impl Metadata {
         &mut self,
         command: RemoteCommand,
         change: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
+    ) -> Result<Answer, Refused> {
         let RemoteCommand::SetExport {
             volume,
             gateway,
             exported,
         } = command;
         if self.remote_lease_ms(&gateway).is_none() {
-            return Err(CodedRefusal::new(
-                RefusalCode::NotFound,
-                "gateway",
-                format!("{gateway} is not a registered remote gateway"),
-            )
-            .next(NextStep::list(Objects::Gateways)));
+            return Err(Conflict::NotRemoteGateway { gateway }.into());
         }
         let known = self.volumes.live(volume)?;
         if let Some(other) = known.export.as_ref().filter(|other| **other != gateway) {
-            return Err(CodedRefusal::new(
-                RefusalCode::InUse,
-                "volume",
-                format!("{} is exported by {other}", known.name),
-            )
-            .next(NextStep::Unexport {
+            return Err(Conflict::ExportedByOther {
                 volume: known.name.clone(),
                 gateway: other.clone(),
-            }));
+            }
+            .into());
         }
         self.export_volume(volume, exported.then_some(gateway), change)
             .map(|_| Answer::Done)

@@ -13,7 +13,7 @@ impl Metadata {
         id: VolumeId,
         name: String,
         change: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
+    ) -> Result<Answer, Refused> {
         check_name("volume name", &name)?;
         let volume = self.volumes.live(id)?;
         if volume.name == name {
@@ -35,14 +35,7 @@ impl Metadata {
             .into());
         }
         if volume.state != VolumeState::Ready {
-            let name = volume.name.clone();
-            let state = volume.state.to_string();
-            return Err(Refusal::WrongState {
-                kind: ObjectKind::Volume,
-                name,
-                state,
-            }
-            .into());
+            return Err(Refused::volume(&volume.name, VolumeIs::In(volume.state)));
         }
         if let Some(owner) = volume.session.owner()
             && !volume.is_in_maintenance()

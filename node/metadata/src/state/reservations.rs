@@ -2,6 +2,7 @@
 
 use proto_base::id::{Epoch, VolumeId};
 use proto_base::mutant::{self, Mutant};
+use proto_cluster::check::BadMessage;
 use proto_cluster::cluster::*;
 use serde::{Deserialize, Serialize};
 
@@ -23,7 +24,7 @@ impl Metadata {
         &mut self,
         command: ReservationsCommand,
         change: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
+    ) -> Result<Answer, Refused> {
         let ReservationsCommand::Store {
             volume,
             epoch,
@@ -32,7 +33,7 @@ impl Metadata {
         record
             .reservations
             .check()
-            .map_err(|why| CodedRefusal::invalid("reservation table", why))?;
+            .map_err(|why| BadMessage::new("reservation table", why))?;
         let unchecked = mutant::is(Mutant::StaleReservation);
         let volume = if unchecked {
             self.volumes.get_mut(volume)?
@@ -41,11 +42,7 @@ impl Metadata {
         };
         let current = &mut volume.options.scsi.record;
         if record != *current && current.version.checked_add(1) != Some(record.version) {
-            return Err(CodedRefusal::new(
-                RefusalCode::Outdated,
-                "record version",
-                "does not follow the stored one",
-            ));
+            return Err(Conflict::ReservationsChanged.into());
         }
         change.set(current, record);
         Ok(Answer::Done)

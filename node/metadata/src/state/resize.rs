@@ -32,7 +32,7 @@ impl Metadata {
         &mut self,
         command: ResizeCommand,
         change: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
+    ) -> Result<Answer, Refused> {
         let (ResizeCommand::Request { volume: id, .. }
         | ResizeCommand::Extended { volume: id, .. }) = command;
         let mut volume = self.volumes.live(id)?.clone();
@@ -104,35 +104,27 @@ impl Metadata {
 /// [`Refusal::Invalid`], if the size is smaller than the volume or beyond its limit.
 pub fn check_size(volume: &VolumeInfo, size: u64) -> Result<(), Refusal> {
     let most = MAX_MIRROR_SIZE * volume.stripes() as u64;
-    let why = if size < volume.size && !mutant::is(Mutant::Shrinks) {
-        format!(
-            "{size} bytes is less than the volume's {}, and volumes do not shrink",
-            volume.size
-        )
+    let bad = if size < volume.size && !mutant::is(Mutant::Shrinks) {
+        BadValue::SizeShrinks {
+            size,
+            current: volume.size,
+        }
     } else if !size.is_multiple_of(BLOCK_SIZE) {
-        format!("{size} bytes is not a multiple of {BLOCK_SIZE}")
+        BadValue::SizeUnaligned { size }
     } else if size > most {
-        format!(
-            "a volume of {} mirrors holds at most {} TiB",
-            volume.stripes(),
-            most >> 40
-        )
+        BadValue::SizeAboveStripe {
+            stripes: volume.stripes(),
+            most,
+        }
     } else {
         return Ok(());
     };
-    Err(Refusal::invalid("size", why))
+    Err(Refused::from(bad).stored())
 }
 
-fn request(volume: &mut VolumeInfo, size: u64, absent: Vec<NodeId>) -> Result<(), CodedRefusal> {
+fn request(volume: &mut VolumeInfo, size: u64, absent: Vec<NodeId>) -> Result<(), Refused> {
     if volume.state != VolumeState::Ready {
-        let name = volume.name.clone();
-        let state = volume.state.to_string();
-        return Err(Refusal::WrongState {
-            kind: ObjectKind::Volume,
-            name,
-            state,
-        }
-        .into());
+        return Err(Refused::volume(&volume.name, VolumeIs::In(volume.state)));
     }
     check_size(volume, size)?;
     if volume.resize.target != Some(size) && size != volume.size {

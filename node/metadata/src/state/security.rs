@@ -6,9 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Answer, Change, Metadata};
 use crate::parts::security::Join;
-pub use crate::parts::security::{
-    MAX_ADMINS, MAX_TOKENS, RotationCommand, SecurityState, unknown_token,
-};
+pub use crate::parts::security::{MAX_ADMINS, MAX_TOKENS, RotationCommand, SecurityState};
+pub use crate::released::unknown_token;
 
 /// A change of this part of the metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,7 +51,7 @@ impl Metadata {
         &mut self,
         command: SecurityCommand,
         change: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
+    ) -> Result<Answer, Refused> {
         let allows_lone_witness =
             self.feature_level >= proto_cluster::level::FeatureLevel::LONE_WITNESS;
         let before = self.security.clone();

@@ -20,9 +20,9 @@ impl Metadata {
         take_over: bool,
         verdict: LeaseVerdict,
         change: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
+    ) -> Result<Answer, Refused> {
         if !self.gateways.contains(&gateway) && !is_library_client(&gateway) {
-            return Err(CodedRefusal::not_found(ObjectKind::Gateway, gateway));
+            return Err(Refused::not_found(ObjectKind::Gateway, gateway));
         }
         if self.volumes.kept(volume)?.caretaker() != Some(&gateway) {
             self.volumes.live(volume)?;
@@ -31,12 +31,7 @@ impl Metadata {
         let remote_lease_ms = self.remote_lease_ms(&gateway);
         let volume = self.volumes.get_mut(id)?;
         if volume.state != VolumeState::Ready {
-            return Err(Refusal::WrongState {
-                kind: ObjectKind::Volume,
-                name: volume.name.clone(),
-                state: volume.state.to_string(),
-            }
-            .into());
+            return Err(Refused::volume(&volume.name, VolumeIs::In(volume.state)));
         }
         if is_library_client(&gateway) {
             super::snapshots::check_restored(volume)?;
@@ -49,7 +44,7 @@ impl Metadata {
             .into());
         }
         if let Some(client) = volume
-            .healing
+            .lifecycle
             .claim
             .as_ref()
             .filter(|client| **client != gateway)
@@ -111,11 +106,11 @@ impl Metadata {
         epoch: Epoch,
         clean: bool,
         change: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
+    ) -> Result<Answer, Refused> {
         let volume = self.volumes.owned(volume, epoch)?;
         let id = volume.id;
         let gateway = volume.session.owner().unwrap_or_default().to_owned();
-        volume.healing.claim.take_if(|client| *client == gateway);
+        volume.lifecycle.claim.take_if(|client| *client == gateway);
         change.set(
             &mut volume.session.state,
             SessionState::Closed { gateway, clean },
@@ -129,17 +124,12 @@ impl Metadata {
         volume: VolumeId,
         unix_ms: u64,
         change: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
+    ) -> Result<Answer, Refused> {
         let volume = self.volumes.kept(volume)?;
         let id = volume.id;
         // A forced recovery applies to the regions that are waiting now, and only an open session knows them.
         if volume.session.owner().is_none() {
-            return Err(Refusal::WrongState {
-                kind: ObjectKind::Volume,
-                name: volume.name.clone(),
-                state: "not open at any gateway, so that nothing waits".into(),
-            }
-            .into());
+            return Err(Refused::volume(&volume.name, VolumeIs::NotOpen));
         }
         change.set(
             &mut self.volumes.get_mut(id)?.recover_unix_ms,
@@ -153,7 +143,7 @@ impl Metadata {
         volume: VolumeId,
         epoch: Epoch,
         change: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
+    ) -> Result<Answer, Refused> {
         change.set(
             &mut self.volumes.owned(volume, epoch)?.recover_unix_ms,
             None,
@@ -169,25 +159,19 @@ pub(super) fn change_set(
     members: Vec<ReplicaId>,
     awaited: Vec<ReplicaId>,
     change: &mut Change,
-) -> Result<InSyncSet, CodedRefusal> {
+) -> Result<InSyncSet, Refused> {
     if members.is_empty() {
-        return Err(CodedRefusal::invalid(
-            "set members",
-            "the last one is never removed",
-        ));
+        return Err(Malformed::EmptySet.into());
     }
     if !members.is_sorted_by(|a, b| a < b) || !awaited.is_sorted_by(|a, b| a < b) {
-        return Err(CodedRefusal::invalid(
-            "set members",
-            "are not sorted, or not distinct",
-        ));
+        return Err(Malformed::UnsortedSet.into());
     }
     if awaited.iter().any(|replica| members.contains(replica)) {
-        return Err(CodedRefusal::invalid("set members", "are awaited too"));
+        return Err(Malformed::AwaitedInSet.into());
     }
     let defined = |id: &&ReplicaId| !mirror.replicas.iter().any(|replica| replica.id == **id);
     if let Some(unknown) = members.iter().chain(&awaited).find(defined) {
-        return Err(CodedRefusal::not_found(ObjectKind::Replica, unknown));
+        return Err(Refused::not_found(ObjectKind::Replica, unknown));
     }
     let version = if mutant::is(Mutant::SetKeepsVersion) {
         expected

@@ -116,7 +116,7 @@ impl Metadata {
     #[doc(hidden)]
     pub fn needs_clock(&self) -> bool {
         let is_timed = |volume: &VolumeInfo| {
-            volume.snapshots.schedule.is_some() || volume.snapshots.trash.is_some()
+            volume.snapshots.schedule.is_some() || volume.lifecycle.trash.is_some()
         };
         self.volumes.iter().any(is_timed) || self.catalogues.has_running_lock()
     }
@@ -125,7 +125,7 @@ impl Metadata {
         &mut self,
         command: SnapshotCommand,
         change: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
+    ) -> Result<Answer, Refused> {
         let (answer, now) = match command {
             SnapshotCommand::Change { request, id, now } => {
                 (self.apply_request(request, id, now, change)?, now)
@@ -195,7 +195,7 @@ impl Metadata {
         id: Uuid,
         now: Stamp,
         change: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
+    ) -> Result<Answer, Refused> {
         match request {
             SnapshotRequest::Create(spec) => self.begin_snapshot(&spec, false, id, now, change)?,
             SnapshotRequest::Delete(snapshots) => self.delete_snapshots(&snapshots, now, change)?,
@@ -213,10 +213,10 @@ impl Metadata {
                 return Ok(Answer::Volume(target.volume));
             }
             SnapshotRequest::Clone { .. } => {
-                return Err(CodedRefusal::invalid("clone", "has no placement"));
+                return Err(Malformed::UnplacedClone.into());
             }
             SnapshotRequest::Restore { .. } => {
-                return Err(CodedRefusal::invalid("restore", "has no placement"));
+                return Err(Malformed::UnplacedRestore.into());
             }
             SnapshotRequest::Flatten { volume } => {
                 self.flatten(volume, change)?;
@@ -287,14 +287,11 @@ impl Metadata {
     }
 
     /// A complete snapshot of a volume that has not been deleted.
-    pub(super) fn snapshot(
-        &self,
-        wanted: &SnapshotRef,
-    ) -> Result<(&Layer, &Snapshot), CodedRefusal> {
+    pub(super) fn snapshot(&self, wanted: &SnapshotRef) -> Result<(&Layer, &Snapshot), Refused> {
         self.volumes.live(wanted.volume)?;
         check_name("snapshot name", &wanted.name)?;
         let missing = || {
-            CodedRefusal::not_found(
+            Refused::not_found(
                 ObjectKind::Snapshot,
                 self.full_name(wanted.volume, &wanted.name),
             )
@@ -302,10 +299,7 @@ impl Metadata {
         let catalogue = self.catalogue(wanted.volume).ok_or_else(missing)?;
         let (layer, snapshot) = catalogue.named(&wanted.name).ok_or_else(missing)?;
         if catalogue.is_pending(layer.id()) {
-            return Err(self
-                .snapshot_is(wanted, "still being taken")
-                .because(RefusalCode::Busy)
-                .advising("try again when it is complete", NextStep::Retry));
+            return Err(self.snapshot_is(wanted, SnapshotIs::Pending));
         }
         Ok((layer, snapshot))
     }
@@ -314,13 +308,10 @@ impl Metadata {
     pub(super) fn intact_snapshot(
         &self,
         wanted: &SnapshotRef,
-    ) -> Result<(&Layer, &Snapshot), CodedRefusal> {
+    ) -> Result<(&Layer, &Snapshot), Refused> {
         let found = self.snapshot(wanted)?;
         if found.0.damaged {
-            return Err(self
-                .snapshot_is(wanted, "damaged by a forced recovery")
-                .because(RefusalCode::SnapshotDamaged)
-                .advising("choose another snapshot", NextStep::ChooseSnapshot));
+            return Err(self.snapshot_is(wanted, SnapshotIs::Damaged));
         }
         Ok(found)
     }
@@ -329,64 +320,40 @@ impl Metadata {
         format!("{}@{snapshot}", self.volumes[&volume].name)
     }
 
-    fn snapshot_is(&self, snapshot: &SnapshotRef, state: impl ToString) -> CodedRefusal {
+    fn snapshot_is(&self, snapshot: &SnapshotRef, state: SnapshotIs) -> Refused {
         let name = self.full_name(snapshot.volume, &snapshot.name);
-        Refusal::WrongState {
-            kind: ObjectKind::Snapshot,
-            name,
-            state: state.to_string(),
-        }
-        .into()
+        Refused::Snapshot { name, state }
     }
-}
-
-fn volume_is(volume: &VolumeInfo, state: impl ToString) -> CodedRefusal {
-    Refusal::WrongState {
-        kind: ObjectKind::Volume,
-        name: volume.name.clone(),
-        state: state.to_string(),
-    }
-    .into()
 }
 
 /// Checks that a catalogue that has grown still fits its replicas. The reserve makes every later deletion fit too.
-fn check_size(volume: &VolumeInfo, catalogue: &Catalogue) -> Result<(), CodedRefusal> {
+fn check_size(volume: &VolumeInfo, catalogue: &Catalogue) -> Result<(), Refused> {
     if catalogue.encode().len() + RESERVE + RESERVE_PER_LAYER * catalogue.layers.len()
         <= MAX_CATALOGUE_BYTES
     {
         return Ok(());
     }
-    let why = format!(
-        "its catalogue would exceed {} KiB",
-        MAX_CATALOGUE_BYTES >> 10
-    );
-    Err(CodedRefusal::new(
-        RefusalCode::LimitReached,
-        format!("volume {}", volume.name),
-        why,
-    )
-    .advising(
-        "delete some of its snapshots",
-        NextStep::RemoveSome {
-            objects: Objects::Snapshots,
-        },
-    ))
+    Err(OverLimit::Catalogue {
+        volume: volume.name.clone(),
+        most_bytes: MAX_CATALOGUE_BYTES,
+    }
+    .into())
 }
 
 /// Checks the list of a group's volumes.
-pub(super) fn check_group(volumes: &[VolumeId]) -> Result<(), CodedRefusal> {
+pub(super) fn check_group(volumes: &[VolumeId]) -> Result<(), Refused> {
     if !(1..=MAX_GROUP_VOLUMES).contains(&volumes.len()) {
-        return Err(CodedRefusal::invalid(
-            "volumes",
-            format!("{} is not from 1 to {MAX_GROUP_VOLUMES}", volumes.len()),
-        ));
+        return Err(BadValue::GroupSize {
+            count: volumes.len(),
+        }
+        .into());
     }
     if volumes
         .iter()
         .enumerate()
         .any(|(at, volume)| volumes[..at].contains(volume))
     {
-        return Err(CodedRefusal::invalid("volumes", "a volume is named twice"));
+        return Err(BadValue::VolumeTwiceInGroup.into());
     }
     Ok(())
 }

@@ -33,7 +33,7 @@ impl Metadata {
         snapshots: VolumeSnapshots,
         unix_ms: u64,
         change: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
+    ) -> Result<Answer, Refused> {
         check_spec(&spec)?;
         self.volumes.check_new(id, &spec, self.feature_level)?;
         self.gateways
@@ -87,6 +87,7 @@ impl Metadata {
                 ..spec.options
             },
             snapshots,
+            lifecycle: Default::default(),
         };
         super::options::check(&volume)?;
         self.volumes.insert(volume);
@@ -100,12 +101,13 @@ impl Metadata {
         spec: &VolumeSpec,
         mirrors: &[PlannedMirror],
         is_sparse: bool,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         if mirrors.len() != spec.stripes as usize {
-            return Err(CodedRefusal::invalid(
-                "plan",
-                format!("{} mirrors for {} stripes", mirrors.len(), spec.stripes),
-            ));
+            return Err(Malformed::PlannedStripes {
+                mirrors: mirrors.len(),
+                stripes: spec.stripes,
+            }
+            .into());
         }
         let wanted = spec.replicas as usize;
         let may_degrade = self.feature_level >= FeatureLevel::DEGRADED_CREATION;
@@ -119,10 +121,12 @@ impl Metadata {
         for (index, mirror) in (0..).zip(mirrors) {
             let size = mirror_size(spec, index);
             if mirror.size != size {
-                return Err(CodedRefusal::invalid(
-                    "plan",
-                    format!("mirror {index} has {} of {size} bytes", mirror.size),
-                ));
+                return Err(Malformed::PlannedSize {
+                    index,
+                    planned: mirror.size,
+                    size,
+                }
+                .into());
             }
             let nodes: BTreeSet<_> = mirror.replicas.iter().map(|replica| replica.node).collect();
             if !(fewest..=wanted).contains(&nodes.len())
@@ -136,16 +140,16 @@ impl Metadata {
             }
             for replica in &mirror.replicas {
                 if !ids.insert(replica.id) {
-                    return Err(CodedRefusal::invalid(
-                        "plan",
-                        format!("replica {} twice", replica.id),
-                    ));
+                    return Err(Malformed::PlannedTwice {
+                        replica: replica.id,
+                    }
+                    .into());
                 }
                 let place = format!("{}/{}", replica.node, replica.pool);
                 let left = space
                     .get_mut(&replica.node)
                     .and_then(|pools| pools.get_mut(&replica.pool));
-                let left = left.ok_or(CodedRefusal::not_found(ObjectKind::Pool, &place))?;
+                let left = left.ok_or(Refused::not_found(ObjectKind::Pool, &place))?;
                 if is_sparse
                     && !self
                         .pools
@@ -173,7 +177,7 @@ impl Metadata {
         volume: VolumeId,
         gateway: Option<String>,
         change: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
+    ) -> Result<Answer, Refused> {
         let id = self.volumes.live(volume)?.id;
         self.gateways.require(&gateway)?;
         let volume = self.volumes.get_mut(id)?;
@@ -189,11 +193,13 @@ impl Metadata {
         volume: VolumeId,
         resync_limit: Option<u64>,
         change: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
+    ) -> Result<Answer, Refused> {
         let id = self.volumes.live(volume)?.id;
         if resync_limit.is_some_and(|limit| limit < MIN_RESYNC_LIMIT) {
-            let least = format!("less than {} KiB a second", MIN_RESYNC_LIMIT >> 10);
-            return Err(CodedRefusal::invalid("resync-limit", least));
+            return Err(BadValue::ResyncLimit {
+                least: MIN_RESYNC_LIMIT,
+            }
+            .into());
         }
         change.set(&mut self.volumes.get_mut(id)?.resync_limit, resync_limit);
         Ok(Answer::Volume(id))

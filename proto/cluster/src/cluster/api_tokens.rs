@@ -216,7 +216,7 @@ impl VolumeInfo {
     /// stays for its clones.
     #[doc(hidden)]
     pub fn quota_bytes(&self) -> u64 {
-        let is_free = self.state == VolumeState::Deleting || self.snapshots.reclaimable;
+        let is_free = self.state == VolumeState::Deleting || self.lifecycle.reclaimable;
         if is_free {
             0
         } else {

@@ -19,8 +19,8 @@ pub use self::requests::*;
 pub use self::standby::*;
 pub use self::verification::*;
 use super::{
-    ClusterView, CodedRefusal, NextStep, ObjectKind, Objects, Refusal, RefusalCode, Schedule,
-    SnapshotRef, is_default,
+    ClusterView, Conflict, ObjectKind, OverLimit, Refusal, Refused, Schedule, SnapshotRef,
+    is_default,
 };
 use crate::level::FeatureLevel;
 
@@ -186,7 +186,7 @@ impl Backups {
     ///
     /// # Errors
     /// The name or the location belongs to another repository, or there are too many.
-    pub fn check_repository(&self, name: &str, location: &str) -> Result<(), CodedRefusal> {
+    pub fn check_repository(&self, name: &str, location: &str) -> Result<(), Refused> {
         match self
             .repositories
             .iter()
@@ -198,22 +198,18 @@ impl Backups {
             }
             .into()),
             // Pruning under one name would not see the jobs of the other (B3).
-            Some((known, _)) => Err(CodedRefusal::new(
-                RefusalCode::InUse,
-                location,
-                format!("is already repository {known}"),
-            )),
+            Some((known, _)) => Err(Conflict::LocationIsRepository {
+                location: location.to_owned(),
+                repository: known.clone(),
+            }
+            .into()),
             None if self.repositories.len() >= MAX_REPOSITORIES
                 && !self.repositories.contains_key(name) =>
             {
-                Err(CodedRefusal::new(
-                    RefusalCode::LimitReached,
-                    "repository",
-                    format!("there are {MAX_REPOSITORIES} already"),
-                )
-                .next(NextStep::RemoveSome {
-                    objects: Objects::Repositories,
-                }))
+                Err(OverLimit::Repositories {
+                    most: MAX_REPOSITORIES,
+                }
+                .into())
             }
             None => Ok(()),
         }

@@ -8,7 +8,7 @@ use std::str::FromStr;
 use proto_base::id::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterView, CodedRefusal, Pool, RefusalCode, ReplicaInfo, VolumeInfo};
+use super::{ClusterView, Conflict, Pool, Refused, ReplicaInfo, VolumeInfo};
 
 /// A kind of disk. The fastest sorts first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -173,27 +173,21 @@ impl PoolClasses<'_> {
     /// Checks that enough nodes have a pool of `class` to hold a mirror.
     ///
     /// # Errors
-    /// A refusal with the number of nodes. The state machine stores it, so its text must not change.
-    pub fn require(&self, class: PoolClass, replicas: u32) -> Result<(), CodedRefusal> {
+    /// A refusal with the number of nodes.
+    pub fn require(&self, class: PoolClass, replicas: u32) -> Result<(), Refused> {
         let pools = self.0.iter().filter(|(_, found)| **found == class);
         let nodes = pools
             .map(|((node, _), _)| *node)
             .collect::<BTreeSet<_>>()
             .len();
-        let why = match nodes {
-            _ if class == PoolClass::Auto || nodes >= replicas as usize => return Ok(()),
-            0 => "no pool has this class".to_owned(),
-            _ => format!(
-                "{replicas} replicas need as many nodes with a pool of this class, and there are {nodes}"
-            ),
-        };
-        let why = format!(
-            "{why}; choose a class that `cluster list-pools` shows, or set one with `cluster set-pool`"
-        );
-        Err(CodedRefusal::new(
-            RefusalCode::NoTarget,
-            format!("class {class}"),
-            why,
-        ))
+        if class == PoolClass::Auto || nodes >= replicas as usize {
+            return Ok(());
+        }
+        Err(Conflict::TooFewNodesOfClass {
+            class,
+            replicas,
+            nodes,
+        }
+        .into())
     }
 }

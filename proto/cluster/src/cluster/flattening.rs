@@ -19,7 +19,10 @@ impl VolumeInfo {
         trashed: &[&VolumeInfo],
     ) -> bool {
         let own = &self.snapshots;
-        if !own.is_sparse() || own.origin_damaged || own.hidden || self.state != VolumeState::Ready
+        if !own.is_sparse()
+            || own.origin_damaged
+            || self.lifecycle.hidden
+            || self.state != VolumeState::Ready
         {
             return false;
         }
@@ -35,7 +38,7 @@ impl VolumeInfo {
                 .count()
         };
         let is_last_clone =
-            origin.snapshots.hidden && origin.snapshots.clones as usize == 1 + trashed_clones();
+            origin.lifecycle.hidden && origin.snapshots.clones as usize == 1 + trashed_clones();
         let chain = std::iter::successors(Some(origin), |volume| origin_of(volume));
         is_last_clone
             || (own.count + own.clones > 0 && chain.take(DEEP_ORIGINS).count() == DEEP_ORIGINS)

@@ -293,7 +293,7 @@ pub struct Scrub {
     pub repaired: u64,
 }
 
-/// The work on a volume that does not come from its hosts: maintenance sessions, scrubs and imports.
+/// The work on a volume that does not come from its hosts: maintenance sessions and scrubs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeHealing {
     /// See [`VolumeInfo::caretaker`].
@@ -304,14 +304,6 @@ pub struct VolumeHealing {
     pub scrub: Option<Scrub>,
     /// The last scrub that finished.
     pub last_scrub: Option<Scrub>,
-    /// See [`VolumeInfo::borrower`]. Needs feature level 4.
-    #[doc(hidden)]
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub claim: Option<String>,
-    /// An import has begun to write and has not finished. Needs feature level 4.
-    #[doc(hidden)]
-    #[serde(default, skip_serializing_if = "super::is_default")]
-    pub incomplete: bool,
 }
 
 impl VolumeInfo {

@@ -6,7 +6,8 @@ use std::str::FromStr;
 pub use proto_base::Labels;
 use serde::{Deserialize, Serialize};
 
-use super::{Refusal, VolumeInfo, is_default};
+use super::{BadValue, Refused, VolumeInfo, is_default};
+use crate::check::BadMessage;
 
 /// Most labels of one object. More are refused.
 pub const MAX_LABELS: usize = 32;
@@ -108,24 +109,20 @@ pub fn label_difference(found: &Labels, wanted: &Labels) -> Option<String> {
 /// Checks the labels of one object.
 ///
 /// # Errors
-/// [`Refusal::Invalid`], for a malformed label or an exceeded limit.
-pub fn check_labels(labels: &Labels) -> Result<(), Refusal> {
-    let invalid = |why: String| Refusal::invalid("labels", why);
+/// A label is malformed, or a limit is exceeded.
+pub fn check_labels(labels: &Labels) -> Result<(), Refused> {
     if labels.len() > MAX_LABELS {
-        return Err(invalid(format!(
-            "there would be {}, at most {MAX_LABELS} are allowed",
-            labels.len()
-        )));
+        return Err(BadValue::LabelCount {
+            count: labels.len(),
+        }
+        .into());
     }
-    labels
-        .iter()
-        .try_for_each(|(key, value)| check_label(key, value))
-        .map_err(invalid)?;
+    for (key, value) in labels {
+        check_label(key, value).map_err(|why| BadMessage::new("labels", why))?;
+    }
     let bytes = label_bytes(labels);
     if bytes > MAX_LABEL_BYTES {
-        return Err(invalid(format!(
-            "the keys and values would have {bytes} bytes, at most {MAX_LABEL_BYTES} are allowed"
-        )));
+        return Err(BadValue::LabelBytes { bytes }.into());
     }
     Ok(())
 }

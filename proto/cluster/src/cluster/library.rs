@@ -22,13 +22,13 @@ impl VolumeInfo {
     /// client closes the volume or stops renewing its lease.
     #[doc(hidden)]
     pub fn borrower(&self) -> Option<&str> {
-        self.healing.claim.as_deref()
+        self.lifecycle.claim.as_deref()
     }
 
     /// Whether an import has begun to write and has not finished. No gateway offers such a volume to hosts.
     #[doc(hidden)]
     pub fn is_incomplete(&self) -> bool {
-        self.healing.incomplete
+        self.lifecycle.import_incomplete
     }
 
     /// Whether the gateways keep the volume from hosts, even if it is exported.

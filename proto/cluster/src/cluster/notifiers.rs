@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::events::words;
-use super::{ClusterView, CodedRefusal};
+use super::{BadValue, ClusterView, Refused};
+use crate::check::BadMessage;
 use crate::check::check_name;
 
 /// A further notifier is refused.
@@ -143,27 +144,20 @@ pub struct NotifierSpec {
 impl NotifierSpec {
     /// # Errors
     /// The first invalid setting.
-    pub fn check(&self) -> Result<(), CodedRefusal> {
-        check_name("notifier name", &self.name)
-            .map_err(|bad| CodedRefusal::invalid(bad.field, bad.why))?;
+    pub fn check(&self) -> Result<(), Refused> {
+        check_name("notifier name", &self.name)?;
         if let NotifierTarget::Webhook { url, .. } = &self.target {
             url.parse()
-                .map_err(|why| CodedRefusal::invalid("the webhook's URL", why))?;
+                .map_err(|why| BadMessage::new("the webhook's URL", why))?;
         }
         if !NOTIFIER_DELAYS_MS.contains(&self.delay_ms) {
-            return Err(CodedRefusal::invalid(
-                "the delay",
-                "must be from 3 seconds to 1 hour",
-            ));
+            return Err(BadValue::NotifierDelay.into());
         }
         if self
             .heartbeat_ms
             .is_some_and(|ms| !NOTIFIER_HEARTBEATS_MS.contains(&ms))
         {
-            return Err(CodedRefusal::invalid(
-                "the heartbeat",
-                "must be from 1 second to 7 days",
-            ));
+            return Err(BadValue::NotifierHeartbeat.into());
         }
         Ok(())
     }
@@ -366,7 +360,7 @@ mod tests {
             "http://a/ SECRET",
             &long,
         ] {
-            let refusal = spec(url).check().unwrap_err().cause();
+            let refusal = spec(url).check().unwrap_err().explain().cause();
             assert!(
                 refusal.contains("URL") && !refusal.contains("SECRET"),
                 "{refusal}"

@@ -7,7 +7,7 @@ use std::time::Duration;
 use proto_base::id::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::{Member, Refusal, Role};
+use super::{BadValue, Member, Refusal, Refused, Role};
 use crate::check::check_name;
 use crate::wall_clock;
 
@@ -190,16 +190,10 @@ impl TokenSpec {
     /// [`Refusal::Invalid`] for a value outside its range.
     pub fn check(&self) -> Result<(), Refusal> {
         if !(1..=Self::MAX_USES).contains(&self.uses) {
-            return Err(Refusal::invalid(
-                "token uses",
-                format!("must be from 1 to {}", Self::MAX_USES),
-            ));
+            return Err(Refused::from(BadValue::JoinTokenUses).stored());
         }
         if !(Duration::from_secs(1)..=Self::MAX_TTL).contains(&self.ttl) {
-            return Err(Refusal::invalid(
-                "token lifetime",
-                "must be from 1 second to 365 days",
-            ));
+            return Err(Refused::from(BadValue::JoinTokenLifetime).stored());
         }
         Ok(())
     }

@@ -9,7 +9,7 @@ use proto_base::id::VolumeId;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{CodedRefusal, Labels, NextStep, OptionsChange, RequestSetting, is_default};
+use super::{BadValue, Labels, OptionsChange, Refused, is_default};
 
 /// Most frozen layers in a cluster. A further snapshot is refused.
 pub const MAX_CLUSTER_SNAPSHOTS: usize = 32_768;
@@ -23,8 +23,7 @@ pub const MAX_HOLD_MS: u32 = 5_000;
 pub const PENDING_TIMEOUT_MS: u64 = 30_000;
 
 /// A summary of a volume's catalogue, and its schedule. The default is that of a volume that has never had either.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VolumeSnapshots {
     /// The catalogue's version.
     pub catalogue: u64,
@@ -39,47 +38,21 @@ pub struct VolumeSnapshots {
     pub layers: u32,
     /// The volumes whose origin is one of its layers.
     pub clones: u32,
-    #[serde(skip_serializing_if = "is_default")]
     pub origin: Option<Origin>,
     /// Set while the origin is a backup.
-    #[serde(skip_serializing_if = "is_default")]
     pub restore: Option<Box<LiveRestore>>,
     /// A forced recovery has damaged the origin's layer.
-    #[serde(skip_serializing_if = "is_default")]
     pub origin_damaged: bool,
-    #[serde(skip_serializing_if = "is_default")]
     pub pending: Option<Pending>,
     /// The last pending change, if it was cancelled.
-    #[serde(skip_serializing_if = "is_default")]
     pub failure: Option<CancelledChange>,
-    #[serde(skip_serializing_if = "is_default")]
     pub schedule: Option<VolumeSchedule>,
-    /// Its user has deleted the volume, and it stays in the trash or for its clones (S9). It was renamed, which freed its name.
-    #[serde(skip_serializing_if = "is_default")]
-    pub hidden: bool,
-    /// Set while the hidden volume is in the trash.
-    #[serde(skip_serializing_if = "is_default")]
-    pub trash: Option<Box<super::TrashEntry>>,
-    /// The volume would be gone without the trash, so it counts against no pool and no quota. Its tombstone keeps the mark.
-    #[serde(skip_serializing_if = "is_default")]
-    pub reclaimable: bool,
-    /// It was purged from the trash early, to make room.
-    #[serde(skip_serializing_if = "is_default")]
-    pub evicted: bool,
-    /// It cannot be deleted, rolled back or overwritten.
-    #[serde(skip_serializing_if = "is_default")]
-    pub protected: bool,
 }
 
 impl VolumeSnapshots {
     /// Whether the volume has work that only a session's owner can do.
     pub fn needs_owner(&self) -> bool {
         self.pending.is_some() || self.stored < self.catalogue || self.is_flattening()
-    }
-
-    /// Whether the volume is deleted for good, and stays only because clones read from it.
-    pub fn is_only_for_clones(&self) -> bool {
-        self.hidden && self.trash.is_none()
     }
 
     pub fn is_flattening(&self) -> bool {
@@ -168,12 +141,9 @@ impl Schedule {
 
     /// # Errors
     /// If the interval is out of range, or the rules keep nothing or too much.
-    pub fn check(&self) -> Result<(), CodedRefusal> {
+    pub fn check(&self) -> Result<(), Refused> {
         if !(Self::MIN_EVERY_MS..=Self::MAX_EVERY_MS).contains(&self.every_ms) {
-            return Err(CodedRefusal::bad_setting(
-                RequestSetting::Interval,
-                "must be from 10 seconds to 366 days",
-            ));
+            return Err(BadValue::ScheduleInterval.into());
         }
         let rules = [
             self.keep_last,
@@ -181,21 +151,10 @@ impl Schedule {
             self.keep_daily,
             self.keep_weekly,
         ];
-        let setting = RequestSetting::Retention;
+
         match rules.into_iter().map(u64::from).sum::<u64>() {
-            0 => Err(
-                CodedRefusal::bad_setting(setting, "keeps nothing").advising(
-                    "give --keep-last, --keep-hourly, --keep-daily or --keep-weekly",
-                    NextStep::CorrectSetting { setting },
-                ),
-            ),
-            kept if kept > Self::MAX_KEPT => {
-                let why = format!(
-                    "keeps {kept} snapshots, at most {} are allowed",
-                    Self::MAX_KEPT
-                );
-                Err(CodedRefusal::bad_setting(setting, why))
-            }
+            0 => Err(BadValue::KeepsNothing.into()),
+            kept if kept > Self::MAX_KEPT => Err(BadValue::KeepsTooMany { kept }.into()),
             _ => Ok(()),
         }
     }
@@ -208,13 +167,12 @@ const MAX_LOCK_MS: u64 = 36_525 * 24 * 3_600_000;
 ///
 /// # Errors
 /// It has passed, or is too far away.
-pub fn check_lock_time(until_unix_ms: u64, now_unix_ms: u64) -> Result<(), CodedRefusal> {
+pub fn check_lock_time(until_unix_ms: u64, now_unix_ms: u64) -> Result<(), Refused> {
     if (1..=MAX_LOCK_MS).contains(&until_unix_ms.saturating_sub(now_unix_ms)) {
         return Ok(());
     }
-    let now = crate::wall_clock::utc(now_unix_ms);
-    let why = format!("must be within the next 100 years, and the leader's clock shows {now}");
-    Err(CodedRefusal::bad_setting(RequestSetting::LockEnd, why))
+
+    Err(BadValue::LockEnd { now_unix_ms }.into())
 }
 
 /// A volume's schedule and its progress. All times are the leader's wall clock.

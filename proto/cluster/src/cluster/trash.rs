@@ -3,9 +3,7 @@
 use proto_base::id::VolumeId;
 use serde::{Deserialize, Serialize};
 
-use super::{
-    ClusterView, CodedRefusal, NextStep, ObjectKind, RefusalCode, VolumeInfo, VolumeState,
-};
+use super::{ClusterView, Refused, VolumeInfo, VolumeIs, VolumeState};
 use crate::level::FeatureLevel;
 
 /// The key of the setting that holds [`ClusterView::trash_ms`].
@@ -77,7 +75,7 @@ pub fn trash_among<'a>(
 ) -> Vec<(&'a VolumeInfo, &'a TrashEntry)> {
     let mut entries: Vec<(&VolumeInfo, &TrashEntry)> = volumes
         .into_iter()
-        .filter_map(|volume| Some((volume, volume.snapshots.trash.as_deref()?)))
+        .filter_map(|volume| Some((volume, volume.lifecycle.trash.as_deref()?)))
         .collect();
     entries.sort_by_key(|(_, entry)| entry.sequence);
     entries
@@ -124,7 +122,7 @@ impl VolumeInfo {
 
     /// Whether the volume is ready, and anything but the trash needs it.
     pub fn is_needed(&self) -> bool {
-        self.state == VolumeState::Ready && !self.snapshots.reclaimable
+        self.state == VolumeState::Ready && !self.lifecycle.reclaimable
     }
 
     /// Whether Kubernetes has deleted the volume, which goes to the trash only with its last snapshot.
@@ -134,19 +132,10 @@ impl VolumeInfo {
 
     /// # Errors
     /// If the volume must not be deleted, rolled back or overwritten.
-    pub fn check_unprotected(&self) -> Result<(), CodedRefusal> {
-        if !self.snapshots.protected {
+    pub fn check_unprotected(&self) -> Result<(), Refused> {
+        if !self.lifecycle.protected {
             return Ok(());
         }
-        let name = &self.name;
-        let state = "protected from deletion, rollback and overwriting";
-        Err(
-            CodedRefusal::state(RefusalCode::Protected, ObjectKind::Volume, name, state).advising(
-                format!("`cluster set-volume {name} --protect off` lifts that"),
-                NextStep::Unprotect {
-                    volume: name.clone(),
-                },
-            ),
-        )
+        Err(Refused::volume(&self.name, VolumeIs::Protected))
     }
 }

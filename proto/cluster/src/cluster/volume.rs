@@ -5,6 +5,7 @@ use std::fmt;
 use proto_base::id::{Epoch, MirrorId, NodeId, ReplicaId, SetVersion, VolumeId};
 use serde::{Deserialize, Serialize};
 
+use super::stored_volume::StoredVolume;
 use super::{MirrorHealing, VolumeAccess, VolumeHealing, is_default};
 
 /// One copy of one mirror.
@@ -117,6 +118,7 @@ impl VolumeSession {
 
 /// A volume with its mirrors and session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredVolume", into = "StoredVolume")]
 pub struct VolumeInfo {
     /// The volume's id.
     pub id: VolumeId,
@@ -147,28 +149,26 @@ pub struct VolumeInfo {
     /// When it was created.
     pub created_unix_ms: u64,
     /// The initiators that may log in.
-    #[serde(default, skip_serializing_if = "is_default")]
     pub access: VolumeAccess,
     /// Its maintenance session and scrubs.
-    #[serde(default, skip_serializing_if = "is_default")]
     pub healing: VolumeHealing,
     /// The state of its growth.
-    #[serde(default, skip_serializing_if = "is_default")]
     pub resize: super::VolumeResize,
     /// Limits, encryption and other options.
-    #[serde(default, skip_serializing_if = "is_default")]
     pub options: super::VolumeOptions,
     /// Its snapshots, origin and schedule. Needs feature level 4.
     #[doc(hidden)]
-    #[serde(default, skip_serializing_if = "is_default")]
     pub snapshots: super::VolumeSnapshots,
+    /// Protection, the trash, and use by a library client. Needs feature level 4.
+    #[doc(hidden)]
+    pub lifecycle: super::Lifecycle,
 }
 
 impl VolumeInfo {
     /// Whether its user has deleted it. It is then a tombstone, or stays hidden for its clones.
     #[doc(hidden)]
     pub fn is_deleted(&self) -> bool {
-        self.state == VolumeState::Deleting || self.snapshots.hidden
+        self.state == VolumeState::Deleting || self.lifecycle.hidden
     }
     /// The fewest replicas with which a mirror of a new volume starts, while nodes are down.
     #[doc(hidden)]

@@ -233,8 +233,6 @@ impl From<pb::VolumeHealing> for VolumeHealing {
             maintenance_epoch: pb.maintenance_epoch.map(Epoch),
             scrub: pb.scrub.map(Into::into),
             last_scrub: pb.last_scrub.map(Into::into),
-            claim: filled(pb.claim),
-            incomplete: pb.incomplete,
         }
     }
 }
@@ -250,8 +248,9 @@ impl From<VolumeHealing> for pb::VolumeHealing {
             maintenance_epoch: healing.maintenance_epoch.map(|epoch| epoch.0),
             scrub: healing.scrub.map(Into::into),
             last_scrub: healing.last_scrub.map(Into::into),
-            claim: healing.claim.unwrap_or_default(),
-            incomplete: healing.incomplete,
+            // The volume's conversion fills these in from its life cycle.
+            claim: String::new(),
+            incomplete: false,
         }
     }
 }

@@ -2,15 +2,15 @@
 
 use super::*;
 
-pub(super) fn read_summary(bytes: &[u8]) -> Checked<VolumeSnapshots> {
+pub(super) fn read_summary(bytes: &[u8]) -> Checked<SnapshotDocument> {
     if bytes.is_empty() {
-        Ok(VolumeSnapshots::default())
+        Ok(SnapshotDocument::default())
     } else {
-        VolumeSnapshots::from_document("snapshots", bytes)
+        SnapshotDocument::from_document("snapshots", bytes)
     }
 }
 
-pub(super) fn write_summary(summary: &VolumeSnapshots) -> Vec<u8> {
+pub(super) fn write_summary(summary: &SnapshotDocument) -> Vec<u8> {
     if is_default(summary) {
         Vec::new()
     } else {

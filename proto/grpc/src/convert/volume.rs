@@ -112,6 +112,10 @@ impl TryFrom<pb::Volume> for VolumeInfo {
     type Error = BadMessage;
     fn try_from(pb: pb::Volume) -> Checked<Self> {
         let state = pb.state().try_into()?;
+        let mut healing = pb.healing.unwrap_or_default();
+        let claim = filled(std::mem::take(&mut healing.claim));
+        let (snapshots, lifecycle) =
+            snapshots::read_summary(&pb.snapshots)?.split(claim, healing.incomplete);
         Ok(Self {
             id: volume_id("volume id", &pb.id)?,
             name: pb.name,
@@ -128,15 +132,21 @@ impl TryFrom<pb::Volume> for VolumeInfo {
             resync_limit: present(pb.resync_limit),
             resize: pb.resize.unwrap_or_default().try_into()?,
             options: optional(pb.options)?,
-            snapshots: snapshots::read_summary(&pb.snapshots)?,
+            snapshots,
+            lifecycle,
             created_unix_ms: pb.created_unix_ms,
             access: pb.access.unwrap_or_default().try_into()?,
-            healing: pb.healing.unwrap_or_default().into(),
+            healing: healing.into(),
         })
     }
 }
 impl From<VolumeInfo> for pb::Volume {
     fn from(v: VolumeInfo) -> Self {
+        let healing = pb::VolumeHealing {
+            claim: v.lifecycle.claim.clone().unwrap_or_default(),
+            incomplete: v.lifecycle.import_incomplete,
+            ..v.healing.into()
+        };
         let mut pb = Self {
             id: v.id.into(),
             name: v.name,
@@ -153,10 +163,10 @@ impl From<VolumeInfo> for pb::Volume {
             resync_limit: v.resync_limit.unwrap_or(0),
             resize: (v.resize != VolumeResize::default()).then(|| v.resize.into()),
             options: unless_default(v.options),
-            snapshots: snapshots::write_summary(&v.snapshots),
+            snapshots: snapshots::write_summary(&SnapshotDocument::new(v.snapshots, v.lifecycle)),
             created_unix_ms: v.created_unix_ms,
             access: Some(v.access.into()),
-            healing: Some(v.healing.into()),
+            healing: Some(healing),
         };
         pb.set_state(v.state.into());
         pb

@@ -1,8 +1,7 @@
 //! Decides which peers are admitted. There is no I/O.
 
 use proto_cluster::cluster::{
-    CaRotation, ClusterView, CodedRefusal, NextStep, Principal, Refusal, RefusalCode, Revocation,
-    TlsMode,
+    CaRotation, ClusterView, Principal, Refused, Revocation, SecurityRefusal, TlsMode,
 };
 use proto_cluster::wall_clock::MAX_CLOCK_SKEW_MS;
 
@@ -147,46 +146,23 @@ impl Roster {
 /// Compares the clock of `host` with the issuing node's.
 ///
 /// # Errors
-/// [`Refusal::Invalid`] if they differ by more than [`MAX_CLOCK_SKEW_MS`].
-pub fn check_clock(
+/// A refusal if they differ by more than [`MAX_CLOCK_SKEW_MS`].
+pub fn compare_clocks(
     host: &str,
     host_unix_ms: u64,
     node: &str,
     node_unix_ms: u64,
-) -> Result<(), Refusal> {
-    Ok(check_clock_coded(host, host_unix_ms, node, node_unix_ms)?)
-}
-
-/// Like [`check_clock`], with the code and the next step.
-pub fn check_clock_coded(
-    host: &str,
-    host_unix_ms: u64,
-    node: &str,
-    node_unix_ms: u64,
-) -> Result<(), CodedRefusal> {
-    let skew_ms = host_unix_ms.abs_diff(node_unix_ms);
-    if skew_ms <= MAX_CLOCK_SKEW_MS {
+) -> Result<(), Refused> {
+    if host_unix_ms.abs_diff(node_unix_ms) <= MAX_CLOCK_SKEW_MS {
         return Ok(());
     }
-    let skew = match skew_ms / 60_000 {
-        minutes @ ..120 => format!("{minutes} minutes"),
-        minutes @ ..2880 => format!("{} hours", minutes / 60),
-        minutes => format!("{} days", minutes / 1440),
-    };
-    let direction = if host_unix_ms > node_unix_ms {
-        "ahead of"
-    } else {
-        "behind"
-    };
-    let why = format!(
-        "the clock of {host} is {skew} {direction} that of {node}, and at most 5 minutes are allowed"
-    );
-    Err(
-        CodedRefusal::new(RefusalCode::ClockSkew, "clock", why).advising(
-            "correct the clock, for example with `timedatectl set-ntp true`",
-            NextStep::SetClock,
-        ),
-    )
+    Err(SecurityRefusal::ClockSkew {
+        host: host.to_owned(),
+        host_unix_ms,
+        node: node.to_owned(),
+        node_unix_ms,
+    }
+    .into())
 }
 
 #[cfg(test)]
@@ -274,8 +250,8 @@ mod tests {
 
     #[test]
     fn clock_error_gives_the_size_and_direction() {
-        assert_eq!(check_clock("a", 0, "b", MAX_CLOCK_SKEW_MS), Ok(()));
-        let error = check_clock("a", 0, "b", 3 * 86_400_000)
+        assert_eq!(compare_clocks("a", 0, "b", MAX_CLOCK_SKEW_MS), Ok(()));
+        let error = compare_clocks("a", 0, "b", 3 * 86_400_000)
             .unwrap_err()
             .to_string();
         assert!(

@@ -8,7 +8,7 @@ use std::fmt;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use proto_cluster::cluster::{ApiToken, ApiTokenState, ClusterView, CodedRefusal};
+use proto_cluster::cluster::{ApiToken, ApiTokenState, ClusterView, Refused, TokenDenial};
 use tonic::metadata::{MetadataMap, MetadataValue};
 
 use super::{Hash, random, sha256};
@@ -55,12 +55,12 @@ impl ApiCredential {
     /// The valid token with this credential, in a member's own view.
     ///
     /// # Errors
-    /// [`CodedRefusal::token_denied`].
+    /// A [`TokenDenial`].
     pub fn authenticate<'a>(
         &self,
         view: &'a ClusterView,
         now_unix_ms: u64,
-    ) -> Result<&'a ApiToken, CodedRefusal> {
+    ) -> Result<&'a ApiToken, Refused> {
         let hash = self.hash();
         let found = view
             .security
@@ -69,15 +69,15 @@ impl ApiCredential {
             .find(|token| token.hash == hash);
         let why = match found.map(|token| (token, token.state(now_unix_ms))) {
             Some((token, ApiTokenState::Valid)) => return Ok(token),
-            Some((token, ApiTokenState::Expired)) => {
-                format!("API token {} has expired", token.name)
-            }
-            Some((token, ApiTokenState::Revoked)) => {
-                format!("API token {} was revoked", token.name)
-            }
-            None => "the API token is unknown, or was revoked".to_owned(),
+            Some((token, ApiTokenState::Expired)) => TokenDenial::Expired {
+                token: token.name.clone(),
+            },
+            Some((token, ApiTokenState::Revoked)) => TokenDenial::Revoked {
+                token: token.name.clone(),
+            },
+            None => TokenDenial::Unknown,
         };
-        Err(CodedRefusal::token_denied(why))
+        Err(why.into())
     }
 }
 

@@ -12,13 +12,17 @@
 //! - `api_token`, `token_policy`: the secret of an API token, and the methods that each role may call;
 //! - `seal`: encrypts secrets that raft stores;
 //! - `stream`: handshakes on TCP connections;
+//! - `dial`: the timeouts of a channel;
 //! - `grpc`: tonic's connector, acceptor and authorisation layer, renewal and tunnels.
 
 mod admission;
+#[cfg(feature = "grpc")]
 mod api_token;
 mod authority;
 mod credentials;
+mod dial;
 mod endorsement;
+#[cfg(feature = "grpc")]
 mod grpc;
 mod handle;
 mod identity;
@@ -31,6 +35,7 @@ mod stream;
 mod tests;
 mod token;
 #[doc(hidden)]
+#[cfg(feature = "grpc")]
 pub mod token_policy;
 mod verifier;
 
@@ -40,19 +45,23 @@ pub use proto_cluster::wall_clock::MAX_CLOCK_SKEW_MS;
 use proto_cluster::wall_clock::date_time;
 pub use proto_frame::tls::Stream;
 
+pub use self::admission::Denied;
 #[doc(hidden)]
-pub use self::admission::check_clock_coded;
-pub use self::admission::{Denied, check_clock};
+pub use self::admission::compare_clocks;
 #[doc(hidden)]
+#[cfg(feature = "grpc")]
 pub use self::api_token::ApiCredential;
 pub use self::authority::{Authority, LIFETIME_MS, Pending, RENEW_AFTER_MS};
 pub use self::credentials::{CredentialDir, CredentialError, identity_in};
-pub use self::grpc::{Dial, GuardLayer, Incoming, caller, denial, describe, is_removal, tunnel};
+pub use self::dial::Dial;
+#[cfg(feature = "grpc")]
+pub use self::grpc::{GuardLayer, Incoming, caller, denial, describe, is_removal, tunnel};
 pub use self::handle::Tls;
 pub use self::identity::{Expect, Identity, Peer};
 pub use self::seal::Keyring;
 pub use self::stream::{HANDSHAKE_BYTE, TlsError, server_name};
 pub use self::token::{BadToken, Token};
+pub use crate::released::check_clock;
 
 /// A SHA-256 hash.
 pub type Hash = [u8; 32];

@@ -1,6 +1,7 @@
 //! Certificates for the dashboard's HTTPS server. They name hosts and no identity, so no daemon accepts one from a peer.
 
-use proto_cluster::cluster::CodedRefusal;
+use proto_cluster::check::BadMessage;
+use proto_cluster::cluster::{BadValue, Malformed, Refused};
 use rcgen::{ExtendedKeyUsagePurpose, IsCa, KeyUsagePurpose, SanType, SubjectPublicKeyInfo};
 use rustls::pki_types::ServerName;
 
@@ -22,15 +23,18 @@ impl Authority {
         names: &[String],
         public_key: &[u8],
         unix_ms: u64,
-    ) -> Result<Vec<u8>, CodedRefusal> {
+    ) -> Result<Vec<u8>, Refused> {
         if !(1..=MAX_NAMES).contains(&names.len()) {
-            return Err(invalid(format!(
-                "it needs 1 to {MAX_NAMES} names, not {}",
-                names.len()
-            )));
+            return Err(BadValue::ServerNameCount {
+                count: names.len(),
+                most: MAX_NAMES,
+            }
+            .into());
         }
-        let key = SubjectPublicKeyInfo::from_der(public_key)
-            .map_err(|error| invalid(format!("invalid key: {error}")))?;
+        let key =
+            SubjectPublicKeyInfo::from_der(public_key).map_err(|error| Malformed::ServerKey {
+                error: error.to_string(),
+            })?;
         let mut params = parameters("md99 dashboard", unix_ms, LIFETIME_MS);
         params.subject_alt_names = names
             .iter()
@@ -48,11 +52,11 @@ impl Authority {
     }
 }
 
-fn invalid(why: impl ToString) -> CodedRefusal {
-    CodedRefusal::invalid("certificate", why)
+fn invalid(why: impl ToString) -> Refused {
+    BadMessage::new("certificate", why).into()
 }
 
-fn alternative_name(name: &str) -> Result<SanType, CodedRefusal> {
+fn alternative_name(name: &str) -> Result<SanType, Refused> {
     let host = || {
         ServerName::try_from(name)
             .ok()
@@ -61,9 +65,10 @@ fn alternative_name(name: &str) -> Result<SanType, CodedRefusal> {
     };
     let found = name.parse().ok().map(SanType::IpAddress).or_else(host);
     found.ok_or_else(|| {
-        invalid(format!(
-            "{name:.64} is neither a host name nor an IP address"
-        ))
+        BadValue::ServerName {
+            name: name.to_owned(),
+        }
+        .into()
     })
 }
 

@@ -5,14 +5,14 @@
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use proto_cluster::cluster::{ApiRole, ApiToken, CodedRefusal};
+use proto_cluster::cluster::{ApiRole, ApiToken, TokenDenial};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service, http};
 use tonic::metadata::MetadataMap;
 
 use super::api_token::{ApiCredential, HEADER};
-use crate::status::coded_status;
+use crate::status::to_status;
 
 /// Any token may call these. Each handler leaves out what the token may not see.
 const READS: &[&str] = &[
@@ -129,11 +129,12 @@ where
             };
             if !allows(token.role, request.uri().path()) {
                 let method = request.uri().path().rsplit('/').next().unwrap_or_default();
-                let why = format!(
-                    "API token {} has the role {}, which may not call {method:.64}",
-                    token.name, token.role
-                );
-                return Ok(coded_status(CodedRefusal::token_denied(why)).into_http());
+                return Ok(to_status(TokenDenial::Method {
+                    token: token.name.clone(),
+                    role: token.role,
+                    method: method.to_owned(),
+                })
+                .into_http());
             }
             request.extensions_mut().insert(Arc::new(token));
             inner.call(request).await

@@ -328,7 +328,7 @@ impl Model {
                 .committed
                 .volumes
                 .get(&volume)
-                .is_some_and(|v| v.snapshots.hidden)
+                .is_some_and(|v| v.lifecycle.hidden)
     }
 
     /// The volumes that an operator sees and can use.
@@ -336,7 +336,7 @@ impl Model {
         self.committed
             .volumes
             .values()
-            .filter(|volume| volume.state == VolumeState::Ready && !volume.snapshots.hidden)
+            .filter(|volume| volume.state == VolumeState::Ready && !volume.lifecycle.hidden)
     }
 
     /// The completed snapshots that an operator sees.

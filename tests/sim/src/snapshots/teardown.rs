@@ -72,20 +72,14 @@ impl World {
                 step(self);
             }
         }
-        let volumes = |w: &Self| {
-            w.model
-                .committed()
-                .volumes
-                .values()
-                .map(|it| it.snapshots.clone())
-                .collect::<Vec<_>>()
-        };
+
         self.await_that(
             Checker::Areas,
             "a deleted volume stays without a clone",
             |w| {
-                volumes(w).iter().any(|it| it.origin.is_some())
-                    || !volumes(w).iter().any(|it| it.hidden)
+                let volumes = &w.model.committed().volumes;
+                volumes.values().any(|it| it.snapshots.origin.is_some())
+                    || !volumes.values().any(|it| it.lifecycle.hidden)
             },
         );
     }

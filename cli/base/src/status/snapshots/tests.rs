@@ -258,8 +258,8 @@ fn a_caretaker_that_is_opening_is_healthy_unless_it_takes_long() {
 fn a_volume_that_is_kept_for_its_clones_is_not_counted_as_a_volume() {
     let mut status = status();
     close(&mut status);
+    status.view.volumes[0].lifecycle.hidden = true;
     status.view.volumes[0].snapshots = VolumeSnapshots {
-        hidden: true,
         layers: 1,
         clones: 2,
         ..Default::default()

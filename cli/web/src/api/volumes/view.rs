@@ -61,7 +61,7 @@ pub(super) fn describe(status: &ClusterStatus, volume: &VolumeInfo) -> Volume {
         block_size_bytes: scsi.block_bytes(),
         read_only: *read_only,
         encrypted: encryption.is_encrypted(),
-        protected: volume.snapshots.protected,
+        protected: volume.lifecycle.protected,
         gateway: volume.export.clone(),
         pinned: volume.export.is_some() && volume.snapshots.restore.is_some()
             || volume.gateways().any(|gateway| view.is_remote(gateway)),

@@ -47,11 +47,7 @@ pub fn find_job<'a>(view: &'a ClusterView, id: &str) -> Result<&'a BackupJob> {
 /// Refuses a limit before anything has been done for its job.
 pub(super) fn check_limit(limit: Option<u64>) -> Result {
     if limit.is_some_and(|limit| limit < MIN_JOB_LIMIT) {
-        let why = format!("must be at least {} KiB a second", MIN_JOB_LIMIT >> 10);
-        return Err(Error::usage(CodedRefusal::bad_setting(
-            RequestSetting::JobLimit,
-            why,
-        )));
+        return Err(Error::usage(BadValue::UnsentJobLimit.into()));
     }
     Ok(())
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use proto_base::id::VolumeId;
 use proto_cluster::cluster::{ClusterStatus, Principal, ReplicaCondition, TlsMode};
 use proto_cluster::level::FeatureLevel;
-use proto_tls::tls::{CredentialError, check_clock, unix_ms};
+use proto_tls::tls::{CredentialError, compare_clocks, unix_ms};
 use tokio::time::Instant;
 
 use self::daemon::{Daemon, daemons, is_unfinished, wait_for_ca_key};
@@ -251,7 +251,7 @@ fn choose_issuer(daemons: &[Daemon]) -> Result<usize> {
         .iter()
         .map(|daemon| (daemon.name.as_str(), daemon.unix_ms()));
     for (name, clock) in clocks.chain([("this host", unix_ms())]) {
-        check_clock(name, clock, &node.name, node.unix_ms())
+        compare_clocks(name, clock, &node.name, node.unix_ms())
             .map_err(|refusal| ErrorKind::Failed.error(refusal.to_string()))?;
     }
     if let Some(other) = daemons

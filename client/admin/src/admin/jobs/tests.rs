@@ -197,12 +197,12 @@ fn change_of_the_replica_count_names_the_command_that_reverses_it() {
 #[test]
 fn import_runs_while_it_borrows_its_volume_and_waits_afterwards() {
     let mut status = cluster(&[]);
-    status.view.volumes[0].healing.claim = Some("cluster.7@host".into());
+    status.view.volumes[0].lifecycle.claim = Some("cluster.7@host".into());
     assert!(
         listed(&status).is_empty(),
         "a program that only reads is no import"
     );
-    status.view.volumes[0].healing.incomplete = true;
+    status.view.volumes[0].lifecycle.import_incomplete = true;
     assert_eq!(listed(&status), ["import:tank running"]);
     assert!(
         refusal(&status, "import:tank")
@@ -210,7 +210,7 @@ fn import_runs_while_it_borrows_its_volume_and_waits_afterwards() {
             .unwrap()
             .contains("cluster.7@host")
     );
-    status.view.volumes[0].healing.claim = None;
+    status.view.volumes[0].lifecycle.claim = None;
     assert_eq!(listed(&status), ["import:tank waiting"]);
     assert_eq!(
         refusal(&status, "import:tank").step,
@@ -227,7 +227,7 @@ fn import_runs_while_it_borrows_its_volume_and_waits_afterwards() {
 fn volume_that_a_repository_job_has_left_incomplete_is_no_import() {
     for state in [JobState::Running, JobState::Failed] {
         let mut status = cluster(&[]);
-        status.view.volumes[0].healing.incomplete = true;
+        status.view.volumes[0].lifecycle.import_incomplete = true;
         let volumes = vec![status.view.volumes[0].id];
         submit(&mut status, JobWork::Follow { volumes }, state);
         assert!(

@@ -169,7 +169,7 @@ impl<'a> Caretakers<'a> {
 
 /// Whether no running process owns the volume, and no gateway is about to open it.
 fn needs_stand_in(status: &ClusterStatus, volume: &VolumeInfo, waited: Duration) -> bool {
-    if volume.healing.claim.is_some() {
+    if volume.lifecycle.claim.is_some() {
         return false;
     }
     let can_open = |gateway: &GatewayStatus| {

@@ -124,7 +124,7 @@ impl Admin {
             let volume = status.view.volume(id).filter(|volume| !volume.is_deleted());
             let volume =
                 volume.ok_or_else(|| ErrorKind::Interrupted.error("the volume was deleted"))?;
-            if volume.healing.claim.as_deref() == Some(client) {
+            if volume.lifecycle.claim.as_deref() == Some(client) {
                 let _ = self
                     .control
                     .with_token(None)

@@ -1,18 +1,17 @@
 //! Requests to the `ApiTokens` service, and clients that present a token.
 
+use proto_cluster::cluster::TokenDenial;
 use proto_cluster::json::{from_document, to_document};
 use proto_grpc::pb::api_tokens_client::ApiTokensClient;
-use proto_tls::status::coded_status;
+use proto_tls::status::to_status;
 
 use super::events::QUORUM_TIMEOUT;
 use super::*;
 
 /// A member without this service is below level 4, so its cluster has no tokens.
 fn refuse_if_unimplemented(status: tonic::Status) -> tonic::Status {
-    let why =
-        "API tokens need feature level 4; upgrade every member, then run `cluster finish-upgrade`";
     if status.code() == tonic::Code::Unimplemented {
-        coded_status(CodedRefusal::token_denied(why))
+        to_status(TokenDenial::Unsupported)
     } else {
         status
     }

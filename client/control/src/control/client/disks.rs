@@ -46,17 +46,15 @@ impl ControlClient {
                     in_doubt: false,
                 });
             }
-            Err(match status_to_coded(&status) {
-                Some(refusal) if refusal.refusal.may_retry() => no_answer(refusal.to_string()),
+            Err(match from_status(&status) {
+                Some(refusal) if refusal.stored().may_retry() => no_answer(refusal.to_string()),
                 Some(refusal) => self.refused(refusal),
-                None if status.code() == tonic::Code::Unimplemented => {
-                    let why = "needs a newer md99 to replace a disk";
-                    self.refused(CodedRefusal::new(
-                        RefusalCode::UpgradeNeeded,
-                        &node.name,
-                        why,
-                    ))
-                }
+                None if status.code() == tonic::Code::Unimplemented => self.refused(
+                    TooOld::ForDiskReplacement {
+                        node: node.name.clone(),
+                    }
+                    .into(),
+                ),
                 None => no_answer(transport_error(&status)),
             })
         })

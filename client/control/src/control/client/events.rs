@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use proto_grpc::pb::events_client::EventsClient;
-use proto_tls::status::coded_status;
+use proto_tls::status::to_status;
 use tonic::metadata::Ascii;
 
 use super::*;
@@ -28,10 +28,7 @@ pub(super) static USER: LazyLock<Option<MetadataValue<Ascii>>> = LazyLock::new(|
 /// Makes the answer of a member without this service final.
 fn refuse_if_unknown(status: tonic::Status) -> tonic::Status {
     match status.code() {
-        tonic::Code::Unimplemented => coded_status(CodedRefusal::needs_level(
-            "the list of events",
-            "needs a newer md99",
-        )),
+        tonic::Code::Unimplemented => to_status(TooOld::ForEvents),
         _ => status,
     }
 }

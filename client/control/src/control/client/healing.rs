@@ -18,11 +18,7 @@ fn refuse_if_unknown(status: tonic::Status) -> tonic::Status {
     if status.code() != tonic::Code::Unimplemented {
         return status;
     }
-    proto_tls::status::coded_status(CodedRefusal::new(
-        RefusalCode::UpgradeNeeded,
-        "the leader",
-        "needs a newer md99",
-    ))
+    proto_tls::status::to_status(TooOld::Leader)
 }
 
 impl ControlClient {

@@ -2,18 +2,14 @@
 
 use proto_grpc::pb::hosts_client::HostsClient;
 use proto_tls::host_check;
-use proto_tls::status::coded_status;
+use proto_tls::status::to_status;
 
 use super::*;
 
 /// Makes the answer of a member without this service final.
 fn refuse_if_unknown(status: tonic::Status) -> tonic::Status {
     match status.code() {
-        tonic::Code::Unimplemented => coded_status(CodedRefusal::new(
-            RefusalCode::UpgradeNeeded,
-            "host report",
-            "needs a newer md99",
-        )),
+        tonic::Code::Unimplemented => to_status(TooOld::ForHostReports),
         _ => status,
     }
 }

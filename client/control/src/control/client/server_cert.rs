@@ -21,11 +21,9 @@ impl ControlClient {
                 public_key: public_key.to_vec(),
             };
             let too_old = |status: tonic::Status| match status.code() {
-                tonic::Code::Unimplemented => proto_tls::status::coded_status(CodedRefusal::new(
-                    RefusalCode::UpgradeNeeded,
-                    "certificate",
-                    "the storage nodes need a newer md99",
-                )),
+                tonic::Code::Unimplemented => {
+                    proto_tls::status::to_status(TooOld::ForServerCertificates)
+                }
                 _ => status,
             };
             let issued = self.ask_node(|channel| {

@@ -1,6 +1,7 @@
 //! Requests to the `Snapshots` service. Each fails as described at [`ControlError`].
 
 use proto_base::catalogue::{BackupOrigin, Catalogue, Report};
+use proto_cluster::cluster::TooOld;
 use proto_cluster::json::to_document;
 use proto_grpc::pb::snapshots_client::SnapshotsClient;
 
@@ -141,7 +142,7 @@ impl ControlClient {
         })
     }
 
-    /// Deletes a volume and its snapshots. A volume with clones stays as [`VolumeSnapshots::hidden`]. Returns the revision.
+    /// Deletes a volume and its snapshots. A volume with clones stays as [`Lifecycle::hidden`]. Returns the revision.
     pub fn delete_volume_and_snapshots(&self, volume: VolumeId) -> Reply<'_, u64> {
         Box::pin(async move {
             Ok(self
@@ -210,8 +211,5 @@ fn refuse_if_unimplemented(status: tonic::Status) -> tonic::Status {
     if status.code() != tonic::Code::Unimplemented {
         return status;
     }
-    proto_tls::status::coded_status(CodedRefusal::needs_level(
-        "snapshots",
-        "need feature level 4",
-    ))
+    proto_tls::status::to_status(TooOld::ForSnapshots)
 }

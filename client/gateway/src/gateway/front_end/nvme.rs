@@ -169,7 +169,7 @@ impl Nvme {
 }
 
 fn is_for_hosts(volume: &VolumeInfo) -> bool {
-    volume.state == VolumeState::Ready && !volume.is_withheld() && !volume.snapshots.hidden
+    volume.state == VolumeState::Ready && !volume.is_withheld() && !volume.lifecycle.hidden
 }
 
 impl FrontEnd for Nvme {

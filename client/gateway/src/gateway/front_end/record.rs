@@ -49,7 +49,7 @@ impl RecordStore {
                 let allowed = seen
                     .borrow()
                     .feature_level
-                    .require(FeatureLevel::RESERVATIONS, "this SCSI command");
+                    .check_feature(FeatureLevel::RESERVATIONS, "this SCSI command");
                 match &allowed {
                     Ok(()) => tokio::select! {
                         () = store(&control, volume, epoch, record) => {}

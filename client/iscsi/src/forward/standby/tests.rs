@@ -63,6 +63,7 @@ fn volume(nodes: u64) -> VolumeInfo {
         resize: Default::default(),
         options: Default::default(),
         snapshots: Default::default(),
+        lifecycle: Default::default(),
     }
 }
 

@@ -33,6 +33,7 @@ fn volume(n: u128, export: Option<&str>) -> VolumeInfo {
         access: Default::default(),
         healing: Default::default(),
         snapshots: Default::default(),
+        lifecycle: Default::default(),
     }
 }
 
@@ -96,7 +97,7 @@ fn verify_does_not_open_a_volume_exported_by_another_gateway() {
 #[test]
 fn hidden_volume_is_never_offered() {
     let mut hidden = volume(1, Some("a"));
-    hidden.snapshots.hidden = true;
+    hidden.lifecycle.hidden = true;
     assert_eq!(
         wants(&view(vec![hidden]), "a", |_| false),
         BTreeMap::from([(id(1), Want::Open)])
@@ -228,8 +229,8 @@ fn forgotten_proposal_result_is_inferred_from_the_metadata() {
 #[test]
 fn gateway_closes_a_borrowed_volume_and_does_not_offer_an_incomplete_one() {
     let mut volumes: Vec<_> = (1..=2).map(|n| volume(n, Some("a"))).collect();
-    volumes[0].healing.claim = Some("copy@host".into());
-    volumes[1].healing.incomplete = true;
+    volumes[0].lifecycle.claim = Some("copy@host".into());
+    volumes[1].lifecycle.import_incomplete = true;
     assert_eq!(
         wants(&view(volumes), "a", |_| true),
         BTreeMap::from([(id(2), Want::Open)])
@@ -274,7 +275,7 @@ fn maintenance_session_that_a_rollback_has_ended_is_not_offered() {
 fn view_from_before_an_import_does_not_offer_the_incomplete_volume() {
     let whole = volume(1, Some("a"));
     let mut incomplete = volume(1, Some("a"));
-    incomplete.healing.incomplete = true;
+    incomplete.lifecycle.import_incomplete = true;
     let previous = proto_cluster::cluster::PreviousSession::Unclean;
     let opened = OpenedSession {
         epoch: Epoch(3),

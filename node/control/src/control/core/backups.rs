@@ -11,10 +11,10 @@ impl ControlCore {
         now: Now,
         id: RequestId,
         request: BackupRequest,
-    ) -> Result<Command, CodedRefusal> {
+    ) -> Result<Command, Refused> {
         self.machine
             .feature_level()
-            .require_coded(FeatureLevel::BACKUPS, "a backup")?;
+            .check_feature(FeatureLevel::BACKUPS, "a backup")?;
         let mut placed = None;
         if let BackupRequest::Submit {
             task: JobTask::Restore { spec, .. },
@@ -32,11 +32,7 @@ impl ControlCore {
     }
 
     /// An older gateway would ignore the fields of a job that it does not know.
-    pub(super) fn plan_job_report(
-        &self,
-        now: Now,
-        report: JobReport,
-    ) -> Result<Command, CodedRefusal> {
+    pub(super) fn plan_job_report(&self, now: Now, report: JobReport) -> Result<Command, Refused> {
         let job = if report.step == JobStep::Start {
             self.machine.backups().job(report.job)
         } else {
@@ -50,12 +46,11 @@ impl ControlCore {
                 .gateway(&report.gateway)
                 .is_none_or(|software| software.level < needed)
         {
-            let why = format!("needs a gateway of feature level {needed}");
-            return Err(CodedRefusal::new(
-                RefusalCode::UpgradeNeeded,
-                format!("job {}", short_id(report.job)),
-                why,
-            ));
+            return Err(TooOld::GatewayForJob {
+                job: report.job,
+                needed,
+            }
+            .into());
         }
         Ok(Command::Backups(BackupCommand::Report {
             report,

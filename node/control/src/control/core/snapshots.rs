@@ -46,7 +46,7 @@ struct Gathering {
 }
 
 impl Admission for ControlCore {
-    fn admit(&self, volumes: &[VolumeId]) -> Result<(), CodedRefusal> {
+    fn admit(&self, volumes: &[VolumeId]) -> Result<(), Refused> {
         self.check_gateways(volumes)?;
         self.machine
             .check_areas(volumes, |node| node == self.id || self.is_up(node))
@@ -87,10 +87,10 @@ impl ControlCore {
         now: Now,
         id: RequestId,
         request: SnapshotRequest,
-    ) -> Result<Command, CodedRefusal> {
+    ) -> Result<Command, Refused> {
         self.machine
             .feature_level()
-            .require_coded(FeatureLevel::SNAPSHOTS, "a snapshot")?;
+            .check_feature(FeatureLevel::SNAPSHOTS, "a snapshot")?;
         match &request {
             SnapshotRequest::Create(spec) => self.admit(&spec.volumes)?,
             // A rollback must work in a full pool: it adds no version, and its volume already has areas.
@@ -121,7 +121,7 @@ impl ControlCore {
 
     /// S10: refuses while any gateway may serve hosts. A superseded gateway does so until its lease ends, even if the session
     /// that took over has closed.
-    fn check_unserved(&self, now: Now, volume: VolumeId) -> Result<(), CodedRefusal> {
+    fn check_unserved(&self, now: Now, volume: VolumeId) -> Result<(), Refused> {
         let Some(known) = self.machine.volumes().get(&volume) else {
             return Ok(());
         };
@@ -153,7 +153,7 @@ impl ControlCore {
         id: RequestId,
         origin: &SnapshotRef,
         spec: CloneSpec,
-    ) -> Result<Command, CodedRefusal> {
+    ) -> Result<Command, Refused> {
         let options = spec.options.clone();
         let mut spec = self.machine.clone_spec(origin, spec)?;
         spec.options.class = options.class.unwrap_or(spec.options.class);
@@ -184,7 +184,7 @@ impl ControlCore {
         id: RequestId,
         backup: &BackupOrigin,
         spec: &VolumeSpec,
-    ) -> Result<Command, CodedRefusal> {
+    ) -> Result<Command, Refused> {
         check_spec(spec)?;
         let mut gateways = spec.export.iter().chain(&spec.options.failover.partner);
         gateways.try_for_each(|gateway| self.check_gateway(&spec.name, gateway))?;
@@ -201,7 +201,7 @@ impl ControlCore {
     }
 
     /// A gateway below level 4 would lose its lease when the volume gets its first catalogue.
-    fn check_gateways(&self, volumes: &[VolumeId]) -> Result<(), CodedRefusal> {
+    fn check_gateways(&self, volumes: &[VolumeId]) -> Result<(), Refused> {
         let known = volumes
             .iter()
             .filter_map(|volume| self.machine.volumes().get(volume));
@@ -212,11 +212,11 @@ impl ControlCore {
                 .owner()
                 .filter(|owner| !is_library_client(owner));
             if let Some(owner) = owner.filter(|owner| self.versions.gateway(owner).is_none()) {
-                let why = format!(
-                    "gateway {owner}, which has volume {} open, has not reported its version",
-                    volume.name
-                );
-                return Err(CodedRefusal::unavailable(why));
+                return Err(NotReady::GatewayVersionUnknown {
+                    gateway: owner.to_owned(),
+                    volume: volume.name.clone(),
+                }
+                .into());
             }
             volume
                 .gateways()
@@ -226,7 +226,7 @@ impl ControlCore {
         Ok(())
     }
 
-    fn check_gateway(&self, volume: &str, gateway: &str) -> Result<(), CodedRefusal> {
+    fn check_gateway(&self, volume: &str, gateway: &str) -> Result<(), Refused> {
         let Some(old) = self
             .versions
             .gateway(gateway)
@@ -234,23 +234,24 @@ impl ControlCore {
         else {
             return Ok(());
         };
-        let why = format!(
-            "snapshots and clones need feature level {}, but {gateway} runs {old}",
-            FeatureLevel::SNAPSHOTS
-        );
-        Err(CodedRefusal::old_gateway(volume, gateway, why))
+        Err(TooOld::GatewayForSnapshots {
+            volume: volume.to_owned(),
+            gateway: gateway.to_owned(),
+            software: old.clone(),
+        }
+        .into())
     }
 
     pub(super) fn catalogue_reply(
         &self,
         volume: VolumeId,
         epoch: Option<Epoch>,
-    ) -> Result<Reply, CodedRefusal> {
+    ) -> Result<Reply, Refused> {
         let known = self
             .machine
             .volumes()
             .get(&volume)
-            .ok_or(CodedRefusal::not_found(ObjectKind::Volume, volume))?;
+            .ok_or(Refused::not_found(ObjectKind::Volume, volume))?;
         epoch.map_or(Ok(()), |epoch| check_owner(known, epoch))?;
         Ok(Reply::Catalogue(
             self.machine.catalogue(volume).cloned().unwrap_or_default(),
@@ -266,7 +267,7 @@ impl ControlCore {
         request: RequestId,
         (volume, epoch): (VolumeId, Epoch),
         mut report: Report,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         if let Report::Failed { is_disk_error, .. } = &mut report {
             // An older member would refuse the entry.
             *is_disk_error &= self.machine.feature_level() >= FeatureLevel::AREA_DISK_ERRORS;
@@ -287,12 +288,10 @@ impl ControlCore {
             .machine
             .volumes()
             .get(&volume)
-            .ok_or(CodedRefusal::not_found(ObjectKind::Volume, volume))?;
+            .ok_or(Refused::not_found(ObjectKind::Volume, volume))?;
         // A deposed leader may not have applied the change yet, and must not refuse it for good.
         if known.snapshots.catalogue < version || known.session.epoch < epoch {
-            return Err(CodedRefusal::unavailable(
-                "this member has not applied the snapshot yet",
-            ));
+            return Err(NotReady::SnapshotNotApplied.into());
         }
         check_owner(known, epoch)?;
         if let Some(group) = self.pending_group(volume, version)? {
@@ -313,24 +312,18 @@ impl ControlCore {
     }
 
     /// The group of the change that began with `version`, if it has one.
-    fn pending_group(&self, volume: VolumeId, version: u64) -> Result<Option<Uuid>, CodedRefusal> {
+    fn pending_group(&self, volume: VolumeId, version: u64) -> Result<Option<Uuid>, Refused> {
         let known = self
             .machine
             .volumes()
             .get(&volume)
-            .ok_or(CodedRefusal::not_found(ObjectKind::Volume, volume))?;
+            .ok_or(Refused::not_found(ObjectKind::Volume, volume))?;
         let Some(pending) = known
             .snapshots
             .pending
             .filter(|pending| pending.version == version)
         else {
-            let state = "no longer taking that snapshot".to_owned();
-            return Err(CodedRefusal::state(
-                RefusalCode::Outdated,
-                ObjectKind::Volume,
-                &known.name,
-                state,
-            ));
+            return Err(Refused::volume(&known.name, VolumeIs::NoLongerSnapshotting));
         };
         Ok(pending.group().map(|group| group.id))
     }
@@ -437,7 +430,7 @@ impl ControlCore {
 }
 
 /// Checks that `epoch` is the volume's open session.
-fn check_owner(volume: &VolumeInfo, epoch: Epoch) -> Result<(), CodedRefusal> {
+fn check_owner(volume: &VolumeInfo, epoch: Epoch) -> Result<(), Refused> {
     let session = &volume.session;
     if session.epoch == epoch && session.owner().is_some() {
         return Ok(());

@@ -21,9 +21,9 @@ struct Pools {
 }
 
 impl Admission for Pools {
-    fn admit(&self, _: &[VolumeId]) -> Result<(), CodedRefusal> {
+    fn admit(&self, _: &[VolumeId]) -> Result<(), Refused> {
         if self.are_full {
-            Err(CodedRefusal::invalid("pool", "is full"))
+            Err(Refusal::invalid("pool", "is full").into())
         } else {
             Ok(())
         }

@@ -72,7 +72,7 @@ fn placed(rig: &Rig, class: PoolClass, mib: u64) -> Result<Vec<PoolClass>, Strin
     let plans = rig
         .machine
         .place_by_class(&spec, &rooms, &rooms, &view)
-        .map_err(|no| no.refusal.to_string())?;
+        .map_err(|no| no.to_string())?;
     let classes = view.pool_classes();
     let places = plans.iter().flat_map(|plan| &plan.places);
     let used: BTreeSet<_> = places

@@ -30,12 +30,11 @@ fn with_entry(layers: u32) -> (Rig, ClusterView, [VolumeId; 2]) {
     rig.run(2);
     let mut view = rig.view();
     view.pools = vec![thick(1, 64 * MIB), thick(2, 64 * MIB), thick(3, 1)];
-    let old = &mut view
+    let old = view
         .volumes
         .iter_mut()
         .find(|volume| volume.id == ids[1])
-        .unwrap()
-        .snapshots;
+        .unwrap();
     let entry = TrashEntry {
         name: "old".into(),
         sequence: 1,
@@ -43,10 +42,10 @@ fn with_entry(layers: u32) -> (Rig, ClusterView, [VolumeId; 2]) {
         keep_ms: 1,
         until_clock_ms: 1,
     };
-    old.trash = Some(Box::new(entry));
-    old.hidden = true;
-    old.reclaimable = true;
-    old.layers = layers;
+    old.lifecycle.trash = Some(Box::new(entry));
+    old.lifecycle.hidden = true;
+    old.lifecycle.reclaimable = true;
+    old.snapshots.layers = layers;
     (rig, view, ids)
 }
 
@@ -88,7 +87,10 @@ fn drain_is_accepted_if_only_the_trash_holds_its_room() {
         })
     };
     let (rig, view, _) = with_entry(0);
-    assert_eq!(accept(&rig, &view).unwrap_err().code, RefusalCode::NoTarget);
+    assert_eq!(
+        accept(&rig, &view).unwrap_err().explain().code,
+        RefusalCode::NoTarget
+    );
 
     let (rig, mut view, [_, old]) = with_entry(1);
     view.healing.jobs = accept(&rig, &view).unwrap();

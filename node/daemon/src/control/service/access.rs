@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 
 use node_metadata::state::access::AccessCommand;
+use proto_cluster::check::BadMessage;
 use proto_grpc::pb::access_server::Access;
 use zeroize::Zeroizing;
 
@@ -20,7 +21,7 @@ fn context(volume: VolumeId, initiator: &str) -> Vec<u8> {
 }
 
 fn checked_initiator(name: &str) -> Result<String, Status> {
-    initiator_name(name).map_err(|why| coded_status(CodedRefusal::invalid("initiator", why)))
+    initiator_name(name).map_err(|why| to_status(BadMessage::new("initiator", why)))
 }
 
 /// The initiator's secret, a newline, the mutual secret if there is one, and newlines as padding.
@@ -69,8 +70,8 @@ impl Services {
         status
             .view
             .feature_level
-            .require_coded(FeatureLevel::ACCESS_LISTS, "an access list")
-            .map_err(coded_status)?;
+            .check_feature(FeatureLevel::ACCESS_LISTS, "an access list")
+            .map_err(to_status)?;
         volume.access.restricted = true;
         let serving = [volume.export.as_deref(), volume.session.owner()];
         for gateway in status
@@ -80,8 +81,8 @@ impl Services {
         {
             if let Some(software) = &gateway.software {
                 volume
-                    .admit_gateway_coded(&gateway.name, software)
-                    .map_err(coded_status)?;
+                    .check_gateway(&gateway.name, software)
+                    .map_err(to_status)?;
             }
         }
         Ok(())
@@ -134,9 +135,7 @@ impl Access for Services {
         let view = self.handle()?.shown().borrow().view.clone();
         // A node without a leader may not know that a volume has moved to another gateway.
         if view.stale || view.revision < message.revision {
-            return Err(coded_status(CodedRefusal::unavailable(
-                "this node's metadata is not current",
-            )));
+            return Err(to_status(NotReady::StaleMetadata));
         }
         let mut secrets = HashMap::new();
         let mut failure = None;

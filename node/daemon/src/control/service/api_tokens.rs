@@ -32,7 +32,7 @@ impl Services {
         credential
             .authenticate(&status.view, status.now_unix_ms)
             .cloned()
-            .map_err(coded_status)
+            .map_err(to_status)
     }
 
     /// Refuses unless the provisioner, if there is one, owns a volume that `is_wanted`.
@@ -54,7 +54,7 @@ impl Services {
             .any(|volume| token.sees(volume.id) && is_wanted(volume));
         is_owned
             .then_some(())
-            .ok_or_else(|| coded_status(CodedRefusal::not_found(ObjectKind::Volume, name)))
+            .ok_or_else(|| to_status(Refused::not_found(ObjectKind::Volume, name)))
     }
 
     pub(super) async fn read_status(&self, stale: bool) -> Result<Box<ClusterStatus>, Status> {
@@ -90,10 +90,9 @@ pub(super) fn confirmed<'a>(
         .iter()
         .find(|known| known.hash == token.hash && !known.revoked);
     found.ok_or_else(|| {
-        coded_status(CodedRefusal::token_denied(format!(
-            "API token {} was revoked",
-            token.name
-        )))
+        to_status(TokenDenial::Revoked {
+            token: token.name.clone(),
+        })
     })
 }
 
@@ -110,7 +109,7 @@ impl ApiTokens for Services {
     }
 
     async fn who_am_i(&self, rpc: Rpc<pb::WhoAmIRequest>) -> Answer<pb::WhoAmIReply> {
-        let missing = || coded_status(CodedRefusal::token_denied("the request has no API token"));
+        let missing = || to_status(TokenDenial::Absent);
         let token = token_in(rpc.extensions()).ok_or_else(missing)?;
         if !rpc.get_ref().stale {
             confirmed(&token, &self.confirm_leadership().await?.view)?;

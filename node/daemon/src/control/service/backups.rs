@@ -55,10 +55,7 @@ impl Services {
         let is_own =
             |job: &BackupJob| job.id == report.job && job.gateway.as_ref() == Some(&report.gateway);
         if !status.view.backups.writer_of(volume).is_some_and(is_own) {
-            return Err(coded_status(CodedRefusal::invalid(
-                "report",
-                "is about a volume that the job does not write",
-            )));
+            return Err(to_status(Malformed::ReportOfOtherVolume));
         }
         self.plan_resize(&status, volume, size).await
     }

@@ -1,5 +1,6 @@
 //! The `Disks` gRPC service, and the health of the node's disks for its metrics.
 
+use proto_cluster::cluster::{BadValue, MemberRefusal, NotReady};
 use proto_cluster::disk_health::DiskHealth;
 use proto_grpc::pb::disks_server::Disks;
 
@@ -35,43 +36,36 @@ impl Disks for Services {
             device,
             watch,
         } = rpc.into_inner();
-        let invalid = |what: &str, why: &str| coded_status(CodedRefusal::invalid(what, why));
-        for (what, name) in [("the old disk", &disk), ("the new device", &device)] {
+        for (field, name) in [("the old disk", &disk), ("the new device", &device)] {
             if name.is_empty()
                 || name.len() > MAX_NAME_BYTES
                 || proto_base::text::printable(name) != *name
             {
-                return Err(invalid(
-                    what,
-                    &format!("needs a name of 1 to {MAX_NAME_BYTES} printable bytes"),
-                ));
+                return Err(to_status(BadValue::DiskName {
+                    field,
+                    most_bytes: MAX_NAME_BYTES,
+                }));
             }
         }
         if !device.starts_with('/') {
-            return Err(invalid(
-                "the new device",
-                "needs an absolute path, such as /dev/sdg",
-            ));
+            return Err(to_status(BadValue::RelativeDevice));
         }
         if NodeId(node) != self.config.id {
-            return Err(invalid(
-                &self.config.name,
-                "answers at the address of another node",
-            ));
+            return Err(to_status(MemberRefusal::AtAddressOfOtherNode {
+                node: self.config.name.clone(),
+            }));
         }
         let Some(disks) = self.replica_host().and_then(|host| host.disks()) else {
-            return Err(coded_status(CodedRefusal::unavailable(
-                "the node has not opened its pools yet",
-            )));
+            return Err(to_status(NotReady::PoolsNotOpen));
         };
         let progress = if watch {
             disks.progress(&disk, &device)
         } else {
             // The task outlives a caller that is interrupted.
             let started = tokio::spawn(disks.start(disk, device)).await;
-            started.unwrap_or_else(|_| Err(CodedRefusal::unavailable("the node is stopping")))
+            started.unwrap_or_else(|_| Err(NotReady::NodeStopping.into()))
         };
-        let progress = progress.map_err(coded_status)?;
+        let progress = progress.map_err(to_status)?;
         Ok(Response::new(pb::DiskReplacement {
             finished: progress.is_finished,
             stage: progress.stage,

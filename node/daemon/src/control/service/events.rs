@@ -19,7 +19,7 @@ pub(super) fn record(event: ClusterEvent) -> Command {
 pub(super) async fn ask_and_record(
     handle: &ControlHandle,
     request: Request,
-) -> Result<Reply, CodedRefusal> {
+) -> Result<Reply, Refused> {
     let view = || handle.shown().borrow().view.clone();
     let call = audit::Call::current();
     let token = call
@@ -32,7 +32,7 @@ pub(super) async fn ask_and_record(
         None => request,
     };
     let Some((asked, event)) = described else {
-        return handle.ask_coded(request).await;
+        return handle.request(request).await;
     };
     let handle = handle.clone();
     let event = ClusterEvent {
@@ -41,7 +41,7 @@ pub(super) async fn ask_and_record(
     };
     // A task of its own, so that the admin cannot avoid the record by disconnecting.
     let task = tokio::spawn(async move {
-        let reply = handle.ask_coded(request).await?;
+        let reply = handle.request(request).await?;
         let id = RequestId {
             id: uuid::Uuid::new_v5(&asked.id, b"event"),
             ..asked
@@ -54,7 +54,7 @@ pub(super) async fn ask_and_record(
         Ok(reply)
     });
     task.await
-        .unwrap_or_else(|_| Err(CodedRefusal::unavailable("the member is shutting down")))
+        .unwrap_or_else(|_| Err(NotReady::ShuttingDown.into()))
 }
 
 #[tonic::async_trait]
@@ -72,8 +72,8 @@ impl Events for Services {
         let handle = self.handle()?;
         let view = handle.shown().borrow().view.clone();
         view.feature_level
-            .require_coded(FeatureLevel::EVENTS, "the list of events")
-            .map_err(coded_status)?;
+            .check_feature(FeatureLevel::EVENTS, "the list of events")
+            .map_err(to_status)?;
         let query = EventQuery {
             after,
             limit: if provisioner.is_some() {
@@ -82,7 +82,7 @@ impl Events for Services {
                 limit
             },
         };
-        let (mut events, _) = handle.events(query).await.map_err(coded_status)?;
+        let (mut events, _) = handle.events(query).await.map_err(to_status)?;
         if let Some(token) = provisioner {
             // The published view may lack the volumes of the newest events.
             events = provisioner_events(events, limit, &self.read_status(true).await?.view, &token);

@@ -65,13 +65,13 @@ impl Services {
         };
         match self
             .handle()?
-            .ask_coded(Request::Lead(request, command))
+            .request(Request::Lead(request, command))
             .await
         {
             Ok(_) => Ok(true),
-            Err(coded) if coded.refusal.may_retry() => Err(coded_status(coded)),
-            Err(coded) => {
-                tracing::warn!(volume = %volume.name, refusal = %coded.refusal, "cannot label the unverified bytes");
+            Err(refused) if refused.stored().may_retry() => Err(to_status(refused)),
+            Err(refused) => {
+                tracing::warn!(volume = %volume.name, refusal = %refused, "cannot label the unverified bytes");
                 Ok(false)
             }
         }
@@ -80,7 +80,7 @@ impl Services {
     /// Checks a request against the leader's status, before anything is proposed.
     async fn judge<T>(
         &self,
-        check: impl Fn(&ObservedCluster) -> Result<T, CodedRefusal>,
+        check: impl Fn(&ObservedCluster) -> Result<T, Refused>,
     ) -> Result<T, Status> {
         let status = match self.ask(Request::Status).await? {
             Reply::Status(status) => status,
@@ -88,26 +88,24 @@ impl Services {
         };
         if status.is_leader_new() && status.members.iter().any(|member| !member.up) {
             // The client repeats the request, which would otherwise be refused because of a node that is running.
-            return Err(coded_status(CodedRefusal::unavailable(
-                "the new leader has not heard from every member yet",
-            )));
+            return Err(to_status(NotReady::MembersUnheard));
         }
         let allowed = status
             .view
             .feature_level
-            .require_coded(FeatureLevel::HEALING, "this request");
+            .check_feature(FeatureLevel::HEALING, "this request");
         allowed
             .and_then(|()| jobs::despite_trash(&ObservedCluster::of(&status), check))
-            .map_err(coded_status)
+            .map_err(to_status)
     }
 }
 
 fn goals(goals: Vec<pb::Goal>) -> Result<Vec<Goal>, Status> {
     if goals.len() > MAX_JOBS {
-        return Err(coded_status(CodedRefusal::invalid(
-            "jobs",
-            format!("at most {MAX_JOBS} are allowed"),
-        )));
+        return Err(to_status(Malformed::TooMany {
+            field: "jobs",
+            most: MAX_JOBS,
+        }));
     }
     goals
         .into_iter()
@@ -273,7 +271,7 @@ impl Healing for Services {
         // The published view may lack the bytes of the previous request.
         let status = self.read_status(false).await?;
         let Some(volume) = status.view.volume(id) else {
-            return Err(coded_status(Refusal::not_found(ObjectKind::Volume, id)));
+            return Err(to_status(Refusal::not_found(ObjectKind::Volume, id)));
         };
         self.bind_volume(&rpc, volume)?;
         let is_labelled = self.label_unverified(request, volume, &bytes).await?;

@@ -122,7 +122,7 @@ impl Hosts for Services {
             .as_ref()
             .is_none_or(|(leader, _)| *leader != self.config.id)
         {
-            return Err(coded_status(Refusal::NotLeader {
+            return Err(to_status(Refusal::NotLeader {
                 leader: shown.leader,
             }));
         }

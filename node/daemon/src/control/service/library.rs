@@ -58,7 +58,7 @@ impl Library for Services {
                 incomplete,
             },
             None if incomplete => {
-                return Err(coded_status(CodedRefusal::invalid("epoch", "is missing")));
+                return Err(to_status(Malformed::Missing { field: "epoch" }));
             }
             None => LibraryCommand::AcceptIncomplete { volume },
         };

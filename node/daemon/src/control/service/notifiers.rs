@@ -132,11 +132,9 @@ impl Notifiers for Services {
         let request: NotifierRequest =
             proto_cluster::json::from_document("change", &message.change).map_err(bad)?;
         if let NotifierRequest::Add(spec) = &request {
-            spec.check().map_err(coded_status)?;
+            spec.check().map_err(to_status)?;
             if has_token && matches!(spec.target, NotifierTarget::Command { .. }) {
-                return Err(coded_status(CodedRefusal::token_denied(
-                    "a command is configured on its own host",
-                )));
+                return Err(to_status(TokenDenial::CommandNotifier));
             }
         }
         self.done(
@@ -147,7 +145,7 @@ impl Notifiers for Services {
     }
 
     async fn get_outage(&self, rpc: Rpc<pb::GetOutageRequest>) -> Answer<pb::GetOutageReply> {
-        let invalid = |_| coded_status(CodedRefusal::invalid("notifier", "is not a UUID"));
+        let invalid = |_| to_status(Malformed::NotUuid { field: "notifier" });
         let notifier = Uuid::parse_str(&rpc.get_ref().notifier).map_err(invalid)?;
         let has_leader = self.handle()?.shown().borrow().leader.is_some();
         let outage = locked(&self.notifiers.outages)

@@ -3,6 +3,7 @@
 use node_metadata::Metadata;
 use node_metadata::state::security::SecurityCommand;
 use node_store::lvm::tags::Owner;
+use proto_cluster::check::BadMessage;
 use proto_grpc::pb::recovery_server::Recovery;
 use proto_tls::tls::Peer;
 
@@ -49,8 +50,8 @@ impl Services {
     async fn own_state(&self, cluster: ClusterId) -> Result<(Metadata, u64), Status> {
         match self.formed.get() {
             None => Ok(Default::default()),
-            Some((ours, handle)) if *ours == cluster => handle.state().await.map_err(coded_status),
-            Some((ours, _)) => Err(coded_status(Refusal::OtherCluster {
+            Some((ours, handle)) if *ours == cluster => handle.state().await.map_err(to_status),
+            Some((ours, _)) => Err(to_status(Refusal::OtherCluster {
                 ours: *ours,
                 theirs: cluster,
             })),
@@ -119,9 +120,8 @@ impl Recovery for Services {
     async fn reseed(&self, rpc: Rpc<pb::ReseedRequest>) -> Answer<pb::Done> {
         let message = rpc.into_inner();
         let config = self.config.clone();
-        let invalid = |why: String| coded_status(CodedRefusal::invalid("recovered metadata", why));
-        let metadata =
-            Metadata::decode(&message.metadata).map_err(|bad| invalid(bad.to_string()))?;
+        let metadata = Metadata::decode(&message.metadata)
+            .map_err(|bad| to_status(BadMessage::new("recovered metadata", bad)))?;
         let is_listed = metadata
             .members()
             .get(&config.id)
@@ -132,10 +132,9 @@ impl Recovery for Services {
         let cluster = match metadata.cluster() {
             Some(cluster) if is_usable => cluster,
             _ => {
-                return Err(invalid(format!(
-                    "does not describe a cluster with member {}",
-                    config.name
-                )));
+                return Err(to_status(Malformed::MetadataWithoutMember {
+                    member: config.name.clone(),
+                }));
             }
         };
         let revision = metadata.revision();
@@ -146,10 +145,10 @@ impl Recovery for Services {
             });
             let stored = store.await.expect("the task does not panic");
             stored.map_err(|error| {
-                invalid(format!(
-                    "cannot be stored in {}: {error}",
-                    self.config.dir.display()
-                ))
+                to_status(MemberRefusal::RecoveryNotStored {
+                    dir: self.config.dir.display().to_string(),
+                    error: error.to_string(),
+                })
             })?;
             self.reseeded.notify_one();
         }

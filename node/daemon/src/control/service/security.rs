@@ -7,8 +7,9 @@ mod sealing;
 use std::time::Duration;
 
 use node_metadata::state::security::SecurityCommand;
+use proto_cluster::check::BadMessage;
 use proto_grpc::pb::credentials_server::Credentials;
-use proto_tls::tls::{Authority, CredentialDir, CredentialError, Keyring, Peer, check_clock_coded};
+use proto_tls::tls::{Authority, CredentialDir, CredentialError, Keyring, Peer, compare_clocks};
 
 use super::*;
 
@@ -66,17 +67,16 @@ impl Services {
         work: impl FnOnce(&CredentialDir) -> Result<T, CredentialError> + Send + 'static,
     ) -> Result<T, Status> {
         if self.config.role != Role::Node {
-            return Err(unavailable(format!(
-                "{} is a witness, and only storage nodes hold keys",
-                self.config.name
-            )));
+            return Err(to_status(NotReady::Witness {
+                member: self.config.name.clone(),
+            }));
         }
         let tls = self.tls().clone();
         let worked =
             tokio::task::spawn_blocking(move || tls.lock_dir().and_then(|(dir, _lock)| work(dir)))
                 .await;
         // Another node's directory may be usable.
-        worked.map_err(unavailable)?.map_err(unavailable)
+        worked.map_err(keys_unusable)?.map_err(keys_unusable)
     }
 
     async fn authority(&self) -> Result<Authority, Status> {
@@ -91,24 +91,21 @@ impl Services {
             .map_or(0, |rotation| rotation.generation);
         let authority = authority.filter(|authority| authority.generation() >= newest);
         authority.ok_or_else(|| {
-            unavailable(format!(
-                "{} does not have the CA's key yet",
-                self.config.name
-            ))
+            to_status(NotReady::NoCaKey {
+                member: self.config.name.clone(),
+            })
         })
     }
 
     fn check_clock(&self, host: &str, host_unix_ms: u64) -> Result<(), Status> {
-        check_clock_coded(host, host_unix_ms, &self.config.name, unix_ms()).map_err(coded_status)
+        compare_clocks(host, host_unix_ms, &self.config.name, unix_ms()).map_err(to_status)
     }
 }
 
-fn unavailable(why: impl ToString) -> Status {
-    coded_status(CodedRefusal::unavailable(why))
-}
-
-fn invalid(what: &str, why: impl ToString) -> Status {
-    coded_status(CodedRefusal::invalid(what, why))
+fn keys_unusable(error: impl ToString) -> Status {
+    to_status(NotReady::KeysUnusable {
+        error: error.to_string(),
+    })
 }
 
 /// The identity of a caller that must have used TLS, even while plaintext is still admitted.
@@ -127,7 +124,7 @@ fn issue(
 ) -> Answer<pb::Certificates> {
     let identity = authority
         .issue(principal, since, public_key, unix_ms())
-        .map_err(|error| invalid("key", error.why))?;
+        .map_err(|error| to_status(BadMessage::new("key", error.why)))?;
     Ok(Response::new(pb::Certificates {
         ca: authority.certificate().to_vec(),
         identity,
@@ -138,14 +135,7 @@ fn issue(
 impl Credentials for Services {
     async fn create_token(&self, rpc: Rpc<pb::CreateTokenRequest>) -> Answer<pb::Done> {
         if self.tls().mode() != TlsMode::Required {
-            return Err(coded_status(
-                CodedRefusal::new(
-                    RefusalCode::TlsMode,
-                    "token",
-                    "this cluster does not use TLS",
-                )
-                .advising("turn it on with `cluster enable-tls`", NextStep::EnableTls),
-            ));
+            return Err(to_status(SecurityRefusal::TokenWithoutTls));
         }
         let pb::CreateTokenRequest {
             request,
@@ -163,10 +153,10 @@ impl Credentials for Services {
             vote,
             ttl: Duration::from_millis(ttl_ms),
         };
-        spec.check().map_err(coded_status)?;
+        spec.check().map_err(to_status)?;
         let hash = hash
             .try_into()
-            .map_err(|_| invalid("hash", "must have 32 bytes"))?;
+            .map_err(|_| to_status(Malformed::TokenHash))?;
         let unix_ms = unix_ms();
         let command = SecurityCommand::CreateToken {
             token: TokenRecord::new(&hash, &spec, unix_ms),
@@ -221,7 +211,7 @@ impl Credentials for Services {
         let message = rpc.into_inner();
         let authority = self.authority().await?;
         let issued = authority.issue_server(&message.names, &message.public_key, unix_ms());
-        let identity = issued.map_err(coded_status)?;
+        let identity = issued.map_err(to_status)?;
         tracing::info!(%admin, names = ?message.names, "signed a dashboard's certificate");
         Ok(Response::new(pb::Certificates {
             ca: authority.certificate().to_vec(),
@@ -233,22 +223,15 @@ impl Credentials for Services {
         let message = rpc.into_inner();
         let view = self.local_view()?;
         if self.tls().mode() > TlsMode::Accept || view.security.secure {
-            return Err(coded_status(
-                CodedRefusal::new(
-                    RefusalCode::TlsMode,
-                    "certificate",
-                    "the cluster already uses TLS, so a host needs a token to get one",
-                )
-                .next(NextStep::GetJoinToken),
-            ));
+            return Err(to_status(SecurityRefusal::CertificateWithoutToken));
         }
         view.feature_level
-            .require_coded(FeatureLevel::TLS, "TLS")
-            .map_err(coded_status)?;
+            .check_feature(FeatureLevel::TLS, "TLS")
+            .map_err(to_status)?;
         let principal: Principal = message
             .principal
             .parse()
-            .map_err(|why: String| invalid("principal", why))?;
+            .map_err(|why: String| to_status(BadMessage::new("principal", why)))?;
         self.check_clock(&principal.to_string(), message.unix_ms)?;
         let is_known = match &principal {
             Principal::Admin(_) => true,
@@ -259,10 +242,10 @@ impl Credentials for Services {
                 .any(|known| Principal::from(known) == *member),
         };
         if !is_known {
-            return Err(unavailable(format!(
-                "{} does not know {principal}",
-                self.config.name
-            )));
+            return Err(to_status(NotReady::UnknownPrincipal {
+                member: self.config.name.clone(),
+                principal,
+            }));
         }
         let cluster = view.id;
         let authority = self

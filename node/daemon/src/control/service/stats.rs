@@ -60,7 +60,7 @@ impl Services {
 
     /// The cluster's status, if this member leads and a quorum confirms it.
     pub async fn status_if_leading(&self) -> Option<ClusterStatus> {
-        match self.formed.get()?.1.ask(Request::Status).await {
+        match self.formed.get()?.1.request(Request::Status).await {
             Ok(Reply::Status(status)) => Some(self.with_hosts(*status)),
             _ => None,
         }

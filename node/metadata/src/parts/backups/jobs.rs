@@ -10,7 +10,7 @@ impl BackupState {
         id: Uuid,
         repository: &str,
         limit: Option<u64>,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         self.repository(repository)?;
         check_limit(limit)?;
         if self.state.job(id).is_some() {
@@ -21,17 +21,10 @@ impl BackupState {
             .into());
         }
         if self.state.active_jobs().count() >= MAX_ACTIVE_JOBS {
-            return Err(CodedRefusal::new(
-                RefusalCode::LimitReached,
-                "job",
-                format!("{MAX_ACTIVE_JOBS} jobs have not ended"),
-            )
-            .advising(
-                "wait, or cancel some",
-                NextStep::RemoveSome {
-                    objects: Objects::Jobs,
-                },
-            ));
+            return Err(OverLimit::BackupJobs {
+                most: MAX_ACTIVE_JOBS,
+            }
+            .into());
         }
         Ok(())
     }
@@ -77,13 +70,13 @@ impl BackupState {
     }
 
     /// The job, unless it has ended.
-    pub(crate) fn job_mut(&mut self, id: Uuid) -> Result<&mut BackupJob, CodedRefusal> {
+    pub(crate) fn job_mut(&mut self, id: Uuid) -> Result<&mut BackupJob, Refused> {
         let found = self.state.jobs.iter_mut().find(|job| job.id == id);
-        let job = found.ok_or_else(|| CodedRefusal::not_found(ObjectKind::Job, short_id(id)))?;
+        let job = found.ok_or_else(|| Refused::not_found(ObjectKind::Job, short_id(id)))?;
         if job.state.is_active() {
             Ok(job)
         } else {
-            Err(job_is(id, format!("already {}", job.state.word())))
+            Err(job_is(id, JobIs::Ended(job.state)))
         }
     }
 
@@ -156,11 +149,6 @@ impl BackupState {
     }
 }
 
-pub(crate) fn job_is(id: Uuid, state: impl ToString) -> CodedRefusal {
-    Refusal::WrongState {
-        kind: ObjectKind::Job,
-        name: short_id(id),
-        state: state.to_string(),
-    }
-    .into()
+pub(crate) fn job_is(id: Uuid, state: JobIs) -> Refused {
+    Refused::Job { id, state }
 }

@@ -9,13 +9,13 @@ impl BackupState {
     pub(crate) fn verification_mut(
         &mut self,
         repository: &str,
-    ) -> Result<&mut VerificationState, CodedRefusal> {
+    ) -> Result<&mut VerificationState, Refused> {
         let found = self
             .state
             .repositories
             .get_mut(repository)
             .map(|it| &mut it.verification);
-        found.ok_or_else(|| CodedRefusal::not_found(ObjectKind::Repository, repository))
+        found.ok_or_else(|| Refused::not_found(ObjectKind::Repository, repository))
     }
 
     pub(crate) fn set_verification(
@@ -23,7 +23,7 @@ impl BackupState {
         repository: &str,
         plan: VerificationPlan,
         unix_ms: u64,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         self.repository(repository)?;
         plan.check()?;
         let state = self.verification_mut(repository)?;

@@ -10,7 +10,7 @@ impl Members {
         new: &NewMember,
         applicant: &Applicant,
         index: u64,
-    ) -> Result<Member, CodedRefusal> {
+    ) -> Result<Member, Refused> {
         let member = self.successor(former, new)?;
         self.changeable()?;
         let old = self
@@ -36,24 +36,16 @@ impl Members {
     }
 
     /// The member `former` at the addresses of the host that takes its place.
-    fn successor(&self, former: NodeId, new: &NewMember) -> Result<Member, CodedRefusal> {
-        let refuse = |why: String| Err(CodedRefusal::new(RefusalCode::PoolOwned, "pool", why));
+    fn successor(&self, former: NodeId, new: &NewMember) -> Result<Member, Refused> {
         let Some(old) = self.by_id.get(&former).filter(|old| old.role == Role::Node) else {
-            return refuse(format!(
-                "it belongs to node {former}, which this cluster does not know; \
-                 `cluster read-replicas` can save its volumes"
-            ));
+            return Err(MemberRefusal::PoolOfUnknownNode { node: former }.into());
         };
         let name = &old.name;
         if self.state.leaving.contains(&former) {
-            return refuse(format!(
-                "it belongs to {name}, which is being removed; repeat the command afterwards"
-            ));
+            return Err(MemberRefusal::PoolOfLeavingNode { node: name.clone() }.into());
         }
         if *name != new.name {
-            return refuse(format!(
-                "it belongs to {name}; if this host replaces {name}, repeat the command with --name {name}"
-            ));
+            return Err(MemberRefusal::PoolOfOtherName { node: name.clone() }.into());
         }
         let member = Member {
             control_addr: new.control_addr.clone(),

@@ -57,7 +57,7 @@ impl Members {
         &mut self,
         step: Reconfiguration,
         change: &mut Change,
-    ) -> Result<Option<NodeId>, CodedRefusal> {
+    ) -> Result<Option<NodeId>, Refused> {
         self.changeable()?;
         let state = &self.state;
         let is_joint = !state.outgoing.is_empty();
@@ -86,24 +86,16 @@ impl Members {
                 return Ok(Some(node));
             }
             _ => {
-                return Err(CodedRefusal::new(
-                    RefusalCode::Outdated,
-                    "change of voters",
-                    "does not fit the current voters",
-                )
-                .next(NextStep::Retry));
+                return Err(Conflict::VotersChanged.into());
             }
         }
         Ok(None)
     }
 
     /// Makes these members the voters without a quorum. Deletes the other voters, and returns them.
-    pub(crate) fn force_voters(&mut self, voters: &[NodeId]) -> Result<Vec<NodeId>, CodedRefusal> {
+    pub(crate) fn force_voters(&mut self, voters: &[NodeId]) -> Result<Vec<NodeId>, Refused> {
         if !(1..=MAX_VOTERS).contains(&voters.len()) || !self.are_members(voters) {
-            return Err(CodedRefusal::invalid(
-                "voters",
-                format!("must be 1 to {MAX_VOTERS} members"),
-            ));
+            return Err(BadValue::Voters { most: MAX_VOTERS }.into());
         }
         self.changeable()?;
         self.begin_change(&mut Change(false));
@@ -125,7 +117,7 @@ impl Members {
         retired_ids: u64,
         voters: &[NodeId],
         lost: Vec<NodeId>,
-    ) -> Result<Vec<NodeId>, CodedRefusal> {
+    ) -> Result<Vec<NodeId>, Refused> {
         for member in found {
             self.by_id.entry(member.id).or_insert(member);
         }

@@ -41,7 +41,7 @@ impl SecurityState {
         gateways: &Gateways,
         index: u64,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let Join {
             token_hash,
             unix_ms,
@@ -63,11 +63,7 @@ impl SecurityState {
                 self.usable_token(&token_hash, unix_ms)?;
             }
             if has_admin && earlier.admin_key != admin_key {
-                return Err(CodedRefusal::new(
-                    RefusalCode::WrongState,
-                    "admin",
-                    "this host has already joined without that identity",
-                ));
+                return Err(SecurityRefusal::JoinedWithoutAdmin.into());
             }
             return self.check_still_joined(earlier, &holders, members);
         }
@@ -107,16 +103,15 @@ impl SecurityState {
         key: String,
         principals: &[Principal],
         index: u64,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         if let Some(other) = principals
             .iter()
             .find(|principal| !rotation.pending.contains(principal))
         {
-            let why = "it was removed, or has a certificate from the newest CA; `cluster status` names the identities \
-                       that missed a rotation";
-            return Err(
-                CodedRefusal::new(RefusalCode::Removed, other, why).next(NextStep::CheckStatus)
-            );
+            return Err(SecurityRefusal::NotAwaitedByRotation {
+                principal: other.clone(),
+            }
+            .into());
         }
         let is_revoked = self
             .tokens
@@ -132,23 +127,17 @@ impl SecurityState {
         }
         let token = self.usable_token(&token_hash, unix_ms)?;
         for principal in principals {
-            let (is_allowed, options) = match principal {
-                Principal::Node(_) => (token.role == TokenRole::Node, ""),
-                Principal::Witness(_) => (
-                    token.role == TokenRole::Client && token.vote,
-                    " --role client",
-                ),
-                Principal::Gateway(_) => (token.role == TokenRole::Client, " --role client"),
-                Principal::Admin(_) => (token.admin, " --admin"),
+            let is_allowed = match principal {
+                Principal::Node(_) => token.role == TokenRole::Node,
+                Principal::Witness(_) => token.role == TokenRole::Client && token.vote,
+                Principal::Gateway(_) => token.role == TokenRole::Client,
+                Principal::Admin(_) => token.admin,
             };
             if !is_allowed {
-                let why = format!("it does not admit {principal}");
-                return Err(
-                    CodedRefusal::new(RefusalCode::JoinTokenRejected, "token", why).advising(
-                        format!("get one with `cluster create-token{options}`"),
-                        NextStep::GetJoinToken,
-                    ),
-                );
+                return Err(JoinTokenFault::NotFor {
+                    principal: principal.clone(),
+                }
+                .into());
             }
         }
         let record = JoinRecord {
@@ -179,7 +168,7 @@ impl SecurityState {
         join: &JoinRecord,
         holders: &[Principal],
         members: &Members,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let member = join
             .members
             .iter()
@@ -191,22 +180,10 @@ impl SecurityState {
         let Some(removed) = member.or(holder.map(Principal::to_string)) else {
             return Ok(());
         };
-        Err(CodedRefusal::new(
-            RefusalCode::Removed,
-            removed,
-            "it was removed from the cluster",
-        )
-        .advising(
-            "empty its directory, then join with a new token",
-            NextStep::Rejoin,
-        ))
+        Err(SecurityRefusal::Removed { identity: removed }.into())
     }
 
-    fn check_new_holder(
-        &self,
-        holder: &Principal,
-        gateways: &Gateways,
-    ) -> Result<(), CodedRefusal> {
+    fn check_new_holder(&self, holder: &Principal, gateways: &Gateways) -> Result<(), Refused> {
         let is_taken = self.holders.contains(holder);
         match holder {
             Principal::Gateway(name) if is_taken || gateways.contains(name) => {
@@ -221,25 +198,13 @@ impl SecurityState {
                 if joined.max(gateways.by_name().len()) < MAX_GATEWAYS {
                     Ok(())
                 } else {
-                    Err(CodedRefusal::new(
-                        RefusalCode::LimitReached,
-                        "gateway",
-                        format!("there are {MAX_GATEWAYS} already"),
-                    )
-                    .next(NextStep::RemoveSome {
-                        objects: Objects::Gateways,
-                    }))
+                    Err(OverLimit::Gateways { most: MAX_GATEWAYS }.into())
                 }
             }
-            _ if is_taken => {
-                Err(
-                    CodedRefusal::new(RefusalCode::AdminExists, holder, "the name is taken")
-                        .advising(
-                            "choose another, or free it with `cluster revoke-admin`",
-                            NextStep::ChooseName,
-                        ),
-                )
+            _ if is_taken => Err(SecurityRefusal::AdminExists {
+                admin: holder.clone(),
             }
+            .into()),
             _ => self.check_room_for_admin(),
         }
     }
@@ -251,23 +216,16 @@ fn check_rights(
     members: &[NewMember],
     gateway: bool,
     admin: bool,
-) -> Result<(), CodedRefusal> {
+) -> Result<(), Refused> {
     let has = |role| members.iter().any(|member| member.role == role);
-    let why = match token.role {
-        TokenRole::Node if gateway || has(Role::Witness) => {
-            "it is for a storage node; get one for a gateway with `cluster create-token --role client`"
-        }
-        TokenRole::Client if has(Role::Node) => {
-            "it is for a client; join with --gateway, or get a node token with `cluster create-token`"
-        }
-        _ if has(Role::Witness) && !token.vote => "it allows no witnesses",
+    let fault = match token.role {
+        TokenRole::Node if gateway || has(Role::Witness) => JoinTokenFault::ForNode,
+        TokenRole::Client if has(Role::Node) => JoinTokenFault::ForClient,
+        _ if has(Role::Witness) && !token.vote => JoinTokenFault::NoWitness,
         _ if (admin && !token.admin) || (members.is_empty() && !gateway && !admin) => {
-            "it grants no admin identity; get one that does with `cluster create-token --admin`"
+            JoinTokenFault::NoAdmin
         }
         _ => return Ok(()),
     };
-    Err(
-        CodedRefusal::new(RefusalCode::JoinTokenRejected, "token", why)
-            .next(NextStep::GetJoinToken),
-    )
+    Err(fault.into())
 }

@@ -55,7 +55,7 @@ impl SecurityState {
         members: &Members,
         gateways: &Gateways,
         index: u64,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let mut rotation = self.rotation(members, gateways).unwrap_or_default();
         match command {
             RotationCommand::Begin {
@@ -158,26 +158,20 @@ fn key_is_lost(rotation: &CaRotation, members: &Members) -> bool {
 }
 
 /// The identities that remain must have a quorum and the CA's key.
-fn check_ready_to_finish(rotation: &CaRotation, members: &Members) -> Result<(), CodedRefusal> {
+fn check_ready_to_finish(rotation: &CaRotation, members: &Members) -> Result<(), Refused> {
     let has_confirmed = |id| {
         rotation
             .pending
             .iter()
             .all(|pending| pending.member_id() != Some(id))
     };
-    let missing = if !members.is_quorum(has_confirmed) {
-        "a majority of the voters"
-    } else if !has_confirmed_node(rotation, members) {
-        "a storage node"
-    } else {
-        return Ok(());
-    };
-    Err(CodedRefusal::new(
-        RefusalCode::Busy,
-        "CA",
-        format!("{missing} must have switched to the new CA before the old one is dropped"),
-    )
-    .next(NextStep::CheckStatus))
+    if !members.is_quorum(has_confirmed) {
+        return Err(SecurityRefusal::RotationLacksQuorum.into());
+    }
+    if !has_confirmed_node(rotation, members) {
+        return Err(SecurityRefusal::RotationLacksNode.into());
+    }
+    Ok(())
 }
 
 #[cfg(test)]

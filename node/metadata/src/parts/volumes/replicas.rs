@@ -10,7 +10,7 @@ impl Volumes {
         node: NodeId,
         replica: ReplicaId,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let (id, found) = self.replica_of(node, replica)?;
         change.set(&mut found.ready, true);
         change.set(&mut found.failure, None);
@@ -29,7 +29,7 @@ impl Volumes {
 
     /// Makes a new volume ready. The created replicas form each mirror's first in-sync set, and the others become
     /// tombstones (R7).
-    pub(crate) fn start_with_created(&mut self, id: VolumeId) -> Result<(), CodedRefusal> {
+    pub(crate) fn start_with_created(&mut self, id: VolumeId) -> Result<(), Refused> {
         let volume = self.get_mut(id)?;
         volume.state = VolumeState::Ready;
         for mirror in &mut volume.mirrors {
@@ -54,7 +54,7 @@ impl Volumes {
         replica: ReplicaId,
         mut reason: String,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let mut end = reason.len().min(MAX_REASON);
         while !reason.is_char_boundary(end) {
             end -= 1;
@@ -72,7 +72,7 @@ impl Volumes {
         node: NodeId,
         replica: ReplicaId,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let (id, _) = self.replica_of(node, replica)?;
         let volume = self.get_mut(id)?;
         let is_retired = volume
@@ -81,12 +81,7 @@ impl Volumes {
             .flat_map(|m| &m.healing.retired)
             .any(|found| found.id == replica);
         if volume.state != VolumeState::Deleting && !is_retired {
-            return Err(Refusal::WrongState {
-                kind: ObjectKind::Volume,
-                name: volume.name.clone(),
-                state: volume.state.to_string(),
-            }
-            .into());
+            return Err(Refused::volume(&volume.name, VolumeIs::In(volume.state)));
         }
         self.drop_tombstones(|found| found.id == replica, change);
         Ok(())
@@ -96,7 +91,7 @@ impl Volumes {
         &mut self,
         node: NodeId,
         replica: ReplicaId,
-    ) -> Result<(VolumeId, &mut ReplicaInfo), CodedRefusal> {
+    ) -> Result<(VolumeId, &mut ReplicaInfo), Refused> {
         let volumes = self.by_id.values_mut();
         volumes
             .flat_map(|volume| volume.mirrors.iter_mut().map(|mirror| (volume.id, mirror)))
@@ -115,7 +110,7 @@ impl Volumes {
                 },
             )
             .find(|(_, found)| found.id == replica && found.node == node)
-            .ok_or(CodedRefusal::not_found(ObjectKind::Replica, replica))
+            .ok_or(Refused::not_found(ObjectKind::Replica, replica))
     }
 
     /// Forgets the tombstones that `is_gone` selects, and any deleted volume that has no replica left.
@@ -144,47 +139,29 @@ impl Volumes {
     /// Refuses if a replica of a living volume satisfies `is_here`. They are on `node`, or in its `pool`.
     pub(crate) fn check_vacant(
         &self,
-        what: &str,
         node: &str,
         pool: Option<&str>,
         is_here: impl Fn(&ReplicaInfo) -> bool,
-    ) -> Result<(), CodedRefusal> {
-        const NAMED: usize = 5;
+    ) -> Result<(), Refused> {
         let holds = |volume: &&VolumeInfo| {
-            let is_living = volume.state != VolumeState::Deleting && !volume.snapshots.reclaimable;
+            let is_living = volume.state != VolumeState::Deleting && !volume.lifecycle.reclaimable;
             is_living && volume.mirrors.iter().flat_map(|m| m.kept()).any(&is_here)
         };
-        let mut names: Vec<&str> = self
+        let mut volumes: Vec<String> = self
             .iter()
             .filter(holds)
-            .map(|volume| volume.name.as_str())
+            .map(|volume| volume.name.clone())
             .collect();
-        if names.is_empty() {
+        if volumes.is_empty() {
             return Ok(());
         }
-        names.sort_unstable();
-        let more = if names.len() > NAMED {
-            format!(" and {} more", names.len() - NAMED)
-        } else {
-            String::new()
-        };
-        let names = names[..names.len().min(NAMED)].join(", ");
-        let drain = pool.map_or_else(
-            || format!("drain-node {node}"),
-            |pool| format!("drain-pool {node} {pool}"),
-        );
-        Err(CodedRefusal::new(
-            RefusalCode::HoldsReplicas,
-            what,
-            format!("it holds replicas of {names}{more}"),
-        )
-        .advising(
-            format!("move them with `cluster {drain}`"),
-            NextStep::Drain {
-                node: node.into(),
-                pool: pool.map(Into::into),
-            },
-        ))
+        volumes.sort_unstable();
+        Err(MemberRefusal::HoldsReplicas {
+            node: node.to_owned(),
+            pool: pool.map(str::to_owned),
+            volumes,
+        }
+        .into())
     }
 
     /// Moves the replicas of a removed node that are in sync or awaited to its heir.

@@ -44,7 +44,7 @@ impl Metadata {
         term: u64,
         command: Command,
         change: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
+    ) -> Result<Answer, Refused> {
         let effect = if self.has_tenant_limits() {
             self.effect_of(&command)
         } else {

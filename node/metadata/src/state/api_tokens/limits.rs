@@ -2,10 +2,8 @@
 //! of the cluster's counts. Nothing is refused here below [`FeatureLevel::TENANT_LIMITS`].
 
 use proto_base::id::VolumeId;
-use proto_base::size::show;
 use proto_cluster::cluster::*;
 use proto_cluster::level::FeatureLevel;
-use proto_cluster::wall_clock::utc;
 
 use crate::parts::volumes::{MAX_ALL_MIRRORS, MAX_VOLUMES};
 use crate::state::access::{AccessCommand, MAX_ALL_ENTRIES};
@@ -25,24 +23,27 @@ enum Count {
     AccessEntries,
 }
 
-/// What a limit counts, its total, and the objects whose removal makes room.
-type Limit = (&'static str, usize, Objects);
+/// A limit of the whole cluster.
+struct Limit {
+    of: SharedCount,
+    total: usize,
+}
 
-const JOBS: Limit = ("jobs", MAX_ACTIVE_JOBS, Objects::Jobs);
+const JOBS: Limit = Limit {
+    of: SharedCount::Jobs,
+    total: MAX_ACTIVE_JOBS,
+};
 
 impl Count {
     fn limit(self) -> Limit {
-        match self {
-            Self::Volumes => ("volumes", MAX_VOLUMES, Objects::Volumes),
-            Self::Mirrors => ("mirrors", MAX_ALL_MIRRORS, Objects::Volumes),
-            Self::Snapshots => ("snapshots", MAX_CLUSTER_SNAPSHOTS, Objects::Snapshots),
-            Self::LabelBytes => (
-                "bytes of snapshot labels",
-                MAX_CLUSTER_SNAPSHOT_LABEL_BYTES,
-                Objects::Snapshots,
-            ),
-            Self::AccessEntries => ("access entries", MAX_ALL_ENTRIES, Objects::Initiators),
-        }
+        let (of, total) = match self {
+            Self::Volumes => (SharedCount::Volumes, MAX_VOLUMES),
+            Self::Mirrors => (SharedCount::Mirrors, MAX_ALL_MIRRORS),
+            Self::Snapshots => (SharedCount::Snapshots, MAX_CLUSTER_SNAPSHOTS),
+            Self::LabelBytes => (SharedCount::LabelBytes, MAX_CLUSTER_SNAPSHOT_LABEL_BYTES),
+            Self::AccessEntries => (SharedCount::AccessEntries, MAX_ALL_ENTRIES),
+        };
+        Limit { of, total }
     }
 }
 
@@ -52,11 +53,7 @@ impl Metadata {
     }
 
     /// Checks a command whose volumes the token owns.
-    pub(super) fn check_limits(
-        &self,
-        token: &ApiToken,
-        command: &Command,
-    ) -> Result<(), CodedRefusal> {
+    pub(super) fn check_limits(&self, token: &ApiToken, command: &Command) -> Result<(), Refused> {
         if !self.has_tenant_limits() {
             return Ok(());
         }
@@ -115,7 +112,7 @@ impl Metadata {
         token: &ApiToken,
         request: &SnapshotRequest,
         now: Stamp,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         match request {
             SnapshotRequest::Create(spec) => {
                 spec.keep_until_unix_ms.map_or(Ok(()), |until_unix_ms| {
@@ -159,7 +156,7 @@ impl Metadata {
     /// Checks a scheduled snapshot of these volumes against their owners' limits. An admin's backup schedule is exempt, so
     /// that a provisioner cannot stop it by using up its own quota.
     #[doc(hidden)]
-    pub fn check_scheduled_snapshot(&self, volumes: &[VolumeId]) -> Result<(), CodedRefusal> {
+    pub fn check_scheduled_snapshot(&self, volumes: &[VolumeId]) -> Result<(), Refused> {
         if !self.has_tenant_limits() {
             return Ok(());
         }
@@ -173,7 +170,7 @@ impl Metadata {
     }
 
     /// Checks a scheduled backup of these volumes against their owners' limits, unless an admin has scheduled it.
-    pub(crate) fn check_scheduled_backup(&self, volumes: &[VolumeId]) -> Result<(), CodedRefusal> {
+    pub(crate) fn check_scheduled_backup(&self, volumes: &[VolumeId]) -> Result<(), Refused> {
         if !self.has_tenant_limits() {
             return Ok(());
         }
@@ -198,15 +195,11 @@ impl Metadata {
                 .backup_quota_bytes()
                 .filter(|quota| token.tenancy.backup_bytes() >= *quota)
             {
-                let why = format!("has used up its backup quota of {}", show(quota));
-                return Err(CodedRefusal::new(
-                    RefusalCode::QuotaExceeded,
-                    format!("API token {}", token.name),
-                    why,
-                )
-                .next(NextStep::RaiseQuota {
+                return Err(OverLimit::BackupQuota {
                     token: token.name.clone(),
-                }));
+                    quota_bytes: quota,
+                }
+                .into());
             }
         }
         Ok(())
@@ -231,17 +224,17 @@ impl Metadata {
                 || self.backups.active_jobs().any(is_running))
     }
 
-    fn refuse_rules(&self, protected: Option<&VolumeId>) -> Result<(), CodedRefusal> {
+    fn refuse_rules(&self, protected: Option<&VolumeId>) -> Result<(), Refused> {
         let Some(volume) = protected.and_then(|volume| self.volumes.get(volume)) else {
             return Ok(());
         };
-        Err(CodedRefusal::token_denied(format!(
-            "an admin has scheduled backups of volume {}, so only an admin may set the rules that expire them",
-            volume.name
-        )))
+        Err(TokenDenial::BackupRules {
+            volume: volume.name.clone(),
+        }
+        .into())
     }
 
-    fn check_new_layers(&self, token: &ApiToken, volumes: &[VolumeId]) -> Result<(), CodedRefusal> {
+    fn check_new_layers(&self, token: &ApiToken, volumes: &[VolumeId]) -> Result<(), Refused> {
         self.check_count(token, Count::Snapshots, volumes.len())?;
         self.check_growth(token, volumes, &add_layer)
     }
@@ -252,7 +245,7 @@ impl Metadata {
         token: &ApiToken,
         volumes: &[VolumeId],
         grow: &dyn Fn(&mut VolumeInfo),
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let mut wanted: u64 = 0;
         for volume in volumes.iter().filter_map(|volume| self.volumes.get(volume)) {
             wanted = wanted.saturating_add(token.tenancy.growth(volume, self.first_area(), grow));
@@ -260,7 +253,7 @@ impl Metadata {
         self.check_pool_quota(token, wanted)
     }
 
-    fn check_pool_quota(&self, token: &ApiToken, wanted: u64) -> Result<(), CodedRefusal> {
+    fn check_pool_quota(&self, token: &ApiToken, wanted: u64) -> Result<(), Refused> {
         let Some(quota) = token.pool_quota_bytes(self.volumes.iter()) else {
             return Ok(());
         };
@@ -275,31 +268,19 @@ impl Metadata {
         if wanted <= available {
             return Ok(());
         }
-        let place = format!(
-            "the pool quota of API token {}, which counts replicas and snapshots,",
-            token.name
-        );
-        Err(CodedRefusal::from(Refusal::NoSpace {
-            place,
+        Err(OverLimit::PoolQuota {
+            token: token.name.clone(),
             wanted,
             available,
-        })
-        .because(RefusalCode::QuotaExceeded)
-        .next(NextStep::RaiseQuota {
-            token: token.name.clone(),
-        }))
+        }
+        .into())
     }
 
     fn first_area(&self) -> u64 {
         first_area_charge(self.pools.iter())
     }
 
-    fn check_count(
-        &self,
-        token: &ApiToken,
-        count: Count,
-        added: usize,
-    ) -> Result<(), CodedRefusal> {
+    fn check_count(&self, token: &ApiToken, count: Count, added: usize) -> Result<(), Refused> {
         if added == 0 {
             return Ok(());
         }
@@ -308,7 +289,7 @@ impl Metadata {
         for volume in self
             .volumes
             .iter()
-            .filter(|volume| !volume.snapshots.reclaimable)
+            .filter(|volume| !volume.lifecycle.reclaimable)
         {
             let holder = if token.volumes.contains(&volume.id) {
                 &mut own
@@ -334,7 +315,8 @@ impl Metadata {
                 .volumes
                 .iter()
                 .filter(|volume| volume.state != VolumeState::Deleting);
-            kept.map(|volume| self.held(volume, *count)).sum::<usize>() > count.limit().1 / 8 * 7
+            kept.map(|volume| self.held(volume, *count)).sum::<usize>()
+                > count.limit().total / 8 * 7
         });
         volumes.retain(|id| {
             counts
@@ -365,32 +347,33 @@ fn check_share(
     limit: Limit,
     wanted: usize,
     others: usize,
-) -> Result<(), CodedRefusal> {
-    let (noun, total, objects) = limit;
-    let share = tenant_share(total, others);
+) -> Result<(), Refused> {
+    let share = tenant_share(limit.total, others);
     if wanted <= share {
         return Ok(());
     }
-    let why = format!("would exceed its share of the cluster's {noun}, which is {share} now");
-    Err(CodedRefusal::new(
-        RefusalCode::LimitReached,
-        format!("API token {}", token.name),
-        why,
-    )
-    .next(NextStep::RemoveSome { objects }))
+    Err(OverLimit::Share {
+        token: token.name.clone(),
+        of: limit.of,
+        share,
+    }
+    .into())
 }
 
-fn check_lock(token: &ApiToken, until_unix_ms: u64, now: Stamp) -> Result<(), CodedRefusal> {
+fn check_lock(token: &ApiToken, until_unix_ms: u64, now: Stamp) -> Result<(), Refused> {
     let name = &token.name;
     match token.tenancy.max_lock_ms {
-        Some(0) => Err(CodedRefusal::token_denied(format!(
-            "API token {name} may not lock snapshots"
-        ))),
+        Some(0) => Err(TokenDenial::Lock {
+            token: name.clone(),
+        }
+        .into()),
         Some(longest_ms) if until_unix_ms.saturating_sub(now.unix_ms) > longest_ms => {
-            let latest = utc(now.unix_ms.saturating_add(longest_ms));
-            let why =
-                format!("must be no later than {latest}, which is the limit of API token {name}");
-            Err(CodedRefusal::bad_setting(RequestSetting::LockEnd, why))
+            let latest_unix_ms = now.unix_ms.saturating_add(longest_ms);
+            Err(BadValue::LockEndOfToken {
+                token: name.clone(),
+                latest_unix_ms,
+            }
+            .into())
         }
         _ => Ok(()),
     }

@@ -82,7 +82,7 @@ fn bench() -> Bench {
 }
 
 fn is_denial(refusal: Refusal) -> bool {
-    proto_cluster::cluster::CodedRefusal::recognise(refusal).code
+    proto_cluster::cluster::Explanation::recognise(refusal).code
         == proto_cluster::cluster::RefusalCode::TokenDenied
 }
 

@@ -8,7 +8,7 @@ use crate::state::snapshots::SnapshotCommand;
 
 impl Metadata {
     /// Refuses a command that would expose or change such a volume.
-    pub(in crate::state) fn guard_backups(&self, command: &Command) -> Result<(), CodedRefusal> {
+    pub(in crate::state) fn guard_backups(&self, command: &Command) -> Result<(), Refused> {
         match command {
             Command::ExportVolume {
                 volume,
@@ -40,9 +40,7 @@ impl Metadata {
                 {
                     return Ok(());
                 }
-                Err(self
-                    .volume_is(*volume, "not written by this job")
-                    .because(RefusalCode::Outdated))
+                Err(self.volume_is(*volume, VolumeIs::NotWrittenByJob))
             }
             Command::OpenSession {
                 volume, gateway, ..
@@ -54,7 +52,7 @@ impl Metadata {
         }
     }
 
-    fn guard_snapshots(&self, request: &SnapshotRequest) -> Result<(), CodedRefusal> {
+    fn guard_snapshots(&self, request: &SnapshotRequest) -> Result<(), Refused> {
         match request {
             SnapshotRequest::Rollback { target, .. } => self.check_not_managed(target.volume),
             SnapshotRequest::SetSchedule {
@@ -72,54 +70,35 @@ impl Metadata {
                         .standby_of(**volume)
                         .is_some_and(|it| it.target().is_some())
                 };
-                let state = "a standby with an unfinished update; use its last snapshot instead";
                 spec.volumes
                     .iter()
                     .find(is_updating)
                     .map_or(Ok(()), |volume| {
-                        Err(self.volume_is(*volume, state).because(RefusalCode::Standby))
+                        Err(self.volume_is(*volume, VolumeIs::UpdatingStandby))
                     })
             }
             _ => Ok(()),
         }
     }
 
-    pub(super) fn check_not_managed(&self, volume: VolumeId) -> Result<(), CodedRefusal> {
-        let name = || {
-            self.volumes()
-                .get(&volume)
-                .map(|volume| volume.name.clone())
-                .unwrap_or_default()
-        };
-        Err(match (self.backups.restore_of(volume), self.backups.standby_of(volume)) {
-            (Some(job), _) => self.volume_is(volume, "being restored").because(RefusalCode::Incomplete).advising(
-                format!("wait, or run `cluster cancel-job {}`", short_id(job.id)),
-                NextStep::AwaitJob { job: job.id },
-            ),
-            (_, Some(standby)) if standby.is_demoting => {
-                self.volume_is(volume, "being demoted").because(RefusalCode::Standby).advising(
-                    "finish with `cluster demote-volume`, or undo that with `cluster promote-volume --force`",
-                    NextStep::FinishDemotion { volume: name() },
-                )
-            }
-            (_, Some(_)) => self
-                .volume_is(volume, "a standby")
-                .because(RefusalCode::Standby)
-                .advising("`cluster promote-volume` makes it usable", NextStep::Promote { volume: name() }),
+    pub(super) fn check_not_managed(&self, volume: VolumeId) -> Result<(), Refused> {
+        let state = match (
+            self.backups.restore_of(volume),
+            self.backups.standby_of(volume),
+        ) {
+            (Some(job), _) => VolumeIs::RestoredByJob { job: job.id },
+            (_, Some(standby)) if standby.is_demoting => VolumeIs::Demoting,
+            (_, Some(_)) => VolumeIs::Standby,
             (None, None) => return Ok(()),
-        })
+        };
+        Err(self.volume_is(volume, state))
     }
 
-    pub(super) fn volume_is(&self, volume: VolumeId, state: impl ToString) -> CodedRefusal {
+    pub(super) fn volume_is(&self, volume: VolumeId, state: VolumeIs) -> Refused {
         let name = self
             .volumes
             .get(&volume)
             .map_or_else(|| volume.to_string(), |volume| volume.name.clone());
-        Refusal::WrongState {
-            kind: ObjectKind::Volume,
-            name,
-            state: state.to_string(),
-        }
-        .into()
+        Refused::Volume { name, state }
     }
 }

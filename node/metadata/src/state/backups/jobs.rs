@@ -19,7 +19,7 @@ impl Metadata {
         placed: Option<(VolumeId, Vec<PlannedMirror>)>,
         now: Stamp,
         change: &mut Change,
-    ) -> Result<JobWork, CodedRefusal> {
+    ) -> Result<JobWork, Refused> {
         let check = |backup: BackupRef| check_text("backup name", &backup.name).map(|()| backup);
         Ok(match task {
             JobTask::Backup {
@@ -52,8 +52,7 @@ impl Metadata {
                     .chain(spec.options.failover.partner.take())
                     .collect();
                 self.gateways.require(&gateways)?;
-                let (volume, mirrors) =
-                    placed.ok_or_else(|| CodedRefusal::invalid("restore", "has no placement"))?;
+                let (volume, mirrors) = placed.ok_or(Malformed::UnplacedRestore)?;
                 self.create_volume(
                     volume,
                     *spec,
@@ -62,7 +61,7 @@ impl Metadata {
                     now.unix_ms,
                     change,
                 )?;
-                self.volumes.get_mut(volume)?.healing.incomplete = true;
+                self.volumes.get_mut(volume)?.lifecycle.import_incomplete = true;
                 JobWork::Restore {
                     backup,
                     volume,
@@ -95,7 +94,7 @@ impl Metadata {
         &self,
         wanted: &SnapshotRef,
         is_temporary: bool,
-    ) -> Result<HeldSnapshot, CodedRefusal> {
+    ) -> Result<HeldSnapshot, Refused> {
         let (layer, snapshot) = self.intact_snapshot(wanted)?;
         let volume = wanted.volume;
         let name = wanted.name.clone();
@@ -179,7 +178,7 @@ impl Metadata {
         id: Uuid,
         now: Stamp,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         self.backups.job_mut(id)?;
         self.end_job(id, JobState::Cancelled, now, change);
         Ok(())
@@ -190,7 +189,7 @@ impl Metadata {
         report: JobReport,
         now: Stamp,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let JobReport {
             job: id,
             gateway,
@@ -201,9 +200,7 @@ impl Metadata {
         if known.epoch != epoch
             || step != JobStep::Start && known.gateway.as_ref() != Some(&gateway)
         {
-            return Err(
-                job_is(id, format!("at epoch {}", known.epoch)).because(RefusalCode::Outdated)
-            );
+            return Err(job_is(id, JobIs::AtEpoch(known.epoch)));
         }
         match step {
             JobStep::Start => {
@@ -213,17 +210,15 @@ impl Metadata {
                     .gateways
                     .contains(&gateway)
                 {
-                    return Err(job_is(
-                        id,
-                        "for a repository that this gateway does not have",
-                    ));
+                    return Err(job_is(id, JobIs::ForOtherRepository));
                 }
                 if let Some(earlier) = self.backups.predecessor(&known) {
-                    return Err(
-                        job_is(id, format!("waiting for job {}", short_id(earlier.id)))
-                            .because(RefusalCode::Busy)
-                            .next(NextStep::Retry),
-                    );
+                    return Err(job_is(
+                        id,
+                        JobIs::Waiting {
+                            predecessor: earlier.id,
+                        },
+                    ));
                 }
                 self.end_sessions_of(&known, change);
                 let job = self.backups.job_mut(id)?;
@@ -244,7 +239,7 @@ impl Metadata {
             JobStep::Checkpoint { previous, next } => {
                 check_text("checkpoint", &next)?;
                 if known.checkpoint != previous && known.checkpoint.as_ref() != Some(&next) {
-                    return Err(job_is(id, "at another checkpoint").because(RefusalCode::Outdated));
+                    return Err(job_is(id, JobIs::AtOtherCheckpoint));
                 }
                 self.backups.job_mut(id)?.checkpoint = Some(next);
             }
@@ -254,10 +249,7 @@ impl Metadata {
                 }
             }
             JobStep::Grow { .. } => {
-                return Err(CodedRefusal::invalid(
-                    "report",
-                    "is for the leader, not for the log",
-                ));
+                return Err(Malformed::ReportForLeader.into());
             }
             JobStep::Snapshot => self.snapshot_update(&known, now, change)?,
             JobStep::Applied(backups) => {
@@ -266,7 +258,7 @@ impl Metadata {
             }
             JobStep::Found(findings) => {
                 if findings.len() > MAX_REPORTED_FINDINGS {
-                    return Err(CodedRefusal::invalid("report", "has too many findings"));
+                    return Err(Malformed::TooManyFindings.into());
                 }
                 let released = self.backups.apply_findings(&known, findings, now.unix_ms);
                 self.release_snapshots(released, now, change);
@@ -284,7 +276,7 @@ impl Metadata {
                 if let JobWork::Restore { volume, .. } = known.work
                     && let Ok(volume) = self.volumes.get_mut(volume)
                 {
-                    volume.healing.incomplete = false;
+                    volume.lifecycle.import_incomplete = false;
                 }
                 self.end_job(id, JobState::Done, now, change);
                 self.release_snapshots(replaced, now, change);

@@ -6,8 +6,8 @@ use super::*;
 use crate::state::snapshots::SnapshotCommand;
 
 impl Metadata {
-    pub(super) fn standby_mut(&mut self, volume: VolumeId) -> Result<&mut Standby, CodedRefusal> {
-        let refusal = self.volume_is(volume, "not a standby");
+    pub(super) fn standby_mut(&mut self, volume: VolumeId) -> Result<&mut Standby, Refused> {
+        let refusal = self.volume_is(volume, VolumeIs::NotStandby);
         self.backups.standby_mut(volume).ok_or(refusal)
     }
 
@@ -16,7 +16,7 @@ impl Metadata {
         request: SnapshotRequest,
         now: Stamp,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let id = self.derived_id("standby", now.unix_ms);
         self.apply_snapshots(SnapshotCommand::Change { request, id, now }, change)
             .map(drop)
@@ -27,7 +27,7 @@ impl Metadata {
         &self,
         volumes: &[VolumeId],
         repository: &str,
-    ) -> Result<Option<&Standby>, CodedRefusal> {
+    ) -> Result<Option<&Standby>, Refused> {
         // Updates would overwrite the volumes.
         volumes
             .iter()
@@ -45,13 +45,11 @@ impl Metadata {
                 return Ok(Some(standby));
             }
             let names = self.view(false).volume_names(&standby.volumes());
-            let state = format!(
-                "in the standby group {names} of repository {}; name that group",
-                standby.repository
-            );
-            return Err(self
-                .volume_is(standby.members[0].volume, state)
-                .because(RefusalCode::Standby));
+            let state = VolumeIs::InStandbyGroup {
+                names,
+                repository: standby.repository.clone(),
+            };
+            return Err(self.volume_is(standby.members[0].volume, state));
         }
         for &id in volumes {
             let volume = self.volumes.live(id)?;
@@ -84,7 +82,7 @@ impl Metadata {
         base: StandbyBase,
         now: Stamp,
         change: &mut Change,
-    ) -> Result<&mut Standby, CodedRefusal> {
+    ) -> Result<&mut Standby, Refused> {
         let volumes: Vec<VolumeId> = sources.iter().map(|(volume, _)| *volume).collect();
         let schedule = volumes
             .iter()
@@ -127,12 +125,10 @@ impl Metadata {
         repository: &str,
         now: Stamp,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         match self.existing_group(volumes, repository)? {
             Some(standby) if standby.is_demoting => Ok(()),
-            Some(_) => Err(self
-                .volume_is(volumes[0], "already a standby")
-                .because(RefusalCode::Standby)),
+            Some(_) => Err(self.volume_is(volumes[0], VolumeIs::AlreadyStandby)),
             None => {
                 let sources = volumes
                     .iter()
@@ -151,7 +147,7 @@ impl Metadata {
         volumes: &[VolumeId],
         repository: &str,
         is_final: bool,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         if !is_final {
             return volumes
                 .iter()
@@ -159,7 +155,7 @@ impl Metadata {
         }
         match self.existing_group(volumes, repository)? {
             Some(standby) if standby.is_demoting => Ok(()),
-            _ => Err(self.volume_is(volumes[0], "not being demoted")),
+            _ => Err(self.volume_is(volumes[0], VolumeIs::NotDemoting)),
         }
     }
 
@@ -218,7 +214,7 @@ impl Metadata {
         repository: &str,
         now: Stamp,
         change: &mut Change,
-    ) -> Result<JobWork, CodedRefusal> {
+    ) -> Result<JobWork, Refused> {
         sources
             .iter()
             .try_for_each(|it| check_name("volume name", &it.source))?;
@@ -230,18 +226,13 @@ impl Metadata {
                 .active_jobs()
                 .find(|job| job.work.volumes().contains(&volumes[0]))
             {
-                return Err(self
-                    .volume_is(volumes[0], format!("in use by job {}", short_id(job.id)))
-                    .because(RefusalCode::StillNeeded)
-                    .next(NextStep::AwaitJob { job: job.id }));
+                return Err(self.volume_is(volumes[0], VolumeIs::UsedByJob { job: job.id }));
             }
             if let Some(other) = sources
                 .iter()
                 .find(|it| self.backups.lineage(it.volume).first != it.lineage)
             {
-                return Err(self
-                    .volume_is(other.volume, "the standby of another volume")
-                    .because(RefusalCode::Standby));
+                return Err(self.volume_is(other.volume, VolumeIs::StandbyOfOtherVolume));
             }
             self.standby_mut(volumes[0])?.is_demoting = false;
             return Ok(JobWork::Follow { volumes });
@@ -273,22 +264,18 @@ impl Metadata {
                     promotion: 0,
                 },
             );
-            self.volumes.get_mut(volume)?.healing.incomplete = false;
+            self.volumes.get_mut(volume)?.lifecycle.import_incomplete = false;
         }
         Ok(JobWork::Follow { volumes })
     }
 
     /// The group that a job follows, and whether `count` is its size.
-    fn followed(
-        &mut self,
-        job: &BackupJob,
-        count: Option<usize>,
-    ) -> Result<&mut Standby, CodedRefusal> {
+    fn followed(&mut self, job: &BackupJob, count: Option<usize>) -> Result<&mut Standby, Refused> {
         match &job.work {
             JobWork::Follow { volumes } if count.is_none_or(|count| count == volumes.len()) => {
                 self.standby_mut(volumes[0])
             }
-            _ => Err(CodedRefusal::invalid("report", "does not fit the job")),
+            _ => Err(Malformed::ReportOfOtherWork.into()),
         }
     }
 
@@ -299,7 +286,7 @@ impl Metadata {
         targets: Vec<BackupRef>,
         now: Stamp,
         change: &mut Change,
-    ) -> Result<bool, CodedRefusal> {
+    ) -> Result<bool, Refused> {
         targets
             .iter()
             .try_for_each(|target| check_text("backup name", &target.name))?;
@@ -343,11 +330,11 @@ impl Metadata {
         job: &BackupJob,
         now: Stamp,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let standby = self.followed(job, None)?.clone();
         let name = standby
             .target_snapshot()
-            .ok_or_else(|| CodedRefusal::invalid("report", "follows no update"))?;
+            .ok_or(Malformed::ReportWithoutUpdate)?;
         self.delete_unapplied(&standby, now, change);
         // No host waits for these volumes.
         let spec = SnapshotSpec {
@@ -364,7 +351,7 @@ impl Metadata {
         backups: Vec<ListedBackup>,
         now: Stamp,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let mut standby = self.followed(job, Some(backups.len()))?.clone();
         let name = standby.target_snapshot().unwrap_or_default();
         let mut replaced = Vec::new();
@@ -374,9 +361,7 @@ impl Metadata {
                 .target
                 .take()
                 .filter(|target| target.id == listed.backup.id);
-            let backup = target.ok_or_else(|| {
-                CodedRefusal::new(RefusalCode::Outdated, "report", "is about another update")
-            })?;
+            let backup = target.ok_or(Conflict::OtherUpdate)?;
             let snapshot = self.hold(
                 &SnapshotRef {
                     volume: member.volume,
@@ -418,14 +403,12 @@ impl Metadata {
         job: Uuid,
         now: Stamp,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let standby = self.standby_mut(volume)?.clone();
         if standby.applied().map(|it| it.backup.id) != applied
             || applied.is_none() && !standby.is_demoting
         {
-            return Err(self
-                .volume_is(volume, "at another backup than the promotion expects")
-                .because(RefusalCode::Outdated));
+            return Err(self.volume_is(volume, VolumeIs::AtOtherBackup));
         }
         let volumes = standby.volumes();
         let repository = standby.repository.clone();
@@ -507,7 +490,7 @@ impl Metadata {
     }
 
     /// Checks that a member of a group of `count` can be rolled back once its follower has been cancelled.
-    fn check_rollback(&self, id: VolumeId, count: usize) -> Result<(), CodedRefusal> {
+    fn check_rollback(&self, id: VolumeId, count: usize) -> Result<(), Refused> {
         let volume = self.volumes.live(id)?;
         let is_open = volume
             .session
@@ -515,10 +498,7 @@ impl Metadata {
             .is_some_and(|owner| !is_library_client(owner))
             && !volume.is_in_maintenance();
         if is_open || volume.snapshots.pending.is_some() {
-            return Err(self
-                .volume_is(id, "busy with a snapshot or a verify")
-                .because(RefusalCode::Busy)
-                .advising("try again shortly", NextStep::Retry));
+            return Err(self.volume_is(id, VolumeIs::SnapshottingOrVerifying));
         }
         self.check_snapshot_limits(volume, count)
     }

@@ -1,6 +1,7 @@
 //! The rounds and the drills of each repository's verification schedule. The leader proposes what is due. A command names
 //! the time of its predecessor, so a repeated one starts nothing.
 
+use proto_cluster::cluster::Conflict;
 use proto_cluster::wall_clock::overdue_ms;
 use uuid::Uuid;
 
@@ -17,14 +18,6 @@ pub struct DrillStart {
     /// The scratch volume as the leader has placed it, or why it has no place.
     pub placed: Result<(VolumeId, Vec<PlannedMirror>), String>,
     pub now: Stamp,
-}
-
-fn outdated() -> CodedRefusal {
-    CodedRefusal::new(
-        RefusalCode::Outdated,
-        "scheduled verification",
-        "its schedule has moved on",
-    )
 }
 
 impl Metadata {
@@ -69,10 +62,10 @@ impl Metadata {
         name: String,
         after: Option<u64>,
         now: Stamp,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let known = self.backups.repository(&name)?.verification.clone();
         if known.slot_unix_ms != after || !self.is_round_due(&name, &known, now.unix_ms) {
-            return Err(outdated());
+            return Err(Conflict::VerificationScheduleMoved.into());
         }
         let state = self.backups.verification_mut(&name)?;
         state.slot_unix_ms = Some(now.unix_ms);
@@ -155,7 +148,7 @@ impl Metadata {
         &mut self,
         start: DrillStart,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let DrillStart {
             job,
             volume,
@@ -171,7 +164,7 @@ impl Metadata {
         let known = self
             .due_drill(now.unix_ms)
             .filter(is_named)
-            .ok_or_else(outdated)?
+            .ok_or(Conflict::VerificationScheduleMoved)?
             .clone();
         let obstacle = match placed {
             Ok(placed) => self
@@ -199,7 +192,7 @@ impl Metadata {
         placed: (VolumeId, Vec<PlannedMirror>),
         now: Stamp,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let repository = &record.repository;
         let limit = Some(self.backups.repository(repository)?.verification.plan.limit);
         self.backups.check_new_job(job, repository, limit)?;
@@ -207,7 +200,7 @@ impl Metadata {
             .last
             .as_ref()
             .zip(self.drill_spec(record, job))
-            .ok_or_else(outdated)?;
+            .ok_or(Conflict::VerificationScheduleMoved)?;
         let name = format!(
             "{}@{}",
             self.volumes.live(record.volume)?.name,

@@ -31,11 +31,11 @@ impl Metadata {
         add: Option<PlannedReplica>,
         remove: Option<ReplicaId>,
         cause: Cause,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let known = self.volumes.kept(volume)?;
         let found = known
             .mirror(mirror)
-            .ok_or(CodedRefusal::not_found(ObjectKind::Mirror, mirror))?;
+            .ok_or(Refused::not_found(ObjectKind::Mirror, mirror))?;
         if found.in_sync.version != expected
             || found.in_sync.members.is_empty()
             || found.healing.change.is_some()
@@ -47,23 +47,15 @@ impl Metadata {
             .into());
         }
         if let Some(unknown) = remove.filter(|id| found.replica(*id).is_none()) {
-            return Err(CodedRefusal::not_found(ObjectKind::Replica, unknown));
+            return Err(Refused::not_found(ObjectKind::Replica, unknown));
         }
         if found.healing.retired.len() >= MAX_RETIRED {
-            return Err(CodedRefusal::new(
-                RefusalCode::Busy,
-                "plan",
-                format!("{MAX_RETIRED} replicas of the mirror await deletion"),
-            )
-            .next(NextStep::Retry));
+            return Err(Conflict::RetiredReplicas { count: MAX_RETIRED }.into());
         }
         match &add {
             Some(add) => self.check_addition(known, found, add, remove)?,
             None if remove.is_none() || found.replicas.len() == 1 => {
-                return Err(CodedRefusal::invalid(
-                    "plan",
-                    "changes nothing, or leaves no replica",
-                ));
+                return Err(Malformed::EmptyPlan.into());
             }
             None => {}
         }
@@ -90,17 +82,13 @@ impl Metadata {
         to: &MirrorInfo,
         add: &PlannedReplica,
         remove: Option<ReplicaId>,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let needs_other_pool = self.feature_level < FeatureLevel::SNAPSHOTS;
         let is_replaced =
             |r: &ReplicaInfo| Some(r.id) == remove && !(needs_other_pool && r.pool == add.pool);
         let clashes = |r: &ReplicaInfo| r.node == add.node && !is_replaced(r);
         if to.replicas.len() >= MAX_REPLICAS || to.replicas.iter().any(clashes) {
-            return Err(CodedRefusal::new(
-                RefusalCode::NoTarget,
-                "plan",
-                format!("the mirror cannot take a replica on node {}", add.node),
-            ));
+            return Err(Conflict::MirrorCannotUse { node: add.node }.into());
         }
         let mirrors = self.volumes.iter().flat_map(|volume| &volume.mirrors);
         if mirrors
@@ -119,7 +107,7 @@ impl Metadata {
             .get(&add.node)
             .and_then(|pools| pools.get(&add.pool))
         {
-            None => Err(CodedRefusal::not_found(
+            None => Err(Refused::not_found(
                 ObjectKind::Pool,
                 format!("{}/{}", add.node, add.pool),
             )),
@@ -143,7 +131,7 @@ impl Metadata {
         id: VolumeId,
         mirror: MirrorId,
         change: MirrorChange,
-    ) -> Result<bool, CodedRefusal> {
+    ) -> Result<bool, Refused> {
         let mirror = self.volumes.mirror_mut(id, mirror)?;
         let in_progress = mirror.healing.change == Some(change);
         if in_progress {
@@ -161,11 +149,8 @@ impl Metadata {
 
 /// Applies a step of the planned change, and gives the in-sync set its next version. A step that the plan does not
 /// allow gets the answer for an outdated version, because the owner has only acted on an old view.
-pub(super) fn redefine(
-    mirror: &mut MirrorInfo,
-    step: Redefinition,
-) -> Result<InSyncSet, CodedRefusal> {
-    let outdated = CodedRefusal::from(Refusal::SetChanged {
+pub(super) fn redefine(mirror: &mut MirrorInfo, step: Redefinition) -> Result<InSyncSet, Refused> {
+    let outdated = Refused::from(Refusal::SetChanged {
         mirror: mirror.id,
         current: mirror.in_sync.clone(),
     });

@@ -39,11 +39,11 @@ impl Metadata {
         mirror: MirrorId,
         from: ReplicaId,
         to: PlannedReplica,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let volume = self.volumes.kept(id)?;
         let mut changed = volume
             .mirror(mirror)
-            .ok_or(CodedRefusal::not_found(ObjectKind::Mirror, mirror))?
+            .ok_or(Refused::not_found(ObjectKind::Mirror, mirror))?
             .clone();
         let may_change =
             volume.state == VolumeState::Creating && changed.healing.retired.len() < MAX_RETIRED;
@@ -53,7 +53,7 @@ impl Metadata {
             .position(|it| it.id == from && !it.ready)
         {
             Some(at) if may_change => at,
-            _ => return Err(outdated(volume, "not waiting for this replica")),
+            _ => return Err(Refused::volume(&volume.name, VolumeIs::NotAwaitingReplica)),
         };
         changed.healing.retired.push(changed.replicas.remove(at));
         self.check_addition(volume, &changed, &to, None)?;
@@ -76,20 +76,11 @@ impl Metadata {
         Ok(())
     }
 
-    pub(super) fn start_degraded(&mut self, id: VolumeId) -> Result<(), CodedRefusal> {
+    pub(super) fn start_degraded(&mut self, id: VolumeId) -> Result<(), Refused> {
         let volume = self.volumes.kept(id)?;
         if volume.state != VolumeState::Creating || !has_enough_replicas(volume, |_| true) {
-            return Err(outdated(volume, "not a new volume with enough replicas"));
+            return Err(Refused::volume(&volume.name, VolumeIs::NotStartable));
         }
         self.volumes.start_with_created(id)
     }
-}
-
-fn outdated(volume: &VolumeInfo, state: &str) -> CodedRefusal {
-    CodedRefusal::state(
-        RefusalCode::Outdated,
-        ObjectKind::Volume,
-        &volume.name,
-        state,
-    )
 }

@@ -20,8 +20,8 @@ impl Metadata {
         former: NodeId,
         join: SecurityCommand,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
-        let not_a_node = || CodedRefusal::invalid("join", "only a storage node can adopt pools");
+    ) -> Result<(), Refused> {
+        let not_a_node = || Refused::from(Malformed::AdoptionWithoutNode);
         let SecurityCommand::Join { applicant, .. } = &join else {
             return Err(not_a_node());
         };
@@ -37,13 +37,7 @@ impl Metadata {
         }
         // `join` would take this for a repetition, and would not check the token.
         if self.security.has_join(&applicant.key) {
-            let why = "this installation was replaced or removed";
-            return Err(
-                CodedRefusal::new(RefusalCode::Removed, "join", why).advising(
-                    "empty its directory, then join with a new token",
-                    NextStep::Rejoin,
-                ),
-            );
+            return Err(SecurityRefusal::InstallationReplaced.into());
         }
         if self.is_removed(former) {
             self.apply_security(join, change)?;

@@ -22,21 +22,16 @@ impl Metadata {
         name: String,
         settings: PoolSettings,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         check_pool(&name, &settings)?;
         let member = self.members.require(node)?;
-        let refuse = |code, why: String| {
-            Err(CodedRefusal::new(
-                code,
-                format!("cannot add pool {name} to {}", member.name),
-                why,
-            ))
-        };
+        let owner = || member.name.clone();
         if member.role != Role::Node || self.members.is_leaving(node) {
-            return refuse(
-                RefusalCode::NodeUnusable,
-                "it is a witness, or is being removed".into(),
-            );
+            return Err(MemberRefusal::TakesNoPool {
+                node: owner(),
+                pool: name,
+            }
+            .into());
         }
         let changes = || self.members.pool_changes(node);
         if changes().any(|known| known.name == name && known.added.as_ref() == Some(&settings)) {
@@ -54,19 +49,20 @@ impl Metadata {
         });
         for (other, location) in added.chain(reported) {
             if other == name {
-                return refuse(
-                    RefusalCode::AlreadyExists,
-                    "the node has a pool of that name".into(),
-                )
-                .map_err(|refusal| {
-                    refusal.advising("choose another with --name", NextStep::ChooseName)
-                });
+                return Err(MemberRefusal::PoolExists {
+                    node: owner(),
+                    pool: name,
+                }
+                .into());
             }
             if Path::new(location) == Path::new(&settings.location) {
-                return refuse(
-                    RefusalCode::InUse,
-                    format!("pool {other} already uses {location}"),
-                );
+                return Err(MemberRefusal::LocationInUse {
+                    node: owner(),
+                    pool: name,
+                    other: other.to_string(),
+                    location: location.to_string(),
+                }
+                .into());
             }
         }
         if self
@@ -75,10 +71,12 @@ impl Metadata {
             .max(changes().filter(|known| known.name != name).count())
             >= MAX_POOLS
         {
-            return refuse(
-                RefusalCode::LimitReached,
-                format!("a node has at most {MAX_POOLS} pools and disks"),
-            );
+            return Err(OverLimit::Pools {
+                node: owner(),
+                pool: name,
+                most: MAX_POOLS,
+            }
+            .into());
         }
         self.members.set_pool_change(
             PoolChange {
@@ -96,9 +94,8 @@ impl Metadata {
         node: NodeId,
         name: String,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let owner = &self.members.require(node)?.name;
-        let what = format!("cannot remove pool {name} of {owner}");
         let parts: Vec<String> = self
             .pools_of(node)
             .filter(|pool| pool.configured_name() == name)
@@ -111,16 +108,18 @@ impl Metadata {
                 .is_none_or(|known| known.added.is_none())
         {
             let Some(disk) = self.pools.get(node, &name) else {
-                return Err(CodedRefusal::not_found(
+                return Err(Refused::not_found(
                     ObjectKind::Pool,
                     format!("{name} on {owner}"),
                 ));
             };
-            let pool = disk.configured_name();
-            let why = format!(
-                "it is one disk of pool {pool}; remove that pool, or remove the disk with `vgreduce`"
-            );
-            return Err(CodedRefusal::invalid(what, why));
+            let pool = disk.configured_name().to_owned();
+            return Err(MemberRefusal::DiskOfPool {
+                node: owner.clone(),
+                disk: name,
+                pool,
+            }
+            .into());
         }
         // A volume group that the node cannot read is reported without its disks.
         let listed: Vec<String> = self.pools_of(node).map(|pool| pool.name.clone()).collect();
@@ -132,8 +131,7 @@ impl Metadata {
                     || parts.contains(&replica.pool)
                     || is_unlisted_disk(&replica.pool))
         };
-        self.volumes
-            .check_vacant(&what, owner, Some(&name), is_here)?;
+        self.volumes.check_vacant(owner, Some(&name), is_here)?;
         self.purge_from(&is_here, change);
         self.volumes.drop_tombstones(is_here, change);
         self.pools.remove(node, |pool| parts.contains(&pool.name));
@@ -161,7 +159,7 @@ impl Metadata {
         &mut self,
         new: AssignedClass,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let node = new.node;
         let name = new.pool.as_str();
         let owner = &self.members.require(node)?.name;
@@ -181,7 +179,7 @@ impl Metadata {
                 .pool_change(node, name)
                 .is_some_and(|known| known.added.is_some());
         if !exists && !is_assigned {
-            return Err(CodedRefusal::not_found(
+            return Err(Refused::not_found(
                 ObjectKind::Pool,
                 format!("{name} on {owner}"),
             ));
@@ -190,31 +188,29 @@ impl Metadata {
             && new.class != PoolClass::Auto
             && assigned().count() >= MAX_ASSIGNED_CLASSES
         {
-            let why = format!(
-                "at most {MAX_ASSIGNED_CLASSES} pools and disks of a node can have a class set"
-            );
-            return Err(CodedRefusal::new(
-                RefusalCode::LimitReached,
-                format!("pool {name} of {owner}"),
-                why,
-            ));
+            return Err(OverLimit::AssignedClasses {
+                node: owner.clone(),
+                pool: name.to_owned(),
+                most: MAX_ASSIGNED_CLASSES,
+            }
+            .into());
         }
         self.members.assign_class(new, change);
         Ok(())
     }
 }
 
-fn check_pool(name: &str, settings: &PoolSettings) -> Result<(), CodedRefusal> {
+fn check_pool(name: &str, settings: &PoolSettings) -> Result<(), Refused> {
     check_name("pool name", name)?;
     if name.len() > MAX_POOL_NAME
         || name
             .rsplit_once('.')
             .is_some_and(|(_, end)| end.parse::<u32>().is_ok())
     {
-        let why = format!(
-            "may have at most {MAX_POOL_NAME} characters, and may not end like a disk's name, `.N`"
-        );
-        return Err(CodedRefusal::invalid("pool name", why));
+        return Err(BadValue::PoolName {
+            most: MAX_POOL_NAME,
+        }
+        .into());
     }
     let PoolSettings {
         location,
@@ -223,17 +219,11 @@ fn check_pool(name: &str, settings: &PoolSettings) -> Result<(), CodedRefusal> {
         ..
     } = settings;
     if *lvm {
-        let target: Target = location.parse().map_err(|_| {
-            CodedRefusal::invalid(
-                "pool",
-                format!("{location:?} is not VG or VG/THINPOOL, as `vgs` and `lvs` print them"),
-            )
+        let target: Target = location.parse().map_err(|_| BadValue::LvmLocation {
+            location: location.clone(),
         })?;
         if capacity.is_some() && target.thin_pool().is_none() {
-            return Err(CodedRefusal::invalid(
-                "capacity",
-                "a volume group's capacity is that of its disks",
-            ));
+            return Err(BadValue::CapacityOfVolumeGroup.into());
         }
         return Ok(());
     }
@@ -243,9 +233,9 @@ fn check_pool(name: &str, settings: &PoolSettings) -> Result<(), CodedRefusal> {
     if path.is_absolute() && path.parent().is_some() && is_plain {
         Ok(())
     } else {
-        Err(CodedRefusal::invalid(
-            "pool",
-            format!("{location:?} is not an absolute directory below /"),
-        ))
+        Err(BadValue::DirectoryLocation {
+            location: location.clone(),
+        }
+        .into())
     }
 }

@@ -9,34 +9,21 @@ pub(super) fn change(
     _: &Metadata,
     volume: &mut VolumeInfo,
     change: EncryptionChange,
-) -> Result<(), CodedRefusal> {
+) -> Result<(), Refused> {
     let keys = &mut volume.options.encryption;
     if change.add.is_none() && change.remove.is_none() {
         return Ok(());
     }
     if !keys.is_encrypted() {
-        return Err(CodedRefusal::invalid(
-            "key slots",
-            "the volume is not encrypted",
-        ));
+        return Err(BadValue::KeySlotsOfPlainVolume.into());
     }
     if change.generation != keys.generation {
-        return Err(CodedRefusal::new(
-            RefusalCode::Outdated,
-            "key slots",
-            "another command has just changed them",
-        )
-        .advising("repeat this one", NextStep::Retry));
+        return Err(Conflict::KeySlotsChanged.into());
     }
     if let Some(number) = change.remove {
         let found = keys.slots.iter().position(|slot| slot.number == number);
-        keys.slots.remove(found.ok_or_else(|| {
-            CodedRefusal::new(
-                RefusalCode::NotFound,
-                "key slots",
-                format!("there is no slot {number}"),
-            )
-        })?);
+        keys.slots
+            .remove(found.ok_or(Conflict::UnknownKeySlot { number })?);
     }
     keys.slots.extend(change.add);
     keys.slots.sort_by_key(|slot| slot.number);
@@ -45,20 +32,20 @@ pub(super) fn change(
 }
 
 /// Validates a volume that is new, changed, or decoded from a snapshot.
-pub(super) fn check(volume: &VolumeInfo) -> Result<(), CodedRefusal> {
+pub(super) fn check(volume: &VolumeInfo) -> Result<(), Refused> {
     let keys = &volume.options.encryption;
     let why = if !keys.is_encrypted() && !is_default(keys) {
-        "the volume is not encrypted"
+        BadValue::KeySlotsOfPlainVolume
     } else if keys.is_encrypted() && (keys.slots.is_empty() || keys.generation == 0) {
-        "an encrypted volume needs at least one, and a generation"
+        BadValue::NoKeySlot
     } else if !keys.slots.is_sorted_by(|a, b| a.number < b.number)
         || keys.slots.iter().any(is_out_of_range)
     {
-        "a slot's number is repeated, or its number or cost is out of range"
+        BadValue::KeySlot
     } else {
         return Ok(());
     };
-    Err(CodedRefusal::invalid("key slots", why))
+    Err(why.into())
 }
 
 fn is_out_of_range(slot: &KeySlot) -> bool {

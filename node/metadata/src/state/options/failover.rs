@@ -11,7 +11,7 @@ pub(super) fn change(
     metadata: &Metadata,
     volume: &mut VolumeInfo,
     change: FailoverChange,
-) -> Result<(), CodedRefusal> {
+) -> Result<(), Refused> {
     metadata
         .gateways
         .require(change.owner.iter().chain(&change.partner))?;
@@ -35,44 +35,33 @@ pub(super) fn change(
             is_same && other.id != volume.id && other.state != VolumeState::Deleting
         };
         if let Some(other) = metadata.volumes.iter().find(holds) {
-            let why = format!(
-                "{} belongs to volume {}; each volume needs its own address",
-                ip.addr(),
-                other.name
-            );
-            return Err(CodedRefusal::new(RefusalCode::InUse, "floating-ip", why));
+            return Err(Conflict::FloatingIpTaken {
+                ip: ip.addr(),
+                volume: other.name.clone(),
+            }
+            .into());
         }
     }
     Ok(())
 }
 
 /// Validates a volume that is new, changed, or decoded from a snapshot.
-pub(super) fn check(volume: &VolumeInfo) -> Result<(), CodedRefusal> {
+pub(super) fn check(volume: &VolumeInfo) -> Result<(), Refused> {
     let failover = &volume.options.failover;
     if failover.partner.is_some() && failover.partner == volume.export {
-        return Err(CodedRefusal::invalid(
-            "partner",
-            "is also the owner; name two different gateways",
-        ));
+        return Err(BadValue::PartnerIsOwner.into());
     }
     if failover
         .initiator_timeout_secs
         .is_some_and(|secs| !INITIATOR_TIMEOUTS_SECS.contains(&secs))
     {
-        let (least, most) = INITIATOR_TIMEOUTS_SECS.into_inner();
-        return Err(CodedRefusal::invalid(
-            "initiator-timeout",
-            format!("must be from {least} to {most} seconds"),
-        ));
+        return Err(BadValue::InitiatorTimeout.into());
     }
     if failover
         .floating_ip
         .is_some_and(|ip| ip.addr().is_unspecified() || ip.addr().is_multicast())
     {
-        return Err(CodedRefusal::invalid(
-            "floating-ip",
-            "is not the address of a single host",
-        ));
+        return Err(BadValue::FloatingIpOfNoHost.into());
     }
     Ok(())
 }

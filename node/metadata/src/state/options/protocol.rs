@@ -3,10 +3,7 @@
 use proto_cluster::cluster::*;
 
 /// Applies a protocol to a copy of a volume, which [`check`] then validates. Returns true if the protocol is new.
-pub(super) fn change(
-    volume: &mut VolumeInfo,
-    protocol: Option<Protocol>,
-) -> Result<bool, CodedRefusal> {
+pub(super) fn change(volume: &mut VolumeInfo, protocol: Option<Protocol>) -> Result<bool, Refused> {
     let Some(protocol) = protocol.filter(|protocol| *protocol != volume.protocol()) else {
         return Ok(false);
     };
@@ -28,14 +25,7 @@ pub(super) fn change(
     // operation is different: it must keep the old data from every host.
     let record = &mut volume.options.scsi.record;
     if record.sanitizing {
-        let name = volume.name.clone();
-        let state = "in a sanitize operation that has not succeeded".into();
-        return Err(Refusal::WrongState {
-            kind: ObjectKind::Volume,
-            name,
-            state,
-        }
-        .into());
+        return Err(Refused::volume(&volume.name, VolumeIs::Sanitizing));
     }
     if !is_default(record) {
         *record = UnitRecord {
@@ -47,14 +37,12 @@ pub(super) fn change(
 }
 
 /// Validates a volume that is new, changed, or decoded from a snapshot.
-pub(super) fn check(volume: &VolumeInfo) -> Result<(), CodedRefusal> {
+pub(super) fn check(volume: &VolumeInfo) -> Result<(), Refused> {
     if volume.protocol() == Protocol::Nvme && volume.options.failover.floating_ip.is_some() {
-        let why = "is only for iSCSI, because NVMe hosts change paths by themselves; use a second gateway instead";
-        return Err(
-            CodedRefusal::invalid("floating-ip", why).next(NextStep::DropFloatingIp {
-                volume: volume.name.clone(),
-            }),
-        );
+        return Err(BadValue::FloatingIpForNvme {
+            volume: volume.name.clone(),
+        }
+        .into());
     }
     Ok(())
 }

@@ -23,7 +23,7 @@ pub enum LibraryCommand {
     AcceptIncomplete { volume: VolumeId },
 }
 
-pub(super) fn in_use(volume: &VolumeInfo, owner: &str) -> CodedRefusal {
+pub(super) fn in_use(volume: &VolumeInfo, owner: &str) -> Refused {
     Refusal::InUse {
         volume: volume.name.clone(),
         gateway: owner.to_owned(),
@@ -37,24 +37,24 @@ impl Metadata {
         &mut self,
         command: LibraryCommand,
         change: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
+    ) -> Result<Answer, Refused> {
         match command {
             LibraryCommand::Claim { volume, client } => {
                 let volume = self.volumes.get_mut(self.volumes.live(volume)?.id)?;
                 if let Some(other) = volume
-                    .healing
+                    .lifecycle
                     .claim
                     .as_ref()
                     .filter(|other| **other != client)
                 {
                     return Err(in_use(volume, other));
                 }
-                change.set(&mut volume.healing.claim, Some(client));
+                change.set(&mut volume.lifecycle.claim, Some(client));
             }
             LibraryCommand::DropClaim { volume: id, client } => {
                 let volume = self.volumes.get_mut(id)?;
-                if volume.healing.claim.as_ref() == Some(&client) {
-                    change.set(&mut volume.healing.claim, None);
+                if volume.lifecycle.claim.as_ref() == Some(&client) {
+                    change.set(&mut volume.lifecycle.claim, None);
                 }
                 if volume.session.library_client() == Some(&client) {
                     change.set(
@@ -75,7 +75,11 @@ impl Metadata {
                 incomplete,
             } => {
                 change.set(
-                    &mut self.volumes.owned(volume, epoch)?.healing.incomplete,
+                    &mut self
+                        .volumes
+                        .owned(volume, epoch)?
+                        .lifecycle
+                        .import_incomplete,
                     incomplete,
                 );
             }
@@ -84,7 +88,7 @@ impl Metadata {
                 if let Some(borrower) = volume.borrower() {
                     return Err(in_use(volume, borrower));
                 }
-                change.set(&mut volume.healing.incomplete, false);
+                change.set(&mut volume.lifecycle.import_incomplete, false);
             }
         }
         Ok(Answer::Done)

@@ -2,8 +2,8 @@
 
 use proto_base::catalogue::{MAX_ORIGINS, Origin, Work};
 use proto_base::limits::MAX_MIRRORS;
-use proto_base::size::show_exactly;
 use proto_cluster::check::MAX_NAME;
+use proto_cluster::cluster::{BadValue, Conflict, OverLimit, VolumeIs};
 
 use super::pending::volume_is_unused;
 use super::*;
@@ -16,7 +16,7 @@ impl Metadata {
         &self,
         origin: &SnapshotRef,
         asked: CloneSpec,
-    ) -> Result<VolumeSpec, CodedRefusal> {
+    ) -> Result<VolumeSpec, Refused> {
         let size = self.origin(origin, asked.size)?.size;
         let size = asked.size.unwrap_or(size);
         let from = &self.volumes[&origin.volume];
@@ -47,17 +47,16 @@ impl Metadata {
     }
 
     /// The snapshot as the origin of a new clone, which has `size` bytes if that is given.
-    fn origin(&self, wanted: &SnapshotRef, size: Option<u64>) -> Result<Origin, CodedRefusal> {
+    fn origin(&self, wanted: &SnapshotRef, size: Option<u64>) -> Result<Origin, Refused> {
         let (layer, snapshot) = self.intact_snapshot(wanted)?;
         let name = self.full_name(wanted.volume, &wanted.name);
         if let Some(size) = size.filter(|size| *size < snapshot.size) {
-            let size = show_exactly(size);
-            let least = show_exactly(snapshot.size);
-            return Err(CodedRefusal::invalid(
-                "size",
-                format!("{size} is smaller than {name}, which has {least}"),
-            )
-            .next(NextStep::UseLargerSize));
+            return Err(BadValue::SizeBelowOrigin {
+                size,
+                snapshot: name,
+                least: snapshot.size,
+            }
+            .into());
         }
         let deeper = |volume: &VolumeId| Some(self.volumes.get(volume)?.snapshots.origin?.volume);
         if std::iter::successors(Some(wanted.volume), deeper)
@@ -65,15 +64,12 @@ impl Metadata {
             .is_some()
         {
             let volume = &self.volumes[&wanted.volume].name;
-            let why = format!("a clone would exceed the limit of {MAX_ORIGINS} nested origins");
-            return Err(
-                CodedRefusal::new(RefusalCode::LimitReached, name, why).advising(
-                    format!("run `cluster flatten-volume {volume}` first"),
-                    NextStep::Flatten {
-                        volume: volume.clone(),
-                    },
-                ),
-            );
+            return Err(OverLimit::Origins {
+                volume: volume.clone(),
+                snapshot: wanted.name.clone(),
+                most: MAX_ORIGINS,
+            }
+            .into());
         }
         Ok(Origin {
             volume: wanted.volume,
@@ -91,7 +87,7 @@ impl Metadata {
         mirrors: Vec<PlannedMirror>,
         unix_ms: u64,
         change: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
+    ) -> Result<Answer, Refused> {
         let origin = self.origin(wanted, Some(spec.size))?;
         // A key may have been removed since the leader planned the clone.
         spec.options.encryption = self.volumes[&origin.volume].options.encryption.clone();
@@ -112,21 +108,16 @@ impl Metadata {
     }
 
     /// From now on, placement charges the clone's full size. The leader has checked that it fits.
-    pub(super) fn flatten(
-        &mut self,
-        id: VolumeId,
-        change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    pub(super) fn flatten(&mut self, id: VolumeId, change: &mut Change) -> Result<(), Refused> {
         let volume = self.volumes.live(id)?;
         let Some(origin) = volume.snapshots.origin else {
-            return Err(volume_is(volume, "not a clone"));
+            return Err(Refused::volume(&volume.name, VolumeIs::NotAClone));
         };
         if volume.snapshots.origin_damaged {
-            return Err(volume_is(
-                volume,
-                "a clone of a damaged snapshot, whose blocks cannot be copied",
-            )
-            .because(RefusalCode::SnapshotDamaged));
+            return Err(Refused::volume(
+                &volume.name,
+                VolumeIs::CloneOfDamagedSnapshot,
+            ));
         }
         if !origin.flatten {
             self.edit(id, change, |catalogue| {
@@ -146,15 +137,16 @@ impl Metadata {
         id: VolumeId,
         epoch: Epoch,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let volume = &self.volumes[&id];
         match volume.snapshots.pending.map(|pending| pending.work) {
             _ if !volume.snapshots.is_flattening() => {}
             Some(Work::Flatten { .. }) => {}
             Some(_) => {
-                return Err(volume_is(volume, "busy with a snapshot or a rollback")
-                    .because(RefusalCode::Busy)
-                    .next(NextStep::Retry));
+                return Err(Refused::volume(
+                    &volume.name,
+                    VolumeIs::SnapshottingOrRollingBack,
+                ));
             }
             None => {
                 self.volumes.summary_mut(id).failure = None;
@@ -176,7 +168,7 @@ impl Metadata {
                 it.change(layer, |layer| layer.clones = layer.clones.saturating_sub(1))
             });
             let summary = &self.volumes[&volume].snapshots;
-            if summary.hidden && summary.clones == 0 && summary.trash.is_none() {
+            if self.volumes[&volume].lifecycle.is_only_for_clones() && summary.clones == 0 {
                 self.cancel(volume, Failure::SessionEnded, change);
                 origin = self.make_tombstone(volume, change);
             }
@@ -188,7 +180,7 @@ impl Metadata {
         &mut self,
         id: VolumeId,
         change: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
+    ) -> Result<Answer, Refused> {
         self.check_deletion(id, None)?;
         self.remove_volume(id, change).map(|()| Answer::Done)
     }
@@ -198,7 +190,7 @@ impl Metadata {
         id: VolumeId,
         now: Stamp,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         self.check_deletion(id, Some(now))?;
         self.remove_volume(id, change)
     }
@@ -208,11 +200,11 @@ impl Metadata {
         &self,
         id: VolumeId,
         with_snapshots_at: Option<Stamp>,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let volume = self
             .volumes
             .get(&id)
-            .ok_or(CodedRefusal::not_found(ObjectKind::Volume, id))?;
+            .ok_or(Refused::not_found(ObjectKind::Volume, id))?;
         volume.check_unprotected()?;
         if let Some(now) = with_snapshots_at {
             let mut layers = self
@@ -224,24 +216,12 @@ impl Metadata {
         let count = self
             .catalogue(id)
             .map_or(0, |catalogue| catalogue.snapshots().count());
-        if count > 0 && !volume.snapshots.hidden {
-            let snapshots = if count == 1 {
-                "1 snapshot".to_owned()
-            } else {
-                format!("{count} snapshots")
-            };
-            let why = format!("has {snapshots}");
-            return Err(CodedRefusal::new(
-                RefusalCode::HasSnapshots,
-                format!("volume {}", volume.name),
-                why,
-            )
-            .advising(
-                "add --with-snapshots to delete the volume with all of its snapshots",
-                NextStep::DeleteWithSnapshots {
-                    volume: volume.name.clone(),
-                },
-            ));
+        if count > 0 && !volume.lifecycle.hidden {
+            return Err(Conflict::HasSnapshots {
+                volume: volume.name.clone(),
+                count,
+            }
+            .into());
         }
         Ok(())
     }
@@ -250,9 +230,9 @@ impl Metadata {
         &mut self,
         id: VolumeId,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let volume = self.volumes.get_mut(id)?;
-        if !volume.snapshots.hidden {
+        if !volume.lifecycle.hidden {
             volume_is_unused(volume)?;
             self.destroy(id, change);
         }
@@ -275,7 +255,7 @@ impl Metadata {
                 catalogue.delete(layer);
             }
         });
-        if !self.volumes[&id].snapshots.hidden {
+        if !self.volumes[&id].lifecycle.hidden {
             self.hide(id, change);
         }
     }
@@ -289,12 +269,12 @@ impl Metadata {
         let suffix = format!(".deleted-{:.8}", id.to_string());
         volume.name.truncate(MAX_NAME - suffix.len());
         volume.name += &suffix;
-        volume.snapshots.hidden = true;
+        volume.lifecycle.hidden = true;
         volume.snapshots.schedule = None;
         volume.export = None;
         volume.options.failover = FailoverOptions::default();
         volume.resize.target = None;
-        volume.healing.claim = None;
+        volume.lifecycle.claim = None;
         change.0 = true;
     }
 
@@ -313,10 +293,10 @@ impl Metadata {
         for mirror in volume.mirrors.iter_mut() {
             mirror.healing.end_change();
         }
-        let tombstone = VolumeSnapshots {
-            reclaimable: volume.snapshots.reclaimable,
-            ..Default::default()
-        };
-        std::mem::replace(&mut volume.snapshots, tombstone).origin
+        volume.lifecycle.hidden = false;
+        volume.lifecycle.trash = None;
+        volume.lifecycle.evicted = false;
+        volume.lifecycle.protected = false;
+        std::mem::take(&mut volume.snapshots).origin
     }
 }

@@ -19,19 +19,16 @@ impl Metadata {
         mirrors: Vec<PlannedMirror>,
         unix_ms: u64,
         change: &mut Change,
-    ) -> Result<Answer, CodedRefusal> {
+    ) -> Result<Answer, Refused> {
         check_name("repository name", &backup.repository)?;
         if backup.name.len() > MAX_BACKUP_NAME {
-            return Err(CodedRefusal::invalid(
-                "backup name",
-                format!("is longer than {MAX_BACKUP_NAME} bytes"),
-            ));
+            return Err(BadValue::BackupName {
+                most_bytes: MAX_BACKUP_NAME,
+            }
+            .into());
         }
         if backup.bytes_per_second.is_some_and(|rate| rate < MIN_RATE) {
-            return Err(CodedRefusal::invalid(
-                "bandwidth limit",
-                format!("must be at least {} KiB/s", MIN_RATE >> 10),
-            ));
+            return Err(BadValue::RestoreLimit { least: MIN_RATE }.into());
         }
         let catalogue = Catalogue::of_restore(backup, spec.size);
         let summary = self.summary(&VolumeSnapshots::default(), &catalogue);
@@ -72,19 +69,13 @@ pub(super) fn record_progress(
 
 /// Refuses while the volume depends on its backup. Only a gateway has the repository's key, so neither a library client nor a
 /// snapshot's reader could read the missing blocks (B7).
-pub(in crate::state) fn check_restored(volume: &VolumeInfo) -> Result<(), CodedRefusal> {
+pub(in crate::state) fn check_restored(volume: &VolumeInfo) -> Result<(), Refused> {
     let Some(restore) = &volume.snapshots.restore else {
         return Ok(());
     };
-    let backup = &restore.backup;
-    Err(
-        volume_is(volume, format!("still being restored from {backup}"))
-            .because(RefusalCode::Incomplete)
-            .advising(
-                "`cluster flatten-volume` waits for the end",
-                NextStep::AwaitRestore {
-                    volume: volume.name.clone(),
-                },
-            ),
-    )
+    let backup = restore.backup.to_string();
+    Err(Refused::volume(
+        &volume.name,
+        VolumeIs::RestoredLive { backup },
+    ))
 }

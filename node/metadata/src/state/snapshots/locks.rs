@@ -4,7 +4,7 @@
 //! unlocks nothing.
 
 use proto_base::catalogue::MAX_SNAPSHOTS;
-use proto_cluster::wall_clock::utc;
+use proto_cluster::cluster::{BadValue, SnapshotIs};
 
 use super::*;
 
@@ -16,7 +16,7 @@ impl Metadata {
         volume: VolumeId,
         layer: &Layer,
         now: Stamp,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let Some(Snapshot {
             name,
             keep_until_unix_ms: Some(until_unix_ms),
@@ -26,27 +26,24 @@ impl Metadata {
             return Ok(());
         };
         let left_ms = self.catalogues.lock_left_ms(volume, layer.id(), now);
-        let state = if now.unix_ms < *until_unix_ms {
-            format!("locked until {}", utc(*until_unix_ms))
+        let until_unix_ms = *until_unix_ms;
+        let state = if now.unix_ms < until_unix_ms {
+            SnapshotIs::Locked { until_unix_ms }
         } else if left_ms > 0 {
-            format!(
-                "locked for another {} s: its lock was to end at {}, but the cluster was stopped or a clock has jumped",
-                left_ms.div_ceil(1_000),
-                utc(*until_unix_ms)
-            )
+            SnapshotIs::StillLocked {
+                until_unix_ms,
+                left_ms,
+            }
         } else {
             return Ok(());
         };
-        Err(self
-            .snapshot_is(
-                &SnapshotRef {
-                    volume,
-                    name: name.clone(),
-                },
-                state,
-            )
-            .because(RefusalCode::SnapshotLocked)
-            .next(NextStep::AwaitLock))
+        Err(self.snapshot_is(
+            &SnapshotRef {
+                volume,
+                name: name.clone(),
+            },
+            state,
+        ))
     }
 
     pub(super) fn lock_snapshot(
@@ -55,22 +52,18 @@ impl Metadata {
         until_unix_ms: u64,
         now: Stamp,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let (layer, snapshot) = self.snapshot(wanted)?;
         check_lock_time(until_unix_ms, now.unix_ms)?;
         match snapshot.keep_until_unix_ms {
             Some(known) if known == until_unix_ms => return Ok(()),
             Some(known) if known > until_unix_ms => {
-                let state = format!(
-                    "locked until {}, and a lock can only be extended",
-                    utc(known)
-                );
-                return Err(self
-                    .snapshot_is(wanted, state)
-                    .because(RefusalCode::SnapshotLocked)
-                    .next(NextStep::CorrectSetting {
-                        setting: RequestSetting::LockEnd,
-                    }));
+                return Err(self.snapshot_is(
+                    wanted,
+                    SnapshotIs::LockedForLonger {
+                        until_unix_ms: known,
+                    },
+                ));
             }
             _ => {}
         }
@@ -94,32 +87,22 @@ impl Metadata {
         snapshots: &[SnapshotRef],
         now: Stamp,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         if !(1..=MAX_SNAPSHOTS).contains(&snapshots.len()) {
-            return Err(CodedRefusal::invalid(
-                "snapshots",
-                format!("{} is not from 1 to {MAX_SNAPSHOTS}", snapshots.len()),
-            ));
+            return Err(BadValue::SnapshotCount {
+                count: snapshots.len(),
+            }
+            .into());
         }
         let mut layers: BTreeMap<VolumeId, Vec<Generation>> = BTreeMap::new();
         for wanted in snapshots {
             let (layer, _) = self.snapshot(wanted)?;
             self.check_unlocked(wanted.volume, layer, now)?;
             if let Some(job) = self.backups.reader_of(wanted.volume, layer.id()) {
-                let id = short_id(job.id);
-                let state = "being backed up";
-                return Err(self
-                    .snapshot_is(wanted, state)
-                    .because(RefusalCode::StillNeeded)
-                    .advising(
-                        format!("wait, or run `cluster cancel-job {id}`"),
-                        NextStep::AwaitJob { job: job.id },
-                    ));
+                return Err(self.snapshot_is(wanted, SnapshotIs::ReadByJob { job: job.id }));
             }
             if self.backups.is_applied(wanted.volume, layer.id()) {
-                return Err(self
-                    .snapshot_is(wanted, "what a promotion of the standby returns to")
-                    .because(RefusalCode::StillNeeded));
+                return Err(self.snapshot_is(wanted, SnapshotIs::BaseOfStandby));
             }
             layers.entry(wanted.volume).or_default().push(layer.id());
         }

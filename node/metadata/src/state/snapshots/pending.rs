@@ -2,6 +2,7 @@
 
 use proto_base::catalogue::{Group, MAX_SNAPSHOTS};
 use proto_base::mutant::{self, Mutant};
+use proto_cluster::cluster::{BadValue, Malformed, OverLimit, VolumeIs};
 use proto_cluster::level::FeatureLevel;
 
 use super::*;
@@ -44,13 +45,10 @@ impl Metadata {
         id: Uuid,
         now: Stamp,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         check_group(&spec.volumes)?;
         if !(1..=MAX_HOLD_MS).contains(&spec.hold_ms) {
-            return Err(CodedRefusal::invalid(
-                "hold time",
-                format!("must be from 1 to {MAX_HOLD_MS} ms"),
-            ));
+            return Err(BadValue::HoldTime.into());
         }
         spec.keep_until_unix_ms.map_or(Ok(()), |until_unix_ms| {
             check_lock_time(until_unix_ms, now.unix_ms)
@@ -64,11 +62,7 @@ impl Metadata {
         for &volume in &spec.volumes {
             let volume = self.volumes.live(volume)?;
             if volume.is_incomplete() {
-                return Err(
-                    volume_is(volume, "incomplete, because an import has not finished")
-                        .because(RefusalCode::Incomplete)
-                        .advising("finish or repeat it", NextStep::CompleteVolume),
-                );
+                return Err(Refused::volume(&volume.name, VolumeIs::Importing));
             }
             let mut catalogue = self.draft_to_freeze(volume, &spec.name, spec.volumes.len())?;
             // A maintenance session that has lost its assignment is about to close, which would cancel the snapshot.
@@ -106,7 +100,7 @@ impl Metadata {
         Ok(())
     }
 
-    fn check_snapshot_labels(&self, spec: &SnapshotSpec) -> Result<(), CodedRefusal> {
+    fn check_snapshot_labels(&self, spec: &SnapshotSpec) -> Result<(), Refused> {
         if spec.labels.is_empty() {
             return Ok(());
         }
@@ -120,16 +114,10 @@ impl Metadata {
             .sum();
         if used + spec.volumes.len() * label_bytes(&spec.labels) > MAX_CLUSTER_SNAPSHOT_LABEL_BYTES
         {
-            let most = MAX_CLUSTER_SNAPSHOT_LABEL_BYTES >> 20;
-            let why = format!("those of all snapshots would exceed {most} MiB");
-            return Err(
-                CodedRefusal::new(RefusalCode::LimitReached, "labels", why).advising(
-                    "delete some labelled snapshots first",
-                    NextStep::RemoveSome {
-                        objects: Objects::Snapshots,
-                    },
-                ),
-            );
+            return Err(OverLimit::SnapshotLabels {
+                most_bytes: MAX_CLUSTER_SNAPSHOT_LABEL_BYTES,
+            }
+            .into());
         }
         Ok(())
     }
@@ -141,7 +129,7 @@ impl Metadata {
         keep_as: String,
         now: Stamp,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let layer = self.intact_snapshot(target)?.0.id();
         let volume = self.volumes.live(target.volume)?;
         volume_is_unused(volume)?;
@@ -157,7 +145,7 @@ impl Metadata {
         self.volumes.end_session(target.volume);
         let volume = self.volumes.get_mut(target.volume)?;
         // No snapshot is taken during an import, so the target is complete.
-        volume.healing.incomplete = false;
+        volume.lifecycle.import_incomplete = false;
         volume.snapshots.failure = None;
         self.store(target.volume, catalogue, change);
         Ok(())
@@ -169,19 +157,15 @@ impl Metadata {
         volume: &VolumeInfo,
         name: &str,
         heads: usize,
-    ) -> Result<Catalogue, CodedRefusal> {
+    ) -> Result<Catalogue, Refused> {
         check_name("snapshot name", name)?;
         if volume.state != VolumeState::Ready {
-            return Err(volume_is(volume, volume.state));
+            return Err(Refused::volume(&volume.name, VolumeIs::In(volume.state)));
         }
         check_restored(volume)?;
         let catalogue = self.draft(volume.id);
         if catalogue.pending.is_some() {
-            return Err(
-                volume_is(volume, "busy with a snapshot, a rollback or a flattening")
-                    .because(RefusalCode::Busy)
-                    .advising("try again shortly", NextStep::Retry),
-            );
+            return Err(Refused::volume(&volume.name, VolumeIs::ChangingLayers));
         }
         if catalogue.named(name).is_some() {
             return Err(Refusal::AlreadyExists {
@@ -192,48 +176,26 @@ impl Metadata {
         }
         self.check_snapshot_limits(volume, heads)?;
         if catalogue.head().id().0 >= MAX_GENERATION {
-            return Err(volume_is(
-                volume,
-                "out of generation numbers; clone a snapshot, and flatten the clone",
-            )
-            .because(RefusalCode::LimitReached));
+            return Err(Refused::volume(&volume.name, VolumeIs::OutOfGenerations));
         }
         Ok(catalogue)
     }
 
     /// Checks that the volume may have one more snapshot, and the cluster `more` of them.
     #[doc(hidden)]
-    pub fn check_snapshot_limits(
-        &self,
-        volume: &VolumeInfo,
-        more: usize,
-    ) -> Result<(), CodedRefusal> {
-        let counted = "counting deleted ones that clones or rollbacks still need";
+    pub fn check_snapshot_limits(&self, volume: &VolumeInfo, more: usize) -> Result<(), Refused> {
         if volume.snapshots.layers as usize >= MAX_SNAPSHOTS {
-            let why = format!("has reached the limit of {MAX_SNAPSHOTS} snapshots, {counted}");
-            return Err(CodedRefusal::new(
-                RefusalCode::LimitReached,
-                format!("volume {}", volume.name),
-                why,
-            )
-            .advising(
-                "delete some first",
-                NextStep::RemoveSome {
-                    objects: Objects::Snapshots,
-                },
-            ));
+            return Err(OverLimit::Snapshots {
+                volume: volume.name.clone(),
+                most: MAX_SNAPSHOTS,
+            }
+            .into());
         }
         if self.volumes.frozen_layers() + more > MAX_CLUSTER_SNAPSHOTS {
-            let why =
-                format!("would exceed the limit of {MAX_CLUSTER_SNAPSHOTS} snapshots, {counted}");
-            return Err(
-                CodedRefusal::new(RefusalCode::LimitReached, "the cluster", why).advising(
-                    "delete some first",
-                    NextStep::RemoveSome {
-                        objects: Objects::Snapshots,
-                    },
-                ),
-            );
+            return Err(OverLimit::AllSnapshots {
+                most: MAX_CLUSTER_SNAPSHOTS,
+            }
+            .into());
         }
         Ok(())
     }
@@ -245,25 +207,19 @@ impl Metadata {
         epoch: Epoch,
         report: Report,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         let summary = &mut self.volumes.owned(volume, epoch)?.snapshots;
         let pending = summary.pending.map(|pending| pending.version);
         match report {
             Report::Stored { version } if version > summary.catalogue => {
-                return Err(CodedRefusal::invalid(
-                    "report",
-                    format!("there is no catalogue version {version}"),
-                ));
+                return Err(Malformed::ReportOfUnknownCatalogue { version }.into());
             }
             Report::Stored { version } => {
                 let newest = summary.stored.max(version);
                 change.set(&mut summary.stored, newest);
             }
             Report::Ready { .. } | Report::Switched { .. } => {
-                return Err(CodedRefusal::invalid(
-                    "report",
-                    "is for the leader, not for the log",
-                ));
+                return Err(Malformed::ReportForLeader.into());
             }
             Report::Sealed { version } if pending == Some(version) => self.seal(volume, change),
             Report::Failed {
@@ -305,7 +261,7 @@ impl Metadata {
             let dropped = catalogue.complete();
             // The volume was deleted during a rollback, whose snapshot could not be deleted until now.
             if let Some(layer) = frozen
-                && self.volumes[&member].snapshots.is_only_for_clones()
+                && self.volumes[&member].lifecycle.is_only_for_clones()
             {
                 catalogue.delete(layer);
             }
@@ -407,7 +363,7 @@ pub(super) fn scheduled_time(catalogue: &Catalogue) -> Option<u64> {
 }
 
 /// Checks that the volume is closed, or open only for maintenance.
-pub(super) fn volume_is_unused(volume: &VolumeInfo) -> Result<(), CodedRefusal> {
+pub(super) fn volume_is_unused(volume: &VolumeInfo) -> Result<(), Refused> {
     match volume.session.owner() {
         Some(owner) if !volume.is_in_maintenance() => Err(Refusal::InUse {
             volume: volume.name.clone(),

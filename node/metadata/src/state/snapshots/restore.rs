@@ -13,7 +13,10 @@ impl Metadata {
     /// Checks the catalogues of a decoded snapshot against the volumes' summaries.
     pub(crate) fn check_snapshots(&self) -> Result<(), BadSnapshot> {
         let is_used = !is_default(&self.catalogues)
-            || self.volumes.iter().any(|it| !is_default(&it.snapshots));
+            || self
+                .volumes
+                .iter()
+                .any(|it| !is_default(&it.snapshots) || it.lifecycle.hidden);
         if is_used && self.feature_level < FeatureLevel::SNAPSHOTS {
             return Err(BadSnapshot::senseless(format!(
                 "snapshots need feature level {}",
@@ -36,7 +39,7 @@ impl Metadata {
         for VolumeInfo {
             id,
             state,
-            snapshots: known,
+            lifecycle: known,
             ..
         } in self.volumes.iter()
         {
@@ -86,7 +89,7 @@ impl Metadata {
         &mut self,
         found: BTreeMap<VolumeId, Catalogue>,
         watermarks: &BTreeMap<VolumeId, u64>,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         self.recover_trash();
         self.catalogues.recover(found, &self.volumes)?;
         let clones = self.catalogues.clone_counts();
@@ -103,9 +106,9 @@ impl Metadata {
         // A clone's summary depends on its origin's catalogue, which is final only now.
         for &id in &ids {
             self.edit(id, &mut change, |_| {});
-            let summary = self.volumes.summary_mut(id);
+            let has_clones = self.volumes[&id].snapshots.clones > 0;
             // Its clones may only be out of reach, so the operator decides whether to delete it.
-            summary.hidden &= summary.clones > 0;
+            self.volumes.lifecycle_mut(id).hidden &= has_clones;
             self.feature_level = self.feature_level.max(FeatureLevel::SNAPSHOTS);
         }
         Ok(())

@@ -1,5 +1,6 @@
 //! The schedules' settings and progress. `node::healing::schedule` decides when to run them, and what to delete.
 
+use proto_cluster::cluster::Conflict;
 use proto_cluster::wall_clock::compact_utc;
 
 use super::pending::scheduled_time;
@@ -47,7 +48,7 @@ impl Metadata {
         id: Uuid,
         now: Stamp,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         check_group(volumes)?;
         plan.as_ref().map_or(Ok(()), Schedule::check)?;
         volumes
@@ -93,24 +94,17 @@ impl Metadata {
         &mut self,
         run: &ScheduledRun,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
-        let outdated = || {
-            CodedRefusal::new(
-                RefusalCode::Outdated,
-                "scheduled snapshot",
-                "its schedule has moved on",
-            )
-        };
+    ) -> Result<(), Refused> {
         let (schedule, volumes) = self
             .schedules()
             .remove(&run.schedule)
-            .ok_or_else(outdated)?;
+            .ok_or(Conflict::SnapshotScheduleMoved)?;
         let is_repeated = schedule.is_taken && schedule.slot_unix_ms == run.slot_unix_ms;
         let is_running = volumes
             .iter()
             .any(|volume| self.is_running_schedule(*volume));
         if schedule.slot_unix_ms != run.after_unix_ms || is_repeated || is_running {
-            return Err(outdated());
+            return Err(Conflict::SnapshotScheduleMoved.into());
         }
         let mut schedule = schedule.clone();
         advance(&mut schedule, run.slot_unix_ms);

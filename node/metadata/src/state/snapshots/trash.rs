@@ -28,7 +28,7 @@ impl Metadata {
         request: TrashRequest,
         now: Stamp,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         match request {
             TrashRequest::Delete {
                 volume,
@@ -41,16 +41,16 @@ impl Metadata {
                 needs_room,
             } => {
                 let sequence =
-                    |id: &VolumeId| Some(self.volumes.get(id)?.snapshots.trash.as_ref()?.sequence);
+                    |id: &VolumeId| Some(self.volumes.get(id)?.lifecycle.trash.as_ref()?.sequence);
                 volumes.retain(|id| sequence(id).is_some_and(|sequence| sequence <= through));
                 for volume in volumes {
                     self.purge(volume, needs_room, change);
                 }
                 Ok(())
             }
-            TrashRequest::SetTime { keep_ms } if keep_ms > MAX_TRASH_MS => Err(
-                CodedRefusal::invalid("the time in the trash", "must be at most 366 days"),
-            ),
+            TrashRequest::SetTime { keep_ms } if keep_ms > MAX_TRASH_MS => {
+                Err(BadValue::TrashTime.into())
+            }
             TrashRequest::SetTime { keep_ms } => self.settings.set(
                 TRASH_SETTING.into(),
                 (keep_ms > 0).then(|| keep_ms.to_string()),
@@ -66,7 +66,7 @@ impl Metadata {
         with_snapshots: bool,
         now: Stamp,
         change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    ) -> Result<(), Refused> {
         self.check_deletion(id, with_snapshots.then_some(now))?;
         let volume = &self.volumes[&id];
         let keep_ms = self.view_with(false, Vec::new()).trash_ms_of(volume);
@@ -83,16 +83,11 @@ impl Metadata {
         };
         self.cancel(id, Failure::SessionEnded, change);
         self.hide(id, change);
-        self.volumes.summary_mut(id).trash = Some(Box::new(entry));
+        self.volumes.lifecycle_mut(id).trash = Some(Box::new(entry));
         Ok(())
     }
 
-    fn undelete(
-        &mut self,
-        id: VolumeId,
-        name: String,
-        change: &mut Change,
-    ) -> Result<(), CodedRefusal> {
+    fn undelete(&mut self, id: VolumeId, name: String, change: &mut Change) -> Result<(), Refused> {
         check_name("volume name", &name)?;
         let volume = self.volumes.kept(id)?;
         if volume.is_kept_by_csi() {
@@ -104,8 +99,8 @@ impl Metadata {
             change.0 = true;
             return Ok(());
         }
-        if volume.snapshots.trash.is_none() {
-            return Err(volume_is(volume, "not in the trash"));
+        if volume.lifecycle.trash.is_none() {
+            return Err(Refused::volume(&volume.name, VolumeIs::NotInTrash));
         }
         // Target names are case-insensitive.
         if let Some(other) = self
@@ -127,8 +122,8 @@ impl Metadata {
         let volume = self.volumes.get_mut(id)?;
         volume.name = name;
         volume.options.labels = labels;
-        volume.snapshots.trash = None;
-        volume.snapshots.hidden = false;
+        volume.lifecycle.trash = None;
+        volume.lifecycle.hidden = false;
         change.0 = true;
         Ok(())
     }
@@ -154,22 +149,18 @@ impl Metadata {
         labels
     }
 
-    fn protect(&mut self, id: VolumeId, on: bool, change: &mut Change) -> Result<(), CodedRefusal> {
+    fn protect(&mut self, id: VolumeId, on: bool, change: &mut Change) -> Result<(), Refused> {
         let volume = self.volumes.live(id)?;
         if on && self.backups.standby_of(id).is_some() {
-            return Err(
-                volume_is(volume, "a standby, which every update overwrites")
-                    .because(RefusalCode::Standby)
-                    .next(NextStep::Promote {
-                        volume: volume.name.clone(),
-                    }),
-            );
+            return Err(Refused::volume(
+                &volume.name,
+                VolumeIs::UnprotectableStandby,
+            ));
         }
         if on && (volume.is_incomplete() || self.backups.restore_of(id).is_some()) {
-            return Err(volume_is(volume, "not completely imported or restored")
-                .because(RefusalCode::Incomplete));
+            return Err(Refused::volume(&volume.name, VolumeIs::Incomplete));
         }
-        change.set(&mut self.volumes.summary_mut(id).protected, on);
+        change.set(&mut self.volumes.lifecycle_mut(id).protected, on);
         Ok(())
     }
 
@@ -178,13 +169,13 @@ impl Metadata {
         if self
             .volumes
             .get(&id)
-            .is_none_or(|volume| volume.snapshots.trash.is_none())
+            .is_none_or(|volume| volume.lifecycle.trash.is_none())
         {
             return;
         }
-        self.volumes.summary_mut(id).trash = None;
+        self.volumes.lifecycle_mut(id).trash = None;
         self.destroy(id, change);
-        self.volumes.summary_mut(id).evicted = needs_room;
+        self.volumes.lifecycle_mut(id).evicted = needs_room;
         change.0 = true;
     }
 
@@ -211,7 +202,7 @@ impl Metadata {
     /// The reclaimable volumes that cannot go while this entry stays.
     fn held_by(&self, entry: VolumeId) -> impl Iterator<Item = &VolumeInfo> {
         self.with_origins(entry)
-            .take_while(|volume| volume.snapshots.reclaimable)
+            .take_while(|volume| volume.lifecycle.reclaimable)
     }
 
     /// Follows every change: marks what only the trash holds, and purges the oldest entries of overcommitted pools.
@@ -219,14 +210,14 @@ impl Metadata {
         if !self
             .volumes
             .iter()
-            .any(|volume| volume.snapshots.trash.is_some() || volume.snapshots.reclaimable)
+            .any(|volume| volume.lifecycle.trash.is_some() || volume.lifecycle.reclaimable)
         {
             return;
         }
         self.mark_reclaimable();
         let pools: Vec<Pool> = self.pools.iter().cloned().collect();
         let is_purged = |volume: &VolumeInfo| {
-            volume.state == VolumeState::Deleting && volume.snapshots.reclaimable
+            volume.state == VolumeState::Deleting && volume.lifecycle.reclaimable
         };
         let mut shortage = Shortage::of_capacity(
             &pools,
@@ -258,9 +249,9 @@ impl Metadata {
             .iter()
             .filter(|volume| volume.state != VolumeState::Deleting);
         let wrong =
-            kept.filter(|volume| volume.snapshots.reclaimable == needed.contains(&volume.id));
+            kept.filter(|volume| volume.lifecycle.reclaimable == needed.contains(&volume.id));
         for id in wrong.map(|volume| volume.id).collect::<Vec<_>>() {
-            self.volumes.summary_mut(id).reclaimable = !needed.contains(&id);
+            self.volumes.lifecycle_mut(id).reclaimable = !needed.contains(&id);
         }
     }
 
@@ -309,7 +300,7 @@ impl Metadata {
         if self
             .volumes
             .iter()
-            .all(|volume| volume.snapshots.trash.is_none())
+            .all(|volume| volume.lifecycle.trash.is_none())
         {
             return Vec::new();
         }
@@ -381,7 +372,7 @@ impl Metadata {
         entries.retain(|entry| {
             let volume = &self.volumes[entry];
             // The origin of a live clone stays, but its snapshots go.
-            let holds_space = volume.snapshots.reclaimable || volume.snapshots.count > 0;
+            let holds_space = volume.lifecycle.reclaimable || volume.snapshots.count > 0;
             let helps = holds_space && shortage.is_eased_by(volume)
                 || self
                     .held_by(*entry)
@@ -398,16 +389,16 @@ impl Metadata {
     /// it, so the operator decides whether to delete it.
     pub(super) fn recover_trash(&mut self) {
         for entry in self.trash() {
-            let summary = self.volumes.summary_mut(entry);
-            summary.trash = None;
-            summary.hidden = false;
+            let lifecycle = self.volumes.lifecycle_mut(entry);
+            lifecycle.trash = None;
+            lifecycle.hidden = false;
         }
         let marked = self
             .volumes
             .iter()
-            .filter(|it| it.snapshots.reclaimable && it.state != VolumeState::Deleting);
+            .filter(|it| it.lifecycle.reclaimable && it.state != VolumeState::Deleting);
         for id in marked.map(|volume| volume.id).collect::<Vec<_>>() {
-            self.volumes.summary_mut(id).reclaimable = false;
+            self.volumes.lifecycle_mut(id).reclaimable = false;
         }
     }
 }

@@ -173,7 +173,7 @@ impl Tenancy {
 
     /// The space of one volume. `first_area` is from [`first_area_charge`]. A clone counts in full, because hosts can fill it.
     pub fn pool_use(&self, volume: &VolumeInfo, first_area: u64) -> PoolCharge {
-        if volume.state == VolumeState::Deleting || volume.snapshots.reclaimable {
+        if volume.state == VolumeState::Deleting || volume.lifecycle.reclaimable {
             return PoolCharge::default();
         }
         let chunk = u64::from(volume.chunk_size).max(1);

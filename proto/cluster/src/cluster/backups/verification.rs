@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{BackupJob, Backups, FailureKind, JobFailure, JobState, JobWork, MIN_JOB_LIMIT};
-use crate::cluster::{ClusterView, CodedRefusal, RequestSetting, Schedule};
+use crate::cluster::{BadValue, ClusterView, Refused, Schedule};
 use crate::level::FeatureLevel;
 
 /// The end of the packs' positions.
@@ -51,7 +51,7 @@ impl Default for VerificationPlan {
 impl VerificationPlan {
     /// # Errors
     /// An interval or the limit is out of range.
-    pub fn check(&self) -> Result<(), CodedRefusal> {
+    pub fn check(&self) -> Result<(), Refused> {
         let Self {
             every_ms,
             read_all_every_ms,
@@ -62,8 +62,7 @@ impl VerificationPlan {
             .into_iter()
             .try_for_each(|ms| check_interval("interval", ms))?;
         if limit < MIN_JOB_LIMIT {
-            let why = format!("is less than {} KiB a second", MIN_JOB_LIMIT >> 10);
-            return Err(CodedRefusal::bad_setting(RequestSetting::JobLimit, why));
+            return Err(BadValue::JobLimit.into());
         }
         Ok(())
     }
@@ -73,12 +72,9 @@ impl VerificationPlan {
 ///
 /// # Errors
 /// It is out of range.
-pub fn check_interval(what: &str, ms: Option<u64>) -> Result<(), CodedRefusal> {
+pub fn check_interval(field: &'static str, ms: Option<u64>) -> Result<(), Refused> {
     if ms.is_some_and(|ms| !(Schedule::MIN_EVERY_MS..=Schedule::MAX_EVERY_MS).contains(&ms)) {
-        return Err(CodedRefusal::invalid(
-            what,
-            "must be from 10 seconds to 366 days",
-        ));
+        return Err(BadValue::Interval { field }.into());
     }
     Ok(())
 }

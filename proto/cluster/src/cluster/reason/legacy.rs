@@ -5,9 +5,9 @@
 
 use super::ReasonCode::{self, *};
 use super::{NEXT, Reason};
-use crate::cluster::refusal::DENIAL;
+use crate::cluster::refusal::{DENIAL, denied};
 use crate::cluster::{
-    ClusterEvent, CodedRefusal, EventKind, NextStep, Objects, Refusal, RefusalCode as Code,
+    ClusterEvent, EventKind, Explanation, NextStep, Objects, Refusal, RefusalCode as Code,
 };
 
 /// How each known cause begins. `*` stands for any text, and the first match counts.
@@ -151,20 +151,20 @@ fn wildcards<'a>(pattern: &str, sentence: &'a str) -> Option<Vec<&'a str>> {
     Some(texts)
 }
 
-impl CodedRefusal {
+impl Explanation {
     /// Reads a refusal that came without a code: from an older member, or from the replies that raft remembers.
     pub fn recognise(refusal: Refusal) -> Self {
         if let Refusal::Invalid { what, why } = &refusal
             && what == DENIAL
         {
-            return Self::token_denied(why);
+            return denied(why);
         }
         let sentence = refusal.to_string();
         for (pattern, code, step_of) in REFUSALS {
             let Some(texts) = wildcards(pattern, &sentence) else {
                 continue;
             };
-            let step = step_of(&texts).map(Box::new);
+            let step = step_of(&texts);
             let parts = if step.is_some() && pattern.contains(';') {
                 sentence.split_once("; ")
             } else {
@@ -177,7 +177,7 @@ impl CodedRefusal {
                 bare_cause: parts.map(|(cause, _)| cause.to_owned()),
             };
         }
-        refusal.into()
+        Self::of(refusal)
     }
 }
 
@@ -219,6 +219,8 @@ pub fn is_rename(event: &ClusterEvent) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::{Refused, TokenDenial, TooOld};
+    use crate::level::{FeatureLevel, Software};
 
     #[test]
     fn sentences_of_both_releases_are_recognised() {
@@ -264,16 +266,23 @@ mod tests {
 
     #[test]
     fn refusals_without_a_code_are_recognised() {
-        let level = crate::level::FeatureLevel(1)
-            .require_coded(crate::level::FeatureLevel(3), "this request");
-        let gateway =
-            CodedRefusal::old_gateway("db", "a", "needs feature level 4, but a runs 0.3.0");
-        for coded in [
-            level.unwrap_err(),
-            gateway,
-            CodedRefusal::token_denied("it has expired"),
+        let cluster = TooOld::Cluster {
+            feature: "this request".into(),
+            needed: FeatureLevel(3),
+            level: FeatureLevel(1),
+        };
+        let gateway = TooOld::Gateway {
+            volume: "db".into(),
+            gateway: "a".into(),
+            needed: FeatureLevel(4),
+            software: Software::unreported(),
+        };
+        for refused in [
+            Refused::from(cluster),
+            gateway.into(),
+            TokenDenial::Unknown.into(),
         ] {
-            assert_eq!(CodedRefusal::recognise(coded.refusal.clone()), coded);
+            assert_eq!(Explanation::recognise(refused.stored()), refused.explain());
         }
         for (what, why, code) in [
             (
@@ -289,9 +298,9 @@ mod tests {
             ("gateway", "a is to serve volume db", Code::InUse),
             ("size", "is 0", Code::Invalid),
         ] {
-            let coded = CodedRefusal::recognise(Refusal::invalid(what, why));
+            let explanation = Explanation::recognise(Refusal::invalid(what, why));
             assert_eq!(
-                (coded.code, coded.cause()),
+                (explanation.code, explanation.cause()),
                 (code, format!("{what}: {why}"))
             );
         }
@@ -301,8 +310,8 @@ mod tests {
             available: 1,
         };
         assert_eq!(
-            CodedRefusal::recognise(quota).step.as_deref(),
-            Some(&NextStep::RaiseQuota { token: "ci".into() })
+            Explanation::recognise(quota).step,
+            Some(NextStep::RaiseQuota { token: "ci".into() })
         );
     }
 }

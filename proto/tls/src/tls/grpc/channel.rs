@@ -1,8 +1,7 @@
 //! gRPC channels that follow the process's TLS mode each time they connect.
 
 use std::error::Error;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::sync::atomic::Ordering;
 
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
@@ -13,12 +12,8 @@ use tonic::transport::{self, Channel, Endpoint, Uri};
 use tower::{Service, ServiceExt};
 
 use super::tunnel;
-use crate::tls::{Expect, Stream, Tls};
-
-/// Timeout of the handshake, which takes one round trip.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-
-static ROUND_TRIP_MS: AtomicU64 = AtomicU64::new(0);
+use crate::tls::dial::{HANDSHAKE_TIMEOUT, ROUND_TRIP_MS};
+use crate::tls::{Dial, Expect, Stream, Tls};
 
 type BoxError = Box<dyn Error + Send + Sync>;
 type Socket = TokioIo<Box<dyn Io>>;
@@ -28,35 +23,7 @@ trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
-/// A channel's timeouts.
-#[derive(Clone, Copy, Debug)]
-pub struct Dial {
-    /// For establishing the TCP connection.
-    pub connect: Duration,
-    /// For name resolution, the TCP connection and the handshake together.
-    pub overall: Duration,
-    /// Interval and timeout of HTTP/2 pings, which are sent only while requests are in flight.
-    pub ping: Option<Duration>,
-    /// TCP user timeout and keepalive time, after which the kernel drops a dead connection.
-    pub unheard: Option<Duration>,
-}
-
 impl Dial {
-    /// Timeouts for ordinary requests.
-    pub const fn new(connect: Duration, ping: Duration) -> Self {
-        Self {
-            connect,
-            overall: connect.saturating_add(HANDSHAKE_TIMEOUT),
-            ping: Some(ping),
-            unheard: None,
-        }
-    }
-
-    /// The round-trip time of this process's newest gRPC connection.
-    pub fn round_trip() -> Duration {
-        Duration::from_millis(ROUND_TRIP_MS.load(Ordering::Relaxed))
-    }
-
     fn endpoint(&self, addr: &str) -> Result<Endpoint, transport::Error> {
         let addr = addr.split_once('@').map_or(addr, |(_, member)| member);
         // The scheme only keeps tonic's own TLS out of the way.

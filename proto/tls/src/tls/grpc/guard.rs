@@ -6,7 +6,8 @@
 use std::error::Error;
 use std::task::{Context, Poll};
 
-use proto_cluster::cluster::{CodedRefusal, RefusalCode};
+use proto_cluster::check::BadMessage;
+use proto_cluster::cluster::{NotReady, SecurityRefusal};
 use proto_messages::pb::RELAY_HEADER;
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service, http};
@@ -14,7 +15,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
 use super::incoming::Direct;
-use crate::status::coded_status;
+use crate::status::to_status;
 use crate::tls::policy::{self, Callers};
 use crate::tls::{CredentialError, Denied, Identity, Peer, Tls, TlsError};
 
@@ -37,7 +38,9 @@ impl From<Denied> for Status {
     fn from(denied: Denied) -> Self {
         // The connection is being closed, and the caller's next one may have a new certificate.
         if matches!(denied, Denied::OldAuthority(_)) {
-            return coded_status(CodedRefusal::unavailable(denied));
+            return to_status(NotReady::OldAuthority {
+                denial: denied.to_string(),
+            });
         }
         let code = if matches!(denied, Denied::Forbidden { .. }) {
             Code::PermissionDenied
@@ -45,11 +48,9 @@ impl From<Denied> for Status {
             Code::Unauthenticated
         };
         // With these details, clients that predate TLS show the reason and stop retrying.
-        let refusal = coded_status(CodedRefusal::new(
-            RefusalCode::Denied,
-            "access denied",
-            &denied,
-        ));
+        let refusal = to_status(SecurityRefusal::Denied {
+            denial: denied.to_string(),
+        });
         let mut status =
             Self::with_details(code, denied.to_string(), refusal.details().to_vec().into());
         if matches!(denied, Denied::Removed(_)) {
@@ -63,7 +64,7 @@ impl From<Denied> for Status {
 
 impl From<CredentialError> for Status {
     fn from(error: CredentialError) -> Self {
-        coded_status(CodedRefusal::invalid("credentials", error))
+        to_status(BadMessage::new("credentials", error))
     }
 }
 

@@ -14,6 +14,5 @@ mod incoming;
 mod renew;
 pub mod tunnel;
 
-pub use self::channel::Dial;
 pub use self::guard::{GuardLayer, caller, denial, describe, is_removal};
 pub use self::incoming::Incoming;

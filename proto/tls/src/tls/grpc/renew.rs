@@ -8,7 +8,8 @@ use std::time::Duration;
 use proto_cluster::cluster::Principal;
 use proto_messages::pb;
 
-use super::{Dial, calls, describe};
+use super::{calls, describe};
+use crate::tls::Dial;
 use crate::tls::endorsement::generation_of;
 use crate::tls::{Authority, CredentialDir, CredentialError, Expect, Identity, Tls, unix_ms};
 

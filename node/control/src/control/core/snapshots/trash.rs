@@ -25,12 +25,12 @@ impl ControlCore {
     pub(in crate::control::core) fn make_room(
         &mut self,
         now: Now,
-        refusal: CodedRefusal,
+        refusal: Refused,
         snapshotted: &[VolumeId],
-    ) -> CodedRefusal {
+    ) -> Refused {
         let Refusal::NoSpace {
             wanted, available, ..
-        } = refusal.refusal
+        } = refusal.stored()
         else {
             return refusal;
         };
@@ -66,12 +66,9 @@ impl ControlCore {
         self.free_space(now, entries);
     }
 
-    pub(in crate::control::core) fn check_freed(&self, now: Now) -> Result<(), CodedRefusal> {
+    pub(in crate::control::core) fn check_freed(&self, now: Now) -> Result<(), Refused> {
         if now.boot_ms < self.snapshots.freeing_until {
-            return Err(CodedRefusal::unavailable(
-                "the nodes are freeing space that the trash held",
-            )
-            .next(NextStep::Retry));
+            return Err(NotReady::FreeingTrash.into());
         }
         Ok(())
     }

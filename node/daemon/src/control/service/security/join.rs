@@ -1,7 +1,7 @@
 //! The join call: checks a token, adds the host's identities through raft, and signs their certificates.
 
 use node_metadata::state::membership::MembershipCommand;
-use node_metadata::unknown_token_coded;
+
 use proto_tls::tls::{Dial, Expect, Pending, sha256};
 
 use super::*;
@@ -37,11 +37,7 @@ impl Services {
         let needed = self.local_view()?.feature_level;
         let software = convert::sender_software(message.software.take());
         if software.level < needed {
-            return Err(coded_status(CodedRefusal::new(
-                RefusalCode::UpgradeNeeded,
-                "version",
-                format!("the cluster needs feature level {needed}; upgrade from {software}"),
-            )));
+            return Err(to_status(TooOld::JoiningHost { needed, software }));
         }
         // A host asks for everything that it could use, and gets what the token grants.
         message.admin.take_if(|_| !token.admin);
@@ -101,10 +97,9 @@ impl Services {
         };
         let view = self.view_with(|view| view.revision >= since).await?;
         if view.revision < since {
-            return Err(unavailable(format!(
-                "{} has not applied the join yet",
-                self.config.name
-            )));
+            return Err(to_status(NotReady::JoinNotApplied {
+                member: self.config.name.clone(),
+            }));
         }
 
         // A rotation of the CA may have begun before the join was committed.
@@ -130,7 +125,7 @@ impl Services {
             certificates.push(
                 authority
                     .issue(&principal, since, &joiner.public_key, unix_ms())
-                    .map_err(unavailable)?,
+                    .map_err(keys_unusable)?,
             );
         }
         Ok(pb::JoinReply {
@@ -163,14 +158,10 @@ impl Services {
                 .await
                 .is_ok_and(|connected| connected.is_ok())
             {
-                let why = format!(
-                    "it belongs to {name}, which is running at {control_addr}; choose another pool"
-                );
-                return Err(coded_status(CodedRefusal::new(
-                    RefusalCode::PoolOwned,
-                    "pool",
-                    why,
-                )));
+                return Err(to_status(MemberRefusal::PoolOfRunningNode {
+                    node: name.clone(),
+                    control_addr: control_addr.clone(),
+                }));
             }
         }
         if view.feature_level >= FeatureLevel::POOL_ADOPTION {
@@ -179,19 +170,8 @@ impl Services {
         if view.is_removed(former) && view.volumes_needing(former).is_empty() {
             return Ok(false);
         }
-        // The level cannot rise while a member is down.
-        let remove =
-            member.map(|member| format!("run `cluster remove-node {} --force`, ", member.name));
-        let why = format!(
-            "the cluster can take it back only at feature level {}; keep it, {}upgrade every member, run \
-             `cluster finish-upgrade`, and repeat this command",
-            FeatureLevel::POOL_ADOPTION,
-            remove.unwrap_or_default()
-        );
-        Err(coded_status(
-            CodedRefusal::new(RefusalCode::UpgradeNeeded, "pool", why)
-                .next(NextStep::FinishUpgrade),
-        ))
+        let member = member.map(|member| member.name.clone());
+        Err(to_status(TooOld::ForAdoption { member }))
     }
 
     /// Looks the token up locally, so that a caller without one cannot add to the raft log.
@@ -210,10 +190,10 @@ impl Services {
             .is_some_and(|dir| !Pending::list(dir.path()).is_empty());
         match find(&view) {
             Some(token) => Ok(token),
-            None if view.stale || is_starting => {
-                Err(unavailable(format!("{} knows no leader", self.config.name)))
-            }
-            None => Err(coded_status(unknown_token_coded())),
+            None if view.stale || is_starting => Err(to_status(NotReady::NoKnownLeader {
+                member: self.config.name.clone(),
+            })),
+            None => Err(to_status(JoinTokenFault::Unknown)),
         }
     }
 
@@ -235,19 +215,17 @@ fn fingerprint(by_role: &[&[pb::Joiner]]) -> Result<String, Status> {
         for joiner in *joiners {
             convert::check_name("name", &joiner.name).map_err(bad)?;
             if !Authority::accepts_key(&joiner.public_key) {
-                return Err(invalid(
-                    "key",
-                    format!("the public key of {} is invalid", joiner.name),
-                ));
+                return Err(to_status(Malformed::PublicKey {
+                    name: joiner.name.clone(),
+                }));
             }
             if [&joiner.control_addr, &joiner.data_addr]
                 .iter()
                 .any(|addr| addr.len() > convert::MAX_TEXT)
             {
-                return Err(invalid(
-                    "address",
-                    format!("at most {} bytes are allowed", convert::MAX_TEXT),
-                ));
+                return Err(to_status(Malformed::Address {
+                    most_bytes: convert::MAX_TEXT,
+                }));
             }
             text += &format!(
                 "{group} {} {}\n",

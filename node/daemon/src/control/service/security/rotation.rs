@@ -1,6 +1,7 @@
 //! The `Rotation` gRPC service, and new certificates for identities that missed a rotation of the CA.
 
 use node_metadata::state::security::RotationCommand;
+use proto_cluster::check::BadMessage;
 use proto_grpc::pb::rotation_server::Rotation;
 use proto_tls::tls::{sha256, unix_ms};
 
@@ -26,10 +27,10 @@ impl Services {
     /// Serves a join call that names existing identities.
     pub(super) async fn readmit(&self, message: &pb::JoinRequest) -> Result<pb::JoinReply, Status> {
         if message.returning.len() > MAX_RETURNING {
-            return Err(invalid(
-                "identities",
-                format!("at most {MAX_RETURNING} are allowed"),
-            ));
+            return Err(to_status(Malformed::TooMany {
+                field: "identities",
+                most: MAX_RETURNING,
+            }));
         }
         let mut principals = Vec::<Principal>::new();
         let mut text = String::new();
@@ -39,13 +40,10 @@ impl Services {
         {
             principals.push(
                 name.parse()
-                    .map_err(|why: String| invalid("principal", why))?,
+                    .map_err(|why: String| to_status(BadMessage::new("principal", why)))?,
             );
             if !Authority::accepts_key(public_key) {
-                return Err(invalid(
-                    "key",
-                    format!("the public key of {name} is invalid"),
-                ));
+                return Err(to_status(Malformed::PublicKey { name: name.clone() }));
             }
             text += &format!("returning {name} {}\n", hex::encode(public_key));
         }
@@ -64,7 +62,7 @@ impl Services {
             certificates.push(
                 authority
                     .issue(principal, since, &joiner.public_key, unix_ms())
-                    .map_err(unavailable)?,
+                    .map_err(keys_unusable)?,
             );
         }
         Ok(pb::JoinReply {
@@ -88,14 +86,13 @@ impl Rotation for Services {
             .view_with(|view| view.feature_level >= FeatureLevel::CA_ROTATION)
             .await?;
         view.feature_level
-            .require_coded(FeatureLevel::CA_ROTATION, "replacing the CA")
-            .map_err(coded_status)?;
+            .check_feature(FeatureLevel::CA_ROTATION, "replacing the CA")
+            .map_err(to_status)?;
         let rotation = view.security.rotation.clone().unwrap_or_default();
         if seen > rotation.generation {
-            return Err(unavailable(format!(
-                "{} has not learned of the last rotation yet",
-                self.config.name
-            )));
+            return Err(to_status(NotReady::RotationNotApplied {
+                member: self.config.name.clone(),
+            }));
         }
         let is_member = |successor: &Successor| view.member(successor.creator).is_some();
         if seen < rotation.generation || rotation.successor.as_ref().is_some_and(is_member) {
@@ -117,10 +114,9 @@ impl Rotation for Services {
             }))
         });
         let no_key = || {
-            unavailable(format!(
-                "{} does not have the CA's key yet",
-                self.config.name
-            ))
+            to_status(NotReady::NoCaKey {
+                member: self.config.name.clone(),
+            })
         };
         self.rotate(created.await?.ok_or_else(no_key)?).await
     }

@@ -56,10 +56,9 @@ impl Services {
             .await?
             .unseal(context, sealed);
         secret.ok_or_else(|| {
-            unavailable(format!(
-                "{} does not have the key of this secret",
-                self.config.name
-            ))
+            to_status(NotReady::NoSealingKey {
+                member: self.config.name.clone(),
+            })
         })
     }
 
@@ -96,7 +95,7 @@ impl Services {
 
     /// Copies the CA's key from another storage node, always over TLS.
     pub(crate) async fn fetch_ca_key(&self, nodes: &[Member]) -> Result<(), Status> {
-        let mut last = unavailable("no other storage node is known");
+        let mut last = to_status(NotReady::NoOtherNode);
         for mut node in self.clients_of(&self.tls().insisting(), nodes) {
             match tokio::time::timeout(
                 FETCH_TIMEOUT,
@@ -111,7 +110,7 @@ impl Services {
                         .await;
                 }
                 Ok(Err(status)) => last = status,
-                Err(_) => last = unavailable("no answer in time"),
+                Err(_) => last = to_status(NotReady::NodeSilent),
             }
         }
         Err(last)

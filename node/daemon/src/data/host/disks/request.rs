@@ -8,8 +8,7 @@ use node_store::lvm::blank::{Device, Unfit};
 use node_store::lvm::command::{Lvm, LvmError};
 use node_store::lvm::replacement::{Contents, Plan, ThinShape};
 use node_store::lvm::report::{PhysicalVolume, Report};
-use proto_base::size;
-use proto_cluster::cluster::{CodedRefusal, NextStep, RefusalCode};
+use proto_cluster::cluster::{DiskRefusal, Refused};
 
 use super::records::Record;
 use super::{Disks, thin_pool_names};
@@ -59,14 +58,16 @@ struct Candidate {
 
 impl Disks {
     /// The progress of the latest replacement that was requested with these words.
-    pub(crate) fn progress(&self, disk: &str, device: &str) -> Result<Progress, CodedRefusal> {
+    pub(crate) fn progress(&self, disk: &str, device: &str) -> Result<Progress, Refused> {
         let record = self
             .records
             .find(|record| record.disk == disk && record.device == device);
-        let why = "its replacement has ended, because of another request or because its volume group has returned";
-        record
-            .map(Progress::from)
-            .ok_or_else(|| refusal(RefusalCode::NotFound, disk, why))
+        record.map(Progress::from).ok_or_else(|| {
+            DiskRefusal::ReplacementEnded {
+                disk: disk.to_owned(),
+            }
+            .into()
+        })
     }
 
     /// Starts to replace `disk` by `device`. A repeated request joins the replacement that it has started.
@@ -74,7 +75,7 @@ impl Disks {
         self: Arc<Self>,
         disk: String,
         device: String,
-    ) -> Result<Progress, CodedRefusal> {
+    ) -> Result<Progress, Refused> {
         let _turn = self.requests.lock().await;
         if let Some(progress) = self.repeat(&disk, &device).await {
             return Ok(progress);
@@ -92,11 +93,11 @@ impl Disks {
                     .filter(|it| it.missing)
                     .map(|it| it.uuid.as_str())
                     .collect();
-                let why = format!(
-                    "that disk is present, and may have taken the name of a missing one; first reconnect or replace {}",
-                    missing.join(", ")
-                );
-                return Err(refusal(RefusalCode::WrongState, &disk, why));
+                return Err(DiskRefusal::MayHaveTakenName {
+                    disk: disk.clone(),
+                    missing: missing.join(", "),
+                }
+                .into());
             }
             Some((_, volume)) if !volume.missing => Contents::default(),
             Some((report, volume)) => {
@@ -108,7 +109,10 @@ impl Disks {
             },
         };
         self.check_loss(group, &lost)
-            .map_err(|why| refusal(RefusalCode::HoldsReplicas, &disk, why))?;
+            .map_err(|loss| DiskRefusal::WouldLoseData {
+                disk: disk.clone(),
+                loss,
+            })?;
 
         let new = Device::find(&device)
             .await
@@ -130,8 +134,11 @@ impl Disks {
         let is_same = earlier_id.is_some() && has_label(&lvm, &new, &record.plan.new).await;
         if !is_same {
             if earlier_id.is_some() && record.obstacle.is_none() {
-                let why = format!("it is already being replaced by {}", record.device);
-                return Err(refusal(RefusalCode::Busy, &disk, why));
+                return Err(DiskRefusal::BeingReplaced {
+                    disk,
+                    device: record.device,
+                }
+                .into());
             }
             record.plan.new = self.prepare(&lvm, &old, &new).await?;
             record.plan.has_joined = false;
@@ -149,7 +156,10 @@ impl Disks {
         self.records
             .store()
             .await
-            .map_err(|why| refusal(RefusalCode::WrongState, &record.disk, why))?;
+            .map_err(|error| DiskRefusal::NotRecorded {
+                disk: record.disk.clone(),
+                error: error.to_string(),
+            })?;
         Ok(record.into())
     }
 
@@ -197,12 +207,7 @@ impl Disks {
     }
 
     /// Checks the new device and labels it. Returns the UUID of its physical volume.
-    async fn prepare(
-        &self,
-        lvm: &Lvm,
-        old: &Candidate,
-        new: &Device,
-    ) -> Result<String, CodedRefusal> {
+    async fn prepare(&self, lvm: &Lvm, old: &Candidate, new: &Device) -> Result<String, Refused> {
         let check_room = |room: u64| {
             let needed = old
                 .found
@@ -211,12 +216,11 @@ impl Disks {
             if room >= needed {
                 return Ok(());
             }
-            let why = format!(
-                "has room for {}, and the old disk holds {}",
-                size::show(room),
-                size::show(needed)
-            );
-            Err(CodedRefusal::new(RefusalCode::NoSpace, &new.path, why))
+            Err(Refused::from(DiskRefusal::DeviceTooSmall {
+                device: new.path.clone(),
+                room,
+                needed,
+            }))
         };
         if let Some((report, volume)) = &old.found
             && let Some(member) = report
@@ -247,7 +251,10 @@ impl Disks {
             )?;
             lvm.label(&new.path, &uuid)
                 .await
-                .map_err(|error| CodedRefusal::invalid(&new.path, error))?;
+                .map_err(|error| DiskRefusal::DeviceUnusable {
+                    device: new.path.clone(),
+                    finding: error.to_string(),
+                })?;
         }
         Ok(uuid)
     }
@@ -286,7 +293,7 @@ impl Disks {
     }
 
     /// The one disk that `disk` names.
-    async fn choose(&self, disk: &str) -> Result<Candidate, CodedRefusal> {
+    async fn choose(&self, disk: &str) -> Result<Candidate, Refused> {
         let resolved = if disk.starts_with('/') {
             Device::find(disk).await.ok()
         } else {
@@ -303,11 +310,11 @@ impl Disks {
             .into_iter()
             .partition(|it| it.names.contains(&name) || it.pool_names.contains(&name));
         if named.len() > 1 {
-            let why = format!(
-                "that name fits several disks; choose one of {}",
-                listed(&named)
-            );
-            return Err(refusal(RefusalCode::Invalid, disk, why));
+            return Err(DiskRefusal::Ambiguous {
+                disk: disk.to_owned(),
+                candidates: listed(&named),
+            }
+            .into());
         }
         if let Some(candidate) = named.pop() {
             return Ok(candidate);
@@ -320,25 +327,28 @@ impl Disks {
             .cloned();
         let pool = directory.map_or(name, |watched| watched.pool);
         if self.replicas.plane.pool_path(&pool).is_some() {
-            let why = format!(
-                "pool {pool} is a directory, whose disk the node cannot replace under its replicas"
-            );
-            return Err(
-                refusal(RefusalCode::Invalid, disk, why).next(NextStep::Drain {
-                    node,
-                    pool: Some(pool),
-                }),
-            );
+            return Err(DiskRefusal::DirectoryPool {
+                disk: disk.to_owned(),
+                node,
+                pool,
+            }
+            .into());
         }
-        let why = match failure {
-            Some(error) => format!("{node} cannot search all of its pools for it: {error}"),
-            None if others.is_empty() => format!("{node} has no LVM pool"),
-            None => format!(
-                "{node} has no such disk; its LVM pools have {}",
-                listed(&others)
-            ),
+        let disk = disk.to_owned();
+        let refusal = match failure {
+            Some(error) => DiskRefusal::SearchFailed {
+                disk,
+                node,
+                error: error.to_string(),
+            },
+            None if others.is_empty() => DiskRefusal::NoLvmPool { disk, node },
+            None => DiskRefusal::Unknown {
+                disk,
+                node,
+                others: listed(&others),
+            },
         };
-        Err(refusal(RefusalCode::NotFound, disk, why).next(NextStep::ShowNode { node }))
+        Err(refusal.into())
     }
 
     /// The disks of all LVM pools, and the error of a volume group that could not be listed.
@@ -489,15 +499,14 @@ fn listed(candidates: &[Candidate]) -> String {
     candidates.iter().map(name).collect::<Vec<_>>().join(", ")
 }
 
-fn refusal(code: RefusalCode, disk: &str, why: impl ToString) -> CodedRefusal {
-    CodedRefusal::new(code, format!("disk {disk}"), why)
-}
-
-fn unfit(device: &str, why: Unfit) -> CodedRefusal {
-    let code = match why {
-        Unfit::Absent => RefusalCode::NotFound,
-        Unfit::Busy | Unfit::Holds(_) => RefusalCode::InUse,
-        Unfit::NoBlockDevice | Unfit::Stacked | Unfit::Unreadable(_) => RefusalCode::Invalid,
-    };
-    CodedRefusal::new(code, device, why)
+fn unfit(device: &str, why: Unfit) -> Refused {
+    let device = device.to_owned();
+    let finding = why.to_string();
+    Refused::Disk(match why {
+        Unfit::Absent => DiskRefusal::DeviceAbsent { device, finding },
+        Unfit::Busy | Unfit::Holds(_) => DiskRefusal::DeviceInUse { device, finding },
+        Unfit::NoBlockDevice | Unfit::Stacked | Unfit::Unreadable(_) => {
+            DiskRefusal::DeviceUnusable { device, finding }
+        }
+    })
 }

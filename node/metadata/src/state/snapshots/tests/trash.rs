@@ -69,7 +69,7 @@ fn undeleted_volume_has_its_snapshots_and_needs_a_free_name() {
     fixture.refuses(undelete(successor, "other"), "not in the trash");
     fixture.ask(undelete(VOLUME, "old"));
     let volume = fixture.info(VOLUME);
-    assert!(volume.name == "old" && !volume.is_deleted() && !volume.snapshots.reclaimable);
+    assert!(volume.name == "old" && !volume.is_deleted() && !volume.lifecycle.reclaimable);
     assert_eq!(fixture.names(VOLUME), ["first"]);
     fixture.ask(purge(VOLUME));
     assert!(
@@ -181,7 +181,7 @@ fn creation_takes_the_room_of_the_oldest_entry_before_the_nodes_have_freed_it() 
     assert_eq!(entries(&fixture), ["second", "tank"]);
     fixture.create("third");
     assert_eq!(entries(&fixture), ["tank"]);
-    assert!(fixture.info(second).snapshots.evicted);
+    assert!(fixture.info(second).lifecycle.evicted);
     let view = fixture.bench.machine.view(false);
     assert_eq!(Vec::from_iter(awaiting_room(&view, NodeId(1))), ["p1"]);
     let replica = fixture.info(second).mirrors[0]
@@ -252,8 +252,8 @@ fn purged_origin_stays_for_a_clone_in_the_trash() {
     let origin = fixture.info(VOLUME);
     assert!(
         origin.state == VolumeState::Ready
-            && origin.snapshots.hidden
-            && !origin.snapshots.reclaimable
+            && origin.lifecycle.hidden
+            && !origin.lifecycle.reclaimable
     );
     assert!(fixture.names(VOLUME).is_empty());
 }
