@@ -12,9 +12,9 @@ use crate::config::Cluster;
 use crate::render;
 use crate::status::healing::progress_words;
 
+#[doc(hidden)]
 impl Cluster {
     /// The cluster's operations. Progress and warnings go to standard error.
-    #[doc(hidden)]
     pub fn admin(&self) -> Admin {
         let shown = Mutex::new(None);
         self.quiet_admin().with_listener(move |event| {
@@ -26,7 +26,6 @@ impl Cluster {
     }
 
     /// Like [`Self::admin`], without any output.
-    #[doc(hidden)]
     pub fn quiet_admin(&self) -> Admin {
         Admin::new(self.control.clone(), self.config.id, &self.config.name)
             .with_file(self.path.clone())
@@ -49,7 +48,6 @@ fn show(shown: &mut Option<render::Progress>, event: Event) {
 }
 
 /// Measures the work of the leader's scheduler by the scheduler's own rules.
-#[doc(hidden)]
 pub struct SchedulerEstimator;
 
 impl SchedulerEstimator {

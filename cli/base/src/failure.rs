@@ -38,36 +38,6 @@ impl Failure {
         self
     }
 
-    #[doc(hidden)]
-    pub fn kind(&self) -> ErrorKind {
-        self.0.kind
-    }
-
-    /// The `error` object of `--json`.
-    #[doc(hidden)]
-    pub fn json(&self) -> serde_json::Value {
-        let mut error = serde_json::json!({"code": self.0.kind, "message": self.0.message, "next": self.advice()});
-        if let Some(reason) = self.0.reason {
-            error["reason"] = serde_json::json!(reason);
-        }
-        if let Some(step) = &self.0.step {
-            error["step"] = serde_json::json!(step);
-        }
-        error
-    }
-
-    /// The object and the cause.
-    #[doc(hidden)]
-    pub fn cause(&self) -> &str {
-        &self.0.message
-    }
-
-    /// The next step, in commands and flags.
-    #[doc(hidden)]
-    pub fn advice(&self) -> Option<String> {
-        self.0.advice(crate::advice::words)
-    }
-
     /// Sets the suggested next step.
     #[must_use]
     pub fn next(self, next: impl Into<String>) -> Self {
@@ -98,6 +68,35 @@ impl Failure {
     /// Converts the control plane's error for the operation `attempt`.
     pub fn control(attempt: &str, error: &ControlError) -> Self {
         Self(Error::control(attempt, error))
+    }
+}
+
+#[doc(hidden)]
+impl Failure {
+    pub fn kind(&self) -> ErrorKind {
+        self.0.kind
+    }
+
+    /// The `error` object of `--json`.
+    pub fn json(&self) -> serde_json::Value {
+        let mut error = serde_json::json!({"code": self.0.kind, "message": self.0.message, "next": self.advice()});
+        if let Some(reason) = self.0.reason {
+            error["reason"] = serde_json::json!(reason);
+        }
+        if let Some(step) = &self.0.step {
+            error["step"] = serde_json::json!(step);
+        }
+        error
+    }
+
+    /// The object and the cause.
+    pub fn cause(&self) -> &str {
+        &self.0.message
+    }
+
+    /// The next step, in commands and flags.
+    pub fn advice(&self) -> Option<String> {
+        self.0.advice(crate::advice::words)
     }
 }
 

@@ -16,8 +16,6 @@
 //! | `capability`, `credentials` | Checks a request's access mode and its CHAP secrets |
 //! | `names`, `labels`, `target` | What outlives a driver: ids, labels and the publish context |
 
-#![doc(hidden)]
-
 mod api;
 mod calls;
 mod capability;

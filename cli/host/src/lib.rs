@@ -3,8 +3,6 @@
 //! `cluster connect-volume` and the CSI driver share it, and both log in and out through [`attach`].
 //! It is not part of md99's public API.
 
-#![doc(hidden)]
-
 pub mod attach;
 pub mod disk;
 mod failure;

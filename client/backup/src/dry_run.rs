@@ -41,7 +41,6 @@ pub struct PrunePlan {
 impl Repository {
     /// Writes and deletes nothing. The job would also delete the `expired` backups. `running` and `holds` are as in
     /// [`Coordinator`].
-    #[doc(hidden)]
     pub fn plan_pruning(
         &self,
         query: PruneQuery,

@@ -90,7 +90,6 @@ impl Repository {
     ///
     /// # Errors
     /// Those of the store.
-    #[doc(hidden)]
     pub async fn renew(&self, cluster: ClusterId, id: BackupId, holder: Uuid) -> Result<(), Error> {
         let hold = Name::Hold(id, Holder::Reader(holder));
         if self.exists(cluster, Name::Tombstone(id)).await? && self.exists(cluster, hold).await? {
@@ -143,7 +142,6 @@ impl Repository {
     ///
     /// # Errors
     /// As for [`Self::delete`], and those of the coordinator.
-    #[doc(hidden)]
     pub fn delete_in_job<'a>(
         &'a self,
         cluster: ClusterId,
@@ -227,7 +225,6 @@ impl Repository {
     ///
     /// # Errors
     /// [`Error::UnknownBackup`], and those of the store.
-    #[doc(hidden)]
     pub async fn check_held(&self, cluster: ClusterId, id: BackupId) -> Result<(), Error> {
         if self.readers(cluster, id).await?.is_empty() {
             return Err(Error::UnknownBackup(format!(

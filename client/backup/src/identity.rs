@@ -98,7 +98,6 @@ impl Repository {
     ///
     /// # Errors
     /// [`Error::Invalid`] unless there is exactly one, and those of the store.
-    #[doc(hidden)]
     pub async fn find_cluster(&self, text: &str) -> Result<ClusterId, Error> {
         let objects = self.store.list(BACKUPS).await?;
         let clusters: BTreeSet<ClusterId> = objects

@@ -69,7 +69,6 @@ pub trait Coordinator: Send + Sync {
     fn running(&self) -> Reply<'_, BTreeSet<BackupId>>;
 
     /// The backups that the cluster still reads, each with its holder. Pruning lets none of these holds expire (B5).
-    #[doc(hidden)]
     fn reader_holds(&self) -> Reply<'_, BTreeSet<(BackupId, Uuid)>> {
         Box::pin(async { Ok(BTreeSet::new()) })
     }
@@ -101,7 +100,6 @@ impl Progress {
     }
 
     /// Whether this attempt of a backup has found stored data lost or damaged, and uploads it again (B6).
-    #[doc(hidden)]
     pub fn has_repaired(&self) -> bool {
         self.repaired.load(Ordering::Relaxed)
     }

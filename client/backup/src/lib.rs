@@ -28,7 +28,6 @@ macro_rules! planted {
 mod backup;
 mod blobs;
 mod cache;
-#[doc(hidden)]
 pub mod convert;
 mod dry_run;
 mod error;
@@ -52,7 +51,6 @@ mod tree;
 mod verify;
 
 pub use backup::BackupRequest;
-#[doc(hidden)]
 pub use dry_run::{PrunePlan, PruneQuery};
 pub use error::Error;
 pub use format::keys::Key;
@@ -63,12 +61,9 @@ pub use prune::Pruned;
 pub use reader::Reader;
 pub use repository::Repository;
 pub use restore::Base;
-#[doc(hidden)]
 pub use rounds::VerifiedRound;
-#[doc(hidden)]
 pub use standby::ignored_backup;
 pub use standby::{Applied, NotPromotable, Standby, forced_promotion};
-#[doc(hidden)]
 pub use store::Past;
 pub use store::{Access, Location};
 pub use verify::Verification;

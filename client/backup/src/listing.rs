@@ -271,13 +271,11 @@ impl Listing {
     }
 
     /// Whether a backup that [`Self::find`] or [`Self::find_id`] has returned is deleted.
-    #[doc(hidden)]
     pub fn is_deleted(&self, cluster: ClusterId, id: BackupId) -> bool {
         self.deleted.contains_key(&(cluster, id))
     }
 
     /// The number of deleted backups that still have their markers. [`Past::WithDeleted`](crate::Past) offers them.
-    #[doc(hidden)]
     pub fn deleted_count(&self) -> usize {
         self.deleted.len()
     }

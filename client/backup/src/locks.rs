@@ -22,7 +22,6 @@ impl Repository {
     ///
     /// # Errors
     /// [`Error::Locked`] if a longer lock exists, [`Error::UnknownBackup`], and those of the store.
-    #[doc(hidden)]
     pub fn lock(&self, cluster: ClusterId, id: BackupId, until_unix_ms: u64) -> Reply<'_, ()> {
         Box::pin(async move {
             self.published(cluster, id).await?;
@@ -51,7 +50,6 @@ impl Repository {
     ///
     /// # Errors
     /// Those of the store.
-    #[doc(hidden)]
     pub fn locks(&self) -> Reply<'_, BTreeMap<Uuid, u64>> {
         Box::pin(async move {
             let mut locks: BTreeMap<Uuid, u64> = BTreeMap::new();

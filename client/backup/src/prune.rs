@@ -95,7 +95,6 @@ impl Repository {
     ///
     /// # Errors
     /// Those of the store.
-    #[doc(hidden)]
     pub fn has_only_packs(&self, cluster: ClusterId) -> Reply<'_, bool> {
         Box::pin(async move {
             let listed = self.objects(BACKUPS, cluster).await?;

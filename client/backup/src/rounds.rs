@@ -93,7 +93,6 @@ impl Repository {
     ///
     /// # Errors
     /// Those of the store and the coordinator.
-    #[doc(hidden)]
     pub fn verify_round<'a>(
         &'a self,
         cluster: ClusterId,

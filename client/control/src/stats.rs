@@ -71,43 +71,6 @@ impl Sampler {
         in_words(self.try_gateways(view, timeout).await)
     }
 
-    /// Like [`Self::gateways`], with typed errors.
-    #[doc(hidden)]
-    pub async fn try_gateways(
-        &self,
-        view: &ClusterView,
-        timeout: Duration,
-    ) -> BTreeMap<String, Result<GatewaySample, NoSample>> {
-        self.forget_removed(view);
-        let mut samples = join_all(
-            view.gateways
-                .iter()
-                .map(|gateway| self.gateway(gateway, timeout)),
-        )
-        .await;
-        let forwarding = samples
-            .iter_mut()
-            .flatten()
-            .flat_map(|sample| std::mem::take(&mut sample.forwarding));
-        let mut logins: BTreeMap<_, _> = forwarding
-            .map(|volume| (volume.name, volume.initiators))
-            .collect();
-        for volume in samples
-            .iter_mut()
-            .flatten()
-            .flat_map(|sample| &mut sample.volumes)
-        {
-            volume
-                .initiators
-                .extend(logins.remove(&volume.name).unwrap_or_default());
-        }
-        view.gateways
-            .iter()
-            .map(|gateway| gateway.name.clone())
-            .zip(samples)
-            .collect()
-    }
-
     /// Like [`Self::sample`], for the nodes and witnesses only.
     pub async fn members(
         &self,
@@ -115,27 +78,6 @@ impl Sampler {
         timeout: Duration,
     ) -> BTreeMap<NodeId, Result<MemberSample, String>> {
         in_words(self.try_members(view, timeout).await)
-    }
-
-    /// Like [`Self::members`], with typed errors.
-    #[doc(hidden)]
-    pub async fn try_members(
-        &self,
-        view: &ClusterView,
-        timeout: Duration,
-    ) -> BTreeMap<NodeId, Result<MemberSample, NoSample>> {
-        self.forget_removed(view);
-        let samples = join_all(
-            view.members
-                .iter()
-                .map(|member| self.member(member, timeout)),
-        )
-        .await;
-        view.members
-            .iter()
-            .map(|member| member.id)
-            .zip(samples)
-            .collect()
     }
 
     async fn gateway(
@@ -201,6 +143,65 @@ impl Sampler {
                     .iter()
                     .any(|gateway| gateway.control_addr == *addr)
         });
+    }
+}
+
+#[doc(hidden)]
+impl Sampler {
+    /// Like [`Self::gateways`], with typed errors.
+    pub async fn try_gateways(
+        &self,
+        view: &ClusterView,
+        timeout: Duration,
+    ) -> BTreeMap<String, Result<GatewaySample, NoSample>> {
+        self.forget_removed(view);
+        let mut samples = join_all(
+            view.gateways
+                .iter()
+                .map(|gateway| self.gateway(gateway, timeout)),
+        )
+        .await;
+        let forwarding = samples
+            .iter_mut()
+            .flatten()
+            .flat_map(|sample| std::mem::take(&mut sample.forwarding));
+        let mut logins: BTreeMap<_, _> = forwarding
+            .map(|volume| (volume.name, volume.initiators))
+            .collect();
+        for volume in samples
+            .iter_mut()
+            .flatten()
+            .flat_map(|sample| &mut sample.volumes)
+        {
+            volume
+                .initiators
+                .extend(logins.remove(&volume.name).unwrap_or_default());
+        }
+        view.gateways
+            .iter()
+            .map(|gateway| gateway.name.clone())
+            .zip(samples)
+            .collect()
+    }
+
+    /// Like [`Self::members`], with typed errors.
+    pub async fn try_members(
+        &self,
+        view: &ClusterView,
+        timeout: Duration,
+    ) -> BTreeMap<NodeId, Result<MemberSample, NoSample>> {
+        self.forget_removed(view);
+        let samples = join_all(
+            view.members
+                .iter()
+                .map(|member| self.member(member, timeout)),
+        )
+        .await;
+        view.members
+            .iter()
+            .map(|member| member.id)
+            .zip(samples)
+            .collect()
     }
 }
 

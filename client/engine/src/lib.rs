@@ -14,9 +14,7 @@
 pub mod crypt;
 pub mod link;
 pub mod mirror;
-#[doc(hidden)]
 pub mod origin;
-#[doc(hidden)]
 pub mod owner;
 pub mod volume;
 

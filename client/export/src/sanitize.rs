@@ -20,9 +20,9 @@ pub struct Erase {
     inverts: bool,
 }
 
+#[doc(hidden)]
 impl Erase {
     /// Deallocates a volume of `bytes`.
-    #[doc(hidden)]
     pub fn deallocate(bytes: u64) -> Self {
         Self {
             bytes,
@@ -33,7 +33,6 @@ impl Erase {
     }
 
     /// Fills a volume of `bytes` with copies of the logical block `pattern`, in at least one pass.
-    #[doc(hidden)]
     pub fn overwrite(bytes: u64, pattern: Bytes, passes: u8, inverts: bool) -> Self {
         Self {
             bytes,

@@ -5,7 +5,6 @@
 //! - `repeats`: recognises the late writes of a connection that its client has replaced, without I/O;
 //! - `connection`: drives them on a stream, and performs the requests on a [`Disk`];
 //! - `listener`: accepts connections on a Unix socket or on TCP.
-#![doc(hidden)]
 
 mod connection;
 mod handshake;

@@ -116,62 +116,6 @@ impl Metadata {
         self.view_with(stale, self.volumes.iter().cloned().collect())
     }
 
-    /// A view of only the volumes with this name or id, and of their origins.
-    #[doc(hidden)]
-    pub fn view_of_volume(&self, name_or_id: &str) -> ClusterView {
-        let id = name_or_id.parse::<VolumeId>().ok();
-        let named = self
-            .volumes
-            .iter()
-            .filter(|volume| volume.name == name_or_id || Some(volume.id) == id);
-        let with_origins =
-            named.flat_map(|it| [Some(it.id), it.snapshots.origin.map(|origin| origin.volume)]);
-        let ids: std::collections::BTreeSet<VolumeId> = with_origins.flatten().collect();
-        let mut view = self.view_with(
-            false,
-            ids.iter()
-                .filter_map(|id| self.volumes.get(id))
-                .cloned()
-                .collect(),
-        );
-        for token in &mut view.security.api_tokens {
-            token.volumes = &token.volumes & &ids;
-            token
-                .tenancy
-                .accounts
-                .retain(|volume, _| ids.contains(volume));
-        }
-        view
-    }
-
-    /// A view that lists only these volumes.
-    #[doc(hidden)]
-    pub fn view_with(&self, stale: bool, volumes: Vec<VolumeInfo>) -> ClusterView {
-        let (id, name) = self.cluster.clone().unwrap_or_default();
-        ClusterView {
-            id,
-            name,
-            revision: self.revision,
-            stale,
-            feature_level: self.feature_level,
-            members: self.members.iter().cloned().collect(),
-            pools: self.pools.iter().cloned().collect(),
-            gateways: self.gateways().values().cloned().collect(),
-            backups: self.backups().clone(),
-            volumes,
-            iqn_prefix: self.settings.iqn_prefix(),
-            trash_ms: self.settings.trash_ms(),
-            security: SecurityView {
-                notifiers: self.notifiers.view(),
-                ..self
-                    .security
-                    .view(&self.members, &self.gateways, &self.api_tokens)
-            },
-            membership: self.members.view().clone(),
-            healing: self.healing.view().clone(),
-        }
-    }
-
     /// Applies an empty entry that raft wrote itself. Only the applied index changes.
     pub fn apply_empty(&mut self, index: u64) {
         self.advance(index);
@@ -184,43 +128,6 @@ impl Metadata {
             self.applied
         );
         self.applied = index;
-    }
-
-    /// Applies the entry `index`, which the leader of `term` appended. Entries must arrive in order, once each.
-    ///
-    /// A new refusal is also returned in its typed form, which is not part of the state.
-    ///
-    /// # Panics
-    /// When an index is skipped or repeated.
-    #[doc(hidden)]
-    pub fn apply_entry(
-        &mut self,
-        index: u64,
-        term: u64,
-        proposal: Proposal,
-    ) -> (Answer, Option<Refused>) {
-        self.advance(index);
-        // Clients base requests on a revision (`since`). If a long run of commands changes nothing, the revision must
-        // still stay ahead of the forgotten answers, or every new request would be refused.
-        if index - self.revision > MAX_ANSWERS as u64 / 2 {
-            self.revision = index;
-        }
-        let Proposal { request, command } = proposal;
-        if let Some(answer) = self.answers.recall(request) {
-            return (answer, None);
-        }
-        let mut change = Change(false);
-        let (answer, refused) = match self.execute_and_account(term, command, &mut change) {
-            Ok(answer) => (answer, None),
-            Err(refused) => (Answer::Refused(refused.stored()), Some(refused)),
-        };
-        if change.0 {
-            self.tidy_trash(&mut change);
-            self.tidy_backups(&mut change);
-            self.revision = index;
-        }
-        self.answers.remember(request, index, &answer);
-        (answer, refused)
     }
 
     fn execute(
@@ -354,6 +261,99 @@ impl Metadata {
             Command::Access(command) => self.apply_access(command, change),
             Command::Snapshots(command) => self.apply_snapshots(command, change),
         }
+    }
+}
+
+#[doc(hidden)]
+impl Metadata {
+    /// A view of only the volumes with this name or id, and of their origins.
+    pub fn view_of_volume(&self, name_or_id: &str) -> ClusterView {
+        let id = name_or_id.parse::<VolumeId>().ok();
+        let named = self
+            .volumes
+            .iter()
+            .filter(|volume| volume.name == name_or_id || Some(volume.id) == id);
+        let with_origins =
+            named.flat_map(|it| [Some(it.id), it.snapshots.origin.map(|origin| origin.volume)]);
+        let ids: std::collections::BTreeSet<VolumeId> = with_origins.flatten().collect();
+        let mut view = self.view_with(
+            false,
+            ids.iter()
+                .filter_map(|id| self.volumes.get(id))
+                .cloned()
+                .collect(),
+        );
+        for token in &mut view.security.api_tokens {
+            token.volumes = &token.volumes & &ids;
+            token
+                .tenancy
+                .accounts
+                .retain(|volume, _| ids.contains(volume));
+        }
+        view
+    }
+
+    /// A view that lists only these volumes.
+    pub fn view_with(&self, stale: bool, volumes: Vec<VolumeInfo>) -> ClusterView {
+        let (id, name) = self.cluster.clone().unwrap_or_default();
+        ClusterView {
+            id,
+            name,
+            revision: self.revision,
+            stale,
+            feature_level: self.feature_level,
+            members: self.members.iter().cloned().collect(),
+            pools: self.pools.iter().cloned().collect(),
+            gateways: self.gateways().values().cloned().collect(),
+            backups: self.backups().clone(),
+            volumes,
+            iqn_prefix: self.settings.iqn_prefix(),
+            trash_ms: self.settings.trash_ms(),
+            security: SecurityView {
+                notifiers: self.notifiers.view(),
+                ..self
+                    .security
+                    .view(&self.members, &self.gateways, &self.api_tokens)
+            },
+            membership: self.members.view().clone(),
+            healing: self.healing.view().clone(),
+        }
+    }
+
+    /// Applies the entry `index`, which the leader of `term` appended. Entries must arrive in order, once each.
+    ///
+    /// A new refusal is also returned in its typed form, which is not part of the state.
+    ///
+    /// # Panics
+    /// When an index is skipped or repeated.
+    pub fn apply_entry(
+        &mut self,
+        index: u64,
+        term: u64,
+        proposal: Proposal,
+    ) -> (Answer, Option<Refused>) {
+        self.advance(index);
+        // Clients base requests on a revision (`since`). If a long run of commands changes nothing, the revision must
+        // still stay ahead of the forgotten answers, or every new request would be refused.
+        if index - self.revision > MAX_ANSWERS as u64 / 2 {
+            self.revision = index;
+        }
+        let Proposal { request, command } = proposal;
+        if let Some(answer) = self.answers.recall(request) {
+            return (answer, None);
+        }
+        let mut change = Change(false);
+        let (answer, refused) = match self.execute_and_account(term, command, &mut change) {
+            Ok(answer) => (answer, None),
+            Err(refused) => (Answer::Refused(refused.stored()), Some(refused)),
+        };
+        if change.0 {
+            self.tidy_trash(&mut change);
+            self.tidy_backups(&mut change);
+            self.revision = index;
+        }
+        self.answers.remember(request, index, &answer);
+        (answer, refused)
     }
 }
 

@@ -50,51 +50,31 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 pub use self::access::*;
-#[doc(hidden)]
-pub use self::api_tokens::*;
-#[doc(hidden)]
-pub use self::backups::*;
-#[doc(hidden)]
-pub use self::classes::*;
 pub use self::encryption::*;
 pub use self::events::*;
 pub use self::failover::*;
 pub use self::healing::*;
 pub use self::iqn::*;
-#[doc(hidden)]
-pub use self::labels::*;
 pub use self::library::*;
-#[doc(hidden)]
-pub use self::lifecycle::*;
-#[doc(hidden)]
-pub use self::links::*;
 pub use self::membership::*;
-#[doc(hidden)]
-pub use self::next_step::*;
-#[doc(hidden)]
-pub use self::notifiers::*;
-#[doc(hidden)]
-pub use self::nvme::*;
 pub use self::options::*;
 pub use self::qos::*;
 pub use self::reach::*;
 pub use self::reason::*;
-#[doc(hidden)]
-pub use self::refusal::*;
 pub use self::remote::*;
 pub use self::report::*;
 pub use self::resize::*;
 pub use self::rotation::*;
 pub use self::scsi::*;
 pub use self::security::*;
+
 #[doc(hidden)]
-pub use self::snapshots::*;
-#[doc(hidden)]
-pub use self::stored_volume::SnapshotDocument;
-#[doc(hidden)]
-pub use self::trash::*;
-#[doc(hidden)]
-pub use self::unverified::*;
+pub use self::{
+    api_tokens::*, backups::*, classes::*, labels::*, lifecycle::*, links::*, next_step::*,
+    notifiers::*, nvme::*, refusal::*, snapshots::*, stored_volume::SnapshotDocument, trash::*,
+    unverified::*,
+};
+
 pub use self::volume::*;
 pub use self::write_path::*;
 use crate::level::FeatureLevel;

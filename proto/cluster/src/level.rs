@@ -53,9 +53,6 @@ impl FeatureLevel {
     pub const REASON_CODES: Self = Self(4);
     /// A join token records when it was created.
     pub const DATED_TOKENS: Self = Self(4);
-    /// The CA can be replaced.
-    #[doc(hidden)]
-    pub const CA_ROTATION: Self = Self(4);
     /// Snapshots, clones and replica layout 6.
     pub const SNAPSHOTS: Self = Self(4);
     /// API tokens, their quotas and their volumes.
@@ -64,51 +61,6 @@ impl FeatureLevel {
     pub const LABELS: Self = Self(4);
     /// Backup repositories and their jobs.
     pub const BACKUPS: Self = Self(4);
-    /// Volumes that are exported over NVMe/TCP, their portals, and host NQNs in access lists.
-    #[doc(hidden)]
-    pub const NVME: Self = Self(4);
-    /// Grants to a single initiator, and volumes that start with an empty access list on any cluster.
-    #[doc(hidden)]
-    pub const EXCLUSIVE_ACCESS: Self = Self(4);
-    /// More than 1,024 volumes and 4,096 access entries.
-    #[doc(hidden)]
-    pub const MANY_VOLUMES: Self = Self(4);
-    /// A volume's choice of replicas for reads, and its node timeout.
-    #[doc(hidden)]
-    pub const LINK_OPTIONS: Self = Self(4);
-    /// Scheduled verification of backups, lasting marks of damage, locked backups, and a standby's own lag threshold.
-    #[doc(hidden)]
-    pub const BACKUP_VERIFICATION: Self = Self(5);
-    /// A new volume starts without the replicas of nodes that are down.
-    #[doc(hidden)]
-    pub const DEGRADED_CREATION: Self = Self(5);
-    /// The classes of pools and volumes, and a number of mirrors that the leader chooses.
-    #[doc(hidden)]
-    pub const POOL_CLASSES: Self = Self(5);
-    /// A flush leaves out the mirrors that have nothing to flush.
-    #[doc(hidden)]
-    pub const SKIPPED_FLUSHES: Self = Self(5);
-    /// The leader replaces lost gateways.
-    #[doc(hidden)]
-    pub const GATEWAY_REPLACEMENT: Self = Self(5);
-    /// A witness that joins without a gateway is added, however many hosts the cluster has.
-    #[doc(hidden)]
-    pub const LONE_WITNESS: Self = Self(5);
-    /// Notifiers, and what was reported to their receivers.
-    #[doc(hidden)]
-    pub const NOTIFIERS: Self = Self(5);
-    /// A disk error as the cause of a cancelled snapshot.
-    #[doc(hidden)]
-    pub const AREA_DISK_ERRORS: Self = Self(5);
-    /// The reason codes for worn, slow and unmonitored disks, and for their replacement.
-    #[doc(hidden)]
-    pub const DISK_HEALTH: Self = Self(5);
-    /// The trash, protected volumes, and the estimate of when a pool is full.
-    #[doc(hidden)]
-    pub const TRASH: Self = Self(5);
-    /// A provisioner's pool quota, backup quota, limit on locks and share of the cluster's counts.
-    #[doc(hidden)]
-    pub const TENANT_LIMITS: Self = Self(5);
     /// The highest level that this build supports.
     pub const SUPPORTED: Self = Self(5);
 
@@ -121,12 +73,47 @@ impl FeatureLevel {
     pub fn is_supported(self) -> bool {
         (Self::BASE..=Self::SUPPORTED).contains(&self)
     }
+}
+
+#[doc(hidden)]
+impl FeatureLevel {
+    /// The CA can be replaced.
+    pub const CA_ROTATION: Self = Self(4);
+    /// Volumes that are exported over NVMe/TCP, their portals, and host NQNs in access lists.
+    pub const NVME: Self = Self(4);
+    /// Grants to a single initiator, and volumes that start with an empty access list on any cluster.
+    pub const EXCLUSIVE_ACCESS: Self = Self(4);
+    /// More than 1,024 volumes and 4,096 access entries.
+    pub const MANY_VOLUMES: Self = Self(4);
+    /// A volume's choice of replicas for reads, and its node timeout.
+    pub const LINK_OPTIONS: Self = Self(4);
+    /// Scheduled verification of backups, lasting marks of damage, locked backups, and a standby's own lag threshold.
+    pub const BACKUP_VERIFICATION: Self = Self(5);
+    /// A new volume starts without the replicas of nodes that are down.
+    pub const DEGRADED_CREATION: Self = Self(5);
+    /// The classes of pools and volumes, and a number of mirrors that the leader chooses.
+    pub const POOL_CLASSES: Self = Self(5);
+    /// A flush leaves out the mirrors that have nothing to flush.
+    pub const SKIPPED_FLUSHES: Self = Self(5);
+    /// The leader replaces lost gateways.
+    pub const GATEWAY_REPLACEMENT: Self = Self(5);
+    /// A witness that joins without a gateway is added, however many hosts the cluster has.
+    pub const LONE_WITNESS: Self = Self(5);
+    /// Notifiers, and what was reported to their receivers.
+    pub const NOTIFIERS: Self = Self(5);
+    /// A disk error as the cause of a cancelled snapshot.
+    pub const AREA_DISK_ERRORS: Self = Self(5);
+    /// The reason codes for worn, slow and unmonitored disks, and for their replacement.
+    pub const DISK_HEALTH: Self = Self(5);
+    /// The trash, protected volumes, and the estimate of when a pool is full.
+    pub const TRASH: Self = Self(5);
+    /// A provisioner's pool quota, backup quota, limit on locks and share of the cluster's counts.
+    pub const TENANT_LIMITS: Self = Self(5);
 
     /// Checks that a cluster at this level may use `feature`, which level `needed` introduces.
     ///
     /// # Errors
     /// [`TooOld::Cluster`].
-    #[doc(hidden)]
     pub fn check_feature(self, needed: Self, feature: &str) -> Result<(), Refused> {
         if self >= needed {
             return Ok(());

@@ -29,7 +29,6 @@ pub fn overdue_ms(now_unix_ms: u64, last_unix_ms: u64, interval_ms: u64) -> Opti
 }
 
 /// Times beyond the year 9999 become its last second.
-#[doc(hidden)]
 pub fn date_time(unix_ms: u64) -> time::OffsetDateTime {
     const LAST_SECOND: u64 = 253_402_300_799;
     time::OffsetDateTime::from_unix_timestamp((unix_ms / 1000).min(LAST_SECOND) as i64)
@@ -37,7 +36,6 @@ pub fn date_time(unix_ms: u64) -> time::OffsetDateTime {
 }
 
 /// A time for messages, such as `2031-01-31 12:00:00 UTC`.
-#[doc(hidden)]
 pub fn utc(unix_ms: u64) -> String {
     let time = date_time(unix_ms);
     let (hour, minute, second) = time.to_hms();
@@ -45,7 +43,6 @@ pub fn utc(unix_ms: u64) -> String {
 }
 
 /// A time in UTC for names, such as `20310131-120000`.
-#[doc(hidden)]
 pub fn compact_utc(unix_ms: u64) -> String {
     utc(unix_ms)
         .trim_end_matches(" UTC")

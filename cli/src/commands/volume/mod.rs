@@ -14,18 +14,19 @@ mod set;
 mod show;
 mod trash;
 
-#[doc(hidden)]
-pub use clone::{CloneArgs, FlattenArgs, clone, flatten};
 pub use create::{CreateArgs, create};
 pub(crate) use create::{ExportTime, Settings, print_created};
 pub use delete::{DeleteArgs, delete};
 pub use export::{ExportArgs, UnexportArgs, export, unexport};
 pub(crate) use gateways::{ExistingPartner, Gateways};
 pub use recover::{RecoverArgs, recover};
-#[doc(hidden)]
-pub use rename::{RenameArgs, rename};
 pub use resize::{ResizeArgs, resize};
 pub use set::{SetArgs, set};
 pub use show::{ListArgs, ShowArgs, list, show};
+
 #[doc(hidden)]
-pub use trash::{EmptyTrashArgs, ListTrashArgs, UndeleteArgs, empty_trash, list_trash, undelete};
+pub use self::{
+    clone::{CloneArgs, FlattenArgs, clone, flatten},
+    rename::{RenameArgs, rename},
+    trash::{EmptyTrashArgs, ListTrashArgs, UndeleteArgs, empty_trash, list_trash, undelete},
+};

@@ -17,9 +17,9 @@ pub struct Entry {
     pub chap: Chap,
 }
 
+#[doc(hidden)]
 impl Entry {
     /// Adds the entry if the volume is restricted, and removes those that killed benchmarks on this host left behind.
-    #[doc(hidden)]
     pub async fn add(cluster: &Cluster, volume: &VolumeInfo) -> Outcome<Option<Self>> {
         let host = rustix::system::uname()
             .nodename()
@@ -50,7 +50,6 @@ impl Entry {
     }
 
     /// Removes the entry, or warns.
-    #[doc(hidden)]
     pub async fn remove(self, cluster: &Cluster, volume: &VolumeInfo) {
         if crate::remote::OwnGateway::exporting(cluster, volume).is_some() {
             return;

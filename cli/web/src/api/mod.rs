@@ -107,7 +107,6 @@ fn resources() -> Routes {
 }
 
 /// The OpenAPI document.
-#[doc(hidden)]
 pub fn openapi() -> serde_json::Value {
     document::complete(resources().into_openapi())
 }

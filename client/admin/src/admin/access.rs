@@ -145,7 +145,6 @@ impl Admin {
 
     /// Like [`Self::allow_initiator`], but fails with [`ErrorKind::InUse`] if the list has another entry. Of concurrent
     /// requests for different initiators, at most one succeeds.
-    #[doc(hidden)]
     pub fn allow_sole_initiator(&self, request: AllowInitiator) -> Operation<'_, AccessChange> {
         Box::pin(self.grant(request, Grant::Exclusive))
     }

@@ -22,7 +22,6 @@ pub struct NewApiToken {
     pub replace: bool,
 }
 
-#[doc(hidden)]
 impl Admin {
     /// The same cluster with only the rights of the API token that has this secret. The members check the token in every
     /// request. Call [`Self::whoami`] first, because a member below feature level 4 ignores tokens.

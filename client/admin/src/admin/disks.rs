@@ -16,7 +16,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A request to replace a disk.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct ReplaceDisk {
     pub node: String,
@@ -26,7 +25,6 @@ pub struct ReplaceDisk {
     pub device: String,
 }
 
-#[doc(hidden)]
 impl Admin {
     /// Starts a replacement, or resumes the one that the same request has started. Returns true if it has finished.
     pub fn replace_disk<'a>(&'a self, request: &'a ReplaceDisk) -> Operation<'a, bool> {

@@ -45,7 +45,6 @@ pub struct ExportVolume {
     /// Serve the volume although its last import did not finish.
     pub accept_incomplete: bool,
     /// Another protocol is refused while a host is connected. It drops the volume's reservations.
-    #[doc(hidden)]
     pub protocol: Option<Protocol>,
 }
 
@@ -143,7 +142,6 @@ impl Admin {
 
     /// Prepares a login from this host. If the volume's gateways are down, it moves the volume to a running gateway that this
     /// host can reach. Returns a status in which the volume has a running gateway, or `None` if the volume is unchanged.
-    #[doc(hidden)]
     pub fn leave_dead_gateways<'a>(
         &'a self,
         name: &'a str,

@@ -117,7 +117,6 @@ pub(super) fn is_gone(status: &ClusterStatus, name: &str) -> bool {
 }
 
 /// Whether the volume is exported, and all its gateways are down.
-#[doc(hidden)]
 pub fn are_all_down(status: &ClusterStatus, volume: &VolumeInfo) -> bool {
     !status.stale
         && volume.export.is_some()
@@ -238,7 +237,6 @@ impl Admin {
     }
 
     /// Like [`Self::status_with_gateways`], as a [`Self::volume_status`].
-    #[doc(hidden)]
     pub fn volume_status_with_gateways<'a>(
         &'a self,
         name: &'a str,

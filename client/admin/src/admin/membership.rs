@@ -89,7 +89,6 @@ pub fn losses(view: &ClusterView, node: NodeId) -> Vec<MirrorLoss<'_>> {
 
 /// [`losses`], which also counts a stale replica while the owner reports blocked regions. That replica may hold the only
 /// good copy of a block, and the metadata does not show it (R10).
-#[doc(hidden)]
 pub fn reported_losses(status: &ClusterStatus, node: NodeId) -> Vec<MirrorLoss<'_>> {
     let mut losses = losses(&status.view, node);
     for MirrorLoss {

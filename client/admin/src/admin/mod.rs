@@ -67,14 +67,12 @@ use proto_base::id::ClusterId;
 use proto_cluster::cluster::{ClusterStatus, VolumeInfo};
 
 pub use self::access::{AccessChange, AllowInitiator, ListedSession, SessionList};
-#[doc(hidden)]
 pub use self::api_tokens::NewApiToken;
 pub use self::backups::{
     BackupName, BackupVolumes, FollowVolumes, Following, PromoteVolume, Promoted, RestoreVolume,
     Restoring, find_job,
 };
 pub use self::choice::{CallerHost, GatewayRequest, PartnerRequest, choose_gateway};
-#[doc(hidden)]
 pub use self::disks::ReplaceDisk;
 pub use self::enable_tls::{EnableTls, TlsEnabled};
 pub use self::error::{Error, ErrorKind, Result};
@@ -87,7 +85,6 @@ pub use self::import::{
 };
 pub use self::jobs::{IfEnded, JobId, ListedJob, job_obstacle, job_words, restore_words};
 pub use self::keys::{free_key_slot, remaining_key_slots};
-#[doc(hidden)]
 pub use self::membership::reported_losses;
 pub use self::membership::{
     Loss, MirrorLoss, RemoveNode, damaged_volumes, losses, removable_member,
@@ -97,7 +94,6 @@ pub use self::recover::DataAtRisk;
 pub use self::recover_cluster::{
     Findings, PlannedRecovery, RecoverCluster, Recovery, RecoveryPlanner, Reseed, Survivor,
 };
-#[doc(hidden)]
 pub use self::repeat::{Ensured, create_unless_found};
 pub use self::resize::{NewSize, Resized};
 pub use self::snapshots::{
@@ -180,7 +176,6 @@ impl Admin {
 
     /// Like [`Self::status`], but it may omit every volume except the one with this name or id, and its origin. Its cost
     /// hardly grows with the cluster. It does not tell how much of a pool is allotted.
-    #[doc(hidden)]
     pub fn volume_status<'a>(&'a self, name_or_id: &'a str) -> Operation<'a, ClusterStatus> {
         self.fetch_status(name_or_id, false)
     }

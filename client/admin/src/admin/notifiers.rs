@@ -11,7 +11,6 @@ use super::{Admin, Error, ErrorKind, Operation, POLL_INTERVAL, Result};
 /// Allows for a delivery that is under way, and then for the test message.
 const TEST_TIMEOUT: Duration = Duration::from_secs(45);
 
-#[doc(hidden)]
 impl Admin {
     pub fn add_notifier(&self, spec: NotifierSpec) -> Operation<'_, ListedNotifier> {
         Box::pin(async move {

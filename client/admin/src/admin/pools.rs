@@ -38,7 +38,6 @@ impl Admin {
     }
 
     /// Like [`Self::add_pool`], but `class` overrides the detected class.
-    #[doc(hidden)]
     pub fn add_pool_of_class(
         &self,
         request: AddPool,

@@ -46,7 +46,6 @@ pub async fn create_unless_found<'a, T, E: From<Error>>(
     }
 }
 
-#[doc(hidden)]
 impl Admin {
     /// Plans and creates an unencrypted volume, unless it exists. See [`Self::create_volume`].
     pub fn ensure_volume<'a>(

@@ -18,7 +18,6 @@ const MEMBER_GRACE: Duration = Duration::from_secs(5);
 impl Admin {
     /// Begins a rotation of the CA or continues the running one, and waits until every running daemon has switched.
     /// With `finish`, it then drops the old CA, which locks out the identities that are still pending.
-    #[doc(hidden)]
     pub fn rotate_ca(&self, finish: bool) -> Operation<'_, CaRotation> {
         Box::pin(async move {
             let failed = |error| Error::control("replacing the CA", &error);

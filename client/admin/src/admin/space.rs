@@ -14,7 +14,6 @@ const SAMPLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Admin {
     /// The replicas of the nodes that answer. It needs no quorum.
-    #[doc(hidden)]
     pub async fn sample_replicas(&self, status: &ClusterStatus) -> Vec<ReplicaSample> {
         let is_asked = |member: &&Member| {
             member.role == Role::Node && is_member_up(status, member.id) != Some(false)

@@ -8,7 +8,6 @@ use proto_cluster::level::FeatureLevel;
 use super::error::require_level;
 use super::{Admin, Change, Error, ErrorKind, Operation, Result};
 
-#[doc(hidden)]
 impl Admin {
     /// Like [`Self::delete_volume`], but moves the volume to the trash unless `purge` is set or the trash does not take it.
     /// Returns how long the trash keeps it, or 0.

@@ -69,7 +69,6 @@ impl fmt::Display for BackupId {
 }
 
 /// Whether `text` is the short form of a backup's or a volume's id, the whole id or anything in between.
-#[doc(hidden)]
 pub fn abbreviates(text: &str, id: Uuid) -> bool {
     let digits = text.replace('-', "").to_ascii_lowercase();
     digits.len() >= SHORT_ID_DIGITS && id.simple().to_string().starts_with(&digits)

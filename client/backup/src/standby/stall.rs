@@ -16,7 +16,6 @@ const GRACE_MS: u64 = 60_000;
 
 impl Listing {
     /// The cause and the remedy, if a group for which [`Self::next_for`] finds nothing is not up to date.
-    #[doc(hidden)]
     pub fn stall(&self, standby: &Standby, lineages: &[VolumeId]) -> Option<String> {
         let own = self
             .volumes()
@@ -41,7 +40,6 @@ impl Listing {
 
     /// Says that the primary's scheduled backups have stopped. The interval is the longer gap between its last three
     /// snapshots, because a schedule's first gap may be short.
-    #[doc(hidden)]
     pub fn overdue(&self, lineage: VolumeId, now_unix_ms: u64) -> Option<String> {
         let (latest, at) = self
             .latest(lineage)

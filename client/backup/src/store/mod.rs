@@ -69,7 +69,6 @@ pub enum Location {
         prefix: String,
     },
     /// A read-only view of one of the others. It is written with a suffix, such as `?deleted`.
-    #[doc(hidden)]
     Past(Box<Location>, Past),
 }
 
@@ -78,7 +77,6 @@ impl Location {
     ///
     /// # Errors
     /// [`Error::Invalid`] if it is a view already, or if a directory is asked for versions.
-    #[doc(hidden)]
     pub fn with_past(self, past: Past) -> Result<Self, Error> {
         match (&self, &past) {
             (Self::Past(..), _) => Err(Error::Invalid(
@@ -91,7 +89,6 @@ impl Location {
         }
     }
 
-    #[doc(hidden)]
     pub fn is_directory(&self) -> bool {
         match self {
             Self::Directory(_) => true,

@@ -138,7 +138,6 @@ pub enum ControlError {
 }
 
 /// Why one member gave no answer to a request that is not repeated at another member.
-#[doc(hidden)]
 #[derive(Debug, thiserror::Error)]
 pub enum MemberError {
     #[error("{addr}: {why}")]
@@ -277,16 +276,6 @@ impl ControlClient {
         }
     }
 
-    /// A client with the same connections, which returns refusals as [`ControlError::Explained`].
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_codes(&self) -> Self {
-        Self {
-            returns_codes: true,
-            ..self.clone()
-        }
-    }
-
     fn refused(&self, refused: Refused) -> ControlError {
         if self.returns_codes {
             ControlError::Explained(Box::new(refused.explain()))
@@ -308,11 +297,6 @@ impl ControlClient {
 
     pub(super) fn deadline(&self) -> Duration {
         self.inner.config.deadline
-    }
-
-    #[doc(hidden)]
-    pub fn members(&self) -> Vec<String> {
-        self.known().addrs.clone()
     }
 
     /// Whether `cluster` is this client's cluster, which the first view fixes. Views are committed, so a cluster that
@@ -356,12 +340,6 @@ impl ControlClient {
 
     fn saw(&self, revision: u64) {
         self.inner.revision.fetch_max(revision, Ordering::Relaxed);
-    }
-
-    /// The highest revision seen in any answer.
-    #[doc(hidden)]
-    pub fn revision(&self) -> u64 {
-        self.inner.revision.load(Ordering::Relaxed)
     }
 
     pub(super) fn next_member(&self) -> String {
@@ -744,68 +722,6 @@ impl ControlClient {
         Box::pin(async move { self.status_of("", allow_stale).await })
     }
 
-    /// Like [`Self::status`]. Unless `only_volume` is empty, the answer may omit the volumes that have another name or id.
-    #[doc(hidden)]
-    pub fn status_of<'a>(
-        &'a self,
-        only_volume: &'a str,
-        allow_stale: bool,
-    ) -> Reply<'a, ClusterStatus> {
-        Box::pin(async move {
-            self.renew_once().await;
-            let fresh = self
-                .ask(self.inner.config.deadline, |c| async move {
-                    let mut admin = AdminClient::new(c).max_decoding_message_size(MAX_MESSAGE);
-                    admin
-                        .status(pb::StatusRequest {
-                            stale: false,
-                            only_volume: only_volume.to_owned(),
-                        })
-                        .await
-                })
-                .await;
-            let error = match fresh {
-                Ok(status) => {
-                    let status = self.status_checked(status)?;
-                    self.follow_rotation().await;
-                    return Ok(status);
-                }
-                Err(error @ ControlError::NoAnswer { .. }) if allow_stale => error,
-                Err(error) => {
-                    // Another process may have moved the identity to a new CA while this one was idle.
-                    self.tls().reread().await;
-                    return Err(error);
-                }
-            };
-            let addrs = self.known().addrs.clone();
-            let mut newest: Option<ClusterStatus> = None;
-            for addr in addrs {
-                let mut ask = |c| async move {
-                    let mut admin = AdminClient::new(c).max_decoding_message_size(MAX_MESSAGE);
-                    admin
-                        .status(pb::StatusRequest {
-                            stale: true,
-                            ..Default::default()
-                        })
-                        .await
-                };
-                if let Ok(Tried::Answered(status)) = self
-                    .try_once(&Route::to(addr), self.inner.config.try_timeout, &mut ask)
-                    .await
-                {
-                    let status = self.status_checked(status)?;
-                    if newest
-                        .as_ref()
-                        .is_none_or(|best| status.applied > best.applied)
-                    {
-                        newest = Some(status);
-                    }
-                }
-            }
-            newest.ok_or(error)
-        })
-    }
-
     fn status_checked(&self, status: pb::ClusterStatus) -> Result<ClusterStatus, ControlError> {
         let status: ClusterStatus = self.checked(status)?;
         self.saw_view(&status.view);
@@ -1058,6 +974,88 @@ impl ControlClient {
             answer.name,
             cluster.map_err(|bad| client.bad(bad))?,
         ))
+    }
+}
+
+#[doc(hidden)]
+impl ControlClient {
+    /// A client with the same connections, which returns refusals as [`ControlError::Explained`].
+    #[must_use]
+    pub fn with_codes(&self) -> Self {
+        Self {
+            returns_codes: true,
+            ..self.clone()
+        }
+    }
+
+    pub fn members(&self) -> Vec<String> {
+        self.known().addrs.clone()
+    }
+
+    /// The highest revision seen in any answer.
+    pub fn revision(&self) -> u64 {
+        self.inner.revision.load(Ordering::Relaxed)
+    }
+
+    /// Like [`Self::status`]. Unless `only_volume` is empty, the answer may omit the volumes that have another name or id.
+    pub fn status_of<'a>(
+        &'a self,
+        only_volume: &'a str,
+        allow_stale: bool,
+    ) -> Reply<'a, ClusterStatus> {
+        Box::pin(async move {
+            self.renew_once().await;
+            let fresh = self
+                .ask(self.inner.config.deadline, |c| async move {
+                    let mut admin = AdminClient::new(c).max_decoding_message_size(MAX_MESSAGE);
+                    admin
+                        .status(pb::StatusRequest {
+                            stale: false,
+                            only_volume: only_volume.to_owned(),
+                        })
+                        .await
+                })
+                .await;
+            let error = match fresh {
+                Ok(status) => {
+                    let status = self.status_checked(status)?;
+                    self.follow_rotation().await;
+                    return Ok(status);
+                }
+                Err(error @ ControlError::NoAnswer { .. }) if allow_stale => error,
+                Err(error) => {
+                    // Another process may have moved the identity to a new CA while this one was idle.
+                    self.tls().reread().await;
+                    return Err(error);
+                }
+            };
+            let addrs = self.known().addrs.clone();
+            let mut newest: Option<ClusterStatus> = None;
+            for addr in addrs {
+                let mut ask = |c| async move {
+                    let mut admin = AdminClient::new(c).max_decoding_message_size(MAX_MESSAGE);
+                    admin
+                        .status(pb::StatusRequest {
+                            stale: true,
+                            ..Default::default()
+                        })
+                        .await
+                };
+                if let Ok(Tried::Answered(status)) = self
+                    .try_once(&Route::to(addr), self.inner.config.try_timeout, &mut ask)
+                    .await
+                {
+                    let status = self.status_checked(status)?;
+                    if newest
+                        .as_ref()
+                        .is_none_or(|best| status.applied > best.applied)
+                    {
+                        newest = Some(status);
+                    }
+                }
+            }
+            newest.ok_or(error)
+        })
     }
 }
 

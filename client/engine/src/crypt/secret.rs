@@ -60,15 +60,6 @@ impl Secret {
         Self::spelt(passphrase::spellings(&text, text.as_bytes()))
     }
 
-    /// The passphrase in a line of a file.
-    ///
-    /// # Errors
-    /// As for [`Self::new`].
-    #[doc(hidden)]
-    pub fn from_line(line: &PassphraseLine) -> Result<Self, KeyError> {
-        Self::spelt(line.spellings())
-    }
-
     fn spelt(mut spellings: Vec<Zeroizing<Vec<u8>>>) -> Result<Self, KeyError> {
         let secret = Self::new(
             SecretKind::Passphrase,
@@ -112,11 +103,44 @@ impl Secret {
         Self::from_command_on(command, volume, None).await
     }
 
+    pub fn kind(&self) -> SecretKind {
+        self.kind
+    }
+
+    pub fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    /// The cost of a new slot for this secret, unless the user chooses one.
+    pub fn default_cost(&self) -> KdfCost {
+        if self.kind != SecretKind::Passphrase && self.bytes.len() >= RANDOM_BYTES {
+            KdfCost {
+                memory_kib: 1 << 10,
+                passes: 1,
+            }
+        } else {
+            KdfCost {
+                memory_kib: 256 << 10,
+                passes: 4,
+            }
+        }
+    }
+}
+
+#[doc(hidden)]
+impl Secret {
+    /// The passphrase in a line of a file.
+    ///
+    /// # Errors
+    /// As for [`Self::new`].
+    pub fn from_line(line: &PassphraseLine) -> Result<Self, KeyError> {
+        Self::spelt(line.spellings())
+    }
+
     /// Like [`Self::from_command`]. With a `terminal` as its standard input, the command has ten minutes.
     ///
     /// # Errors
     /// As for [`Self::from_command`].
-    #[doc(hidden)]
     pub async fn from_command_on(
         command: &str,
         volume: &str,
@@ -170,35 +194,11 @@ impl Secret {
             .unwrap_or_else(late)
     }
 
-    pub fn kind(&self) -> SecretKind {
-        self.kind
-    }
-
-    pub fn bytes(&self) -> &[u8] {
-        &self.bytes
-    }
-
     /// The byte strings to try on an existing slot, beginning with [`Self::bytes`].
-    #[doc(hidden)]
     pub fn spellings(&self) -> impl Iterator<Item = &[u8]> {
         std::iter::once(&self.bytes)
             .chain(&self.alternatives)
             .map(|bytes| bytes.as_slice())
-    }
-
-    /// The cost of a new slot for this secret, unless the user chooses one.
-    pub fn default_cost(&self) -> KdfCost {
-        if self.kind != SecretKind::Passphrase && self.bytes.len() >= RANDOM_BYTES {
-            KdfCost {
-                memory_kib: 1 << 10,
-                passes: 1,
-            }
-        } else {
-            KdfCost {
-                memory_kib: 256 << 10,
-                passes: 4,
-            }
-        }
     }
 }
 

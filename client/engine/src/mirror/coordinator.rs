@@ -88,12 +88,6 @@ impl Mirror {
         }
     }
 
-    /// Sets the volume's catalogue, before the first input.
-    #[doc(hidden)]
-    pub fn start_with(&mut self, catalogue: Arc<Catalogue>) {
-        self.layers.start(catalogue);
-    }
-
     /// Handles one input and appends what must be done to `out`. `now` is in milliseconds on the session's clock, which
     /// never goes back.
     pub fn step(&mut self, now: u64, input: Input, out: &mut Vec<Output>) {
@@ -226,12 +220,6 @@ impl Mirror {
     /// that it acknowledges (R9).
     pub fn is_settled(&self) -> bool {
         self.phase.is_serving() && self.reconciler.is_done()
-    }
-
-    /// Whether the replay buffer holds acknowledged writes that are not yet durable on every in-sync replica (R9).
-    #[doc(hidden)]
-    pub fn has_unflushed_writes(&self) -> bool {
-        !self.replay.is_empty()
     }
 
     /// Whether every write that this session or an earlier one acknowledged is durable on every in-sync replica (R9).
@@ -1172,5 +1160,18 @@ impl Mirror {
     fn stop(&mut self, step: &mut Step, reason: StopReason) {
         self.phase.enter(Phase::Stopped);
         step.emit(Output::Stop(reason));
+    }
+}
+
+#[doc(hidden)]
+impl Mirror {
+    /// Sets the volume's catalogue, before the first input.
+    pub fn start_with(&mut self, catalogue: Arc<Catalogue>) {
+        self.layers.start(catalogue);
+    }
+
+    /// Whether the replay buffer holds acknowledged writes that are not yet durable on every in-sync replica (R9).
+    pub fn has_unflushed_writes(&self) -> bool {
+        !self.replay.is_empty()
     }
 }

@@ -72,7 +72,6 @@ impl Input {
     /// Asks which blocks at the start of `bytes` may differ from the snapshot `since`, given as its layer and its size, or
     /// else from zeroes. A snapshot counts as zeroes beyond its size. Its layer may still have data there, if the volume grew
     /// while the snapshot was pending.
-    #[doc(hidden)]
     pub fn survey(id: u64, bytes: Range<u64>, since: Option<(Generation, u64)>) -> Self {
         match since.filter(|(_, size)| bytes.start < *size) {
             Some((since, size)) => Self::Changes {

@@ -31,9 +31,9 @@ mod throttle;
 mod zeroing;
 
 pub use driver::{Volume, VolumeCommand, VolumeConfig, VolumeEvent};
+
 #[doc(hidden)]
-pub use nearby::Surroundings;
-#[doc(hidden)]
-pub use offload::Work;
+pub use self::{nearby::Surroundings, offload::Work};
+
 pub use session::{Ended, SessionInput, SessionOutput, VolumeSession};
 pub use stripe::{Piece, Stripe};

@@ -192,22 +192,6 @@ impl VolumeSession {
         }
     }
 
-    /// Takes any number of unexplained dirty regions for held extents, so that a test with small replicas skips them.
-    #[doc(hidden)]
-    pub fn use_small_extents(&mut self) {
-        self.mirrors.iter_mut().for_each(Mirror::use_small_extents);
-    }
-
-    /// Makes every change durable until the previous owner's lease ends (R9).
-    #[doc(hidden)]
-    #[must_use]
-    pub fn after_lease(self, old_lease_until: u64) -> Self {
-        Self {
-            flushes: FlushPolicy::after_lease(old_lease_until),
-            ..self
-        }
-    }
-
     /// Turns on read-ahead and the other savings for a distant link. The session must be
     /// [remote](proto_cluster::cluster::VolumeSession::is_remote), because cached reads rely on that (R3).
     #[must_use]
@@ -1101,6 +1085,23 @@ impl VolumeSession {
     fn end_open(&mut self, id: u64) {
         let request = self.requests.remove(&id).expect("the request is open");
         self.end(id, request);
+    }
+}
+
+#[doc(hidden)]
+impl VolumeSession {
+    /// Takes any number of unexplained dirty regions for held extents, so that a test with small replicas skips them.
+    pub fn use_small_extents(&mut self) {
+        self.mirrors.iter_mut().for_each(Mirror::use_small_extents);
+    }
+
+    /// Makes every change durable until the previous owner's lease ends (R9).
+    #[must_use]
+    pub fn after_lease(self, old_lease_until: u64) -> Self {
+        Self {
+            flushes: FlushPolicy::after_lease(old_lease_until),
+            ..self
+        }
     }
 }
 

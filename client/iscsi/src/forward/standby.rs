@@ -112,50 +112,6 @@ impl Standby {
         self.grace_from = Some(now);
     }
 
-    /// Call when the owner refuses a link although its session is open. It does so while it has no lease.
-    #[doc(hidden)]
-    pub fn on_owner_cut_off(&mut self, now: u64) {
-        if !mutant::is(Mutant::CutOffOwnerReplaced) {
-            self.grace_from = Some(now);
-        }
-    }
-
-    /// Takes the answers of the nodes that replied while the link was not healthy.
-    #[doc(hidden)]
-    pub fn on_observations(
-        &mut self,
-        now: u64,
-        volume: &VolumeInfo,
-        observations: &[Observation],
-    ) -> TakeOver {
-        self.note(now, observations);
-        let silences: Vec<_> = observations
-            .iter()
-            .map(|observation| Sighting(observation.silent_ms))
-            .collect();
-        match self.on_sightings(now, volume, &silences) {
-            None => TakeOver::NotNeeded,
-            Some(epoch) if mutant::is(Mutant::RestartedNodesBelieved) => TakeOver::Replace(epoch),
-            Some(epoch) => self.replace(now, epoch, volume, observations),
-        }
-    }
-
-    /// Takes the nodes' answers after the leader has found the owner [unheard](is_unheard). A leader that was elected
-    /// after a power cut finds that of a live owner too.
-    #[doc(hidden)]
-    pub fn on_unheard(
-        &mut self,
-        now: u64,
-        volume: &VolumeInfo,
-        observations: &[Observation],
-    ) -> TakeOver {
-        self.note(now, observations);
-        if mutant::is(Mutant::NewLeaderBelieved) {
-            return TakeOver::Replace(volume.session.epoch);
-        }
-        self.replace(now, volume.session.epoch, volume, observations)
-    }
-
     /// Restarts the owner's grace period if a node hears the owner, or has only just returned. A
     /// live owner needs time to reconnect to such a node.
     fn note(&mut self, now: u64, observations: &[Observation]) {
@@ -190,38 +146,6 @@ impl Standby {
         } else {
             TakeOver::AwaitReplay
         }
-    }
-
-    /// Whether these answers show that the replicas have every acknowledged write.
-    ///
-    /// One intact in-sync replica in each mirror would do. Half of them must be intact, because the view may lag behind
-    /// an eviction.
-    #[doc(hidden)]
-    pub fn needs_no_replay(
-        &self,
-        now: u64,
-        volume: &VolumeInfo,
-        observations: &[Observation],
-    ) -> bool {
-        let is_intact = |replica: &&ReplicaInfo| {
-            let observation = observations
-                .iter()
-                .find(|observation| observation.node == replica.node);
-            observation.is_some_and(|observation| match &observation.intact {
-                Some(intact) => intact.contains(&replica.id),
-                None => observation.silent_ms.is_some() || self.suspect_ms(now) < OLD_NODE_TRUST_MS,
-            })
-        };
-        let has_all_writes = |mirror: &MirrorInfo| {
-            let in_sync = mirror
-                .replicas
-                .iter()
-                .filter(|replica| mirror.is_in_sync(replica.id));
-            // A mirror with a single replica writes through (R9).
-            mirror.replicas.len() == 1
-                || 2 * in_sync.filter(is_intact).count() >= mirror.in_sync.members.len()
-        };
-        !volume.write_cache || volume.mirrors.iter().all(has_all_writes)
     }
 
     /// Returns the epoch of the session whose owner most of these nodes find gone. That alone does not make a take-over
@@ -273,6 +197,81 @@ impl Standby {
         };
         let since = linked_at.max(self.gone_at.unwrap_or_default());
         now < since + HOLD_MS && self.present_at.is_none_or(|at| at < since + BYPASSED_MS)
+    }
+}
+
+#[doc(hidden)]
+impl Standby {
+    /// Call when the owner refuses a link although its session is open. It does so while it has no lease.
+    pub fn on_owner_cut_off(&mut self, now: u64) {
+        if !mutant::is(Mutant::CutOffOwnerReplaced) {
+            self.grace_from = Some(now);
+        }
+    }
+
+    /// Takes the answers of the nodes that replied while the link was not healthy.
+    pub fn on_observations(
+        &mut self,
+        now: u64,
+        volume: &VolumeInfo,
+        observations: &[Observation],
+    ) -> TakeOver {
+        self.note(now, observations);
+        let silences: Vec<_> = observations
+            .iter()
+            .map(|observation| Sighting(observation.silent_ms))
+            .collect();
+        match self.on_sightings(now, volume, &silences) {
+            None => TakeOver::NotNeeded,
+            Some(epoch) if mutant::is(Mutant::RestartedNodesBelieved) => TakeOver::Replace(epoch),
+            Some(epoch) => self.replace(now, epoch, volume, observations),
+        }
+    }
+
+    /// Takes the nodes' answers after the leader has found the owner [unheard](is_unheard). A leader that was elected
+    /// after a power cut finds that of a live owner too.
+    pub fn on_unheard(
+        &mut self,
+        now: u64,
+        volume: &VolumeInfo,
+        observations: &[Observation],
+    ) -> TakeOver {
+        self.note(now, observations);
+        if mutant::is(Mutant::NewLeaderBelieved) {
+            return TakeOver::Replace(volume.session.epoch);
+        }
+        self.replace(now, volume.session.epoch, volume, observations)
+    }
+
+    /// Whether these answers show that the replicas have every acknowledged write.
+    ///
+    /// One intact in-sync replica in each mirror would do. Half of them must be intact, because the view may lag behind
+    /// an eviction.
+    pub fn needs_no_replay(
+        &self,
+        now: u64,
+        volume: &VolumeInfo,
+        observations: &[Observation],
+    ) -> bool {
+        let is_intact = |replica: &&ReplicaInfo| {
+            let observation = observations
+                .iter()
+                .find(|observation| observation.node == replica.node);
+            observation.is_some_and(|observation| match &observation.intact {
+                Some(intact) => intact.contains(&replica.id),
+                None => observation.silent_ms.is_some() || self.suspect_ms(now) < OLD_NODE_TRUST_MS,
+            })
+        };
+        let has_all_writes = |mirror: &MirrorInfo| {
+            let in_sync = mirror
+                .replicas
+                .iter()
+                .filter(|replica| mirror.is_in_sync(replica.id));
+            // A mirror with a single replica writes through (R9).
+            mirror.replicas.len() == 1
+                || 2 * in_sync.filter(is_intact).count() >= mirror.in_sync.members.len()
+        };
+        !volume.write_cache || volume.mirrors.iter().all(has_all_writes)
     }
 }
 

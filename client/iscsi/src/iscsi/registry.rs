@@ -104,16 +104,6 @@ impl Registry {
         Self::with_table(portal_group_tag, SessionTable::default())
     }
 
-    /// Like [`Self::new`], with a session table that other front ends share.
-    #[doc(hidden)]
-    pub fn with_table(portal_group_tag: u16, table: SessionTable) -> Self {
-        Registry {
-            state: Arc::default(),
-            table,
-            portal_group_tag,
-        }
-    }
-
     fn state(&self) -> MutexGuard<'_, State> {
         // Nothing panics under this lock, and the maps would be consistent even then.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
@@ -162,13 +152,6 @@ impl Registry {
         self.state().advertised = Some(portal);
     }
 
-    /// Sets the local addresses to which a cloud translates floating addresses. A login at any of them belongs to the
-    /// floating portal group, if its target has one.
-    #[doc(hidden)]
-    pub fn set_nat_addresses(&self, addresses: Vec<IpAddr>) {
-        self.state().nat_addresses = addresses;
-    }
-
     /// The TargetAddress for a connection to the address `local`.
     pub(super) fn address(&self, local: SocketAddr) -> String {
         self.state()
@@ -183,12 +166,6 @@ impl Registry {
             .into_iter()
             .map(String::from)
             .collect()
-    }
-
-    /// Like [`Self::warnings`], with their codes.
-    #[doc(hidden)]
-    pub fn warning_reasons(&self, iqn: &str) -> Vec<Reason> {
-        self.state().conflicts.warnings(Instant::now(), iqn)
     }
 
     /// Replaces the access lists, which are keyed by target name, and ends the sessions that they no longer admit. From
@@ -259,6 +236,29 @@ impl Registry {
             Some(sender) => sender.send(login).map_err(|e| Box::new(e.0)),
             None => Err(Box::new(login)),
         }
+    }
+}
+
+#[doc(hidden)]
+impl Registry {
+    /// Like [`Self::new`], with a session table that other front ends share.
+    pub fn with_table(portal_group_tag: u16, table: SessionTable) -> Self {
+        Registry {
+            state: Arc::default(),
+            table,
+            portal_group_tag,
+        }
+    }
+
+    /// Sets the local addresses to which a cloud translates floating addresses. A login at any of them belongs to the
+    /// floating portal group, if its target has one.
+    pub fn set_nat_addresses(&self, addresses: Vec<IpAddr>) {
+        self.state().nat_addresses = addresses;
+    }
+
+    /// Like [`Self::warnings`], with their codes.
+    pub fn warning_reasons(&self, iqn: &str) -> Vec<Reason> {
+        self.state().conflicts.warnings(Instant::now(), iqn)
     }
 }
 

@@ -229,7 +229,6 @@ impl Registry {
     }
 
     /// Replaces the subsystems that discovery lists at other gateways: each with its NQN, its access list and its portals.
-    #[doc(hidden)]
     pub fn set_foreign(&self, subsystems: Vec<(String, Policy, Vec<Address>)>) {
         let mut state = self.state();
         let mut earlier = std::mem::take(&mut state.foreign);

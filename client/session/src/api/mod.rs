@@ -106,30 +106,6 @@ impl Client {
         })
     }
 
-    /// A client of the cluster that `control` talks to, with the same identity.
-    #[doc(hidden)]
-    pub async fn from_control(control: &ControlClient) -> Result<Self, Error> {
-        Self::with_config(ControlConfig {
-            tls: control.tls().clone(),
-            ..ControlConfig::new(control.members())
-        })
-        .await
-    }
-
-    /// A client for a backup job, with the identity of the gateway that runs it.
-    #[doc(hidden)]
-    pub fn for_job(control: &ControlClient, cluster: ClusterId, name: String) -> Self {
-        let config = ControlConfig {
-            tls: control.tls().clone(),
-            ..ControlConfig::new(control.members())
-        };
-        Self {
-            config,
-            cluster,
-            job: Some(name),
-        }
-    }
-
     fn session_name(&self) -> String {
         self.job.clone().unwrap_or_else(client_name)
     }
@@ -254,34 +230,6 @@ impl Client {
         .await
     }
 
-    /// Opens a session that only does the work that the volume's catalogue asks for. It needs no key, and may not serve yet.
-    /// An exported volume is borrowed, so the caller must first check that its gateways are down.
-    #[doc(hidden)]
-    pub async fn open_caretaker(&self, name: &str) -> Result<VolumeHandle, Error> {
-        owner::spawn(
-            self.clone(),
-            OpenRequest {
-                volume: name.into(),
-                key: None,
-                may_borrow: false,
-                purpose: Purpose::Caretaker,
-            },
-        )
-        .await
-    }
-
-    /// Opens a volume whose bytes are read and written as the replicas store them. It needs no key.
-    #[doc(hidden)]
-    pub async fn open_raw(&self, name: &str) -> Result<VolumeHandle, Error> {
-        self.open_as(OpenRequest {
-            volume: name.into(),
-            key: None,
-            may_borrow: false,
-            purpose: Purpose::Raw,
-        })
-        .await
-    }
-
     async fn open_as(&self, request: OpenRequest) -> Result<VolumeHandle, Error> {
         let volume = owner::spawn(self.clone(), request).await?;
         // A read completes only when the mirror is serving and the lease is live.
@@ -308,5 +256,56 @@ impl Client {
             )));
         }
         Ok(status)
+    }
+}
+
+#[doc(hidden)]
+impl Client {
+    /// A client of the cluster that `control` talks to, with the same identity.
+    pub async fn from_control(control: &ControlClient) -> Result<Self, Error> {
+        Self::with_config(ControlConfig {
+            tls: control.tls().clone(),
+            ..ControlConfig::new(control.members())
+        })
+        .await
+    }
+
+    /// A client for a backup job, with the identity of the gateway that runs it.
+    pub fn for_job(control: &ControlClient, cluster: ClusterId, name: String) -> Self {
+        let config = ControlConfig {
+            tls: control.tls().clone(),
+            ..ControlConfig::new(control.members())
+        };
+        Self {
+            config,
+            cluster,
+            job: Some(name),
+        }
+    }
+
+    /// Opens a session that only does the work that the volume's catalogue asks for. It needs no key, and may not serve yet.
+    /// An exported volume is borrowed, so the caller must first check that its gateways are down.
+    pub async fn open_caretaker(&self, name: &str) -> Result<VolumeHandle, Error> {
+        owner::spawn(
+            self.clone(),
+            OpenRequest {
+                volume: name.into(),
+                key: None,
+                may_borrow: false,
+                purpose: Purpose::Caretaker,
+            },
+        )
+        .await
+    }
+
+    /// Opens a volume whose bytes are read and written as the replicas store them. It needs no key.
+    pub async fn open_raw(&self, name: &str) -> Result<VolumeHandle, Error> {
+        self.open_as(OpenRequest {
+            volume: name.into(),
+            key: None,
+            may_borrow: false,
+            purpose: Purpose::Raw,
+        })
+        .await
     }
 }

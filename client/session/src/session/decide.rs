@@ -54,7 +54,6 @@ fn may_offer(volume: &VolumeInfo) -> bool {
 
 /// Whether the cluster has closed the session without its owner, as a rollback does with a maintenance session (S10). Its lease
 /// may still run, but it would show hosts the state before the rollback.
-#[doc(hidden)]
 pub fn is_ended(volume: &VolumeInfo, epoch: Epoch) -> bool {
     volume.session.epoch == epoch && volume.session.owner().is_none()
 }
@@ -230,14 +229,12 @@ pub fn desired(view: &ClusterView, volume: VolumeId, epoch: Epoch) -> Option<Vec
 }
 
 /// The catalogue version in `view`. The owner reads the catalogue from the leader whenever this exceeds the session's.
-#[doc(hidden)]
 pub fn catalogue_version(view: &ClusterView, volume: VolumeId) -> u64 {
     view.volume(volume)
         .map_or(0, |volume| volume.snapshots.catalogue)
 }
 
 /// The chain of the volume's origin in `view`. It is empty if the volume is no clone (S11).
-#[doc(hidden)]
 pub fn origin_sources(view: &ClusterView, volume: VolumeId) -> Vec<Source> {
     let top = view
         .volume(volume)
@@ -247,7 +244,6 @@ pub fn origin_sources(view: &ClusterView, volume: VolumeId) -> Vec<Source> {
 }
 
 /// The command for the volume once the cluster has accepted its report (S4).
-#[doc(hidden)]
 pub fn report_answer(report: &Report) -> Option<VolumeCommand> {
     match *report {
         Report::Ready { version } => Some(VolumeCommand::Switch { version }),
@@ -257,7 +253,6 @@ pub fn report_answer(report: &Report) -> Option<VolumeCommand> {
 }
 
 /// Whether a refusal is the cluster's answer to a report. Otherwise the report is repeated as a new request.
-#[doc(hidden)]
 pub fn ends_report(refusal: &Refusal) -> bool {
     !matches!(refusal, Refusal::Forgotten { .. })
 }

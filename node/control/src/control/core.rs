@@ -370,11 +370,6 @@ impl ControlCore {
     pub fn snapshot_lost(&mut self, id: u64) {
         self.raft.snapshot_sent(id, false);
     }
-    /// Whether the followers campaign in turns, so that [`Input::Turn`] is due.
-    #[doc(hidden)]
-    pub fn has_turns(&self) -> bool {
-        self.raft.has_turns()
-    }
     /// The final state to persist at a clean shutdown.
     pub fn last_words(&mut self) -> Option<Persist> {
         self.raft.last_words()
@@ -1128,12 +1123,6 @@ impl ControlCore {
         Ok(())
     }
 
-    /// The code and the next step of a refusal in an [`Output::Answer`].
-    #[doc(hidden)]
-    pub fn explain(&self, refusal: Refusal) -> Refused {
-        self.refusals.explain(refusal).into()
-    }
-
     /// Builds the reply to a remembered answer from the current state.
     fn reply(&self, now: Now, answer: Answer) -> Result<Reply, Refused> {
         let revision = self.machine.revision();
@@ -1263,12 +1252,6 @@ impl ControlCore {
         }
     }
 
-    /// The local status without volumes and sessions.
-    #[doc(hidden)]
-    pub fn liveness(&self, now: Now) -> ClusterStatus {
-        self.status(now, self.machine.view_with(true, Vec::new()))
-    }
-
     fn status(&self, now: Now, view: ClusterView) -> ClusterStatus {
         let leads = self.leases.leading_since().is_some();
         let members = self.machine.members().values().map(|member| {
@@ -1328,6 +1311,24 @@ impl ControlCore {
             now_unix_ms: now.unix_ms,
             view,
         }
+    }
+}
+
+#[doc(hidden)]
+impl ControlCore {
+    /// Whether the followers campaign in turns, so that [`Input::Turn`] is due.
+    pub fn has_turns(&self) -> bool {
+        self.raft.has_turns()
+    }
+
+    /// The code and the next step of a refusal in an [`Output::Answer`].
+    pub fn explain(&self, refusal: Refusal) -> Refused {
+        self.refusals.explain(refusal).into()
+    }
+
+    /// The local status without volumes and sessions.
+    pub fn liveness(&self, now: Now) -> ClusterStatus {
+        self.status(now, self.machine.view_with(true, Vec::new()))
     }
 }
 

@@ -87,32 +87,6 @@ impl<'a> Sources<'a> {
         })
     }
 
-    /// The sources of a layer of `catalogue`, which is the volume's newest. A frozen layer is read from the replicas whose
-    /// watermark covers it, in sync or not (S8). `None` if there is no source.
-    #[doc(hidden)]
-    pub fn of_layer(
-        standing: &Standing<'a, OfflineReplica>,
-        catalogue: &Catalogue,
-        layer: &Layer,
-    ) -> Option<Self> {
-        let lineage = lineage(catalogue, layer);
-        if layer.frozen.is_none() {
-            return Some(Self {
-                lineage,
-                ..Self::of(standing)?
-            });
-        }
-        let all = standing.in_sync.iter().chain(&standing.stale).copied();
-        let current: Vec<_> = all
-            .filter(|replica| catalogue.is_covered(layer, replica.label.watermark()))
-            .collect();
-        (!current.is_empty()).then_some(Self {
-            current,
-            others: Vec::new(),
-            lineage,
-        })
-    }
-
     /// The number of map pages of the largest replica.
     pub fn pages(&self) -> u64 {
         self.current
@@ -142,9 +116,36 @@ impl<'a> Sources<'a> {
         );
         result
     }
+}
+
+#[doc(hidden)]
+impl<'a> Sources<'a> {
+    /// The sources of a layer of `catalogue`, which is the volume's newest. A frozen layer is read from the replicas whose
+    /// watermark covers it, in sync or not (S8). `None` if there is no source.
+    pub fn of_layer(
+        standing: &Standing<'a, OfflineReplica>,
+        catalogue: &Catalogue,
+        layer: &Layer,
+    ) -> Option<Self> {
+        let lineage = lineage(catalogue, layer);
+        if layer.frozen.is_none() {
+            return Some(Self {
+                lineage,
+                ..Self::of(standing)?
+            });
+        }
+        let all = standing.in_sync.iter().chain(&standing.stale).copied();
+        let current: Vec<_> = all
+            .filter(|replica| catalogue.is_covered(layer, replica.label.watermark()))
+            .collect();
+        (!current.is_empty()).then_some(Self {
+            current,
+            others: Vec::new(),
+            lineage,
+        })
+    }
 
     /// Calls `found` for each of these blocks that is not absent, in ascending order. A block of zeroes has no contents.
-    #[doc(hidden)]
     pub fn read(&self, blocks: Range<u64>, mut found: impl FnMut(u64, Option<Block>)) {
         for page in split(blocks, MAP_BLOCKS) {
             let view =

@@ -95,6 +95,7 @@ pub fn check_flatten(view: &ClusterView, volume: &VolumeInfo) -> Result<(), Refu
     .into())
 }
 
+#[doc(hidden)]
 impl Metadata {
     /// Each pool in which the volumes' areas must grow, with the free space that a snapshot of them needs there. Replicas that
     /// are out of sync or on nodes that are down do not count, because the snapshot does not wait for them.
@@ -131,7 +132,6 @@ impl Metadata {
     }
 
     /// Checks that a snapshot of the volumes has room to grow.
-    #[doc(hidden)]
     pub fn check_areas(
         &self,
         volumes: &[VolumeId],
@@ -158,7 +158,6 @@ impl Metadata {
     }
 
     /// The volumes whose areas can hardly grow any more, if all of them are to be snapshotted.
-    #[doc(hidden)]
     pub fn cramped(&self, volumes: &[VolumeId], is_up: impl Fn(NodeId) -> bool) -> Vec<VolumeId> {
         let mut full = self.area_needs(volumes, &is_up);
         full.retain(|(pool, wanted)| pool.free < (pool.capacity / NEARLY_FULL).max(*wanted));

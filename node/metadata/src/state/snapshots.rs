@@ -99,21 +99,19 @@ pub struct ScheduledRun {
     pub now: Stamp,
 }
 
+#[doc(hidden)]
 impl Metadata {
     /// A volume's catalogue, or `None` while its version is 0.
-    #[doc(hidden)]
     pub fn catalogue(&self, volume: VolumeId) -> Option<&Arc<Catalogue>> {
         self.catalogues.get(volume)
     }
 
     /// The last stored reading of the cluster clock.
-    #[doc(hidden)]
     pub fn clock_ms(&self) -> u64 {
         self.catalogues.clock_ms()
     }
 
     /// Whether a lock, a schedule or the trash depends on the cluster clock.
-    #[doc(hidden)]
     pub fn needs_clock(&self) -> bool {
         let is_timed = |volume: &VolumeInfo| {
             volume.snapshots.schedule.is_some() || volume.lifecycle.trash.is_some()

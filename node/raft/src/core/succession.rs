@@ -21,9 +21,9 @@ pub(super) struct Succession {
     turn: usize,
 }
 
+#[doc(hidden)]
 impl RaftCore {
     /// The stream of messages from `peer` has ended.
-    #[doc(hidden)]
     pub fn disconnected(&mut self, peer: u64) {
         if self.roster.members.contains(&peer) {
             self.disconnected.insert(peer);
@@ -42,7 +42,6 @@ impl RaftCore {
     }
 
     /// Whether [`Self::next_turn`] is wanted. A higher term means that a candidate has won its pre-vote.
-    #[doc(hidden)]
     pub fn has_turns(&self) -> bool {
         self.succession.is_some_and(|it| {
             it.turn < MAX_TURNS && it.term == self.term() && self.leader().is_none()
@@ -50,7 +49,6 @@ impl RaftCore {
     }
 
     /// Campaigns if it is this voter's turn. Preferred voters come first.
-    #[doc(hidden)]
     pub fn next_turn(&mut self) {
         if !self.has_turns() {
             self.succession = None;
@@ -100,7 +98,6 @@ impl RaftCore {
 
     /// Passes the leadership to a preferred voter, or else to the one with the longest log. Nothing happens unless this
     /// member leads and hears a voter.
-    #[doc(hidden)]
     pub fn hand_over(&mut self, heard_lately: impl Fn(u64) -> bool) {
         let is_present = |id: &u64| {
             *id != self.config.id && heard_lately(*id) && !self.disconnected.contains(id)
@@ -118,7 +115,6 @@ impl RaftCore {
     }
 
     /// Whether a transfer of the leadership, or the election that it causes, is under way.
-    #[doc(hidden)]
     pub fn is_handing_over(&self) -> bool {
         self.node.raft.lead_transferee.is_some() || self.leader().is_none()
     }

@@ -409,21 +409,6 @@ impl DataPlane {
         Ok(())
     }
 
-    /// Brings the wrapped keys that are stored with an open replica up to date.
-    #[doc(hidden)]
-    pub async fn store_keys(&self, spec: &ReplicaSpec) -> Result<(), ReplicaProblem> {
-        let _lock = self.lock_replica(spec.replica).await;
-        let files = self
-            .opened
-            .lock()
-            .expect("not poisoned")
-            .get(&spec.replica)
-            .and_then(|(_, files)| files.upgrade());
-        let Some(files) = files else { return Ok(()) };
-        let spec = spec.store_spec();
-        blocking(move || files.store_keys(&spec)).await
-    }
-
     /// Deletes a replica durably. Deleting it again succeeds. `created` means that the replica has existed, so its
     /// absence may mean that the pool is not mounted.
     ///
@@ -443,46 +428,9 @@ impl DataPlane {
         pool.delete(replica, created).await
     }
 
-    /// Closes a replica whose device is damaged or gone, and refuses its requests until it is opened again.
-    #[doc(hidden)]
-    pub async fn evict_replica(
-        &self,
-        spec: ReplicaSpec,
-        reason: String,
-    ) -> Result<(), ReplicaProblem> {
-        let replica = spec.replica;
-        let _lock = self.lock_replica(replica).await;
-        // The disk may have lost its write cache, so the replica must not reopen with its cache counted as intact.
-        store::forget_device(replica);
-        if self.current_state(&spec).await?.is_none() {
-            return Ok(());
-        }
-        tracing::error!(%replica, pool = %spec.pool, %reason, "closing the replica");
-        let closed = self
-            .ask(spec.volume, |done| Command::Close { replica, done })
-            .await;
-        store::forget_device(replica);
-        closed?;
-        self.thread(spec.volume)
-            .send(Command::Refuse { spec, reason })
-            .await
-            .map_err(|_| ReplicaProblem::Stopping)
-    }
-
     /// Measures every pool but the LVM pools. A pool that cannot be measured has nothing free.
     pub async fn pool_usage(&self) -> Vec<PoolStat> {
         pool::measure(&self.pools).await
-    }
-
-    #[doc(hidden)]
-    pub async fn open_pool(&self, spec: PoolSpec, owner: Owner) {
-        self.pools.push(Pool::start(spec, owner).await);
-    }
-
-    /// Stops using a pool that holds no replica.
-    #[doc(hidden)]
-    pub fn close_pool(&self, name: &str) {
-        self.pools.close(name);
     }
 
     /// Whether there is a pool of this name.
@@ -493,14 +441,6 @@ impl DataPlane {
     /// The directory of a pool, for messages.
     pub fn pool_path(&self, name: &str) -> Option<&Path> {
         Some(self.directory(name)?.path())
-    }
-
-    #[doc(hidden)]
-    pub fn lvm_pools(&self) -> impl Iterator<Item = &Arc<LvmPool>> {
-        self.pools.iter().filter_map(|pool| match &pool.backend {
-            Backend::Lvm(pool) => Some(pool),
-            Backend::Directory(_) | Backend::Memory(_) => None,
-        })
     }
 
     /// A replica's status, or `None` if it is not on this node.
@@ -681,6 +621,64 @@ impl DataPlane {
         }
         guard();
         Ok(())
+    }
+}
+
+#[doc(hidden)]
+impl DataPlane {
+    /// Brings the wrapped keys that are stored with an open replica up to date.
+    pub async fn store_keys(&self, spec: &ReplicaSpec) -> Result<(), ReplicaProblem> {
+        let _lock = self.lock_replica(spec.replica).await;
+        let files = self
+            .opened
+            .lock()
+            .expect("not poisoned")
+            .get(&spec.replica)
+            .and_then(|(_, files)| files.upgrade());
+        let Some(files) = files else { return Ok(()) };
+        let spec = spec.store_spec();
+        blocking(move || files.store_keys(&spec)).await
+    }
+
+    /// Closes a replica whose device is damaged or gone, and refuses its requests until it is opened again.
+    pub async fn evict_replica(
+        &self,
+        spec: ReplicaSpec,
+        reason: String,
+    ) -> Result<(), ReplicaProblem> {
+        let replica = spec.replica;
+        let _lock = self.lock_replica(replica).await;
+        // The disk may have lost its write cache, so the replica must not reopen with its cache counted as intact.
+        store::forget_device(replica);
+        if self.current_state(&spec).await?.is_none() {
+            return Ok(());
+        }
+        tracing::error!(%replica, pool = %spec.pool, %reason, "closing the replica");
+        let closed = self
+            .ask(spec.volume, |done| Command::Close { replica, done })
+            .await;
+        store::forget_device(replica);
+        closed?;
+        self.thread(spec.volume)
+            .send(Command::Refuse { spec, reason })
+            .await
+            .map_err(|_| ReplicaProblem::Stopping)
+    }
+
+    pub async fn open_pool(&self, spec: PoolSpec, owner: Owner) {
+        self.pools.push(Pool::start(spec, owner).await);
+    }
+
+    /// Stops using a pool that holds no replica.
+    pub fn close_pool(&self, name: &str) {
+        self.pools.close(name);
+    }
+
+    pub fn lvm_pools(&self) -> impl Iterator<Item = &Arc<LvmPool>> {
+        self.pools.iter().filter_map(|pool| match &pool.backend {
+            Backend::Lvm(pool) => Some(pool),
+            Backend::Directory(_) | Backend::Memory(_) => None,
+        })
     }
 }
 

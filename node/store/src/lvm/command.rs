@@ -272,39 +272,6 @@ impl Lvm {
         }
     }
 
-    /// Gives these logical volumes of node `from` to node `to`, in one metadata update each.
-    ///
-    /// # Errors
-    /// [`LvmError`].
-    #[doc(hidden)]
-    pub async fn retag(&self, names: &[String], from: NodeId, to: NodeId) -> Result<(), LvmError> {
-        if names.is_empty() || from == to {
-            return Ok(());
-        }
-        let old = tags::node_tag(from);
-        let new = tags::node_tag(to);
-        let names: Vec<String> = names.iter().map(|name| self.full_name(name)).collect();
-        let mut args = vec!["--deltag", &old, "--addtag", &new];
-        args.extend(names.iter().map(String::as_str));
-        self.change("lvchange", args).await
-    }
-
-    /// Changes the volume group's tags.
-    ///
-    /// # Errors
-    /// [`LvmError`].
-    #[doc(hidden)]
-    pub async fn change_group_tags(
-        &self,
-        remove: &[String],
-        add: &[String],
-    ) -> Result<(), LvmError> {
-        let remove = remove.iter().flat_map(|tag| ["--deltag", tag]);
-        let add = add.iter().flat_map(|tag| ["--addtag", tag]);
-        let args: Vec<&str> = remove.chain(add).chain([self.target.group()]).collect();
-        self.change("vgchange", args).await
-    }
-
     fn full_name(&self, name: &str) -> String {
         format!("{}/{name}", self.target.group())
     }
@@ -434,6 +401,40 @@ impl Lvm {
             message if message.is_empty() => failed(name, &output.status.to_string()),
             message => failed(name, &message),
         }
+    }
+}
+
+#[doc(hidden)]
+impl Lvm {
+    /// Gives these logical volumes of node `from` to node `to`, in one metadata update each.
+    ///
+    /// # Errors
+    /// [`LvmError`].
+    pub async fn retag(&self, names: &[String], from: NodeId, to: NodeId) -> Result<(), LvmError> {
+        if names.is_empty() || from == to {
+            return Ok(());
+        }
+        let old = tags::node_tag(from);
+        let new = tags::node_tag(to);
+        let names: Vec<String> = names.iter().map(|name| self.full_name(name)).collect();
+        let mut args = vec!["--deltag", &old, "--addtag", &new];
+        args.extend(names.iter().map(String::as_str));
+        self.change("lvchange", args).await
+    }
+
+    /// Changes the volume group's tags.
+    ///
+    /// # Errors
+    /// [`LvmError`].
+    pub async fn change_group_tags(
+        &self,
+        remove: &[String],
+        add: &[String],
+    ) -> Result<(), LvmError> {
+        let remove = remove.iter().flat_map(|tag| ["--deltag", tag]);
+        let add = add.iter().flat_map(|tag| ["--addtag", tag]);
+        let args: Vec<&str> = remove.chain(add).chain([self.target.group()]).collect();
+        self.change("vgchange", args).await
     }
 }
 

@@ -192,13 +192,6 @@ impl ReplicaCore {
         self.map.set_limit(pages);
     }
 
-    /// Lists the checksums of unflushed writes in this memory. Call it before the first input. Without it, a kill loses those
-    /// checksums as a power cut does.
-    #[doc(hidden)]
-    pub fn set_checksum_memory(&mut self, memory: ChecksumMemory) {
-        self.unflushed.set_memory(memory);
-    }
-
     /// Uses only this many pages of the write log, so that a test reaches its end sooner. Call it before the first request.
     pub fn set_log_pages(&mut self, pages: u64) {
         self.log.set_pages(pages);
@@ -207,45 +200,6 @@ impl ReplicaCore {
     /// Keeps hashed data after copies of as few as this many blocks, so that a test with small writes uses such data.
     pub fn set_bulk_copy_blocks(&mut self, blocks: u64) {
         self.repairs.hashed().set_bulk_blocks(blocks);
-    }
-
-    /// Holds extents of two regions from the first miss on, so that a test with a small replica uses them. Call it before the
-    /// first request.
-    #[doc(hidden)]
-    pub fn use_small_extents(&mut self) {
-        self.dirty.set_extents(Extents::new(2, 1));
-    }
-
-    /// Replaces the sizes of the snapshot area's parts. Call it before the first input.
-    #[doc(hidden)]
-    pub fn set_area_limits(&mut self, limits: AreaLimits) {
-        self.history.limits = limits;
-    }
-
-    /// Sets how much of its pool the sweep may hold (S9), from the next step on. With `None` it folds nothing. A new core has no
-    /// limit.
-    #[doc(hidden)]
-    pub fn set_pool_share(&mut self, share: Option<PoolShare>) {
-        self.history.sweep.set_share(share);
-    }
-
-    #[doc(hidden)]
-    pub fn history(&self) -> HistoryStatus {
-        self.history.status()
-    }
-
-    /// The version of the on-disk layout.
-    #[doc(hidden)]
-    pub fn layout_version(&self) -> u32 {
-        self.superblock.version()
-    }
-
-    /// Checks that no slot of a settled snapshot area is leaked.
-    #[doc(hidden)]
-    pub fn check_area(&self) -> Result<(), String> {
-        self.history
-            .check()
-            .map_err(|mismatch| mismatch.to_string())
     }
 
     #[cfg(test)]
@@ -624,5 +578,47 @@ impl ReplicaCore {
         }
         self.attaches.end();
         out.push(Output::Faulted(reason));
+    }
+}
+
+#[doc(hidden)]
+impl ReplicaCore {
+    /// Lists the checksums of unflushed writes in this memory. Call it before the first input. Without it, a kill loses those
+    /// checksums as a power cut does.
+    pub fn set_checksum_memory(&mut self, memory: ChecksumMemory) {
+        self.unflushed.set_memory(memory);
+    }
+
+    /// Holds extents of two regions from the first miss on, so that a test with a small replica uses them. Call it before the
+    /// first request.
+    pub fn use_small_extents(&mut self) {
+        self.dirty.set_extents(Extents::new(2, 1));
+    }
+
+    /// Replaces the sizes of the snapshot area's parts. Call it before the first input.
+    pub fn set_area_limits(&mut self, limits: AreaLimits) {
+        self.history.limits = limits;
+    }
+
+    /// Sets how much of its pool the sweep may hold (S9), from the next step on. With `None` it folds nothing. A new core has no
+    /// limit.
+    pub fn set_pool_share(&mut self, share: Option<PoolShare>) {
+        self.history.sweep.set_share(share);
+    }
+
+    pub fn history(&self) -> HistoryStatus {
+        self.history.status()
+    }
+
+    /// The version of the on-disk layout.
+    pub fn layout_version(&self) -> u32 {
+        self.superblock.version()
+    }
+
+    /// Checks that no slot of a settled snapshot area is leaked.
+    pub fn check_area(&self) -> Result<(), String> {
+        self.history
+            .check()
+            .map_err(|mismatch| mismatch.to_string())
     }
 }

@@ -29,10 +29,8 @@ use proto_base::mutant::{self, Mutant};
 use proto_frame::frame::zero_block_sum;
 
 /// Memory that keeps its contents when the process is killed. It has [`CHECKSUM_MEMORY_WORDS`] words, which begin as zeroes.
-#[doc(hidden)]
 pub type ChecksumMemory = Arc<dyn AsRef<[AtomicU32]> + Send + Sync>;
 
-#[doc(hidden)]
 pub const CHECKSUM_MEMORY_WORDS: usize = HEADER_WORDS + RING_WORDS as usize;
 
 /// The ring holds 8,192 small writes, or 126 MiB of large ones (R11). Beyond that, the list is void until a flush.

@@ -37,18 +37,17 @@ pub struct Label {
     pub catalogue: Option<Catalogue>,
 }
 
+#[doc(hidden)]
 impl Label {
     /// Reads only the label. A node may have the replica open.
     ///
     /// # Errors
     /// As for [`OfflineReplica::open`].
-    #[doc(hidden)]
     pub fn read(path: &Path) -> Result<Self, FileProblem> {
         Ok(OfflineReplica::open_label(path, false)?.label)
     }
 
     /// The newest catalogue version whose frozen layers the replica holds completely (S7).
-    #[doc(hidden)]
     pub fn watermark(&self) -> u64 {
         self.superblock
             .history

@@ -17,22 +17,20 @@ impl VolumeSession {
     }
 }
 
+#[doc(hidden)]
 impl VolumeInfo {
     /// The library client for which the gateways leave the volume closed, even if it is exported. They resume when the
     /// client closes the volume or stops renewing its lease.
-    #[doc(hidden)]
     pub fn borrower(&self) -> Option<&str> {
         self.lifecycle.claim.as_deref()
     }
 
     /// Whether an import has begun to write and has not finished. No gateway offers such a volume to hosts.
-    #[doc(hidden)]
     pub fn is_incomplete(&self) -> bool {
         self.lifecycle.import_incomplete
     }
 
     /// Whether the gateways keep the volume from hosts, even if it is exported.
-    #[doc(hidden)]
     pub fn is_withheld(&self) -> bool {
         self.borrower().is_some() || self.is_incomplete()
     }

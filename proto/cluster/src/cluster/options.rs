@@ -78,12 +78,12 @@ pub struct OptionsChange {
     pub class: Option<PoolClass>,
 }
 
+#[doc(hidden)]
 impl VolumeOptions {
     /// The options of a clone or a restored backup.
     ///
     /// A copy inherits what its contents depend on, its protocol and the settings for performance. It inherits no labels,
     /// and nothing about hosts: no access list, reservation, write protection or second gateway.
-    #[doc(hidden)]
     #[must_use]
     pub fn inherited(&self) -> Self {
         let Self {
@@ -116,7 +116,6 @@ impl VolumeOptions {
     ///
     /// The gateways, the key slots and the access list stay as they are. Their changes depend on the cluster's state, so
     /// only the metadata applies them.
-    #[doc(hidden)]
     #[must_use]
     pub fn changed(&self, change: &OptionsChange) -> Self {
         let OptionsChange {
@@ -151,7 +150,6 @@ impl VolumeOptions {
     ///
     /// It ignores the state that hosts and take-overs set. It also ignores the gateways, the keys and the access list,
     /// which a request gives apart from its options.
-    #[doc(hidden)]
     pub fn differences(&self, wanted: &Self) -> Vec<String> {
         let mut all = Vec::new();
         if self.qos != wanted.qos {
@@ -226,7 +224,6 @@ impl VolumeOptions {
     }
 
     /// The lowest feature level that has every option that is set.
-    #[doc(hidden)]
     pub fn needed_level(&self) -> FeatureLevel {
         // The ignored fields came with `VOLUME_OPTIONS`. A new field needs a row of its own.
         let Self {

@@ -70,15 +70,14 @@ fn is_loopback(host: &str) -> bool {
     }
 }
 
+#[doc(hidden)]
 impl GatewayInfo {
     /// The host part of the control address. A remote gateway has no address of its own.
-    #[doc(hidden)]
     pub fn host(&self) -> Option<&str> {
         (!self.is_remote()).then(|| address_host(&self.control_addr))
     }
 
     /// The initiators that can log in at the portal.
-    #[doc(hidden)]
     pub fn reach(&self) -> Reach<'_> {
         if self.is_remote() || is_loopback(address_host(&self.portal)) {
             Reach::HostOf(self)

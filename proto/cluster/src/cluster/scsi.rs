@@ -25,20 +25,6 @@ pub struct ScsiOptions {
 }
 
 impl ScsiOptions {
-    #[doc(hidden)]
-    pub const DEFAULT_BLOCK_BYTES: u32 = 512;
-
-    /// The options of a new volume.
-    #[doc(hidden)]
-    pub fn new(block_bytes: u32, read_only: bool) -> Self {
-        let logical_block_bytes = (block_bytes != Self::DEFAULT_BLOCK_BYTES).then_some(block_bytes);
-        Self {
-            logical_block_bytes,
-            read_only,
-            record: UnitRecord::default(),
-        }
-    }
-
     /// Bytes in a logical block.
     pub fn block_bytes(&self) -> u32 {
         self.logical_block_bytes
@@ -59,6 +45,21 @@ impl ScsiOptions {
             logical_block_bytes: self.logical_block_bytes,
             read_only: read_only.unwrap_or(self.read_only),
             record: self.record.clone(),
+        }
+    }
+}
+
+#[doc(hidden)]
+impl ScsiOptions {
+    pub const DEFAULT_BLOCK_BYTES: u32 = 512;
+
+    /// The options of a new volume.
+    pub fn new(block_bytes: u32, read_only: bool) -> Self {
+        let logical_block_bytes = (block_bytes != Self::DEFAULT_BLOCK_BYTES).then_some(block_bytes);
+        Self {
+            logical_block_bytes,
+            read_only,
+            record: UnitRecord::default(),
         }
     }
 }

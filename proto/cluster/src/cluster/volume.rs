@@ -165,16 +165,6 @@ pub struct VolumeInfo {
 }
 
 impl VolumeInfo {
-    /// Whether its user has deleted it. It is then a tombstone, or stays hidden for its clones.
-    #[doc(hidden)]
-    pub fn is_deleted(&self) -> bool {
-        self.state == VolumeState::Deleting || self.lifecycle.hidden
-    }
-    /// The fewest replicas with which a mirror of a new volume starts, while nodes are down.
-    #[doc(hidden)]
-    pub fn fewest_at_creation(replicas: u32, min_in_sync: u32) -> usize {
-        replicas.min(2).max(min_in_sync) as usize
-    }
     /// Mirrors in the stripe.
     pub fn stripes(&self) -> usize {
         self.mirrors.len()
@@ -183,8 +173,21 @@ impl VolumeInfo {
     pub fn mirror(&self, id: MirrorId) -> Option<&MirrorInfo> {
         self.mirrors.iter().find(|mirror| mirror.id == id)
     }
+}
+
+#[doc(hidden)]
+impl VolumeInfo {
+    /// Whether its user has deleted it. It is then a tombstone, or stays hidden for its clones.
+    pub fn is_deleted(&self) -> bool {
+        self.state == VolumeState::Deleting || self.lifecycle.hidden
+    }
+
+    /// The fewest replicas with which a mirror of a new volume starts, while nodes are down.
+    pub fn fewest_at_creation(replicas: u32, min_in_sync: u32) -> usize {
+        replicas.min(2).max(min_in_sync) as usize
+    }
+
     /// The parameters that a clone or a restored backup of `size` bytes starts from.
-    #[doc(hidden)]
     pub fn inherited_spec(&self, size: u64) -> VolumeSpec {
         VolumeSpec {
             name: self.name.clone(),

@@ -9,5 +9,4 @@ pub mod dial;
 pub mod redirect;
 pub mod socket;
 pub mod wire;
-#[doc(hidden)]
 pub mod workers;

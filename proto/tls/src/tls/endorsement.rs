@@ -48,9 +48,9 @@ pub(super) fn endorsed_by(der: &[u8]) -> Option<(Hash, u64)> {
     }
 }
 
+#[doc(hidden)]
 impl Authority {
     /// How often the cluster's CA was replaced before this one.
-    #[doc(hidden)]
     pub fn generation(&self) -> u32 {
         generation_of(self.certificate())
     }
@@ -59,7 +59,6 @@ impl Authority {
     ///
     /// # Errors
     /// If the directory cannot be written.
-    #[doc(hidden)]
     pub fn create_successor(
         &self,
         creator: NodeId,

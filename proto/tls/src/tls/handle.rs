@@ -289,12 +289,6 @@ impl Tls {
             .is_some_and(|own| own.expires_unix_ms < unix_ms() + LIFETIME_MS - RENEW_AFTER_MS)
     }
 
-    /// Whether a rotation of the CA needs something from this identity. [`Self::renew_if_due`] does it.
-    #[doc(hidden)]
-    pub fn is_behind_rotation(&self) -> bool {
-        self.dir().is_some() && self.state().is_behind_rotation()
-    }
-
     /// Completes once [`Self::is_behind_rotation`] holds.
     pub(super) async fn behind_rotation(&self) {
         let _ = self
@@ -308,27 +302,6 @@ impl Tls {
     /// The newest known rotation.
     pub(super) fn rotation(&self) -> CaRotation {
         self.state().roster.rotation.clone()
-    }
-
-    /// The generation of the newest trusted CA.
-    #[doc(hidden)]
-    pub fn newest_generation(&self) -> u32 {
-        self.state()
-            .credentials
-            .as_ref()
-            .map_or(0, |own| own.trusted.1)
-    }
-
-    /// Completes once a CA after `generation` is trusted.
-    #[doc(hidden)]
-    pub async fn trusts_newer_than(&self, generation: u32) {
-        let is_newer = |state: &State| {
-            state
-                .credentials
-                .as_ref()
-                .is_some_and(|own| own.trusted.1 > generation)
-        };
-        let _ = self.0.state.subscribe().wait_for(is_newer).await;
     }
 
     /// Stores the CAs that the newest known rotation accepts, and reads the directory again. It blocks.
@@ -408,6 +381,33 @@ impl Tls {
             self.0.state.send_modify(|state| state.mode = mode);
         }
         Ok(())
+    }
+}
+
+#[doc(hidden)]
+impl Tls {
+    /// Whether a rotation of the CA needs something from this identity. [`Self::renew_if_due`] does it.
+    pub fn is_behind_rotation(&self) -> bool {
+        self.dir().is_some() && self.state().is_behind_rotation()
+    }
+
+    /// The generation of the newest trusted CA.
+    pub fn newest_generation(&self) -> u32 {
+        self.state()
+            .credentials
+            .as_ref()
+            .map_or(0, |own| own.trusted.1)
+    }
+
+    /// Completes once a CA after `generation` is trusted.
+    pub async fn trusts_newer_than(&self, generation: u32) {
+        let is_newer = |state: &State| {
+            state
+                .credentials
+                .as_ref()
+                .is_some_and(|own| own.trusted.1 > generation)
+        };
+        let _ = self.0.state.subscribe().wait_for(is_newer).await;
     }
 }
 

@@ -23,6 +23,7 @@ use super::{Authority, CredentialDir, CredentialError, Identity, Keyring};
 
 type Result<T = ()> = std::result::Result<T, CredentialError>;
 
+#[doc(hidden)]
 impl CredentialDir {
     /// Excludes other writers, in any process, until the file is dropped. Completes an interrupted step 4.
     pub(super) fn lock(&self) -> Result<File> {
@@ -64,7 +65,6 @@ impl CredentialDir {
     ///
     /// # Errors
     /// If the key cannot be read or written.
-    #[doc(hidden)]
     pub fn next_public_key(&self) -> Result<Vec<u8>> {
         let _lock = self.lock()?;
         Ok(self.key_or_new(NEXT_KEY)?.subject_public_key_info())
@@ -94,7 +94,6 @@ impl CredentialDir {
     ///
     /// # Errors
     /// If the certificate is for another key or identity, or the directory cannot be written.
-    #[doc(hidden)]
     pub fn replace_identity(&self, ca: &[u8], certificate: &[u8]) -> Result<Identity> {
         let identity = self.switch(ca, certificate)?;
         let _lock = self.lock()?;

@@ -12,7 +12,6 @@ use super::repositories::Question;
 use crate::admin::snapshots::group;
 use crate::admin::{Admin, Error, Operation, Result};
 
-#[doc(hidden)]
 impl Admin {
     /// What [`Self::delete_backup`] would do.
     pub fn plan_backup_deletion<'a>(

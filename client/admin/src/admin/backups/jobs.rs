@@ -130,7 +130,6 @@ impl Admin {
     }
 
     /// Like [`Self::backup_volumes`], and the job locks the backup until that time.
-    #[doc(hidden)]
     pub fn backup_and_lock(
         &self,
         request: BackupVolumes,

@@ -47,7 +47,6 @@ pub(super) fn locked(backup: &BackupRef, until_unix_ms: u64) -> Error {
     error.because(RefusalCode::BackupLocked)
 }
 
-#[doc(hidden)]
 impl Admin {
     /// Sets or extends the lock of a backup with all its volumes. Returns the backup.
     pub fn lock_backup<'a>(

@@ -120,7 +120,6 @@ impl Admin {
     }
 
     /// The cluster in a repository whose id is `id`, or begins with it.
-    #[doc(hidden)]
     pub fn find_backup_cluster<'a>(
         &'a self,
         repository: &'a str,

@@ -431,7 +431,6 @@ impl Admin {
     }
 
     /// Sets the highest acceptable lag of a standby and its group. `None` derives it from the primary's backups again.
-    #[doc(hidden)]
     pub fn set_max_lag<'a>(&'a self, name: &'a str, max_lag_ms: Option<u64>) -> Operation<'a> {
         Box::pin(async move {
             check_interval("the lag threshold", max_lag_ms).map_err(Error::usage)?;

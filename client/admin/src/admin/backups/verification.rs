@@ -9,7 +9,6 @@ use super::jobs::check_limit;
 use super::{able_gateways, repository};
 use crate::admin::{Admin, Error, Operation};
 
-#[doc(hidden)]
 impl Admin {
     /// Starts to check the structure of all of this cluster's backups in a repository, and with `reads_data` to read them.
     /// The job fails if it finds damage.

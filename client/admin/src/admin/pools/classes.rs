@@ -15,7 +15,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// How long to wait for an obstacle to clear, and at the end for nodes to free the old replicas.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-#[doc(hidden)]
 impl Admin {
     /// Sets the class of a pool, of a volume group or of one of its disks. [`PoolClass::Auto`] restores the detected class.
     /// The node may be down.

@@ -12,7 +12,6 @@ use crate::admin::{Admin, Operation};
 /// Two locks count as equally long if they differ by at most this much.
 const LOCK_TOLERANCE_MS: u64 = 60_000;
 
-#[doc(hidden)]
 impl Admin {
     /// The clone that `request` describes, once it is ready and served, or `None` if its name is free.
     pub fn existing_clone<'a>(

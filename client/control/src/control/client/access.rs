@@ -49,22 +49,6 @@ impl ControlClient {
         Box::pin(async move { self.grant(volume, entry, false).await })
     }
 
-    /// With `exclusive`, an entry of another name causes [`Refusal::WrongState`].
-    #[doc(hidden)]
-    pub fn grant(&self, volume: VolumeId, entry: AccessEntry, exclusive: bool) -> Reply<'_, u64> {
-        Box::pin(async move {
-            let request = Some(self.new_request().await?.into());
-            let message = pb::AllowInitiatorRequest {
-                request,
-                volume: volume.into(),
-                entry: Some(entry.into()),
-                exclusive,
-            };
-            let done = call!(self, AccessClient::allow_initiator(message)).await?;
-            Ok(self.done(done))
-        })
-    }
-
     /// Removes an entry from a volume's access list. Returns the revision, which the gateway has yet to apply.
     ///
     /// # Errors
@@ -81,9 +65,26 @@ impl ControlClient {
             Ok(self.done(done))
         })
     }
+}
+
+#[doc(hidden)]
+impl ControlClient {
+    /// With `exclusive`, an entry of another name causes [`Refusal::WrongState`].
+    pub fn grant(&self, volume: VolumeId, entry: AccessEntry, exclusive: bool) -> Reply<'_, u64> {
+        Box::pin(async move {
+            let request = Some(self.new_request().await?.into());
+            let message = pb::AllowInitiatorRequest {
+                request,
+                volume: volume.into(),
+                entry: Some(entry.into()),
+                exclusive,
+            };
+            let done = call!(self, AccessClient::allow_initiator(message)).await?;
+            Ok(self.done(done))
+        })
+    }
 
     /// The secrets of the volumes that `gateway` exports at `revision` or later, by [`StoredChap::sealed`].
-    #[doc(hidden)]
     pub fn chap_secrets<'a>(
         &'a self,
         gateway: &'a str,

@@ -17,9 +17,9 @@ fn refuse_if_unimplemented(status: tonic::Status) -> tonic::Status {
     }
 }
 
+#[doc(hidden)]
 impl ControlClient {
     /// A client with the same connections, whose requests carry this token or none. [`Self::watch`] never carries one.
-    #[doc(hidden)]
     pub fn with_token(&self, token: Option<ApiCredential>) -> Self {
         Self {
             token,
@@ -27,12 +27,10 @@ impl ControlClient {
         }
     }
 
-    #[doc(hidden)]
     pub fn has_token(&self) -> bool {
         self.token.is_some()
     }
 
-    #[doc(hidden)]
     pub fn change_api_token<'a>(&'a self, change: &'a ApiTokenRequest) -> Reply<'a, u64> {
         Box::pin(async move {
             let request = Some(self.new_request().await?.into());
@@ -46,7 +44,6 @@ impl ControlClient {
     }
 
     /// Describes this client's token. Without a quorum, any member that knows it as valid answers.
-    #[doc(hidden)]
     pub fn whoami(&self) -> Reply<'_, ApiTokenStatus> {
         Box::pin(async move {
             self.renew_once().await;

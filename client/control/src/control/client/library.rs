@@ -4,9 +4,9 @@ use proto_grpc::pb::library_client::LibraryClient;
 
 use super::*;
 
+#[doc(hidden)]
 impl ControlClient {
     /// Makes the gateways close the volume and leave it to the library client `client`.
-    #[doc(hidden)]
     pub fn claim_volume<'a>(&'a self, volume: VolumeId, client: &'a str) -> Reply<'a, u64> {
         Box::pin(async move {
             let message = self.claim_request(volume, client).await?;
@@ -16,7 +16,6 @@ impl ControlClient {
     }
 
     /// Ends the claim of `client`, and its session if it has one.
-    #[doc(hidden)]
     pub fn drop_claim<'a>(&'a self, volume: VolumeId, client: &'a str) -> Reply<'a, u64> {
         Box::pin(async move {
             let message = self.claim_request(volume, client).await?;
@@ -42,13 +41,11 @@ impl ControlClient {
     ///
     /// # Errors
     /// [`Refusal::InUse`] while the volume is borrowed; otherwise see [`ControlError`].
-    #[doc(hidden)]
     pub fn accept_incomplete(&self, volume: VolumeId) -> Reply<'_, u64> {
         Box::pin(async move { self.set_incomplete(volume, None, false).await })
     }
 
     /// Records whether the volume holds an unfinished import. `epoch` is the session of the import.
-    #[doc(hidden)]
     pub fn set_incomplete(
         &self,
         volume: VolumeId,

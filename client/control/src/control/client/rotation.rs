@@ -4,6 +4,7 @@ use proto_grpc::pb::rotation_client::RotationClient;
 
 use super::*;
 
+#[doc(hidden)]
 impl ControlClient {
     /// Moves this identity to the new CA, if the last view showed a rotation. Commands have no background task for that.
     pub(super) async fn follow_rotation(&self) {
@@ -13,7 +14,6 @@ impl ControlClient {
     }
 
     /// Begins a rotation, unless one runs or has begun since the caller saw `generation`.
-    #[doc(hidden)]
     pub fn begin_rotation(&self, generation: u32) -> Reply<'_, u64> {
         Box::pin(async move {
             let request = pb::RotationRequest { generation };
@@ -27,7 +27,6 @@ impl ControlClient {
     }
 
     /// Stops trusting the CAs before `generation`.
-    #[doc(hidden)]
     pub fn finish_rotation(&self, generation: u32) -> Reply<'_, u64> {
         Box::pin(async move {
             let request = pb::RotationRequest { generation };

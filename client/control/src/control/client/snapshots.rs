@@ -153,7 +153,6 @@ impl ControlClient {
     }
 
     /// Changes the trash, or a volume's protection. Returns the revision.
-    #[doc(hidden)]
     pub fn change_trash(&self, request: proto_cluster::cluster::TrashRequest) -> Reply<'_, u64> {
         Box::pin(async move {
             Ok(self

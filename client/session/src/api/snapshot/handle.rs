@@ -125,15 +125,32 @@ impl SnapshotHandle {
         ))
     }
 
+    /// Checks a range, and extends it to whole blocks.
+    fn blocks(&self, offset: u64, len: u64) -> Result<Range<u64>, Error> {
+        if !offset.is_multiple_of(SECTOR) || !len.is_multiple_of(SECTOR) {
+            return Err(Error::Misaligned { offset, len });
+        }
+        match offset.checked_add(len).filter(|end| *end <= self.size()) {
+            Some(_) if len == 0 => Ok(offset..offset),
+            Some(end) => Ok(offset / BLOCK_SIZE * BLOCK_SIZE..end.next_multiple_of(BLOCK_SIZE)),
+            None => Err(Error::OutOfRange {
+                offset,
+                len,
+                size: self.size(),
+            }),
+        }
+    }
+}
+
+#[doc(hidden)]
+impl SnapshotHandle {
     /// The layer of a readable snapshot, if `volume` is this snapshot's volume.
-    #[doc(hidden)]
     pub fn layer_of(&self, volume: VolumeId, name: &str) -> Option<Generation> {
         let (layer, _) = find(&self.catalogue, &self.volume, name).ok()?;
         (volume == self.thread.subject().top.volume).then_some(layer)
     }
 
     /// The ranges in `window` that may differ from the layer `since`, or else from zeroes.
-    #[doc(hidden)]
     pub async fn differences(
         &self,
         since: Option<Generation>,
@@ -154,22 +171,6 @@ impl SnapshotHandle {
             }
         }
         Ok(found)
-    }
-
-    /// Checks a range, and extends it to whole blocks.
-    fn blocks(&self, offset: u64, len: u64) -> Result<Range<u64>, Error> {
-        if !offset.is_multiple_of(SECTOR) || !len.is_multiple_of(SECTOR) {
-            return Err(Error::Misaligned { offset, len });
-        }
-        match offset.checked_add(len).filter(|end| *end <= self.size()) {
-            Some(_) if len == 0 => Ok(offset..offset),
-            Some(end) => Ok(offset / BLOCK_SIZE * BLOCK_SIZE..end.next_multiple_of(BLOCK_SIZE)),
-            None => Err(Error::OutOfRange {
-                offset,
-                len,
-                size: self.size(),
-            }),
-        }
     }
 }
 

@@ -32,7 +32,6 @@ pub enum RotationCommand {
 
 impl RotationCommand {
     /// What the event log says about the step.
-    #[doc(hidden)]
     pub fn audit_words(&self) -> Option<String> {
         match self {
             Self::Begin { generation, .. } => Some(format!("created CA generation {generation}")),

@@ -20,6 +20,7 @@ pub struct DrillStart {
     pub now: Stamp,
 }
 
+#[doc(hidden)]
 impl Metadata {
     /// Whether the cluster's level lets it store what jobs find.
     pub(in crate::state) fn keeps_marks(&self) -> bool {
@@ -40,7 +41,6 @@ impl Metadata {
     }
 
     /// The commands for the rounds that are due.
-    #[doc(hidden)]
     pub fn due_rounds(&self, now: Stamp) -> Vec<BackupCommand> {
         let mut commands = Vec::new();
         for (name, RepositoryInfo { verification, .. }) in &self.backups.repositories {
@@ -113,7 +113,6 @@ impl Metadata {
     }
 
     /// The record whose drill is the most overdue. One drill runs at a time, because each needs room for a whole volume.
-    #[doc(hidden)]
     pub fn due_drill(&self, unix_ms: u64) -> Option<&BackupRecord> {
         if self
             .backups
@@ -132,7 +131,6 @@ impl Metadata {
     }
 
     /// The scratch volume of the drill `job` of a record's last backup.
-    #[doc(hidden)]
     pub fn drill_spec(&self, record: &BackupRecord, job: Uuid) -> Option<VolumeSpec> {
         let spec = self
             .volumes

@@ -31,9 +31,9 @@ impl SnapshotCommand {
     }
 }
 
+#[doc(hidden)]
 impl Metadata {
     /// The volumes whose pending changes complete together with that of `volume`, including itself.
-    #[doc(hidden)]
     pub fn group_of(&self, volume: VolumeId) -> Vec<VolumeId> {
         self.volumes.group_of(volume)
     }
@@ -182,7 +182,6 @@ impl Metadata {
     }
 
     /// Checks that the volume may have one more snapshot, and the cluster `more` of them.
-    #[doc(hidden)]
     pub fn check_snapshot_limits(&self, volume: &VolumeInfo, more: usize) -> Result<(), Refused> {
         if volume.snapshots.layers as usize >= MAX_SNAPSHOTS {
             return Err(OverLimit::Snapshots {

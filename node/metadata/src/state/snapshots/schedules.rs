@@ -11,9 +11,9 @@ use crate::state::MAX_REASON;
 const NO_ATTEMPT: &str =
     "the cluster had no leader, its clock jumped, or the previous snapshot took too long";
 
+#[doc(hidden)]
 impl Metadata {
     /// The volumes of each schedule. They share its settings and its progress.
-    #[doc(hidden)]
     pub fn schedules(&self) -> BTreeMap<Uuid, (&VolumeSchedule, Vec<VolumeId>)> {
         let mut schedules = BTreeMap::new();
         for volume in self.volumes.iter() {
@@ -29,14 +29,12 @@ impl Metadata {
     }
 
     /// Whether the volume's pending change is a scheduled snapshot.
-    #[doc(hidden)]
     pub fn is_running_schedule(&self, volume: VolumeId) -> bool {
         self.catalogue(volume)
             .is_some_and(|catalogue| scheduled_time(catalogue).is_some())
     }
 
     /// The age of a scheduled snapshot on the cluster clock, or 0 if that is not known yet.
-    #[doc(hidden)]
     pub fn snapshot_age_ms(&self, volume: VolumeId, layer: Generation, now: Stamp) -> u64 {
         self.catalogues.age_ms(volume, layer, now)
     }

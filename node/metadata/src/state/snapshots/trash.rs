@@ -16,9 +16,9 @@ use super::*;
 /// Entries that one step purges while one of the cluster's counts is near its limit.
 const CROWDED_BATCH: usize = 8;
 
+#[doc(hidden)]
 impl Metadata {
     /// How long the trash keeps a volume that is deleted now. 0 is off.
-    #[doc(hidden)]
     pub fn trash_ms(&self) -> u64 {
         self.settings.trash_ms()
     }
@@ -274,7 +274,6 @@ impl Metadata {
     }
 
     /// The entries whose time has passed. Only the cluster clock counts, so no wall clock can shorten or extend it.
-    #[doc(hidden)]
     pub fn expired_trash(&self, now: Stamp) -> Vec<VolumeId> {
         let expired = trash_among(self.volumes.iter())
             .into_iter()
@@ -284,7 +283,6 @@ impl Metadata {
 
     /// The oldest entries that must go because one of the cluster's counts is near its limit. Their tombstones count until
     /// the nodes have deleted them, so this cannot wait for the limit itself.
-    #[doc(hidden)]
     pub fn crowding_trash(&self) -> Vec<VolumeId> {
         let mut entries = self.trash();
         if !entries.is_empty() {
@@ -295,7 +293,6 @@ impl Metadata {
     }
 
     /// The oldest entries that must go because a pool is filling, or has no room for a scheduled snapshot.
-    #[doc(hidden)]
     pub fn trash_in_full_pools(&self, is_up: &dyn Fn(NodeId) -> bool) -> Vec<VolumeId> {
         if self
             .volumes
@@ -316,7 +313,6 @@ impl Metadata {
     }
 
     /// The oldest entries that must go before a snapshot of the volumes has room.
-    #[doc(hidden)]
     pub fn trash_in_way_of_snapshot(
         &self,
         volumes: &[VolumeId],
@@ -328,7 +324,6 @@ impl Metadata {
 
     /// The entries with snapshot areas in a thick pool, oldest first, if such areas can account for `lacking_bytes`. They reduce the
     /// capacity that the node reports, so placement cannot leave them out.
-    #[doc(hidden)]
     pub fn trash_with_thick_areas(&self, lacking_bytes: u64) -> Vec<VolumeId> {
         let most_bytes = |volume: &VolumeInfo| {
             let replicas = volume.mirrors.iter().flat_map(|mirror| &mirror.replicas);

@@ -34,9 +34,9 @@ pub enum Need {
     Evicted,
 }
 
+#[doc(hidden)]
 impl DataPlane {
     /// The files of the open replicas in `pool`.
-    #[doc(hidden)]
     pub fn open_files(&self, pool: &str) -> Vec<(ReplicaId, Arc<FilePair>)> {
         let mut all = self.opened.lock().expect("not poisoned");
         all.retain(|_, (_, files)| files.is_open());
@@ -45,7 +45,6 @@ impl DataPlane {
             .collect()
     }
 
-    #[doc(hidden)]
     pub fn directory(&self, pool: &str) -> Option<&Arc<DirectoryPool>> {
         match &self.pool(pool).ok()?.backend {
             Backend::Directory(pool) => Some(pool),
@@ -58,7 +57,6 @@ impl DataPlane {
     ///
     /// # Errors
     /// If displaced files cannot be put back. The replica then continues on its open files.
-    #[doc(hidden)]
     pub async fn rescue_replica(
         &self,
         spec: &ReplicaSpec,
@@ -156,7 +154,6 @@ impl DataPlane {
 
     /// Like [`stop_and_wait`](Self::stop_and_wait), but then puts displaced files back, because a deleted file ends with
     /// the process. `stop_tasks` stops whatever else may be rescuing them.
-    #[doc(hidden)]
     pub fn stop_and_restore(&self, stop_tasks: impl FnOnce()) {
         let pools = self
             .pools

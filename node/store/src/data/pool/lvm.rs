@@ -150,12 +150,6 @@ impl LvmPool {
         &self.settings
     }
 
-    /// Changes after every round of maintenance.
-    #[doc(hidden)]
-    pub fn rounds(&self) -> watch::Receiver<Progress> {
-        self.progress.subscribe()
-    }
-
     pub(super) async fn files(
         self: &Arc<Self>,
         spec: &ReplicaSpec,
@@ -332,145 +326,6 @@ impl LvmPool {
         Ok(())
     }
 
-    /// The first half of a round of maintenance: takes a report, and returns the replicas that must be closed because
-    /// their volume was shrunk or cannot be read, each with the reason.
-    #[doc(hidden)]
-    pub async fn inspect(&self, placed: &[Placed]) -> BTreeMap<ReplicaId, String> {
-        let _turn = self.turn.lock().await;
-        self.refresh().await;
-        let Ok(report) = self.last_good_report() else {
-            return BTreeMap::new();
-        };
-        let facts = self.facts(&report, placed);
-        let active = facts.replica_volumes().filter(|(_, volume)| volume.active);
-        let devices = active
-            .map(|(placed, volume)| (placed.replica, report.device_path(&volume.name)))
-            .collect();
-        let unreadable = self.probe(devices).await;
-        let reason = |placed: &Placed| match facts.locate(placed) {
-            Err(shrunk @ Obstacle::Shrunk { .. }) => Some(shrunk.to_string()),
-            _ => unreadable
-                .contains(&placed.replica)
-                .then(|| "its logical volume cannot be read".to_owned()),
-        };
-        facts
-            .replica_volumes()
-            .filter_map(|(placed, _)| Some((placed.replica, reason(placed)?)))
-            .collect()
-    }
-
-    /// Claims the group or thin pool for this node, unless another node has. `view` must be confirmed.
-    #[doc(hidden)]
-    pub async fn claim(&self, view: &ClusterView) {
-        let _turn = self.turn.lock().await;
-        let decide = || {
-            self.latest_report()
-                .map(|report| lvm_claim::decide(&self.settings, &report, view))
-        };
-        if let Ok(Claim::Take { remove, add }) = decide() {
-            match self.lvm.change_group_tags(&remove, &[add]).await {
-                // Another node may have claimed it at the same moment.
-                Ok(()) => self.refresh().await,
-                Err(error) => {
-                    tracing::warn!(pool = %self.settings.name, %error, "cannot claim the pool")
-                }
-            }
-        }
-        let Ok(claim) = decide() else { return };
-        self.state().rival_claim = if let Claim::Refused(why) = claim {
-            Some(why)
-        } else {
-            None
-        };
-    }
-
-    /// The second half: runs the commands that the report calls for. `closed` is the result of the first half.
-    #[doc(hidden)]
-    pub async fn repair(&self, placed: &[Placed], closed: &BTreeSet<ReplicaId>, confirmed: bool) {
-        let _turn = self.turn.lock().await;
-        let may_number = confirmed && self.state().holds.is_empty();
-        let steps = self
-            .latest_report()
-            .map(|report| self.facts(&report, placed).maintenance(closed, may_number));
-        let steps = steps.unwrap_or_default();
-        let mut failures = Vec::new();
-        for step in &steps {
-            match self.lvm.apply(step).await {
-                Ok(()) => {
-                    tracing::info!(pool = %self.settings.name, lvm = %self.settings.target, "{step}")
-                }
-                Err(error) => {
-                    if !self.state().failures.contains(&error) {
-                        tracing::error!(pool = %self.settings.name, %error, "LVM maintenance failed");
-                    }
-                    failures.push(error);
-                }
-            }
-        }
-        if !steps.is_empty() {
-            self.refresh().await;
-        }
-        self.state().failures = failures;
-        self.progress.send_replace(if confirmed {
-            Progress::Numbered
-        } else {
-            Progress::Activated
-        });
-    }
-
-    /// Describes the pool from the latest report, without running a command.
-    #[doc(hidden)]
-    pub async fn describe(&self, placed: impl FnOnce() -> Vec<Placed>) -> Vec<PoolReport> {
-        let ready = self.await_progress(Progress::Numbered).await;
-        let mut pools = match ready.and_then(|()| self.latest_report()) {
-            Ok(report) => self.facts(&report, &placed()).pools(),
-            Err(problem) => {
-                return vec![PoolReport::unusable(
-                    &self.settings.name,
-                    &self.settings.target,
-                    problem,
-                )];
-            }
-        };
-        let state = self.state();
-        let group = self.settings.target.group();
-        let recreated = state
-            .recreated
-            .iter()
-            .filter(|(_, at)| at.elapsed() < RECREATED_NOTE);
-        for pool in pools.iter_mut() {
-            pool.detail.closed |= state.rival_claim.is_some();
-        }
-        let first = &mut pools[0].detail;
-        let failures = state
-            .failures
-            .iter()
-            .map(|error| Reason::new(ReasonCode::PoolUnusable, error.to_string()));
-        for problem in state.rival_claim.clone().into_iter().chain(failures) {
-            first.add_problem(problem);
-        }
-        for (name, _) in recreated {
-            first.add_note(Reason::new(
-                ReasonCode::PoolTampered,
-                format!("{group}/{name} was gone and has been recreated"),
-            ));
-        }
-        pools
-    }
-
-    /// The space that each replica occupies, according to the last report.
-    #[doc(hidden)]
-    pub fn used_bytes(&self) -> Vec<(ReplicaId, u64)> {
-        let volumes = self
-            .latest_report()
-            .map(|report| report.volumes)
-            .unwrap_or_default();
-        volumes
-            .into_iter()
-            .filter_map(|volume| Some((volume.replica?.1, volume.used_bytes)))
-            .collect()
-    }
-
     async fn await_progress(&self, wanted: Progress) -> Result<(), LvmProblem> {
         let mut rounds = self.rounds();
         let reached = tokio::time::timeout(
@@ -557,5 +412,147 @@ impl LvmPool {
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect("not poisoned")
+    }
+}
+
+#[doc(hidden)]
+impl LvmPool {
+    /// Changes after every round of maintenance.
+    pub fn rounds(&self) -> watch::Receiver<Progress> {
+        self.progress.subscribe()
+    }
+
+    /// The first half of a round of maintenance: takes a report, and returns the replicas that must be closed because
+    /// their volume was shrunk or cannot be read, each with the reason.
+    pub async fn inspect(&self, placed: &[Placed]) -> BTreeMap<ReplicaId, String> {
+        let _turn = self.turn.lock().await;
+        self.refresh().await;
+        let Ok(report) = self.last_good_report() else {
+            return BTreeMap::new();
+        };
+        let facts = self.facts(&report, placed);
+        let active = facts.replica_volumes().filter(|(_, volume)| volume.active);
+        let devices = active
+            .map(|(placed, volume)| (placed.replica, report.device_path(&volume.name)))
+            .collect();
+        let unreadable = self.probe(devices).await;
+        let reason = |placed: &Placed| match facts.locate(placed) {
+            Err(shrunk @ Obstacle::Shrunk { .. }) => Some(shrunk.to_string()),
+            _ => unreadable
+                .contains(&placed.replica)
+                .then(|| "its logical volume cannot be read".to_owned()),
+        };
+        facts
+            .replica_volumes()
+            .filter_map(|(placed, _)| Some((placed.replica, reason(placed)?)))
+            .collect()
+    }
+
+    /// Claims the group or thin pool for this node, unless another node has. `view` must be confirmed.
+    pub async fn claim(&self, view: &ClusterView) {
+        let _turn = self.turn.lock().await;
+        let decide = || {
+            self.latest_report()
+                .map(|report| lvm_claim::decide(&self.settings, &report, view))
+        };
+        if let Ok(Claim::Take { remove, add }) = decide() {
+            match self.lvm.change_group_tags(&remove, &[add]).await {
+                // Another node may have claimed it at the same moment.
+                Ok(()) => self.refresh().await,
+                Err(error) => {
+                    tracing::warn!(pool = %self.settings.name, %error, "cannot claim the pool")
+                }
+            }
+        }
+        let Ok(claim) = decide() else { return };
+        self.state().rival_claim = if let Claim::Refused(why) = claim {
+            Some(why)
+        } else {
+            None
+        };
+    }
+
+    /// The second half: runs the commands that the report calls for. `closed` is the result of the first half.
+    pub async fn repair(&self, placed: &[Placed], closed: &BTreeSet<ReplicaId>, confirmed: bool) {
+        let _turn = self.turn.lock().await;
+        let may_number = confirmed && self.state().holds.is_empty();
+        let steps = self
+            .latest_report()
+            .map(|report| self.facts(&report, placed).maintenance(closed, may_number));
+        let steps = steps.unwrap_or_default();
+        let mut failures = Vec::new();
+        for step in &steps {
+            match self.lvm.apply(step).await {
+                Ok(()) => {
+                    tracing::info!(pool = %self.settings.name, lvm = %self.settings.target, "{step}")
+                }
+                Err(error) => {
+                    if !self.state().failures.contains(&error) {
+                        tracing::error!(pool = %self.settings.name, %error, "LVM maintenance failed");
+                    }
+                    failures.push(error);
+                }
+            }
+        }
+        if !steps.is_empty() {
+            self.refresh().await;
+        }
+        self.state().failures = failures;
+        self.progress.send_replace(if confirmed {
+            Progress::Numbered
+        } else {
+            Progress::Activated
+        });
+    }
+
+    /// Describes the pool from the latest report, without running a command.
+    pub async fn describe(&self, placed: impl FnOnce() -> Vec<Placed>) -> Vec<PoolReport> {
+        let ready = self.await_progress(Progress::Numbered).await;
+        let mut pools = match ready.and_then(|()| self.latest_report()) {
+            Ok(report) => self.facts(&report, &placed()).pools(),
+            Err(problem) => {
+                return vec![PoolReport::unusable(
+                    &self.settings.name,
+                    &self.settings.target,
+                    problem,
+                )];
+            }
+        };
+        let state = self.state();
+        let group = self.settings.target.group();
+        let recreated = state
+            .recreated
+            .iter()
+            .filter(|(_, at)| at.elapsed() < RECREATED_NOTE);
+        for pool in pools.iter_mut() {
+            pool.detail.closed |= state.rival_claim.is_some();
+        }
+        let first = &mut pools[0].detail;
+        let failures = state
+            .failures
+            .iter()
+            .map(|error| Reason::new(ReasonCode::PoolUnusable, error.to_string()));
+        for problem in state.rival_claim.clone().into_iter().chain(failures) {
+            first.add_problem(problem);
+        }
+        for (name, _) in recreated {
+            first.add_note(Reason::new(
+                ReasonCode::PoolTampered,
+                format!("{group}/{name} was gone and has been recreated"),
+            ));
+        }
+        pools
+    }
+
+    /// The space that each replica occupies, according to the last report.
+    pub fn used_bytes(&self) -> Vec<(ReplicaId, u64)> {
+        let volumes = self
+            .latest_report()
+            .map(|report| report.volumes)
+            .unwrap_or_default();
+        volumes
+            .into_iter()
+            .filter_map(|volume| Some((volume.replica?.1, volume.used_bytes)))
+            .collect()
     }
 }

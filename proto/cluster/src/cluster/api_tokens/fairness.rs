@@ -10,7 +10,6 @@ use crate::cluster::ClusterView;
 ///
 /// The slots of the other provisioner that holds the most do not count, because a provisioner can hold them for as long as it
 /// likes. At most twice `limit` are therefore in use.
-#[doc(hidden)]
 pub fn has_free_slot(holders: &[Option<&str>], owner: Option<&str>, limit: usize) -> bool {
     let rivals = holders
         .iter()

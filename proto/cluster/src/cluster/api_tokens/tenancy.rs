@@ -115,7 +115,6 @@ pub fn first_area_charge<'a>(pools: impl IntoIterator<Item = &'a Pool>) -> u64 {
 }
 
 /// Changes a volume as a snapshot or a rollback does, as far as its charge is concerned.
-#[doc(hidden)]
 pub fn add_layer(volume: &mut VolumeInfo) {
     volume.snapshots.layers += 1;
     volume.snapshots.catalogue = volume.snapshots.catalogue.saturating_add(2);
