@@ -140,6 +140,9 @@ mutants! {
     OutdatedMapPageLoaded: "R10", "replica/map", "a map page is used although the process has written a newer one";
     BadMapUntold: "R10", "replica/flush", "a damaged map page is not reported to the gateway";
     FirstBadCopyIsAll: "R10", "mirror/foreground/read", "a block that is bad on one member counts as bad on all";
+    IntentNotAwaited: "R10", "replica/log/writer", "layout 7 overwrites blocks before a durable record names them (W2)";
+    AppliedBeforeSync: "R10", "replica/log/writer", "layout 7 writes logged blocks in place before their record is durable (W3)";
+    PageVersionIgnored: "R10", "replica/map", "layout 7 accepts a map page that is older than its stored version (W7)";
     LogNeverCut: "R11", "raft/core", "the raft log is never compacted";
     EarlyPayloadsUnbounded: "R11", "data/matcher", "payloads wait for their headers without a limit";
     LostRelayUnnoticed: "R12", "mirror/replicas/relayed", "the gateway never supplies a payload that a relay has lost";

@@ -43,6 +43,7 @@ checkers! {
     InventedData: "R10: a read returns only data that was written, and no other data gets a checksum";
     Medium: "R10: a block fails to read, or is marked bad, only if it may be lost on every in-sync replica";
     Allocated: "R10: a block that is allocated on the medium has its data there";
+    NamedFirst: "W2: in layout 7, a durable record names a block before it is overwritten";
     OldContents: "R10: a disk's earlier contents, and its contents after a discard, never count as data";
     Bounds: "R11: requests, copies, connections, messages and logs are bounded";
     Waits: "R12: no request waits forever once all faults have healed";

@@ -286,6 +286,22 @@ impl World {
         self.reconnect(Party::Gateway(0), Party::Node(1));
     }
 
+    /// A disk loses the write of a map page. Its node restarts as the only in-sync replica, so no other replica can tell.
+    pub fn restart_alone_with_an_outdated_map_page(&mut self) {
+        self.lose_a_map_write();
+        self.kill_node(1, false);
+        self.kill_node(2, false);
+        self.until("only node 0 is left", |w| w.in_sync() == [0]);
+        // The replica cannot tell which of the page's blocks were written.
+        self.model
+            .mark_damaged(&self.replicas, self.replicas_of(0)[0], 0..MAP_BLOCKS);
+        self.boot_node_0_first([Stop::Reboot; 3], GatewayFate::IsKilled);
+        self.read(1, 0, DAMAGED, 4);
+        self.run_for(5 * SECOND);
+        self.start_nodes_1_and_2();
+        self.await_replies();
+    }
+
     /// A disk loses the write of a map page, which the process later reads again as the only in-sync replica. It needs a volume
     /// with three map pages.
     pub fn reload_an_outdated_map_page(&mut self) {

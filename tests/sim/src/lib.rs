@@ -48,6 +48,7 @@ mod event;
 mod faults;
 mod features;
 mod gateway;
+mod layout_7;
 mod limits;
 mod liveness;
 mod model;

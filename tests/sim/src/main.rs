@@ -10,7 +10,7 @@ use std::time::Instant;
 use sim::{Counters, Coverage, Feature, Outcome, Setup, run_seed};
 
 const USAGE: &str = "usage: sim [--seeds N] [--from SEED] [--ops K] [--threads T] [--with FEATURE]... \
-                     [--fixed] [--coverage] [--replay SEED [--trace]] [--mutants | --mutant NAME [--replay SEED [--healthy]]]";
+                     [--fixed] [--layout-7] [--coverage] [--replay SEED [--trace]] [--mutants | --mutant NAME [--replay SEED [--healthy]]]";
 #[cfg(not(feature = "mutants"))]
 const NO_MUTANTS: &str = "no faults are planted in this program; build and run one that has them:\n  \
                           cargo run --release -p sim --features mutants -- --mutants";
@@ -26,6 +26,8 @@ struct Args {
     required: Vec<Feature>,
     /// The seeds draw only what the tests' fixed seeds draw.
     fixed: bool,
+    /// Some nodes convert their replicas to layout 7.
+    layout_7: bool,
     /// List every pair of features and faults with its number of runs.
     coverage: bool,
     mutants: bool,
@@ -50,6 +52,7 @@ fn parse() -> Result<Args, String> {
         trace: false,
         required: Vec::new(),
         fixed: false,
+        layout_7: false,
         coverage: false,
         mutants: false,
         mutant,
@@ -83,6 +86,7 @@ fn parse() -> Result<Args, String> {
             "--threads" => args.threads = (number()? as usize).max(1),
             "--replay" => args.replay = Some(number()?),
             "--fixed" => args.fixed = true,
+            "--layout-7" => args.layout_7 = true,
             "--coverage" => args.coverage = true,
             "--trace" => args.trace = true,
             "--mutants" => args.mutants = true,
@@ -241,10 +245,13 @@ fn run_all(args: &Args, seeds: Range<u64>, mut tell: impl FnMut(u64, Ran)) {
                     } else {
                         Setup::drawn
                     };
-                    let setup = Setup {
+                    let mut setup = Setup {
                         trace: args.trace,
                         ..draw(seed, args.ops, &args.required)
                     };
+                    if args.layout_7 {
+                        setup = setup.with_layout_7();
+                    }
                     if seeds.end - seeds.start == 1 {
                         println!("{setup:?}");
                     }

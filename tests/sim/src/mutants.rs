@@ -325,6 +325,12 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::OutdatedMapPageLoaded => {
             plan(&[Register]).scripted(World::reload_an_outdated_map_page)
         }
+        Mutant::IntentNotAwaited | Mutant::AppliedBeforeSync => {
+            plan(&[NamedFirst]).scripted(World::overwrite_flushed_blocks)
+        }
+        Mutant::PageVersionIgnored => {
+            plan(&[Register]).scripted(World::restart_alone_with_an_outdated_map_page)
+        }
         Mutant::BadMapUntold => plan(&[DirtyLeft]).scripted(World::write_under_bad_map_page),
         Mutant::FirstBadCopyIsAll => plan(&[Medium]).wants(&[BitFlips]),
         Mutant::TimeoutBeforeSupply => plan(&[Quiet]).scripted(World::relay_through_a_hung_node),
@@ -521,6 +527,12 @@ pub fn setup_for(mutant: Mutant, seed: u64, ops: u64) -> Setup {
         Mutant::JoinSkipsUnrecorded | Mutant::TakeOverSkipsUnrecorded
     );
     setup.write_cache &= mutant != Mutant::WitnessNotAwaited;
+    if matches!(
+        mutant,
+        Mutant::IntentNotAwaited | Mutant::AppliedBeforeSync | Mutant::PageVersionIgnored
+    ) {
+        setup = setup.with_only_layout_7();
+    }
     if mutant == Mutant::HoleUnconfirmed {
         setup.layout_4_nodes = 0b111;
     }

@@ -29,6 +29,9 @@ pub struct Tuning {
     pub extent_nodes: u64,
     /// Sessions skip the unchanged parts of even small extents. A damaged map page there would then wait for a scrub.
     pub skips_extents: bool,
+    /// One bit per node: it converts its replicas to layout 7, from this time in microseconds.
+    pub layout_7_nodes: u64,
+    pub layout_7_from: u64,
 }
 
 impl Tuning {
@@ -52,6 +55,8 @@ impl Setup {
             skips_flushes: rng.chance(700),
             old_gateway: None,
             skips_extents: false,
+            layout_7_nodes: 0,
+            layout_7_from: 0,
             extent_nodes: rng.pick(&[0, 0b0101, u64::MAX, u64::MAX]),
         };
         let relay = match self.relay {

@@ -206,6 +206,7 @@ mod tests {
             rebuilt: false,
             format: Format::V3,
             history: None,
+            torn: None,
         };
         let label = Label {
             superblock,

@@ -6,11 +6,13 @@
 //! - `metadata`: the requests that concern only the dirty bitmap and the superblock;
 //! - `completions`: the ends of disk operations, copies and passes;
 //! - `fencing`: begins and ends attaches;
+//! - `logging`: runs the write log;
 //! - `resize`: grows the replica.
 
 mod completions;
 mod dispatch;
 mod fencing;
+mod logging;
 mod metadata;
 mod resize;
 
@@ -31,6 +33,7 @@ use super::history::{AreaLimits, History, HistoryStatus, PoolShare, Task, step_b
 use super::interface::{AttachEnd, Config, Create, FaultReason, FileLengths, Input, OpId, Output};
 use super::journal::Journal;
 use super::layout::Layout;
+use super::log::Log;
 use super::map::MapCache;
 use super::open::{Opener, Opening};
 use super::ops::{Body, FoldOp, Next, RecomputeOp, RelocateOp, Repairs};
@@ -38,7 +41,6 @@ use super::phase::Phase;
 use super::requests::{Op, OpState, Origin, Owner, Requests};
 use super::superblock::Superblock;
 use super::unflushed::{ChecksumMemory, Unflushed};
-use super::write_log::WriteLog;
 
 /// Background work yields to requests for this long after one.
 const BUSY_MS: u64 = 100;
@@ -64,7 +66,7 @@ pub struct ReplicaCore {
     flush: Flusher,
     journal: Journal,
     unflushed: Unflushed,
-    log: WriteLog,
+    log: Log,
     history: History,
     readers_requests: usize,
     repairs: Repairs,
@@ -121,6 +123,7 @@ impl ReplicaCore {
             rebuilt: false,
             format,
             history: None,
+            torn: None,
         };
         let mut dirty = DirtyLog::new(&layout);
         if !format.has_old_contents() {
@@ -149,7 +152,7 @@ impl ReplicaCore {
             flush: Flusher::default(),
             journal: Journal::default(),
             unflushed: Unflushed::default(),
-            log: WriteLog::default(),
+            log: Log::default(),
             history: History::default(),
             readers_requests: 0,
             repairs: Repairs::default(),
@@ -194,7 +197,7 @@ impl ReplicaCore {
 
     /// Uses only this many pages of the write log, so that a test reaches its end sooner. Call it before the first request.
     pub fn set_log_pages(&mut self, pages: u64) {
-        self.log.set_pages(pages);
+        self.log.old().set_pages(pages);
     }
 
     /// Keeps hashed data after copies of as few as this many blocks, so that a test with small writes uses such data.
@@ -291,30 +294,14 @@ impl ReplicaCore {
             {
                 return;
             }
-            let must_empty = self.attaches.is_pending() || self.growth.is_some();
-            let Self {
-                now,
-                attaches,
-                changes,
-                flush,
-                requests,
-                disk,
-                log,
-                ..
-            } = self;
-            if let Err(reason) = log.advance(
-                *now,
-                attaches.held(),
-                must_empty,
-                changes,
-                flush,
-                requests,
-                disk,
-                out,
-            ) {
+            if let Err(reason) = self.advance_log(out) {
                 return self.fault(reason, out);
             }
+            let was_adopting = self.unflushed.is_adopting();
             self.adopt_checksums(out);
+            if was_adopting && !self.unflushed.is_adopting() && self.log.has_laps() {
+                continue;
+            }
             // The log's writes should join the passes below.
             if self.requests.has_ready() {
                 continue;
@@ -324,6 +311,9 @@ impl ReplicaCore {
             if self.config.journals() {
                 self.journal
                     .start_write(&self.config, &mut self.flush, &mut self.disk, out);
+            }
+            if self.flush.can_start(&self.map) {
+                self.log.begin_pass();
             }
             let Self {
                 flush,
@@ -336,6 +326,8 @@ impl ReplicaCore {
                 ..
             } = self;
             let pass = flush.start_pass(map, journal, unflushed, history, dirty, disk, out);
+            // A pass without disk operations may have let the log of layout 7 go on.
+            let may_log = pass.is_some() && self.log.has_laps();
             self.flushed(pass, out);
             let may_sweep = self.advance_history(out);
             if self.is_ending {
@@ -350,6 +342,7 @@ impl ReplicaCore {
             self.finish_detach(out);
             if !self.requests.has_ready()
                 && !may_sweep
+                && !may_log
                 && !self.dirty.can_start()
                 && !self.flush.can_start(&self.map)
                 && !self.continue_growth(out)
@@ -587,6 +580,13 @@ impl ReplicaCore {
     /// checksums as a power cut does.
     pub fn set_checksum_memory(&mut self, memory: ChecksumMemory) {
         self.unflushed.set_memory(memory);
+    }
+
+    /// Converts a replica with a write log to layout 7 while it serves, unless it has that layout. [`Self::layout_version`] tells when that has happened.
+    pub fn convert_to_layout_7(&mut self) {
+        if self.disk.format().has_log() {
+            self.log.want_conversion();
+        }
     }
 
     /// Holds extents of two regions from the first miss on, so that a test with a small replica uses them. Call it before the

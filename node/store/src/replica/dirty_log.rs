@@ -107,6 +107,10 @@ pub(super) enum Waiter {
     Stream,
     /// An update of the history.
     History,
+    /// The conversion to layout 7, for its commit point.
+    Conversion,
+    /// The replay of layout 7, whose intents stay until the superblock names their blocks (W5).
+    Torn,
     /// Nothing waits, but the pass must run.
     Background,
 }
@@ -437,6 +441,13 @@ impl DirtyLog {
     /// Queues a write of both superblock copies.
     pub(super) fn store_superblock(&mut self, waiter: Waiter) {
         self.queued.superblock_waiters.push(waiter);
+    }
+
+    /// Whether `waiter` still waits for a superblock.
+    pub(super) fn awaits(&self, waiter: Waiter) -> bool {
+        let is_running = |pass: &Pass| pass.superblock_waiters.contains(&waiter);
+        self.queued.superblock_waiters.contains(&waiter)
+            || self.running.as_ref().is_some_and(is_running)
     }
 
     /// Queues superblocks that record a clean stop, once. The replica must not change a block afterwards.

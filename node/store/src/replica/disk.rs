@@ -43,6 +43,12 @@ pub(super) enum Io {
     Journal,
     LogFill,
     LogCommit,
+    LapWrite,
+    LapSync,
+    LapFloor,
+    PageVersions,
+    ConversionFill,
+    ConversionSync,
     History(HistoryIo),
 }
 

@@ -50,6 +50,8 @@ pub(super) struct Flusher {
     data_written: bool,
     /// Map pages have been written since the meta file was last synced.
     meta_written: bool,
+    /// A change has bypassed the log of layout 7 since the last pass began.
+    has_unlogged: bool,
 }
 
 impl Default for Flusher {
@@ -65,6 +67,7 @@ impl Default for Flusher {
             running: None,
             data_written: true,
             meta_written: true,
+            has_unlogged: true,
         }
     }
 }
@@ -81,6 +84,8 @@ struct FlushPass {
     data_first: bool,
     /// The pass covers released blocks, which older journal records may name.
     released: bool,
+    /// The pass covers a change that has bypassed the log of layout 7.
+    has_unlogged: bool,
     /// Writes of map pages in flight.
     writing: u32,
     /// The data sync is needed, and has not been submitted.
@@ -145,7 +150,7 @@ impl Flusher {
     /// Whether a pass is due and nothing holds it back. It waits for write-backs, or a page could have two concurrent writes.
     /// No new write-back starts while a pass is due.
     pub(super) fn can_start(&self, map: &MapCache) -> bool {
-        self.running.is_none() && self.is_due() && !map.is_writing_back()
+        self.running.is_none() && self.is_due() && map.may_flush()
     }
 
     /// Adds a flush request to the next pass.
@@ -153,6 +158,21 @@ impl Flusher {
         self.next = self.next.max(flush);
         self.pending.push(id);
     }
+    /// Only a pass can make the change that a request is making durable.
+    pub(super) fn note_unlogged(&mut self) {
+        self.has_unlogged = true;
+    }
+
+    /// Completes a flush of layout 7 if the log alone has every change that is not durable in place. The log must be durable.
+    pub(super) fn complete_without_pass(&mut self, flush: FlushNo) -> bool {
+        if self.has_unlogged || self.running.as_ref().is_some_and(|pass| pass.has_unlogged) {
+            return false;
+        }
+        self.begun = self.begun.max(flush);
+        self.completed = self.completed.max(flush);
+        true
+    }
+
     /// Resets the flush numbers for a new attach.
     pub(super) fn restart(&mut self) {
         assert!(
@@ -205,6 +225,7 @@ impl Flusher {
             held: held.into(),
             data_first,
             released: std::mem::take(&mut self.released),
+            has_unlogged: std::mem::take(&mut self.has_unlogged),
             writing: 0,
             data_waits: unsynced,
             data_synced: !unsynced,

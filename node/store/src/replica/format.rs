@@ -25,6 +25,8 @@ const SECTOR_HEADER: usize = 8;
 const SECTORS: usize = PAGE as usize / SECTOR;
 /// Offset of the third state bit of each block in a layout 4 map page.
 const MARKS: usize = 272;
+/// Offset of the version in a map page. It is 0 unless layout 7 has written the page.
+const MAP_VERSION: usize = 24;
 const MAP_WORDS: usize = MAP_BLOCKS as usize / 64;
 
 const _: () = assert!(SECTORS * (SECTOR - SECTOR_HEADER) == BITMAP_WORDS * 8);
@@ -134,6 +136,19 @@ impl PageCodec {
             );
         }
         (words.len() == BITMAP_WORDS).then_some(words)
+    }
+
+    /// The version of a map page of a container, if its first sector is intact (W7).
+    pub(super) fn map_version(self, page: &[u8], index: u64) -> Option<u32> {
+        let id = ReplicaId(self.format.container_id()?);
+        let version = *page.get(MAP_VERSION..)?.first_chunk()?;
+        layout::is_intact(page, PageKind::Map, index, id).then_some(u32::from_le_bytes(version))
+    }
+
+    /// Gives an encoded map page its version.
+    pub(super) fn set_map_version(page: &mut [u8], version: u32) {
+        page[MAP_VERSION..MAP_VERSION + 4].copy_from_slice(&version.to_le_bytes());
+        layout::sign(page, SECTOR);
     }
 
     /// Appends a map page.

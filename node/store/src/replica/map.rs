@@ -37,6 +37,7 @@ use super::flush::Flusher;
 use super::format::PageCodec;
 use super::interface::{DiskData, DiskIo, FileKind, Notice, Output};
 use super::layout::{MAP_BLOCKS, MAP_REGIONS, MapPage, PAGE, header_checksum};
+use super::page_versions::PageVersions;
 use super::requests::Requests;
 
 /// Pages that stay cached when a replica has been idle for [`IDLE_MS`].
@@ -117,11 +118,15 @@ pub(super) struct MapCache {
     written: Vec<u32>,
     /// The previous process may have lost power while it wrote pages.
     may_be_torn: bool,
+    /// Layout 7 only.
+    versions: Option<PageVersions>,
 }
 
 #[derive(Debug)]
 struct Slot {
     page: u64,
+    /// How often layout 7 has written the page (W7).
+    version: u32,
     state: SlotState,
     /// Requests that wait for this page or, if it is ready, for an adjacent one.
     waiters: Vec<u64>,
@@ -164,6 +169,7 @@ impl MapCache {
             unswept: BitSet::new(pages),
             written: vec![0; pages as usize],
             may_be_torn: false,
+            versions: None,
         }
     }
 
@@ -182,9 +188,17 @@ impl MapCache {
         !self.modified.is_empty()
     }
 
-    /// Whether a page is being written outside a flush.
-    pub(super) fn is_writing_back(&self) -> bool {
-        self.writing_back > 0
+    /// Whether a flush pass may begin. No page is being written outside a flush, and no page would get too far ahead of its stored version (W7).
+    pub(super) fn may_flush(&self) -> bool {
+        self.writing_back == 0 && self.versions.as_ref().is_none_or(PageVersions::has_room)
+    }
+
+    pub(super) fn versions(&mut self) -> Option<&mut PageVersions> {
+        self.versions.as_mut()
+    }
+
+    pub(super) fn set_versions(&mut self, versions: PageVersions) {
+        self.versions = Some(versions);
     }
 
     pub(super) fn grow(&mut self, pages: u64) {
@@ -227,6 +241,7 @@ impl MapCache {
     fn insert(&mut self, page: u64, state: SlotState) {
         let slot = Slot {
             page,
+            version: 0,
             state,
             waiters: Vec::new(),
             pins: 0,
@@ -522,7 +537,8 @@ impl MapCache {
         };
         // If the disk has lost a write of the page, the older version would turn data into holes. It counts as lost (R10).
         let written = self.written[page as usize];
-        let is_outdated = written != 0 && header_checksum(bytes) != Some(written);
+        let is_outdated = !self.load_version(page, bytes, disk.codec())
+            || written != 0 && header_checksum(bytes) != Some(written);
         let bytes = if is_outdated && !mutant::is(Mutant::OutdatedMapPageLoaded) {
             &[]
         } else {
@@ -574,6 +590,25 @@ impl MapCache {
             self.marked(page, dirty, requests, disk, out);
         }
         bad
+    }
+
+    /// Sets the version of a page that has been read. Returns false if the page is older than one that was durable (W7).
+    fn load_version(&mut self, page: u64, bytes: &[u8], codec: &PageCodec) -> bool {
+        let found = codec.map_version(bytes, page);
+        let mut version = found.unwrap_or(0);
+        let mut is_current = true;
+        if let Some(versions) = &mut self.versions {
+            is_current = found.is_none_or(|found| !versions.is_outdated(page, found))
+                || mutant::is(Mutant::PageVersionIgnored);
+            if found.is_none() || !is_current {
+                version = versions.last_known(page);
+            } else if self.written[page as usize] == 0 {
+                // What this process has written may not be durable yet.
+                versions.found(page, version);
+            }
+        }
+        self.slot(page).expect("a loading page has a slot").version = version;
+        is_current
     }
 
     /// Punches the unallocated blocks of suspect regions, once per page after start-up.
@@ -741,7 +776,8 @@ impl MapCache {
                 self.remove(page);
             } else if flush.is_due() {
                 // The flush writes it.
-            } else if slot.allocates {
+            } else if slot.allocates || self.versions.is_some() {
+                // Only a flush makes a page durable, and so can give it a version.
                 flush.want();
             } else {
                 // The page can be evicted once it is written. It may reach the disk before its data, in which case a
@@ -822,7 +858,7 @@ impl MapCache {
         let mut encoded = BytesMut::with_capacity(PAGE as usize);
         let mut any_allocates = false;
         for page in writes.iter().flat_map(|run| run.range()) {
-            let slot = self.slot(page).expect("a modified page is in memory");
+            let slot = &mut self.slots[self.index[&page] as usize];
             assert!(
                 slot.modified && !slot.writing,
                 "map page {page} has two concurrent writes"
@@ -835,6 +871,11 @@ impl MapCache {
             };
             encoded.clear();
             codec.encode_map(&mut encoded, page, map);
+            if let Some(versions) = &mut self.versions {
+                slot.version = PageVersions::after(slot.version);
+                PageCodec::set_map_version(&mut encoded, slot.version);
+                versions.written(page, slot.version);
+            }
             bytes.extend_from_slice(&encoded);
             self.written[page as usize] = header_checksum(&encoded).expect("a page has a header");
             self.modified.remove(&page);

@@ -20,6 +20,8 @@
 //! | `unflushed` | checksums since the last flush, and whether a mismatch is damage (R10) |
 //! | `flush` | making acknowledged writes durable (R9) |
 //! | `write_log`, [`log_record`] | small FUA writes in layout 5 (R9) |
+//! | `log`, `lap_record` | the log of layout 7, which names each block before it is overwritten (W2) |
+//! | `torn`, `page_versions` | what layout 7 knows of torn blocks (W5) and of lost map pages (W7) |
 //! | `growth` | growing under an attach |
 //! | `history` | the catalogue, and the versions that snapshots keep |
 //! | `ops` | one small state machine for each kind of request: reads, writes, zeroing and repair (R7) |
@@ -65,19 +67,29 @@ mod growth;
 pub mod history;
 mod interface;
 mod journal;
+#[doc(hidden)]
+pub mod lap_record;
 pub mod layout;
+mod log;
 pub mod log_record;
 mod map;
 mod open;
 mod ops;
+mod page_versions;
 mod phase;
 mod requests;
 pub mod superblock;
 #[cfg(test)]
 mod tests;
+mod torn;
 mod unflushed;
 mod write_log;
 
+#[doc(hidden)]
+pub use self::{
+    torn::TornBlocks,
+    unflushed::{CHECKSUM_MEMORY_WORDS, ChecksumMemory},
+};
 pub use coordinator::ReplicaCore;
 pub use format::Format;
 pub use interface::{
@@ -87,8 +99,6 @@ pub use interface::{
 };
 pub(crate) use ops::MAX_COPIES_IN_FLIGHT;
 pub use ops::block_hash;
-#[doc(hidden)]
-pub use unflushed::{CHECKSUM_MEMORY_WORDS, ChecksumMemory};
 
 /// A fast hash map for small integer keys. It does not resist chosen keys, and nothing may depend on its order.
 type ById<K, V> = rustc_hash::FxHashMap<K, V>;

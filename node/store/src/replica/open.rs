@@ -36,14 +36,17 @@ use super::interface::{
     Output,
 };
 use super::journal::Journal;
+use super::lap_record::{self, Intent};
 use super::layout::{
     self, BITMAP_BITS, JOURNAL_SLOTS, Layout, MAP_BLOCKS, MAP_REGIONS, PAGE, PageKind,
 };
-use super::log_record::LogReader;
+use super::log::Log;
+use super::log_record::{LOG_PAGES, LogReader};
 use super::map::MapCache;
+use super::page_versions::PageVersions;
 use super::superblock::{BadCopy, Superblock};
+use super::torn::TornBlocks;
 use super::unflushed::Unflushed;
-use super::write_log::WriteLog;
 
 /// Most pages in one disk operation.
 const PIECE_PAGES: u64 = 256;
@@ -73,6 +76,9 @@ pub(super) struct Opening {
     /// The replica is being recreated around its presence bitmap and block map, which have not been read yet.
     keeps_map: bool,
     log: Option<LogReader>,
+    /// The pages of a log of layout 7 that have been read, and then its intents.
+    lap_pages: Vec<Bytes>,
+    intents: Vec<Intent>,
     /// With the results of its reads in flight.
     history: Option<(Loader, Vec<ReadResult>)>,
     report: OpenReport,
@@ -90,7 +96,7 @@ pub(super) struct Opener<'a> {
     pub(super) map: &'a mut MapCache,
     pub(super) journal: &'a mut Journal,
     pub(super) unflushed: &'a mut Unflushed,
-    pub(super) log: &'a mut WriteLog,
+    pub(super) log: &'a mut Log,
     pub(super) history: &'a mut History,
 }
 
@@ -142,6 +148,8 @@ impl Opening {
             new: false,
             keeps_map: false,
             log: None,
+            lap_pages: Vec::new(),
+            intents: Vec::new(),
             history: None,
             report,
             result: None,
@@ -271,6 +279,13 @@ impl Opener<'_> {
             Stage::LostPresence => self.probe_map_pages(result.ok()),
             // The log may hold the only copy of acknowledged writes, so the replica stays closed while it is unreadable (R12).
             Stage::Log => match result {
+                Ok(DiskData::Read(bytes)) if self.superblock.torn.is_some() => {
+                    let bytes = Bytes::from(bytes);
+                    let pages = bytes
+                        .chunks_exact(PAGE as usize)
+                        .map(|page| bytes.slice_ref(page));
+                    self.state.lap_pages.extend(pages);
+                }
                 Ok(DiskData::Read(bytes)) => self
                     .state
                     .log
@@ -629,6 +644,9 @@ impl Opener<'_> {
     fn read_log(&mut self, out: &mut Vec<Output>) {
         let format = self.disk.format();
         let blocks = self.disk.layout().blocks;
+        if self.superblock.torn.is_some() {
+            return self.read_laps(out);
+        }
         if !format.has_log() {
             return self.begin_history(out);
         }
@@ -639,7 +657,9 @@ impl Opener<'_> {
             .unwrap_or_else(|| LogReader::new(format.id(), blocks));
         let Some((offset, len)) = reader.next_read() else {
             let contents = reader.finish();
-            self.log.replay(contents.blocks, self.changes, self.dirty);
+            self.log
+                .old()
+                .replay(contents.blocks, self.changes, self.dirty);
             if contents.has_lost_writes {
                 self.report_loss();
                 self.state.report.lost_log_records = true;
@@ -658,6 +678,43 @@ impl Opener<'_> {
             },
             out,
         );
+    }
+
+    /// Reads the next part of a log of layout 7. After the last part, it takes the records and the page versions.
+    fn read_laps(&mut self, out: &mut Vec<Output>) {
+        let read = self.state.lap_pages.len() as u64;
+        if read < LOG_PAGES {
+            self.state.stage = Stage::Log;
+            self.state.ios = 1;
+            let len = (PIECE_PAGES.min(LOG_PAGES - read) * PAGE) as u32;
+            let io = DiskIo::Read {
+                file: FileKind::Log,
+                offset: read * PAGE,
+                len,
+            };
+            return self.disk.submit(Io::Open(0), io, out);
+        }
+        let pages = std::mem::take(&mut self.state.lap_pages);
+        let page = |at: u64| pages[at as usize].clone();
+        let layout = self.disk.layout();
+        let versions = PageVersions::load(layout, self.disk.codec(), page);
+        // The disk may have lost the write of a presence page (W7).
+        for page in versions.known_pages() {
+            if !self.dirty.has_map_page(page) {
+                self.dirty.mark_present(page);
+            }
+        }
+        self.map.set_versions(versions);
+
+        let mut contents = lap_record::read(self.disk.format().id(), layout, |at| Some(page(at)));
+        self.state.intents = std::mem::take(&mut contents.intents);
+        if contents.has_lost_writes {
+            self.superblock.torn = Some(TornBlocks::everywhere());
+            self.report_loss();
+            self.state.report.lost_log_records = true;
+        }
+        self.log.replay(contents, self.changes, self.dirty);
+        self.begin_history(out);
     }
 
     /// A killed process may have left journal pages of the area only in the page cache, so the area is synced first.
@@ -993,6 +1050,15 @@ impl Opener<'_> {
         );
         if !self.unflushed.is_complete() {
             self.map.expect_torn_pages();
+        }
+        if let Some(torn) = &mut self.superblock.torn {
+            let intents = &self.state.intents;
+            if !intents.is_empty() {
+                torn.add(intents.iter().map(|intent| intent.block));
+                self.dirty.store_superblock(Waiter::Torn);
+            }
+            self.unflushed.inherit_intents(intents);
+            self.unflushed.set_torn(torn.clone());
         }
         if self.state.clean_stop.is_some() {
             // No attach is answered before this pass has removed the record, so no write precedes it.

@@ -120,6 +120,8 @@ pub(super) struct OpState {
     pub(super) changing: Changing,
     /// The request has changed the disk or the block map.
     pub(super) touched: bool,
+    /// A record of layout 7 has its data, so a flush needs no pass for it.
+    pub(super) is_logged: bool,
     /// The map pages that the request pins in the cache.
     pub(super) pinned: Range<u64>,
     /// The request holds a repair slot.
@@ -142,6 +144,7 @@ impl OpState {
             ended: false,
             changing: Changing::Nothing,
             touched: false,
+            is_logged: false,
             pinned: 0..0,
             repairing: false,
             owner: if kind.is_readers() {

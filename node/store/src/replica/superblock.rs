@@ -11,18 +11,24 @@ use uuid::Uuid;
 use super::format::Format;
 use super::interface::ReplicaIds;
 use super::layout::PAGE;
+use super::torn::{self, TornBlocks};
 
 const MAGIC: [u8; 8] = *b"md99repl";
 const FLAG_REBUILT: u32 = 1;
-/// Layout 6 only: the replica was converted from layout 5.
+/// Layouts 6 and 7: the replica was converted from layout 5.
 const FLAG_LOG: u32 = 2;
 /// The last process has stored every checksum before it ended (R10). Releases up to 0.5.0 ignore the flag, and drop it.
 const FLAG_CLEAN_STOP: u32 = 4;
+/// Layout 7 only: the replica has a history.
+const FLAG_HISTORY: u32 = 8;
 const HISTORY_VERSION: u32 = 6;
+const LAPS_VERSION: u32 = 7;
 const MEMBERS: usize = 128;
 const KEPT_EPOCH: usize = MEMBERS + MAX_REPLICAS * 16;
 const FORMAT_ID: usize = KEPT_EPOCH + 8;
 const HISTORY: usize = FORMAT_ID + 16;
+const TORN: usize = 512;
+const _: () = assert!(TORN + torn::MAX_ENCODED_BYTES <= 4092);
 
 /// The decoded contents of a superblock.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,6 +46,9 @@ pub struct Superblock {
     pub format: Format,
     /// Set in layout 6, which is layout 4 or 5 with a catalogue.
     pub history: Option<HistoryMark>,
+    /// Set in layout 7, which is layout 5 or 6 with another write log.
+    #[doc(hidden)]
+    pub torn: Option<TornBlocks>,
 }
 
 /// What a replica in layout 6 must find when it opens.
@@ -71,7 +80,9 @@ pub enum BadCopy {
 impl Superblock {
     /// The layout version.
     pub fn version(&self) -> u32 {
-        if self.history.is_some() {
+        if self.torn.is_some() {
+            LAPS_VERSION
+        } else if self.history.is_some() {
             HISTORY_VERSION
         } else {
             self.format.version()
@@ -93,7 +104,7 @@ impl Superblock {
         u32::from(page[12]) & FLAG_CLEAN_STOP != 0
     }
 
-    fn encode_with(&self, flags: u32) -> Vec<u8> {
+    fn encode_with(&self, mut flags: u32) -> Vec<u8> {
         assert!(
             self.set.members.len() <= MAX_REPLICAS,
             "{} members",
@@ -102,14 +113,16 @@ impl Superblock {
         let mut b = vec![0u8; PAGE as usize];
         b[0..8].copy_from_slice(&MAGIC);
         b[8..12].copy_from_slice(&self.version().to_le_bytes());
-        let log = if self.history.is_some() && self.format.has_log() {
-            FLAG_LOG
-        } else {
-            0
-        };
-        b[12..16].copy_from_slice(
-            &(flags | log | if self.rebuilt { FLAG_REBUILT } else { 0 }).to_le_bytes(),
-        );
+        if self.version() >= HISTORY_VERSION && self.format.has_log() {
+            flags |= FLAG_LOG;
+        }
+        if self.torn.is_some() && self.history.is_some() {
+            flags |= FLAG_HISTORY;
+        }
+        if self.rebuilt {
+            flags |= FLAG_REBUILT;
+        }
+        b[12..16].copy_from_slice(&flags.to_le_bytes());
         b[16..24].copy_from_slice(&self.generation.to_le_bytes());
         b[24..40].copy_from_slice(&self.ids.cluster.to_bytes());
         b[40..56].copy_from_slice(&self.ids.volume.to_bytes());
@@ -139,6 +152,9 @@ impl Superblock {
                     .as_flattened(),
             );
         }
+        if let Some(torn) = &self.torn {
+            torn.encode(&mut b[TORN..]);
+        }
         let crc = crc32fast::hash(&b[..4092]);
         b[4092..].copy_from_slice(&crc.to_le_bytes());
         b
@@ -163,19 +179,27 @@ impl Superblock {
         }
         let [catalogue, watermark, area, sequence, journal] =
             [0, 8, 16, 24, 32].map(|at| u64_at(HISTORY + at));
-        let history = (u32_at(8) == HISTORY_VERSION).then_some(HistoryMark {
+        let stored_version = u32_at(8);
+        let torn = match stored_version {
+            LAPS_VERSION => Some(TornBlocks::decode(&b[TORN..]).ok_or(BadCopy::Damaged)?),
+            _ => None,
+        };
+        let has_history =
+            stored_version == HISTORY_VERSION || torn.is_some() && u32_at(12) & FLAG_HISTORY != 0;
+        let history = has_history.then_some(HistoryMark {
             catalogue,
             watermark,
             area,
             sequence,
             journal,
         });
-        let version = history.map_or(
-            u32_at(8),
-            |_| if u32_at(12) & FLAG_LOG == 0 { 4 } else { 5 },
-        );
+        let version = match stored_version {
+            HISTORY_VERSION if u32_at(12) & FLAG_LOG == 0 => 4,
+            HISTORY_VERSION | LAPS_VERSION => 5,
+            other => other,
+        };
         let format = Format::from_stored(version, Uuid::from_bytes(id_at(FORMAT_ID)));
-        let format = format.ok_or(BadCopy::Layout(u32_at(8)))?;
+        let format = format.ok_or(BadCopy::Layout(stored_version))?;
         let members = usize::from(b[120]);
         let generation = u64_at(16);
         // A real generation never gets this high, and incrementing it must not overflow.
@@ -203,6 +227,7 @@ impl Superblock {
             rebuilt: u32_at(12) & FLAG_REBUILT != 0,
             format,
             history,
+            torn,
         })
     }
 }

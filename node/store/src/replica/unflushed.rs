@@ -10,6 +10,8 @@
 //! | was killed | complete after the adoption, if they were complete before and the list has not overflowed |
 //! | lost power, or faulted | may lag in suspect regions, until those are reconciled or a gateway has replayed its writes |
 //!
+//! In layout 7, a power cut lets only the checksums of the `torn` blocks lag.
+//!
 //! The list is a ring of 32-bit words after a header. Like the journal, it counts only within one page-cache generation.
 //!
 //! ```text
@@ -26,7 +28,10 @@ use std::sync::atomic::Ordering::{Relaxed, Release, SeqCst};
 use proto_base::id::Generation;
 use proto_base::limits::REGION_BLOCKS;
 use proto_base::mutant::{self, Mutant};
-use proto_frame::frame::zero_block_sum;
+use proto_frame::frame::{KnownSum, zero_block_sum};
+
+use super::lap_record::Intent;
+use super::torn::TornBlocks;
 
 /// Memory that keeps its contents when the process is killed. It has [`CHECKSUM_MEMORY_WORDS`] words, which begin as zeroes.
 pub type ChecksumMemory = Arc<dyn AsRef<[AtomicU32]> + Send + Sync>;
@@ -72,8 +77,14 @@ pub(super) struct Expected {
 }
 
 impl Expected {
-    pub(super) fn contains(&self, checksum: u32) -> bool {
-        self.answered == Some(checksum) || self.unanswered.contains(&checksum)
+    /// Whether a block may get this checksum. If the map has that of an unanswered write, that write has ended, and no older data counts.
+    pub(super) fn allows(&self, checksum: u32, stored: KnownSum) -> bool {
+        let last = |wanted| {
+            self.unanswered
+                .iter()
+                .rposition(|it| KnownSum::Is(*it) == wanted)
+        };
+        self.answered == Some(checksum) || last(KnownSum::Is(checksum)) > last(stored)
     }
 }
 
@@ -109,6 +120,10 @@ pub(super) struct Unflushed {
     inherited: Inherited,
     /// By block: the checksum of a failed write, which may still have changed the block.
     failed: BTreeMap<u64, u32>,
+    /// Layout 7 only: the blocks whose checksums may lag (W5).
+    torn: Option<TornBlocks>,
+    /// The writes before this position may have no intent in the log.
+    torn_until: u64,
 }
 
 fn word(memory: &[AtomicU32], position: u64) -> &AtomicU32 {
@@ -219,6 +234,21 @@ impl Unflushed {
         }
         self.note_superblock(superblock);
         self.publish();
+    }
+
+    /// Takes the overwrites that the log of layout 7 names as possibly unfinished (W5). A complete list knows more of them.
+    pub(super) fn inherit_intents(&mut self, intents: &[Intent]) {
+        if self.is_complete {
+            return;
+        }
+        for run in intents.chunk_by(|a, b| a.block + 1 == b.block) {
+            self.inherited.records.push(Record {
+                blocks: run[0].block..run[0].block + run.len() as u64,
+                generation: Generation(0),
+                checksums: run.iter().map(|intent| intent.checksum).collect(),
+                is_answered: false,
+            });
+        }
     }
 
     /// Queues the adoption of the inherited checksums in the regions that `needs_adoption` selects. `layer_of` finds the
@@ -409,6 +439,24 @@ impl Unflushed {
         }
     }
 
+    /// From now on, only the checksums of these blocks may lag.
+    pub(super) fn set_torn(&mut self, torn: TornBlocks) {
+        self.torn = Some(torn);
+        self.torn_until = self.head;
+    }
+
+    /// Returns true once, when the torn blocks have been repaired and their checksums are flushed.
+    pub(super) fn take_repaired_torn(&mut self) -> bool {
+        let is_repaired = self.torn.as_ref().is_some_and(|torn| !torn.is_empty())
+            && self.is_complete
+            && self.tail >= self.torn_until
+            && !self.is_adopting();
+        if is_repaired {
+            self.torn = Some(TornBlocks::default());
+        }
+        is_repaired
+    }
+
     pub(super) fn on_failed_write(&mut self, first: u64, checksums: &[u32]) {
         if self.failed.len() < MAX_FAILED_BLOCKS {
             self.failed.extend((first..).zip(checksums.iter().copied()));
@@ -425,7 +473,9 @@ impl Unflushed {
 
     /// Whether a block whose data has the checksum `actual`, and not the stored one, may hold a write rather than damage.
     pub(super) fn may_lag(&self, block: u64, actual: u32, is_suspect: bool) -> bool {
-        let may_have_lost_checksums = !self.is_complete || mutant::is(Mutant::DamageTakenForLag);
+        let may_be_torn = self.torn.as_ref().is_none_or(|torn| torn.contains(block));
+        let may_have_lost_checksums =
+            !self.is_complete && may_be_torn || mutant::is(Mutant::DamageTakenForLag);
         is_suspect && may_have_lost_checksums || self.failed.get(&block) == Some(&actual)
     }
 }

@@ -37,9 +37,9 @@ use super::ops::{Body, WriteOp, ZEROES};
 use super::requests::{Changing, Op, OpState, Owner, Requests};
 
 /// The largest write that is logged, in blocks. For a larger one, writing the data twice costs more than a flush pass.
-const MAX_WRITE_BLOCKS: u64 = 8;
+pub(super) const MAX_WRITE_BLOCKS: u64 = 8;
 /// The same for a write over logged blocks, which would otherwise need a checkpoint. Database logs rewrite their last block.
-const MAX_REWRITE_BLOCKS: u64 = 64;
+pub(super) const MAX_REWRITE_BLOCKS: u64 = 64;
 /// Pending blocks at which applying starts. The blocks of a batch share the sync of their dirty bits.
 const APPLY_BLOCKS: usize = 32;
 /// Pending blocks at which commits wait (R11).
@@ -47,7 +47,7 @@ const MAX_PENDING_BLOCKS: usize = 128;
 /// Most blocks that are applied at once. Only a replay has more.
 const MAX_BATCH_BLOCKS: usize = MAX_REQUEST_BLOCKS as usize;
 /// A lap ends after this time. It is shorter than the time until the gateway clears a dirty bit, which a replay would set again.
-const MAX_LAP_MS: u64 = 2_000;
+pub(super) const MAX_LAP_MS: u64 = 2_000;
 /// The pause after a failure to fill the log's pages. Writes bypass the log meanwhile.
 const FILL_RETRY_MS: u64 = 60_000;
 
@@ -139,6 +139,19 @@ impl WriteLog {
         self.named.is_empty()
     }
 
+    /// Whether it is empty, and has no write queued or in flight.
+    pub(super) fn is_idle(&self) -> bool {
+        self.is_empty()
+            && self.queue.is_empty()
+            && matches!(self.stage, Stage::Idle)
+            && !matches!(self.space, Space::Filling { .. })
+    }
+
+    /// The most pages that a lap may use.
+    pub(super) fn pages(&self) -> u64 {
+        self.pages
+    }
+
     pub(super) fn set_pages(&mut self, pages: u64) {
         self.pages = pages.clamp(MAX_REWRITE_BLOCKS + 1, LOG_PAGES);
     }
@@ -212,7 +225,7 @@ impl WriteLog {
 }
 
 /// The checksums and data of consecutive blocks.
-fn join(blocks: &[&LoggedBlock]) -> (Vec<u32>, Bytes) {
+pub(super) fn join(blocks: &[&LoggedBlock]) -> (Vec<u32>, Bytes) {
     let checksums = blocks.iter().map(|block| block.sum).collect();
     if let [only] = blocks {
         return (checksums, only.data.clone());
@@ -224,7 +237,7 @@ fn join(blocks: &[&LoggedBlock]) -> (Vec<u32>, Bytes) {
     (checksums, data.freeze())
 }
 
-fn region_of(block: u64) -> u32 {
+pub(super) fn region_of(block: u64) -> u32 {
     (block / REGION_BLOCKS) as u32
 }
 

@@ -21,8 +21,9 @@ use super::file::FileProblem;
 use super::grow3;
 use super::medium::Medium;
 use crate::replica::format::PageCodec;
+use crate::replica::lap_record;
 use crate::replica::layout::{BITMAP_BITS, Layout, MAP_BLOCKS, MapPage, PAGE, PageKind};
-use crate::replica::log_record::{LogReader, LoggedBlock};
+use crate::replica::log_record::{LOG_PAGES, LogReader, LoggedBlock};
 use crate::replica::superblock::Superblock;
 use crate::replica::{FileKind, Format};
 
@@ -129,7 +130,19 @@ impl OfflineReplica {
             layout.presence(0),
             layout.presence_pages,
         );
-        if format.has_log() {
+        if replica.label.superblock.torn.is_some() {
+            let log = replica
+                .read(FileKind::Log, 0, LOG_PAGES * PAGE)
+                .map_err(|source| FileProblem::Io {
+                    path: replica.path.clone(),
+                    source,
+                })?;
+            let log = bytes::Bytes::from(log);
+            let page = |at| Some(log.slice((at * PAGE) as usize..((at + 1) * PAGE) as usize));
+            let contents = lap_record::read(format.id(), &layout, page);
+            replica.logged = contents.blocks;
+            replica.has_lost_writes = contents.has_lost_writes;
+        } else if format.has_log() {
             let read = |offset, len: u32| replica.read(FileKind::Log, offset, len.into());
             let logged = LogReader::new(format.id(), layout.blocks).read_all(read);
             let log = logged.map_err(|source| FileProblem::Io {

@@ -1,6 +1,7 @@
 //! A simulated disk with a page cache. A crash may lose any page or sector of the unsynced writes.
 
 mod area;
+mod laps;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -222,6 +223,7 @@ impl SimFile {
 
     /// Makes the newest versions of these pages durable, and no others.
     fn sync_range(&mut self, pages: std::ops::Range<u64>) {
+        self.changes += 1;
         for at in pages {
             let page = &mut self.pages[at as usize];
             page.durable = page.cached().clone();
@@ -376,6 +378,8 @@ struct InFlight {
     early: Option<Result<DiskData, DiskError>>,
     /// The last write that a sync covers.
     mark: u64,
+    /// The same in the write log.
+    log_mark: u64,
     failing: Option<DiskError>,
 }
 
@@ -402,6 +406,7 @@ pub struct Disk {
     pub was_full: bool,
     /// The blocks that a replay of the durable log would write.
     logged: BTreeMap<u64, LoggedBlock>,
+    laps: laps::Laps,
     pub format: Format,
     /// The first page of the block map.
     map_at: u64,
@@ -469,6 +474,7 @@ impl Disk {
             histories: HistoryCache::default(),
             was_full: false,
             logged: BTreeMap::new(),
+            laps: laps::Laps::default(),
             format: Format::V3,
             map_at: map_at / PAGE,
             in_flight: BTreeMap::new(),
@@ -516,12 +522,14 @@ impl Disk {
 
     /// What a replay of the durable log would write to a block.
     pub fn logged(&self, block: u64) -> Option<&Bytes> {
-        self.logged.get(&block).map(|logged| &logged.data)
+        let logged = self.logged.get(&block).map(|logged| &logged.data);
+        logged.or(self.in_laps(block, true))
     }
 
     /// A block's contents after a replay of the log. With `durable`, the cache is lost first.
     pub fn block(&self, block: u64, durable: bool) -> Option<&Bytes> {
-        self.logged(block)
+        self.in_laps(block, durable)
+            .or(self.logged(block))
             .or(self.data.page(block, durable).as_ref())
     }
 
@@ -550,6 +558,7 @@ impl Disk {
         let Ok(logged) =
             LogReader::new(self.format.id(), self.data.pages.len() as u64).read_all(read);
         self.logged = logged.blocks;
+        self.read_laps();
     }
 
     /// A copy of the durable contents, as a backup would take.
@@ -623,6 +632,7 @@ impl Disk {
     /// Whether written data is not in its place on the medium yet.
     pub fn has_unsynced_data(&self) -> bool {
         !self.logged.is_empty()
+            || self.has_data_in_laps()
             || self
                 .data
                 .unsynced
@@ -745,6 +755,7 @@ impl Disk {
             io,
             early: None,
             mark,
+            log_mark: self.log.seq,
             failing,
         };
         let mut changed = None;
@@ -755,6 +766,7 @@ impl Disk {
             changed = what;
         }
         self.in_flight.insert(op, flight);
+        self.read_laps();
         (micros, changed)
     }
 
@@ -812,6 +824,12 @@ impl Disk {
 
     /// Completes an operation.
     pub fn end(&mut self, op: OpId, rng: &mut Rng) -> (Result<DiskData, DiskError>, Changed) {
+        let ended = self.complete(op, rng);
+        self.read_laps();
+        ended
+    }
+
+    fn complete(&mut self, op: OpId, rng: &mut Rng) -> (Result<DiskData, DiskError>, Changed) {
         let flight = self
             .in_flight
             .remove(&op)
@@ -847,7 +865,7 @@ impl Disk {
             return (result, None);
         }
         if let DiskIo::Sync { file, map } = flight.io {
-            self.sync(file, map, flight.mark, Some(rng));
+            self.sync(file, map, &flight, Some(rng));
             return (Ok(DiskData::None), None);
         }
         self.perform(&flight)
@@ -893,14 +911,15 @@ impl Disk {
                 )
             }
             DiskIo::Sync { file, map } => {
-                self.sync(*file, *map, flight.mark, None);
+                self.sync(*file, *map, flight, None);
                 (DiskData::None, None)
             }
         };
         (Ok(data), changed)
     }
 
-    fn sync(&mut self, file: FileKind, map: bool, mark: u64, rng: Option<&mut Rng>) {
+    fn sync(&mut self, file: FileKind, map: bool, flight: &InFlight, rng: Option<&mut Rng>) {
+        let mark = flight.mark;
         if file == FileKind::Area {
             return self.sync_area(mark, rng);
         }
@@ -911,7 +930,7 @@ impl Disk {
         };
         if file == FileKind::Meta && map && !self.log.unsynced.is_empty() {
             self.log
-                .sync(self.log.seq, u64::MAX, &mut |_, _| SilentFault::None);
+                .sync(flight.log_mark, u64::MAX, &mut |_, _| SilentFault::None);
             self.read_log();
         }
         let (lost, misdirected) = self.betrays;
@@ -992,6 +1011,7 @@ impl Disk {
                 _ => self.perform(&flight).1,
             });
         }
+        self.read_laps();
         changed
     }
 
@@ -1027,6 +1047,7 @@ impl Disk {
         self.log.drop_clean();
         self.catalogue.drop_clean();
         self.area.file.drop_clean();
+        self.read_laps();
     }
 
     /// Loses the page cache, after a power cut or a failed sync.

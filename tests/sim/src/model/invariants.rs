@@ -793,7 +793,11 @@ impl Model {
                         .iter()
                         .all(|r| matches_checksum(r, block) == Some(false))
                 };
-                pair.iter().any(|r| known.damage.is_corrupt(*r, block))
+                // A flush of layout 7 may leave a block only in the log, and a replay makes its region dirty (W3).
+                let is_replayed =
+                    |r: &&Replica| r.disk.may_have_laps() && r.disk.logged(block).is_some();
+                [a, b].iter().any(is_replayed)
+                    || pair.iter().any(|r| known.damage.is_corrupt(*r, block))
                     || pair.iter().any(|r| known.damage.may_lack(*r, block))
                         && (unverified || bad())
             };

@@ -26,7 +26,9 @@ use self::committed::Committed;
 use self::images::Images;
 pub(crate) use self::images::{Content, Image};
 use self::invariants::SetHistory;
-pub(crate) use self::invariants::{Observed, check_drained, check_epoch_stored, check_fenced};
+pub(crate) use self::invariants::{
+    Observed, check_drained, check_epoch_stored, check_fenced, home_versions,
+};
 pub(crate) use self::medium::{HistoryCache, Version};
 pub(crate) use self::volume::Volume;
 use crate::setup::Setup;

@@ -36,6 +36,7 @@ use crate::disk::{Changed, Disk, DiskFaults, HANGS_FOR, LOG_PAGES, PAGE};
 use crate::env::Env;
 use crate::event::Event;
 use crate::gateway::Gateway;
+use crate::layout_7::check_named_before_overwrite;
 use crate::model::{Model, Observed, check_drained, check_epoch_stored, check_fenced};
 use crate::net::{Direction, Party};
 use crate::world::{MS, World, cluster_id};
@@ -333,6 +334,7 @@ impl Replicas {
         self.check_not_growing(env, replica);
         env.log(|| format!("  replica {replica} disk {} {}", op.0, show_io(&io)));
         model.check_dirty_before_version(env, self, replica, &io);
+        check_named_before_overwrite(env, &self.all[replica], &io);
         let r = &mut self.all[replica];
         let faults = &mut nodes[r.node].faults;
         let (micros, changed) = r.disk.begin(op, io, faults, &mut env.rng);
@@ -505,6 +507,7 @@ impl World {
         r.is_open = false;
         self.env
             .log(|| format!("replica {replica} opens, {create:?}"));
+        self.convert_if_due(replica);
         self.replica_outputs(replica, out);
     }
 
@@ -532,6 +535,7 @@ impl World {
             return;
         }
         for replica in self.replicas_of(node) {
+            self.convert_if_due(replica);
             self.replica_step(replica, Input::Tick);
         }
         self.tick_matcher(node);

@@ -70,6 +70,26 @@ fn the_only_replica_fails_a_damaged_block_after_a_restart() {
 }
 
 #[test]
+fn in_layout_7_old_damage_stays_bad_when_the_only_replica_and_the_gateway_lose_power() {
+    for seed in SEEDS {
+        let setup = Setup::quiet(seed).with_only_layout_7();
+        let outcome = scenario(setup, seed, |w| {
+            w.restart_the_only_replica(Stop::PowerCut, GatewayFate::IsKilled)
+        });
+        assert!(outcome.counters.medium > 0, "seed {seed}");
+    }
+}
+
+#[test]
+fn in_layout_7_the_only_replica_notices_a_lost_map_write_after_a_reboot() {
+    for seed in SEEDS {
+        let setup = Setup::quiet(seed).with_only_layout_7();
+        let outcome = scenario(setup, seed, World::restart_alone_with_an_outdated_map_page);
+        assert_eq!(outcome.counters.recomputed_checksums, 0, "seed {seed}");
+    }
+}
+
+#[test]
 fn a_stale_replica_repairs_a_block_that_the_only_member_cannot_verify() {
     for seed in SEEDS {
         let outcome = scenario(Setup::quiet(seed), seed, World::boot_stale_replicas_first);

@@ -117,6 +117,14 @@ fn unchanged_regions_of_held_extents_need_no_comparison_after_power_cuts() {
 }
 
 #[test]
+fn replicas_convert_to_layout_7_and_serve_under_faults() {
+    let total = run((1..=16).collect(), |seed| {
+        Setup::drawn(seed, OPS, &[]).with_layout_7()
+    });
+    assert!(total.joins > 0 && total.snapshots > 0, "{total:?}");
+}
+
+#[test]
 fn replicas_move_under_faults() {
     let total = run((1..=12).collect(), |seed| {
         Setup::mixed(seed, OPS).with_moving_replicas()

@@ -10,6 +10,7 @@ use crate::replica::interface::{
     CopyError, CopyToken, DiskData, DiskError, FaultReason, FileKind, OpId, Output,
 };
 use crate::replica::layout::{BITMAP_BITS, PAGE};
+use crate::replica::log::Log;
 use crate::replica::ops::{Body, Next, SentPiece};
 use crate::replica::phase::Phase;
 use crate::replica::requests::Op;
@@ -48,7 +49,15 @@ impl ReplicaCore {
             }
             (Io::PassSync, Err(_)) => self.fault(FaultReason::Sync(FileKind::Meta), out),
             (Io::FlushSync(file), Err(_)) => self.fault(FaultReason::Sync(file), out),
-            (Io::LogCommit, Err(_)) => self.fault(FaultReason::Sync(FileKind::Log), out),
+            (
+                Io::LogCommit
+                | Io::LapWrite
+                | Io::LapSync
+                | Io::LapFloor
+                | Io::PageVersions
+                | Io::ConversionSync,
+                Err(_),
+            ) => self.fault(FaultReason::Sync(FileKind::Log), out),
             (Io::Open(piece), result) => {
                 self.step_opening(out, |opener, out| opener.disk_done(piece, result, out))
             }
@@ -129,12 +138,23 @@ impl ReplicaCore {
                 }
                 Err(reason) => self.fault(reason, out),
             },
-            (Io::LogFill, result) => log.filled(*now, result.is_err(), disk, out),
+            (Io::LogFill, result) => log.old().filled(*now, result.is_err(), disk, out),
             (Io::LogCommit, Ok(_)) => {
-                for id in log.committed(changes, dirty, requests) {
-                    let op = self.requests.take_completed(id);
-                    self.dispose(op, Next::Done, out);
-                }
+                let writes = log.old().committed(changes, dirty, requests);
+                self.acknowledge_logged(writes, out);
+            }
+            (Io::LapWrite, Ok(_)) => {
+                let writes = self.with_log(out, Log::lap_written);
+                self.acknowledge_logged(writes, out);
+            }
+            (Io::LapSync, Ok(_)) => {
+                let writes = self.with_log(out, Log::lap_synced);
+                self.acknowledge_logged(writes, out);
+            }
+            (Io::LapFloor, Ok(_)) => log.floor_stored(requests, disk, out),
+            (Io::PageVersions, Ok(_)) => map.versions().expect("they are being stored").stored(),
+            (Io::ConversionFill | Io::ConversionSync, result) => {
+                log.conversion_io_done(*now, result.is_err(), disk, out)
             }
         }
     }
@@ -163,6 +183,10 @@ impl ReplicaCore {
         let Some(pass) = pass else { return };
         self.journal.flushed(pass.journal);
         self.unflushed.flushed();
+        self.log.end_pass(self.now);
+        if let Some(versions) = self.map.versions() {
+            versions.flushed();
+        }
         // After a kill, an older journal record would allocate the released blocks again.
         if pass.released && self.config.journals() {
             self.journal.drop_flushed_records();
@@ -230,7 +254,8 @@ impl ReplicaCore {
                     .history
                     .step_done(None)
                     .expect("the step has succeeded"),
-                Waiter::Stream | Waiter::Background => {}
+                Waiter::Conversion => self.end_conversion(),
+                Waiter::Stream | Waiter::Torn | Waiter::Background => {}
                 Waiter::Op(id) => {
                     let Some(op) = self.requests.take(id) else {
                         continue;

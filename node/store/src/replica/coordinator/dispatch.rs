@@ -364,6 +364,9 @@ impl ReplicaCore {
     /// Answers, queues or restarts a request, as its last step has decided.
     pub(super) fn dispose(&mut self, mut op: Op, next: Next, out: &mut Vec<Output>) {
         let OpState { id, kind, .. } = op.state;
+        if op.state.touched && !op.state.is_logged {
+            self.flush.note_unlogged();
+        }
         match next {
             Next::Wait => self.requests.put(op),
             Next::Done => self.finish(op.state, Reply::Done(kind), out),
@@ -423,6 +426,7 @@ impl ReplicaCore {
                 self.readers_requests -= 1;
             }
             Owner::Log => self.log.internal_op_done(
+                op.id,
                 &answer,
                 &mut self.flush,
                 &mut self.requests,
@@ -451,6 +455,7 @@ impl ReplicaCore {
         if let Some(position) = op.listed {
             self.unflushed.end(position, false);
         }
+        self.log.end_intent(op.id);
         self.history.forget(op.id);
         if op.repairing {
             self.repairs.free_slot(&mut self.requests);
@@ -467,8 +472,9 @@ impl ReplicaCore {
             return Next::Done;
         }
         if self.log.may_flush_or_wait(id, flush) {
-            self.flush.request(id, flush);
+            self.begin_flush(id, flush)
+        } else {
+            Next::Wait
         }
-        Next::Wait
     }
 }

@@ -2,6 +2,7 @@
 
 use proto_base::id::{CleanNo, FlushNo, RegionIndex};
 use proto_base::limits::MAX_REPLICAS;
+use proto_base::limits::REGION_BLOCKS;
 use proto_base::mutant::{self, Mutant};
 use proto_frame::frame::{CleanEntry, Code, Reply, SetView};
 
@@ -15,8 +16,10 @@ impl ReplicaCore {
         if count == 0 || u64::from(first.0) + u64::from(count) > self.disk.layout().regions {
             return Next::Fail(Code::Invalid, 0);
         }
-        let has_home = |region| {
+        let has_home = |region: u64| {
+            let blocks = region * REGION_BLOCKS..(region + 1) * REGION_BLOCKS;
             self.dirty.has_map_page(region / MAP_REGIONS) && self.map.may_be_in_use(region)
+                || self.log.names(blocks)
         };
         let is_in_use = |region| {
             has_home(region)

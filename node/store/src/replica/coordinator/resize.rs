@@ -76,6 +76,9 @@ impl ReplicaCore {
             self.disk.grow(blocks);
             self.dirty.grow(self.disk.layout());
             self.map.grow(self.disk.layout().map_pages);
+            if let Some(versions) = self.map.versions() {
+                versions.grow(self.disk.layout());
+            }
         }
         match (self.attaches.check(from), result) {
             (Err(Refusal { code, block }), _) => out.push(from.refusal(Kind::Grow, code, block)),

@@ -188,6 +188,16 @@ impl HomeOp {
         if !is_ready {
             return Err(Next::Wait);
         }
+        // Versions hide the blocks of a fold, and a fill changes only unallocated ones (W2).
+        if let Some(Change {
+            what: What::Data(checksums, _),
+            ..
+        }) = &self.change
+            && op.kind != Kind::Fill
+            && !cx.log.named_or_wait(op.id, block.0, checksums)
+        {
+            return Err(Next::Wait);
+        }
         self.examine_change(op, cx)?;
         cx.pin(locate(block.0).0, locate(self.blocks.end - 1).0, op);
         op.touched = true;
@@ -315,6 +325,7 @@ impl HomeOp {
                 Mark::Zero | Mark::Absent => map.clear(at),
             }
         }
+        cx.log.end_intent(op.id);
         cx.flush.want();
         self.stage = if mutant::is(Mutant::FoldedUnflushed) {
             Stage::Removing

@@ -28,7 +28,7 @@ pub(super) fn list(
     let versions = cx.versions(&blocks, op)?;
     let first = BlockIndex(blocks.start);
     let count = blocks.end - blocks.start;
-    if !cx.map_or_wait(first, count, op) {
+    if !cx.allocation_or_wait(first, count, op) {
         return Err(Next::Wait);
     }
     let home = cx.entries(first, count);
@@ -83,7 +83,7 @@ impl MeasureOp {
             }
             let blocks = within_region(first, end);
             let versions = cx.versions(&blocks, op)?;
-            if !cx.map_or_wait(BlockIndex(first), blocks.end - first, op) {
+            if !cx.allocation_or_wait(BlockIndex(first), blocks.end - first, op) {
                 return Err(Next::Wait);
             }
             let home = cx.entries(BlockIndex(first), blocks.end - first);

@@ -47,10 +47,10 @@ use super::disk::{Disk, Io};
 use super::flush::Flusher;
 use super::history::History;
 use super::interface::{DiskData, DiskError, DiskIo, FaultReason, Notice, Output};
+use super::log::Log;
 use super::map::{Entries, MapCache};
 use super::requests::{OpState, Owner};
 use super::unflushed::Unflushed;
-use super::write_log::WriteLog;
 
 /// The contents of unallocated blocks.
 pub(super) static ZEROES: [u8; MAX_REQUEST_BLOCKS as usize * BLOCK_SIZE as usize] =
@@ -121,7 +121,7 @@ pub(super) struct Context<'a> {
     pub(super) map: &'a mut MapCache,
     pub(super) flush: &'a mut Flusher,
     pub(super) unflushed: &'a mut Unflushed,
-    pub(super) log: &'a mut WriteLog,
+    pub(super) log: &'a mut Log,
     pub(super) history: &'a mut History,
     pub(super) repairs: &'a mut Repairs,
     pub(super) out: &'a mut Vec<Output>,
@@ -261,6 +261,15 @@ impl Context<'_> {
     fn readable_or_wait(&mut self, block: BlockIndex, count: u64, op: &OpState) -> bool {
         self.log.applied_or_wait(block.0..block.0 + count, op.id)
             && self.map_or_wait(block, count, op)
+    }
+
+    /// Returns whether the block map knows which of these blocks are allocated. Only the log of layout 7 takes first writes.
+    fn allocation_or_wait(&mut self, block: BlockIndex, count: u64, op: &OpState) -> bool {
+        if self.log.has_laps() {
+            self.readable_or_wait(block, count, op)
+        } else {
+            self.map_or_wait(block, count, op)
+        }
     }
 
     /// Returns whether all regions that the request changes are durably dirty (R5). Otherwise the request resumes later.

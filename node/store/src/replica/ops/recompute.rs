@@ -146,11 +146,13 @@ impl RecomputeOp {
             .map(u64::from)
             .filter(is_wanted)
             .collect();
+        // The checkpoint of layout 7 waits for the adoptions, which name no logged block.
+        let may_meet_log = self.task != Task::Adopt || !cx.log.has_laps();
         if !cx
             .history
             .sweep
             .is_clear_or_wait(&(block.0..block.0 + count), op.id)
-            || !cx.log.may_bypass_or_wait(block.0..block.0 + count, op.id)
+            || may_meet_log && !cx.log.may_bypass_or_wait(block.0..block.0 + count, op.id)
             || !cx.dirty.may_change_or_wait(
                 regions.into_iter(),
                 Pattern::Scattered,
@@ -211,7 +213,7 @@ impl RecomputeOp {
             .expect("the entries were copied before the read")
             .checksum(i as usize);
         let checksum = match actual {
-            Some(actual) if expected.contains(actual) => Some(actual),
+            Some(actual) if expected.allows(actual, stored) => Some(actual),
             _ if self.task != Task::Adopt => None,
             // The disk has damaged the block, or has lost an answered write. The newest checksum keeps the block bad, and
             // tells which other replica has a good copy.

@@ -307,7 +307,13 @@ impl VersionOp {
             };
             (*first..).zip(blocks.clone()).all(stays)
         });
-        let leaves = admit(&blocks, own_slots.is_none().then_some(count), op, cx)?;
+        let (leaves, own_slots) = match own_slots {
+            Some(_) if cx.log.has_laps() => self.admit_rewrite(own_slots, op, cx)?,
+            _ => (
+                admit(&blocks, own_slots.is_none().then_some(count), op, cx)?,
+                own_slots,
+            ),
+        };
         let mut slots = area(cx).begin_write(leaves, if own_slots.is_some() { 0 } else { count });
         if let Some(first) = own_slots {
             slots.push(first..first + count);
@@ -349,6 +355,33 @@ impl VersionOp {
             error: None,
         });
         Ok(Next::Wait)
+    }
+
+    /// Admits a rewrite in layout 7. Returns its leaves, and `own_slots` if it is to use them.
+    ///
+    /// New slots need no intent, because a crash leaves the old version or the new one. A full area takes the rewrite in place, after its intent (W2).
+    fn admit_rewrite(
+        &self,
+        own_slots: Option<u32>,
+        op: &OpState,
+        cx: &mut Context,
+    ) -> Result<(usize, Option<u32>), Next> {
+        let What::Data(checksums, _) = &self.change.what else {
+            unreachable!("only data is written")
+        };
+        let blocks = &self.change.blocks;
+        let admitted = match admit(blocks, Some(checksums.len() as u32), op, cx) {
+            Err(Next::Fail(..)) if !cx.log.named_or_wait(op.id, blocks.start, checksums) => {
+                return Err(Next::Wait);
+            }
+            Err(Next::Fail(..)) => admit(blocks, None, op, cx).map(|leaves| (leaves, own_slots)),
+            other => other.map(|leaves| (leaves, None)),
+        };
+        if admitted.is_err() {
+            // The area may wait for a fold, and that for a checkpoint, which the intent would hold up.
+            cx.log.end_intent(op.id);
+        }
+        admitted
     }
 
     pub(super) fn disk_done(
@@ -414,6 +447,7 @@ impl VersionOp {
         if layer == 0 {
             cx.history.sweep.skip(blocks.start / REGION_BLOCKS);
         }
+        cx.log.end_intent(op.id);
         let end = if writing.is_in_place {
             0
         } else {

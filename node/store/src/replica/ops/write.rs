@@ -1,5 +1,8 @@
 //! Writes from a gateway, from a peer, and from the write log.
 
+use std::ops::Range;
+
+use crate::replica::block_mask::BlockMask;
 use bytes::Bytes;
 use proto_base::id::BlockIndex;
 use proto_base::limits::{BLOCK_SIZE, MAX_REQUEST_BLOCKS, REGION_BLOCKS};
@@ -22,6 +25,8 @@ pub(in crate::replica) struct WriteOp {
     checksums: Vec<u32>,
     data: Bytes,
     pattern: Pattern,
+    /// The blocks whose data is in place before their record in the log of layout 7.
+    placed: BlockMask,
     /// The write failed with this code. The listed runs of unallocated blocks are being punched.
     failed: Option<(Code, Vec<Run>)>,
 }
@@ -39,12 +44,40 @@ impl WriteOp {
             checksums,
             data,
             pattern: Pattern::Scattered,
+            placed: BlockMask::EMPTY,
             failed: None,
         }
     }
     pub(in crate::replica) fn count(&self) -> u64 {
         self.checksums.len() as u64
     }
+    /// The write that applies logged blocks. With `is_placed`, it only updates the block map.
+    pub(in crate::replica) fn from_log(
+        block: BlockIndex,
+        checksums: Vec<u32>,
+        data: Bytes,
+        is_placed: bool,
+    ) -> Self {
+        let mut write = Self::new(block, false, checksums, data);
+        for i in 0..write.checksums.len() {
+            write.placed.insert_if(i, is_placed);
+        }
+        write
+    }
+
+    pub(in crate::replica) fn blocks(&self) -> Range<u64> {
+        self.block.0..self.block.0 + self.count()
+    }
+
+    pub(in crate::replica) fn placed_blocks(&self) -> impl Iterator<Item = u64> {
+        self.blocks()
+            .filter(|block| self.placed.contains((block - self.block.0) as usize))
+    }
+
+    pub(in crate::replica) fn is_fua(&self) -> bool {
+        self.fua
+    }
+
     /// Gives up the data, block by block.
     pub(in crate::replica) fn take_blocks(&mut self) -> impl Iterator<Item = (u64, LoggedBlock)> {
         let mut data = std::mem::take(&mut self.data);
@@ -76,13 +109,12 @@ impl WriteOp {
 
     /// Runs the write as far as it can. It is called again after each wait, so every step must be repeatable.
     ///
-    /// 1. A small FUA overwrite of verified blocks goes to the write log, and ends there (R9).
+    /// 1. A small write may go to the write log, and ends there. See [`Self::offer_to_log`].
     /// 2. Any other write waits for a checkpoint if the log names its blocks, because a replay would undo it.
-    /// 3. Its regions become durably dirty (R5), while their map pages load. A power cut that tears the write then
-    ///    leaves it in a region that the next session compares.
-    /// 4. The pages are pinned, so that the completion can update them without a wait.
-    /// 5. The checksums are listed, and then the data is written. After a kill, the next process finds the checksums of
-    ///    whatever has reached the disk (R10).
+    /// 3. Its regions become durably dirty (R5), while their map pages load. A power cut that tears the write then leaves it in a region that the next session compares.
+    /// 4. In layout 7, an overwrite waits until a durable record has its checksums (W2).
+    /// 5. The pages are pinned, so that the completion can update them without a wait.
+    /// 6. The checksums are listed, and then the data is written. After a kill, the next process finds the checksums of whatever has reached the disk (R10).
     pub(super) fn advance(&mut self, op: &mut OpState, cx: &mut Context) -> Next {
         // The write is already with the disk or with the log.
         if op.touched {
@@ -91,31 +123,33 @@ impl WriteOp {
         let block = self.block;
         let count = self.count();
         let blocks = block.0..block.0 + count;
-        if self.fua && cx.log.may_take(cx.now, blocks.clone(), cx.disk, cx.out) {
-            if !cx.map_or_wait(block, count, op) {
-                return Next::Wait;
-            }
-            let map = cx.entries(block, count);
-            if (0..count as usize).all(|i| map.allocated(i) && !map.unverified(i)) {
-                op.touched = true;
-                cx.log.queue(op.id);
-                return Next::Wait;
-            }
+        let is_applying = op.owner == Owner::Log;
+        if !is_applying
+            && cx
+                .log
+                .may_take(cx.now, blocks.clone(), self.fua, cx.disk, cx.out)
+            && self.offer_to_log(op, cx)
+        {
+            return Next::Wait;
         }
-        if op.owner != Owner::Log && !cx.log.may_bypass_or_wait(blocks, op.id) {
+        if !is_applying && !cx.log.may_bypass_or_wait(blocks, op.id) {
             return Next::Wait;
         }
 
         let (first_page, _) = locate(block.0);
         let (last_page, _) = locate(block.0 + count - 1);
-        if !cx.dirty_or_wait(op, self.pattern) {
-            for page in (first_page..=last_page).filter(|page| cx.dirty.has_map_page(*page)) {
-                cx.map.load(page, cx.disk, cx.out);
-            }
+        if !self.dirty_or_wait(op, cx) {
             return Next::Wait;
         }
         if !cx.map_or_wait(block, count, op) {
             return Next::Wait;
+        }
+        if !is_applying && cx.log.has_laps() {
+            let map = cx.entries(block, count);
+            let overwrites = (0..count as usize).any(|i| map.allocated(i));
+            if overwrites && !cx.log.named_or_wait(op.id, block.0, &self.checksums) {
+                return Next::Wait;
+            }
         }
         let (first, last) = regions_of(block, count);
         let durable = (first..=last).all(|region| cx.dirty.is_durable(region.into()));
@@ -124,12 +158,11 @@ impl WriteOp {
             "R5: write to block {block} of a region that is not durably dirty"
         );
         cx.pin(first_page, last_page, op);
-        if self.pattern == Pattern::Sequential
-            && (block.0 + count) / REGION_BLOCKS > u64::from(first)
-        {
-            cx.dirty.keep_marking_ahead(last.into());
-        }
+        self.keep_marking_ahead(cx);
         op.touched = true;
+        if is_applying && !self.placed.is_empty() {
+            return self.disk_done(0, None, op, cx);
+        }
         cx.list_checksums(block.0, &self.checksums, op);
         cx.submit(
             0,
@@ -141,6 +174,105 @@ impl WriteOp {
             op,
         );
         Next::Wait
+    }
+
+    /// Returns whether the write's regions are durably dirty (R5). Otherwise their map pages load meanwhile.
+    fn dirty_or_wait(&self, op: &OpState, cx: &mut Context) -> bool {
+        let is_dirty = cx.dirty_or_wait(op, self.pattern);
+        if !is_dirty {
+            let pages = locate(self.block.0).0..=locate(self.blocks().end - 1).0;
+            for page in pages.filter(|page| cx.dirty.has_map_page(*page)) {
+                cx.map.load(page, cx.disk, cx.out);
+            }
+        }
+        is_dirty
+    }
+
+    fn keep_marking_ahead(&self, cx: &mut Context) {
+        let (first, last) = regions_of(self.block, self.count());
+        if self.pattern == Pattern::Sequential
+            && self.blocks().end / REGION_BLOCKS > u64::from(first)
+        {
+            cx.dirty.keep_marking_ahead(last.into());
+        }
+    }
+
+    /// Takes the write towards the log. Returns false if the state of its blocks rules that out.
+    ///
+    /// Layout 5 logs only FUA overwrites. Layout 7 also logs these writes (W3):
+    ///
+    /// - A cached write first waits for its dirty bits (R5). A power cut may take its record, and the replica must then know where it may lack a write (R8).
+    /// - A first write goes in place before its record, so that a full pool refuses it before it is acknowledged. No read sees that data until the block is allocated.
+    fn offer_to_log(&mut self, op: &mut OpState, cx: &mut Context) -> bool {
+        let count = self.count();
+        if !self.fua && !self.dirty_or_wait(op, cx) || !cx.map_or_wait(self.block, count, op) {
+            return true;
+        }
+        let map = cx.entries(self.block, count);
+        if (0..count as usize).any(|i| map.unverified(i)) {
+            return false;
+        }
+        let first = self.block.0;
+        let is_new = |block: &u64| {
+            !map.allocated((block - first) as usize) && !cx.log.names(*block..*block + 1)
+        };
+        let new = runs(self.blocks().filter(is_new));
+        if !new.is_empty() && !cx.log.has_laps() {
+            return false;
+        }
+        if !new.is_empty() && !self.dirty_or_wait(op, cx) {
+            return true;
+        }
+
+        op.touched = true;
+        op.is_logged = cx.log.has_laps();
+        if op.is_logged {
+            self.keep_marking_ahead(cx);
+        }
+        if new.is_empty() {
+            cx.log.queue(op.id);
+        }
+        for run in new {
+            let at = (run.first - first) as usize;
+            let end = at + run.count as usize;
+            for i in at..end {
+                self.placed.insert(i);
+            }
+            let bytes = self
+                .data
+                .slice(at * BLOCK_SIZE as usize..end * BLOCK_SIZE as usize);
+            let offset = run.first * BLOCK_SIZE;
+            cx.submit(
+                0,
+                DiskIo::Write {
+                    file: FileKind::Data,
+                    offset,
+                    bytes,
+                },
+                op,
+            );
+        }
+        true
+    }
+
+    /// Handles the end of a write of new blocks, which precedes their record.
+    fn on_placed(&mut self, error: Option<DiskError>, op: &OpState, cx: &mut Context) -> Next {
+        if let Some(error) = error {
+            cx.notice(Notice::WriteFailed {
+                block: self.block,
+                error,
+            });
+            self.failed = Some((write_failure(error), Vec::new()));
+        }
+        match self.failed {
+            _ if op.ios > 0 => Next::Wait,
+            Some((code, _)) => Next::Fail(code, self.block.0),
+            None if op.ended => Next::Done,
+            None => {
+                cx.log.queue(op.id);
+                Next::Wait
+            }
+        }
     }
 
     /// Handles the end of the data write, or of a punch after its failure.
@@ -158,6 +290,9 @@ impl WriteOp {
         cx: &mut Context,
     ) -> Next {
         cx.flush.data_written();
+        if op.is_logged && op.owner != Owner::Log {
+            return self.on_placed(error, op, cx);
+        }
         if let Some((code, punched)) = &self.failed {
             if error.is_some() {
                 // The blocks may hold a part of the write, so they must not count as holes.
@@ -186,7 +321,9 @@ impl WriteOp {
             at += n;
         }
         self.data = Bytes::new();
-        if fresh.is_empty() || !cx.journals {
+        cx.log.end_intent(op.id);
+        // A replay allocates the blocks of a record again.
+        if fresh.is_empty() || !cx.journals || op.is_logged {
             self.written(op, cx)
         } else {
             Next::Journal(fresh)

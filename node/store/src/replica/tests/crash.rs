@@ -92,6 +92,8 @@ struct World {
     clean_no: u64,
     epoch: u64,
     attach: u64,
+    /// The replica is converted to layout 7 at a random moment.
+    converts: bool,
 }
 
 impl World {
@@ -115,6 +117,7 @@ impl World {
             clean_no: 0,
             epoch: 1,
             attach: 1,
+            converts: false,
         }
     }
 
@@ -137,6 +140,11 @@ impl World {
     }
 
     fn issue(&mut self) {
+        if self.converts && self.rng.u8(..100) < 5 {
+            self.rig.core.convert_to_layout_7();
+            self.rig.now += self.rng.u64(..300);
+            self.rig.step(Input::Tick);
+        }
         match self.rng.u64(..100) {
             0..55 => {
                 let Some((block, count)) = self.range() else {
@@ -419,5 +427,19 @@ fn flushed_data_survives_crashes_and_reads_are_never_wrong() {
 fn corruption_is_never_returned_as_data() {
     for (seed, format) in runs() {
         World::new(format, seed ^ 0xb17_f11b).run(true);
+    }
+}
+
+/// W1 to W7, and a conversion that a crash may interrupt at any step. A third of the replicas have layout 7 from the start.
+#[test]
+fn layout_7_keeps_flushed_data_and_returns_no_corruption() {
+    for seed in seeds(60) {
+        println!("seed {seed}");
+        let mut world = World::new(V5, seed);
+        world.converts = true;
+        if seed.is_multiple_of(3) {
+            world.rig.convert();
+        }
+        world.run(seed % 5 == 4);
     }
 }

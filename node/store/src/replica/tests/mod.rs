@@ -6,6 +6,7 @@ mod full;
 mod history;
 mod journal;
 mod layout4;
+mod layout7;
 mod rig;
 mod rules;
 mod structures;

@@ -291,6 +291,14 @@ impl Rig {
         rig
     }
 
+    /// Converts the replica to layout 7, and runs the disk.
+    pub fn convert(&mut self) {
+        self.core.convert_to_layout_7();
+        self.step(Input::Tick);
+        self.run();
+        assert_eq!(self.core.layout_version(), 7);
+    }
+
     /// A new replica with an attach.
     pub fn attached() -> Self {
         let mut rig = Self::create(Create::Clean);
@@ -456,6 +464,11 @@ impl Rig {
                             {
                                 change.syncs.push(op);
                             }
+                            if *file == FileKind::Meta && *map {
+                                for change in self.log.unsynced.iter_mut().filter(|c| c.ended) {
+                                    change.syncs.push(op);
+                                }
+                            }
                         }
                         DiskIo::Read { .. }
                         | DiskIo::Provide { .. }
@@ -593,9 +606,11 @@ impl Rig {
             DiskIo::RemoveArea => self.area = SimFile::new(0, OLD),
             DiskIo::Sync { file, .. } => {
                 // Changes that completed before the sync started are now durable. The rest may still be lost.
-                let file = self.file(*file);
-                for change in file.unsynced.extract_if(.., |c| c.syncs.contains(&op)) {
-                    change.apply(&mut file.durable, 0, change.len);
+                for kind in [*file, FileKind::Log] {
+                    let file = self.file(kind);
+                    for change in file.unsynced.extract_if(.., |c| c.syncs.contains(&op)) {
+                        change.apply(&mut file.durable, 0, change.len);
+                    }
                 }
             }
         }

@@ -19,6 +19,7 @@ fn hex(bytes: &[u8]) -> String {
 fn superblock() -> Superblock {
     Superblock {
         history: None,
+        torn: None,
         generation: 9,
         ids: ids(),
         blocks: BLOCKS,

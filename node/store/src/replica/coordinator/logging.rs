@@ -1,0 +1,88 @@
+//! Runs the write log, and the parts of layout 7 that concern the superblock.
+
+use proto_base::id::FlushNo;
+
+use super::ReplicaCore;
+use crate::replica::dirty_log::Waiter;
+use crate::replica::log::{Log, Parts, ReadyFlush};
+use crate::replica::ops::Next;
+use crate::replica::page_versions::PageVersions;
+use crate::replica::torn::TornBlocks;
+use crate::replica::{FaultReason, Output};
+
+impl ReplicaCore {
+    pub(super) fn with_log<T>(
+        &mut self,
+        out: &mut Vec<Output>,
+        step: impl FnOnce(&mut Log, &mut Parts) -> T,
+    ) -> T {
+        let mut parts = Parts {
+            now: self.now,
+            needs_intents: self.unflushed.is_adopting() || self.dirty.awaits(Waiter::Torn),
+            changes: &mut self.changes,
+            dirty: &mut self.dirty,
+            map: &mut self.map,
+            flush: &mut self.flush,
+            requests: &mut self.requests,
+            disk: &mut self.disk,
+            out,
+        };
+        step(&mut self.log, &mut parts)
+    }
+
+    /// Lets the log start its disk operations, and begins the flushes that have waited for it.
+    pub(super) fn advance_log(&mut self, out: &mut Vec<Output>) -> Result<(), FaultReason> {
+        let attach = self.attaches.held();
+        let must_empty = self.attaches.is_pending()
+            || self.growth.is_some()
+            || self.is_ending && self.log.has_laps();
+        if self.is_ending
+            && let Some(versions) = self.map.versions()
+        {
+            versions.want_stored();
+        }
+        self.with_log(out, |log, parts| log.advance(attach, must_empty, parts))?;
+
+        for ReadyFlush { id, flush } in self.log.take_ready_flushes() {
+            // The request may have ended with its attach.
+            if let Some(op) = self.requests.take(id) {
+                let next = self.begin_flush(id, flush);
+                self.dispose(op, next, out);
+            }
+        }
+        if self.log.take_prepared() {
+            self.superblock.torn = Some(TornBlocks::everywhere());
+            self.dirty.store_superblock(Waiter::Conversion);
+        } else if self.unflushed.take_repaired_torn() {
+            self.superblock.torn = Some(TornBlocks::default());
+            self.dirty.store_superblock(Waiter::Background);
+        }
+        Ok(())
+    }
+
+    /// Begins a flush whose logged writes are durable. In layout 7 it needs a pass only if some
+    /// change has bypassed the log (W3).
+    pub(super) fn begin_flush(&mut self, id: u64, flush: FlushNo) -> Next {
+        if self.log.has_laps() && self.flush.complete_without_pass(flush) {
+            return Next::Reply(self.attaches.flush_reply());
+        }
+        self.flush.request(id, flush);
+        Next::Wait
+    }
+
+    /// Acknowledges writes whose records are written or durable.
+    pub(super) fn acknowledge_logged(&mut self, writes: Vec<u64>, out: &mut Vec<Output>) {
+        for id in writes {
+            let op = self.requests.take_completed(id);
+            self.dispose(op, Next::Done, out);
+        }
+    }
+
+    /// Both superblocks say layout 7, so its rules apply to every write that begins from now on.
+    pub(super) fn end_conversion(&mut self) {
+        self.log.end_conversion();
+        self.map.set_versions(PageVersions::new(self.disk.layout()));
+        self.unflushed.set_torn(TornBlocks::everywhere());
+        self.flush.want();
+    }
+}

@@ -1,0 +1,99 @@
+//! Converts a replica with the log of layout 5 to layout 7, while it serves.
+//!
+//! 1. The old log takes no more writes, and is emptied.
+//! 2. Its pages are filled with zeroes and synced. That allocates them, and removes any record or
+//!    page version of an earlier life.
+//! 3. Both copies of the floor are stored.
+//! 4. The superblocks get the new version. This is the commit point.
+//!
+//! A crash before step 4 leaves layout 5 with an empty log. Until step 4 has ended, writes go in
+//! place without an intent, so the new superblock says that any block may be torn (W5). The
+//! coordinator removes that once a flush has covered those writes.
+
+use bytes::Bytes;
+
+use super::laps::store_floor;
+use crate::replica::disk::{Disk, Io};
+use crate::replica::lap_record::FLOOR_PAGES;
+use crate::replica::layout::PAGE;
+use crate::replica::log_record::LOG_PAGES;
+use crate::replica::ops::ZEROES;
+use crate::replica::{DiskIo, FileKind, Output};
+
+/// The number of the first lap.
+pub(super) const FIRST_LAP: u64 = 1;
+/// The pause after the log's pages could not be filled.
+const RETRY_MS: u64 = 60_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Conversion {
+    /// The old log is being emptied, and the conversion starts no earlier than this.
+    Waiting {
+        until_ms: u64,
+    },
+    Filling {
+        next_page: u64,
+    },
+    Syncing,
+    StoringFloor {
+        writes: usize,
+    },
+    /// The log is ready for the superblock.
+    Prepared,
+    StoringSuperblock,
+}
+
+impl Conversion {
+    /// Starts step 2 if it is time. The old log must be empty and idle.
+    pub(super) fn begin(&mut self, now: u64, disk: &mut Disk, out: &mut Vec<Output>) {
+        if matches!(*self, Self::Waiting { until_ms } if until_ms <= now) {
+            self.fill(0, disk, out);
+        }
+    }
+
+    fn fill(&mut self, page: u64, disk: &mut Disk, out: &mut Vec<Output>) {
+        let len = ((LOG_PAGES - page) * PAGE).min(ZEROES.len() as u64);
+        *self = Self::Filling {
+            next_page: page + len / PAGE,
+        };
+        let write = DiskIo::Write {
+            file: FileKind::Log,
+            offset: page * PAGE,
+            bytes: Bytes::from_static(&ZEROES[..len as usize]),
+        };
+        disk.submit(Io::ConversionFill, write, out);
+    }
+
+    /// A part of the log could not be filled, as in a full pool. The replica serves as before.
+    pub(super) fn postpone(&mut self, now: u64) {
+        *self = Self::Waiting {
+            until_ms: now + RETRY_MS,
+        };
+    }
+
+    /// One of the conversion's disk operations has succeeded.
+    pub(super) fn proceed(&mut self, disk: &mut Disk, out: &mut Vec<Output>) {
+        match *self {
+            Self::Filling { next_page } if next_page < LOG_PAGES => self.fill(next_page, disk, out),
+            Self::Filling { .. } => {
+                *self = Self::Syncing;
+                let sync = DiskIo::Sync {
+                    file: FileKind::Meta,
+                    map: true,
+                };
+                disk.submit(Io::ConversionSync, sync, out);
+            }
+            Self::Syncing => {
+                *self = Self::StoringFloor {
+                    writes: FLOOR_PAGES.len(),
+                };
+                store_floor(FIRST_LAP, disk, out);
+            }
+            Self::StoringFloor { writes: 1 } => *self = Self::Prepared,
+            Self::StoringFloor { writes } => *self = Self::StoringFloor { writes: writes - 1 },
+            Self::Waiting { .. } | Self::Prepared | Self::StoringSuperblock => {
+                unreachable!("{self:?} has no disk operation")
+            }
+        }
+    }
+}

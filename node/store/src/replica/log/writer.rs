@@ -1,0 +1,406 @@
+//! Appends records to the current lap, and makes them durable.
+//!
+//! One write of records is in flight at a time, and requests that arrive meanwhile share the next.
+//! A cached write is acknowledged once its record is written, because a killed process leaves that
+//! in the page cache. A sync follows when a request needs one, or after [`SYNC_BLOCKS`] blocks or
+//! [`SYNC_MS`] (W3).
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
+
+use proto_base::mutant::{self, Mutant};
+
+use super::Parts;
+use super::unapplied::{Held, Unapplied};
+use crate::replica::disk::Io;
+use crate::replica::lap_record::{self, Intent, MAX_ENTRIES, Position, Progress, Record};
+use crate::replica::layout::PAGE;
+use crate::replica::ops::Body;
+use crate::replica::requests::Op;
+use crate::replica::{DiskIo, FileKind};
+
+/// Logged blocks at which a sync begins although no request waits for it.
+const SYNC_BLOCKS: usize = 256;
+/// The time after which it begins for fewer blocks.
+const SYNC_MS: u64 = 100;
+/// Unapplied blocks at which further records wait (R11).
+const MAX_UNAPPLIED_BLOCKS: usize = 512;
+/// Most pages in one write of records.
+const MAX_WRITE_PAGES: u32 = 128;
+
+/// A request that waits for the next record.
+#[derive(Debug)]
+enum Queued {
+    /// A write whose data is logged.
+    Data { id: u64 },
+    Intent {
+        id: u64,
+        first: u64,
+        checksums: Vec<u32>,
+    },
+}
+
+/// Records on their way to the disk.
+#[derive(Debug, Default)]
+struct Writing {
+    records: Vec<Record>,
+    pages: u32,
+    /// The logged blocks that are in place already.
+    placed: BTreeSet<u64>,
+    cached_writes: Vec<u64>,
+    fua_writes: Vec<u64>,
+    has_intent: bool,
+    /// The records are durable when their write ends.
+    is_commit: bool,
+}
+
+impl Writing {
+    /// The record that takes this many more entries, of which `blocks` have data, and its offset
+    /// in pages. `None` if the write would have more than `room` pages.
+    fn record_for(&mut self, entries: usize, blocks: u32, room: u32) -> Option<(&mut Record, u32)> {
+        let last = self.records.last();
+        let needs_header = last.is_none_or(|last| last.entries() + entries > MAX_ENTRIES);
+        if self.pages + u32::from(needs_header) + blocks > room {
+            return None;
+        }
+        if needs_header {
+            self.records.push(Record::default());
+            self.pages += 1;
+        }
+        let record = self.records.last_mut()?;
+        let offset = self.pages - record.pages();
+        self.pages += blocks;
+        Some((record, offset))
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Writer {
+    queue: VecDeque<Queued>,
+    writing: Option<Writing>,
+    /// The end of the records that have been submitted, written, and made durable.
+    head: Position,
+    written: Position,
+    durable: Position,
+    /// The end of the records that the running sync covers.
+    syncing: Option<Position>,
+    /// When the oldest record without a sync was written.
+    unsynced_ms: Option<u64>,
+    /// The length of the previous lap.
+    previous_pages: u32,
+    lap_began_ms: u64,
+    /// The blocks whose data the current lap has.
+    named: BTreeSet<u64>,
+    /// FUA writes, each with the end of the records that must be durable.
+    awaiting_sync: VecDeque<(Position, u64)>,
+    /// The overwrites that have not ended, by request, with their record once they have one.
+    intents: BTreeMap<u64, Option<Position>>,
+    /// The record of the newest intent.
+    last_intent: Option<Position>,
+    /// The intents before these positions are settled: once the running flush pass has ended, now,
+    /// and as far as a record says so.
+    settling: Position,
+    settled: Position,
+    recorded: Position,
+    /// When an intent was settled that no record calls settled yet.
+    settled_ms: Option<u64>,
+}
+
+/// Queueing.
+impl Writer {
+    pub(super) fn new(lap: u64) -> Self {
+        let start = Position::start_of(lap);
+        Self {
+            head: start,
+            written: start,
+            durable: start,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn lap(&self) -> u64 {
+        self.head.lap
+    }
+
+    pub(super) fn is_lap_empty(&self) -> bool {
+        self.head.page == 0
+    }
+
+    pub(super) fn lap_began_ms(&self) -> u64 {
+        self.lap_began_ms
+    }
+
+    pub(super) fn names(&self, blocks: Range<u64>) -> bool {
+        self.named.range(blocks).next().is_some()
+    }
+
+    pub(super) fn queue_data(&mut self, id: u64) {
+        // An intent would hold up the checkpoint for which the queue may have to wait.
+        self.end_intent(id);
+        self.queue.push_back(Queued::Data { id });
+    }
+
+    /// Returns whether a durable record has the request's intent. Otherwise the request resumes
+    /// when one does.
+    pub(super) fn named_or_wait(&mut self, id: u64, first: u64, checksums: &[u32]) -> bool {
+        if let Some(record) = self.intents.get(&id) {
+            return record.is_some_and(|record| record < self.durable);
+        }
+        self.intents.insert(id, None);
+        let checksums = checksums.to_vec();
+        self.queue.push_back(Queued::Intent {
+            id,
+            first,
+            checksums,
+        });
+        mutant::is(Mutant::IntentNotAwaited)
+    }
+
+    /// The request has changed its blocks and their checksums in memory, or will not change them.
+    pub(super) fn end_intent(&mut self, id: u64) {
+        self.intents.remove(&id);
+    }
+
+    fn oldest_open_intent(&self) -> Option<Position> {
+        self.intents.values().flatten().min().copied()
+    }
+
+    /// Whether an overwrite that an earlier lap names has not ended.
+    pub(super) fn has_older_intent(&self) -> bool {
+        self.oldest_open_intent()
+            .is_some_and(|record| record.lap < self.lap())
+    }
+
+    /// A flush pass begins. It covers the overwrites that have ended.
+    pub(super) fn begin_pass(&mut self) {
+        self.settling = self.oldest_open_intent().unwrap_or(self.head);
+    }
+
+    pub(super) fn end_pass(&mut self, now: u64) {
+        self.settled = self.settled.max(self.settling);
+        let is_news = self.settled > self.recorded
+            && self.last_intent.is_some_and(|last| last >= self.recorded);
+        if is_news {
+            self.settled_ms.get_or_insert(now);
+        }
+    }
+
+    /// Begins the next lap, unless a write is in flight. Returns the blocks that the old lap names.
+    pub(super) fn begin_next_lap(&mut self) -> Option<BTreeSet<u64>> {
+        if self.writing.is_some() {
+            return None;
+        }
+        let end = self.head;
+        let start = Position::start_of(end.lap + 1);
+        self.previous_pages = end.page;
+        self.head = start;
+        self.written = start;
+        if self.durable == end {
+            self.durable = start;
+        }
+        if self.syncing == Some(end) {
+            self.syncing = Some(start);
+        }
+        // The old lap is about to be retired with its intents.
+        self.recorded = start;
+        self.settled_ms = None;
+        Some(std::mem::take(&mut self.named))
+    }
+}
+
+/// Writing and syncing.
+impl Writer {
+    /// Writes as many queued requests as fit into a lap of `lap_pages`. Returns false if the lap is
+    /// too full for any.
+    pub(super) fn write(
+        &mut self,
+        lap_pages: u64,
+        unapplied: &Unapplied,
+        parts: &mut Parts,
+    ) -> bool {
+        if self.writing.is_some() || unapplied.blocks() >= MAX_UNAPPLIED_BLOCKS {
+            return true;
+        }
+        let room = (lap_pages as u32).saturating_sub(self.head.page);
+        let mut writing = self.take_queued(room.min(MAX_WRITE_PAGES), parts);
+        // Until a record says that an overwrite is settled, damage to its blocks looks like a torn
+        // write. An idle log therefore gets an empty record.
+        if self
+            .settled_ms
+            .is_some_and(|since| parts.now >= since + SYNC_MS)
+        {
+            writing.record_for(0, 0, room);
+        }
+        if writing.records.is_empty() {
+            return self.queue.is_empty();
+        }
+
+        if self.is_lap_empty() {
+            self.lap_began_ms = parts.now;
+        }
+        let progress = Progress {
+            previous_pages: self.previous_pages,
+            durable: self.durable,
+            settled: self.settled,
+        };
+        self.recorded = self.recorded.max(self.settled);
+        self.settled_ms = None;
+        let format_id = parts.disk.format().id();
+        let bytes = lap_record::encode(format_id, self.head, progress, &mut writing.records);
+        let offset = self.head.log_page(parts.disk.layout()) * PAGE;
+        // A commit makes only its own bytes durable, so it can replace a sync only if no earlier
+        // record needs one.
+        let is_urgent = writing.has_intent || !writing.fua_writes.is_empty();
+        writing.is_commit = is_urgent && self.durable == self.head;
+        let io = if writing.is_commit {
+            DiskIo::Commit { offset, bytes }
+        } else {
+            DiskIo::Write {
+                file: FileKind::Log,
+                offset,
+                bytes,
+            }
+        };
+        self.head.page += writing.pages;
+        self.writing = Some(writing);
+        parts.disk.submit(Io::LapWrite, io, parts.out);
+        true
+    }
+
+    /// Moves requests from the queue into records of at most `room` pages.
+    fn take_queued(&mut self, room: u32, parts: &mut Parts) -> Writing {
+        let mut writing = Writing::default();
+        // A request may have ended with its attach, and is then skipped.
+        while let Some(queued) = self.queue.front() {
+            match queued {
+                &Queued::Data { id } => {
+                    if let Some(Op {
+                        state,
+                        body: Body::Write(write),
+                    }) = parts.requests.get_mut(id)
+                    {
+                        let count = write.count();
+                        let Some((record, _)) =
+                            writing.record_for(count as usize, count as u32, room)
+                        else {
+                            break;
+                        };
+                        self.named.extend(write.blocks());
+                        record.blocks.extend(write.take_blocks());
+                        writing.placed.extend(write.placed_blocks());
+                        if write.is_fua() {
+                            writing.fua_writes.push(id);
+                        } else {
+                            writing.cached_writes.push(id);
+                        }
+                        // The record counts as the write's disk operation, so the write stays in
+                        // the table even if its attach ends.
+                        state.ios = 1;
+                    }
+                }
+                Queued::Intent {
+                    id,
+                    first,
+                    checksums,
+                } => {
+                    if let Some(position @ None) = self.intents.get_mut(id) {
+                        let Some((record, offset)) = writing.record_for(checksums.len(), 0, room)
+                        else {
+                            break;
+                        };
+                        let intent = |(block, checksum): (u64, &u32)| Intent {
+                            block,
+                            checksum: *checksum,
+                        };
+                        record.intents.extend((*first..).zip(checksums).map(intent));
+                        *position = Some(Position {
+                            lap: self.head.lap,
+                            page: self.head.page + offset,
+                        });
+                        self.last_intent = *position;
+                        writing.has_intent = true;
+                    }
+                }
+            }
+            self.queue.pop_front();
+        }
+        writing
+    }
+
+    /// The records have been written. Returns the writes to acknowledge.
+    pub(super) fn written(&mut self, unapplied: &mut Unapplied, parts: &mut Parts) -> Vec<u64> {
+        let writing = self.writing.take().expect("records are in flight");
+        self.written = self.head;
+        for (number, block) in writing.records.into_iter().flat_map(|record| record.blocks) {
+            let is_placed = writing.placed.contains(&number);
+            unapplied.add(
+                number,
+                Held { block, is_placed },
+                parts.changes,
+                parts.dirty,
+            );
+        }
+        let end = self.written;
+        self.awaiting_sync
+            .extend(writing.fua_writes.into_iter().map(|id| (end, id)));
+        if writing.is_commit || mutant::is(Mutant::AppliedBeforeSync) {
+            unapplied.begin_sync();
+            unapplied.end_sync();
+        }
+        let mut done = writing.cached_writes;
+        if writing.is_commit {
+            done.extend(self.durable_until(end, parts));
+        } else {
+            self.unsynced_ms.get_or_insert(parts.now);
+        }
+        done
+    }
+
+    /// Begins a sync of the written records, if one is due.
+    pub(super) fn sync(&mut self, unapplied: &mut Unapplied, parts: &mut Parts) {
+        let (None, Some(since)) = (self.syncing, self.unsynced_ms) else {
+            return;
+        };
+        let unsynced = self.durable..self.written;
+        let is_awaited = unapplied.awaits_sync()
+            || !self.awaiting_sync.is_empty()
+            || self
+                .intents
+                .values()
+                .flatten()
+                .any(|at| unsynced.contains(at));
+        if !is_awaited && unapplied.unsynced_blocks() < SYNC_BLOCKS && parts.now < since + SYNC_MS {
+            return;
+        }
+        self.syncing = Some(self.written);
+        self.unsynced_ms = None;
+        unapplied.begin_sync();
+        let sync = DiskIo::Sync {
+            file: FileKind::Meta,
+            map: true,
+        };
+        parts.disk.submit(Io::LapSync, sync, parts.out);
+    }
+
+    /// The sync has ended. Returns the writes to acknowledge.
+    pub(super) fn synced(&mut self, unapplied: &mut Unapplied, parts: &mut Parts) -> Vec<u64> {
+        let end = self.syncing.take().expect("a sync is running");
+        unapplied.end_sync();
+        self.durable_until(end, parts)
+    }
+
+    /// Resumes the overwrites whose intents have become durable, and returns such FUA writes.
+    fn durable_until(&mut self, end: Position, parts: &mut Parts) -> Vec<u64> {
+        let new = std::mem::replace(&mut self.durable, end)..end;
+        for (id, record) in &self.intents {
+            if record.is_some_and(|record| new.contains(&record)) {
+                parts.requests.wake([*id]);
+            }
+        }
+        let count = self.awaiting_sync.partition_point(|(at, _)| *at <= end);
+        self.awaiting_sync
+            .drain(..count)
+            .map(|(_, id)| id)
+            .collect()
+    }
+}

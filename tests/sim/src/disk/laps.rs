@@ -1,0 +1,64 @@
+//! What a replay would find in a write log of layout 7.
+
+use bytes::Bytes;
+use node::replica::lap_record::{self, Intent, LapContents};
+use node::replica::layout::Layout;
+use node::replica::log_record::LOG_PAGES;
+
+use super::{Disk, Page};
+
+/// The log as it was last read: with the page cache, and from the medium alone.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Laps([Reading; 2]);
+
+#[derive(Clone, Debug, Default)]
+struct Reading {
+    /// The version of the file that was read.
+    version: Option<u64>,
+    contents: LapContents,
+}
+
+impl Disk {
+    /// Gives the log its full length, which layout 7 needs.
+    pub fn make_room_for_laps(&mut self) {
+        self.log.pages.resize(LOG_PAGES as usize, Page::default());
+    }
+
+    pub fn may_have_laps(&self) -> bool {
+        self.log.pages.len() == LOG_PAGES as usize
+    }
+
+    /// Follows any change of the log.
+    pub(super) fn read_laps(&mut self) {
+        if !self.may_have_laps() {
+            return;
+        }
+        for (durable, reading) in [false, true].into_iter().zip(&mut self.laps.0) {
+            let version = Some(self.log.version(durable));
+            if std::mem::replace(&mut reading.version, version) != version {
+                let layout = Layout::new(self.data.pages.len() as u64);
+                let page = |at| self.log.page(at, durable).clone();
+                reading.contents = lap_record::read(self.format.id(), &layout, page);
+            }
+        }
+    }
+
+    fn laps(&self, durable: bool) -> &LapContents {
+        &self.laps.0[usize::from(durable)].contents
+    }
+
+    /// What a replay would write to a block. With `durable`, the cache is lost first.
+    pub(super) fn in_laps(&self, block: u64, durable: bool) -> Option<&Bytes> {
+        Some(&self.laps(durable).blocks.get(&block)?.data)
+    }
+
+    pub(super) fn has_data_in_laps(&self) -> bool {
+        !self.laps(false).blocks.is_empty()
+    }
+
+    /// Whether a durable record has the block's data, or names it with this checksum.
+    pub fn names(&self, block: u64, checksum: u32) -> bool {
+        let durable = self.laps(true);
+        durable.blocks.contains_key(&block) || durable.intents.contains(&Intent { block, checksum })
+    }
+}
