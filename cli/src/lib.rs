@@ -5,6 +5,7 @@
 
 mod areas;
 pub mod commands;
+mod daemon_config;
 mod daemon_report;
 mod guess;
 mod help;

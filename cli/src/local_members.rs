@@ -7,7 +7,7 @@ use node_daemon::daemon::config::NodeConfig;
 use proto_cluster::cluster::Role;
 
 use crate::config::Cluster;
-use crate::daemon::read_config;
+use crate::daemon_config::read_config;
 use crate::failure::Outcome;
 
 /// The configurations that lie beside the cluster file or, as in a development cluster, one directory below. Nodes come first.

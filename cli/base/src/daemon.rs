@@ -2,7 +2,6 @@
 //! exits immediately. SIGHUP is ignored.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
-use std::path::Path;
 use std::process::exit;
 
 use clap::Args;
@@ -119,24 +118,6 @@ pub fn ignore_hangups() -> Outcome {
         }
     });
     Ok(())
-}
-
-/// Reads the configuration file of a `kind` of daemon.
-#[doc(hidden)]
-pub fn read_config<T: serde::de::DeserializeOwned>(path: &Path, kind: &str) -> Outcome<T> {
-    let text = proto_base::file::read_text(path)
-        .map_err(|error| Failure::path(path, "cannot read", error))?;
-    toml::from_str(&text).map_err(|error| {
-        Failure::path(
-            path,
-            &format!("is not a {kind}'s configuration"),
-            error.to_string().trim_end(),
-        )
-        .next(format!(
-            "`cluster check-config {}` explains every problem",
-            path.display()
-        ))
-    })
 }
 
 /// Does nothing unless a service manager has set `NOTIFY_SOCKET`.

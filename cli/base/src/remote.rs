@@ -7,6 +7,7 @@ use std::time::Duration;
 use client_control::control::{ControlClient, ControlConfig};
 use client_gateway::gateway::GatewayConfig;
 use proto_base::address;
+use proto_base::host::with_port_offset;
 use proto_cluster::cluster::{
     Chap, ClusterStatus, PortalRole, SessionState, VolumeInfo, VolumePortal,
 };
@@ -180,7 +181,7 @@ impl OwnGateway {
             .collect();
         let data = port_of(&member.control_addr).zip(port_of(&member.data_addr));
         moved.extend(
-            data.and_then(|(control, data)| address::beside(&addr, control, data))
+            data.and_then(|(control, data)| with_port_offset(&addr, control, data))
                 .map(|new| (member.data_addr.clone(), new)),
         );
 

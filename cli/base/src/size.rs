@@ -14,18 +14,6 @@ pub fn parse_chunk(text: &str) -> Result<u32, String> {
     }
 }
 
-/// Parses the bandwidth limit of a job on a backup repository, in bytes per second.
-#[doc(hidden)]
-pub fn parse_job_limit(text: &str) -> Result<u64, String> {
-    const MIN: u64 = proto_cluster::cluster::MIN_JOB_LIMIT;
-    let rate = parse_rate(text).map_err(|bad| bad.to_string())?;
-    if rate < MIN {
-        Err(format!("the limit must be at least {} a second", show(MIN)))
-    } else {
-        Ok(rate)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

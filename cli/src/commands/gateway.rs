@@ -8,9 +8,8 @@ use proto_tls::tls::Tls;
 use serde_json::json;
 
 use crate::config::Cluster;
-use crate::daemon::{
-    DaemonArgs, StopSignals, become_io_flusher, end_on_panic, open_many_files, read_config,
-};
+use crate::daemon::{DaemonArgs, StopSignals, become_io_flusher, end_on_panic, open_many_files};
+use crate::daemon_config::read_config;
 use crate::failure::{Failure, Outcome};
 use crate::metrics::{self, Source};
 use crate::{render, status};

@@ -80,7 +80,7 @@ fn entry(job: &ListedJob) -> Value {
 }
 
 async fn list(admin: &Admin, args: ListArgs) -> Outcome {
-    let status = admin.read_status(true).await?;
+    let status = admin.status_or_stale().await?;
     let jobs = ListedJob::with_history(&status, &SchedulerEstimator);
     if args.json {
         render::json(

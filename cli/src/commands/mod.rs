@@ -17,6 +17,7 @@ pub mod generate;
 pub mod healing;
 pub mod image;
 pub mod init;
+mod job_limit;
 pub(crate) mod jobs;
 pub mod join;
 mod labels;

@@ -11,7 +11,8 @@ use proto_cluster::cluster::Role;
 use serde_json::{Value, json};
 
 use crate::config::Cluster;
-use crate::daemon::{DaemonArgs, StopSignals, end_on_panic, open_many_files, read_config};
+use crate::daemon::{DaemonArgs, StopSignals, end_on_panic, open_many_files};
+use crate::daemon_config::read_config;
 use crate::failure::{Failure, Outcome};
 use crate::metrics::{self, MemberState, Source};
 pub use crate::render::warn_stale;

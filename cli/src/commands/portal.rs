@@ -16,11 +16,11 @@ use tokio::time::{Instant, sleep};
 use toml_edit::DocumentMut;
 
 use crate::config::{Cluster, DEFAULT_PATH};
-use crate::daemon::read_config;
+use crate::daemon_config::read_config;
 use crate::failure::{ErrorKind, Failure, Outcome};
 use crate::host::{firewall, systemctl};
 use crate::render;
-use crate::volume::{POLL_INTERVAL, access};
+use crate::volume::POLL_INTERVAL;
 
 /// The file that `md99-gateway.service` reads.
 const PACKAGED_FILE: &str = "/etc/md99/gateway.toml";
@@ -192,7 +192,9 @@ async fn check_harmless(cluster: &Cluster, status: &ClusterStatus, change: &Chan
         }
     }
     // A gateway that does not answer its own host has no sessions.
-    let sessions = access::ask_gateway(cluster, known, None)
+    let sessions = cluster
+        .admin()
+        .ask_sessions(known, None)
         .await
         .map(|reply| reply.sessions)
         .unwrap_or_default();

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use proto_base::address;
+use proto_base::host::with_port_offset;
 use proto_base::id::{ClusterId, NodeId};
 use serde::{Deserialize, Serialize};
 
@@ -132,7 +133,7 @@ impl Plan {
         )?;
         let advertise = args.advertise.as_ref().map(|text| {
             let usable = address::with_port(text, first.port())
-                .filter(|addr| address::beside(addr, 0, 1).is_some());
+                .filter(|addr| with_port_offset(addr, 0, 1).is_some());
             usable.ok_or_else(|| {
                 Failure::usage(format!(
                     "--advertise {text:?} is not a usable HOST or HOST:PORT"
@@ -186,7 +187,7 @@ impl Plan {
         let advertised = self
             .advertise
             .as_ref()
-            .and_then(|first| address::beside(first, 0, offset));
+            .and_then(|first| with_port_offset(first, 0, offset));
         advertised.unwrap_or_else(|| self.addr(offset))
     }
 

@@ -293,6 +293,11 @@ impl Metadata {
         view
     }
 
+    /// A view that is not stale, and lists no volume.
+    pub fn view_without_volumes(&self) -> ClusterView {
+        self.view_with(false, Vec::new())
+    }
+
     /// A view that lists only these volumes.
     pub fn view_with(&self, stale: bool, volumes: Vec<VolumeInfo>) -> ClusterView {
         let (id, name) = self.cluster.clone().unwrap_or_default();
@@ -342,12 +347,12 @@ impl Metadata {
         if let Some(answer) = self.answers.recall(request) {
             return (answer, None);
         }
-        let mut change = Change(false);
+        let mut change = Change::default();
         let (answer, refused) = match self.execute_and_account(term, command, &mut change) {
             Ok(answer) => (answer, None),
             Err(refused) => (Answer::Refused(refused.stored()), Some(refused)),
         };
-        if change.0 {
+        if change.is_marked() {
             self.tidy_trash(&mut change);
             self.tidy_backups(&mut change);
             self.revision = index;

@@ -4,6 +4,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 
 use serde::{Deserialize, Deserializer, de};
 
+pub use crate::released::beside;
+
 /// Debian's `/etc/hosts` gives the host's own name this loopback address.
 pub const DEBIAN_HOST_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1));
 
@@ -32,38 +34,9 @@ pub fn with_port(text: &str, default_port: u16) -> Option<String> {
     .find(is_usable)
 }
 
-/// The address of port `other` on a host whose port `first` is reached at `addr`. Forwarded ports keep their distance.
-pub fn beside(addr: &str, first: u16, other: u16) -> Option<String> {
-    let (host, port) = addr.rsplit_once(':')?;
-    let port = i32::from(port.parse::<u16>().ok()?) + i32::from(other) - i32::from(first);
-    u16::try_from(port)
-        .ok()
-        .filter(|port| *port != 0)
-        .map(|port| format!("{host}:{port}"))
-}
-
 /// Whether this host has the address.
 pub fn is_local(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_ok()
-}
-
-/// Whether a host name or an IP address means this host. It blocks while DNS answers.
-#[doc(hidden)]
-pub fn is_this_host(host: &str) -> bool {
-    // Connecting a UDP socket selects a route without sending anything. Binding proves nothing with `ip_nonlocal_bind`.
-    let is_own = |addr: SocketAddr| {
-        let socket = UdpSocket::bind(if addr.is_ipv4() {
-            "0.0.0.0:0"
-        } else {
-            "[::]:0"
-        });
-        let source =
-            socket.and_then(|socket| socket.connect(addr).and_then(|()| socket.local_addr()));
-        addr.ip().is_loopback() || source.is_ok_and(|source| source.ip() == addr.ip())
-    };
-    (host, 1)
-        .to_socket_addrs()
-        .is_ok_and(|mut found| found.any(is_own))
 }
 
 /// Resolves an address to listen on. Among a name's addresses it prefers this host's own, then any that other hosts can

@@ -2,8 +2,9 @@
 //!
 //! - [`id`], [`limits`]: typed identifiers, and the limits that both ends of a connection share;
 //! - [`catalogue`]: a volume's layers, snapshots and origin;
-//! - [`pool`]: the names of LVM pools, and the space that a replica takes;
+//! - [`pool`]: the kinds of pools, the names of LVM pools, and the space that a replica takes;
 //! - [`address`], [`size`], [`text`]: host names, sizes as people write them, and text that cannot control a terminal;
+//! - [`host`]: recognises this host, and derives the addresses of a host's other ports;
 //! - [`mod@file`]: atomic replacement and limited reads of files;
 //! - [`stats`]: counters and histograms;
 //! - [`mutant`]: planted faults for the simulator.
@@ -11,10 +12,12 @@
 pub mod address;
 pub mod catalogue;
 pub mod file;
+pub mod host;
 pub mod id;
 pub mod limits;
 pub mod mutant;
 pub mod pool;
+mod released;
 pub mod size;
 pub mod stats;
 pub mod text;

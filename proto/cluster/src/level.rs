@@ -6,6 +6,7 @@
 use std::fmt;
 
 use proto_base::mutant::{self, Mutant};
+use proto_base::pool::FILE_KIND;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::{ClusterStatus, MirrorInfo, OpenedSession, Pool, Refused, TooOld, VolumeInfo};
@@ -195,7 +196,7 @@ impl Pool {
             return FeatureLevel::REASON_CODES;
         }
         // Below its level, an LVM pool is reported without capacity, so that `status` can say why it is unused.
-        let is_base = self.detail.is_none() && (self.kind == "file" || self.capacity == 0);
+        let is_base = self.detail.is_none() && (self.kind == FILE_KIND || self.capacity == 0);
         if is_base {
             FeatureLevel::BASE
         } else {

@@ -1,7 +1,6 @@
 //! Conversion between gRPC messages and the validated types of [`proto_cluster::cluster`]. Every value from the network is
 //! checked here before it is used.
 
-mod abridged;
 mod access;
 mod backups;
 mod encryption;
@@ -31,8 +30,6 @@ use proto_cluster::json::{Document, from_document, to_document};
 use proto_cluster::level::{FeatureLevel, Software};
 use uuid::Uuid;
 
-#[doc(hidden)]
-pub use self::abridged::{abridge_view, complete_view};
 pub use self::options::{optional, unless_default};
 use crate::pb;
 
@@ -467,6 +464,7 @@ impl From<RenewalResult> for pb::RenewalResult {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::abridged::{abridge_view, complete_view};
 
     fn volume() -> VolumeInfo {
         let replica = |n: u128| ReplicaInfo {

@@ -10,7 +10,3 @@ tonic::include_proto!("md99.v1");
 /// The UUID of the cluster that a request is for, once the sender knows it. If another cluster has taken over the
 /// member's address, it refuses the request.
 pub const CLUSTER_HEADER: &str = "md99-cluster";
-
-/// Asks a watch to send only the id of each volume that is the same as in its previous view. Older members ignore it.
-#[doc(hidden)]
-pub const ABRIDGE_HEADER: &str = "md99-abridge";

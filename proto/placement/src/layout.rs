@@ -6,7 +6,7 @@ use proto_base::id::{MirrorId, NodeId};
 use proto_cluster::cluster::*;
 use proto_cluster::level::FeatureLevel;
 
-use crate::rooms::{Room, area_bytes, is_charged, is_thick, rooms};
+use crate::rooms::{Room, is_charged, is_thick, new_area_bytes, rooms};
 
 /// A node and one of its pools.
 pub type Spot = (NodeId, String);
@@ -53,7 +53,7 @@ impl PoolUse<'_> {
 
     fn area_bytes(&self, volume: Option<&VolumeInfo>) -> u64 {
         if volume.is_some_and(|volume| volume.snapshots.layers > 0) {
-            area_bytes(self.pool, false)
+            new_area_bytes(self.pool)
         } else {
             0
         }

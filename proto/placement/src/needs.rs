@@ -214,25 +214,21 @@ pub fn should_end(
             .replicas
             .iter()
             .filter(|replica| !mirror.is_in_sync(replica.id));
-        let is_given_up =
+        let will_not_return =
             |r: &ReplicaInfo| is_lost(r) || healing.drain_of(r.node, &r.pool).is_some();
         return leaving.is_none()
-            || is_needed && (absent.clone().count() == 0 || absent.any(is_given_up));
+            || is_needed && (absent.clone().count() == 0 || absent.any(will_not_return));
     }
     let Some(leaving) = leaving else {
         return mirror.kept().count() > wanted;
     };
-    let has_job = |is_move: bool| {
-        let mut goals = healing
-            .jobs
-            .iter()
-            .map(|job| &job.goal)
-            .filter(|goal| is_subject(goal, leaving));
-        goals.any(|goal| match goal {
-            Goal::Move { to, .. } => is_move && to.covers(added.node, &added.pool),
-            _ => !is_move,
-        })
-    };
+    let mut goals = healing
+        .jobs
+        .iter()
+        .map(|job| &job.goal)
+        .filter(|goal| is_subject(goal, leaving));
+    let is_this_move =
+        |goal: &Goal| matches!(goal, Goal::Move { to, .. } if to.covers(added.node, &added.pool));
     match change.cause {
         Cause::Count if twins(mirror, leaving).next().is_some() => false,
         // A replica that returns in time is only resynchronised.
@@ -240,8 +236,10 @@ pub fn should_end(
             cluster.presence(volume, mirror, leaving) == Presence::InSync
                 && cluster.view.member(leaving.node).is_some()
         }
-        Cause::Move => !has_job(true) && !enters_class(cluster.view, volume, leaving, added),
-        Cause::Drain => !has_job(false),
+        Cause::Move => {
+            !goals.any(is_this_move) && !enters_class(cluster.view, volume, leaving, added)
+        }
+        Cause::Drain => goals.all(|goal| matches!(goal, Goal::Move { .. })),
         Cause::Rebalance => healing.jobs.iter().all(|job| job.goal != Goal::Rebalance),
     }
 }

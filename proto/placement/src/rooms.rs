@@ -101,16 +101,29 @@ pub fn is_charged(volume: &VolumeInfo, pool: &Pool) -> bool {
     !volume.snapshots.is_sparse() || is_thick(pool)
 }
 
-/// The free space that one replica needs in the pool to begin a snapshot. An area that exists needs half as much.
-pub fn area_bytes(pool: &Pool, exists: bool) -> u64 {
+/// The free space that one replica of the volume needs in the pool to begin a snapshot.
+pub fn area_bytes(pool: &Pool, volume: &VolumeInfo) -> u64 {
+    if volume.snapshots.layers > 0 {
+        existing_area_bytes(pool)
+    } else {
+        new_area_bytes(pool)
+    }
+}
+
+/// The free space that a replica with a snapshot area needs to begin a snapshot.
+pub fn existing_area_bytes(pool: &Pool) -> u64 {
+    new_area_bytes(pool) / 2
+}
+
+/// The free space that a replica without a snapshot area needs to begin a snapshot.
+pub fn new_area_bytes(pool: &Pool) -> u64 {
     let is_lvm = pool
         .detail
         .as_ref()
         .is_some_and(|detail| detail.extent_bytes > 0);
-    let first = if is_lvm {
+    if is_lvm {
         FIRST_LVM_AREA_BYTES
     } else {
         FIRST_AREA_BYTES
-    };
-    if exists { first / 2 } else { first }
+    }
 }

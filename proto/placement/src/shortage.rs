@@ -11,7 +11,7 @@ use proto_base::limits::BLOCK_SIZE;
 use proto_base::pool::footprint::container_bytes;
 use proto_cluster::cluster::{ClusterView, Pool, ReasonCode, VolumeInfo, VolumeState, trash_among};
 
-use super::rooms::{area_bytes, is_charged, is_thick};
+use super::rooms::{area_bytes, is_charged, is_thick, new_area_bytes};
 
 /// The share of a pool that the trash leaves free for volumes that can grow into it. `status` asks for the same reserve.
 const RESERVE_PERCENT: u64 = 15;
@@ -69,7 +69,7 @@ impl Shortage {
 
     /// The pools that lack the free space to begin a snapshot of these volumes.
     pub fn of_areas<'a>(pools: &[Pool], volumes: impl Iterator<Item = &'a VolumeInfo>) -> Self {
-        let need: Need = |volume, _, pool| area_bytes(pool, volume.snapshots.layers > 0);
+        let need: Need = |volume, _, pool| area_bytes(pool, volume);
         Self::new(
             pools,
             volumes,
@@ -203,7 +203,7 @@ fn holding(view: &ClusterView, entry: &VolumeInfo, pool: &Pool) -> Holding {
             replicas(volume).filter(|(node, name, _)| *node == pool.node && *name == pool.name)
         {
             let areas =
-                (size + area_bytes(pool, false)).saturating_mul(volume.snapshots.layers.into());
+                (size + new_area_bytes(pool)).saturating_mul(volume.snapshots.layers.into());
             held.area_bytes = held.area_bytes.saturating_add(areas);
             if volume.lifecycle.reclaimable {
                 held.replica_bytes = held.replica_bytes.saturating_add(size);

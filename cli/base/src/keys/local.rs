@@ -75,6 +75,15 @@ fn places(cluster_file: &Path) -> Vec<Place> {
         .collect()
 }
 
+/// The options of a request to lock a volume.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LockOptions {
+    /// Lock the volume even if an initiator is logged in.
+    pub force: bool,
+    /// Also remove the record that the volume is encrypted.
+    pub forget: bool,
+}
+
 /// The running gateways of one cluster on this host, with what each knows about one volume.
 pub struct LocalGateways {
     volume: String,
@@ -197,7 +206,8 @@ impl LocalGateways {
     }
 
     /// Returns once each gateway has wiped the key.
-    pub async fn lock(&self, force: bool, forget: bool) -> Outcome {
+    pub async fn lock(&self, options: LockOptions) -> Outcome {
+        let LockOptions { force, forget } = options;
         self.tell(
             "locking",
             &Request::Lock {
@@ -213,14 +223,18 @@ impl LocalGateways {
     pub async fn lock_after_use(mut self) -> Outcome {
         self.gateways
             .retain(|(_, reply)| reply.unlocked && !reply.configured);
-        self.lock(false, false).await
+        self.lock(LockOptions::default()).await
     }
 
     /// Removes the key and the record of a volume that has been deleted, so that its name can be used again.
     pub async fn forget(mut self, deleted: &VolumeInfo) -> Outcome {
         self.gateways
             .retain(|(_, reply)| reply.recorded == deleted.options.encryption.key_id);
-        self.lock(true, true).await
+        self.lock(LockOptions {
+            force: true,
+            forget: true,
+        })
+        .await
     }
 
     /// Has each gateway open the repository whose name was given to [`Self::find`]. Returns the id of its key.

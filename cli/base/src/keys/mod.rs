@@ -16,7 +16,7 @@ use proto_base::text::printable;
 use proto_cluster::cluster::{ClusterStatus, EncryptionOptions, VolumeInfo};
 use tokio::time::Instant;
 
-pub use self::local::LocalGateways;
+pub use self::local::{LocalGateways, LockOptions};
 pub use self::secret::{CostArgs, SecretArgs};
 use crate::config::Cluster;
 use crate::failure::{ErrorKind, Failure, Outcome};

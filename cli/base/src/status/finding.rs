@@ -256,9 +256,9 @@ fn clause(impacts: &[&(String, Impact)]) -> String {
         Impact::Replicas { state, .. } => {
             let (count, total) = impacts
                 .iter()
-                .fold((0, 0), |sums, (_, impact)| match impact {
-                    Impact::Replicas { count, total, .. } => (sums.0 + count, sums.1 + total),
-                    _ => sums,
+                .fold((0, 0), |totals, (_, impact)| match impact {
+                    Impact::Replicas { count, total, .. } => (totals.0 + count, totals.1 + total),
+                    _ => totals,
                 });
             format!("{subject}: {count} of {total} replicas {state}")
         }

@@ -31,7 +31,7 @@ pub fn volume_json(status: &ClusterStatus, volume: &VolumeInfo) -> Value {
     value["incomplete"] = json!(volume.is_incomplete());
     value["protected"] = json!(volume.lifecycle.protected);
     value["portals"] = json!(status.view.portals(volume));
-    value["access"] = crate::volume::access::json(&volume.access);
+    value["access"] = crate::access::json(&volume.access);
     value["owner_heard"] = json!(heard);
     value["owner_heard_unix_ms"] = json!(session.map(|session| session.heard_unix_ms));
     value["report"] = json!(session.map(|session| &session.report));

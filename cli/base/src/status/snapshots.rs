@@ -279,7 +279,7 @@ pub(super) fn add_volume(status: &ClusterStatus, volume: &VolumeInfo, report: &m
         let finding = report.problem(Health::Degraded, ReasonCode::OriginDamaged, cause, next);
         finding.affecting(name, Impact::state("can read only its own writes"));
     }
-    if let Some((cause, next)) = obstacle(status, volume) {
+    if let Some(Obstacle { cause, next }) = obstacle(status, volume) {
         let state = match snapshots.pending {
             Some(pending) => format!("cannot complete {}", work_words(pending.work)),
             None if snapshots.is_flattening() => "cannot be flattened".to_owned(),
@@ -292,8 +292,13 @@ pub(super) fn add_volume(status: &ClusterStatus, volume: &VolumeInfo, report: &m
     }
 }
 
-/// Why no owner can do the volume's outstanding work, and the next step.
-fn obstacle(status: &ClusterStatus, volume: &VolumeInfo) -> Option<(String, String)> {
+/// Why no owner can do a volume's outstanding work, and the next step.
+struct Obstacle {
+    cause: String,
+    next: String,
+}
+
+fn obstacle(status: &ClusterStatus, volume: &VolumeInfo) -> Option<Obstacle> {
     if !volume.snapshots.needs_owner()
         || volume.state != VolumeState::Ready
         || status.stale
@@ -312,7 +317,10 @@ fn obstacle(status: &ClusterStatus, volume: &VolumeInfo) -> Option<(String, Stri
             let is_stuck = !is_caretaker_opening(status, volume)
                 && session.report.mirrors.iter().any(is_stuck);
             let next = "`cluster show-volume` shows which replicas to bring back";
-            is_stuck.then(|| ("a mirror is waiting".to_owned(), next.to_owned()))
+            is_stuck.then(|| Obstacle {
+                cause: "a mirror is waiting".to_owned(),
+                next: next.to_owned(),
+            })
         }
         _ if volume
             .borrower()
@@ -322,15 +330,15 @@ fn obstacle(status: &ClusterStatus, volume: &VolumeInfo) -> Option<(String, Stri
             None
         }
         (_, Some(gateway)) if gateway::is_up(status, gateway) => None,
-        (_, Some(gateway)) => Some((
-            format!("{gateway} is silent"),
-            advice::start_gateway(gateway),
-        )),
+        (_, Some(gateway)) => Some(Obstacle {
+            cause: format!("{gateway} is silent"),
+            next: advice::start_gateway(gateway),
+        }),
         (_, None) if status.view.gateways.iter().any(is_usable) => None,
-        (_, None) => Some((
-            "no gateway is up".to_owned(),
-            advice::start_gateway("a client host"),
-        )),
+        (_, None) => Some(Obstacle {
+            cause: "no gateway is up".to_owned(),
+            next: advice::start_gateway("a client host"),
+        }),
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use client_admin::admin::{Admin, ErrorKind, Operation};
 use futures::future::join_all;
+use proto_base::pool::LVM_KIND;
 use proto_cluster::cluster::{ClusterStatus, ClusterView, EventQuery, Role};
 use proto_grpc::pb::support_client::SupportClient;
 use proto_grpc::pb::{SupportReport, SupportRequest};
@@ -69,7 +70,7 @@ type Files = Vec<(String, String)>;
 /// the identity.
 pub fn collect<'a>(admin: &'a Admin, tls: &'a Tls) -> Operation<'a, Bundle> {
     Box::pin(async move {
-        let status = admin.read_status(true).await?;
+        let status = admin.status_or_stale().await?;
         let daemons = daemons(&status.view);
         let deadline = Instant::now() + TOTAL_TIMEOUT;
         let mut bundle = Bundle {
@@ -128,7 +129,7 @@ fn daemons(view: &ClusterView) -> Vec<Daemon> {
         let pools = view
             .pools
             .iter()
-            .filter(|pool| pool.node == member.id && pool.kind == "lvm");
+            .filter(|pool| pool.node == member.id && pool.kind == LVM_KIND);
         // A pool's path is VG, VG/THINPOOL or VG:DEVICE.
         let groups = pools.filter_map(|pool| pool.path.split([':', '/']).next());
         Daemon {

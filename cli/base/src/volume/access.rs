@@ -1,32 +1,10 @@
-//! Access lists, as several commands change and print them.
+//! Admits an initiator to a restricted volume.
 
-use client_admin::admin::gateways::Unanswered;
-use proto_cluster::cluster::{AccessEntry, Chap, DHCHAP_USER, GatewayInfo, Protocol, VolumeAccess};
-use proto_grpc::pb::{DisconnectInitiatorRequest, InitiatorSession, InitiatorSessions};
+use proto_cluster::cluster::Chap;
 
 use crate::config::Cluster;
 use crate::failure::Outcome;
 use crate::remote::OwnGateway;
-
-/// Asks a gateway for its sessions. With `disconnect`, it closes and returns only the sessions named there.
-#[doc(hidden)]
-pub async fn ask_gateway(
-    cluster: &Cluster,
-    gateway: &GatewayInfo,
-    disconnect: Option<DisconnectInitiatorRequest>,
-) -> Result<InitiatorSessions, Unanswered> {
-    cluster.admin().ask_sessions(gateway, disconnect).await
-}
-
-/// Waits until the volume's gateways enforce the access list of `revision`, and returns their sessions.
-#[doc(hidden)]
-pub async fn wait_enforced(
-    cluster: &Cluster,
-    name: &str,
-    revision: u64,
-) -> Outcome<Vec<InitiatorSession>> {
-    Ok(cluster.admin().enforced_sessions(name, revision).await?)
-}
 
 /// Allows `initiator` on a restricted volume, with generated credentials for mutual CHAP. An existing entry keeps its
 /// other terms. Returns `None`, and changes nothing, if the volume admits any initiator. This host's remote
@@ -40,68 +18,5 @@ pub async fn admit(cluster: &Cluster, name: &str, initiator: &str) -> Outcome<Op
     match OwnGateway::exporting(cluster, &volume) {
         Some(own) => own.credentials().map(Some),
         None => Ok(admin.admit_initiator(&volume, initiator).await?),
-    }
-}
-
-/// An access list as JSON, without the sealed secrets.
-#[doc(hidden)]
-pub fn json(access: &VolumeAccess) -> serde_json::Value {
-    let entries = access.entries.iter().map(|entry| {
-        serde_json::json!({
-            "initiator": entry.initiator,
-            "networks": entry.networks,
-            "read_only": entry.read_only,
-            "chap_user": entry.chap.as_ref().map(|chap| &chap.user),
-            "mutual_chap_user": entry.chap.as_ref().and_then(|chap| chap.mutual_user.as_ref()),
-        })
-    });
-    serde_json::json!({"restricted": access.restricted, "initiators": entries.collect::<Vec<_>>()})
-}
-
-/// Entries as a table.
-#[doc(hidden)]
-pub fn table(entries: &[AccessEntry]) -> String {
-    let rows = entries.iter().map(|entry| {
-        let networks = entry
-            .networks
-            .iter()
-            .map(ToString::to_string)
-            .collect::<Vec<_>>()
-            .join(",");
-        let chap = entry
-            .chap
-            .as_ref()
-            .map(|chap| (chap.user.as_str(), chap.mutual_user.is_some()));
-        let networks = if networks.is_empty() {
-            "any".into()
-        } else {
-            networks
-        };
-        [
-            entry.initiator.clone(),
-            networks,
-            rights(entry.read_only),
-            authentication(&entry.initiator, chap),
-        ]
-    });
-    crate::render::table(["INITIATOR", "NETWORKS", "ACCESS", "AUTHENTICATION"], rows)
-}
-
-#[doc(hidden)]
-pub fn rights(read_only: bool) -> String {
-    if read_only { "read-only" } else { "read-write" }.into()
-}
-
-/// Describes an initiator's CHAP user name, and whether CHAP is mutual. DH-HMAC-CHAP has no user names.
-#[doc(hidden)]
-pub fn authentication(initiator: &str, chap: Option<(&str, bool)>) -> String {
-    let Some((user, is_mutual)) = chap else {
-        return "none".into();
-    };
-    let mutual = if is_mutual { "mutual " } else { "" };
-    if user == DHCHAP_USER || Protocol::of_name(initiator) == Protocol::Nvme {
-        format!("{mutual}DH-HMAC-CHAP")
-    } else {
-        format!("{mutual}CHAP as {user}")
     }
 }

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use cli_base::access;
 use client_admin::admin::{AccessChange, AllowInitiator};
 use ipnet::IpNet;
 use proto_cluster::cluster::*;
@@ -13,7 +14,6 @@ use super::{DhchapArgs, read_identity};
 use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
 use crate::render;
-use crate::volume::access;
 
 /// `cluster allow-initiator`.
 #[derive(Debug, Args)]

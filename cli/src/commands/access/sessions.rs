@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
+use cli_base::access;
 use client_admin::admin::{ListedSession, SessionList};
 use proto_cluster::cluster::Protocol;
 use serde_json::json;
@@ -11,7 +12,6 @@ use serde_json::json;
 use crate::config::Cluster;
 use crate::failure::Outcome;
 use crate::render;
-use crate::volume::access;
 
 /// `cluster list-sessions`.
 #[derive(Debug, Args)]

@@ -17,6 +17,7 @@ use proto_cluster::cluster::{ListedBackup, VolumeInfo};
 use serde_json::json;
 
 use crate::commands::image::read_first_block;
+use crate::commands::job_limit;
 use crate::config::Cluster;
 use crate::dev::Dev;
 use crate::drill::scratch::scratch_name;
@@ -43,7 +44,7 @@ pub(crate) struct RestoreDrillArgs {
     #[arg(long)]
     no_live: bool,
     /// Most bytes per second to download, such as 50MiB
-    #[arg(long, value_name = "RATE", value_parser = size::parse_job_limit)]
+    #[arg(long, value_name = "RATE", value_parser = job_limit::parse)]
     limit: Option<u64>,
     /// Act on the development cluster in this directory
     #[arg(long)]

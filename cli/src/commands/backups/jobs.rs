@@ -8,6 +8,7 @@ use proto_cluster::cluster::{BackupJob, short_id};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
+use crate::commands::job_limit;
 use crate::commands::snapshots::time;
 use crate::failure::{ErrorKind, Outcome};
 use crate::{render, size};
@@ -16,7 +17,7 @@ use crate::{render, size};
 #[group(skip)]
 pub(super) struct JobArgs {
     /// Most bytes per second to or from the repository, such as 50MiB
-    #[arg(long, value_name = "RATE", value_parser = size::parse_job_limit)]
+    #[arg(long, value_name = "RATE", value_parser = job_limit::parse)]
     pub limit: Option<u64>,
     /// Return at once; `cluster list-jobs` shows the progress
     #[arg(long)]

@@ -128,7 +128,7 @@ pub(super) async fn add(cluster: &Cluster, args: AddArgs) -> Outcome {
 }
 
 pub(super) async fn list(admin: &Admin, args: ListArgs) -> Outcome {
-    let status = admin.read_status(true).await?;
+    let status = admin.status_or_stale().await?;
     let repositories = Repository::all(&status);
     if args.json {
         render::json(&json!({"stale": status.stale, "repositories": repositories}));

@@ -8,6 +8,7 @@ use proto_cluster::cluster::VerificationPlan;
 use serde_json::json;
 
 use super::jobs::{JobArgs, watch};
+use crate::commands::job_limit;
 use crate::commands::snapshots::time;
 use crate::failure::Outcome;
 use crate::{render, size};
@@ -37,7 +38,7 @@ pub(crate) struct SetArgs {
     #[arg(long, value_name = "TIME", value_parser = interval)]
     drill_every: Option<Interval>,
     /// Most bytes per second that each check or drill downloads [initially: 50MiB]
-    #[arg(long, value_name = "RATE", value_parser = size::parse_job_limit)]
+    #[arg(long, value_name = "RATE", value_parser = job_limit::parse)]
     limit: Option<u64>,
     /// Stop the checks and the drills
     #[arg(long, conflicts_with_all = ["every", "drill_every"])]

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use cli_base::access;
 use proto_cluster::cluster::{
     ANY_INITIATOR, Chap, ChapIdentity, Principal, Protocol, StoredChap, VolumeInfo,
 };
@@ -10,7 +11,6 @@ use proto_cluster::cluster::{
 use crate::commands::access::{DhchapArgs, read_identity};
 use crate::config::Cluster;
 use crate::failure::{ErrorKind, Failure, Outcome};
-use crate::volume::access;
 
 /// Secrets for an entry that `allow-initiator` made.
 #[derive(Debug, Args)]
@@ -165,5 +165,5 @@ pub(super) async fn choose(
             "run `cluster allow-initiator {name} {host}` on a host with an admin identity, then repeat the command"
         )));
     }
-    access::admit(cluster, name, host).await
+    crate::volume::access::admit(cluster, name, host).await
 }

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::config::Cluster;
 use crate::failure::{ErrorKind, Failure, Outcome};
-use crate::keys::{self, LocalGateways, SecretArgs};
+use crate::keys::{self, LocalGateways, LockOptions, SecretArgs};
 use crate::render;
 use crate::volume::{POLL_INTERVAL, find};
 
@@ -87,7 +87,12 @@ pub async fn lock(config: Option<&Path>, args: LockArgs) -> Outcome {
             .of_kind(ErrorKind::WrongState)
             .next(format!("`cluster unexport-volume {name}` stops serving it")));
     }
-    local.lock(args.force, args.forget).await?;
+    local
+        .lock(LockOptions {
+            force: args.force,
+            forget: args.forget,
+        })
+        .await?;
     let deadline = Instant::now() + STATUS_TIMEOUT;
     while !args.forget
         && Instant::now() < deadline

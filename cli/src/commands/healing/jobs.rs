@@ -1,7 +1,7 @@
 //! `cluster drain-node`, `drain-pool`, `replace-node`, `rebalance`, `move-replica` and `upgrade-volume`.
 
 use clap::Args;
-use client_admin::admin::{Admin, Change, JobRequest, Jobs};
+use client_admin::admin::{Admin, CancelledJobs, Change, JobRequest, Jobs};
 use proto_placement::jobs::MAX_ESTIMATED_MOVES;
 use serde_json::json;
 
@@ -234,7 +234,7 @@ async fn run(admin: &Admin, request: JobRequest, flags: &JobArgs) -> Outcome {
     let result =
         |jobs: &Jobs, state: &str| render::result(&json!({"job": jobs.title, "state": state}));
     if flags.cancel {
-        let (jobs, was_running) = admin.cancel_jobs(request).await?;
+        let CancelledJobs { jobs, was_running } = admin.cancel_jobs(request).await?;
         let (state, words) = if was_running {
             ("cancelled", "cancelled")
         } else {

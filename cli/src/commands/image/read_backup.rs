@@ -11,11 +11,12 @@ use client_backup::{self as backup, Reader};
 use client_engine::crypt::Cipher;
 
 use super::export::{Extent, Source, copy};
+use crate::commands::job_limit;
 use crate::failure::{ErrorKind, Outcome};
 use crate::image::{Destination, Interrupts, LuksArgs};
 use crate::keys::SecretArgs;
+use crate::render;
 use crate::repository::RepositoryArgs;
-use crate::{render, size};
 
 /// How much is read after a stored segment, before the next one is looked up.
 const WINDOW_BYTES: u64 = 256 << 20;
@@ -32,7 +33,7 @@ pub struct ReadBackupArgs {
     /// The image to create; - is standard output
     file: PathBuf,
     /// Most bytes per second to download, such as 50MiB
-    #[arg(long, value_name = "RATE", value_parser = size::parse_job_limit)]
+    #[arg(long, value_name = "RATE", value_parser = job_limit::parse)]
     limit: Option<u64>,
     /// Use all bytes of this file as the secret of an encrypted volume; - is standard input
     #[arg(long, value_name = "FILE", group = "volume_secret")]

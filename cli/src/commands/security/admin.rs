@@ -73,7 +73,7 @@ pub fn create(args: &CreateArgs) -> Outcome {
 
 pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
     let cluster = Cluster::find(config)?;
-    let status = cluster.admin().read_status(true).await?;
+    let status = cluster.admin().status_or_stale().await?;
     let own = cluster.control.tls().principal();
     let is_own = |name: &String| own == Some(Principal::Admin(name.clone()));
     let names = status.view.security.admins.iter();
@@ -98,7 +98,7 @@ pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
 pub async fn revoke(config: Option<&Path>, args: RevokeArgs) -> Outcome {
     let name = args.name;
     let admin = Cluster::find(config)?.admin();
-    let listed = admin.read_status(true).await?.view.security.admins;
+    let listed = admin.status_or_stale().await?.view.security.admins;
     admin.revoke_admin(&name).await?;
     if !listed.contains(&name) {
         render::aside(format!(

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgGroup, Args};
-use client_admin::admin::NewApiToken;
+use client_admin::admin::{ApiTokenList, NewApiToken};
 use proto_cluster::cluster::{ApiRole, ApiTokenStatus, LimitChange, MAX_API_TOKEN_TTL_MS};
 use serde_json::json;
 
@@ -243,7 +243,7 @@ fn limit_words(token: &ApiTokenStatus) -> [String; 3] {
 }
 
 pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
-    let (tokens, stale) = Cluster::find(config)?.admin().list_api_tokens().await?;
+    let ApiTokenList { tokens, stale } = Cluster::find(config)?.admin().list_api_tokens().await?;
     if args.json {
         render::json(&json!({"stale": stale, "tokens": tokens}));
         return Ok(());

@@ -137,7 +137,7 @@ pub async fn create(config: Option<&Path>, args: CreateArgs) -> Outcome {
 }
 
 pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
-    let status = Cluster::find(config)?.admin().read_status(true).await?;
+    let status = Cluster::find(config)?.admin().status_or_stale().await?;
     let now = status.now_unix_ms;
     let mut tokens = status.view.security.tokens;
     tokens.retain(|token| args.all || token.obstacle(now).is_none());

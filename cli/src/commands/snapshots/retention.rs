@@ -1,14 +1,15 @@
 //! `cluster delete-snapshot`, `lock-snapshot` and `set-schedule`.
 
 use clap::{Args, ValueEnum};
-use client_admin::admin::{Admin, SnapshotName};
+use client_admin::admin::{Admin, Expiring, SnapshotName};
 use proto_cluster::cluster::{Schedule, WhenFull};
 use serde_json::json;
 
 use super::time;
+use crate::commands::job_limit;
 use crate::failure::Outcome;
+use crate::render;
 use crate::volume::schedule_words;
-use crate::{render, size};
 
 #[derive(Debug, Args)]
 pub struct DeleteArgs {
@@ -54,7 +55,7 @@ pub struct ScheduleArgs {
     #[arg(long, value_name = "REPOSITORY", conflicts_with = "off")]
     backup_to: Option<String>,
     /// Most bytes per second that those backups upload, such as 50MiB
-    #[arg(long, value_name = "RATE", value_parser = size::parse_job_limit, requires = "backup_to")]
+    #[arg(long, value_name = "RATE", value_parser = job_limit::parse, requires = "backup_to")]
     limit: Option<u64>,
     /// Remove the schedule; its snapshots remain
     #[arg(long, conflicts_with_all = ["every", "keep_last", "keep_hourly", "keep_daily", "keep_weekly", "when_full"])]
@@ -114,7 +115,7 @@ pub(super) async fn schedule(admin: &Admin, args: ScheduleArgs) -> Outcome {
     if let Some(plan) = schedule
         && args.dry_run
     {
-        let (snapshots, backups) = admin
+        let Expiring { snapshots, backups } = admin
             .plan_retention(&args.volumes, plan, args.backup_to.as_deref())
             .await?;
         render::result(

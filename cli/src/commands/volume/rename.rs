@@ -8,7 +8,7 @@ use clap::Args;
 use super::show::print_target;
 use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
-use crate::keys::{self, LocalGateways, SecretArgs};
+use crate::keys::{self, LocalGateways, LockOptions, SecretArgs};
 use crate::volume::find;
 use crate::{render, status};
 
@@ -62,7 +62,7 @@ pub async fn rename(config: Option<&Path>, args: RenameArgs) -> Outcome {
             }
         } else if is_new_target {
             // The record stays, so that the gateways still know that the volume is encrypted.
-            under_old.lock(false, false).await.map_err(done)?;
+            under_old.lock(LockOptions::default()).await.map_err(done)?;
         }
         render::aside(format!(
             "if a gateway's configuration unlocks {old}, change that entry to {new}"

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
+use cli_base::access;
 use client_admin::admin::CallerHost;
 use proto_cluster::cluster::{
     ClusterStatus, Miss, PortalRole, Protocol, Reach, VolumeInfo, VolumePortal, VolumeSnapshots,
@@ -16,7 +17,7 @@ use crate::config::Cluster;
 use crate::failure::Outcome;
 use crate::status::Areas;
 use crate::status::backups::view::{BackupState, Standby};
-use crate::volume::{access, find, schedule_words, target_url};
+use crate::volume::{find, schedule_words, target_url};
 use crate::{render, size, status};
 
 /// `cluster list-volumes`.
@@ -47,7 +48,7 @@ pub struct ShowArgs {
 /// If no member answers.
 pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
     let admin = Cluster::find(config)?.admin();
-    let status = admin.read_status(true).await?;
+    let status = admin.status_or_stale().await?;
     let areas: Areas = admin.sample_replicas(&status).await.iter().collect();
     let is_listed =
         |volume: &&VolumeInfo| !volume.lifecycle.hidden && args.filter.matches(volume.labels());
@@ -247,7 +248,7 @@ fn snapshot_lines(
 /// If the volume does not exist, or no member answers.
 pub async fn show(config: Option<&Path>, args: ShowArgs) -> Outcome {
     let admin = Cluster::find(config)?.admin();
-    let status = admin.read_status(true).await?;
+    let status = admin.status_or_stale().await?;
     let volume = find(&status, &args.name)?;
     if let Some(part) = args.libvirt.libvirt {
         render::warn_stale(status.stale);

@@ -47,7 +47,7 @@ pub struct EmptyTrashArgs {
 /// If no member answers.
 pub async fn list_trash(config: Option<&Path>, args: ListTrashArgs) -> Outcome {
     let admin = Cluster::find(config)?.admin();
-    let status = admin.read_status(true).await?;
+    let status = admin.status_or_stale().await?;
     let entries = trash_among(&status.view.volumes);
     let trash_ms = status.view.trash_ms;
     let areas: Areas = if entries.is_empty() {

@@ -8,7 +8,7 @@ use axum::http::StatusCode;
 use cli_api::keys::{KeyRemoval, KeySlot, KeySlots, NewKey, Secret, Unlock, VolumeLock};
 use cli_api::values::Name;
 use cli_api::volumes::Volume;
-use cli_base::keys::{LocalGateways, wait_unlocked};
+use cli_base::keys::{LocalGateways, LockOptions, wait_unlocked};
 use client_admin::admin::{
     Admin, CreateVolume, Error, create_unless_found, free_key_slot, remaining_key_slots,
 };
@@ -237,7 +237,10 @@ async fn lock_volume(
     encrypted(&admin, &name).await?;
     let local = api.chosen_gateways(&name, body.gateway).await?;
     local
-        .lock(body.force == Some(true), false)
+        .lock(LockOptions {
+            force: body.force == Some(true),
+            forget: false,
+        })
         .await
         .map_err(|it| refused(&it).next("log the initiators out, or set force to true"))?;
     Ok(StatusCode::NO_CONTENT)

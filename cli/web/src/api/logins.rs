@@ -26,9 +26,19 @@ pub(super) struct Logins(Mutex<Memory>);
 
 #[derive(Default)]
 struct Memory {
-    accepted: BTreeMap<Hash, (Instant, ApiTokenStatus)>,
-    /// The end of each address's window, and the tokens that were refused in it.
-    refused: BTreeMap<IpAddr, (Instant, BTreeSet<Hash>)>,
+    accepted: BTreeMap<Hash, Accepted>,
+    refused: BTreeMap<IpAddr, Window>,
+}
+
+struct Accepted {
+    used_at: Instant,
+    status: ApiTokenStatus,
+}
+
+/// The tokens that were refused in one address's current window.
+struct Window {
+    end: Instant,
+    tokens: BTreeSet<Hash>,
 }
 
 impl Logins {
@@ -38,20 +48,26 @@ impl Logins {
         if memory.accepted.contains_key(token) {
             return None;
         }
-        memory.refused.retain(|_, (end, _)| *end > now);
+        memory.refused.retain(|_, window| window.end > now);
         match memory.refused.get(&client(address)) {
-            Some((end, tokens)) => (tokens.len() >= MAX_FAILURES).then(|| *end - now),
+            Some(Window { end, tokens }) => (tokens.len() >= MAX_FAILURES).then(|| *end - now),
             None => (memory.refused.len() >= MAX_ADDRESSES).then_some(WINDOW),
         }
     }
 
     pub fn accept(&self, token: Hash, status: ApiTokenStatus, now: Instant) {
         let accepted = &mut self.memory().accepted;
-        accepted.insert(token, (now, status));
+        accepted.insert(
+            token,
+            Accepted {
+                used_at: now,
+                status,
+            },
+        );
         if accepted.len() > MAX_ACCEPTED
             && let Some(oldest) = accepted
                 .iter()
-                .min_by_key(|(_, (used, _))| *used)
+                .min_by_key(|(_, known)| known.used_at)
                 .map(|(hash, _)| *hash)
         {
             accepted.remove(&oldest);
@@ -65,8 +81,11 @@ impl Logins {
         memory
             .refused
             .entry(client(address))
-            .or_insert_with(|| (now + WINDOW, BTreeSet::new()))
-            .1
+            .or_insert_with(|| Window {
+                end: now + WINDOW,
+                tokens: BTreeSet::new(),
+            })
+            .tokens
             .insert(token)
     }
 
@@ -75,7 +94,7 @@ impl Logins {
         self.memory()
             .accepted
             .get(token)
-            .map(|(_, status)| status.clone())
+            .map(|known| known.status.clone())
     }
 
     fn memory(&self) -> MutexGuard<'_, Memory> {

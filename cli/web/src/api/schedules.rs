@@ -4,7 +4,7 @@ use axum::Json;
 use axum::http::StatusCode;
 use cli_api::schedules::{NewSchedule, RetentionPlan, Schedule, WhenFull};
 use cli_api::values::{KeepCount, narrow};
-use client_admin::admin::{Admin, state};
+use client_admin::admin::{Admin, Expiring, state};
 use proto_cluster::cluster;
 use utoipa_axum::routes;
 
@@ -124,7 +124,7 @@ async fn plan_schedule(
 ) -> Answer<Json<RetentionPlan>> {
     let volumes = group(&body, &volume);
     let to = body.backup_to.as_ref().map(|name| name.0.as_str());
-    let (snapshots, backups) = admin.plan_retention(&volumes, plan(&body), to).await?;
+    let Expiring { snapshots, backups } = admin.plan_retention(&volumes, plan(&body), to).await?;
     Ok(Json(RetentionPlan { snapshots, backups }))
 }
 

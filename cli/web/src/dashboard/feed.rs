@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use proto_base::id::VolumeId;
+use serde::ser::SerializeSeq;
 use tokio::time::MissedTickBehavior;
 
 use crate::live::snapshot::Io;
@@ -22,8 +23,24 @@ const MAX_POINTS: usize = 301;
 /// The name of the cluster's history, which is no volume's name.
 const CLUSTER: &str = "";
 
-/// The time, and the fields of [`Io`] in their order. NaN is an unknown figure, and becomes null in JSON.
-type Point = (u64, f32, f32, f32, f32, f32, f32);
+/// In JSON, one array of the time and the figures.
+#[derive(Clone, Copy)]
+struct Point {
+    unix_ms: u64,
+    /// The fields of [`Io`] in their order. NaN is an unknown figure, and becomes null in JSON.
+    figures: [f32; 6],
+}
+
+impl serde::Serialize for Point {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut array = serializer.serialize_seq(Some(1 + self.figures.len()))?;
+        array.serialize_element(&self.unix_ms)?;
+        for figure in &self.figures {
+            array.serialize_element(figure)?;
+        }
+        array.end()
+    }
+}
 
 pub(crate) struct Feed {
     watch: Arc<Watch>,
@@ -145,11 +162,14 @@ impl Feed {
 fn append(points: &mut VecDeque<Point>, last: Point, count: u64) {
     for age in (0..count).rev() {
         let mut point = last;
-        point.0 = last
-            .0
+        point.unix_ms = last
+            .unix_ms
             .saturating_sub(age * POINT_INTERVAL.as_millis() as u64);
         // After the clock is set back, the earlier points would lie beyond the plot's end.
-        while points.back().is_some_and(|known| known.0 > point.0) {
+        while points
+            .back()
+            .is_some_and(|known| known.unix_ms > point.unix_ms)
+        {
             points.pop_back();
         }
         if points.len() == MAX_POINTS {
@@ -162,15 +182,17 @@ fn append(points: &mut VecDeque<Point>, last: Point, count: u64) {
 fn point(unix_ms: u64, io: Option<Io>) -> Point {
     let figure =
         |get: fn(Io) -> Option<f64>| io.and_then(get).map_or(f32::NAN, |value| value as f32);
-    (
+    Point {
         unix_ms,
-        figure(|io| Some(io.read_iops)),
-        figure(|io| Some(io.write_iops)),
-        figure(|io| Some(io.read_bytes_per_second)),
-        figure(|io| Some(io.write_bytes_per_second)),
-        figure(|io| io.read_latency_us),
-        figure(|io| io.write_latency_us),
-    )
+        figures: [
+            figure(|io| Some(io.read_iops)),
+            figure(|io| Some(io.write_iops)),
+            figure(|io| Some(io.read_bytes_per_second)),
+            figure(|io| Some(io.write_bytes_per_second)),
+            figure(|io| io.read_latency_us),
+            figure(|io| io.write_latency_us),
+        ],
+    }
 }
 
 #[cfg(test)]
@@ -182,9 +204,14 @@ mod tests {
         let mut points = VecDeque::new();
         append(&mut points, point(9_000, None), 3);
         append(&mut points, point(8_500, None), 1);
-        assert!(points.iter().map(|point| point.0).eq([7_000, 8_000, 8_500]));
+        assert!(
+            points
+                .iter()
+                .map(|point| point.unix_ms)
+                .eq([7_000, 8_000, 8_500])
+        );
         append(&mut points, point(900_000, None), 400);
-        assert_eq!((points.len(), points[0].0), (MAX_POINTS, 600_000));
+        assert_eq!((points.len(), points[0].unix_ms), (MAX_POINTS, 600_000));
     }
 
     #[test]

@@ -35,8 +35,12 @@ pub(crate) struct Login {
     /// It contains the port, because a browser shares cookies between the ports of a host.
     cookie_name: String,
     is_secure: bool,
-    /// The hash of each cookie, and the time of its login.
-    sessions: Mutex<VecDeque<(Vec<u8>, Instant)>>,
+    sessions: Mutex<VecDeque<BrowserSession>>,
+}
+
+struct BrowserSession {
+    cookie_hash: Vec<u8>,
+    opened_at: Instant,
 }
 
 impl Login {
@@ -89,7 +93,10 @@ impl Login {
         let secret = (hash(token.trim()) == self.token_hash).then(random_secret)?;
         let mut sessions = self.sessions();
         sessions.truncate(MAX_SESSIONS - 1);
-        sessions.push_front((hash(&secret), now));
+        sessions.push_front(BrowserSession {
+            cookie_hash: hash(&secret),
+            opened_at: now,
+        });
         Some(self.set_cookie(&secret, SESSION_LIFETIME))
     }
 
@@ -97,7 +104,7 @@ impl Login {
     pub(super) fn log_out(&self, headers: &HeaderMap) -> String {
         let cookie = self.cookie_hash(headers);
         self.sessions()
-            .retain(|(known, _)| Some(known) != cookie.as_ref());
+            .retain(|known| Some(&known.cookie_hash) != cookie.as_ref());
         self.set_cookie("", Duration::ZERO)
     }
 
@@ -107,15 +114,15 @@ impl Login {
             .get(header::AUTHORIZATION)
             .and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
         let is_open = |cookie: Vec<u8>| {
-            self.sessions()
-                .iter()
-                .any(|(known, since)| *known == cookie && now < *since + SESSION_LIFETIME)
+            self.sessions().iter().any(|known| {
+                known.cookie_hash == cookie && now < known.opened_at + SESSION_LIFETIME
+            })
         };
         bearer.is_some_and(|token| hash(token) == self.token_hash)
             || self.cookie_hash(headers).is_some_and(is_open)
     }
 
-    fn sessions(&self) -> MutexGuard<'_, VecDeque<(Vec<u8>, Instant)>> {
+    fn sessions(&self) -> MutexGuard<'_, VecDeque<BrowserSession>> {
         self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

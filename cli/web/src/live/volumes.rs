@@ -16,8 +16,21 @@ use super::snapshot::*;
 use crate::status::overview::{Overview, replica_state};
 use crate::status::{self, Areas, Claim, Health, snapshots};
 
-/// The progress of each replica that receives data, and their total rate, by node and kind of work.
-type Copies = BTreeMap<(String, String), (Vec<Progress>, u64)>;
+type Copies = BTreeMap<CopyKey, CopyProgress>;
+
+/// The node that receives data, and the kind of work.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct CopyKey {
+    node: String,
+    kind: String,
+}
+
+/// The progress of each replica that receives data, and their total rate.
+#[derive(Default)]
+struct CopyProgress {
+    parts: Vec<Progress>,
+    bytes_per_second: u64,
+}
 
 pub(super) struct Context<'a> {
     status: &'a ClusterStatus,
@@ -119,7 +132,13 @@ impl<'a> Context<'a> {
             mirrors,
         });
         snapshot.rebuilds.extend(copies.into_iter().map(
-            |((node, kind), (parts, bytes_per_second))| {
+            |(
+                CopyKey { node, kind },
+                CopyProgress {
+                    parts,
+                    bytes_per_second,
+                },
+            )| {
                 let volume = volume.name.clone();
                 let replicas = parts.len();
                 let Progress {
@@ -234,9 +253,14 @@ impl<'a> Context<'a> {
             };
             let done = report.and(work.as_ref()).map(|(_, progress)| progress.done);
             if let Some((kind, progress)) = work {
-                let (parts, rate) = copies.entry((node.clone(), kind)).or_default();
-                parts.push(progress);
-                *rate = rate.saturating_add(report.map_or(0, |report| report.bytes_per_second));
+                let key = CopyKey {
+                    node: node.clone(),
+                    kind,
+                };
+                let copy = copies.entry(key).or_default();
+                let rate = report.map_or(0, |report| report.bytes_per_second);
+                copy.parts.push(progress);
+                copy.bytes_per_second = copy.bytes_per_second.saturating_add(rate);
             }
             Replica {
                 node,

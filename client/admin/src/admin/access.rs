@@ -241,7 +241,7 @@ impl Admin {
     /// The sessions of one volume, or of all.
     pub fn list_sessions<'a>(&'a self, volume: Option<&'a str>) -> Operation<'a, SessionList> {
         Box::pin(async move {
-            let status = self.read_status(true).await?;
+            let status = self.status_or_stale().await?;
             let view = &status.view;
             let volumes: Vec<&VolumeInfo> = match volume {
                 Some(name) => vec![state::volume(&status, name)?],

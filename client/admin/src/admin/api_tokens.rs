@@ -22,6 +22,14 @@ pub struct NewApiToken {
     pub replace: bool,
 }
 
+/// The result of [`Admin::list_api_tokens`].
+#[derive(Clone, Debug)]
+pub struct ApiTokenList {
+    pub tokens: Vec<ApiTokenStatus>,
+    /// There is no quorum, so this is one member's last known state.
+    pub stale: bool,
+}
+
 impl Admin {
     /// The same cluster with only the rights of the API token that has this secret. The members check the token in every
     /// request. Call [`Self::whoami`] first, because a member below feature level 4 ignores tokens.
@@ -131,8 +139,8 @@ impl Admin {
         })
     }
 
-    /// The tokens by name, and whether the answer is stale.
-    pub fn list_api_tokens(&self) -> Operation<'_, (Vec<ApiTokenStatus>, bool)> {
+    /// The tokens, ordered by name.
+    pub fn list_api_tokens(&self) -> Operation<'_, ApiTokenList> {
         Box::pin(async move {
             self.require_role(ApiRole::Admin, "list API tokens").await?;
             let ClusterStatus {
@@ -140,15 +148,14 @@ impl Admin {
                 stale,
                 now_unix_ms,
                 ..
-            } = self.read_status(true).await?;
-            Ok((
-                view.security
-                    .api_tokens
-                    .iter()
-                    .map(|token| token.status(&view, now_unix_ms))
-                    .collect(),
-                stale,
-            ))
+            } = self.status_or_stale().await?;
+            let tokens = view
+                .security
+                .api_tokens
+                .iter()
+                .map(|token| token.status(&view, now_unix_ms))
+                .collect();
+            Ok(ApiTokenList { tokens, stale })
         })
     }
 

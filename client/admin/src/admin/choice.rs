@@ -1,6 +1,6 @@
 //! Chooses and checks the gateways that serve a volume. [`Reach`] says which initiators can reach them.
 
-use proto_base::address::is_this_host;
+use proto_base::host::is_this_host;
 use proto_cluster::cluster::{
     ClusterStatus, ClusterView, GatewayChoice, GatewayInfo, IpNet, NextStep, Objects, Protocol,
     Reach, RefusalCode, Unreachable, VolumeInfo,

@@ -74,6 +74,14 @@ pub trait Estimator: Sync {
     fn of_replica_count(&self, status: &ClusterStatus, volume: &VolumeInfo) -> Remaining;
 }
 
+/// The result of [`Admin::cancel_jobs`].
+#[derive(Clone, Debug)]
+pub struct CancelledJobs {
+    pub jobs: Jobs,
+    /// At least one of the jobs was running.
+    pub was_running: bool,
+}
+
 impl Admin {
     /// Changes the given settings of automatic rebuilds and scrubs, and returns all of them.
     pub fn set_cluster(&self, update: SettingsUpdate) -> Operation<'_, HealingSettings> {
@@ -111,8 +119,8 @@ impl Admin {
         })
     }
 
-    /// Cancels the jobs of a request, and also returns whether any was running. Replicas that have moved stay where they are.
-    pub fn cancel_jobs(&self, request: JobRequest) -> Operation<'_, (Jobs, bool)> {
+    /// Cancels the jobs of a request. Replicas that have moved stay where they are.
+    pub fn cancel_jobs(&self, request: JobRequest) -> Operation<'_, CancelledJobs> {
         Box::pin(async move {
             let status = self.status().await?;
             let jobs = request.jobs(&status)?;
@@ -123,7 +131,7 @@ impl Admin {
             let cancelled = self.control.cancel_jobs(&jobs.goals).await;
             cancelled
                 .map_err(|error| Error::control(&format!("cancelling {}", jobs.title), &error))?;
-            Ok((jobs, was_running))
+            Ok(CancelledJobs { jobs, was_running })
         })
     }
 

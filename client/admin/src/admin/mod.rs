@@ -67,10 +67,10 @@ use proto_base::id::ClusterId;
 use proto_cluster::cluster::{ClusterStatus, VolumeInfo};
 
 pub use self::access::{AccessChange, AllowInitiator, ListedSession, SessionList};
-pub use self::api_tokens::NewApiToken;
+pub use self::api_tokens::{ApiTokenList, NewApiToken};
 pub use self::backups::{
-    BackupName, BackupVolumes, FollowVolumes, Following, PromoteVolume, Promoted, RestoreVolume,
-    Restoring, find_job,
+    BackupName, BackupVolumes, Expiring, FollowVolumes, Following, PromoteVolume, Promoted,
+    RestoreVolume, Restoring, find_job,
 };
 pub use self::choice::{CallerHost, GatewayRequest, PartnerRequest, choose_gateway};
 pub use self::disks::ReplaceDisk;
@@ -79,7 +79,7 @@ pub use self::error::{Error, ErrorKind, Result};
 pub use self::event::{Event, Notice, Step, Warning};
 pub use self::exclusive::{Interrupt, unless_interrupted};
 pub use self::exports::ExportVolume;
-pub use self::healing::{Estimator, JobRequest, Jobs, Remaining};
+pub use self::healing::{CancelledJobs, Estimator, JobRequest, Jobs, Remaining};
 pub use self::import::{
     Aftermath, ImageSource, ImportError, ImportImage, ImportTarget, Imported, PlannedImport, Run,
 };
@@ -169,7 +169,12 @@ impl Admin {
         self.read_status(false)
     }
 
-    /// Like [`Self::status`]. With `allow_stale`, one member's last known state stands in if there is no quorum.
+    /// Like [`Self::status`], but one member's last known state stands in if there is no quorum.
+    pub fn status_or_stale(&self) -> Operation<'_, ClusterStatus> {
+        self.read_status(true)
+    }
+
+    /// [`Self::status_or_stale`] with `allow_stale`, and otherwise [`Self::status`].
     pub fn read_status(&self, allow_stale: bool) -> Operation<'_, ClusterStatus> {
         self.fetch_status("", allow_stale)
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use proto_base::id::{NodeId, ReplicaId};
+use proto_base::pool::LVM_KIND;
 use proto_cluster::cluster::*;
 use proto_cluster::level::FeatureLevel;
 
@@ -242,7 +243,7 @@ pub fn goal_words(view: &ClusterView, goal: &Goal) -> String {
 
 /// Whether this is a thin pool, or a disk of a volume group. Its node judges how full it is.
 pub fn is_lvm(pool: &Pool) -> bool {
-    pool.kind == "lvm"
+    pool.kind == LVM_KIND
 }
 
 /// Whether the pool takes no new replicas.

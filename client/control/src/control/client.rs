@@ -237,10 +237,18 @@ pub struct ControlClient {
 /// The result of one attempt.
 enum Tried<T> {
     Answered(T),
-    /// Nothing was executed. Holds the member to try next, if known, and the reason.
-    Redirected(Option<String>, String),
-    /// The request may have been executed. Holds the reason, and whether the member responded at all.
-    Doubt(String, bool),
+    /// Nothing was executed.
+    Redirected {
+        /// The address of the member to try next.
+        hint: Option<String>,
+        why: String,
+    },
+    /// The request may have been executed.
+    Doubt {
+        why: String,
+        /// The member responded, although without a definite answer.
+        heard: bool,
+    },
     /// Nothing was executed, because one side refused the other's identity.
     Denied(String),
 }
@@ -401,7 +409,7 @@ impl ControlClient {
                         return Ok(answer);
                     }
                     Err(refusal) => return Err(self.refused(refusal)),
-                    Ok(Tried::Redirected(hint, why)) => {
+                    Ok(Tried::Redirected { hint, why }) => {
                         let hint = hint.filter(|hint| *hint != addr);
                         let redirected = hint.is_some() && redirects < 3;
                         known.routes.named(&route, hint);
@@ -411,7 +419,7 @@ impl ControlClient {
                         }
                         why
                     }
-                    Ok(Tried::Doubt(why, heard)) => {
+                    Ok(Tried::Doubt { why, heard }) => {
                         doubt = true;
                         failed.clone_from(&addr);
                         known.routes.failed(&route, heard, now_ms());
@@ -465,12 +473,20 @@ impl ControlClient {
                 };
                 InterceptedService::new(channel, headers)
             }
-            Err(error) => return Ok(Tried::Redirected(None, error.to_string())),
+            Err(error) => {
+                return Ok(Tried::Redirected {
+                    hint: None,
+                    why: error.to_string(),
+                });
+            }
         };
         let timeout =
             timeout.min(self.inner.config.try_timeout) + client_engine::link::congestion_delay();
         match tokio::time::timeout(timeout, ask(channel)).await {
-            Err(_) => Ok(Tried::Doubt("no answer in time".into(), false)),
+            Err(_) => Ok(Tried::Doubt {
+                why: "no answer in time".into(),
+                heard: false,
+            }),
             Ok(Ok(answer)) => Ok(Tried::Answered(answer.into_inner())),
             Ok(Err(status)) => match from_status(&status).map(|refused| refused.explain()) {
                 // A denial is not a refusal, because it says nothing about earlier attempts (R2).
@@ -480,23 +496,28 @@ impl ControlClient {
                 Some(Explanation {
                     refusal: Refusal::NotLeader { leader },
                     ..
-                }) => Ok(Tried::Redirected(
-                    leader.map(|(_, addr)| addr),
-                    "not the leader, and no leader is known".into(),
-                )),
+                }) => Ok(Tried::Redirected {
+                    hint: leader.map(|(_, addr)| addr),
+                    why: "not the leader, and no leader is known".into(),
+                }),
                 // Another cluster's member has taken over the address of one of ours.
                 Some(Explanation {
                     refusal: refusal @ Refusal::OtherCluster { .. },
                     ..
-                }) if self.inner.cluster.get().is_some() => {
-                    Ok(Tried::Redirected(None, refusal.to_string()))
-                }
+                }) if self.inner.cluster.get().is_some() => Ok(Tried::Redirected {
+                    hint: None,
+                    why: refusal.to_string(),
+                }),
                 // A leader without a quorum may still have appended the request to its log.
-                Some(Explanation { refusal, .. }) if refusal.may_retry() => {
-                    Ok(Tried::Doubt(refusal.to_string(), true))
-                }
+                Some(Explanation { refusal, .. }) if refusal.may_retry() => Ok(Tried::Doubt {
+                    why: refusal.to_string(),
+                    heard: true,
+                }),
                 Some(explanation) => Err(explanation.into()),
-                None => Ok(Tried::Doubt(transport_error(&status), false)),
+                None => Ok(Tried::Doubt {
+                    why: transport_error(&status),
+                    heard: false,
+                }),
             },
         }
     }

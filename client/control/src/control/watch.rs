@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use proto_cluster::cluster::ClusterView;
-use proto_grpc::convert::complete_view;
+use proto_grpc::abridged::{ABRIDGE_HEADER, complete_view};
 use proto_grpc::pb;
 use proto_grpc::pb::control_client::ControlClient as ControlStub;
 use tokio::sync::watch;
@@ -130,7 +130,7 @@ async fn follow_one(
     let mut request = tonic::Request::new(pb::WatchRequest {});
     request
         .metadata_mut()
-        .insert(pb::ABRIDGE_HEADER, MetadataValue::from_static("1"));
+        .insert(ABRIDGE_HEADER, MetadataValue::from_static("1"));
     let stream = tokio::time::timeout(
         client.try_timeout() + client_engine::link::congestion_delay(),
         control.watch(request),

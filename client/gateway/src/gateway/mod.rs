@@ -48,6 +48,7 @@ use client_session::gateway::{forwarding, link_listener, tasks, threads};
 use client_session::session::{lease, unix_ms};
 use futures::future::BoxFuture;
 use proto_base::address;
+use proto_base::host::with_port_offset;
 use proto_base::id::VolumeId;
 use proto_cluster::cluster::{ClusterView, GatewayInfo, Principal, VolumeInfo};
 use proto_cluster::level::FeatureLevel;
@@ -425,8 +426,8 @@ async fn register(shared: &Shared, portal: SocketAddr, listen: SocketAddr) {
             let iscsi = advertised.unwrap_or_else(|| reached(portal));
             let nvme_portal = shared.nvme_port.and_then(|port| {
                 // Forwarded ports keep their distance where they can.
-                address::beside(&iscsi, portal.port(), port)
-                    .or_else(|| address::beside(&iscsi, address::split(&iscsi)?.1, port))
+                with_port_offset(&iscsi, portal.port(), port)
+                    .or_else(|| with_port_offset(&iscsi, address::split(&iscsi)?.1, port))
             });
             let name = shared.config.name.clone();
             let info = GatewayInfo {

@@ -261,6 +261,21 @@ struct Report {
     report: SessionReport,
 }
 
+/// The facts whose change is reported as [`Output::Changed`].
+#[derive(Default, PartialEq, Eq)]
+struct Shown {
+    revision: u64,
+    leader: Option<u64>,
+    is_confirmed: bool,
+}
+
+/// A completed ReadIndex round.
+struct ConfirmedRound {
+    number: u64,
+    /// The log index that must be applied before the round's reads are answered.
+    index: u64,
+}
+
 /// One member's control plane.
 pub struct ControlCore {
     id: NodeId,
@@ -287,9 +302,8 @@ pub struct ControlCore {
     is_snapshot_outdated: bool,
     /// See [`Self::is_confirmed`]. Set once a command that this process requested has been applied locally.
     is_confirmed: bool,
-    shown: (u64, Option<u64>, bool),
-    /// Completed ReadIndex rounds, each with the index that must be applied before its reads are answered.
-    confirmed: Vec<(u64, u64)>,
+    shown: Shown,
+    confirmed: Vec<ConfirmedRound>,
 }
 
 impl ControlCore {
@@ -334,7 +348,7 @@ impl ControlCore {
             reports: BTreeMap::new(),
             proposed_init: None,
             is_confirmed: false,
-            shown: (0, None, false),
+            shown: Shown::default(),
             confirmed: Vec::new(),
         };
         core.follow_roster()?;
@@ -764,7 +778,7 @@ impl ControlCore {
             .into());
         }
         // Use nodes that are down only if the others are too few or too full.
-        let view = self.machine.view_with(false, Vec::new());
+        let view = self.machine.view_without_volumes();
         let mut up = all.clone();
         up.retain(|node, _| *node == self.id || self.is_up(*node));
         let plans = self.machine.place_by_class(spec, all, &up, &view)?;
@@ -958,16 +972,18 @@ impl ControlCore {
                             self.apply(now, entry, out)?;
                         }
                     }
-                    RaftOutput::Read { number, index } => self.confirmed.push((number, index)),
+                    RaftOutput::Read { number, index } => {
+                        self.confirmed.push(ConfirmedRound { number, index })
+                    }
                 }
             }
             self.lead_or_follow(now, out);
             // The followers' disks can commit entries before the leader's own disk has them. The leader applies them
             // only after its own write, and reads wait for that.
             let applied = self.machine.applied();
-            for (number, index) in self
+            for ConfirmedRound { number, index } in self
                 .confirmed
-                .extract_if(.., |(_, index)| *index <= applied)
+                .extract_if(.., |round| round.index <= applied)
                 .collect::<Vec<_>>()
             {
                 self.finish_round(now, number, index, out);
@@ -987,11 +1003,11 @@ impl ControlCore {
                 }));
             }
         }
-        let shows = (
-            self.machine.revision(),
-            self.raft.leader(),
-            self.is_confirmed,
-        );
+        let shows = Shown {
+            revision: self.machine.revision(),
+            leader: self.raft.leader(),
+            is_confirmed: self.is_confirmed,
+        };
         if self.shown != shows {
             self.shown = shows;
             out.push(Output::Changed);

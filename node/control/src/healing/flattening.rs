@@ -24,7 +24,7 @@ pub(crate) fn next(machine: &Metadata, now: Stamp) -> Option<SnapshotCommand> {
     if due.is_empty() {
         return None;
     }
-    let cluster = machine.view_with(false, Vec::new());
+    let cluster = machine.view_without_volumes();
     let running = volumes
         .values()
         .filter(|it| it.snapshots.is_flattening() && it.snapshots.restore.is_none());

@@ -31,11 +31,17 @@ pub(crate) trait Admission {
 #[derive(Debug, Default)]
 pub(crate) struct Schedules(BTreeMap<Uuid, Timers>);
 
+/// The scheduled time that was last attempted, and when to retry it.
+#[derive(Clone, Copy, Debug)]
+struct Retry {
+    slot_unix_ms: u64,
+    due_ms: u64,
+}
+
 /// Readings of the cluster clock before which a schedule does not act again.
 #[derive(Debug, Default)]
 struct Timers {
-    /// The scheduled time that was last attempted, and when to retry it.
-    retry: Option<(u64, u64)>,
+    retry: Option<Retry>,
     reclaim_ms: u64,
 }
 
@@ -57,7 +63,7 @@ impl Schedules {
             let due = due.filter(|slot| {
                 timers
                     .retry
-                    .is_none_or(|(tried, at)| tried != *slot || now.clock_ms >= at)
+                    .is_none_or(|retry| retry.slot_unix_ms != *slot || now.clock_ms >= retry.due_ms)
             });
             let may_reclaim = schedule.plan.when_full == WhenFull::DeleteOldest;
             let cramped = if may_reclaim && now.clock_ms >= timers.reclaim_ms {
@@ -94,7 +100,10 @@ impl Schedules {
             }
             if let Some(slot_unix_ms) = due {
                 let retry_ms = (schedule.plan.every_ms / 10).clamp(MIN_RETRY_MS, MAX_RETRY_MS);
-                timers.retry = Some((slot_unix_ms, now.clock_ms + retry_ms));
+                timers.retry = Some(Retry {
+                    slot_unix_ms,
+                    due_ms: now.clock_ms + retry_ms,
+                });
                 let obstacle = leader
                     .admit(&volumes)
                     .err()

@@ -286,7 +286,7 @@ pub fn start_as(
     let driver = Driver {
         core,
         is_wildcard: own_addr.is_empty(),
-        greetings: 0,
+        announcements: 0,
         receiver,
         transport: transport.clone(),
         persists: Some(persists),
@@ -370,7 +370,7 @@ struct Driver {
     core: ControlCore,
     /// The member listens on a wildcard address, so it announces the address in the metadata.
     is_wildcard: bool,
-    greetings: usize,
+    announcements: usize,
     receiver: mpsc::Receiver<Event>,
     transport: Transport,
     /// The channel is unbounded, but raft limits a leader's uncommitted entries, and followers acknowledge only written
@@ -479,8 +479,8 @@ impl Driver {
         if raft.leader().is_none()
             && (raft.roster().voters.is_empty() || self.core.machine().membership().is_dynamic())
         {
-            self.greetings = self.greetings.wrapping_add(1);
-            self.transport.greet(self.greetings);
+            self.announcements = self.announcements.wrapping_add(1);
+            self.transport.greet(self.announcements);
         }
         (0..TICKS_AT_ONCE).try_for_each(|_| self.step(Input::Tick))
     }
@@ -562,7 +562,7 @@ impl Driver {
     /// Whether the leader, the members, the revocations or the confirmation differ from the published ones.
     fn is_change_urgent(&self) -> bool {
         let shown = self.show.borrow();
-        let current = self.core.machine().view_with(false, Vec::new());
+        let current = self.core.machine().view_without_volumes();
         let valid_tokens = |view: &ClusterView| {
             view.security
                 .api_tokens

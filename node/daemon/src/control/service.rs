@@ -27,6 +27,7 @@ use proto_base::id::*;
 use proto_cluster::check::BadMessage;
 use proto_cluster::cluster::*;
 use proto_cluster::level::{FeatureLevel, Software};
+use proto_grpc::abridged::{ABRIDGE_HEADER, abridge_view};
 use proto_grpc::pb::admin_server::Admin;
 use proto_grpc::pb::control_server::Control;
 use proto_grpc::pb::raft_server::Raft;
@@ -429,7 +430,7 @@ impl Control for Services {
     type WatchStream = Pin<Box<dyn Stream<Item = Result<pb::ClusterView, Status>> + Send>>;
 
     async fn watch(&self, rpc: Rpc<pb::WatchRequest>) -> Answer<Self::WatchStream> {
-        let may_abridge = rpc.metadata().contains_key(pb::ABRIDGE_HEADER);
+        let may_abridge = rpc.metadata().contains_key(ABRIDGE_HEADER);
         let mut shown = self.handle()?.shown();
         let (sender, receiver) = mpsc::channel(WATCH_QUEUE);
         tokio::spawn(async move {
@@ -439,7 +440,7 @@ impl Control for Services {
                 // Before the first command there is nothing to show.
                 if view.revision > 0
                     && sender
-                        .send(Ok(convert::abridge_view(&view, &previous)))
+                        .send(Ok(abridge_view(&view, &previous)))
                         .await
                         .is_err()
                 {
@@ -516,8 +517,10 @@ impl Admin for Services {
 
     async fn status(&self, rpc: Rpc<pb::StatusRequest>) -> Answer<pb::ClusterStatus> {
         let pb::StatusRequest { stale, only_volume } = rpc.get_ref();
-        let status = if *stale || !(1..=MAX_ONLY_VOLUME_BYTES).contains(&only_volume.len()) {
-            self.read_status(*stale).await?
+        let status = if *stale {
+            self.stale_status().await?
+        } else if !(1..=MAX_ONLY_VOLUME_BYTES).contains(&only_volume.len()) {
+            self.current_status().await?
         } else {
             self.ask_status(Request::VolumeStatus(only_volume.clone()))
                 .await?

@@ -16,10 +16,11 @@ use node_metadata::state::membership::MembershipCommand;
 use node_store::store::{LayoutVersion, VolumeDescriptor};
 use proto_base::id::{ClusterId, MirrorId, NodeId, ReplicaId, VolumeId};
 use proto_base::mutant::{self, Mutant};
+use proto_base::pool::{FILE_KIND, LVM_KIND};
 use proto_cluster::cluster::{ClusterView, Pool, PoolDetail, ReplicaInfo, VolumeInfo, VolumeState};
 use proto_cluster::level::FeatureLevel;
 use proto_cluster::stats::{PoolSample, ReplicaSample};
-use proto_placement::rooms::{area_bytes, is_thick};
+use proto_placement::rooms::{existing_area_bytes, is_thick};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -318,7 +319,7 @@ impl NodeAgent {
         let unknown = !view.pools.iter().any(|pool| pool.node == self.config.id);
         // An LVM pool that was reported before the feature level rose is a placeholder.
         let is_placeholder = |pool: &Pool| {
-            pool.node == self.config.id && pool.kind == "lvm" && pool.detail.is_none()
+            pool.node == self.config.id && pool.kind == LVM_KIND && pool.detail.is_none()
         };
         let outdated =
             view.feature_level >= FeatureLevel::LVM_POOLS && view.pools.iter().any(is_placeholder);
@@ -404,7 +405,7 @@ impl NodeAgent {
             .into_iter()
             .flat_map(|volume| &volume.mirrors)
             .flat_map(|mirror| mirror.placed());
-        let told = known
+        let recorded_failure = known
             .filter(|known| known.id == replica)
             .find_map(|known| known.failure.clone());
         let config = self.config.clone();
@@ -425,7 +426,7 @@ impl NodeAgent {
                 Ok(()) => Some(done),
                 Err(reason)
                     if matches!(done, Command::ReplicaReady { .. })
-                        && told.as_ref() != Some(reason) =>
+                        && recorded_failure.as_ref() != Some(reason) =>
                 {
                     Some(Command::ReplicaFailed {
                         node,
@@ -469,7 +470,7 @@ fn has_areas_in_directories(view: &ClusterView, node: NodeId) -> bool {
         .flat_map(|volume| &volume.mirrors);
     view.pools
         .iter()
-        .all(|pool| pool.node != node || pool.kind == "file")
+        .all(|pool| pool.node != node || pool.kind == FILE_KIND)
         && mirrors
             .flat_map(|mirror| &mirror.replicas)
             .any(|replica| replica.node == node)
@@ -517,7 +518,7 @@ async fn report_pools(
     let same = |a: &Pool, b: &Pool| {
         let step = (a.capacity / FREE_STEPS).max(1);
         // Placement fills an LVM pool to the last extent, so it needs the exact capacity.
-        let capacity_step = if a.kind == "lvm" { 1 } else { step };
+        let capacity_step = if a.kind == LVM_KIND { 1 } else { step };
         let named = |pool: &Pool| Pool {
             free: 0,
             capacity: 0,
@@ -565,8 +566,9 @@ fn list_spare_areas(pools: &mut [Pool], replicas: &[ReplicaSample]) {
         if !is_nearly_full(pool, own().count()) {
             continue;
         }
-        let spare = own()
-            .filter(|it| it.area_bytes.saturating_sub(it.snapshot_bytes) >= area_bytes(pool, true));
+        let spare = own().filter(|it| {
+            it.area_bytes.saturating_sub(it.snapshot_bytes) >= existing_area_bytes(pool)
+        });
         let mut spare: Vec<ReplicaId> = spare.map(|sample| sample.replica).collect();
         spare.sort_unstable();
         spare.truncate(left);

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use node_store::lvm::Target;
 use proto_base::address;
+use proto_base::host::with_port_offset;
 use proto_base::id::NodeId;
 use proto_cluster::check::check_name;
 use proto_cluster::cluster::{ClusterDefinition, Role};
@@ -414,7 +415,7 @@ impl NodeConfig {
             return reached_at(listen);
         };
         let control_port = self.control_listen.port();
-        address::beside(
+        with_port_offset(
             &address::with_port(advertise, control_port)?,
             control_port,
             listen.port(),

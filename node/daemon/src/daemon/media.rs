@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use proto_base::id::NodeId;
+use proto_base::pool::LVM_KIND;
 use proto_cluster::cluster::{ClusterView, PoolClass};
 
 use super::agent::PoolUsage;
@@ -32,21 +33,31 @@ const INDIRECT_BUSES: [&str; 3] = ["virtio", "session", "rport-"];
 /// The lowest rotation rate in the Block Device Characteristics VPD page that is a speed in rpm (SBC-4).
 const MIN_RPM: u16 = 0x401;
 
+/// The path of a pool whose device is to be examined.
+enum Place {
+    Lvm(String),
+    Directory(String),
+}
+
 /// Sets the detected class of each pool. A pool that cannot be examined keeps the class that it last reported.
 pub(super) async fn classify(pools: &mut [PoolUsage], view: &ClusterView, node: NodeId) {
     // The file system of a closed directory pool may hang.
     let place = |pool: &PoolUsage| {
-        let is_lvm = pool.kind == "lvm";
-        (is_lvm || (pool.capacity > 0 && !pool.detail.closed)).then(|| (is_lvm, pool.path.clone()))
+        if pool.kind == LVM_KIND {
+            Some(Place::Lvm(pool.path.clone()))
+        } else if pool.capacity > 0 && !pool.detail.closed {
+            Some(Place::Directory(pool.path.clone()))
+        } else {
+            None
+        }
     };
-    let places: Vec<Option<(bool, String)>> = pools.iter().map(place).collect();
+    let places: Vec<Option<Place>> = pools.iter().map(place).collect();
     let detect = move || {
         let sys = Path::new("/sys");
-        let class = |(is_lvm, path): (bool, String)| {
-            let device = if is_lvm {
-                lvm_device(sys, &path)
-            } else {
-                directory_device(sys, &path)
+        let class = |place: Place| {
+            let device = match place {
+                Place::Lvm(path) => lvm_device(sys, &path),
+                Place::Directory(path) => directory_device(sys, &path),
             };
             device.map(|device| class_of(&device, MAX_LAYERS))
         };

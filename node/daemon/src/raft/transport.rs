@@ -497,9 +497,13 @@ mod tests {
     async fn a_snapshot_for_an_unreachable_member_is_reported_lost() {
         let (report, mut reports) = mpsc::unbounded_channel();
         let peers = BTreeMap::from([(2, "127.0.0.1:1".to_owned())]);
-        let transport = Transport::start(ClusterId::default(), NodeId(1), "", peers, move |told| {
-            _ = report.send(told)
-        });
+        let transport = Transport::start(
+            ClusterId::default(),
+            NodeId(1),
+            "",
+            peers,
+            move |delivery| _ = report.send(delivery),
+        );
         let snapshot = || {
             vec![Message {
                 to: 2,
@@ -507,21 +511,21 @@ mod tests {
                 ..Message::default()
             }]
         };
-        let patience = Duration::from_secs(20);
+        let timeout = Duration::from_secs(20);
 
         assert_eq!(transport.send(snapshot()), []);
-        let told = tokio::time::timeout(patience, reports.recv()).await;
+        let delivery = tokio::time::timeout(timeout, reports.recv()).await;
         assert_eq!(
-            told,
+            delivery,
             Ok(Some(Delivery::Snapshot(2, false))),
             "nothing listens there"
         );
         assert_eq!(reports.recv().await, Some(Delivery::Unreachable(2)));
         // This snapshot waits for the next attempt, and is dropped then.
         assert_eq!(transport.send(snapshot()), []);
-        let told = tokio::time::timeout(patience, reports.recv()).await;
+        let delivery = tokio::time::timeout(timeout, reports.recv()).await;
         assert_eq!(
-            told,
+            delivery,
             Ok(Some(Delivery::Snapshot(2, false))),
             "it was dropped"
         );
@@ -533,18 +537,22 @@ mod tests {
         let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (report, mut reports) = mpsc::unbounded_channel();
         let peers = BTreeMap::from([(2, silent.local_addr().unwrap().to_string())]);
-        let transport = Transport::start(ClusterId::default(), NodeId(1), "", peers, move |told| {
-            _ = report.send(told)
-        });
+        let transport = Transport::start(
+            ClusterId::default(),
+            NodeId(1),
+            "",
+            peers,
+            move |delivery| _ = report.send(delivery),
+        );
         let snapshot = Message {
             to: 2,
             msg_type: MessageType::MsgSnapshot,
             ..Message::default()
         };
         assert_eq!(transport.send(vec![snapshot]), []);
-        let told = tokio::time::timeout(Duration::from_secs(20), reports.recv()).await;
+        let delivery = tokio::time::timeout(Duration::from_secs(20), reports.recv()).await;
         assert_eq!(
-            told,
+            delivery,
             Ok(Some(Delivery::Snapshot(2, true))),
             "raft sends the peer nothing else until this report"
         );

@@ -97,7 +97,7 @@ impl ApiTokens {
         let known = owner.tenancy.accounts.remove(&volume).unwrap_or_default();
         let mut account = known.clone();
         edit(&mut account);
-        change.0 |= account != known;
+        change.mark_if(account != known);
         if !is_default(&account) {
             owner.tenancy.accounts.insert(volume, account);
         }
@@ -139,7 +139,7 @@ impl ApiTokens {
 
     fn store(&mut self, token: ApiToken, change: &mut Change) -> Result<(), Refused> {
         check_token(&token)?;
-        change.0 |= self.by_name.get(&token.name) != Some(&token);
+        change.mark_if(self.by_name.get(&token.name) != Some(&token));
         self.by_name.insert(token.name.clone(), token);
         Ok(())
     }
@@ -232,11 +232,12 @@ impl ApiTokens {
             if let Some(account) = account.take_if(|_| is_owner) {
                 token.tenancy.accounts.insert(volume, account);
             }
-            change.0 |= if is_owner {
+            let is_changed = if is_owner {
                 token.volumes.insert(volume)
             } else {
                 token.volumes.remove(&volume)
             };
+            change.mark_if(is_changed);
         }
     }
 
@@ -260,7 +261,7 @@ impl ApiTokens {
                 exists
             });
             let is_kept = !token.revoked || !token.volumes.is_empty();
-            change.0 |= token.volumes.len() != before || !is_kept;
+            change.mark_if(token.volumes.len() != before || !is_kept);
             is_kept
         });
     }

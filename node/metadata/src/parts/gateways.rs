@@ -52,7 +52,7 @@ impl Gateways {
             return Err(OverLimit::Gateways { most: MAX_GATEWAYS }.into());
         }
         let known = self.by_name.insert(gateway.name.clone(), gateway.clone());
-        change.0 |= known != Some(gateway);
+        change.mark_if(known != Some(gateway));
         Ok(())
     }
 

@@ -294,7 +294,7 @@ impl Members {
 
     /// Records a change. Before the first one, every member was a voter.
     fn begin_change(&mut self, change: &mut Change) {
-        change.0 = true;
+        change.mark();
         if !self.state.is_dynamic() {
             self.state.voters = self.by_id.keys().copied().collect();
             self.state.last_id = self.state.voters.last().copied().unwrap_or_default();

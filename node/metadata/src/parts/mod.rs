@@ -35,13 +35,28 @@ pub(crate) use volumes::Volumes;
 pub(crate) const MAX_REASON: usize = 512;
 
 /// Records whether a command changed the state, and so needs a new revision.
-pub(crate) struct Change(pub(crate) bool);
+#[derive(Default)]
+pub(crate) struct Change {
+    is_marked: bool,
+}
 
 impl Change {
+    pub(crate) fn mark(&mut self) {
+        self.is_marked = true;
+    }
+
+    pub(crate) fn mark_if(&mut self, is_changed: bool) {
+        self.is_marked |= is_changed;
+    }
+
+    pub(crate) fn is_marked(&self) -> bool {
+        self.is_marked
+    }
+
     pub(crate) fn set<T: PartialEq>(&mut self, place: &mut T, value: T) {
         if *place != value {
             *place = value;
-            self.0 = true;
+            self.mark();
         }
     }
 }

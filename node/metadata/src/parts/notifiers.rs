@@ -54,7 +54,7 @@ impl Notifiers {
                 return Ok(());
             }
         }
-        change.0 = true;
+        change.mark();
         Ok(())
     }
 
@@ -183,14 +183,14 @@ mod tests {
     #[test]
     fn a_late_report_does_not_reopen_an_outage() {
         let outage = NotifierReport::Outage(Uuid::from_u128(7));
-        let told = with_report(Notifier::new(spec()), outage.clone());
-        assert_eq!(told.open, [Alert::no_quorum()]);
+        let notified = with_report(Notifier::new(spec()), outage.clone());
+        assert_eq!(notified.open, [Alert::no_quorum()]);
         let recovery = NotifierReport::Delivered {
             raised: Vec::new(),
             resolved: vec![Alert::NO_QUORUM.into()],
         };
         assert!(
-            with_report(with_report(told, recovery), outage)
+            with_report(with_report(notified, recovery), outage)
                 .open
                 .is_empty()
         );

@@ -74,7 +74,7 @@ impl Pools {
             .by_place
             .extract_if(.., |(of, _), _| *of == node)
             .collect();
-        change.0 |= old != new;
+        change.mark_if(old != new);
         self.by_place.extend(new);
         Ok(())
     }

@@ -39,7 +39,7 @@ impl Settings {
             Some(value) => self.by_key.insert(key, value),
             None => self.by_key.remove(&key),
         };
-        change.0 |= before != value;
+        change.mark_if(before != value);
         Ok(())
     }
 

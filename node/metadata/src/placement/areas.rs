@@ -6,7 +6,7 @@ use proto_base::id::{NodeId, VolumeId};
 use proto_cluster::cluster::{
     ClusterView, OverLimit, Pool, Refusal, Refused, VolumeInfo, VolumeSpec,
 };
-use proto_placement::rooms::{Rooms, area_bytes, is_charged, is_thick, rooms};
+use proto_placement::rooms::{Rooms, area_bytes, is_charged, is_thick, new_area_bytes, rooms};
 
 use super::mirror_size;
 use crate::Metadata;
@@ -17,7 +17,7 @@ const NEARLY_FULL: u64 = 50;
 /// Whether the pool is so full that the leader needs to know which of its areas have room of their own.
 pub fn is_nearly_full(pool: &Pool, replicas: usize) -> bool {
     pool.free
-        < (pool.capacity / NEARLY_FULL).max(area_bytes(pool, false).saturating_mul(replicas as u64))
+        < (pool.capacity / NEARLY_FULL).max(new_area_bytes(pool).saturating_mul(replicas as u64))
 }
 
 fn find_pool<'a>(view: &'a ClusterView, node: NodeId, name: &str) -> Option<&'a Pool> {
@@ -124,7 +124,7 @@ impl Metadata {
                 // A pool without capacity has failed, and its replicas leave their sets.
                 if pool.capacity > 0 && !is_spare {
                     let need = needs.entry((pool.node, &pool.name)).or_insert((pool, 0));
-                    need.1 += area_bytes(pool, volume.snapshots.layers > 0);
+                    need.1 += area_bytes(pool, volume);
                 }
             }
         }

@@ -170,7 +170,7 @@ impl Metadata {
                 }
             },
         }
-        change.0 |= self.backups != before;
+        change.mark_if(self.backups != before);
         Ok(Answer::Done)
     }
 
@@ -248,7 +248,7 @@ impl Metadata {
     /// Cancels every job of a recovered cluster. Lost entries may have ended a restore or promoted a standby, so a job that
     /// resumed could overwrite what hosts have written since.
     pub(super) fn recover_backups(&mut self) {
-        let mut change = Change(false);
+        let mut change = Change::default();
         for (job, unix_ms) in self
             .backups
             .active_jobs()

@@ -23,7 +23,7 @@ impl Metadata {
         }
         self.cluster = Some((definition.id, definition.name));
         self.members.init(definition.members);
-        change.0 = true;
+        change.mark();
         Ok(Answer::Done)
     }
 
@@ -48,7 +48,7 @@ impl Metadata {
             return Err(Refused::not_found(ObjectKind::Gateway, name));
         }
         self.volumes.forget_partner(&name);
-        change.0 = true;
+        change.mark();
         Ok(Answer::Done)
     }
 }

@@ -124,13 +124,13 @@ impl Metadata {
                 cause,
             } => {
                 self.plan_change(volume, mirror, expected, add, remove, cause)?;
-                change.0 = true;
+                change.mark();
             }
             EndChange {
                 volume,
                 mirror,
                 change: planned,
-            } => change.0 |= self.end_change(volume, mirror, planned)?,
+            } => change.mark_if(self.end_change(volume, mirror, planned)?),
             Redefine {
                 volume,
                 mirror,
@@ -143,7 +143,7 @@ impl Metadata {
                         .mirror_to_change(volume, mirror, epoch, expected)?,
                     step,
                 )?;
-                change.0 = true;
+                change.mark();
                 return Ok(Answer::Set(set));
             }
             SetCaretaker { volume, caretaker } => {
@@ -193,14 +193,14 @@ impl Metadata {
                 to,
             } => {
                 self.relocate(volume, mirror, from, to)?;
-                change.0 = true;
+                change.mark();
             }
             StartDegraded { volume } => {
                 self.start_degraded(volume)?;
-                change.0 = true;
+                change.mark();
             }
         }
-        change.0 |= before != self.healing;
+        change.mark_if(before != self.healing);
         Ok(Answer::Done)
     }
 

@@ -177,7 +177,7 @@ impl Metadata {
         for node in deleted {
             self.pools.remove(node, |_| true);
             self.volumes
-                .drop_tombstones(|replica| replica.node == node, &mut Change(false));
+                .drop_tombstones(|replica| replica.node == node, &mut Change::default());
         }
     }
 

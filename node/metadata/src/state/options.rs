@@ -38,7 +38,7 @@ impl Metadata {
     ) -> Result<Answer, Refused> {
         let mut volume = self.volumes.live(id)?.clone();
         if let Some(class) = asked.class {
-            self.view_with(false, Vec::new())
+            self.view_without_volumes()
                 .pool_classes()
                 .require(class, volume.replicas)?;
         }

@@ -117,7 +117,7 @@ impl Metadata {
             // The owner stays, so its session keeps its kind and its right to replace an older one.
             volume.options.failover.partner = Some(successor);
         }
-        change.0 = true;
+        change.mark();
         Ok(Answer::Done)
     }
 
@@ -160,7 +160,7 @@ impl Metadata {
         }
         assign(volume, Some(gateway), Some(from));
         volume.options.failover.replaces = Some(epoch);
-        change.0 = true;
+        change.mark();
         Ok(Answer::Done)
     }
 }

@@ -61,7 +61,7 @@ impl Metadata {
             && self.volumes.is_empty()
         {
             self.settings
-                .set_iqn_prefix(prefix, false, &mut Change(false))?;
+                .set_iqn_prefix(prefix, false, &mut Change::default())?;
         }
         self.applied = index;
         self.revision = index;

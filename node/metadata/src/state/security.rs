@@ -93,7 +93,7 @@ impl Metadata {
                 security.join(join, members, gateways, *applied, change)?;
             }
         }
-        change.0 |= before != self.security;
+        change.mark_if(before != self.security);
         Ok(Answer::Done)
     }
 }

@@ -90,7 +90,7 @@ impl Metadata {
         // An earlier forced recovery did not accept the loss of data that the new session may wait for.
         volume.recover_unix_ms = None;
         volume.options.failover.replaces = None;
-        change.0 = true;
+        change.mark();
         self.cancel_if_orphaned(id, change);
         Ok(Answer::Opened {
             volume: id,
@@ -183,6 +183,6 @@ pub(super) fn change_set(
         members,
         awaited,
     };
-    change.0 = true;
+    change.mark();
     Ok(mirror.in_sync.clone())
 }

@@ -195,7 +195,9 @@ impl Metadata {
         change: &mut Change,
     ) -> Result<Answer, Refused> {
         match request {
-            SnapshotRequest::Create(spec) => self.begin_snapshot(&spec, false, id, now, change)?,
+            SnapshotRequest::Create(spec) => {
+                self.begin_snapshot(&spec, pending::Trigger::Request, id, now, change)?
+            }
             SnapshotRequest::Delete(snapshots) => self.delete_snapshots(&snapshots, now, change)?,
             SnapshotRequest::Lock {
                 snapshot,

@@ -22,7 +22,7 @@ impl Metadata {
     /// The pools' room for new replicas.
     #[doc(hidden)]
     pub fn rooms(&self) -> Rooms {
-        rooms_beside(&self.view_with(false, Vec::new()), self.volumes.iter())
+        rooms_beside(&self.view_without_volumes(), self.volumes.iter())
     }
 
     pub(super) fn create_volume(
@@ -91,7 +91,7 @@ impl Metadata {
         };
         super::options::check(&volume)?;
         self.volumes.insert(volume);
-        change.0 = true;
+        change.mark();
         Ok(Answer::Volume(id))
     }
 

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proto_base::id::NodeId;
+use proto_base::pool::LVM_KIND;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -326,7 +327,7 @@ impl ClusterStatus {
 impl Pool {
     /// The pool's name in its node's configuration. A volume group `NAME` is reported as one pool `NAME.N` per disk.
     pub fn configured_name(&self) -> &str {
-        let is_disk = self.kind == "lvm" && self.path.contains(':');
+        let is_disk = self.kind == LVM_KIND && self.path.contains(':');
         match self.name.rsplit_once('.') {
             Some((name, _)) if is_disk => name,
             _ => &self.name,

@@ -159,7 +159,7 @@ pub struct VolumeInfo {
     /// Its snapshots, origin and schedule. Needs feature level 4.
     #[doc(hidden)]
     pub snapshots: super::VolumeSnapshots,
-    /// Protection, the trash, and use by a library client. Needs feature level 4.
+    /// Deletion and use by a library client need feature level 4. Protection and the trash need 5.
     #[doc(hidden)]
     pub lifecycle: super::Lifecycle,
 }

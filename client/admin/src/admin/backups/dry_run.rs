@@ -12,6 +12,13 @@ use super::repositories::Question;
 use crate::admin::snapshots::group;
 use crate::admin::{Admin, Error, Operation, Result};
 
+/// The names of the snapshots and backups that a schedule would delete.
+#[derive(Clone, Debug)]
+pub struct Expiring {
+    pub snapshots: Vec<String>,
+    pub backups: Vec<String>,
+}
+
 impl Admin {
     /// What [`Self::delete_backup`] would do.
     pub fn plan_backup_deletion<'a>(
@@ -55,7 +62,7 @@ impl Admin {
         names: &'a [String],
         plan: Schedule,
         to: Option<&'a str>,
-    ) -> Operation<'a, (Vec<String>, Vec<String>)> {
+    ) -> Operation<'a, Expiring> {
         Box::pin(async move {
             plan.check().map_err(Error::usage)?;
             let status = self.status().await?;
@@ -92,7 +99,7 @@ impl Admin {
                     }
                 }
             }
-            Ok((snapshots, backups))
+            Ok(Expiring { snapshots, backups })
         })
     }
 

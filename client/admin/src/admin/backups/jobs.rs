@@ -106,6 +106,13 @@ pub(super) fn previous_schedule(backups: &Backups, volume: VolumeId) -> BackupRe
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum BackupKind {
+    Regular,
+    /// The last backup of a primary that is being demoted.
+    Final,
+}
+
 impl Admin {
     pub(super) async fn submit(
         &self,
@@ -136,7 +143,9 @@ impl Admin {
         keep_until_unix_ms: Option<u64>,
     ) -> Operation<'_, Uuid> {
         Box::pin(async move {
-            let started = self.start_backup(&request, false, keep_until_unix_ms).await;
+            let started = self
+                .start_backup(&request, BackupKind::Regular, keep_until_unix_ms)
+                .await;
             started.map_err(|error| {
                 error.while_doing(&format!("backing up {}", request.volumes.join(", ")))
             })
@@ -146,9 +155,10 @@ impl Admin {
     pub(super) async fn start_backup(
         &self,
         request: &BackupVolumes,
-        is_final: bool,
+        kind: BackupKind,
         keep_until_unix_ms: Option<u64>,
     ) -> Result<Uuid> {
+        let is_final = kind == BackupKind::Final;
         check_limit(request.limit)?;
         let status = self.backup_status().await?;
         able_gateways(&status, &request.repository)?;

@@ -29,6 +29,7 @@ use proto_cluster::cluster::{
 };
 use proto_cluster::level::FeatureLevel;
 
+pub use self::dry_run::Expiring;
 pub use self::jobs::{BackupVolumes, find_job};
 pub use self::name::BackupName;
 pub use self::promote::{PromoteVolume, Promoted};

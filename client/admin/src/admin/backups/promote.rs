@@ -159,6 +159,18 @@ fn claim_query(
     }
 }
 
+/// A promotion that raft has recorded.
+struct CommittedPromotion {
+    /// The volume that the request names.
+    id: VolumeId,
+    /// Its group before the promotion.
+    standby: Standby,
+    /// The group's promotion counter.
+    promotion: u64,
+    /// The new primary's first job.
+    job: Uuid,
+}
+
 impl Admin {
     /// Makes a superseded group the primary again, while it stays in use. Only the repository records that, and each backup
     /// job finds the new counter there.
@@ -220,7 +232,12 @@ impl Admin {
             self.check_promotion(&status, &request)
                 .await
                 .map_err(|it| it.while_doing(&attempt))?;
-            let (id, standby, promotion, job) = self
+            let CommittedPromotion {
+                id,
+                standby,
+                promotion,
+                job,
+            } = self
                 .commit_promotion(&request)
                 .await
                 .map_err(|it| it.while_doing(&attempt))?;
@@ -270,11 +287,7 @@ impl Admin {
         Ok(())
     }
 
-    /// Returns the volume, its group as it was, the counter, and the id of the new primary's first job.
-    async fn commit_promotion(
-        &self,
-        request: &PromoteVolume,
-    ) -> Result<(VolumeId, Standby, u64, Uuid)> {
+    async fn commit_promotion(&self, request: &PromoteVolume) -> Result<CommittedPromotion> {
         let mut must_be_current = true;
         let mut last_error = ErrorKind::TimedOut
             .error("the primary keeps publishing backups")
@@ -330,7 +343,14 @@ impl Admin {
                 })
                 .await
             {
-                Ok(()) => return Ok((id, standby.clone(), promotion, job)),
+                Ok(()) => {
+                    return Ok(CommittedPromotion {
+                        id,
+                        standby: standby.clone(),
+                        promotion,
+                        job,
+                    });
+                }
                 Err(error) if error.kind == ErrorKind::WrongState => last_error = error,
                 Err(error) => return Err(error),
             }

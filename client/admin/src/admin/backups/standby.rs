@@ -4,7 +4,9 @@ use proto_base::id::VolumeId;
 use proto_cluster::cluster::*;
 use uuid::Uuid;
 
-use super::jobs::{check_limit, check_room_for_job, is_definite, previous_schedule, step_of};
+use super::jobs::{
+    BackupKind, check_limit, check_room_for_job, is_definite, previous_schedule, step_of,
+};
 use super::promote::superseded;
 use super::restore::spec_of;
 use super::{BackupName, BackupVolumes};
@@ -569,7 +571,7 @@ impl Admin {
             self.resume_service(&volumes).await;
         }
         demoted?;
-        let error = match self.start_backup(&request, true, None).await {
+        let error = match self.start_backup(&request, BackupKind::Final, None).await {
             Ok(job) => return Ok(job),
             Err(error) => error,
         };

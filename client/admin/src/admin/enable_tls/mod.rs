@@ -156,7 +156,7 @@ impl Admin {
             wanted.extend(
                 before
                     .into_iter()
-                    .map(|(volume, (count, _))| (volume, count)),
+                    .map(|(volume, in_sync)| (volume, in_sync.count)),
             );
         }
         daemon.raise(self.control.tls(), TlsMode::Required).await?;
@@ -281,8 +281,14 @@ fn all_replicas(status: &ClusterStatus) -> BTreeMap<VolumeId, usize> {
         .collect()
 }
 
-/// The number of in-sync replicas of each served volume, with the time of its report.
-fn in_sync(status: &ClusterStatus) -> BTreeMap<VolumeId, (usize, u64)> {
+/// The number of a volume's in-sync replicas, with the time of its report.
+struct InSync {
+    count: usize,
+    heard_unix_ms: u64,
+}
+
+/// The in-sync replicas of each served volume.
+fn in_sync(status: &ClusterStatus) -> BTreeMap<VolumeId, InSync> {
     let counts = status.view.volumes.iter().filter_map(|volume| {
         let Owner::Heard(session) = state::owner(status, volume) else {
             return None;
@@ -295,7 +301,13 @@ fn in_sync(status: &ClusterStatus) -> BTreeMap<VolumeId, (usize, u64)> {
         let count = replicas
             .filter(|replica| replica.condition == ReplicaCondition::InSync)
             .count();
-        Some((volume.id, (count, session.heard_unix_ms)))
+        Some((
+            volume.id,
+            InSync {
+                count,
+                heard_unix_ms: session.heard_unix_ms,
+            },
+        ))
     });
     counts.collect()
 }
@@ -309,9 +321,9 @@ fn lagging(
     let found = in_sync(status);
     let age = since.elapsed().saturating_sub(REPORT_LAG);
     let has_recovered = |volume, least| {
-        found
-            .get(volume)
-            .is_some_and(|&(count, heard)| count >= least && state::is_within(status, heard, age))
+        found.get(volume).is_some_and(|it: &InSync| {
+            it.count >= least && state::is_within(status, it.heard_unix_ms, age)
+        })
     };
     let mut exported = status
         .view

@@ -49,8 +49,8 @@ impl ControlClient {
                 {
                     Ok(Tried::Answered(answer)) => return Ok(answer),
                     Err(refusal) => return Err(self.refused(refusal)),
-                    Ok(Tried::Redirected(_, why)) => last = format!("{addr}: {why}"),
-                    Ok(Tried::Doubt(why, _)) => {
+                    Ok(Tried::Redirected { why, .. }) => last = format!("{addr}: {why}"),
+                    Ok(Tried::Doubt { why, .. }) => {
                         in_doubt = true;
                         last = format!("{addr}: {why}");
                     }

@@ -28,7 +28,7 @@ impl Services {
             return Ok(token.clone());
         }
         // This member may not have applied a new token yet, so only a confirmed leader refuses one.
-        let status = self.read_status(false).await?;
+        let status = self.current_status().await?;
         credential
             .authenticate(&status.view, status.now_unix_ms)
             .cloned()
@@ -45,7 +45,7 @@ impl Services {
         let Some(token) = provisioner else {
             return Ok(());
         };
-        let status = self.read_status(false).await?;
+        let status = self.current_status().await?;
         let token = confirmed(&token, &status.view)?;
         let is_owned = status
             .view
@@ -57,13 +57,13 @@ impl Services {
             .ok_or_else(|| to_status(Refused::not_found(ObjectKind::Volume, name)))
     }
 
-    pub(super) async fn read_status(&self, stale: bool) -> Result<Box<ClusterStatus>, Status> {
-        self.ask_status(if stale {
-            Request::StaleStatus
-        } else {
-            Request::Status
-        })
-        .await
+    pub(super) async fn current_status(&self) -> Result<Box<ClusterStatus>, Status> {
+        self.ask_status(Request::Status).await
+    }
+
+    /// This member's last known state, which needs no quorum.
+    pub(super) async fn stale_status(&self) -> Result<Box<ClusterStatus>, Status> {
+        self.ask_status(Request::StaleStatus).await
     }
 
     /// A status without volumes. Once the leader returns it, it has applied every committed entry.
@@ -117,7 +117,7 @@ impl ApiTokens for Services {
         let mut view = self.handle()?.shown().borrow().view.clone();
         // The published view may lack a token that has just been applied.
         if confirmed(&token, &view).is_err() {
-            view = Arc::new(self.read_status(true).await?.view);
+            view = Arc::new(self.stale_status().await?.view);
         }
         let described = confirmed(&token, &view)?.status(&view, unix_ms());
         Ok(Response::new(pb::WhoAmIReply {

@@ -85,7 +85,7 @@ impl Events for Services {
         let (mut events, _) = handle.events(query).await.map_err(to_status)?;
         if let Some(token) = provisioner {
             // The published view may lack the volumes of the newest events.
-            events = provisioner_events(events, limit, &self.read_status(true).await?.view, &token);
+            events = provisioner_events(events, limit, &self.stale_status().await?.view, &token);
         }
         Ok(Response::new(EventPage { events, stale }.into()))
     }

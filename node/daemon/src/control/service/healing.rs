@@ -269,7 +269,7 @@ impl Healing for Services {
             })
         })?;
         // The published view may lack the bytes of the previous request.
-        let status = self.read_status(false).await?;
+        let status = self.current_status().await?;
         let Some(volume) = status.view.volume(id) else {
             return Err(to_status(Refusal::not_found(ObjectKind::Volume, id)));
         };

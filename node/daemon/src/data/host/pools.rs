@@ -11,6 +11,7 @@ use node_store::data::pool::{create_directory, diagnosis};
 use node_store::lvm::tags::Owner;
 use node_store::store::{FileProblem, IoMode, file};
 use proto_base::id::NodeId;
+use proto_base::pool::FILE_KIND;
 use proto_cluster::cluster::{ClusterView, PoolDetail, PoolSettings, Reason, ReasonCode};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
@@ -240,7 +241,7 @@ fn unusable(name: &str, dir: &Path, problem: Reason) -> PoolUsage {
     let detail = PoolDetail::unusable(problem);
     PoolUsage {
         name: name.into(),
-        kind: "file".into(),
+        kind: FILE_KIND.into(),
         path: dir.display().to_string(),
         capacity: 0,
         free: 0,

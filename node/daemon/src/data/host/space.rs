@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use node_store::replica::FileKind;
 use proto_base::id::ReplicaId;
+use proto_base::pool::FILE_KIND;
 use proto_cluster::cluster::{Reason, ReasonCode};
 use proto_cluster::level::FeatureLevel;
 use proto_cluster::stats::ReplicaSample;
@@ -33,7 +34,7 @@ impl Space {
 impl Replicas {
     /// Measures the replicas, and adds a note to each pool that they will fill.
     pub(super) async fn measure_space(&self, pools: &mut [PoolUsage]) {
-        let directories = pools.iter().filter(|pool| pool.kind == "file");
+        let directories = pools.iter().filter(|pool| pool.kind == FILE_KIND);
         let files = directories.flat_map(|pool| self.plane.open_files(&pool.name));
         let paths: Vec<(ReplicaId, PathBuf)> = files
             .map(|(replica, it)| (replica, it.path(FileKind::Data)))

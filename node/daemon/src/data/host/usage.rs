@@ -8,6 +8,7 @@ use node_store::data::pool::diagnosis;
 use node_store::lvm::health::PoolReport;
 use node_store::replica::FileKind;
 use node_store::store::FileProblem;
+use proto_base::pool::{FILE_KIND, LVM_KIND};
 use proto_cluster::cluster::{PoolDetail, Reason};
 
 use super::guard::need;
@@ -36,7 +37,7 @@ impl Replicas {
                 None => (String::new(), PoolDetail::default()),
             };
             let name = stat.name;
-            let kind = "file".to_owned();
+            let kind = FILE_KIND.to_owned();
             pools.push(PoolUsage {
                 name,
                 kind,
@@ -67,7 +68,7 @@ impl Replicas {
                      detail,
                  }| PoolUsage {
                     name,
-                    kind: "lvm".to_owned(),
+                    kind: LVM_KIND.to_owned(),
                     path,
                     capacity,
                     free,
@@ -99,7 +100,7 @@ impl Replicas {
             .collect();
         let detail = &mut pool.detail;
         match &failures[..] {
-            _ if pool.kind == "lvm" => {}
+            _ if pool.kind == LVM_KIND => {}
             // A problem of the whole directory explains its replicas' failures.
             _ if detail.closed && !detail.problems.is_empty() => failures.clear(),
             [first, _, ..] => {

@@ -27,14 +27,14 @@ impl Members {
             .pool_changes
             .retain(|known| (known.node, &known.name) != (new.node, &new.name));
         self.state.pool_changes.push(new);
-        change.0 = true;
+        change.mark();
     }
 
     pub(crate) fn pool_closed(&mut self, node: NodeId, name: &str, change: &mut Change) {
         let is_closed = |known: &mut PoolChange| {
             known.node == node && known.name == name && known.added.is_none()
         };
-        change.0 |= self.state.pool_changes.extract_if(.., is_closed).count() > 0;
+        change.mark_if(self.state.pool_changes.extract_if(.., is_closed).count() > 0);
     }
 
     /// Replaces the classes that were set for a pool and for its disks. [`PoolClass::Auto`] only removes them.

@@ -81,7 +81,7 @@ impl Members {
             Reconfiguration::Delete { node }
                 if !is_joint && state.leaving.contains(&node) && !state.voters.contains(&node) =>
             {
-                change.0 = true;
+                change.mark();
                 self.delete(node);
                 return Ok(Some(node));
             }
@@ -98,7 +98,7 @@ impl Members {
             return Err(BadValue::Voters { most: MAX_VOTERS }.into());
         }
         self.changeable()?;
-        self.begin_change(&mut Change(false));
+        self.begin_change(&mut Change::default());
         let old = std::mem::replace(&mut self.state.voters, voters.to_vec());
         let outgoing = std::mem::take(&mut self.state.outgoing);
         let is_deleted = |id: &NodeId| !voters.contains(id) && self.by_id.contains_key(id);

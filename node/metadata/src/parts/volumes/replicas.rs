@@ -22,7 +22,7 @@ impl Volumes {
             .all(|replica| replica.ready);
         if volume.state == VolumeState::Creating && ready {
             self.start_with_created(id)?;
-            change.0 = true;
+            change.mark();
         }
         Ok(())
     }
@@ -131,7 +131,7 @@ impl Volumes {
                     .retain(|replica| !(is_deleted && is_gone(replica)));
             }
             let after = count(&volume.mirrors);
-            change.0 |= after < before;
+            change.mark_if(after < before);
             after > 0 || after == before
         });
     }

@@ -53,7 +53,7 @@ impl Metadata {
         let answer = self.execute(term, command, change)?;
         let last_event = self.events.last_seq();
         match effect {
-            Some(Effect::Renamed(volume)) if change.0 => {
+            Some(Effect::Renamed(volume)) if change.is_marked() => {
                 self.api_tokens
                     .update_account(volume, change, &|account| account.events_after = last_event);
             }

@@ -455,7 +455,7 @@ impl Metadata {
             }
             self.release_snapshots([snapshot], now, change);
         }
-        change.0 = true;
+        change.mark();
     }
 }
 

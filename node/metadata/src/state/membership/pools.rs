@@ -3,8 +3,8 @@
 use std::path::{Component, Path};
 
 use proto_base::id::NodeId;
-use proto_base::pool::disk_number;
 use proto_base::pool::target::Target;
+use proto_base::pool::{LVM_KIND, disk_number};
 use proto_cluster::check::check_name;
 use proto_cluster::cluster::*;
 
@@ -41,7 +41,7 @@ impl Metadata {
             Some((known.name.as_str(), known.added.as_ref()?.location.as_str()))
         });
         let reported = self.pools_of(node).map(|pool| match pool.kind.as_str() {
-            "lvm" => (
+            LVM_KIND => (
                 pool.configured_name(),
                 pool.path.split(':').next().unwrap_or_default(),
             ),

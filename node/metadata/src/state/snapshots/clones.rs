@@ -93,13 +93,13 @@ impl Metadata {
         spec.options.encryption = self.volumes[&origin.volume].options.encryption.clone();
         let catalogue = Catalogue::of_clone(origin);
         let summary = self.summary(&VolumeSnapshots::default(), &catalogue);
-        let mut tentative = Change(false);
+        let mut tentative = Change::default();
         let answer = self.create_volume(id, spec, mirrors, summary, unix_ms, &mut tentative)?;
         if let Err(refusal) = self.change_options(id, options, &mut tentative) {
             self.volumes.withdraw(id);
             return Err(refusal);
         }
-        change.0 = true;
+        change.mark();
         self.store(id, catalogue, change);
         self.edit(origin.volume, change, |catalogue| {
             catalogue.change(origin.layer, |layer| layer.clones += 1)
@@ -275,7 +275,7 @@ impl Metadata {
         volume.options.failover = FailoverOptions::default();
         volume.resize.target = None;
         volume.lifecycle.claim = None;
-        change.0 = true;
+        change.mark();
     }
 
     /// Returns the origin that the volume no longer needs.

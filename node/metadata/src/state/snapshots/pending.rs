@@ -31,6 +31,13 @@ impl SnapshotCommand {
     }
 }
 
+/// What begins a snapshot.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Trigger {
+    Request,
+    Schedule,
+}
+
 #[doc(hidden)]
 impl Metadata {
     /// The volumes whose pending changes complete together with that of `volume`, including itself.
@@ -41,7 +48,7 @@ impl Metadata {
     pub(super) fn begin_snapshot(
         &mut self,
         spec: &SnapshotSpec,
-        scheduled: bool,
+        trigger: Trigger,
         id: Uuid,
         now: Stamp,
         change: &mut Change,
@@ -82,7 +89,7 @@ impl Metadata {
                 size,
                 unix_ms: now.unix_ms,
                 keep_until_unix_ms,
-                scheduled,
+                scheduled: trigger == Trigger::Schedule,
                 labels,
             };
             catalogue.begin_snapshot(snapshot, epoch, group);

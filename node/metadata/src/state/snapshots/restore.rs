@@ -93,7 +93,7 @@ impl Metadata {
         self.recover_trash();
         self.catalogues.recover(found, &self.volumes)?;
         let clones = self.catalogues.clone_counts();
-        let mut change = Change(false);
+        let mut change = Change::default();
         let ids: Vec<VolumeId> = self.catalogues.iter().map(|(id, _)| id).collect();
         for &id in &ids {
             self.edit(id, &mut change, |catalogue| {

@@ -3,7 +3,7 @@
 use proto_cluster::cluster::Conflict;
 use proto_cluster::wall_clock::compact_utc;
 
-use super::pending::scheduled_time;
+use super::pending::{Trigger, scheduled_time};
 use super::*;
 use crate::state::MAX_REASON;
 
@@ -113,8 +113,9 @@ impl Metadata {
         let group = Uuid::new_v5(&run.schedule, &run.now.clock_ms.to_le_bytes());
         let failure = run.obstacle.clone().or_else(|| {
             let admitted = self.check_scheduled_snapshot(&volumes);
-            let begun =
-                admitted.and_then(|()| self.begin_snapshot(&spec, true, group, run.now, change));
+            let begun = admitted.and_then(|()| {
+                self.begin_snapshot(&spec, Trigger::Schedule, group, run.now, change)
+            });
             begun.err().map(|refusal| refusal.to_string())
         });
         if let Some(mut failure) = failure {

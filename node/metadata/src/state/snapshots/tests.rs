@@ -115,12 +115,12 @@ fn state_whose_summary_or_clone_count_is_wrong_is_refused() {
         |machine| machine.volumes.summary_mut(VOLUME).count += 1,
         |machine| machine.catalogues.remove(VOLUME),
         |machine| {
-            machine.edit(VOLUME, &mut Change(false), |catalogue| {
+            machine.edit(VOLUME, &mut Change::default(), |catalogue| {
                 catalogue.layers[0].clones = 1
             })
         },
         |machine| {
-            machine.edit(VOLUME, &mut Change(false), |catalogue| {
+            machine.edit(VOLUME, &mut Change::default(), |catalogue| {
                 catalogue.layers[0].frozen = None
             })
         },

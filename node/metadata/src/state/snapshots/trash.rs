@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use proto_base::catalogue::MAX_ORIGINS;
 use proto_base::id::NodeId;
-use proto_placement::rooms::{area_bytes, is_thick};
+use proto_placement::rooms::{is_thick, new_area_bytes};
 use proto_placement::shortage::Shortage;
 
 use super::pending::volume_is_unused;
@@ -69,7 +69,7 @@ impl Metadata {
     ) -> Result<(), Refused> {
         self.check_deletion(id, with_snapshots.then_some(now))?;
         let volume = &self.volumes[&id];
-        let keep_ms = self.view_with(false, Vec::new()).trash_ms_of(volume);
+        let keep_ms = self.view_without_volumes().trash_ms_of(volume);
         if keep_ms == 0 {
             return self.remove_volume(id, change);
         }
@@ -96,7 +96,7 @@ impl Metadata {
                 .options
                 .labels
                 .remove(CSI_DELETED_LABEL);
-            change.0 = true;
+            change.mark();
             return Ok(());
         }
         if volume.lifecycle.trash.is_none() {
@@ -124,7 +124,7 @@ impl Metadata {
         volume.options.labels = labels;
         volume.lifecycle.trash = None;
         volume.lifecycle.hidden = false;
-        change.0 = true;
+        change.mark();
         Ok(())
     }
 
@@ -176,7 +176,7 @@ impl Metadata {
         self.volumes.lifecycle_mut(id).trash = None;
         self.destroy(id, change);
         self.volumes.lifecycle_mut(id).evicted = needs_room;
-        change.0 = true;
+        change.mark();
     }
 
     /// The entries, oldest first.
@@ -332,7 +332,7 @@ impl Metadata {
                 .find(|pool| is_thick(pool))?;
             let layer_bytes = volume
                 .size
-                .saturating_add(area_bytes(pool, false) * volume.stripes() as u64);
+                .saturating_add(new_area_bytes(pool) * volume.stripes() as u64);
             (volume.snapshots.layers > 0)
                 .then_some(layer_bytes.saturating_mul(volume.snapshots.layers.into()))
         };

@@ -8,10 +8,20 @@ const FREEING_MS: u64 = 5_000;
 /// The factor by which one round of purges exceeds the round before it.
 const BATCH_GROWTH: usize = 4;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PurgeCause {
+    Expired,
+    NeedsRoom,
+}
+
 impl ControlCore {
     pub(super) fn tick_trash(&mut self, now: Now) {
-        self.propose_purge(now, self.machine.expired_trash(self.stamp(now)), false);
-        self.propose_purge(now, self.machine.crowding_trash(), true);
+        self.propose_purge(
+            now,
+            self.machine.expired_trash(self.stamp(now)),
+            PurgeCause::Expired,
+        );
+        self.propose_purge(now, self.machine.crowding_trash(), PurgeCause::NeedsRoom);
         if now.boot_ms >= self.snapshots.freeing_until {
             let entries = self
                 .machine
@@ -77,11 +87,11 @@ impl ControlCore {
         if !entries.is_empty() {
             self.snapshots.freeing_until = now.boot_ms + FREEING_MS;
         }
-        self.propose_purge(now, entries, true);
+        self.propose_purge(now, entries, PurgeCause::NeedsRoom);
     }
 
     /// The command is not retried: the next step decides again from whatever was applied.
-    fn propose_purge(&mut self, now: Now, mut volumes: Vec<VolumeId>, needs_room: bool) {
+    fn propose_purge(&mut self, now: Now, mut volumes: Vec<VolumeId>, cause: PurgeCause) {
         volumes.truncate(MAX_PURGED);
         let Some(first) = volumes.first() else { return };
         let id = Uuid::new_v5(
@@ -92,7 +102,7 @@ impl ControlCore {
         let request = SnapshotRequest::Trash(TrashRequest::Purge {
             volumes,
             through,
-            needs_room,
+            needs_room: cause == PurgeCause::NeedsRoom,
         });
         let command = Command::Snapshots(SnapshotCommand::Change {
             request,

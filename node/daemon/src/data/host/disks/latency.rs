@@ -32,6 +32,13 @@ pub(super) struct Load {
     pub waited_ms: u64,
 }
 
+/// One disk's load during a period.
+pub(super) struct DiskLoad {
+    pub(super) name: String,
+    pub(super) kind: Kind,
+    pub(super) load: Load,
+}
+
 impl Load {
     /// `None` if a counter has wrapped around.
     pub(super) fn since(self, earlier: Self) -> Option<Self> {

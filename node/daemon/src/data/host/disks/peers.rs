@@ -14,7 +14,7 @@ use proto_tls::tls::{Dial, Expect};
 use tonic::transport::Channel;
 
 use super::Disks;
-use super::latency::{Kind, Load};
+use super::latency::{DiskLoad, Load};
 
 /// A node that takes longer counts as silent.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -27,18 +27,14 @@ impl Disks {
         self.loads.lock().expect("not poisoned").clone()
     }
 
-    pub(super) fn publish_loads(&self, loads: &[(String, Kind, Load)]) {
+    pub(super) fn publish_loads(&self, loads: &[DiskLoad]) {
         let mut disks = Vec::new();
-        for (
-            _,
-            kind,
-            Load {
+        for DiskLoad { kind, load, .. } in loads {
+            let Load {
                 requests,
                 sectors,
                 waited_ms,
-            },
-        ) in loads
-        {
+            } = load;
             disks.push(pb::DiskLoad {
                 kind: *kind as u32,
                 requests: *requests,
@@ -49,7 +45,7 @@ impl Disks {
         *self.loads.lock().expect("not poisoned") = pb::DiskLoads { disks };
     }
 
-    /// The load on the disks of the other nodes that answer, each with the number of its [`Kind`].
+    /// The load on the disks of the other nodes that answer, each with the number of its [`Kind`](super::latency::Kind).
     pub(super) async fn peer_loads(&self) -> Vec<(u32, Load)> {
         let calls: Vec<_> = self
             .channels(|node| node != self.replicas.node)

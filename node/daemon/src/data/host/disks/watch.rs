@@ -13,7 +13,7 @@ use proto_cluster::cluster::{Reason, ReasonCode};
 use proto_cluster::disk_health::DiskHealth;
 use tokio::time::Instant;
 
-use super::latency::{Kind, Load, Pace};
+use super::latency::{DiskLoad, Kind, Load, Pace};
 use super::smart::{Reader, Smart, Unread};
 use super::sysfs::{Disk, disks_under};
 use super::{Disks, Finding};
@@ -120,9 +120,9 @@ impl Disks {
                 period_start = Instant::now();
                 let loads = end_period(&mut probes);
                 self.publish_loads(&loads);
-                let lacks_peers = loads
-                    .iter()
-                    .any(|(name, kind, load)| load.lacks_peers(&siblings(&loads, name, *kind)));
+                let lacks_peers = loads.iter().any(|DiskLoad { name, kind, load }| {
+                    load.lacks_peers(&siblings(&loads, name, *kind))
+                });
                 let remote = if lacks_peers {
                     self.peer_loads().await
                 } else {
@@ -274,8 +274,8 @@ impl Watched {
 }
 
 /// Each disk's load since the last call.
-fn end_period(probes: &mut BTreeMap<String, Probe>) -> Vec<(String, Kind, Load)> {
-    let mut loads: Vec<(String, Kind, Load)> = Vec::new();
+fn end_period(probes: &mut BTreeMap<String, Probe>) -> Vec<DiskLoad> {
+    let mut loads: Vec<DiskLoad> = Vec::new();
     for (name, probe) in probes.iter_mut() {
         let earlier = std::mem::replace(&mut probe.load, probe.disk.load());
         if let Some(load) = probe
@@ -283,28 +283,28 @@ fn end_period(probes: &mut BTreeMap<String, Probe>) -> Vec<(String, Kind, Load)>
             .zip(earlier)
             .and_then(|(now, earlier)| now.since(earlier))
         {
-            loads.push((name.clone(), probe.disk.kind, load));
+            loads.push(DiskLoad {
+                name: name.clone(),
+                kind: probe.disk.kind,
+                load,
+            });
         }
     }
     loads
 }
 
 /// The loads of the node's other disks of this kind.
-fn siblings(loads: &[(String, Kind, Load)], name: &str, kind: Kind) -> Vec<Load> {
+fn siblings(loads: &[DiskLoad], name: &str, kind: Kind) -> Vec<Load> {
     loads
         .iter()
-        .filter(|(other, other_kind, _)| other != name && *other_kind == kind)
-        .map(|(_, _, load)| *load)
+        .filter(|other| other.name != name && other.kind == kind)
+        .map(|other| other.load)
         .collect()
 }
 
 /// Judges one period. `remote` has the disks of other nodes.
-fn compare(
-    probes: &mut BTreeMap<String, Probe>,
-    loads: &[(String, Kind, Load)],
-    remote: &[(u32, Load)],
-) {
-    for (name, kind, load) in loads {
+fn compare(probes: &mut BTreeMap<String, Probe>, loads: &[DiskLoad], remote: &[(u32, Load)]) {
+    for DiskLoad { name, kind, load } in loads {
         let mut others = siblings(loads, name, *kind);
         if load.lacks_peers(&others) {
             others.extend(
@@ -412,7 +412,11 @@ mod tests {
             for _ in 0..10 {
                 compare(
                     &mut probes,
-                    &[("only".to_owned(), Kind::Flash, load(80))],
+                    &[DiskLoad {
+                        name: "only".to_owned(),
+                        kind: Kind::Flash,
+                        load: load(80),
+                    }],
                     &[(kind as u32, load(latency_ms))],
                 );
             }

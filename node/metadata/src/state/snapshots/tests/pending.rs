@@ -43,7 +43,7 @@ impl Fixture {
     fn fill(&mut self, volume: VolumeId, count: usize) {
         self.bench
             .machine
-            .edit(volume, &mut Change(false), |catalogue| {
+            .edit(volume, &mut Change::default(), |catalogue| {
                 for n in 0..count {
                     let name = format!("{n:064}");
                     let time = 4_000_000_000_000;
@@ -275,7 +275,7 @@ fn catalogue_that_rollbacks_have_fragmented_stops_growing() {
     fixture
         .bench
         .machine
-        .edit(VOLUME, &mut Change(false), |catalogue| {
+        .edit(VOLUME, &mut Change::default(), |catalogue| {
             let generations = (1..=21_570).map(|n| Generation(1_000_000 + 2 * n));
             catalogue.layers[1].generations = generations
                 .map(|generation| (generation, generation))

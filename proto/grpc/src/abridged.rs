@@ -1,6 +1,13 @@
 //! Views in which an unchanged volume has only its id. A complete volume always has a name.
 
-use super::*;
+use proto_base::id::VolumeId;
+use proto_cluster::check::{BadMessage, Checked, volume_id};
+use proto_cluster::cluster::{ClusterView, VolumeInfo};
+
+use crate::pb;
+
+/// Asks a watch to send only the id of each volume that is the same as in its previous view. Older members ignore it.
+pub const ABRIDGE_HEADER: &str = "md99-abridge";
 
 fn find(view: &ClusterView, id: VolumeId) -> Option<&VolumeInfo> {
     view.volumes
