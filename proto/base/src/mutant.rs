@@ -90,6 +90,7 @@ mutants! {
     JoinWithoutFlush: "R7", "mirror/resync", "a joining replica is proposed before it has flushed";
     AbsenceForgotten: "R7", "mirror/replicas/slot", "writes that an absent replica misses are not recorded";
     LossUnseen: "R7", "mirror/replicas/join", "a restarted replica is assumed to have lost nothing";
+    OnlyMissedBlocksCompared: "R7", "mirror/replicas/join", "a join compares only the missed blocks of a region in which a crash may have lost others";
     JoinSkipsUnrecorded: "R7", "mirror/resync", "a join skips the extents of a replica whose changes the session has not recorded";
     TakeOverSkipsUnrecorded: "R7", "mirror/coordinator", "a new session takes dirty regions for unchanged parts of extents";
     JoinIgnoresItsOwn: "R7", "mirror/resync", "a join ignores the joining replica's own dirty regions";

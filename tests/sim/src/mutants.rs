@@ -239,6 +239,7 @@ pub fn plan(mutant: Mutant) -> Plan {
         }
         Mutant::AbsenceForgotten => plan(DIFFER),
         Mutant::LossUnseen => plan(DIFFER).scripted(World::return_rolled_back),
+        Mutant::OnlyMissedBlocksCompared => plan(DIFFER).scripted(miss_a_write_beside_lost_ones),
         Mutant::JoinIgnoresItsOwn | Mutant::JoinSkipsUnrecorded => {
             plan(DIFFER).only(&[LoseFiles, Close])
         }
@@ -442,6 +443,23 @@ pub fn plan(mutant: Mutant) -> Plan {
         }
         Mutant::MadeUpRead => plan(&[]),
     }
+}
+
+/// A node loses unflushed writes in a power cut, and then misses another block of their region.
+fn miss_a_write_beside_lost_ones(world: &mut World) {
+    world.open();
+    world.write(0, 0, 0, 64, false);
+    world.await_replies();
+    world.until("nothing is dirty", |w| w.is_clean());
+    world.write(0, 0, 0, 64, false);
+    world.await_replies();
+    world.kill_node(2, true);
+    world.until("node 2 has left", |w| w.in_sync() == [0, 1]);
+    world.write(0, 0, 100, 1, false);
+    world.await_replies();
+    world.start_node(2);
+    world.until("node 2 is back", |w| w.in_sync() == [0, 1, 2]);
+    world.until("nothing is dirty", |w| w.is_clean());
 }
 
 /// The seed at which the search begins. These seeds have detected a mutant that few seeds detect. If a change makes one

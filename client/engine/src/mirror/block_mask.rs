@@ -1,5 +1,7 @@
 //! Region geometry, and a selection of blocks within one region.
 
+use std::ops::{BitOrAssign, Range};
+
 use proto_base::id::{BlockIndex, RegionIndex};
 use proto_base::limits::REGION_BLOCKS;
 
@@ -32,6 +34,27 @@ pub fn regions_of(block: BlockIndex, count: u32) -> impl Iterator<Item = RegionI
 pub struct BlockMask([u64; 4]);
 
 impl BlockMask {
+    /// The whole region, whatever its length.
+    pub const ALL: Self = Self([u64::MAX; 4]);
+
+    /// The blocks at `offsets`. Offsets beyond the region are ignored.
+    pub fn of_offsets(offsets: Range<u64>) -> Self {
+        let below = |offset: u64, word: usize| {
+            let bits = offset.saturating_sub(word as u64 * 64).min(64);
+            ((1u128 << bits) - 1) as u64
+        };
+        Self(std::array::from_fn(|word| {
+            below(offsets.end, word) & !below(offsets.start, word)
+        }))
+    }
+
+    /// The part of `region` that `count` blocks starting at `block` cover.
+    pub fn of_request(region: RegionIndex, block: BlockIndex, count: u32) -> Self {
+        let first = first_block(region).0;
+        let end = block.0 + u64::from(count);
+        Self::of_offsets(block.0.saturating_sub(first)..end.saturating_sub(first))
+    }
+
     pub fn insert(&mut self, offset: usize) {
         self.0[offset / 64] |= 1 << (offset % 64);
     }
@@ -48,6 +71,11 @@ impl BlockMask {
         self.0.iter().map(|word| word.count_ones()).sum()
     }
 
+    /// The offsets in ascending order.
+    pub fn iter(self) -> impl Iterator<Item = usize> {
+        (0..REGION_BLOCKS as usize).filter(move |offset| self.contains(*offset))
+    }
+
     pub fn from_wire(words: [u64; 4]) -> Self {
         Self(words)
     }
@@ -59,12 +87,64 @@ impl BlockMask {
     /// The runs of consecutive blocks, as (offset, length).
     pub fn extents(&self) -> Vec<(usize, u32)> {
         let mut extents: Vec<(usize, u32)> = Vec::new();
-        for offset in (0..REGION_BLOCKS as usize).filter(|offset| self.contains(*offset)) {
+        for offset in self.iter() {
             match extents.last_mut() {
                 Some((first, length)) if *first + *length as usize == offset => *length += 1,
                 _ => extents.push((offset, 1)),
             }
         }
         extents
+    }
+
+    /// The smallest superset that has at most `max_extents` extents. It fills the narrowest gaps.
+    pub fn coalesced(mut self, max_extents: usize) -> Self {
+        let extents = self.extents();
+        let mut gaps = Vec::new();
+        for pair in extents.windows(2) {
+            let (offset, length) = pair[0];
+            let (next_offset, _) = pair[1];
+            gaps.push(offset as u64 + u64::from(length)..next_offset as u64);
+        }
+        gaps.sort_by_key(|gap| gap.end - gap.start);
+        gaps.truncate(extents.len().saturating_sub(max_extents));
+        for gap in gaps {
+            self |= Self::of_offsets(gap);
+        }
+        self
+    }
+}
+
+impl BitOrAssign for BlockMask {
+    fn bitor_assign(&mut self, other: Self) {
+        for (word, other) in self.0.iter_mut().zip(other.0) {
+            *word |= other;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn request_is_clipped_to_each_region() {
+        let extents =
+            |region| BlockMask::of_request(RegionIndex(region), BlockIndex(319), 513).extents();
+        assert_eq!(extents(0), []);
+        assert_eq!(extents(1), [(63, 193)]);
+        assert_eq!(extents(2), [(0, 256)]);
+        assert_eq!(extents(3), [(0, 64)]);
+        assert_eq!(extents(4), []);
+    }
+
+    #[test]
+    fn coalescing_fills_the_narrowest_gaps() {
+        let mut blocks = BlockMask::default();
+        for offset in [0, 100, 103, 250, 255] {
+            blocks.insert(offset);
+        }
+        assert_eq!(blocks.coalesced(5), blocks);
+        assert_eq!(blocks.coalesced(3).extents(), [(0, 1), (100, 4), (250, 6)]);
+        assert_eq!(blocks.coalesced(1), BlockMask::ALL);
     }
 }

@@ -856,7 +856,11 @@ impl Mirror {
         });
         let serving = self.phase.is_serving();
         let in_doubt = written.chain(equalised);
-        let Some(unanswered) = self.replicas.evict(step, slot, reason, serving, in_doubt) else {
+        let dirty = self.dirty.iter();
+        let Some(unanswered) = self
+            .replicas
+            .evict(step, slot, reason, serving, in_doubt, dirty)
+        else {
             return;
         };
         self.flusher.on_evicted(slot);

@@ -21,6 +21,7 @@ use proto_base::id::{CleanNo, FlushNo, RegionIndex};
 use proto_base::mutant::{self, Mutant};
 use proto_frame::frame::{CleanEntry, Request};
 
+use super::block_mask::BlockMask;
 use super::flush::Flusher;
 use super::in_sync::InSyncSet;
 use super::limits;
@@ -194,17 +195,18 @@ impl DirtyRegions {
 
     // ---- tracking -------------------------------------------------------------------------------------------
 
-    /// A change to `region` is about to be sent to `targets`. See [`Replicas::record_change`] for
-    /// `divergence`.
+    /// A change to `blocks` of `region` is about to be sent to `targets`. See
+    /// [`Replicas::record_change`] for `divergence`.
     pub fn begin_change(
         &mut self,
         replicas: &mut Replicas,
         region: RegionIndex,
+        blocks: BlockMask,
         targets: Mask,
         divergence: Divergence,
     ) {
         self.mark(region);
-        replicas.record_change(region, targets, divergence);
+        replicas.record_change(region, blocks, targets, divergence);
     }
 
     fn mark(&mut self, region: RegionIndex) {

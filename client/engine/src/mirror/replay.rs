@@ -28,7 +28,7 @@ use proto_base::limits::BLOCK_SIZE;
 use proto_base::mutant::{self, Mutant};
 use proto_frame::frame::{Code, Reply, Request, block_sums};
 
-use super::block_mask::regions_of;
+use super::block_mask::{BlockMask, regions_of};
 use super::dirty::DirtyRegions;
 use super::flush::Flusher;
 use super::in_sync::InSyncSet;
@@ -299,7 +299,8 @@ impl Replay {
             let request = write.request();
             let targets = replicas.live();
             for region in regions_of(write.block, write.count) {
-                dirty.begin_change(replicas, region, targets, Divergence::Stale);
+                let blocks = BlockMask::of_request(region, write.block, write.count);
+                dirty.begin_change(replicas, region, blocks, targets, Divergence::Stale);
             }
             replicas.send_write(step, targets, Purpose::Replay(self.next), request);
             self.in_flight.insert(self.next, targets);

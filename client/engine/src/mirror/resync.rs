@@ -8,6 +8,7 @@
 //! The replica receives every new write from the moment that it attaches. If it fails one, its attach ends, and the
 //! join with it. While a replica is away the session records what it misses, so a replica that returns without having
 //! lost data is compared only there, and an interrupted join resumes where it stopped.
+//! The record names blocks, so a region is compared whole only if the replica may lack others.
 //!
 //! No join passes the barrier until reconciliation is done. So while a region waits for an absent replica, no other
 //! replica can enter the set.
@@ -16,6 +17,7 @@ use proto_base::id::RegionIndex;
 use proto_base::mutant::{self, Mutant};
 use proto_frame::frame::Request;
 
+use super::block_mask::BlockMask;
 use super::dirty::DirtyRegions;
 use super::flush::Flusher;
 use super::in_sync::InSyncSet;
@@ -227,13 +229,19 @@ impl Resync<'_> {
             self.replicas.attach_mut(lister).drop_listing();
         }
 
+        // A recreated or rolled-back replica may lack any block.
+        let absence = absence.filter(|_| !self.replicas.attach(slot).needs_full_resync());
         let replica = self.replicas[slot].def().replica;
         let total = self.replicas.regions();
         let join = self.replicas[slot]
             .join_mut()
             .expect("the replica is joining");
         for (region, divergence) in backlog {
-            join.add_to_backlog(region, divergence);
+            let blocks = match &absence {
+                Some(absence) => absence.blocks_to_compare(region, &lists.suspect),
+                None => BlockMask::ALL,
+            };
+            join.add_to_backlog(region, blocks, divergence);
         }
         step.log(Event::Joining {
             replica,

@@ -711,9 +711,8 @@ fn joining_replica_supplies_the_last_good_copy_of_a_block() {
         rig.write(7, 7);
         rig.must_heal();
         rig.replicas[1].cut_power();
-        rig.down(1);
         // It missed a write elsewhere in the region.
-        rig.write(8, 1);
+        rig.down_during_write(1, 8, 1);
         rig.replicas[0].put(7, damaged.clone());
         rig.up(1);
         rig.run(60_000);
@@ -769,8 +768,7 @@ fn only_in_sync_replica_is_not_risked_for_a_block_on_a_joining_replica() {
     let mut rig = Rig::new(2);
     rig.write(7, 7);
     rig.must_heal();
-    rig.down(1);
-    rig.write(8, 1);
+    rig.down_during_write(1, 8, 1);
     rig.replicas[0].put(7, Block::unreadable(7));
     rig.refuse(1, Kind::CopyTo, Code::PeerRefused);
     rig.up(1);
@@ -1067,8 +1065,7 @@ fn older_block_is_not_the_last_good_copy_when_the_newer_checksum_is_lost() {
         let mut rig = Rig::new(2);
         rig.write(7, 1);
         rig.must_heal();
-        rig.down(1);
-        rig.write(7, 2);
+        rig.down_during_write(1, 7, 2);
         rig.replicas[0].put(7, Block::bad(2));
         let mut member = rig.replicas[0].clone();
         rig.hold(0, Kind::Hashes);
@@ -1102,8 +1099,7 @@ fn a_joining_replica_breaks_a_tie_between_members() {
         rig.write(7, 2);
         rig.must_heal();
         rig.replicas[outdated].put(7, Block::good(1));
-        rig.down(2);
-        rig.write(8, 3);
+        rig.down_during_write(2, 8, 3);
         rig.up(2);
         rig.must_heal();
         assert!(

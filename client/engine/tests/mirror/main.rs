@@ -9,6 +9,7 @@ mod close;
 mod counts;
 mod equalise;
 mod join;
+mod missed_blocks;
 mod reads;
 mod take_over;
 mod volume;

@@ -211,6 +211,14 @@ impl Rig {
         self.step(Input::LinkDown { slot });
     }
 
+    /// The replica leaves before it has executed this write, so its join compares the whole region.
+    pub fn down_during_write(&mut self, slot: usize, block: u64, byte: u8) {
+        self.hold(slot, Kind::Write);
+        self.write(block, byte);
+        self.down(slot);
+        self.heal(slot, Kind::Write);
+    }
+
     /// Like [`Self::down`], but only the next session notices.
     pub fn lose_silently(&mut self, slot: usize) {
         self.links[slot] = false;

@@ -11,6 +11,7 @@ use proto_frame::frame::{Code, Reply, WhatNext};
 
 use super::command::Command;
 use super::context::Context;
+use crate::mirror::block_mask::BlockMask;
 use crate::mirror::mask::Mask;
 use crate::mirror::replicas::{Divergence, Purpose, Replicas};
 use crate::mirror::step::Step;
@@ -44,7 +45,7 @@ impl Write {
     /// Sends the write to every live replica. `resends`: the retries that the request has already used.
     ///
     /// The write holds its range lock, so all replicas apply overlapping writes in the same order (R4). It gets its
-    /// generation here, and is therefore on the same side of a snapshot on all of them (S2). Its regions are recorded
+    /// generation here, and is therefore on the same side of a snapshot on all of them (S2). Its blocks are recorded
     /// first, so that a replica that does not get the write is compared there when it joins (R7).
     pub fn send(
         step: &mut Step,
@@ -57,8 +58,9 @@ impl Write {
         command.generation = cx.generation;
         let targets = cx.replicas.live();
         for region in command.regions() {
+            let blocks = BlockMask::of_request(region, command.block, command.count);
             cx.dirty
-                .begin_change(cx.replicas, region, targets, Divergence::Stale);
+                .begin_change(cx.replicas, region, blocks, targets, Divergence::Stale);
         }
         cx.replicas
             .send_write(step, targets, Purpose::Op(id), command.write_request());

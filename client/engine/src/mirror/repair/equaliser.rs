@@ -11,13 +11,12 @@ use super::copier::CopyLog;
 use super::run::{Outcome, Run, Status};
 use super::scheduler::{self, CompareRequest, Scheduler};
 use super::throttle::Throttle;
-use crate::mirror::block_mask::{block_count, first_block};
+use crate::mirror::block_mask::{BlockMask, block_count, first_block};
 use crate::mirror::dirty::DirtyRegions;
 use crate::mirror::flush::Flusher;
 use crate::mirror::in_sync::InSyncSet;
 use crate::mirror::layers::Layers;
 use crate::mirror::limits::{MAX_BACKGROUND_REGIONS, MAX_DEMANDED_REGIONS};
-use crate::mirror::mask::Mask;
 use crate::mirror::range_lock::{LockOwner, Locks};
 use crate::mirror::reconcile::Reconciler;
 use crate::mirror::replicas::{Divergence, Purpose, Replicas, Sent};
@@ -305,7 +304,6 @@ impl Equaliser {
     /// Unless it only compares, it counts as a change of the region, so no clear removes the dirty bits before its
     /// copies are flushed (R6).
     pub fn on_locked(&mut self, step: &mut Step, cx: &mut Context, region: RegionIndex) {
-        self.compared_bytes += self.region_bytes(region);
         self.hash_rounds += 1;
         let mut key = self.hash_seed;
         for (key_byte, round_byte) in key.iter_mut().zip(self.hash_rounds.to_le_bytes()) {
@@ -323,10 +321,18 @@ impl Equaliser {
             cx.dirty.contains(region),
             key,
         );
+        self.compared_bytes += u64::from(run.blocks().count()) * BLOCK_SIZE;
         if !run.is_compare_only() {
+            // The run may change any block that it compares, on a member too.
+            let blocks = if run.is_partial() {
+                run.blocks()
+            } else {
+                BlockMask::ALL
+            };
             cx.dirty.begin_change(
                 cx.replicas,
                 region,
+                blocks,
                 run.participants(),
                 Divergence::stale_if(cx.reconciler.pending().contains(region)),
             );
@@ -431,11 +437,37 @@ impl Equaliser {
                 step.request_recheck();
                 self.finish(step, cx, region, None)
             }
+            Status::NeedsWholeRegion => {
+                for slot in job.run.participants().iter() {
+                    if let Some(join) = cx.replicas[slot].join_mut()
+                        && join.backlog().regions().contains(region)
+                    {
+                        join.add_to_backlog(region, BlockMask::ALL, Divergence::MayDiffer);
+                    }
+                }
+                // The run has not failed, so the next one starts without a delay.
+                self.release(step, cx, region);
+                step.request_recheck();
+                None
+            }
             Status::Done(outcome) => self.finish(step, cx, region, Some(outcome)),
         }
     }
 
-    /// Ends the region's run and releases its lock. `outcome` is `None` if the run failed.
+    /// Removes the region's run and releases its lock.
+    fn release(&mut self, step: &Step, cx: &mut Context, region: RegionIndex) -> Job {
+        let job = self.jobs.remove(&region).expect("the run was started");
+        if job.throttled {
+            self.throttle.on_end(job.locked_at, step.now);
+        }
+        if !job.run.is_compare_only() && !mutant::is(Mutant::EqualisedStaysDirty) {
+            cx.dirty.end_change(step.now, region, cx.flusher.next());
+        }
+        cx.locks.release(LockOwner::Region(region.0));
+        job
+    }
+
+    /// Ends the region's run and passes its result on. `outcome` is `None` if the run failed.
     fn finish(
         &mut self,
         step: &mut Step,
@@ -443,20 +475,8 @@ impl Equaliser {
         region: RegionIndex,
         outcome: Option<Outcome>,
     ) -> Option<Compared> {
-        let Job {
-            run,
-            requester,
-            throttled,
-            locked_at,
-        } = self.jobs.remove(&region).expect("the run was started");
+        let Job { run, requester, .. } = self.release(step, cx, region);
         let repair = !run.is_compare_only();
-        if throttled {
-            self.throttle.on_end(locked_at, step.now);
-        }
-        if repair && !mutant::is(Mutant::EqualisedStaysDirty) {
-            cx.dirty.end_change(step.now, region, cx.flusher.next());
-        }
-        cx.locks.release(LockOwner::Region(region.0));
         let Some(outcome) = outcome else {
             self.scheduler.on_failed(step.now, region);
             if let Some(id) = requester {
@@ -468,7 +488,7 @@ impl Equaliser {
             if run.is_thorough() {
                 self.scheduler.on_repaired(region);
             }
-            self.on_equalised(step, cx, region, run.participants(), &outcome);
+            self.on_equalised(step, cx, region, &run, &outcome);
         }
         requester.map(|id| Compared {
             id,
@@ -481,9 +501,10 @@ impl Equaliser {
         step: &mut Step,
         cx: &mut Context,
         region: RegionIndex,
-        participants: Mask,
+        run: &Run,
         outcome: &Outcome,
     ) {
+        let participants = run.participants();
         // An awaited replica may have arrived, or returned, since the run began. The region then needs another run.
         if !(cx.set.live_members(cx.replicas) | cx.reconciler.extra_sources(region))
             .within(participants)
@@ -491,8 +512,14 @@ impl Equaliser {
             return;
         }
         // The members are now as equal as they can be, even if a joining replica is not.
-        cx.reconciler
-            .on_equalised(cx.replicas, cx.set, region, outcome.repaired & participants);
+        if !run.is_partial() {
+            cx.reconciler.on_equalised(
+                cx.replicas,
+                cx.set,
+                region,
+                outcome.repaired & participants,
+            );
+        }
         if outcome.join_stalled {
             return self.scheduler.on_join_stalled(step.now, region);
         }

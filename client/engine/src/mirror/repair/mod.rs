@@ -8,10 +8,12 @@
 //! ```
 //!
 //! Under the region's exclusive lock, every replica hashes what is on its disk. A repair source is chosen per block,
-//! and only the blocks that differ are copied.
+//! and only the blocks that differ are copied. A *partial* run serves only a join, and hashes only
+//! the blocks that the joining replicas have missed.
 //!
 //! - `scheduler`: which region comes next;
 //! - `throttle`: how fast background work may go;
+//! - `hashing`: collects the replicas' hashes of one layer;
 //! - `planner`: a pure function from hashes to what is copied from where;
 //! - `zeroes`: which blocks read as zeroes, however a replica stores them;
 //! - `copier`: carries out a plan;
@@ -20,6 +22,7 @@
 
 mod copier;
 mod equaliser;
+mod hashing;
 mod planner;
 mod run;
 mod scheduler;

@@ -27,7 +27,7 @@ pub enum Rank {
 pub struct Candidate<'a> {
     pub slot: usize,
     pub id: ReplicaId,
-    /// One per block.
+    /// By the block's offset in the region. Only those of [`Region::blocks`] count.
     pub hashes: &'a [BlockHash],
     /// The blocks that are known to read as zeroes in this layer, whatever their hashes (S6).
     pub zeroes: BlockMask,
@@ -50,7 +50,8 @@ pub struct Candidate<'a> {
 #[derive(Clone, Copy, Debug)]
 pub struct Region {
     pub first_block: BlockIndex,
-    pub block_count: u32,
+    /// The blocks that were hashed. The plan leaves all others as they are.
+    pub blocks: BlockMask,
     pub compare_only: bool,
     /// The region is waiting to be reconciled.
     pub reconciling: bool,
@@ -121,14 +122,14 @@ pub fn plan(region: &Region, candidates: &[Candidate]) -> Option<Plan> {
         && candidates
             .iter()
             .all(|c| !c.member || c.rank != Rank::Intact);
-    plan.comparison.blocks = region.block_count.into();
+    plan.comparison.blocks = region.blocks.count().into();
     let mut had_bad: Mask = candidates
         .iter()
         .filter(|c| c.bad_map)
         .map(|c| c.slot)
         .collect();
 
-    for i in 0..region.block_count as usize {
+    for i in region.blocks.iter() {
         let block = BlockIndex(region.first_block.0 + i as u64);
         if candidates
             .iter()
@@ -414,7 +415,7 @@ mod tests {
         };
         let region = Region {
             first_block: BlockIndex(0),
-            block_count: 1,
+            blocks: BlockMask::of_offsets(0..1),
             compare_only: false,
             reconciling: true,
             checksums_may_lag: true,

@@ -4,15 +4,16 @@ use std::collections::BTreeSet;
 
 use proto_base::catalogue::Catalogue;
 use proto_base::id::{BlockIndex, Generation, RegionIndex};
-use proto_base::limits::MAX_REPLICAS;
 use proto_base::mutant::{self, Mutant};
-use proto_frame::frame::{BlockHash, Reply, Request};
+use proto_frame::frame::{Reply, Request};
 
 use super::copier::{Copier, CopyLog};
+use super::hashing::Hashing;
 use super::planner::{self, Candidate, Plan, Rank, Region};
 use super::zeroes::{self, Zeroes};
 use crate::mirror::block_mask::{BlockMask, first_block};
 use crate::mirror::layers::Layers;
+use crate::mirror::limits::MAX_HASHED_EXTENTS;
 use crate::mirror::mask::Mask;
 use crate::mirror::reconcile::Reconciler;
 use crate::mirror::replicas::{JoinStage, Purpose, Replicas};
@@ -65,6 +66,8 @@ pub enum Status {
     Failed,
     /// No participant can verify a block, and another replica may (R10).
     NeedsWitness,
+    /// A partial run has found a bad block, so the region may hold further damage.
+    NeedsWholeRegion,
     Done(Outcome),
 }
 
@@ -77,17 +80,12 @@ enum Stage {
     Copying(Copier),
 }
 
-#[derive(Debug, Default)]
-struct Hashing {
-    /// The replicas that have not answered.
-    pending: Mask,
-    hashes: [Option<Vec<BlockHash>>; MAX_REPLICAS],
-}
-
 #[derive(Debug)]
 pub struct Run {
     region: RegionIndex,
     block_count: u32,
+    /// The blocks that are compared and made equal.
+    blocks: BlockMask,
     compare_only: bool,
     stage: Stage,
     /// The replicas that are compared and made equal.
@@ -118,6 +116,7 @@ impl Run {
         Self {
             region,
             block_count,
+            blocks: BlockMask::of_offsets(0..block_count.into()),
             compare_only,
             stage: Stage::Locking,
             participants: Mask::EMPTY,
@@ -134,9 +133,18 @@ impl Run {
         }
     }
 
-    /// Whether it looks at every layer, and so finds any bad block.
+    /// Whether it looks at every block of every layer, and so finds any bad block.
     pub fn is_thorough(&self) -> bool {
-        self.is_thorough
+        self.is_thorough && !self.is_partial()
+    }
+
+    /// Whether it leaves out blocks of the region. Such a run serves only the joining replicas.
+    pub fn is_partial(&self) -> bool {
+        self.blocks.count() < self.block_count
+    }
+
+    pub fn blocks(&self) -> BlockMask {
+        self.blocks
     }
 
     pub fn is_compare_only(&self) -> bool {
@@ -178,6 +186,9 @@ impl Run {
         self.extra_sources = extra_sources;
         self.was_dirty = was_dirty;
         self.key = key;
+        if let Some(missed) = self.missed_blocks(replicas, reconciler) {
+            self.blocks = missed.coalesced(MAX_HASHED_EXTENTS);
+        }
         let catalogue = layers.catalogue();
         self.layers.insert(catalogue.head().id());
         self.is_layered = catalogue.layers.len() > 1 || catalogue.origin.is_some();
@@ -211,6 +222,26 @@ impl Run {
         self.stage = Stage::Listing(self.participants);
     }
 
+    /// The blocks that the joining participants lack, if the run has no other purpose (R7). The
+    /// lock is held, and those replicas receive every write, so no block can be added meanwhile.
+    fn missed_blocks(&self, replicas: &Replicas, reconciler: &Reconciler) -> Option<BlockMask> {
+        if self.compare_only || self.is_thorough || reconciler.pending().contains(self.region) {
+            return None;
+        }
+        let mut missed = BlockMask::default();
+        for slot in self.participants.iter() {
+            if replicas.attach(slot).has_bad_map(self.region) {
+                return None;
+            }
+            if let Some(join) = replicas[slot].join() {
+                missed |= join.backlog().blocks(self.region);
+            }
+        }
+        // The mask of a whole region reaches beyond a short last region, and so beyond the lock.
+        let last = missed.iter().last()?;
+        (last < self.block_count as usize).then_some(missed)
+    }
+
     fn ask_all(&self, step: &mut Step, replicas: &mut Replicas, request: &Request) {
         for slot in self.participants.iter() {
             replicas.send(step, slot, Purpose::Equalise(self.region), request.clone());
@@ -222,17 +253,16 @@ impl Run {
         let Some(layer) = self.layers.pop_first() else {
             return false;
         };
-        let request = Request::Hashes {
-            block: first_block(self.region),
-            count: self.block_count,
-            key: self.key,
-        };
-        self.ask_all(step, replicas, &request.in_layer(layer));
         self.layer = layer;
-        self.stage = Stage::Hashing(Hashing {
-            pending: self.participants,
-            ..Hashing::default()
-        });
+        self.stage = Stage::Hashing(Hashing::start(
+            step,
+            replicas,
+            self.participants,
+            self.region,
+            self.blocks,
+            layer,
+            self.key,
+        ));
         true
     }
 
@@ -257,15 +287,9 @@ impl Run {
                 }
             }
             Stage::Hashing(hashing) => {
-                hashing.pending.remove(slot);
-                match reply {
-                    Reply::Hashes(hashes) if hashes.len() as u32 == self.block_count => {
-                        hashing.hashes[slot] = Some(hashes)
-                    }
-                    reply => {
-                        self.failed = true;
-                        replicas.fault_for_reply(slot, &reply);
-                    }
+                if !hashing.on_reply(tag, &reply) {
+                    self.failed = true;
+                    replicas.fault_for_reply(slot, &reply);
                 }
             }
             Stage::Copying(copier) => copier.on_reply(step, replicas, log, slot, tag, reply),
@@ -284,7 +308,7 @@ impl Run {
         match &mut self.stage {
             Stage::Locking => {}
             Stage::Listing(pending) => pending.remove(slot),
-            Stage::Hashing(hashing) => hashing.pending.remove(slot),
+            Stage::Hashing(hashing) => hashing.on_evicted(slot),
             Stage::Copying(copier) => copier.on_evicted(replicas, slot),
         }
     }
@@ -294,7 +318,7 @@ impl Run {
         match &self.stage {
             Stage::Locking => true,
             Stage::Listing(pending) => !pending.is_empty(),
-            Stage::Hashing(hashing) => !hashing.pending.is_empty(),
+            Stage::Hashing(hashing) => hashing.is_waiting(),
             Stage::Copying(copier) => copier.is_waiting(),
         }
     }
@@ -315,6 +339,9 @@ impl Run {
             return Status::Failed;
         }
         if let Stage::Hashing(hashing) = &self.stage {
+            if self.is_partial() && self.has_bad_block(hashing) {
+                return Status::NeedsWholeRegion;
+            }
             let below = self.zeroes.below(catalogue, self.layer, self.is_thorough);
             let Some(mut plan) = self.plan(hashing, below, replicas, reconciler) else {
                 return Status::Failed;
@@ -350,6 +377,12 @@ impl Run {
         }
     }
 
+    fn has_bad_block(&self, hashing: &Hashing) -> bool {
+        self.participants
+            .iter()
+            .any(|slot| self.blocks.iter().any(|i| !hashing.of(slot)[i].intact))
+    }
+
     /// Gathers the facts and plans. `None` if the last member was lost meanwhile, or if an awaited replica that may
     /// hold better data has arrived or left since the lock was granted (R8).
     fn plan(
@@ -366,7 +399,7 @@ impl Run {
         }
         let stale_sources = reconciler.stale_sources();
         let candidate = |slot: usize| {
-            let hashes = hashing.hashes[slot].as_ref()?;
+            let hashes = hashing.of(slot);
             let attach = replicas.attach(slot);
             let restarted = attach.restarted() && !reconciler.is_pending_again(region);
             let rank = if !restarted && !attach.is_suspect(region) {
@@ -379,7 +412,7 @@ impl Run {
             } else {
                 Rank::RestartedClean
             };
-            Some(Candidate {
+            Candidate {
                 slot,
                 id: replicas[slot].def().replica,
                 hashes,
@@ -397,12 +430,12 @@ impl Run {
                     .is_some_and(|join| join.backlog().is_stale(region)),
                 cache_intact: attach.info().kept,
                 bad_map: attach.has_bad_map(region),
-            })
+            }
         };
-        let candidates: Vec<_> = self.participants.iter().filter_map(candidate).collect();
+        let candidates: Vec<_> = self.participants.iter().map(candidate).collect();
         let facts = Region {
             first_block: first_block(region),
-            block_count: self.block_count,
+            blocks: self.blocks,
             compare_only: self.compare_only,
             reconciling: reconciler.pending().contains(region),
             checksums_may_lag: reconciler.checksums_may_lag(),

@@ -125,7 +125,7 @@ mod tests {
         };
         let region = Region {
             first_block: BlockIndex(0),
-            block_count: 1,
+            blocks: BlockMask::of_offsets(0..1),
             compare_only: false,
             reconciling: false,
             checksums_may_lag: false,

@@ -7,6 +7,7 @@ use proto_frame::frame::{AttachInfo, CleanEntry};
 use super::in_flight::Sent;
 use super::join::{Absence, Backlog, Divergence, Join, JoinStage};
 use super::listing::{Listing, RegionLists};
+use crate::mirror::block_mask::BlockMask;
 use crate::mirror::layers::Stored;
 use crate::mirror::region_set::RegionSet;
 
@@ -231,7 +232,7 @@ impl Attach {
         self.bad_map.insert(region);
         // A join's listing may predate the damage, or the join may already have equalised the region.
         if let Some(join) = self.join_mut() {
-            join.add_to_backlog(region, Divergence::MayDiffer);
+            join.add_to_backlog(region, BlockMask::ALL, Divergence::MayDiffer);
         }
     }
 

@@ -2,10 +2,14 @@
 //!
 //! `resync` moves a join through its stages.
 
+use std::collections::BTreeMap;
+
 use proto_base::id::{AttachId, FlushNo, RegionIndex};
 use proto_base::mutant::{self, Mutant};
 use proto_frame::frame::AttachInfo;
 
+use crate::mirror::block_mask::BlockMask;
+use crate::mirror::limits::MAX_PARTIAL_REGIONS;
 use crate::mirror::region_set::RegionSet;
 use crate::mirror::types::Standing;
 
@@ -76,19 +80,37 @@ pub struct Backlog {
     /// The subset in which the replica missed a write, so that its data is stale. The other regions were only equalised
     /// without it, and it may hold a good copy of a block that is bad on every member.
     stale: RegionSet,
+    /// The regions in which only these blocks may differ. In the others, any block may.
+    partial: BTreeMap<RegionIndex, BlockMask>,
 }
 
 impl Backlog {
-    pub fn add(&mut self, region: RegionIndex, divergence: Divergence) {
+    /// Adds `blocks` of `region`. A region that is in the backlog whole stays whole, because its
+    /// earlier blocks are unknown.
+    pub fn add(&mut self, region: RegionIndex, mut blocks: BlockMask, divergence: Divergence) {
+        blocks |= self.blocks(region);
         self.regions.insert(region);
         if divergence == Divergence::Stale {
             self.stale.insert(region);
         }
+        self.partial.remove(&region);
+        if blocks != BlockMask::ALL && self.partial.len() < MAX_PARTIAL_REGIONS {
+            self.partial.insert(region, blocks);
+        }
+    }
+
+    /// The blocks of `region` that may differ.
+    pub fn blocks(&self, region: RegionIndex) -> BlockMask {
+        if !self.regions.contains(region) {
+            return BlockMask::default();
+        }
+        self.partial.get(&region).copied().unwrap_or(BlockMask::ALL)
     }
 
     /// Returns whether the region was in the backlog.
     pub fn remove(&mut self, region: RegionIndex) -> bool {
         self.stale.remove(region);
+        self.partial.remove(&region);
         self.regions.remove(region)
     }
 
@@ -138,8 +160,13 @@ impl Join {
         &self.backlog
     }
 
-    pub fn add_to_backlog(&mut self, region: RegionIndex, divergence: Divergence) {
-        self.backlog.add(region, divergence);
+    pub fn add_to_backlog(
+        &mut self,
+        region: RegionIndex,
+        blocks: BlockMask,
+        divergence: Divergence,
+    ) {
+        self.backlog.add(region, blocks, divergence);
     }
 
     /// Notes that `region` now equals the members'. Returns whether it was in the backlog.
@@ -172,6 +199,9 @@ pub struct Absence {
     backlog: Backlog,
     /// Its suspect regions at eviction. Any other suspect region has been damaged since.
     suspect: RegionSet,
+    /// The session's dirty regions at eviction. Only there can a crash or an undetected rollback
+    /// undo a change that the replica has answered.
+    dirty: RegionSet,
     /// Its process has restarted, so every region that has changed since its last clear must be compared.
     process_restarted: bool,
     /// It has also lost its page cache, so the backlog no longer tells where it is stale.
@@ -190,6 +220,7 @@ impl Absence {
             last_answered,
             backlog,
             suspect,
+            dirty: RegionSet::new(),
             process_restarted: false,
             lost_cache: false,
         }
@@ -204,8 +235,15 @@ impl Absence {
         }
     }
 
-    pub fn add(&mut self, region: RegionIndex, divergence: Divergence) {
-        self.backlog.add(region, divergence);
+    pub fn add(&mut self, region: RegionIndex, blocks: BlockMask, divergence: Divergence) {
+        self.backlog.add(region, blocks, divergence);
+    }
+
+    /// Records the regions that are dirty when an attach of the replica ends.
+    pub fn add_dirty(&mut self, regions: impl Iterator<Item = RegionIndex>) {
+        for region in regions {
+            self.dirty.insert(region);
+        }
     }
 
     /// Checks the record against what the returning replica reports. `None`: the replica may have been rolled back.
@@ -242,5 +280,54 @@ impl Absence {
 
     pub fn is_stale(&self, region: RegionIndex) -> bool {
         self.backlog.is_stale(region)
+    }
+
+    /// The blocks to compare in a region that may differ (R7). `suspect_now`: the regions that the
+    /// replica or a member lists as suspect.
+    ///
+    /// The missed blocks are enough if the replica still holds everything else:
+    ///
+    /// 1. A process that kept running holds every change that it answered. A change in flight at
+    ///    the eviction has put its whole region in the backlog.
+    /// 2. After a restart, the region must have been clean at the eviction. It was then equal and
+    ///    durable on all replicas (R6), so a power cut loses nothing there. A disk image from
+    ///    before that clear is detected as rolled back.
+    /// 3. The region must not be suspect. That covers what the session does not see: a crash
+    ///    during a fold (S9), and a damaged map page (R10).
+    pub fn blocks_to_compare(&self, region: RegionIndex, suspect_now: &RegionSet) -> BlockMask {
+        let may_have_lost_more =
+            self.process_restarted && self.dirty.contains(region) || suspect_now.contains(region);
+        let missed = self.backlog.blocks(region);
+        if missed.is_empty() || may_have_lost_more && !mutant::is(Mutant::OnlyMissedBlocksCompared)
+        {
+            BlockMask::ALL
+        } else {
+            missed
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn regions_beyond_the_limit_are_whole_even_after_room_returns() {
+        let first = BlockMask::of_offsets(0..1);
+        let second = BlockMask::of_offsets(1..2);
+        let beyond = RegionIndex(MAX_PARTIAL_REGIONS as u32);
+        let mut backlog = Backlog::default();
+        for region in 0..=beyond.0 {
+            backlog.add(RegionIndex(region), first, Divergence::Stale);
+        }
+        assert_eq!(backlog.partial.len(), MAX_PARTIAL_REGIONS);
+        assert_eq!(backlog.blocks(beyond), BlockMask::ALL);
+
+        backlog.add(RegionIndex(0), second, Divergence::Stale);
+        assert_eq!(backlog.blocks(RegionIndex(0)), BlockMask::of_offsets(0..2));
+
+        backlog.remove(RegionIndex(0));
+        backlog.add(beyond, second, Divergence::Stale);
+        assert_eq!(backlog.blocks(beyond), BlockMask::ALL);
     }
 }

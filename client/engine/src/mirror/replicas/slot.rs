@@ -7,6 +7,7 @@ use proto_frame::frame::{AttachInfo, Code};
 
 use super::attach::Attach;
 use super::join::{Absence, Divergence, Join, JoinStage};
+use crate::mirror::block_mask::BlockMask;
 use crate::mirror::types::{
     FaultReason, MirrorConfig, ReplicaDef, ReplicaStatus, Standing, StopReason,
 };
@@ -310,21 +311,26 @@ impl Slot {
         ready
     }
 
-    /// `region` is about to change without this replica.
-    pub(super) fn on_missed_change(&mut self, region: RegionIndex, divergence: Divergence) {
+    /// `blocks` of `region` are about to change without this replica.
+    pub(super) fn on_missed_change(
+        &mut self,
+        region: RegionIndex,
+        blocks: BlockMask,
+        divergence: Divergence,
+    ) {
         if let Some(absence) = &mut self.absence
             && !mutant::is(Mutant::AbsenceForgotten)
         {
-            absence.add(region, divergence);
+            absence.add(region, blocks, divergence);
         }
         // A join takes no part in equalising until its listing is complete, and that listing may omit the region.
         if let Some(join) = self.join_mut() {
-            join.add_to_backlog(region, divergence);
+            join.add_to_backlog(region, blocks, divergence);
         }
     }
 
     /// Ends the current attach and schedules the next. Returns whether the fault is new, and so worth logging.
-    /// See [`super::Replicas::evict`] for `serving` and `in_doubt`.
+    /// See [`super::Replicas::evict`] for `serving`, `in_doubt` and `dirty`.
     pub(super) fn evict(
         &mut self,
         now: u64,
@@ -332,6 +338,7 @@ impl Slot {
         had_hung_request: bool,
         serving: bool,
         in_doubt: impl Iterator<Item = (RegionIndex, Divergence)>,
+        dirty: impl Iterator<Item = RegionIndex>,
     ) -> bool {
         let attach = self
             .attach
@@ -344,8 +351,9 @@ impl Slot {
             && !was_attaching
         {
             for (region, divergence) in in_doubt {
-                absence.add(region, divergence);
+                absence.add(region, BlockMask::ALL, divergence);
             }
+            absence.add_dirty(dirty);
         }
         if was_member && now.saturating_sub(self.since) >= STABLE_MS {
             self.failures = 0;

@@ -15,6 +15,7 @@ use super::join::{Divergence, JoinStage};
 use super::listing::Progress;
 use super::slot::{REATTACH_MS, Slot};
 use super::writer::{Table, Writer};
+use crate::mirror::block_mask::BlockMask;
 use crate::mirror::limits;
 use crate::mirror::mask::Mask;
 use crate::mirror::region_set::RegionSet;
@@ -387,6 +388,7 @@ impl Replicas {
     ///
     /// `serving`: the mirror is in its serving phase. `in_doubt`: the regions with a change in flight, which may or may
     /// not have reached the replica, and whether missing that change leaves it stale.
+    /// `dirty`: the session's dirty regions.
     pub fn evict(
         &mut self,
         step: &mut Step,
@@ -394,13 +396,14 @@ impl Replicas {
         reason: FaultReason,
         serving: bool,
         in_doubt: impl Iterator<Item = (RegionIndex, Divergence)>,
+        dirty: impl Iterator<Item = RegionIndex>,
     ) -> Option<Vec<(u64, Sent)>> {
         step.emit(Output::GiveUp {
             slot,
             attach: self.slots[slot].attach()?.id(),
         });
         let hung = self.in_flight.has_hung_request(step.now, slot);
-        if self.slots[slot].evict(step.now, reason, hung, serving, in_doubt)
+        if self.slots[slot].evict(step.now, reason, hung, serving, in_doubt, dirty)
             && reason != FaultReason::Retired
         {
             step.log(Event::Lost {
@@ -520,16 +523,22 @@ impl Replicas {
         });
     }
 
-    /// Records that `region` is about to change on `targets` only. `divergence` says whether the
-    /// other replicas will lack new data, or only a repair.
-    pub fn record_change(&mut self, region: RegionIndex, targets: Mask, divergence: Divergence) {
+    /// Records that `blocks` of `region` are about to change on `targets` only. `divergence` says
+    /// whether the other replicas will lack new data, or only a repair.
+    pub fn record_change(
+        &mut self,
+        region: RegionIndex,
+        blocks: BlockMask,
+        targets: Mask,
+        divergence: Divergence,
+    ) {
         for (_, slot) in self
             .slots
             .iter_mut()
             .enumerate()
             .filter(|(index, _)| !targets.contains(*index))
         {
-            slot.on_missed_change(region, divergence);
+            slot.on_missed_change(region, blocks, divergence);
         }
     }
 
