@@ -1,10 +1,12 @@
-//! Answers command lines that begin with a noun, as those of `zfs`, `rbd` and `linstor` do, with the commands that are meant.
+//! Answers command lines that begin with a noun, as those of `zfs`, `rbd` and `linstor` do, with
+//! the commands that are meant.
 
 use std::ffi::OsString;
 
 use clap::Command;
 
-/// Commands that concern a noun without ending in it, each with the verb that people use for it there.
+/// Commands that concern a noun without ending in it, each with the verb that people use for it
+/// there.
 const RELATED: &[(&str, &str, &str)] = &[
     ("snapshot", "rollback", "rollback-volume"),
     ("snapshot", "clone", "clone-volume"),
@@ -76,7 +78,8 @@ fn meant<'a>(root: &'a Command, verb: &str, noun: &str) -> Option<&'a str> {
         .map(|(_, command)| command.get_name())
 }
 
-/// What to say instead of the parser's error, if the arguments begin with a noun, or with a verb and a noun.
+/// What to say instead of the parser's error, if the arguments begin with a noun, or with a verb
+/// and a noun.
 pub(crate) fn advice(root: &Command, args: &[OsString]) -> Option<String> {
     let mut args = args.iter().skip(1).map_while(|arg| arg.to_str()).peekable();
     // Every flag before the command has a value.

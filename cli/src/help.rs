@@ -1,6 +1,8 @@
-//! The table of all commands. It groups them by task for `--help`, and says which of them change something.
+//! The table of all commands. It groups them by task for `--help`, and says which of them change
+//! something.
 //!
-//! A command that changes something gets `--json` from here, and [`crate::output`] prints its result or its error.
+//! A command that changes something gets `--json` from here, and [`crate::output`] prints its
+//! result or its error.
 
 use std::ffi::OsString;
 use std::fmt::Write;
@@ -211,8 +213,9 @@ pub(crate) const GROUPS: &[Group] = &[
     },
 ];
 
-/// The commands that only read, the daemons, and the tools that leave no change behind. Any other public command counts
-/// as one that changes something, so a new command gets `--json` unless it is listed here.
+/// The commands that only read, the daemons, and the tools that leave no change behind. Any other
+/// public command counts as one that changes something, so a new command gets `--json` unless it is
+/// listed here.
 const UNCHANGING: &[&str] = &[
     "status",
     "list-volumes",

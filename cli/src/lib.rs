@@ -1,5 +1,5 @@
-//! The `cluster` command: every daemon and administration verb of md99. [`commands`] holds the verbs, and the other
-//! modules hold what they share. [`load`] and [`dev`] also serve tests.
+//! The `cluster` command: every daemon and administration verb of md99. [`commands`] holds the
+//! verbs, and the other modules hold what they share. [`load`] and [`dev`] also serve tests.
 //!
 //! Most shared modules live in the crates `cli_*`, so that a change to one verb recompiles little.
 
@@ -42,10 +42,12 @@ use failure::{Failure, Outcome};
 #[derive(Debug, Parser)]
 #[command(name = "cluster", version, about, max_term_width = help::WIDTH, arg_required_else_help = true)]
 struct Cli {
-    /// Cluster file [default: /etc/md99/cluster.toml]; for `node` and `gateway`, the daemon's own configuration
+    /// Cluster file [default: /etc/md99/cluster.toml]; for `node` and `gateway`, the daemon's own
+    /// configuration
     #[arg(long, global = true, env = "MD99_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Log filter for standard error, such as info or client=debug [default: info for daemons, warn for commands]
+    /// Log filter for standard error, such as info or client=debug
+    /// [default: info for daemons, warn for commands]
     #[arg(long, global = true, env = "MD99_LOG", value_name = "FILTER")]
     log: Option<String>,
     /// Format of the log
@@ -80,7 +82,8 @@ enum Command {
     /// Create or join a cluster and run its daemons, in a storage pod of the Helm chart
     #[command(hide = true)]
     KubernetesStorage(Box<setup::kubernetes::StorageArgs>),
-    /// Create a cluster with this host as its first storage node, and print the commands that join others
+    /// Create a cluster with this host as its first storage node, and print the commands that join
+    /// others
     Init(Box<commands::init::InitArgs>),
     /// Add this host to a cluster, as a storage node, as a client with a gateway, or as a witness
     Join(Box<commands::join::JoinArgs>),
@@ -178,7 +181,8 @@ enum Command {
     ScrubVolume(commands::verify::ScrubArgs),
     /// List every problem in a configuration file, with its line and key
     CheckConfig(commands::check_config::CheckArgs),
-    /// Collect status, events, configuration and logs from every host into one archive, without secrets
+    /// Collect status, events, configuration and logs from every host into one archive, without
+    /// secrets
     SupportBundle(commands::support::BundleArgs),
     /// Log in or out for md99-volume@.service
     #[command(hide = true)]
@@ -230,13 +234,15 @@ pub fn main() -> ExitCode {
         daemon || matches!(cli.command, Command::Csi(_) | Command::KubernetesStorage(_));
     let outcome = log::init(cli.log.as_deref(), cli.log_format, is_verbose).and_then(|()| {
         if matches!(cli.command, Command::Gateway(_)) {
-            // Threads inherit the flag. The gateway reports a failure once it has accepted its configuration.
+            // Threads inherit the flag. The gateway reports a failure once it has accepted its
+            // configuration.
             let _ = rustix::process::configure_io_flusher_behavior(true);
         }
         log::start_writer()?;
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         if daemon {
-            // Block I/O has its own threads. A second worker for raft and gRPC would only add wake-ups.
+            // Block I/O has its own threads. A second worker for raft and gRPC would only add
+            // wake-ups.
             runtime.worker_threads(1);
             dev::cut::listen();
         }

@@ -10,7 +10,8 @@ use crate::config::Cluster;
 use crate::daemon_config::read_config;
 use crate::failure::Outcome;
 
-/// The configurations that lie beside the cluster file or, as in a development cluster, one directory below. Nodes come first.
+/// The configurations that lie beside the cluster file or, as in a development cluster, one
+/// directory below. Nodes come first.
 pub(crate) fn configured(cluster: &Cluster) -> Vec<(PathBuf, NodeConfig)> {
     let entries = |dir: &Path| {
         Vec::from_iter(

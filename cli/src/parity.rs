@@ -57,7 +57,8 @@ fn routes(document: &Value) -> BTreeMap<String, BTreeSet<String>> {
     routes
 }
 
-/// Whether the field is the flag's name, perhaps with a unit, or stands beside the flag in the table of other names.
+/// Whether the field is the flag's name, perhaps with a unit, or stands beside the flag in the
+/// table of other names.
 fn corresponds(flag: &str, field: &str, renamed: &[[Vec<&str>; 2]]) -> bool {
     let units = ["", "_bytes", "_ms", "_unix_ms", "_secs"];
     field

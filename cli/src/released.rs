@@ -1,5 +1,5 @@
-//! The released modules whose items come from several crates. Each names its public items, and keeps the rest of the
-//! nested crate's module private.
+//! The released modules whose items come from several crates. Each names its public items, and
+//! keeps the rest of the nested crate's module private.
 
 /// Measures the performance of a volume or of any iSCSI or NVMe/TCP target.
 pub mod bench {

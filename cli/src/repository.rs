@@ -1,4 +1,5 @@
-//! The flags that say how to reach a backup repository. Its key and its credentials are never arguments.
+//! The flags that say how to reach a backup repository. Its key and its credentials are never
+//! arguments.
 
 use std::path::{Path, PathBuf};
 
@@ -17,7 +18,8 @@ pub(crate) struct RepositoryArgs {
     /// Read-only, with the deleted backups whose data is still there, as it is in an add-only copy
     #[arg(long)]
     with_deleted: bool,
-    /// Read-only, as a versioned bucket was at this time: a duration ago such as 2h, a date, or a time such as 2031-01-31T12:00Z
+    /// Read-only, as a versioned bucket was at this time: a duration ago such as 2h, a date, or a
+    /// time such as 2031-01-31T12:00Z
     #[arg(long, value_name = "TIME", value_parser = time::past, conflicts_with = "with_deleted", help_heading = "S3")]
     as_of: Option<u64>,
     /// The URL of a store other than AWS [default: AWS_ENDPOINT_URL, or the profile's]
@@ -41,7 +43,8 @@ pub(crate) struct RepositoryArgs {
     /// Put the bucket in the host name; this is the default without an endpoint
     #[arg(long, conflicts_with = "path_style", help_heading = "S3")]
     virtual_hosted: bool,
-    /// Take the credentials from the EC2 instance metadata service, which is otherwise never contacted
+    /// Take the credentials from the EC2 instance metadata service, which is otherwise never
+    /// contacted
     #[arg(long, conflicts_with = "credentials_file", help_heading = "S3")]
     instance_role: bool,
 }
@@ -81,7 +84,8 @@ impl RepositoryArgs {
         }
     }
 
-    /// The settings with their credentials, from the flags, the environment and AWS's files. Sends no request.
+    /// The settings with their credentials, from the flags, the environment and AWS's files. Sends
+    /// no request.
     pub fn access(&self, location: &Location) -> Outcome<Access> {
         let access = self.unresolved();
         if location.is_directory() && access != Access::default() {
@@ -102,8 +106,8 @@ impl RepositoryArgs {
     }
 }
 
-/// Parses `s3://BUCKET/PREFIX` or a directory, which may be relative. It is no clap parser, because clap would repeat a URL
-/// that contains a secret.
+/// Parses `s3://BUCKET/PREFIX` or a directory, which may be relative. It is no clap parser, because
+/// clap would repeat a URL that contains a secret.
 fn parse_location(text: &str) -> Outcome<Location> {
     let parsed = if text.contains("://") || text.is_empty() {
         text.parse::<Location>()

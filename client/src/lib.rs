@@ -2,8 +2,8 @@
 //!
 //! To read and write a volume from a program, start with [`Client`]; [`api`] has an example.
 //!
-//! The other modules are the layers beneath it and the gateway. [`iscsi`] never talks to a replica, and [`mirror`]
-//! never sees an initiator. [`block`] is the interface between them.
+//! The other modules are the layers beneath it and the gateway. [`iscsi`] never talks to a replica,
+//! and [`mirror`] never sees an initiator. [`block`] is the interface between them.
 
 pub use api::{Client, Error, LocalVolume, SnapshotHandle, VolumeHandle};
 #[doc(hidden)]

@@ -1,4 +1,5 @@
-//! End-to-end tests of the iSCSI target on loopback, with the crate's initiator and an in-memory device.
+//! End-to-end tests of the iSCSI target on loopback, with the crate's initiator and an in-memory
+//! device.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -370,7 +371,8 @@ fn abort_drops_unlocked_requests_and_awaits_locked_ones() {
         fixture.until(|fixture| fixture.memory.held() == 1).await;
         let abort = session.manage(Function::AbortTask, awaited.itt());
         tokio::pin!(abort);
-        // While the device holds the write, the function is not answered; pings show that the session is alive.
+        // While the device holds the write, the function is not answered; pings show that the
+        // session is alive.
         tokio::select! {
             biased;
             answer = &mut abort => panic!("answered {answer:?} before the write had ended"),
@@ -599,7 +601,8 @@ fn completed_commands_get_no_response_once_the_device_is_gone() {
             .await
             .unwrap();
         fixture.until(|fixture| fixture.memory.held() == 1).await;
-        // The device's task runs first, then the connection's: it finds the completion and the state change together.
+        // The device's task runs first, then the connection's: it finds the completion and the
+        // state change together.
         fixture.memory.hold(Hold::None);
         fixture.memory.change(|state, _| state.gone = true);
         assert!(matches!(read.response().await, Err(Error::ConnectionLost)));

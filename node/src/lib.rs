@@ -1,4 +1,5 @@
-//! An md99 storage node: raft membership and metadata, the replica store and its server. A node does no striping.
+//! An md99 storage node: raft membership and metadata, the replica store and its server. A node
+//! does no striping.
 //!
 //! This crate is a facade. It gives the released paths to the items of the crates `node_*`.
 
@@ -33,7 +34,8 @@ pub mod data {
     };
 }
 
-/// Decides which replicas to rebuild or move, and which volumes to scrub. See `docs/design/healing.md`.
+/// Decides which replicas to rebuild or move, and which volumes to scrub. See
+/// `docs/design/healing.md`.
 pub mod healing {
     pub use node_control::healing::Scheduler;
     pub use node_daemon::healing::run;
@@ -57,7 +59,8 @@ pub mod healing {
     }
 }
 
-/// The metadata state machine: the cluster's members, the owner of each volume, and the in-sync sets.
+/// The metadata state machine: the cluster's members, the owner of each volume, and the in-sync
+/// sets.
 pub mod metadata {
     pub use node_metadata::{Answer, Command, Metadata, Proposal, command, snapshot, state};
 

@@ -1,4 +1,5 @@
-//! Released functions that the product no longer calls. Each drops the code and the next step of a refusal.
+//! Released functions that the product no longer calls. Each drops the code and the next step of a
+//! refusal.
 
 use node_metadata::Command;
 use node_metadata::placement::MirrorPlan;
@@ -26,7 +27,8 @@ pub fn accept(cluster: &ObservedCluster, goals: Vec<Goal>) -> Result<Vec<Job>, R
     Ok(jobs::accept(cluster, goals)?)
 }
 
-/// Checks that the volume's gateway can follow new redundancy settings, and that `replicas` per mirror have room.
+/// Checks that the volume's gateway can follow new redundancy settings, and that `replicas` per
+/// mirror have room.
 ///
 /// # Errors
 /// A refusal that names the gateway or the first mirror without room.

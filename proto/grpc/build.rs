@@ -1,4 +1,5 @@
-//! Generates the gRPC services from `proto/proto`. protox parses them, so that no machine needs `protoc`.
+//! Generates the gRPC services from `proto/proto`. protox parses them, so that no machine needs
+//! `protoc`.
 
 /// The files whose messages the crate `proto_messages` generates.
 const IN_PROTO_MESSAGES: [&str; 2] = ["peers.proto", "refusal.proto"];
@@ -30,7 +31,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     builder
         .emit_rerun_if_changed(false)
         .bytes(".md99.v1.RaftBatch")
-        // Released with these traits, which prost does not derive for a message that has a list of messages.
+        // Released with these traits, which prost does not derive for a message that has a list of
+        // messages.
         .message_attribute(".md99.v1.Pool", "#[derive(Eq, Hash)]")
         .message_attribute(".md99.v1.PoolDetail", "#[derive(Eq, Hash)]")
         .compile_fds(descriptors)?;

@@ -1,4 +1,5 @@
-//! Generates the messages of two files in `proto/proto`. A change to any other file there does not rebuild this crate.
+//! Generates the messages of two files in `proto/proto`. A change to any other file there does not
+//! rebuild this crate.
 
 const FILES: [&str; 2] = ["../proto/peers.proto", "../proto/refusal.proto"];
 

@@ -1,7 +1,8 @@
-//! What md99's processes share: identifiers, limits, the replica protocol's frames and the gRPC services. Only
-//! `file`, `host_check`, [`runtime`] and [`tls`] touch the operating system.
+//! What md99's processes share: identifiers, limits, the replica protocol's frames and the gRPC
+//! services. Only `file`, `host_check`, [`runtime`] and [`tls`] touch the operating system.
 //!
-//! The code is in the crates `proto_*`, so that only the part on the data path needs full optimisation.
+//! The code is in the crates `proto_*`, so that only the part on the data path needs full
+//! optimisation.
 
 #[doc(hidden)]
 pub use proto_base::{catalogue, file, text};

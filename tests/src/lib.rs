@@ -1,4 +1,5 @@
-//! Test code that spans crates: chaos tests, fuzz targets and benchmarks. Cluster tests are in `tests/tests`.
+//! Test code that spans crates: chaos tests, fuzz targets and benchmarks. Cluster tests are in
+//! `tests/tests`.
 
 #[cfg(any(test, feature = "tools"))]
 pub mod bench;

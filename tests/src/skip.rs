@@ -1,9 +1,11 @@
 //! Decides whether a test that lacks a requirement is skipped or fails.
 
-/// `tests/run` sets this variable on a machine that meets every requirement, so that no test passes without running.
+/// `tests/run` sets this variable on a machine that meets every requirement, so that no test passes
+/// without running.
 const NO_SKIPS: &str = "MD99_TESTS_NEED_TOOLS";
 
-/// Returns `is_met`. A test that gets `false` returns at once, and its output names the requirement.
+/// Returns `is_met`. A test that gets `false` returns at once, and its output names the
+/// requirement.
 ///
 /// # Panics
 /// If the requirement is not met and skips are forbidden.

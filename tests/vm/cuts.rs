@@ -1,12 +1,14 @@
 //! The cuts, and what must hold after each.
 //!
-//! A cut comes at a random moment under load, either while the cluster is in sync or while the previous victims
-//! recover. The load must continue as long as one node survives. No acknowledged write may be lost, except that
-//! unflushed writes may be lost when all nodes and the gateway die together. After each cut, all replicas must resync
-//! and the whole volume is read back. At the end the replicas are compared block by block.
+//! A cut comes at a random moment under load, either while the cluster is in sync or while the
+//! previous victims recover. The load must continue as long as one node survives. No acknowledged
+//! write may be lost, except that unflushed writes may be lost when all nodes and the gateway die
+//! together. After each cut, all replicas must resync and the whole volume is read back. At the end
+//! the replicas are compared block by block.
 //!
-//! Every node has old [`Damage`] in regions that are dirty at the cut. The victims boot in a random order with random
-//! delays. After every other cut of all nodes, the first node runs alone until the gateway has opened the mirrors on it.
+//! Every node has old [`Damage`] in regions that are dirty at the cut. The victims boot in a random
+//! order with random delays. After every other cut of all nodes, the first node runs alone until
+//! the gateway has opened the mirrors on it.
 
 use std::path::Path;
 use std::time::Duration;
@@ -31,7 +33,8 @@ const REST: Duration = Duration::from_secs(15);
 const GOES_ON: u64 = 20;
 /// The longest random delay between two boots, in milliseconds.
 const BOOT_DELAY_MS: u64 = 3_000;
-/// The longest time for which a node runs alone. The mirrors do not open on a node that was out of sync.
+/// The longest time for which a node runs alone. The mirrors do not open on a node that was out of
+/// sync.
 const ALONE: Duration = Duration::from_secs(60);
 
 /// How many nodes a cut takes.
@@ -200,8 +203,9 @@ impl Run {
             }
             loop {
                 self.cut(&victims, from).await?;
-                // Sometimes cut the same machines again while they boot, join or equalise. The others are spared
-                // and must still be in sync, because they may hold the only copy of what the first cut lost.
+                // Sometimes cut the same machines again while they boot, join or equalise. The
+                // others are spared and must still be in sync, because they may hold the only copy
+                // of what the first cut lost.
                 if self.rng.below(4) != 0 {
                     break;
                 }
@@ -240,7 +244,8 @@ impl Run {
         self.rng.below(3) == 0
     }
 
-    /// Runs the load for a while. Half of the time it pauses first, so that it starts in clean regions (R5, R6).
+    /// Runs the load for a while. Half of the time it pauses first, so that it starts in clean
+    /// regions (R5, R6).
     async fn prepare(&mut self) -> Result<&'static str> {
         if self.rng.below(2) == 0 {
             self.load.set_active(DEPTH);
@@ -288,7 +293,8 @@ impl Run {
         }
     }
 
-    /// Cuts the power, checks that the load continues or stalls as it should, and boots the victims again.
+    /// Cuts the power, checks that the load continues or stalls as it should, and boots the victims
+    /// again.
     async fn cut(&mut self, victims: &Victims, from: &str) -> Result<()> {
         let at = Instant::now();
         let UnderWay {

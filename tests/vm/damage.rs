@@ -1,7 +1,8 @@
 //! Old damage: flushed blocks that are changed in the disk images, behind the nodes' backs.
 //!
-//! The blocks are in the volume's last MiB, which the load leaves alone. That MiB shares its regions with the load's last
-//! writes. Each block can be damaged on one node only, so two good copies always remain.
+//! The blocks are in the volume's last MiB, which the load leaves alone. That MiB shares its
+//! regions with the load's last writes. Each block can be damaged on one node only, so two good
+//! copies always remain.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -136,7 +137,8 @@ impl Damage {
         Ok(())
     }
 
-    /// Reads half of the damaged blocks until [`Self::check`]. A read repairs its block, so the rest are left to the resync.
+    /// Reads half of the damaged blocks until [`Self::check`]. A read repairs its block, so the
+    /// rest are left to the resync.
     pub fn watch(&mut self) {
         if self.watcher.is_none() {
             let blocks = self
@@ -149,7 +151,8 @@ impl Damage {
         }
     }
 
-    /// Checks that no read returned damaged data, and that every block is readable. Every replica must be in sync.
+    /// Checks that no read returned damaged data, and that every block is readable. Every replica
+    /// must be in sync.
     pub async fn check(&mut self) -> Result<()> {
         if let Some(watcher) = self.watcher.take() {
             watcher.abort();
@@ -166,7 +169,8 @@ impl Damage {
             .try_for_each(|(block, data)| check_block(block, data))
     }
 
-    /// Whether only a copy that was damaged here is bad. Such a copy stays bad until md99 happens to read it.
+    /// Whether only a copy that was damaged here is bad. Such a copy stays bad until md99 happens
+    /// to read it.
     pub fn explains(&self, difference: &Difference) -> bool {
         let [place] = difference.places.as_slice() else {
             return false;

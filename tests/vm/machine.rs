@@ -4,8 +4,8 @@
 //!  10.99.0.1  bridge: witnesses, gateway, load        10.99.0.11, .12, .13  node-1, node-2, node-3
 //! ```
 //!
-//! The bridge and the machines' taps are in this process's own network namespace. A tap outlives its machine,
-//! like a switch port, so packets to a dead machine are dropped silently.
+//! The bridge and the machines' taps are in this process's own network namespace. A tap outlives
+//! its machine, like a switch port, so packets to a dead machine are dropped silently.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,8 @@ use anyhow::{Context, Result, bail, ensure};
 
 /// The host's address.
 pub const HOST: &str = "10.99.0.1";
-/// Memory of a machine in MiB. The initramfs may fill only half of what is free, and has about 120 with an unoptimised program.
+/// Memory of a machine in MiB. The initramfs may fill only half of what is free, and has about 120
+/// with an unoptimised program.
 const MEMORY: u32 = 512;
 /// Size of a machine's disk in bytes; xfs needs at least 300 MiB.
 const DISK: u64 = 1 << 30;
@@ -184,7 +185,8 @@ impl Machine {
             .collect()
     }
 
-    /// The images of the thick and the thin physical volume. A new image is full of old data, which must never show.
+    /// The images of the thick and the thin physical volume. A new image is full of old data, which
+    /// must never show.
     fn physical_volumes(&self) -> Result<[PathBuf; 2]> {
         let images = self.physical_volume_paths();
         for image in images.iter().filter(|image| !image.exists()) {
@@ -204,10 +206,11 @@ impl Machine {
         let number = self.number;
         let fs = self.file_system.word();
         let said = |what: &str| file(&self.dir.join(format!("{}.{what}", self.name())));
-        // An oops ends the guest, and the test with it. Watchdogs are off because slow emulation trips them. The clock
-        // is the HPET, whose rate is known. On a busy host, calibrating the TSC or the APIC timer can be wrong by more
-        // than the 1 % that the cluster allows. The kernel passes MD99_NO_BUSY_POLL on in the environment, because the
-        // machines may have more CPUs than the host.
+        // An oops ends the guest, and the test with it. Watchdogs are off because slow emulation
+        // trips them. The clock is the HPET, whose rate is known. On a busy host, calibrating the
+        // TSC or the APIC timer can be wrong by more than the 1 % that the cluster allows. The
+        // kernel passes MD99_NO_BUSY_POLL on in the environment, because the machines may have more
+        // CPUs than the host.
         let (pools, memory) = if image.debian.is_some() {
             ("lvm", LVM_MEMORY)
         } else {
@@ -299,7 +302,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Kills qemu without waiting, so that several machines can be cut at once. Call `collect` afterwards.
+    /// Kills qemu without waiting, so that several machines can be cut at once. Call `collect`
+    /// afterwards.
     pub fn cut(&mut self) -> Result<()> {
         self.qemu
             .as_mut()

@@ -1,13 +1,14 @@
-//! Power cuts on real kernels. Three storage nodes run in virtual machines; the witnesses, the gateway and a verifying
-//! load run on the host. A cut kills qemu, so the node loses its process and its page cache, and its peers get no
-//! notice. The machine then boots again, and every byte is checked against what the load had acknowledged.
+//! Power cuts on real kernels. Three storage nodes run in virtual machines; the witnesses, the
+//! gateway and a verifying load run on the host. A cut kills qemu, so the node loses its process
+//! and its page cache, and its peers get no notice. The machine then boots again, and every byte is
+//! checked against what the load had acknowledged.
 //!
-//! Writes that the guest's kernel issued but did not flush survive in the host's page cache; only the simulator models
-//! a disk that loses its own cache. What survives therefore depends on the guest's writeback, so half of all boots
-//! disable background writeback.
+//! Writes that the guest's kernel issued but did not flush survive in the host's page cache; only
+//! the simulator models a disk that loses its own cache. What survives therefore depends on the
+//! guest's writeback, so half of all boots disable background writeback.
 //!
-//! [`machine`] has the virtual machines and their network, [`setup`] the cluster, and [`cuts`] the faults and checks.
-//! [`damage`] corrupts flushed blocks before each cut.
+//! [`machine`] has the virtual machines and their network, [`setup`] the cluster, and [`cuts`] the
+//! faults and checks. [`damage`] corrupts flushed blocks before each cut.
 
 mod cuts;
 mod damage;

@@ -37,7 +37,8 @@ pub const LOGS: [&str; 9] = [
     "witness-2.log",
     "gateway-1.log",
 ];
-/// The limit for every wait. It is generous because the machines are emulated and the host may be busy.
+/// The limit for every wait. It is generous because the machines are emulated and the host may be
+/// busy.
 pub const TIMEOUT: Duration = Duration::from_secs(600);
 /// The pause between two checks of a condition.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -104,7 +105,8 @@ impl Drop for Daemon {
     }
 }
 
-/// The binary under test: the one that `--binary` has named, or else the one in this program's directory.
+/// The binary under test: the one that `--binary` has named, or else the one in this program's
+/// directory.
 fn program() -> Result<PathBuf> {
     if let Some(given) = std::env::var_os("MD99_TESTS_PROGRAM") {
         return Ok(given.into());
@@ -256,7 +258,8 @@ impl Setup {
             .map_err(|failure| anyhow!("{failure}"))
     }
 
-    /// `None` if raft and the gateway both have every replica in sync; otherwise a description of the state.
+    /// `None` if raft and the gateway both have every replica in sync; otherwise a description of
+    /// the state.
     pub async fn out_of_sync(&self) -> Result<Option<String>> {
         let status = match self.status().await {
             Ok(status) => status,
@@ -268,8 +271,8 @@ impl Setup {
         Ok((!in_sync(&status, volume)).then(|| status::mirror_table(&status, volume)))
     }
 
-    /// Whether the replicas on all other machines are in sync, so that cutting these loses nothing. A slow machine can
-    /// be evicted at any moment, so call this right before the cut.
+    /// Whether the replicas on all other machines are in sync, so that cutting these loses nothing.
+    /// A slow machine can be evicted at any moment, so call this right before the cut.
     pub async fn in_sync_without(&self, machines: &[usize]) -> bool {
         if machines.len() == NODES as usize {
             return true;
@@ -320,7 +323,8 @@ impl Setup {
         )
     }
 
-    /// Whether the gateway has stopped waiting for the absent replicas of every mirror, and has opened it without them.
+    /// Whether the gateway has stopped waiting for the absent replicas of every mirror, and has
+    /// opened it without them.
     pub async fn is_open_degraded(&self) -> bool {
         let Ok(status) = self.status().await else {
             return false;
@@ -341,8 +345,8 @@ impl Setup {
         open.count() == STRIPES
     }
 
-    /// Compares all replicas block by block. Only the copies that `damage` has changed may be bad. A slow machine can time
-    /// out during the comparison, which is then repeated after the resync.
+    /// Compares all replicas block by block. Only the copies that `damage` has changed may be bad.
+    /// A slow machine can time out during the comparison, which is then repeated after the resync.
     pub async fn compare(&self, damage: &Damage) -> Result<u64> {
         const TRIES: usize = 6;
         let mut skipped = Vec::new();

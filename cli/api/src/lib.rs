@@ -1,5 +1,6 @@
-//! The JSON bodies of the REST API, which its server and the CSI driver share. This crate is not part of md99's public
-//! API, but the JSON is. A doc comment on a body or a field becomes its description in the OpenAPI document.
+//! The JSON bodies of the REST API, which its server and the CSI driver share. This crate is not
+//! part of md99's public API, but the JSON is. A doc comment on a body or a field becomes its
+//! description in the OpenAPI document.
 //!
 //! | Module | Contents |
 //! |---|---|

@@ -1,4 +1,5 @@
-//! The limited values in requests. Each has its rule in one place, for both the OpenAPI document and the parser.
+//! The limited values in requests. Each has its rule in one place, for both the OpenAPI document
+//! and the parser.
 //!
 //! Only parsing checks a value. A client wraps any value, and the server refuses an invalid one.
 

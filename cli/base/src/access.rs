@@ -6,7 +6,8 @@ use proto_grpc::pb::InitiatorSession;
 use crate::config::Cluster;
 use crate::failure::Outcome;
 
-/// Waits until the volume's gateways enforce the access list of `revision`, and returns their sessions.
+/// Waits until the volume's gateways enforce the access list of `revision`, and returns their
+/// sessions.
 pub async fn wait_enforced(
     cluster: &Cluster,
     name: &str,
@@ -61,7 +62,8 @@ pub fn rights(read_only: bool) -> String {
     if read_only { "read-only" } else { "read-write" }.into()
 }
 
-/// Describes an initiator's CHAP user name, and whether CHAP is mutual. DH-HMAC-CHAP has no user names.
+/// Describes an initiator's CHAP user name, and whether CHAP is mutual. DH-HMAC-CHAP has no user
+/// names.
 pub fn authentication(initiator: &str, chap: Option<(&str, bool)>) -> String {
     let Some((user, is_mutual)) = chap else {
         return "none".into();

@@ -1,4 +1,5 @@
-//! Connects the verbs to the operations in [`client_admin::admin`], and shows their events on the terminal.
+//! Connects the verbs to the operations in [`client_admin::admin`], and shows their events on the
+//! terminal.
 
 use std::sync::{Mutex, PoisonError};
 

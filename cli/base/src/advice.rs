@@ -1,4 +1,5 @@
-//! Words an error's next step for the command line. No other module turns a [`NextStep`] into commands and flags.
+//! Words an error's next step for the command line. No other module turns a [`NextStep`] into
+//! commands and flags.
 
 use proto_cluster::cluster::{NextStep, Objects, RequestSetting, short_id};
 

@@ -27,7 +27,8 @@ pub struct ClusterConfig {
     pub members: Vec<String>,
     /// The credential directory of an admin identity. With it, commands use only TLS.
     pub tls: Option<PathBuf>,
-    /// The prefix of target names, if it is not the default. `disconnect-volume` needs it when no member answers.
+    /// The prefix of target names, if it is not the default. `disconnect-volume` needs it when no
+    /// member answers.
     pub iqn_prefix: Option<IqnPrefix>,
 }
 

@@ -1,5 +1,5 @@
-//! Flags and signal handling shared by the daemons. The first SIGTERM or Ctrl-C shuts down cleanly, and the second
-//! exits immediately. SIGHUP is ignored.
+//! Flags and signal handling shared by the daemons. The first SIGTERM or Ctrl-C shuts down cleanly,
+//! and the second exits immediately. SIGHUP is ignored.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::process::exit;
@@ -15,7 +15,8 @@ use crate::log;
 /// `cluster node` and `cluster gateway`.
 #[derive(Debug, Args)]
 pub struct DaemonArgs {
-    /// Allow listening on addresses other than loopback; connections are not authenticated or encrypted
+    /// Allow listening on addresses other than loopback; connections are not authenticated or
+    /// encrypted
     #[arg(long)]
     pub insecure: bool,
     /// Disable busy polling: less CPU time under light load, but higher latency
@@ -30,7 +31,8 @@ impl DaemonArgs {
     /// Applies the process-wide options.
     pub fn apply(&self) {
         if self.detached {
-            // Detach from the terminal. This fails only if the process already leads its group, which is harmless.
+            // Detach from the terminal. This fails only if the process already leads its group,
+            // which is harmless.
             let _ = rustix::process::setsid();
         }
         if self.no_busy_poll {
@@ -80,7 +82,8 @@ impl StopSignals {
 
     /// A daemon's `shutdown` future: reports readiness to systemd, then waits like [`Self::stop`].
     ///
-    /// The node and the gateway first poll this future once they listen, before they wait for `init` or for a quorum.
+    /// The node and the gateway first poll this future once they listen, before they wait for
+    /// `init` or for a quorum.
     pub async fn ready_until_stopped(self) {
         log::flush();
         notify(NotifyState::Ready);
@@ -88,8 +91,8 @@ impl StopSignals {
         notify(NotifyState::Stopping);
     }
 
-    /// Calls `begin_to_end` at the first signal, so that a command can print partial results. A second signal exits the
-    /// process with status 1.
+    /// Calls `begin_to_end` at the first signal, so that a command can print partial results. A
+    /// second signal exits the process with status 1.
     pub async fn stop_by(mut self, begin_to_end: impl FnOnce()) {
         self.next().await;
         begin_to_end();
@@ -106,7 +109,8 @@ impl StopSignals {
     }
 }
 
-/// Keeps a daemon running at SIGHUP, which log rotation and a closed terminal send. Call it inside the runtime.
+/// Keeps a daemon running at SIGHUP, which log rotation and a closed terminal send. Call it inside
+/// the runtime.
 #[doc(hidden)]
 pub fn ignore_hangups() -> Outcome {
     let hangups = signal(SignalKind::hangup());
@@ -127,8 +131,9 @@ fn notify(state: NotifyState) {
     }
 }
 
-/// Tells the kernel that writeback depends on this process. Otherwise an allocation in the gateway could wait for dirty
-/// pages of a local mount, which only the gateway can write. Call it before starting threads, which inherit the flag.
+/// Tells the kernel that writeback depends on this process. Otherwise an allocation in the gateway
+/// could wait for dirty pages of a local mount, which only the gateway can write. Call it before
+/// starting threads, which inherit the flag.
 pub fn become_io_flusher() {
     if let Err(error) = rustix::process::configure_io_flusher_behavior(true) {
         tracing::warn!(
@@ -139,8 +144,8 @@ pub fn become_io_flusher() {
     }
 }
 
-/// Raises the soft limit on open files to the hard limit. Each replica needs two descriptors and each connection one,
-/// so the usual 1024 is too low.
+/// Raises the soft limit on open files to the hard limit. Each replica needs two descriptors and
+/// each connection one, so the usual 1024 is too low.
 pub fn open_many_files() {
     let limit = getrlimit(Resource::Nofile);
     if limit.current != limit.maximum
@@ -156,7 +161,8 @@ pub fn open_many_files() {
     }
 }
 
-/// Makes a panic in any thread abort the process. A half-dead daemon would hold leases and locks without serving.
+/// Makes a panic in any thread abort the process. A half-dead daemon would hold leases and locks
+/// without serving.
 pub fn end_on_panic() {
     // The default hook would wait for a stalled reader of standard error.
     std::panic::set_hook(Box::new(|panic| {

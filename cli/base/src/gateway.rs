@@ -39,7 +39,8 @@ pub async fn connect_with(
         .map(GatewayClient::new)
 }
 
-/// Fetches a volume's statistics from gateway `name`. Returns `None` if the gateway has not opened the volume.
+/// Fetches a volume's statistics from gateway `name`. Returns `None` if the gateway has not opened
+/// the volume.
 ///
 /// # Errors
 /// If the gateway is unreachable from this host, or another gateway answers at its address.
@@ -66,7 +67,8 @@ pub async fn volume_stats_with(
         .map_err(|unanswered| unanswered.why)
 }
 
-/// Fetches a status in which [`is_up`] holds for exactly the gateways that were running when this call began.
+/// Fetches a status in which [`is_up`] holds for exactly the gateways that were running when this
+/// call began.
 ///
 /// # Errors
 /// If no quorum answers.
@@ -74,8 +76,8 @@ pub async fn status_with_gateways(cluster: &Cluster) -> Outcome<ClusterStatus> {
     Ok(cluster.admin().status_with_gateways().await?)
 }
 
-/// Chooses the gateway for a volume: `asked` if given, and otherwise a running gateway that this host can reach, with the
-/// fewest exports. A remote gateway is chosen only by name.
+/// Chooses the gateway for a volume: `asked` if given, and otherwise a running gateway that this
+/// host can reach, with the fewest exports. A remote gateway is chosen only by name.
 ///
 /// # Errors
 /// If no suitable gateway is up.

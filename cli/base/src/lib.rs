@@ -1,12 +1,15 @@
 //! What the commands of `cluster` share. The crate `cli` re-exports the released parts.
 //!
 //! - [`failure`], [`output`], [`render`], [`size`]: errors and results, as text or JSON;
-//! - [`admin`], [`advice`]: show the events of `client_admin` on the terminal, and word a `NextStep` as commands and flags;
+//! - [`admin`], [`advice`]: show the events of `client_admin` on the terminal, and word a
+//!   `NextStep` as commands and flags;
 //! - [`config`], [`keys`], [`setup`]: the cluster file, secrets, and the host's network;
 //! - [`status`]: findings with their causes and next steps, and the views of `status`;
-//! - [`volume`], [`access`], [`gateway`], [`verify`], [`versions`], [`backup_list`]: steps that several commands share;
+//! - [`volume`], [`access`], [`gateway`], [`verify`], [`versions`], [`backup_list`]: steps that
+//!   several commands share;
 //! - [`remote`]: commands on the host of a remote gateway;
-//! - [`daemon`], [`log`], [`metrics`]: the daemons' signals, their non-blocking log, and their Prometheus endpoint;
+//! - [`daemon`], [`log`], [`metrics`]: the daemons' signals, their non-blocking log, and their
+//!   Prometheus endpoint;
 //! - [`support`]: support bundles.
 
 pub mod access;

@@ -1,9 +1,10 @@
 //! Standard output, and whether everything written to it was delivered.
 //!
-//! A failed write does not stop the command, which may be halfway through a change. It makes the command fail at its end.
+//! A failed write does not stop the command, which may be halfway through a change. It makes the
+//! command fail at its end.
 //!
-//! With `--json`, a command that changes something prints exactly one document, when it ends: its result or its error.
-//! Its lines of text go to standard error instead.
+//! With `--json`, a command that changes something prints exactly one document, when it ends: its
+//! result or its error. Its lines of text go to standard error instead.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -19,10 +20,12 @@ static FAILED: OnceLock<io::Error> = OnceLock::new();
 /// Set if the process was started with its standard output closed.
 static CLOSED: OnceLock<()> = OnceLock::new();
 
-/// Set if the command is to end with one JSON document. Holds the command's result, once it has one.
+/// Set if the command is to end with one JSON document. Holds the command's result, once it has
+/// one.
 static DOCUMENT: OnceLock<Mutex<Option<String>>> = OnceLock::new();
 
-/// Rust's runtime opens /dev/null in place of a closed standard output, so only code that runs before it can tell.
+/// Rust's runtime opens /dev/null in place of a closed standard output, so only code that runs
+/// before it can tell.
 #[expect(unsafe_code, reason = "there is no safe way to run before the runtime")]
 #[unsafe(link_section = ".init_array")]
 #[used]
@@ -36,7 +39,8 @@ static CHECK_AT_START: extern "C" fn() = {
     check
 };
 
-/// Writes `text` in one piece, so that a reader that leaves after the first line does not make a short output fail.
+/// Writes `text` in one piece, so that a reader that leaves after the first line does not make a
+/// short output fail.
 pub fn write(text: &str) {
     let mut out = io::stdout().lock();
     record(
@@ -92,7 +96,8 @@ pub fn usage_as_json(error: &clap::Error) {
     ));
 }
 
-/// A command that fails after it has a result, as a scrub may, keeps that result's keys beside `error`.
+/// A command that fails after it has a result, as a scrub may, keeps that result's keys beside
+/// `error`.
 fn document(result: Option<String>, failure: Option<&Failure>) -> String {
     let Some(failure) = failure else {
         return result.unwrap_or_else(|| format!("{:#}", json!({"ok": true}))) + "\n";

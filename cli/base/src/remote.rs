@@ -1,4 +1,5 @@
-//! Commands on the host of a remote gateway. They find the gateway by its file, `gateway.toml`, beside the cluster file.
+//! Commands on the host of a remote gateway. They find the gateway by its file, `gateway.toml`,
+//! beside the cluster file.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -22,7 +23,8 @@ use crate::{gateway, render};
 /// How often a running gateway reads the servers' addresses.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
-/// `servers.toml`: for each server's name, the addresses in the configuration and where this host reaches them now.
+/// `servers.toml`: for each server's name, the addresses in the configuration and where this host
+/// reaches them now.
 type Servers = BTreeMap<String, BTreeMap<String, String>>;
 
 fn servers_file(config: &Path) -> PathBuf {
@@ -95,7 +97,8 @@ impl OwnGateway {
         &self.config.name
     }
 
-    /// Where initiators log in. The portal in the metadata is not used, because the servers could change it.
+    /// Where initiators log in. The portal in the metadata is not used, because the servers could
+    /// change it.
     ///
     /// # Errors
     /// If the gateway's configuration is invalid.
@@ -126,7 +129,8 @@ impl OwnGateway {
         })
     }
 
-    /// Records that a server is now at `given`, which is `HOST` or `HOST:PORT`. The server proves which one it is.
+    /// Records that a server is now at `given`, which is `HOST` or `HOST:PORT`. The server proves
+    /// which one it is.
     ///
     /// # Errors
     /// If no server of this cluster answers there. Nothing is recorded then.
@@ -161,7 +165,8 @@ impl OwnGateway {
             }
         };
 
-        // The configured members serve only to make contact, so any member can stand in for a former address.
+        // The configured members serve only to make contact, so any member can stand in for a
+        // former address.
         let is_former = |known: &&String| {
             status
                 .view
@@ -204,8 +209,8 @@ impl OwnGateway {
         Ok(())
     }
 
-    /// Exports a volume on this gateway. Returns once it is served. The gateway may first need a moment to reach the
-    /// cluster, after the host or the servers have woken up.
+    /// Exports a volume on this gateway. Returns once it is served. The gateway may first need a
+    /// moment to reach the cluster, after the host or the servers have woken up.
     ///
     /// # Errors
     /// If another gateway exports the volume, or this one does not reach the cluster.
@@ -242,8 +247,8 @@ impl OwnGateway {
         check_not_elsewhere(find(&status, name)?.export.as_deref())
     }
 
-    /// Ends a volume's export on this gateway, and waits until the gateway has flushed and closed it. An encrypted
-    /// volume is then locked. A volume that is not exported here is left alone.
+    /// Ends a volume's export on this gateway, and waits until the gateway has flushed and closed
+    /// it. An encrypted volume is then locked. A volume that is not exported here is left alone.
     ///
     /// # Errors
     /// If the servers are unreachable, or the volume does not close.
@@ -294,7 +299,8 @@ impl OwnGateway {
     }
 }
 
-/// The name of this host's remote gateway. It is the default gateway for commands on this host, and for no others.
+/// The name of this host's remote gateway. It is the default gateway for commands on this host, and
+/// for no others.
 pub(crate) fn own_gateway(cluster: &Cluster) -> Option<String> {
     OwnGateway::beside(&cluster.path).map(|own| own.config.name)
 }

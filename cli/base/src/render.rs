@@ -1,5 +1,5 @@
-//! Formats tables, durations and progress. Output has no colour, so it is the same on a terminal, in a pipe and in a
-//! log.
+//! Formats tables, durations and progress. Output has no colour, so it is the same on a terminal,
+//! in a pipe and in a log.
 
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
@@ -88,7 +88,8 @@ pub fn ago(now_unix_ms: u64, then_unix_ms: u64) -> String {
     ))
 }
 
-/// Asks a yes-or-no question on the terminal. The default is no, as is the answer without a terminal.
+/// Asks a yes-or-no question on the terminal. The default is no, as is the answer without a
+/// terminal.
 pub fn confirmed(question: &str) -> bool {
     if !std::io::stdin().is_terminal() {
         return false;

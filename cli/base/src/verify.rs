@@ -5,7 +5,8 @@ pub use client_admin::admin::{Difference, Found, volume_byte};
 use crate::config::Cluster;
 use crate::failure::Outcome;
 
-/// Compares all replicas of a volume through its owner. With `show`, prints progress and each difference as it arrives.
+/// Compares all replicas of a volume through its owner. With `show`, prints progress and each
+/// difference as it arrives.
 ///
 /// # Errors
 /// If the volume does not exist, no gateway is available, or the gateway does not finish.

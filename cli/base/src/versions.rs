@@ -1,4 +1,5 @@
-//! Which software the daemons run, and the next step of an upgrade, for `status` and `finish-upgrade`.
+//! Which software the daemons run, and the next step of an upgrade, for `status` and
+//! `finish-upgrade`.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +8,8 @@ use proto_cluster::cluster::ClusterStatus;
 use proto_cluster::level::Software;
 use serde_json::{Value, json};
 
-/// Asks the daemons themselves for their software if the leader is md99 0.1.0, which does not collect it.
+/// Asks the daemons themselves for their software if the leader is md99 0.1.0, which does not
+/// collect it.
 pub async fn complete(status: &mut ClusterStatus) {
     client_admin::admin::complete_software(status).await;
 }

@@ -1,7 +1,8 @@
 //! Runs each call to its end, even if the caller gives up.
 //!
-//! A cancelled call would release its volume's lock while its request or its `mkfs` is still in progress. Each call has
-//! its own thread, so a system call that blocks on one volume delays no other.
+//! A cancelled call would release its volume's lock while its request or its `mkfs` is still in
+//! progress. Each call has its own thread, so a system call that blocks on one volume delays no
+//! other.
 
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
@@ -14,7 +15,8 @@ const MAX_CALLS: u32 = 256;
 
 static CALLS: Semaphore = Semaphore::const_new(MAX_CALLS as usize);
 
-/// Implements a generated service trait with methods of the form `async fn(&self, Request) -> Answer<Response>`.
+/// Implements a generated service trait with methods of the form
+/// `async fn(&self, Request) -> Answer<Response>`.
 macro_rules! service {
     ($service:path, $server:ty { $($call:ident($request:ident) -> $response:ident = $method:ident;)* }) => {
         #[tonic::async_trait]

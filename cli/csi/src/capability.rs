@@ -59,7 +59,8 @@ impl Capability {
         Self::parse(given.ok_or_else(|| missing("volume_capability"))?)
     }
 
-    /// Like [`Self::required`], with the code that staging and publishing have for a capability that is not supported.
+    /// Like [`Self::required`], with the code that staging and publishing have for a capability
+    /// that is not supported.
     pub fn required_on_worker(given: Option<&pb::VolumeCapability>) -> Answer<Self> {
         let is_unsupported = given.is_some_and(Self::is_unsupported);
         Self::required(given).map_err(|status| {
@@ -154,7 +155,8 @@ impl Capability {
         )
     }
 
-    /// The smallest volume that can be used in this way. `mkfs.xfs` refuses less, and ext4 needs room for a journal.
+    /// The smallest volume that can be used in this way. `mkfs.xfs` refuses less, and ext4 needs
+    /// room for a journal.
     pub fn min_bytes(&self) -> u64 {
         match self.access {
             Access::Block => 1 << 20,

@@ -15,8 +15,9 @@ const KEYS: [&str; 6] = [
     "dhchapControllerSecret",
 ];
 
-/// The credentials for a protocol, or `None` if the class has no Secret or one with only an encryption key. Any other
-/// Secret that lacks them is refused, because the volume would silently go without authentication.
+/// The credentials for a protocol, or `None` if the class has no Secret or one with only an
+/// encryption key. Any other Secret that lacks them is refused, because the volume would silently
+/// go without authentication.
 pub fn parse(secrets: &Map, protocol: Protocol) -> Answer<Option<Chap>> {
     if secrets.keys().all(|key| key == SECRET_KEY) {
         return Ok(None);

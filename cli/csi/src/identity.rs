@@ -1,4 +1,5 @@
-//! The identity service. It never involves the API, so an outage of md99 does not make Kubernetes restart the driver.
+//! The identity service. It never involves the API, so an outage of md99 does not make Kubernetes
+//! restart the driver.
 
 use std::sync::Arc;
 

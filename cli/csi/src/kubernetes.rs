@@ -27,7 +27,8 @@ const MAX_PAGES: usize = 1000;
 pub enum Error {
     /// Status 404.
     NotFound(String),
-    /// Status 409: the object exists already, or a precondition such as its `resourceVersion` no longer holds.
+    /// Status 409: the object exists already, or a precondition such as its `resourceVersion` no
+    /// longer holds.
     Conflict(String),
     /// Status 401 or 403.
     Forbidden(String),
@@ -74,8 +75,8 @@ pub struct Client {
 }
 
 impl Client {
-    /// The API server that the pod's environment names. `MD99_KUBERNETES_API` overrides it with a URL, and
-    /// `MD99_KUBERNETES_CREDENTIALS` overrides [`SERVICE_ACCOUNT`].
+    /// The API server that the pod's environment names. `MD99_KUBERNETES_API` overrides it with a
+    /// URL, and `MD99_KUBERNETES_CREDENTIALS` overrides [`SERVICE_ACCOUNT`].
     pub fn in_cluster() -> Outcome<Self> {
         let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
         let port = variable("KUBERNETES_SERVICE_PORT").unwrap_or_else(|| "443".to_owned());
@@ -99,7 +100,8 @@ impl Client {
         Self::new(address, Path::new(&credentials))
     }
 
-    /// `credentials` is a directory like [`SERVICE_ACCOUNT`]. A loopback `http` address needs no `ca.crt`.
+    /// `credentials` is a directory like [`SERVICE_ACCOUNT`]. A loopback `http` address needs no
+    /// `ca.crt`.
     pub fn new(address: Address, credentials: &Path) -> Outcome<Self> {
         read(credentials, "token")?;
         Ok(Self {

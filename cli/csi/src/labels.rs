@@ -1,10 +1,12 @@
-//! The labels in which the driver keeps its state. Raft stores them, so every driver reads the same values.
+//! The labels in which the driver keeps its state. Raft stores them, so every driver reads the same
+//! values.
 
 use cli_api::volumes::Volume;
 
 /// The name that Kubernetes gave a volume, a snapshot or a group snapshot.
 pub const NAME: &str = "csi/name";
-/// A digest of the request that created the volume. It tells a repeated request from a conflicting one.
+/// A digest of the request that created the volume. It tells a repeated request from a conflicting
+/// one.
 pub const REQUEST: &str = "csi/request";
 /// [`BLANK`] or [`FORMATTING`]. A volume without this label may hold data, and is never formatted.
 pub const CONTENTS: &str = "csi/contents";
@@ -25,7 +27,8 @@ pub const DELETED: &str = "csi/deleted";
 pub const GROUP: &str = "csi/group";
 /// A snapshot that exists only until the clone with this name does.
 pub const FOR_CLONE: &str = "csi/for-clone";
-/// The start of a key that ends with a digest of an admitted initiator's name. The value is its worker's name.
+/// The start of a key that ends with a digest of an admitted initiator's name. The value is its
+/// worker's name.
 pub const WORKER_PREFIX: &str = "csi/worker.";
 pub const CLAIM: &str = "kubernetes.io/claim";
 pub const NAMESPACE: &str = "kubernetes.io/namespace";

@@ -1,8 +1,9 @@
 //! The Kubernetes CSI driver. It is not part of md99's public API.
 //!
-//! The controller service turns calls into requests to the REST API. The node service drives the worker's kernel
-//! initiator and its mounts. Neither keeps any state: the controller's is in labels, and the node's is in the kernel.
-//! A restart therefore interrupts no I/O, and repeating a call completes it.
+//! The controller service turns calls into requests to the REST API. The node service drives the
+//! worker's kernel initiator and its mounts. Neither keeps any state: the controller's is in
+//! labels, and the node's is in the kernel. A restart therefore interrupts no I/O, and repeating a
+//! call completes it.
 //!
 //! | Module | Job |
 //! |---|---|

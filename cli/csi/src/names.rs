@@ -32,7 +32,8 @@ pub fn is_valid(name: &str) -> bool {
     check_name("name", name).is_ok()
 }
 
-/// The md99 name for a CSI name. Target names ignore case and have no `_`, so such names are hashed too.
+/// The md99 name for a CSI name. Target names ignore case and have no `_`, so such names are hashed
+/// too.
 pub fn object_name(csi_name: &str) -> Answer<String> {
     if required("name", csi_name)?.len() > MAX_NAME_BYTES {
         return Err(Status::invalid_argument(format!(
@@ -84,7 +85,8 @@ pub fn node_name(text: &str) -> Result<String, String> {
     domain(text, MAX_NODE_NAME_BYTES).map(|name| name.to_ascii_lowercase())
 }
 
-/// A worker. Its id is `NODE,IQN`, so that the controller can admit and fence it without contacting it.
+/// A worker. Its id is `NODE,IQN`, so that the controller can admit and fence it without contacting
+/// it.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Worker {
     pub node: String,
@@ -137,7 +139,8 @@ pub fn short_node_name(node: &str) -> String {
     }
 }
 
-/// A worker's NQN. Unlike `/etc/nvme/hostnqn`, it differs between workers that were made from one image.
+/// A worker's NQN. Unlike `/etc/nvme/hostnqn`, it differs between workers that were made from one
+/// image.
 pub fn host_nqn(node: &str) -> String {
     format!("{HOST_NQN_PREFIX}{}", short_node_name(node))
 }

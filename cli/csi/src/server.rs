@@ -34,9 +34,11 @@ pub struct Config {
     pub api: ApiConfig,
     /// Whether to serve the controller and group controller services.
     pub controller: bool,
-    /// How long a node must be unreachable before the controller fences it. `None` leaves lost nodes alone.
+    /// How long a node must be unreachable before the controller fences it. `None` leaves lost
+    /// nodes alone.
     pub fence_after: Option<Duration>,
-    /// Whether the controller reads the Secrets of encrypted volumes, and keeps those volumes unlocked.
+    /// Whether the controller reads the Secrets of encrypted volumes, and keeps those volumes
+    /// unlocked.
     pub unlock_volumes: bool,
     /// The worker for which to serve the node service.
     pub node: Option<Host>,

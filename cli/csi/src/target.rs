@@ -1,4 +1,5 @@
-//! What a worker needs to log in to a volume. The controller passes it as the publish context, which is not secret.
+//! What a worker needs to log in to a volume. The controller passes it as the publish context,
+//! which is not secret.
 
 use cli_api::exports::{Connection, PortalRole};
 use proto_cluster::cluster::Protocol;
@@ -59,13 +60,15 @@ pub fn is_of_volume(target: &str, volume: &str) -> bool {
         .is_some_and(|(_, name)| name.eq_ignore_ascii_case(volume))
 }
 
-/// A volume as it is attached to one worker. Kubernetes stores it, so later drivers must still read this form.
+/// A volume as it is attached to one worker. Kubernetes stores it, so later drivers must still read
+/// this form.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Attachment {
     pub target: Target,
     /// The gateways refuse this worker's writes.
     pub read_only: bool,
-    /// The volume was already in use when it was attached, so the worker need not ask whether it is blank.
+    /// The volume was already in use when it was attached, so the worker need not ask whether it is
+    /// blank.
     pub used: bool,
     /// Other readers wait until this worker has mounted the volume, which replays its journal.
     pub replays: bool,

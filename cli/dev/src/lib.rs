@@ -4,7 +4,8 @@
 //! - [`drill`]: failover drills, on such a cluster or on real hosts;
 //! - [`commands`]: the verbs `dev` and `demo`.
 //!
-//! A local cluster writes its members' configurations and reads their directories, so this crate depends on the node's.
+//! A local cluster writes its members' configurations and reads their directories, so this crate
+//! depends on the node's.
 
 pub mod commands;
 pub mod dev;

@@ -134,7 +134,8 @@ impl Disk {
         fs::canonicalize(link).ok().map(Self)
     }
 
-    /// Whether the mount is of this device's file system, or binds its node. A node that was deleted no longer matches.
+    /// Whether the mount is of this device's file system, or binds its node. A node that was
+    /// deleted no longer matches.
     pub fn provides(&self, mount: &MountInfo) -> bool {
         let is_node =
             mount.fs_type.ends_with("tmpfs") && mount.root.strip_prefix('/') == Some(self.name());
@@ -174,15 +175,16 @@ impl Disk {
         set(self.0.join("uevent"), "change")
     }
 
-    /// The link that udev derives from the volume's NAA 3 designator. A map may have a second `wwn-` link.
+    /// The link that udev derives from the volume's NAA 3 designator. A map may have a second
+    /// `wwn-` link.
     pub fn stable_path(&self) -> Option<PathBuf> {
         children(Path::new("/dev/disk/by-id"))
             .filter(|link| name(link).starts_with("wwn-0x3"))
             .find(|link| fs::canonicalize(link).is_ok_and(|target| target == self.node()))
     }
 
-    /// Fails if the disk or one of its partitions is in use. Otherwise the returned exclusive handle, if any, keeps
-    /// it from being mounted.
+    /// Fails if the disk or one of its partitions is in use. Otherwise the returned exclusive
+    /// handle, if any, keeps it from being mounted.
     pub async fn claim(&self) -> Outcome<Option<File>> {
         refuse(&self.uses(&Users::read()?, MapHolder::Counted))?;
         // The kernel also knows of users that the tables omit, such as a mount in a container.
@@ -201,7 +203,8 @@ impl Disk {
         Ok(None)
     }
 
-    /// Fails if anything but its multipath map uses this path. The map holds it exclusively, so it cannot be claimed.
+    /// Fails if anything but its multipath map uses this path. The map holds it exclusively, so it
+    /// cannot be claimed.
     pub(crate) fn check_path_unused(&self) -> Outcome {
         refuse(&self.uses(&Users::read()?, MapHolder::Ignored))
     }
@@ -225,7 +228,8 @@ impl Disk {
         }
     }
 
-    /// The disk, its partitions, and every device on top of them, such as a multipath map, a LUKS mapping or a logical volume.
+    /// The disk, its partitions, and every device on top of them, such as a multipath map, a LUKS
+    /// mapping or a logical volume.
     pub fn stack(self) -> Vec<Self> {
         let partitions = children(&self.0).filter(|dir| dir.join("partition").exists());
         let mut stack: Vec<Self> = partitions
@@ -236,7 +240,8 @@ impl Disk {
         stack
     }
 
-    /// Whether the mounted file system is on this device. btrfs reports a device number of its own, so the source counts too.
+    /// Whether the mounted file system is on this device. btrfs reports a device number of its own,
+    /// so the source counts too.
     pub fn is_source_of(&self, mount: &MountInfo) -> bool {
         let is_node = |source: &String| {
             self.node() == Path::new(source)

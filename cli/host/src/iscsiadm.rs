@@ -39,7 +39,8 @@ pub struct Iscsiadm {
 }
 
 impl Iscsiadm {
-    /// The `iscsiadm` of `root`. It must have the version of iscsid, and share its network namespace.
+    /// The `iscsiadm` of `root`. It must have the version of iscsid, and share its network
+    /// namespace.
     ///
     /// Fails unless this process is root and open-iscsi is installed.
     pub fn in_root(root: Root, iqn: String) -> Outcome<Self> {

@@ -1,7 +1,8 @@
-//! The host's side of a connected volume: the kernel's initiators, their disks, dm-multipath, mounts and udev.
+//! The host's side of a connected volume: the kernel's initiators, their disks, dm-multipath,
+//! mounts and udev.
 //!
-//! `cluster connect-volume` and the CSI driver share it, and both log in and out through [`attach`].
-//! It is not part of md99's public API.
+//! `cluster connect-volume` and the CSI driver share it, and both log in and out through
+//! [`attach`]. It is not part of md99's public API.
 
 pub mod attach;
 pub mod disk;

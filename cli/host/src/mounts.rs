@@ -54,8 +54,8 @@ impl Mounts {
             .collect()
     }
 
-    /// The mount at `path`. A directory inside a mount is refused, because it may be an empty mount point on the root file
-    /// system.
+    /// The mount at `path`. A directory inside a mount is refused, because it may be an empty mount
+    /// point on the root file system.
     pub fn at(&self, path: &Path) -> Outcome<&MountInfo> {
         let real = path
             .canonicalize()
@@ -69,7 +69,8 @@ impl Mounts {
             })
     }
 
-    /// The mounts at the canonical `path`, oldest first. Unlike [`Self::at`], this never touches their file systems.
+    /// The mounts at the canonical `path`, oldest first. Unlike [`Self::at`], this never touches
+    /// their file systems.
     pub fn stacked_at(&self, path: &Path) -> Vec<&MountInfo> {
         self.0
             .iter()
@@ -87,8 +88,8 @@ impl Mounts {
         self.of_disk(disk).map(mount_point).collect()
     }
 
-    /// One path to each file system of `wanted`, newest mount first. A file system in a loop device thus precedes the one that
-    /// holds its file.
+    /// One path to each file system of `wanted`, newest mount first. A file system in a loop device
+    /// thus precedes the one that holds its file.
     pub fn paths(&self, wanted: &[&MountInfo]) -> Outcome<Vec<PathBuf>> {
         let mut systems: Vec<&MountInfo> = Vec::new();
         for mount in self

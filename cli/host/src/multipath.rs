@@ -39,9 +39,11 @@ impl Multipath {
         Ok(Self { tool, daemon, root })
     }
 
-    /// Installs md99's udev rules, and its settings unless the file exists. Also checks that the daemon runs.
+    /// Installs md99's udev rules, and its settings unless the file exists. Also checks that the
+    /// daemon runs.
     pub async fn configure(&self) -> Outcome {
-        // Without this file, Red Hat's multipathd does not start, or ignores every device. Only that family has mpathconf.
+        // Without this file, Red Hat's multipathd does not start, or ignores every device. Only
+        // that family has mpathconf.
         if self.root.path(MAIN_CONFIG).symlink_metadata().is_err()
             && Tool::find_in(self.root, "mpathconf").is_some()
         {
@@ -68,7 +70,8 @@ impl Multipath {
         self.daemon.run(&["reconfigure"], &[]).await.map(drop)
     }
 
-    /// Fails unless the host's own configuration has a section for md99. Without it, I/O would fail in a take-over.
+    /// Fails unless the host's own configuration has a section for md99. Without it, I/O would fail
+    /// in a take-over.
     async fn check_settings(&self) -> Outcome {
         let config = self.daemon.run(&["show", "config"], &[]).await?;
         if config
@@ -85,7 +88,8 @@ impl Multipath {
         self.daemon.run(&["show", "daemon"], &[]).await.is_ok()
     }
 
-    /// Makes `disk` a path of its volume's map, now and at every boot. The map appears shortly afterwards.
+    /// Makes `disk` a path of its volume's map, now and at every boot. The map appears shortly
+    /// afterwards.
     pub async fn add(&self, disk: &Disk) -> Outcome {
         self.remember(disk).await?;
         // It fails if the daemon has already added the path, or is adding it.
@@ -95,7 +99,8 @@ impl Multipath {
             .map(drop)
     }
 
-    /// Makes dm-multipath claim each path of a volume as it appears, before anything else can open it.
+    /// Makes dm-multipath claim each path of a volume as it appears, before anything else can open
+    /// it.
     pub async fn claim(&self, deferred: &Deferred) -> Outcome {
         let Some(volume) = deferred.volume() else {
             return Ok(());
@@ -124,7 +129,8 @@ impl Multipath {
             .map(drop)
     }
 
-    /// Makes a map without a working path fail its I/O. Queued I/O would block unmounting and [`Self::remove`] for ever.
+    /// Makes a map without a working path fail its I/O. Queued I/O would block unmounting and
+    /// [`Self::remove`] for ever.
     pub async fn stop_queueing(&self, map: &Disk) -> Outcome {
         self.set_queueing(map, "disablequeueing", "fail_if_no_path")
             .await
@@ -136,7 +142,8 @@ impl Multipath {
             .await
     }
 
-    /// Gives the daemon `command`. If the daemon has stopped or does not know the map, the kernel gets `message` instead.
+    /// Gives the daemon `command`. If the daemon has stopped or does not know the map, the kernel
+    /// gets `message` instead.
     async fn set_queueing(&self, map: &Disk, command: &str, message: &str) -> Outcome {
         let name = map.mapper_name();
         if self.daemon.run(&[command, "map", &name], &[]).await.is_ok() {
@@ -191,8 +198,8 @@ impl Multipath {
 
 /// A note that dm-multipath is to take over a volume at its next login.
 ///
-/// Its WWID cannot be added while the volume is in use as a plain disk. At the disk's next udev event, multipath would
-/// declare the disk a path, and systemd would unmount it.
+/// Its WWID cannot be added while the volume is in use as a plain disk. At the disk's next udev
+/// event, multipath would declare the disk a path, and systemd would unmount it.
 pub struct Deferred(PathBuf);
 
 impl Deferred {
@@ -224,8 +231,9 @@ impl Deferred {
     }
 }
 
-/// The WWIDs that a host may derive from a volume's designators: from the NAA with `scsi_id`, and from the T10 vendor
-/// identification with sg3-utils-udev. The disk in use does not tell which, because it may predate that package.
+/// The WWIDs that a host may derive from a volume's designators: from the NAA with `scsi_id`, and
+/// from the T10 vendor identification with sg3-utils-udev. The disk in use does not tell which,
+/// because it may predate that package.
 pub fn wwids(volume: Uuid) -> [String; 2] {
     let (high, low) = volume.as_u64_pair();
     [

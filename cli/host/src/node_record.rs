@@ -1,7 +1,7 @@
 //! The CHAP credentials in open-iscsi's node records.
 //!
-//! `iscsiadm` takes a secret only as an argument, which every user could read with `ps`. So this module edits the
-//! record's file, which is a list of `key = value` lines that only root can read.
+//! `iscsiadm` takes a secret only as an argument, which every user could read with `ps`. So this
+//! module edits the record's file, which is a list of `key = value` lines that only root can read.
 
 use std::path::{Path, PathBuf};
 
@@ -15,7 +15,8 @@ use crate::root::Root;
 const DATABASES: [&str; 2] = ["/var/lib/iscsi", "/etc/iscsi"];
 const AUTH: &str = "node.session.auth.";
 
-/// The files of a target's records, each with its database: `nodes/IQN/PORTAL/INTERFACE`, or `nodes/IQN/PORTAL`.
+/// The files of a target's records, each with its database: `nodes/IQN/PORTAL/INTERFACE`, or
+/// `nodes/IQN/PORTAL`.
 fn files(root: Root, iqn: &str) -> Vec<(&'static str, PathBuf)> {
     let children = |dir: &Path| {
         dir.read_dir()
@@ -39,7 +40,8 @@ fn files(root: Root, iqn: &str) -> Vec<(&'static str, PathBuf)> {
     DATABASES.into_iter().flat_map(in_database).collect()
 }
 
-/// The names of the targets in the databases of `root`. Unlike `iscsiadm`, this needs no working open-iscsi.
+/// The names of the targets in the databases of `root`. Unlike `iscsiadm`, this needs no working
+/// open-iscsi.
 pub fn targets(root: Root) -> Vec<String> {
     let dirs = DATABASES
         .into_iter()

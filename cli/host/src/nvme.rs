@@ -1,6 +1,7 @@
 //! The kernel's NVMe/TCP initiator, through `/dev/nvme-fabrics` and sysfs.
 //!
-//! `nvme connect` uses the same interface, but takes secrets as arguments, which every user could read with `ps`.
+//! `nvme connect` uses the same interface, but takes secrets as arguments, which every user could
+//! read with `ps`.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -31,14 +32,17 @@ const UUID_NQN: &str = "nqn.2014-08.org.nvmexpress:uuid:";
 /// The longest NQN in bytes (NVMe Base Specification 2.0 §4.5).
 const MAX_NQN_BYTES: usize = 223;
 
-/// The kernel never gives up a controller, so that I/O waits through an outage. It reconnects every second.
+/// The kernel never gives up a controller, so that I/O waits through an outage. It reconnects every
+/// second.
 const RECONNECT: &str = "ctrl_loss_tmo=-1,reconnect_delay=1";
 /// Limit for the TCP handshake.
 const REACH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Limit for creating or deleting a controller. It exceeds the kernel's timeout for an admin command.
+/// Limit for creating or deleting a controller. It exceeds the kernel's timeout for an admin
+/// command.
 const KERNEL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The names under which a host connects. Linux requires that each NQN is always used with the same id.
+/// The names under which a host connects. Linux requires that each NQN is always used with the same
+/// id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostIdentity {
     pub nqn: String,
@@ -165,7 +169,8 @@ pub enum ConnectError {
 pub struct Fabrics(());
 
 impl Fabrics {
-    /// Loads the driver with the `modprobe` of `root`. Fails unless this process is root and the kernel joins paths itself.
+    /// Loads the driver with the `modprobe` of `root`. Fails unless this process is root and the
+    /// kernel joins paths itself.
     pub async fn open(root: Root) -> Outcome<Self> {
         require_root()?;
         if !Path::new("/sys/module/nvme_tcp").exists() {
@@ -183,12 +188,14 @@ impl Fabrics {
         Ok(Self(()))
     }
 
-    /// Whether the kernel was built with DH-HMAC-CHAP. Reading the device lists the options that it knows.
+    /// Whether the kernel was built with DH-HMAC-CHAP. Reading the device lists the options that it
+    /// knows.
     pub fn can_authenticate(&self) -> bool {
         std::fs::read_to_string(DEVICE).is_ok_and(|options| options.contains("dhchap_secret"))
     }
 
-    /// Creates a controller at `portal`, unless the host has one there. The namespace appears shortly afterwards.
+    /// Creates a controller at `portal`, unless the host has one there. The namespace appears
+    /// shortly afterwards.
     pub async fn connect(&self, login: &Login, portal: SocketAddr) -> Result<(), ConnectError> {
         let is_same =
             |known: &Controller| known.portal == Some(portal) && known.host_nqn() == login.host.nqn;
@@ -290,7 +297,8 @@ impl Controller {
         children(&self.dir).find(|dir| name(dir).starts_with("nvme"))
     }
 
-    /// Raises the timeout of this path's commands, once the kernel has found the namespace. It survives reconnections.
+    /// Raises the timeout of this path's commands, once the kernel has found the namespace. It
+    /// survives reconnections.
     pub(crate) async fn raise_io_timeout(&self, limit: Duration) -> Outcome {
         let setting = || {
             self.path()
@@ -317,8 +325,8 @@ impl Controller {
         written.map_err(|error| Failure::path(&path, "cannot write", error))
     }
 
-    /// Replaces the secrets that differ, and the kernel authenticates again at once. It refuses a secret that the controller
-    /// was created without, so check [`Self::has_secrets`] afterwards.
+    /// Replaces the secrets that differ, and the kernel authenticates again at once. It refuses a
+    /// secret that the controller was created without, so check [`Self::has_secrets`] afterwards.
     pub async fn replace_secrets(&self, chap: &Chap) {
         let secrets = [
             ("dhchap_secret", Some(&chap.initiator)),
@@ -352,13 +360,15 @@ impl Controller {
         set(self.dir.join("rescan_controller"), "1")
     }
 
-    /// Makes I/O wait instead of fail during an outage. A controller that was created by hand gives up after ten minutes.
+    /// Makes I/O wait instead of fail during an outage. A controller that was created by hand gives
+    /// up after ten minutes.
     pub fn queue_during_outages(&self) -> Outcome {
         set(self.dir.join("reconnect_delay"), "1")?;
         set(self.dir.join("ctrl_loss_tmo"), "-1")
     }
 
-    /// Disconnects. Deleting a subsystem's last controller fails the queued I/O, and removes the namespace.
+    /// Disconnects. Deleting a subsystem's last controller fails the queued I/O, and removes the
+    /// namespace.
     pub async fn delete(&self) -> Outcome {
         let path = self.dir.join("delete_controller");
         match write_slowly(path.clone(), Zeroizing::new("1".into())).await {
@@ -401,7 +411,8 @@ pub fn namespace(volume: Uuid) -> Option<Disk> {
         .map(Disk)
 }
 
-/// A subsystem's disk, whichever volume it belongs to. It appears once a path has reached the volume's owner.
+/// A subsystem's disk, whichever volume it belongs to. It appears once a path has reached the
+/// volume's owner.
 pub fn namespace_of(subsystem: &str) -> Option<Disk> {
     namespaces()
         .find(|dir| attribute(dir, "device/subsysnqn") == subsystem)

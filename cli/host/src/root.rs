@@ -48,9 +48,11 @@ impl Root {
         }
     }
 
-    /// The absolute `path` without symbolic links, as the root's mount table has it. It need not exist.
+    /// The absolute `path` without symbolic links, as the root's mount table has it. It need not
+    /// exist.
     ///
-    /// The kernel would resolve an absolute link under [`Self::path`] in this process's root instead.
+    /// The kernel would resolve an absolute link under [`Self::path`] in this process's root
+    /// instead.
     pub fn resolve(self, path: &Path) -> PathBuf {
         let reversed = |path: &Path| path.iter().rev().map(PathBuf::from).collect::<Vec<_>>();
         let mut real = PathBuf::new();
@@ -88,7 +90,8 @@ impl Root {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
     Host,
-    /// A container in the host's PID namespace. It must run the host's programs in the host's namespaces.
+    /// A container in the host's PID namespace. It must run the host's programs in the host's
+    /// namespaces.
     Container,
 }
 
@@ -101,7 +104,8 @@ impl Place {
         }
     }
 
-    /// The root of iscsiadm. It must have the version of iscsid, and reaches it through a socket in its network namespace.
+    /// The root of iscsiadm. It must have the version of iscsid, and reaches it through a socket in
+    /// its network namespace.
     pub fn iscsid_root(self) -> Root {
         match self {
             Self::Host => Root::Own,

@@ -1,4 +1,5 @@
-//! Arms the script that lets a host shut down while volumes are connected. The script describes how it works.
+//! Arms the script that lets a host shut down while volumes are connected. The script describes how
+//! it works.
 
 use crate::failure::{Failure, Outcome};
 use crate::root::Root;

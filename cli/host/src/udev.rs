@@ -1,4 +1,5 @@
-//! udev's event queue, and the rules that give a volume's multipath map the same links as a single path has.
+//! udev's event queue, and the rules that give a volume's multipath map the same links as a single
+//! path has.
 
 use super::disk::UDEV_SOCKET;
 use super::install;
@@ -33,7 +34,8 @@ pub async fn install_rules(root: Root) -> Outcome {
     }
 }
 
-/// Waits until udev has processed its events, if it runs. A timeout is no failure, because another device may cause it.
+/// Waits until udev has processed its events, if it runs. A timeout is no failure, because another
+/// device may cause it.
 pub(crate) async fn settle(root: Root) {
     if let Some(udevadm) = Tool::find_in(root, "udevadm")
         && root.path(UDEV_SOCKET).exists()

@@ -13,7 +13,8 @@ use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
 use crate::{output, size};
 
-/// The list is printed in pieces of this many bytes, so that its length does not affect the command's memory.
+/// The list is printed in pieces of this many bytes, so that its length does not affect the
+/// command's memory.
 const PIECE_BYTES: usize = 16 << 10;
 
 #[derive(Debug, Args)]

@@ -48,13 +48,15 @@ pub(crate) struct CsiArgs {
     /// How long Kubernetes must report a node as unreachable before it is fenced, from 0 to 3600
     #[arg(long, default_value_t = 12, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(..=3600))]
     fence_after: u64,
-    /// Read the keys of encrypted claims from Kubernetes, and unlock their volumes whenever a gateway needs it
+    /// Read the keys of encrypted claims from Kubernetes, and unlock their volumes whenever a
+    /// gateway needs it
     #[arg(long, requires = "controller")]
     unlock_volumes: bool,
     /// Serve the node service, which mounts volumes, on the worker with this name
     #[arg(long, env = "MD99_CSI_NODE", value_name = "NAME", value_parser = cli_csi::node_name)]
     node: Option<String>,
-    /// Run the host's iscsiadm and multipath in the host's namespaces; for a container in the host's PID namespace
+    /// Run the host's iscsiadm and multipath in the host's namespaces; for a container in the
+    /// host's PID namespace
     #[arg(long, requires = "node")]
     enter_host: bool,
     /// The name under which Kubernetes knows the driver

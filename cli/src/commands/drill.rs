@@ -37,10 +37,13 @@ const NEW_LEADER_GRACE: Duration = Duration::from_secs(5);
 pub struct DrillArgs {
     #[command(subcommand)]
     other: Option<OtherDrill>,
-    /// The scenarios to run [default: all that the cluster can survive, except lose-node, lose-gateway and manage-volumes]
+    /// The scenarios to run
+    /// [default: all that the cluster can survive, except lose-node, lose-gateway and
+    /// manage-volumes]
     #[arg(value_enum, value_name = "SCENARIO")]
     scenarios: Vec<Scenario>,
-    /// List the scenarios and break nothing; with a back end, also show the victims or why one is refused
+    /// List the scenarios and break nothing; with a back end, also show the victims or why one is
+    /// refused
     #[arg(long, conflicts_with = "report")]
     list: bool,
     /// Do not ask for confirmation
@@ -67,18 +70,20 @@ pub struct DrillArgs {
     /// Limit for each wait: a command, a failover, a resync, a verification
     #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = value_parser!(u64).range(1..=MAX_WAIT_S))]
     timeout: u64,
-    /// With --dir and --ssh, when a fault undoes itself [default: --timeout plus three times --seconds]
+    /// With --dir and --ssh, when a fault undoes itself
+    /// [default: --timeout plus three times --seconds]
     #[arg(long, value_name = "SECONDS", value_parser = value_parser!(u64).range(1..=2 * MAX_WAIT_S))]
     undo_after: Option<u64>,
 
     /// Act on the development cluster in this directory
     #[arg(long, help_heading = "Back ends")]
     dir: Option<PathBuf>,
-    /// Act on real hosts through ssh, systemd and nftables; a user other than root needs sudo without a password
+    /// Act on real hosts through ssh, systemd and nftables; a user other than root needs sudo
+    /// without a password
     #[arg(long, value_name = "USER", value_parser = parse_word, help_heading = "Back ends")]
     ssh: Option<String>,
-    /// Shell command that takes a host down; it gets MD99_DRILL_NAME, MD99_DRILL_HOST, MD99_DRILL_ROLE and
-    /// MD99_DRILL_FAULT in its environment
+    /// Shell command that takes a host down; it gets MD99_DRILL_NAME, MD99_DRILL_HOST,
+    /// MD99_DRILL_ROLE and MD99_DRILL_FAULT in its environment
     #[arg(
         long = "break",
         value_name = "CMD",
@@ -110,7 +115,8 @@ pub struct DrillArgs {
 /// The drills that break nothing.
 #[derive(Debug, Subcommand)]
 enum OtherDrill {
-    /// Restore the newest backup to a scratch volume, compare it with its snapshot, and report the times
+    /// Restore the newest backup to a scratch volume, compare it with its snapshot, and report the
+    /// times
     Restore(restore::RestoreDrillArgs),
 }
 
@@ -194,7 +200,8 @@ impl DrillArgs {
     }
 }
 
-/// `lose-node` rehearses the cluster's own settings, so they must start a rebuild while the drill waits.
+/// `lose-node` rehearses the cluster's own settings, so they must start a rebuild while the drill
+/// waits.
 fn check_rebuild_starts(view: &proto_cluster::cluster::ClusterView, timeout_s: u64) -> Outcome {
     let allowed = view
         .feature_level
@@ -387,7 +394,8 @@ fn check_other_drills(facts: &Facts) -> Outcome {
     Ok(())
 }
 
-/// Separates the scenarios that can run from the others. A scenario that the user named is never skipped.
+/// Separates the scenarios that can run from the others. A scenario that the user named is never
+/// skipped.
 fn select(
     args: &DrillArgs,
     plans: Vec<Result<Plan, Refusal>>,

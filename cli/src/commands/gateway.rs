@@ -31,7 +31,8 @@ pub struct RemoveArgs {
 
 /// Makes glibc return large blocks to the kernel.
 ///
-/// By default it raises both thresholds when a backup frees its first pack. Each thread's arena then keeps about 40 MiB.
+/// By default it raises both thresholds when a backup frees its first pack. Each thread's arena
+/// then keeps about 40 MiB.
 #[cfg(target_env = "gnu")]
 #[expect(unsafe_code, reason = "no dependency wraps mallopt")]
 fn limit_idle_memory() {
@@ -93,7 +94,8 @@ pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
     })
 }
 
-/// By default it is the gateway's own directory, where the unit and `cluster join` keep its credentials.
+/// By default it is the gateway's own directory, where the unit and `cluster join` keep its
+/// credentials.
 fn state_directory(file: &Path, config: &GatewayConfig) -> PathBuf {
     let joined = config
         .tls
@@ -115,7 +117,8 @@ fn packaged_state() -> Option<PathBuf> {
         .filter(|dir| dir.ends_with("md99/gateway"))
 }
 
-/// Under the packaged unit, the default directory is in the state directory, because `/etc` is read-only.
+/// Under the packaged unit, the default directory is in the state directory, because `/etc` is
+/// read-only.
 fn credentials(file: &Path, config: &GatewayConfig) -> Outcome<Tls> {
     let default =
         packaged_state().map_or_else(|| file.with_extension("tls"), |state| state.join("tls"));

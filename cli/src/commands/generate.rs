@@ -1,4 +1,5 @@
-//! `cluster generate`: man pages, shell completions and the command reference, all from the clap definitions.
+//! `cluster generate`: man pages, shell completions and the command reference, all from the clap
+//! definitions.
 
 use std::fmt::Write;
 use std::io;

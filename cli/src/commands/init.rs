@@ -43,12 +43,12 @@ pub struct InitArgs {
     /// The cluster's name
     #[arg(long, default_value = "md99")]
     name: String,
-    /// The volumes' target names are PREFIX:VOLUME; give each cluster that an initiator uses its own prefix [default:
-    /// iqn.2026-11.io.md99]
+    /// The volumes' target names are PREFIX:VOLUME; give each cluster that an initiator uses its
+    /// own prefix [default: iqn.2026-11.io.md99]
     #[arg(long, value_name = "PREFIX")]
     iqn_prefix: Option<IqnPrefix>,
-    /// A storage node: its name, control address and data address, as in its own configuration; ids count up from 1
-    /// in the order given, nodes before witnesses
+    /// A storage node: its name, control address and data address, as in its own configuration; ids
+    /// count up from 1 in the order given, nodes before witnesses
     #[arg(long = "node", value_name = "NAME=HOST:PORT,HOST:PORT", value_parser = parse_node)]
     #[arg(help_heading = BY_HAND, conflicts_with_all = THIS_HOST)]
     nodes: Vec<Address>,
@@ -117,7 +117,8 @@ fn parse_witness(text: &str) -> Result<Address, String> {
 /// `cluster init`. Repeating it completes an interrupted attempt.
 ///
 /// # Errors
-/// If the host or the cluster file belongs to another cluster, or a member refuses or does not answer.
+/// If the host or the cluster file belongs to another cluster, or a member refuses or does not
+/// answer.
 pub async fn init(config: Option<&Path>, args: InitArgs) -> Outcome {
     check_name("cluster name", &args.name)
         .map_err(|bad| Failure::usage(format!("--name: {bad}")))?;
@@ -178,8 +179,8 @@ async fn found_here(config: Option<&Path>, mut args: InitArgs) -> Outcome {
     Ok(())
 }
 
-/// Forms a cluster from running members. Writes the cluster file before contacting any of them, so that a retry uses the
-/// same cluster id.
+/// Forms a cluster from running members. Writes the cluster file before contacting any of them, so
+/// that a retry uses the same cluster id.
 async fn form(config: Option<&Path>, args: InitArgs) -> Outcome {
     let path: PathBuf = config.unwrap_or(Path::new(DEFAULT_PATH)).to_owned();
     let all: Vec<(Role, Address)> = args
@@ -312,7 +313,8 @@ async fn form(config: Option<&Path>, args: InitArgs) -> Outcome {
     let is_formed = |status: &ClusterStatus| {
         let has_level =
             args.iqn_prefix.is_none() || status.view.feature_level >= FeatureLevel::IQN_PREFIX;
-        // The trash can be turned on only once the level has risen, unless a member is too old for it.
+        // The trash can be turned on only once the level has risen, unless a member is too old for
+        // it.
         let mut software = status
             .members
             .iter()
@@ -374,8 +376,9 @@ fn is_loopback(addr: &str) -> bool {
         .is_ok_and(|mut addrs| addrs.all(|addr| addr.ip().is_loopback()))
 }
 
-/// Checks that no member belongs to a cluster yet: otherwise a new cluster could capture the replacement server of an
-/// existing one. Also checks that each member has the name and id given for it.
+/// Checks that no member belongs to a cluster yet: otherwise a new cluster could capture the
+/// replacement server of an existing one. Also checks that each member has the name and id given
+/// for it.
 async fn must_be_new(members: &[Member]) -> Outcome {
     for member in members {
         let name = &member.name;

@@ -42,7 +42,8 @@ pub(crate) async fn run(config: Option<&Path>, verb: Verb) -> Outcome {
     }
 }
 
-/// The commands name a job on a repository by its digits alone, which are also the id of its backup.
+/// The commands name a job on a repository by its digits alone, which are also the id of its
+/// backup.
 fn shown_id(job: &ListedJob) -> String {
     job.record
         .as_ref()

@@ -22,26 +22,31 @@ const MAX_TOKEN_BYTES: u64 = 4096;
 pub struct JoinArgs {
     /// The token from `cluster init` or `cluster create-token`
     token: Option<String>,
-    /// Read the token from FILE, or from standard input for `-`, which keeps it out of the process list
+    /// Read the token from FILE, or from standard input for `-`, which keeps it out of the process
+    /// list
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
-    /// Join as a client: a gateway, the witnesses that the cluster needs, and an admin identity if the token grants one;
-    /// with --pool and a node's token, run a gateway beside the node
+    /// Join as a client: a gateway, the witnesses that the cluster needs, and an admin identity if
+    /// the token grants one; with --pool and a node's token, run a gateway beside the node
     #[arg(long)]
     gateway: bool,
-    /// Join with a client token as a witness only, which votes and stores no replicas, such as the third host of two servers
+    /// Join with a client token as a witness only, which votes and stores no replicas, such as the
+    /// third host of two servers
     #[arg(long, conflicts_with_all = ["gateway", "pools", "advertise"])]
     witness: bool,
     /// Run no witness on this client, so that the cluster does not depend on it
     #[arg(long, requires = "gateway", conflicts_with = "pools")]
     no_vote: bool,
-    /// Join from a distant host that is often offline: outbound connections only, no vote, and a portal for this host alone
+    /// Join from a distant host that is often offline: outbound connections only, no vote, and a
+    /// portal for this host alone
     #[arg(long, requires = "gateway", conflicts_with_all = ["pools", "address", "advertise"])]
     remote: bool,
-    /// Where initiators log in to the gateway [default: 127.0.0.1:3260; with --pool, port 3260 of the node's address]
+    /// Where initiators log in to the gateway
+    /// [default: 127.0.0.1:3260; with --pool, port 3260 of the node's address]
     #[arg(long, value_name = "HOST:PORT", requires = "gateway", value_parser = portal)]
     portal: Option<SocketAddr>,
-    /// The port for NVMe/TCP, at the portal's address [default: the portal's port plus 1160, so 4420]
+    /// The port for NVMe/TCP, at the portal's address
+    /// [default: the portal's port plus 1160, so 4420]
     #[arg(
         long,
         value_name = "PORT",
@@ -50,7 +55,8 @@ pub struct JoinArgs {
     )]
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     nvme_port: Option<u16>,
-    /// Where other hosts reach this node, or initiators reach the portal, through NAT or a forwarded port
+    /// Where other hosts reach this node, or initiators reach the portal, through NAT or a
+    /// forwarded port
     #[arg(long, value_name = "HOST[:PORT]")]
     advertise: Option<String>,
     /// The name of this node or gateway [default: the host name]

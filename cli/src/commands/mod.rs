@@ -1,5 +1,5 @@
-//! The verbs of `cluster`: arguments, output and exit status. Verbs do not import each other; what they share is in
-//! the modules beside this one.
+//! The verbs of `cluster`: arguments, output and exit status. Verbs do not import each other; what
+//! they share is in the modules beside this one.
 
 pub mod access;
 pub(crate) mod backups;

@@ -39,8 +39,8 @@ pub struct ShowArgs {
 /// `cluster node`: runs until a stop signal.
 ///
 /// # Errors
-/// If the configuration is invalid, an address is in use, a directory belongs to another member or cluster, or the
-/// daemon fails later.
+/// If the configuration is invalid, an address is in use, a directory belongs to another member or
+/// cluster, or the daemon fails later.
 pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
     args.apply();
     let path = config.ok_or_else(|| {
@@ -98,7 +98,8 @@ async fn sample_member(services: Services) -> MemberState {
     }
 }
 
-/// Replaces this process by a new run of the same command, under the same pid. Returns only if that fails.
+/// Replaces this process by a new run of the same command, under the same pid. Returns only if that
+/// fails.
 fn restart() -> std::io::Error {
     use std::os::unix::process::CommandExt;
     let mut args = std::env::args_os();

@@ -58,7 +58,8 @@ pub(crate) struct AddArgs {
           value_parser = PossibleValuesParser::new(WebhookFormat::WORDS.iter().copied())
               .try_map(|word| word.parse::<WebhookFormat>()))]
     format: Option<WebhookFormat>,
-    /// The node or witness on this host that runs the program [default: its node, or else its witness]
+    /// The node or witness on this host that runs the program
+    /// [default: its node, or else its witness]
     #[arg(long, conflicts_with = "webhook", value_name = "NAME")]
     member: Option<String>,
     /// How long a fault or a recovery must last before it is reported [default: 20s]
@@ -100,7 +101,8 @@ pub(crate) async fn run(config: Option<&Path>, verb: Verb) -> Outcome {
         }
         Verb::RemoveNotifier(NameArgs { name }) => {
             let removed = cluster.admin().remove_notifier(&name).await?;
-            // A file that stays behind on another host has no effect, because no later notifier gets this id.
+            // A file that stays behind on another host has no effect, because no later notifier
+            // gets this id.
             for (path, _) in local_members::configured(&cluster) {
                 _ = fs::remove_file(program_file(&path, removed.spec.id));
             }

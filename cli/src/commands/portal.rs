@@ -1,6 +1,7 @@
 //! `cluster set-portal`: edits this host's `gateway.toml`, and restarts the gateway.
 //!
-//! The portal is the host's own setting. The cluster cannot change it, so that a loopback portal stays private.
+//! The portal is the host's own setting. The cluster cannot change it, so that a loopback portal
+//! stays private.
 
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::MetadataExt;
@@ -129,7 +130,8 @@ impl Change {
         }
     }
 
-    /// Whether the gateway has registered the new portal. For a wildcard, it may choose any of the host's addresses.
+    /// Whether the gateway has registered the new portal. For a wildcard, it may choose any of the
+    /// host's addresses.
     fn is_registered(&self, known: &GatewayInfo) -> bool {
         let is_wildcard = self.advertised.is_none() && self.new.ip().is_unspecified();
         let has_port =
@@ -269,10 +271,12 @@ fn warn_of_consequences(view: &ClusterView, change: &Change) {
     }
 }
 
-/// `cluster set-portal`. Repeating it completes an interrupted change, and otherwise changes nothing.
+/// `cluster set-portal`. Repeating it completes an interrupted change, and otherwise changes
+/// nothing.
 ///
 /// # Errors
-/// If the gateway could not listen at the address, initiators would lose a volume, or the gateway does not come back.
+/// If the gateway could not listen at the address, initiators would lose a volume, or the gateway
+/// does not come back.
 pub async fn run(config: Option<&Path>, args: SetPortalArgs) -> Outcome {
     let beside = || {
         config

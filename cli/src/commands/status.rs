@@ -91,7 +91,8 @@ async fn read_alerts(config: Option<&Path>) -> Outcome<Vec<Alert>> {
     Ok(cli_base::status::alerts(&status, &areas))
 }
 
-/// Asks again while a finding is provisional, so that an election or an export raises no false alarm.
+/// Asks again while a finding is provisional, so that an election or an export raises no false
+/// alarm.
 async fn fetch(cluster: &Cluster) -> Outcome<ClusterStatus> {
     let mut first_answer = None;
     loop {

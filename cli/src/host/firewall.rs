@@ -1,6 +1,8 @@
-//! Warns if firewalld or ufw blocks the ports of this host's daemons. md99 never changes a firewall.
+//! Warns if firewalld or ufw blocks the ports of this host's daemons. md99 never changes a
+//! firewall.
 //!
-//! It is only a warning, because another zone or a rule that this module does not understand may admit the traffic.
+//! It is only a warning, because another zone or a rule that this module does not understand may
+//! admit the traffic.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -130,7 +132,8 @@ fn firewalld_warning(zone: &str, ports: &[u16]) -> Option<String> {
     if blocked.is_empty() {
         return None;
     }
-    // firewalld reads a newly installed service only at a reload, and takes services and ports only in separate commands.
+    // firewalld reads a newly installed service only at a reload, and takes services and ports only
+    // in separate commands.
     let commands: Vec<String> = options
         .iter()
         .map(|option| format!("firewall-cmd --permanent {option}"))

@@ -1,10 +1,12 @@
 //! Freezes file systems for a moment.
 //!
-//! The kernel keeps a file system frozen after the process that froze it has died. A *guard* process therefore does the
-//! freezing. It runs in a session of its own, so a signal to the command's process group misses it. It thaws when its
-//! standard input closes, when it is asked to terminate, or after [`LIMIT`].
+//! The kernel keeps a file system frozen after the process that froze it has died. A *guard*
+//! process therefore does the freezing. It runs in a session of its own, so a signal to the
+//! command's process group misses it. It thaws when its standard input closes, when it is asked to
+//! terminate, or after [`LIMIT`].
 //!
-//! The guard prints [`FROZEN`] or the cause of a failure, and at its end [`THAWED`] or what went wrong.
+//! The guard prints [`FROZEN`] or the cause of a failure, and at its end [`THAWED`] or what went
+//! wrong.
 
 use std::fs::File;
 use std::io::{self, Read, Write};

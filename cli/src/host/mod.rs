@@ -1,4 +1,5 @@
-//! The local host's side of a connected volume. The crate `cli_host` has the parts that the CSI driver shares.
+//! The local host's side of a connected volume. The crate `cli_host` has the parts that the CSI
+//! driver shares.
 
 pub(crate) mod firewall;
 pub mod freeze;

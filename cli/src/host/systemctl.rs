@@ -15,7 +15,8 @@ fn systemctl() -> Option<Tool> {
     }
 }
 
-/// Restarts the packaged gateway. Returns false, and does nothing, unless its unit is running or trying to.
+/// Restarts the packaged gateway. Returns false, and does nothing, unless its unit is running or
+/// trying to.
 pub async fn restart_gateway() -> Outcome<bool> {
     let Some(systemctl) = systemctl() else {
         return Ok(false);
@@ -60,7 +61,8 @@ impl VolumeUnit {
         let Some(systemctl) = systemctl() else {
             return Ok(None);
         };
-        // Every character of a volume name is valid in a unit name. Like the IQN, the unit ignores case.
+        // Every character of a volume name is valid in a unit name. Like the IQN, the unit ignores
+        // case.
         let name = format!("md99-volume@{}.service", volume.to_ascii_lowercase());
         let state = systemctl
             .run(&["show", "--property=LoadState", "--value", &name], &[])

@@ -1,7 +1,8 @@
 //! Converts a hypervisor's disk image to a raw one with `qemu-img`.
 //!
-//! An image can name other files, or URLs, whose contents would end up in the volume. `qemu-img info` already opens some of
-//! them, so those are found here, before `qemu-img` sees the image.
+//! An image can name other files, or URLs, whose contents would end up in the volume.
+//! `qemu-img info` already opens some of them, so those are found here, before `qemu-img` sees the
+//! image.
 
 use std::fs::File;
 use std::io;
@@ -17,7 +18,8 @@ use super::format::{DiskFormat, TRAILER_BYTES};
 use crate::failure::{ErrorKind, Failure, Outcome};
 use crate::host::tool::Tool;
 
-/// `qemu-img` gets open files, so that it reads the file that was checked, and the temporary file needs no name.
+/// `qemu-img` gets open files, so that it reads the file that was checked, and the temporary file
+/// needs no name.
 const STDIN: &str = "/proc/self/fd/0";
 const STDOUT: &str = "/proc/self/fd/1";
 /// A longer error of `qemu-img` is cut off.
@@ -193,7 +195,8 @@ fn end_with_this_thread(command: &mut std::process::Command) {
 fn external_file(format: DiskFormat, header: &[u8; TRAILER_BYTES]) -> Option<&'static str> {
     let is_zero = |at: usize| header[at..at + 8] == [0; 8];
     match format {
-        // Big endian: the version at 4, the offset of the backing file's name at 8, and incompatible features at 72.
+        // Big endian: the version at 4, the offset of the backing file's name at 8, and
+        // incompatible features at 72.
         DiskFormat::Qcow2 if !is_zero(8) => Some("a backing file"),
         DiskFormat::Qcow2 if header[7] >= 3 && header[79] & 0b100 != 0 => {
             Some("an external data file")

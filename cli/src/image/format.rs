@@ -34,7 +34,8 @@ const DISK_HEADERS: &[(usize, &[u8], DiskFormat)] = &[
 ];
 
 impl DiskFormat {
-    /// The format of an image with these first bytes and these last [`TRAILER_BYTES`]. A fixed VHD has only a trailer.
+    /// The format of an image with these first bytes and these last [`TRAILER_BYTES`]. A fixed VHD
+    /// has only a trailer.
     pub(super) fn of(start: &[u8], trailer: &[u8]) -> Option<Self> {
         let found = DISK_HEADERS
             .iter()
@@ -68,7 +69,8 @@ impl fmt::Display for DiskFormat {
     }
 }
 
-/// The offset and the bytes that identify a refused format, its name, and how to get a raw image from it.
+/// The offset and the bytes that identify a refused format, its name, and how to get a raw image
+/// from it.
 type Signature = (usize, &'static [u8], &'static str, &'static str);
 
 const HEADERS: &[Signature] = &[

@@ -1,4 +1,5 @@
-//! Reads a raw or LUKS image from a file, a device or a pipe, as runs of data and of zeroes. Everything here blocks.
+//! Reads a raw or LUKS image from a file, a device or a pipe, as runs of data and of zeroes.
+//! Everything here blocks.
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Read, Seek, SeekFrom};
@@ -52,8 +53,9 @@ impl ImageSource for Input {
 }
 
 impl Input {
-    /// Opens `path`, or standard input for `-`. Unless `is_raw`, refuses the formats that it cannot import, and takes the
-    /// header off a LUKS image. The caller must then set [`Self::cipher`], and call [`Self::inspect`] and [`Self::convert`].
+    /// Opens `path`, or standard input for `-`. Unless `is_raw`, refuses the formats that it cannot
+    /// import, and takes the header off a LUKS image. The caller must then set [`Self::cipher`],
+    /// and call [`Self::inspect`] and [`Self::convert`].
     pub fn open(path: &Path, is_raw: bool) -> Outcome<(Self, Option<LuksHeader>)> {
         let (name, file) = if path == Path::new("-") {
             (
@@ -122,7 +124,8 @@ impl Input {
         format::check_end(&self.name, &trailer)
     }
 
-    /// Checks a hypervisor's image, and sets [`Self::len`] to the size of its disk. A pipe is spooled first.
+    /// Checks a hypervisor's image, and sets [`Self::len`] to the size of its disk. A pipe is
+    /// spooled first.
     pub fn inspect(self, mut external: ExternalFiles) -> Outcome<Self> {
         let Some(format) = self.format else {
             return Ok(self);
@@ -182,8 +185,8 @@ impl Input {
         Ok(header)
     }
 
-    /// Copies a pipe to a sparse file without a name, so that its length is known. A LUKS image stays encrypted there.
-    /// `check_len` may refuse the length that the image has reached.
+    /// Copies a pipe to a sparse file without a name, so that its length is known. A LUKS image
+    /// stays encrypted there. `check_len` may refuse the length that the image has reached.
     pub fn spool(mut self, check_len: impl Fn(u64) -> Outcome) -> Outcome<Self> {
         let name = self.name.clone();
         let cipher = self.cipher.take();
@@ -294,7 +297,8 @@ impl Input {
             .map_err(|error| unreadable(&self.name, &error))
     }
 
-    /// Moves to the block with the next data, or to the last block. A hole in a LUKS image does not decrypt to zeroes.
+    /// Moves to the block with the next data, or to the last block. A hole in a LUKS image does not
+    /// decrypt to zeroes.
     fn skip_hole(&mut self, at: u64) -> io::Result<u64> {
         if self.cipher.is_some() {
             return Ok(at);

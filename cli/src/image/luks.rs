@@ -1,4 +1,5 @@
-//! The header of a LUKS1 image, after the LUKS1 On-Disk Format Specification 1.2.3. qemu does not read LUKS2.
+//! The header of a LUKS1 image, after the LUKS1 On-Disk Format Specification 1.2.3. qemu does not
+//! read LUKS2.
 //!
 //! Integers are big-endian, and texts are padded with zeroes.
 //!
@@ -59,7 +60,8 @@ pub struct Luks {
 }
 
 impl LuksArgs {
-    /// Asks for the secret if the volume or the image needs one. Returns the volume's key and the image's header.
+    /// Asks for the secret if the volume or the image needs one. Returns the volume's key and the
+    /// image's header.
     pub async fn keys(
         &self,
         volume: &str,
@@ -143,7 +145,8 @@ fn derive<const N: usize>(secret: &[u8], salt: &[u8], iterations: u32) -> Zeroiz
     out
 }
 
-/// The anti-forensic split: random stripes, and a last one that yields the key only together with all of them.
+/// The anti-forensic split: random stripes, and a last one that yields the key only together with
+/// all of them.
 fn split(key: &VolumeKey) -> Zeroizing<Vec<u8>> {
     let mut material = Zeroizing::new(vec![0; MATERIAL_BYTES]);
     let last_at = MATERIAL_BYTES - KEY_BYTES;

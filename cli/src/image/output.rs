@@ -180,7 +180,8 @@ fn directory(path: &Path) -> &Path {
 /// An image that is being written. Everything here blocks.
 pub struct Writer {
     file: File,
-    /// Zeroes are left as holes. LUKS would decrypt a hole to noise, so its zeroes are encrypted and written.
+    /// Zeroes are left as holes. LUKS would decrypt a hole to noise, so its zeroes are encrypted
+    /// and written.
     is_sparse: bool,
     cipher: Option<Xts>,
     encrypted: Vec<u8>,
@@ -192,7 +193,8 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Writes whole sectors of the volume. Everything between the previous call's end and `offset` reads as zeroes.
+    /// Writes whole sectors of the volume. Everything between the previous call's end and `offset`
+    /// reads as zeroes.
     pub fn write(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         static ZEROES: [u8; PIECE_BYTES] = [0; PIECE_BYTES];
         assert!(offset >= self.at, "an image is written in ascending order");

@@ -1,4 +1,5 @@
-//! Hands one message to a webhook or a program. An error never contains a URL, or anything that the receiver wrote.
+//! Hands one message to a webhook or a program. An error never contains a URL, or anything that the
+//! receiver wrote.
 
 use std::error::Error;
 use std::net::IpAddr;
@@ -66,7 +67,8 @@ pub(super) async fn post(url: &str, request: Request) -> Result<(), String> {
     }
 }
 
-/// Runs the program that `file` names, without a shell and without arguments. An error leaves this host, so it names only `file`.
+/// Runs the program that `file` names, without a shell and without arguments. An error leaves this
+/// host, so it names only `file`.
 pub(super) async fn run_program(file: &Path, message: &Message<'_>) -> Result<(), String> {
     let path = file.to_owned();
     let read = tokio::task::spawn_blocking(move || proto_base::file::read_text(path)).await;

@@ -114,7 +114,8 @@ impl Message<'_> {
         match format {
             WebhookFormat::Json => of_json(self.json()),
             WebhookFormat::Slack => {
-                // Slack reads these three as markup, with which a name could mention a whole channel.
+                // Slack reads these three as markup, with which a name could mention a whole
+                // channel.
                 let text = format!("{}\n{}", self.title(), self.text());
                 of_json(
                     json!({"text": text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")}),

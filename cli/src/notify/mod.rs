@@ -1,7 +1,8 @@
 //! Sends notifications from a node or a witness.
 //!
-//! The leader sends a webhook's messages, and a command's own member runs it. The sender compares the findings of `status`
-//! with what raft says that the receiver knows, delivers the difference, and records it. Any later sender continues there.
+//! The leader sends a webhook's messages, and a command's own member runs it. The sender compares
+//! the findings of `status` with what raft says that the receiver knows, delivers the difference,
+//! and records it. Any later sender continues there.
 //!
 //! | Part | Job |
 //! |---|---|
@@ -27,8 +28,8 @@ use uuid::Uuid;
 /// How often a member without a cluster checks whether it has one.
 const FORMED_POLL: Duration = Duration::from_secs(1);
 
-/// The file that names the program of a command notifier. It lies beside the member's configuration, which no request
-/// can write.
+/// The file that names the program of a command notifier. It lies beside the member's
+/// configuration, which no request can write.
 pub(crate) fn program_file(member_config: &Path, notifier: Uuid) -> PathBuf {
     member_config.with_extension(format!("notifier-{notifier}"))
 }

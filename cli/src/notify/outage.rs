@@ -1,13 +1,14 @@
 //! Decides when a member reports a lost quorum, without I/O.
 //!
-//! Raft cannot choose a sender then. The members that still reach each other take turns by id, and each learns from the
-//! others whether the report was made.
+//! Raft cannot choose a sender then. The members that still reach each other take turns by id, and
+//! each learns from the others whether the report was made.
 
 use node_daemon::control::service::PeerOutage;
 use proto_base::id::NodeId;
 use uuid::Uuid;
 
-/// The time between two members' turns. It exceeds the timeouts of a delivery and of a question to the peers together.
+/// The time between two members' turns. It exceeds the timeouts of a delivery and of a question to
+/// the peers together.
 const TURN_MS: u64 = 20_000;
 /// A member that has just started gives the other members this much longer to start.
 const START_GRACE_MS: u64 = 60_000;

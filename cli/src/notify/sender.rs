@@ -1,4 +1,5 @@
-//! The task of one notifier on one member. Each notifier has its own, so a slow receiver delays no other.
+//! The task of one notifier on one member. Each notifier has its own, so a slow receiver delays no
+//! other.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -40,7 +41,8 @@ struct Sender {
     outage: Option<Uuid>,
     has_had_leader: bool,
     leaderless_since_ms: Option<u64>,
-    /// A report on its way into raft. It may wait for a quorum, whose loss must still be reported meanwhile.
+    /// A report on its way into raft. It may wait for a quorum, whose loss must still be reported
+    /// meanwhile.
     recording: Option<JoinHandle<()>>,
     next_poll_ms: u64,
     next_heartbeat_ms: u64,

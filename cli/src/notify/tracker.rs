@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use proto_cluster::cluster::{Alert, AlertHealth, ReasonCode};
 
-/// While a fault is absent, the time counted towards its delay drains this many times more slowly than it grew. A fault
-/// that comes and goes is therefore reported in the end.
+/// While a fault is absent, the time counted towards its delay drains this many times more slowly
+/// than it grew. A fault that comes and goes is therefore reported in the end.
 const DRAIN_DIVISOR: u64 = 4;
 /// A fault that returns within this time of its recovery is flapping.
 const FLAP_WINDOW_MS: u64 = 3_600_000;
@@ -62,8 +62,8 @@ impl Tracker {
         self.absent_since_ms.clear();
     }
 
-    /// Returns the changes that are due, given the `open` alerts that the receiver knows. It returns them again until
-    /// `open` reflects them.
+    /// Returns the changes that are due, given the `open` alerts that the receiver knows. It
+    /// returns them again until `open` reflects them.
     pub fn step(
         &mut self,
         now_ms: u64,
@@ -112,7 +112,8 @@ impl Tracker {
         self.absent_since_ms
             .retain(|key, _| gone.iter().any(|old| old.key == *key));
 
-        // Once one change is due, those that are halfway join it. The effects of one fault thus share a message.
+        // Once one change is due, those that are halfway join it. The effects of one fault thus
+        // share a message.
         let mut changes = Changes::default();
         let mut is_due = false;
         for alert in new {

@@ -31,7 +31,8 @@ pub fn check_both(args: &HostArgs) -> Outcome {
         .next("leave out --gateway; once the node runs, add the gateway with `cluster join CLIENT_TOKEN --gateway`"))
 }
 
-/// Adds a gateway to the host of the running `node`, and starts it. By default its portal is at the node's address.
+/// Adds a gateway to the host of the running `node`, and starts it. By default its portal is at the
+/// node's address.
 pub async fn add_gateway(
     args: &HostArgs,
     node: Installed,

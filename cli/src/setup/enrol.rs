@@ -36,8 +36,9 @@ pub async fn join_node(args: &HostArgs, token: &Token, name: Option<&str>) -> Ou
     join_node_as(args, token, name, None).await
 }
 
-/// Like [`join_node`]. A host whose pools are empty takes the place of the stopped node `replaced`. Its pools get their
-/// default names, so the node recreates the replicas there as after a lost disk.
+/// Like [`join_node`]. A host whose pools are empty takes the place of the stopped node `replaced`.
+/// Its pools get their default names, so the node recreates the replicas there as after a lost
+/// disk.
 pub(super) async fn join_node_as(
     args: &HostArgs,
     token: &Token,
@@ -278,7 +279,8 @@ async fn enrol(
         };
         let is_admin_taken = code == Some(RefusalCode::AdminExists);
         let is_taken = is_admin_taken || is_name_taken(&error, &plan.name);
-        // An earlier attempt may have succeeded, so a repetition keeps the keys unless its name is another host's.
+        // An earlier attempt may have succeeded, so a repetition keeps the keys unless its name is
+        // another host's.
         if is_taken || error.is_refusal() && !plan.is_resumed {
             dirs.iter().for_each(discard_keys);
             if !host.has_admin() {

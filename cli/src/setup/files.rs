@@ -108,7 +108,8 @@ pub(super) fn gateway(
     layout::write(&host.config(), &text)
 }
 
-/// Writes the cluster file. Without an admin identity, commands use the daemon's, which may only read the status.
+/// Writes the cluster file. Without an admin identity, commands use the daemon's, which may only
+/// read the status.
 pub(super) fn cluster(host: &Host<'_>, cluster: &ClusterDefinition, prefix: &IqnPrefix) -> Outcome {
     let config = ClusterConfig {
         tls: Some(if host.has_admin() {

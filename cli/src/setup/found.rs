@@ -20,8 +20,8 @@ use crate::failure::{Failure, Outcome};
 
 const FOUNDER: NodeId = NodeId(1);
 
-/// Creates and starts the cluster `cluster_name`. Returns a token for two nodes, and one for a client with admin rights.
-/// With `nodes_are_admins`, the first grants those too.
+/// Creates and starts the cluster `cluster_name`. Returns a token for two nodes, and one for a
+/// client with admin rights. With `nodes_are_admins`, the first grants those too.
 pub async fn found(
     args: &HostArgs,
     name: Option<&str>,

@@ -12,8 +12,8 @@ use crate::render;
 
 /// The name of a new volume group, followed by a number if the name is taken.
 const NAME: &str = "md99";
-/// Makes a report see the disks that LVM's devices file omits, as the node does. `vgcreate` and `vgextend` run without it,
-/// so that they add their disks to that file.
+/// Makes a report see the disks that LVM's devices file omits, as the node does. `vgcreate` and
+/// `vgextend` run without it, so that they add their disks to that file.
 const ALL_DEVICES: &str = "devices/use_devicesfile=0";
 
 fn tool(name: &str, package: Package) -> Outcome<Tool> {
@@ -56,8 +56,8 @@ pub async fn free_name() -> Outcome<String> {
 /// The devices that are not in `group` yet.
 ///
 /// # Errors
-/// If one of them is in use or holds a signature. A physical volume outside any group counts as empty, because an
-/// interrupted `vgcreate` leaves one.
+/// If one of them is in use or holds a signature. A physical volume outside any group counts as
+/// empty, because an interrupted `vgcreate` leaves one.
 pub async fn missing<'a>(group: &str, devices: &'a [PathBuf]) -> Outcome<Vec<&'a str>> {
     let mut missing = Vec::new();
     for device in devices.iter().filter_map(|device| device.to_str()) {

@@ -27,18 +27,20 @@ pub(super) const MAX_NAME_BYTES: usize = 54;
 /// The options of `cluster init --pool` and `cluster join`.
 #[derive(Debug, Args)]
 pub struct HostArgs {
-    /// Where this node stores replicas: lvm:VG, lvm:VG/THINPOOL, a directory, or an empty block device for a new volume
-    /// group; may be repeated
+    /// Where this node stores replicas: lvm:VG, lvm:VG/THINPOOL, a directory, or an empty block
+    /// device for a new volume group; may be repeated
     #[arg(long = "pool", value_name = "POOL")]
     pub pools: Vec<PoolSpec>,
-    /// This host's name or IP address on the storage network [default: its address on the route to the cluster; for
-    /// `init`, on the default route]
+    /// This host's name or IP address on the storage network
+    /// [default: its address on the route to the cluster; for `init`, on the default route]
     #[arg(long, value_name = "HOST")]
     pub(super) address: Option<String>,
-    /// The first port; a node also uses the next, and a gateway host uses PORT+2, PORT+3 and PORT+10 [default: 7400]
+    /// The first port; a node also uses the next, and a gateway host uses PORT+2, PORT+3 and
+    /// PORT+10 [default: 7400]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=65525))]
     pub(super) port: Option<u16>,
-    /// A label shared by hosts that fail together, such as the guests of one hypervisor [default: the address]
+    /// A label shared by hosts that fail together, such as the guests of one hypervisor
+    /// [default: the address]
     #[arg(long, value_name = "LABEL", value_parser = member_name)]
     pub(super) failure_domain: Option<String>,
     /// Write everything under DIR instead of /etc/md99 and /var/lib/md99; implies --no-service
@@ -170,7 +172,8 @@ impl<'a> Host<'a> {
         self.systemd.is_some()
     }
 
-    /// Whether the daemon is set up. A generated file does not count once the daemon's state directory has been deleted.
+    /// Whether the daemon is set up. A generated file does not count once the daemon's state
+    /// directory has been deleted.
     pub fn is_configured(&self) -> bool {
         let has_identity = !matches!(identity_in(self.tls()), Ok(None));
         self.config().exists() && (has_identity || !files::is_generated(&self.config()))
@@ -183,7 +186,8 @@ impl<'a> Host<'a> {
         witnesses.chain([self.daemon.clone()]).collect()
     }
 
-    /// The advice for a host that holds what it must not: how to remove md99's files, but not its pools.
+    /// The advice for a host that holds what it must not: how to remove md99's files, but not its
+    /// pools.
     pub fn start_over(&self, daemons: &[Daemon]) -> String {
         let own = daemons.iter().flat_map(|daemon| {
             [
@@ -216,7 +220,8 @@ impl<'a> Host<'a> {
         )
     }
 
-    /// Checks that the host holds nothing of a cluster other than `cluster`, and no identity for the daemon.
+    /// Checks that the host holds nothing of a cluster other than `cluster`, and no identity for
+    /// the daemon.
     pub fn check_unused(&self, cluster: ClusterId, name: &str) -> Outcome {
         let daemons = self.daemons_of(name);
         let occupied = |path: PathBuf, owner: ClusterId| {
@@ -258,7 +263,8 @@ impl<'a> Host<'a> {
         foreign.map_or(Ok(()), |(owner, path)| Err(occupied(path, owner)))
     }
 
-    /// The identity and name of the configured daemon, which must agree with the options. `cluster` is the token's.
+    /// The identity and name of the configured daemon, which must agree with the options. `cluster`
+    /// is the token's.
     pub async fn configured(
         &self,
         cluster: Option<ClusterId>,
@@ -314,8 +320,8 @@ impl<'a> Host<'a> {
         Ok((identity, name))
     }
 
-    /// Starts the configured daemons and waits for them, if systemd is to run them. Otherwise, with `is_member`, it
-    /// checks that the cluster still has this host.
+    /// Starts the configured daemons and waits for them, if systemd is to run them. Otherwise, with
+    /// `is_member`, it checks that the cluster still has this host.
     pub async fn start(
         &self,
         identity: &Identity,

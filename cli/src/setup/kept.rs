@@ -1,5 +1,5 @@
-//! Pools that an earlier node has left on this host's disks, and how a joining node adopts them. Nothing here deletes or
-//! changes a replica.
+//! Pools that an earlier node has left on this host's disks, and how a joining node adopts them.
+//! Nothing here deletes or changes a replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -123,8 +123,8 @@ impl KeptPool {
 /// The node whose pools a host has. `cluster` is the cluster to join, or `None` for a new one.
 ///
 /// # Errors
-/// If a pool belongs to another cluster, or the pools belong to several nodes. An interrupted adoption has given some
-/// pools a newer id already, which `is_resumed` allows.
+/// If a pool belongs to another cluster, or the pools belong to several nodes. An interrupted
+/// adoption has given some pools a newer id already, which `is_resumed` allows.
 pub(super) fn former_node(
     kept: &[KeptPool],
     cluster: Option<ClusterId>,
@@ -171,8 +171,9 @@ fn is_part(configured: &str, name: &str) -> bool {
     name == configured || disk_number(configured, name).is_some()
 }
 
-/// Gives the kept pools the names under which the cluster has placed their replicas. Any other pool gets a name under
-/// which it has placed none, or the node would take those replicas for lost and recreate them there.
+/// Gives the kept pools the names under which the cluster has placed their replicas. Any other pool
+/// gets a name under which it has placed none, or the node would take those replicas for lost and
+/// recreate them there.
 fn name_pools(pools: &mut [PoolConfig], kept: &[KeptPool], placed: &[&ReplicaInfo]) {
     let mut named = BTreeSet::new();
     for pool in kept {
@@ -209,7 +210,8 @@ fn name_pools(pools: &mut [PoolConfig], kept: &[KeptPool], placed: &[&ReplicaInf
     }
 }
 
-/// Names the pools of `node`, which has just joined, and labels the kept ones as its own. Repeating it changes nothing.
+/// Names the pools of `node`, which has just joined, and labels the kept ones as its own. Repeating
+/// it changes nothing.
 pub(super) async fn adopt(
     pools: &mut [PoolConfig],
     kept: &[KeptPool],
@@ -258,8 +260,8 @@ pub(super) async fn adopt(
     Ok(())
 }
 
-/// Gives each directory an empty marker, as after a new disk. The node would otherwise take it for a missing mount, and
-/// recreate no replica there. No directory may have a node's marker.
+/// Gives each directory an empty marker, as after a new disk. The node would otherwise take it for
+/// a missing mount, and recreate no replica there. No directory may have a node's marker.
 pub(super) fn mark_as_replaced(pools: &[PoolConfig]) -> Outcome {
     pools
         .iter()
@@ -309,14 +311,16 @@ fn report(pools: &[PoolConfig], kept: &[KeptPool], view: &ClusterView, node: &Me
     }
 }
 
-/// The cluster has forgotten the kinds of a removed node's pools. A numeric suffix is taken for a thick pool's disk.
+/// The cluster has forgotten the kinds of a removed node's pools. A numeric suffix is taken for a
+/// thick pool's disk.
 fn without_disk_number(pool: &str) -> &str {
     pool.rsplit_once('.')
         .filter(|(name, _)| disk_number(name, pool).is_some())
         .map_or(pool, |(name, _)| name)
 }
 
-/// How to add a pool that was left out. Logical volumes keep the tag of the `former` id until they are retagged.
+/// How to add a pool that was left out. Logical volumes keep the tag of the `former` id until they
+/// are retagged.
 fn advise_adding(
     node: &Member,
     former: Option<NodeId>,

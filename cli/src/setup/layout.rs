@@ -1,4 +1,5 @@
-//! Where a host's files are, and how they are written so that a power loss leaves each either complete or absent.
+//! Where a host's files are, and how they are written so that a power loss leaves each either
+//! complete or absent.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -60,7 +61,8 @@ impl Layout {
         self.config.join(format!("{role}.pending"))
     }
 
-    /// Creates the directories, and keeps other set-up commands out while the returned file is open.
+    /// Creates the directories, and keeps other set-up commands out while the returned file is
+    /// open.
     pub fn lock(&self) -> Outcome<File> {
         make_dir(&self.config, 0o755)?;
         make_dir(&self.state, 0o755)?;
@@ -93,7 +95,8 @@ pub fn absolute(path: &Path) -> Outcome<PathBuf> {
     }
 }
 
-/// Creates a directory and its parents durably, whatever the umask is. An existing directory keeps its mode.
+/// Creates a directory and its parents durably, whatever the umask is. An existing directory keeps
+/// its mode.
 pub fn make_dir(dir: &Path, mode: u32) -> Outcome {
     if dir.is_dir() {
         return Ok(());
@@ -106,7 +109,8 @@ pub fn make_dir(dir: &Path, mode: u32) -> Outcome {
         .map_err(|error| Failure::path(dir, "cannot create the directory", error))
 }
 
-/// Replaces a file atomically and durably. The file is readable by everyone, so it must hold no secret.
+/// Replaces a file atomically and durably. The file is readable by everyone, so it must hold no
+/// secret.
 pub fn write(path: &Path, text: &str) -> Outcome {
     proto_base::file::replace(path, text.as_bytes(), 0o644)
         .map_err(|error| Failure::path(path, "cannot write", error))

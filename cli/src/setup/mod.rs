@@ -5,12 +5,13 @@
 //! 1. Check the options, the pools and the ports. Nothing has changed yet.
 //! 2. Store the choices in a journal (`plan`), so that a repetition makes the same ones.
 //! 3. Create the cluster (`found`) or join it (`enrol`), which gives the host its identities.
-//! 4. Create the pools or adopt them (`kept`), and write the configuration (`files`). The node's or gateway's own file comes last, and a
-//!    repetition that finds it skips to the next step.
-//! 5. Start the daemons (`service`), wait until the cluster uses them (`ready`), and remove the journal.
+//! 4. Create the pools or adopt them (`kept`), and write the configuration (`files`). The node's or
+//!    gateway's own file comes last, and a repetition that finds it skips to the next step.
+//! 5. Start the daemons (`service`), wait until the cluster uses them (`ready`), and remove the
+//!    journal.
 //!
-//! A host with a node and a gateway takes these steps twice (`both`). A storage pod takes them without a user, and runs
-//! the daemons itself (`kubernetes`).
+//! A host with a node and a gateway takes these steps twice (`both`). A storage pod takes them
+//! without a user, and runs the daemons itself (`kubernetes`).
 
 mod both;
 mod enrol;

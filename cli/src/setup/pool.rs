@@ -1,6 +1,7 @@
 //! `--pool`: a volume group, a thin pool, a directory or an empty block device.
 //!
-//! [`PoolPlan::new`] and [`PoolPlan::check`] change nothing, so that a later refusal leaves the host as it was.
+//! [`PoolPlan::new`] and [`PoolPlan::check`] change nothing, so that a later refusal leaves the
+//! host as it was.
 
 use std::fmt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -72,7 +73,8 @@ impl fmt::Display for PoolSpec {
 /// A node's pools, and the devices that must first become a volume group.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct PoolPlan {
-    /// The pools, named `disks`, `thin` or `files` by their kind, with a number from the second of a kind on.
+    /// The pools, named `disks`, `thin` or `files` by their kind, with a number from the second of
+    /// a kind on.
     pub pools: Vec<PoolConfig>,
     /// The new group's name and devices.
     new_group: Option<(String, Vec<PathBuf>)>,
@@ -82,7 +84,8 @@ impl PoolPlan {
     /// Turns the arguments into pools. All block devices form one volume group.
     ///
     /// # Errors
-    /// If a path is neither a directory nor a block device and cannot become a directory, or is given twice.
+    /// If a path is neither a directory nor a block device and cannot become a directory, or is
+    /// given twice.
     pub async fn new(specs: &[PoolSpec]) -> Outcome<Self> {
         let mut plan = Self::default();
         let mut devices = Vec::new();
@@ -157,8 +160,9 @@ impl PoolPlan {
         Ok(())
     }
 
-    /// Checks that every pool is usable and holds no replicas, and asks before devices are overwritten unless `yes` is
-    /// set. `is_sandboxed` says that the node will run in its systemd unit.
+    /// Checks that every pool is usable and holds no replicas, and asks before devices are
+    /// overwritten unless `yes` is set. `is_sandboxed` says that the node will run in its systemd
+    /// unit.
     ///
     /// # Errors
     /// If a pool cannot be used, or the user declines.

@@ -30,7 +30,8 @@ fn client(host: &Host<'_>, cluster: &ClusterConfig) -> Outcome<ControlClient> {
     }))
 }
 
-/// Fails if the cluster refuses the host's identity. A cluster that does not answer may be waiting for this host.
+/// Fails if the cluster refuses the host's identity. A cluster that does not answer may be waiting
+/// for this host.
 pub(super) async fn check_member(host: &Host<'_>, cluster: &ClusterConfig, name: &str) -> Outcome {
     match client(host, cluster)?.status(true).await {
         Err(error @ ControlError::Denied { .. }) => Err(Failure::new(format!(

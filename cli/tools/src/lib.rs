@@ -4,8 +4,8 @@
 //! - [`load`]: the verifying load of the demo, the drills and the tests;
 //! - [`html`]: the templates and plots of reports.
 //!
-//! An `async fn` is compiled in the crate that polls it. [`run_bench`] boxes its future, so that the load
-//! generators are compiled in this crate and at its optimisation level.
+//! An `async fn` is compiled in the crate that polls it. [`run_bench`] boxes its future, so that
+//! the load generators are compiled in this crate and at its optimisation level.
 
 pub mod bench;
 pub mod commands;

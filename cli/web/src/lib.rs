@@ -1,4 +1,5 @@
-//! The REST API, the dashboard, and the terminal's live views, which show the same snapshot as the dashboard.
+//! The REST API, the dashboard, and the terminal's live views, which show the same snapshot as the
+//! dashboard.
 
 mod api;
 pub mod commands;
@@ -19,7 +20,8 @@ use futures::future::LocalBoxFuture;
 use commands::monitoring::{self, Verb};
 use failure::Outcome;
 
-/// Runs `cluster dashboard`, `top` or `iostat`. The future is boxed so that the server is compiled in this crate.
+/// Runs `cluster dashboard`, `top` or `iostat`. The future is boxed so that the server is compiled
+/// in this crate.
 #[inline(never)]
 pub fn run(config: Option<&Path>, verb: Verb) -> LocalBoxFuture<'_, Outcome> {
     Box::pin(monitoring::run(config, verb))

@@ -17,7 +17,8 @@ use crate::{Error, PARALLEL_REQUESTS, Repository, compute};
 pub(crate) const CACHED_PAGES: usize = 256;
 /// Tables of compacted packs in memory, of about 20 KiB at most.
 const CACHED_TABLES: usize = 128;
-/// A pack is missing after this many searches for its compacted copy. Pruning may replace a copy during a search.
+/// A pack is missing after this many searches for its compacted copy. Pruning may replace a copy
+/// during a search.
 const SEARCHES: usize = 3;
 
 pub(crate) struct Blobs {
@@ -87,7 +88,8 @@ impl Blobs {
         Ok(segments)
     }
 
-    /// Reads adjacent blobs of one pack with one request. Damage to one blob does not affect the others.
+    /// Reads adjacent blobs of one pack with one request. Damage to one blob does not affect the
+    /// others.
     async fn read_run(&self, run: Vec<Pointer>) -> Result<Vec<Result<Bytes, Error>>, Error> {
         assert!(
             run.is_sorted_by(Pointer::precedes),
@@ -153,8 +155,8 @@ impl Blobs {
         Err(Error::Missing(original))
     }
 
-    /// The smallest copy that has the whole run. Pruning keeps the smallest. An add-only copy of the repository also has
-    /// the larger ones, which deleted backups need.
+    /// The smallest copy that has the whole run. Pruning keeps the smallest. An add-only copy of
+    /// the repository also has the larger ones, which deleted backups need.
     async fn find_copy(&self, run: &[Pointer]) -> Result<Arc<CompactedCopy>, Error> {
         let store = &self.repository.store;
         let folder = names::copies(self.cluster, run[0].pack);
@@ -219,7 +221,8 @@ impl Blobs {
         Ok(())
     }
 
-    /// Tells later backups not to use the pack that `error` names (B6). Returns false if that failed.
+    /// Tells later backups not to use the pack that `error` names (B6). Returns false if that
+    /// failed.
     pub async fn record_damage(&self, error: &Error) -> bool {
         match error.damaged_object().and_then(Name::parse) {
             Some((cluster, Name::Pack(pack) | Name::Compacted(pack, _))) => self

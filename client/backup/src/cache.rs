@@ -1,4 +1,5 @@
-//! A small cache that evicts the least recently used entry. Concurrent misses of one key share one load.
+//! A small cache that evicts the least recently used entry. Concurrent misses of one key share one
+//! load.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};

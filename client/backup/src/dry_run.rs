@@ -1,4 +1,5 @@
-//! Says what a deletion or pruning would remove. The real steps run on a store that keeps their changes in memory.
+//! Says what a deletion or pruning would remove. The real steps run on a store that keeps their
+//! changes in memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -39,8 +40,8 @@ pub struct PrunePlan {
 }
 
 impl Repository {
-    /// Writes and deletes nothing. The job would also delete the `expired` backups. `running` and `holds` are as in
-    /// [`Coordinator`].
+    /// Writes and deletes nothing. The job would also delete the `expired` backups. `running` and
+    /// `holds` are as in [`Coordinator`].
     pub fn plan_pruning(
         &self,
         query: PruneQuery,

@@ -1,6 +1,7 @@
 //! Why an operation on a repository failed.
 
-/// The variants are grouped by what the caller does next. Text from a store or a repository is already printable.
+/// The variants are grouped by what the caller does next. Text from a store or a repository is
+/// already printable.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     // Try again later.

@@ -1,8 +1,9 @@
 //! Holds and deletion (B5).
 //!
-//! A holder writes its hold, and then looks for the tombstone. Pruning sees the tombstone, and then looks for holds. At least
-//! one of them therefore sees the other. A reader that saw no tombstone records that in a confirmation. Only a confirmed
-//! hold lets the reader's next attempt open a backup that has been deleted since.
+//! A holder writes its hold, and then looks for the tombstone. Pruning sees the tombstone, and then
+//! looks for holds. At least one of them therefore sees the other. A reader that saw no tombstone
+//! records that in a confirmation. Only a confirmed hold lets the reader's next attempt open a
+//! backup that has been deleted since.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +22,8 @@ pub(crate) struct OpenedBackup {
 }
 
 impl Repository {
-    /// Reads the marker of a backup that is not deleted. A hold that was written before this call protects the backup.
+    /// Reads the marker of a backup that is not deleted. A hold that was written before this call
+    /// protects the backup.
     pub(crate) async fn published(
         &self,
         cluster: ClusterId,
@@ -86,7 +88,8 @@ impl Repository {
         }
     }
 
-    /// Renews a reader's hold. Pruning removes the hold on a deleted backup after 30 days without a renewal.
+    /// Renews a reader's hold. Pruning removes the hold on a deleted backup after 30 days without a
+    /// renewal.
     ///
     /// # Errors
     /// Those of the store.
@@ -119,11 +122,13 @@ impl Repository {
             .await
     }
 
-    /// Deletes a backup with all its volumes. [`Self::prune`] frees the space. Returns the number of readers whose holds keep
-    /// the data for now. `force` removes those holds, so their reads may fail. The backup may be deleted already.
+    /// Deletes a backup with all its volumes. [`Self::prune`] frees the space. Returns the number
+    /// of readers whose holds keep the data for now. `force` removes those holds, so their reads
+    /// may fail. The backup may be deleted already.
     ///
     /// # Errors
-    /// [`Error::Locked`], even with `force`, and those of the store. [`Error::Full`] only if the store refuses every write, and the backup has a hold.
+    /// [`Error::Locked`], even with `force`, and those of the store. [`Error::Full`] only if the
+    /// store refuses every write, and the backup has a hold.
     pub async fn delete(
         &self,
         cluster: ClusterId,
@@ -133,7 +138,8 @@ impl Repository {
         self.delete_in_job(cluster, id, force, None).await
     }
 
-    /// Like [`Self::delete`]. With the `coordinator` of the backup's cluster, the holds of ended jobs do not count.
+    /// Like [`Self::delete`]. With the `coordinator` of the backup's cluster, the holds of ended
+    /// jobs do not count.
     ///
     /// 1. Refuses a locked backup (B13).
     /// 2. Writes the tombstone, which deletes the backup. In a full store, removes the marker.
@@ -165,8 +171,8 @@ impl Repository {
         })
     }
 
-    /// Deletes a backup in a store that has no room for its tombstone. A hold protects nothing without the marker, so the
-    /// backup must have no holder.
+    /// Deletes a backup in a store that has no room for its tombstone. A hold protects nothing
+    /// without the marker, so the backup must have no holder.
     ///
     /// 1. Refuses if another job that may be running holds the backup, or a reader without `force`.
     /// 2. Reads the marker, and removes it.

@@ -1,4 +1,5 @@
-//! Which volume a name stands for, and which cluster an id. Clusters choose their names independently, and reuse them.
+//! Which volume a name stands for, and which cluster an id. Clusters choose their names
+//! independently, and reuse them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,10 +18,12 @@ const MAX_LISTED_VOLUMES: usize = 8;
 /// One volume of a backup, with its position in the backup.
 pub(crate) type Entry<'a> = (&'a Arc<Backup>, usize, &'a VolumeRecord);
 
-/// The lineage that `name` stands for. `entries` has the backups that fit the name, in the order of upload.
+/// The lineage that `name` stands for. `entries` has the backups that fit the name, in the order of
+/// upload.
 ///
 /// # Errors
-/// [`Error::Invalid`] if the name fits several volumes, unless the last of them has replaced all others.
+/// [`Error::Invalid`] if the name fits several volumes, unless the last of them has replaced all
+/// others.
 pub(crate) fn lineage_of(name: &str, entries: &[Entry<'_>]) -> Result<Option<VolumeId>, Error> {
     let Some(&(_, _, last)) = entries.last() else {
         return Ok(None);
@@ -67,8 +70,9 @@ pub(crate) fn lineage_of(name: &str, entries: &[Entry<'_>]) -> Result<Option<Vol
     )))
 }
 
-/// Whether the volume of this first backup has taken over the name of an older volume. A marker does not say where a volume
-/// came from, so the volume must be in the same cluster, and have the key, the block size and the room of a restored copy.
+/// Whether the volume of this first backup has taken over the name of an older volume. A marker
+/// does not say where a volume came from, so the volume must be in the same cluster, and have the
+/// key, the block size and the room of a restored copy.
 fn replaces(first: Entry<'_>, older: &[Entry<'_>]) -> bool {
     let new = &first.2.spec;
     let may_be_source = |entry: &Entry<'_>| {

@@ -24,7 +24,8 @@ pub(crate) struct Inventory {
 impl Inventory {
     pub async fn list(blobs: &Blobs) -> Result<Self, Error> {
         let mut inventory = Self::default();
-        // Compaction writes the copy before it deletes the original, so this order sees at least one of them.
+        // Compaction writes the copy before it deletes the original, so this order sees at least
+        // one of them.
         for kind in [PACKS, COMPACTED] {
             for (name, object) in blobs.repository.objects(kind, blobs.cluster).await? {
                 inventory.add(name, &object);
@@ -52,8 +53,8 @@ impl Inventory {
         }
     }
 
-    /// The packs that lack a blob that was required since the last call. A listing may omit a pack that is written or
-    /// compacted meanwhile, so a read confirms each loss.
+    /// The packs that lack a blob that was required since the last call. A listing may omit a pack
+    /// that is written or compacted meanwhile, so a read confirms each loss.
     pub async fn take_lost(&mut self, blobs: &Blobs) -> Result<BTreeSet<PackId>, Error> {
         let suspects: Vec<Pointer> = std::mem::take(&mut self.suspects).into_values().collect();
         let read =

@@ -1,11 +1,14 @@
-//! Backup repositories, in a directory or in S3. The crate knows neither raft nor volumes: see [`Source`], [`Destination`]
-//! and [`Coordinator`]. `docs/design/backup-format.md` describes the format, and the rules B1 to B13.
+//! Backup repositories, in a directory or in S3. The crate knows neither raft nor volumes: see
+//! [`Source`], [`Destination`] and [`Coordinator`]. `docs/design/backup-format.md` describes the
+//! format, and the rules B1 to B13.
 //!
 //! - `format`: object names, keys, packs, pages and markers, without I/O;
 //! - `store`: the directory and S3 back ends, views of deleted backups, and the bandwidth limit;
-//! - `repository`, `listing`, `holds`, `locks`: opening a repository, finding backups, and protecting or deleting them;
+//! - `repository`, `listing`, `holds`, `locks`: opening a repository, finding backups, and
+//!   protecting or deleting them;
 //! - `identity`: which volume a name stands for;
-//! - `blobs`, `tree`: reading blobs from packs, and the tree that maps a volume's segments to blobs;
+//! - `blobs`, `tree`: reading blobs from packs, and the tree that maps a volume's segments to
+//!   blobs;
 //! - `inventory`: finding lost packs without reading the others;
 //! - `backup`, `reader`, `restore`, `verify`, `prune`: the operations;
 //! - `rounds`: verifies a whole repository, one share of its data at a time;
@@ -71,7 +74,8 @@ pub use verify::Verification;
 /// Small requests in flight per operation. Further ones wait.
 const PARALLEL_REQUESTS: usize = 16;
 
-/// Hashes, compresses or decrypts on another thread. The simulation has no runtime, so there it runs inline.
+/// Hashes, compresses or decrypts on another thread. The simulation has no runtime, so there it
+/// runs inline.
 async fn compute<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
     match tokio::runtime::Handle::try_current() {
         Ok(runtime) => runtime.spawn_blocking(work).await.map_err(Error::transient),

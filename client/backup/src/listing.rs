@@ -156,12 +156,13 @@ impl Repository {
 }
 
 impl Listing {
-    /// Finds `VOLUME@ID` or `VOLUME@latest`. Returns the backup, and the volume's position in it. An id also finds a deleted
-    /// backup that has not been pruned, which only a reader without a hold can open. `VOLUME` is a name or an id.
+    /// Finds `VOLUME@ID` or `VOLUME@latest`. Returns the backup, and the volume's position in it.
+    /// An id also finds a deleted backup that has not been pruned, which only a reader without a
+    /// hold can open. `VOLUME` is a name or an id.
     ///
     /// # Errors
-    /// [`Error::UnknownBackup`], or [`Error::Damaged`] if a damaged marker may be the one that is meant.
-    /// [`Error::Invalid`] if the latest backup is unknown, or the name fits several volumes.
+    /// [`Error::UnknownBackup`], or [`Error::Damaged`] if a damaged marker may be the one that is
+    /// meant. [`Error::Invalid`] if the latest backup is unknown, or the name fits several volumes.
     pub fn find(&self, name: &str) -> Result<(Arc<Backup>, usize), Error> {
         let unknown = || Error::UnknownBackup(printable(name));
         let (volume, id) = name.rsplit_once('@').ok_or_else(unknown)?;
@@ -275,12 +276,14 @@ impl Listing {
         self.deleted.contains_key(&(cluster, id))
     }
 
-    /// The number of deleted backups that still have their markers. [`Past::WithDeleted`](crate::Past) offers them.
+    /// The number of deleted backups that still have their markers.
+    /// [`Past::WithDeleted`](crate::Past) offers them.
     pub fn deleted_count(&self) -> usize {
         self.deleted.len()
     }
 
-    /// The backup of the newest snapshot of a lineage's current primary (B9). A former primary's later backups do not count.
+    /// The backup of the newest snapshot of a lineage's current primary (B9). A former primary's
+    /// later backups do not count.
     pub fn latest(&self, lineage: VolumeId) -> Option<(Arc<Backup>, usize)> {
         newest(self.volumes(), lineage)
     }
@@ -297,7 +300,8 @@ impl Listing {
     }
 }
 
-/// `volumes` is in the order of upload. A later upload loses to an earlier one only if its layer and its date are both older.
+/// `volumes` is in the order of upload. A later upload loses to an earlier one only if its layer
+/// and its date are both older.
 fn newest<'a>(
     volumes: impl Iterator<Item = (&'a Arc<Backup>, usize, &'a VolumeRecord)>,
     lineage: VolumeId,
@@ -315,7 +319,8 @@ fn newest<'a>(
     newest.map(|(backup, position, _)| (backup.clone(), position))
 }
 
-/// Compares two snapshots of one primary. Their layers do not suffice, because a recovery from stale replicas reuses layers.
+/// Compares two snapshots of one primary. Their layers do not suffice, because a recovery from
+/// stale replicas reuses layers.
 fn is_dated_later(record: &VolumeRecord, other: &VolumeRecord) -> bool {
     (record.promotion, record.id) == (other.promotion, other.id)
         && record.snapshot.unix_ms > other.snapshot.unix_ms

@@ -1,6 +1,7 @@
 //! Locks, which keep a backup from being deleted (B13).
 //!
-//! A lock is also a hold. If a deletion overtakes a new lock, the backup is deleted, but its data stays until the lock ends.
+//! A lock is also a hold. If a deletion overtakes a new lock, the backup is deleted, but its data
+//! stays until the lock ends.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,8 @@ use crate::format::names::{CONFIG, HOLDS, Name};
 use crate::{BackupId, Error, Reply, Repository, now_unix_ms};
 
 impl Repository {
-    /// Sets or extends the lock of a backup with all its volumes. md99 0.4.0 refuses the repository from then on.
+    /// Sets or extends the lock of a backup with all its volumes. md99 0.4.0 refuses the repository
+    /// from then on.
     ///
     /// 1. Raises the repository's format. A crash can therefore leave the new format without a
     ///    lock, but never a lock that an older release would ignore (B13).
@@ -94,8 +96,8 @@ impl Repository {
         })
     }
 
-    /// Whether both this host's clock and the store's have passed the time, so that one wrong clock ends no lock. The caller
-    /// keeps the store's time for further calls.
+    /// Whether both this host's clock and the store's have passed the time, so that one wrong clock
+    /// ends no lock. The caller keeps the store's time for further calls.
     pub(crate) async fn has_passed(
         &self,
         cluster: ClusterId,
@@ -111,7 +113,8 @@ impl Repository {
         Ok(*store_unix_ms >= Some(unix_ms))
     }
 
-    /// The end of the store's present second. A full store cannot tell it, and must still be emptied.
+    /// The end of the store's present second. A full store cannot tell it, and must still be
+    /// emptied.
     async fn store_clock_ms(&self, cluster: ClusterId) -> Result<u64, Error> {
         if !self.put_flag_if_writable(cluster, Name::Clock).await? {
             return Ok(u64::MAX);

@@ -1,7 +1,7 @@
 //! Deletes the packs that no backup needs, and compacts those that are mostly unused (B3, B4).
 //!
-//! A job refers only to its own packs and to the backups that it holds. A blob that is unused therefore stays unused, and
-//! every deletion remains safe however late the store performs it.
+//! A job refers only to its own packs and to the backups that it holds. A blob that is unused
+//! therefore stays unused, and every deletion remains safe however late the store performs it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,8 @@ use crate::{
     BackupId, Coordinator, Error, PARALLEL_REQUESTS, Progress, Repository, compute, now_unix_ms,
 };
 
-/// A tombstone stays this long by the store's clock, to cancel a marker whose upload is still in flight.
+/// A tombstone stays this long by the store's clock, to cancel a marker whose upload is still in
+/// flight.
 const TOMBSTONE_SECONDS: u64 = 7 * 24 * 3600;
 /// A reader's hold expires once the tombstone and the hold's last renewal are both this old (B5).
 const HOLD_SECONDS: u64 = 30 * 24 * 3600;
@@ -33,8 +34,8 @@ pub struct Pruned {
     pub freed_bytes: u64,
     /// Deleted backups whose data stays, because a restore, a backup job or a lock holds them.
     pub held_backups: Vec<BackupId>,
-    /// The damaged markers and the lost or truncated packs of backups that are not deleted. Those backups cannot be restored,
-    /// so the caller must tell the user.
+    /// The damaged markers and the lost or truncated packs of backups that are not deleted. Those
+    /// backups cannot be restored, so the caller must tell the user.
     pub damaged_objects: Vec<String>,
 }
 
@@ -62,7 +63,8 @@ struct Survey {
     unwritten: Vec<BackupId>,
     /// Holds of ended jobs, expired holds of readers, and ended locks.
     ended_holds: Vec<String>,
-    /// Markers of deleted backups, expired tombstones, confirmations without holds, and partial files.
+    /// Markers of deleted backups, expired tombstones, confirmations without holds, and partial
+    /// files.
     obsolete: Vec<String>,
     damaged: Vec<PackId>,
 }
@@ -75,10 +77,11 @@ struct Marks {
 }
 
 impl Repository {
-    /// Frees the space of a cluster's deleted backups and abandoned jobs. Backups and restores may run meanwhile.
+    /// Frees the space of a cluster's deleted backups and abandoned jobs. Backups and restores may
+    /// run meanwhile.
     ///
-    /// `coordinator` must know every running job of `cluster`. Another cluster's part may thus be pruned only if that cluster
-    /// no longer exists (B1). Pruning needs no free space.
+    /// `coordinator` must know every running job of `cluster`. Another cluster's part may thus be
+    /// pruned only if that cluster no longer exists (B1). Pruning needs no free space.
     ///
     /// # Errors
     /// [`Error::PruningBlocked`], and those of the store and the coordinator.
@@ -91,7 +94,8 @@ impl Repository {
         self.prune_packs(cluster, coordinator, progress, Compaction::Perform)
     }
 
-    /// Whether the cluster has packs, but neither a marker nor a tombstone. Pruning would delete all those packs.
+    /// Whether the cluster has packs, but neither a marker nor a tombstone. Pruning would delete
+    /// all those packs.
     ///
     /// # Errors
     /// Those of the store.
@@ -146,7 +150,8 @@ impl Repository {
                 blobs.record_damaged_packs(&lost).await?;
                 damaged_objects.extend(lost.into_iter().map(|pack| Name::Pack(pack).path(cluster)));
             }
-            // Holds and markers go before the packs, so that whatever has a hold or a marker also has its data.
+            // Holds and markers go before the packs, so that whatever has a hold or a marker also
+            // has its data.
             self.delete_all(survey.ended_holds).await?;
             self.delete_all(survey.obsolete).await?;
 
@@ -159,7 +164,8 @@ impl Repository {
             let mut sparse = Vec::new();
             let published: BTreeSet<BackupId> = survey.published.into_iter().collect();
             for (pack, mut copies) in survey.packs {
-                // A job's last pack is sparse only if it is this small. Its checkpoint identifies a damaged marker (B4).
+                // A job's last pack is sparse only if it is this small. Its checkpoint identifies a
+                // damaged marker (B4).
                 let is_small = copies
                     .iter()
                     .all(|copy| copy.size <= self.geometry.segment_bytes / 4);
@@ -167,7 +173,8 @@ impl Repository {
                     continue;
                 }
                 if let Some(usage) = usage.get(&pack) {
-                    // Every copy has all the blobs that are still needed. All runs agree to keep the smallest.
+                    // Every copy has all the blobs that are still needed. All runs agree to keep
+                    // the smallest.
                     copies.sort_by(|a, b| (a.size, &a.path).cmp(&(b.size, &b.path)));
                     if copies.len() > 1
                         && self
@@ -261,7 +268,8 @@ impl Repository {
         coordinator: &dyn Coordinator,
     ) -> Result<Survey, Error> {
         let mut survey = Survey::default();
-        // A job is running before it writes anything. If an object is listed first, its job is known to have ended.
+        // A job is running before it writes anything. If an object is listed first, its job is
+        // known to have ended.
         let mut objects = Vec::new();
         for kind in [DAMAGED, PACKS, COMPACTED, HOLDS] {
             objects.append(&mut self.objects(kind, cluster).await?);
@@ -379,7 +387,8 @@ impl Repository {
             }
         }
         survey.obsolete.extend(confirmations.into_values());
-        // A marker that arrived between the listing and its tombstone may have been held in that time.
+        // A marker that arrived between the listing and its tombstone may have been held in that
+        // time.
         for &id in &held {
             if !names.contains(&Name::Marker(id))
                 && has_ended(id)
@@ -417,7 +426,8 @@ impl Repository {
         Ok(survey)
     }
 
-    /// Finds the blobs of the published and the held backups. Pruning stops unless it finds all of them (B4).
+    /// Finds the blobs of the published and the held backups. Pruning stops unless it finds all of
+    /// them (B4).
     async fn mark(&self, blobs: &Blobs, survey: &mut Survey) -> Result<Marks, Error> {
         let Survey {
             published,
@@ -486,7 +496,8 @@ impl Repository {
         Ok(marks)
     }
 
-    /// The used blobs of one copy of a pack. Returns `None`, and records the damage, if the copy lacks any of them.
+    /// The used blobs of one copy of a pack. Returns `None`, and records the damage, if the copy
+    /// lacks any of them.
     async fn compacted(
         &self,
         blobs: &Blobs,

@@ -31,11 +31,13 @@ pub struct Reader {
 impl Repository {
     /// Opens the volume at this position of a backup.
     ///
-    /// With a `holder`, the data stays until [`Self::release`], even if the backup is deleted (B5). The same holder can open
-    /// the backup again meanwhile, but not afterwards. The caller releases the hold even if this call fails. The hold
-    /// expires 30 days after the deletion, unless a gateway renews it.
+    /// With a `holder`, the data stays until [`Self::release`], even if the backup is deleted (B5).
+    /// The same holder can open the backup again meanwhile, but not afterwards. The caller releases
+    /// the hold even if this call fails. The hold expires 30 days after the deletion, unless a
+    /// gateway renews it.
     ///
-    /// Without a `holder`, a deleted backup opens until it is pruned. In an add-only copy of a repository, it always opens.
+    /// Without a `holder`, a deleted backup opens until it is pruned. In an add-only copy of a
+    /// repository, it always opens.
     ///
     /// # Errors
     /// [`Error::UnknownBackup`], [`Error::Damaged`], and those of the store.
@@ -85,7 +87,8 @@ impl Reader {
         self.record().spec.size
     }
 
-    /// False without a holder, and if the store is read-only or full. Deleting the backup can then make reads fail.
+    /// False without a holder, and if the store is read-only or full. Deleting the backup can then
+    /// make reads fail.
     pub fn is_protected(&self) -> bool {
         self.protected
     }
@@ -141,7 +144,8 @@ impl Reader {
             .map(Some)
     }
 
-    /// The first offset at or after `offset` that lies in a stored segment. All bytes in between are zeroes.
+    /// The first offset at or after `offset` that lies in a stored segment. All bytes in between
+    /// are zeroes.
     ///
     /// # Errors
     /// As for [`Self::read`].

@@ -41,7 +41,8 @@ impl Repository {
     /// Opens an existing repository, with one request.
     ///
     /// # Errors
-    /// [`Error::NoRepository`], the errors about keys, credentials and formats, and those of the store.
+    /// [`Error::NoRepository`], the errors about keys, credentials and formats, and those of the
+    /// store.
     pub async fn open(
         location: &Location,
         access: &Access,
@@ -52,7 +53,8 @@ impl Repository {
         Ok(repository)
     }
 
-    /// Opens a repository, and creates it first if there is none. The bucket, or the directory's parent, must exist.
+    /// Opens a repository, and creates it first if there is none. The bucket, or the directory's
+    /// parent, must exist.
     ///
     /// # Errors
     /// As for [`Self::open`].
@@ -124,7 +126,8 @@ impl Repository {
         }
     }
 
-    /// Checks, with one request, that the repository still exists and has this key and a known format.
+    /// Checks, with one request, that the repository still exists and has this key and a known
+    /// format.
     ///
     /// # Errors
     /// As for [`Self::open`].
@@ -140,7 +143,8 @@ impl Repository {
         self.keys.id()
     }
 
-    /// A handle whose uploads and downloads together average at most this many bytes per second. `None` and 0 add no limit.
+    /// A handle whose uploads and downloads together average at most this many bytes per second.
+    /// `None` and 0 add no limit.
     #[must_use]
     pub fn with_limit(&self, bytes_per_second: Option<u64>) -> Self {
         let mut limited = self.clone();
@@ -159,7 +163,8 @@ impl Repository {
         self.next_number.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Writes an object whose name is all that matters. Some stores mishandle empty objects, so it has one byte.
+    /// Writes an object whose name is all that matters. Some stores mishandle empty objects, so it
+    /// has one byte.
     pub(crate) async fn put_flag(&self, cluster: ClusterId, name: Name) -> Result<(), Error> {
         self.store
             .put(&name.path(cluster), Bytes::from_static(b"\n"))
@@ -178,7 +183,8 @@ impl Repository {
         }
     }
 
-    /// A full store gets an empty tombstone, for which a file system needs no block. Returns false if that fails too.
+    /// A full store gets an empty tombstone, for which a file system needs no block. Returns false
+    /// if that fails too.
     pub(crate) async fn put_tombstone(
         &self,
         cluster: ClusterId,

@@ -69,14 +69,15 @@ pub(crate) fn runs(segments: impl IntoIterator<Item = (u64, Option<Pointer>)>) -
 }
 
 impl Reader {
-    /// Writes the segments that differ from `base`, up to the backup's size. `from` is 0, or the last checkpoint of an
-    /// earlier attempt with the same backup and base.
+    /// Writes the segments that differ from `base`, up to the backup's size. `from` is 0, or the
+    /// last checkpoint of an earlier attempt with the same backup and base.
     ///
     /// Runs are written concurrently, but their results are taken in ascending order. Every write
     /// below a checkpoint has therefore completed, and an attempt after a crash can start there.
     ///
     /// # Errors
-    /// [`Error::Damaged`], [`Error::Missing`], and those of the store and the destination. The destination is then incomplete.
+    /// [`Error::Damaged`], [`Error::Missing`], and those of the store and the destination. The
+    /// destination is then incomplete.
     pub fn restore<'a>(
         &'a self,
         base: Base<'a>,

@@ -1,7 +1,9 @@
-//! One round of a repository's verification (B12). It checks the structure of all of a cluster's backups, and reads one share
-//! of their packs. It holds nothing, so backups may be made, deleted and pruned meanwhile.
+//! One round of a repository's verification (B12). It checks the structure of all of a cluster's
+//! backups, and reads one share of their packs. It holds nothing, so backups may be made, deleted
+//! and pruned meanwhile.
 //!
-//! The checks of whole packs only find suspects. `trace` reads those as a restore would, and names the damaged backups.
+//! The checks of whole packs only find suspects. `trace` reads those as a restore would, and names
+//! the damaged backups.
 
 mod trace;
 
@@ -32,12 +34,13 @@ const CHECKPOINT_DIVISOR: u64 = 16;
 /// The result of [`Repository::verify_round`].
 #[derive(Clone, Debug, Default)]
 pub struct VerifiedRound {
-    /// Each backup with the position of a volume that cannot be restored. A damaged marker has position 0.
+    /// Each backup with the position of a volume that cannot be restored. A damaged marker has
+    /// position 0.
     pub damaged: Vec<(BackupId, usize)>,
     /// The missing or damaged objects.
     pub damaged_objects: Vec<String>,
-    /// The round may have missed the packs of this date or a later one, by the store's clock. It is `None` if damage could not
-    /// be recorded, so that the round's share must be read again.
+    /// The round may have missed the packs of this date or a later one, by the store's clock. It is
+    /// `None` if damage could not be recorded, so that the round's share must be read again.
     pub fresh_unix_s: Option<u64>,
     /// The backups of every cluster that were not deleted when the round began.
     listed: BTreeSet<BackupId>,
@@ -80,7 +83,8 @@ impl Wanted {
 }
 
 impl Repository {
-    /// Runs a round, or resumes it from the coordinator's checkpoint. Damage is a result, and not an error.
+    /// Runs a round, or resumes it from the coordinator's checkpoint. Damage is a result, and not
+    /// an error.
     ///
     /// 1. Lists the packs, asks which jobs are running, and then reads the markers (B12).
     /// 2. Reads every page. A needed pack is suspect if it is lost, truncated or recorded as
@@ -252,7 +256,8 @@ impl Repository {
         Ok(result)
     }
 
-    /// Returns the suspects. The checkpoint never passes one, so that another attempt finds it again.
+    /// Returns the suspects. The checkpoint never passes one, so that another attempt finds it
+    /// again.
     async fn read_share(
         &self,
         mut share: Vec<Wanted>,
@@ -316,7 +321,8 @@ impl Repository {
     }
 }
 
-/// A date that no pack precedes which a running or a later job may publish. It needs no agreement between clocks.
+/// A date that no pack precedes which a running or a later job may publish. It needs no agreement
+/// between clocks.
 fn first_fresh_unix_s(packs: &BTreeMap<PackId, Stored>, running: &BTreeSet<BackupId>) -> u64 {
     // One object with a wrong date must not hide the packs before it.
     let newest = packs
@@ -343,7 +349,8 @@ fn parse_checkpoint(text: &str) -> Option<Checkpoint> {
 }
 
 impl VerifiedRound {
-    /// What the cluster should record. `marks` and the ids of the volumes' `last` backups are from before the round.
+    /// What the cluster should record. `marks` and the ids of the volumes' `last` backups are from
+    /// before the round.
     pub fn findings(
         &self,
         round: &VerificationRound,
@@ -375,8 +382,9 @@ impl VerifiedRound {
         findings
     }
 
-    /// Each volume's newest intact backup, and the intact ones that are marked; newest first. A mark may be younger than the
-    /// earlier rounds of a pass, so only a round that has read everything clears it.
+    /// Each volume's newest intact backup, and the intact ones that are marked; newest first. A
+    /// mark may be younger than the earlier rounds of a pass, so only a round that has read
+    /// everything clears it.
     fn intact(&self, round: &VerificationRound, marks: &RepositoryMarks) -> Vec<BackupFinding> {
         let damaged: BTreeSet<BackupId> = self.damaged.iter().map(|(id, _)| *id).collect();
         let mut proven: BTreeSet<VolumeId> = BTreeSet::new();

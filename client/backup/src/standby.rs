@@ -1,7 +1,7 @@
 //! Which backup a standby applies next, and whether it may be promoted (B9, B10).
 //!
-//! A standby writes its claim, and then looks for other claims. Two standbys are therefore never both promoted from one
-//! final backup, unless the operator forces it.
+//! A standby writes its claim, and then looks for other claims. Two standbys are therefore never
+//! both promoted from one final backup, unless the operator forces it.
 
 mod stall;
 
@@ -22,7 +22,8 @@ pub struct Standby {
     /// Its id in its own cluster.
     pub volume: VolumeId,
     pub lineage: VolumeId,
-    /// The last backup that it holds completely. For a demoted volume, that is its own final backup.
+    /// The last backup that it holds completely. For a demoted volume, that is its own final
+    /// backup.
     pub applied: Option<Applied>,
 }
 
@@ -82,8 +83,8 @@ pub enum NotPromotable {
 }
 
 impl Applied {
-    /// Orders a lineage's backups without a clock, and whichever of them are deleted. The primary's id decides between two
-    /// forced promotions that got the same number.
+    /// Orders a lineage's backups without a clock, and whichever of them are deleted. The primary's
+    /// id decides between two forced promotions that got the same number.
     pub(crate) fn rank(self) -> Rank {
         Rank {
             promotion: self.promotion,
@@ -112,8 +113,8 @@ impl Backup {
         }
     }
 
-    /// Whether one primary made both backups, and both took and uploaded this snapshot later. That overrides the ranks,
-    /// because a recovery from stale replicas reuses layers.
+    /// Whether one primary made both backups, and both took and uploaded this snapshot later. That
+    /// overrides the ranks, because a recovery from stale replicas reuses layers.
     fn follows(&self, position: usize, other: &Self, other_position: usize) -> bool {
         let own = &self.volumes[position];
         let earlier = &other.volumes[other_position];
@@ -124,8 +125,8 @@ impl Backup {
 }
 
 impl Listing {
-    /// The newest backup that has every member, and each member's position in it. `None` unless it is newer than what the
-    /// group holds.
+    /// The newest backup that has every member, and each member's position in it. `None` unless it
+    /// is newer than what the group holds.
     pub fn next_for(&self, group: &[Standby]) -> Option<(Arc<Backup>, Vec<usize>)> {
         let with_positions = |backup: &Arc<Backup>| {
             let position = |member: &Standby| {
@@ -169,8 +170,8 @@ impl Listing {
         (is_new && (!goes_back || planted!(StandbyGoesBack))).then_some((newest, positions))
     }
 
-    /// Compares one volume of a backup with what a standby holds. The standby's hold keeps the marker of a deleted backup.
-    /// Without that marker, only the ranks count.
+    /// Compares one volume of a backup with what a standby holds. The standby's hold keeps the
+    /// marker of a deleted backup. Without that marker, only the ranks count.
     fn compare(&self, backup: &Backup, position: usize, applied: Option<Applied>) -> Ordering {
         let Some(applied) = applied else {
             return Ordering::Greater;
@@ -185,8 +186,9 @@ impl Listing {
         }
     }
 
-    /// Gives a primary the identity that the repository has recorded for it, where its cluster knows less: after a recovery
-    /// from replicas, and after the volume has taken the role back from another copy.
+    /// Gives a primary the identity that the repository has recorded for it, where its cluster
+    /// knows less: after a recovery from replicas, and after the volume has taken the role back
+    /// from another copy.
     pub(crate) fn identify_primary(&self, volume: &mut VolumeRecord) {
         let id = volume.id;
         let own: Vec<&VolumeRecord> = self
@@ -280,7 +282,8 @@ impl Listing {
         Ok(())
     }
 
-    /// The group's promotion counter once it is promoted. A group that has claimed the highest number gets it again.
+    /// The group's promotion counter once it is promoted. A group that has claimed the highest
+    /// number gets it again.
     pub(crate) fn plan_promotion(
         &self,
         group: &[Standby],
@@ -314,7 +317,8 @@ impl Listing {
     }
 }
 
-/// The counter of a forced promotion while the repository is unreachable. The group's first backup then records it.
+/// The counter of a forced promotion while the repository is unreachable. The group's first backup
+/// then records it.
 ///
 /// # Errors
 /// [`NotPromotable::Empty`] or [`NotPromotable::Mixed`].
@@ -323,8 +327,9 @@ pub fn forced_promotion(group: &[Standby]) -> Result<u64, Error> {
 }
 
 impl Repository {
-    /// Checks and records a group's promotion, and returns its new counter. The former primary's next backup then fails.
-    /// The caller rolls the group back to the applied backup before it serves the volumes. The call may be repeated.
+    /// Checks and records a group's promotion, and returns its new counter. The former primary's
+    /// next backup then fails. The caller rolls the group back to the applied backup before it
+    /// serves the volumes. The call may be repeated.
     ///
     /// 1. Lists the repository, checks the group and chooses the counter (B10).
     /// 2. Writes a claim for each member.

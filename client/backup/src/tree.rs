@@ -1,7 +1,7 @@
 //! The tree of pages that maps a volume's segments to blobs.
 //!
-//! Every tree has the same height, so growing a volume changes no page. Level 0 holds the leaves. An absent pointer stands for
-//! zeroes at every level. Backups share their unchanged pages.
+//! Every tree has the same height, so growing a volume changes no page. Level 0 holds the leaves.
+//! An absent pointer stands for zeroes at every level. Backups share their unchanged pages.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -70,7 +70,8 @@ impl<'a> Tree<'a> {
         Ok(pointer)
     }
 
-    /// The first leaf that differs from that of `old`, and that covers segment `from` or later ones.
+    /// The first leaf that differs from that of `old`, and that covers segment `from` or later
+    /// ones.
     pub async fn next_difference(self, old: Self, from: u64) -> Result<Option<Leaves>, Error> {
         self.descend(old, ROOT_LEVEL, 0, from).await
     }
@@ -106,8 +107,8 @@ impl<'a> Tree<'a> {
         })
     }
 
-    /// Passes every pointer to a page or a segment to `visit`, except those in pages that were visited before or are
-    /// damaged. Returns the packs of the damaged pages.
+    /// Passes every pointer to a page or a segment to `visit`, except those in pages that were
+    /// visited before or are damaged. Returns the packs of the damaged pages.
     pub async fn walk(
         self,
         visited: &mut Visited,

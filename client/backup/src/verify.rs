@@ -16,7 +16,8 @@ const MAX_REPORTED_OBJECTS: usize = 100;
 /// The result of [`Reader::verify`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Verification {
-    /// The volume's bytes that were read and are intact. Segments of zeroes are not stored, and do not count.
+    /// The volume's bytes that were read and are intact. Segments of zeroes are not stored, and do
+    /// not count.
     pub checked_bytes: u64,
     /// The volume's bytes that cannot be restored. The backup is intact if this is 0.
     pub damaged_bytes: u64,

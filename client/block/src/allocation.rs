@@ -8,11 +8,12 @@ use bytes::Bytes;
 
 use crate::block::BlockOutcome;
 
-/// Alternating runs from the start of a queried range. Unmapped runs read as zeroes; mapped runs may hold data.
+/// Alternating runs from the start of a queried range. Unmapped runs read as zeroes; mapped runs
+/// may hold data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Allocation {
-    /// The byte offset at which each run ends, in ascending order. The first run is mapped, and may be empty. Nothing is
-    /// known beyond the last run.
+    /// The byte offset at which each run ends, in ascending order. The first run is mapped, and may
+    /// be empty. Nothing is known beyond the last run.
     pub ends: Vec<u64>,
 }
 

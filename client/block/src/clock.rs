@@ -1,4 +1,5 @@
-//! The client's clock. It uses boot time, which keeps running while the host is suspended, as leases require (R3).
+//! The client's clock. It uses boot time, which keeps running while the host is suspended, as
+//! leases require (R3).
 
 /// Milliseconds of CLOCK_BOOTTIME.
 pub fn now_ms() -> u64 {

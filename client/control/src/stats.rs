@@ -1,4 +1,5 @@
-//! Fetches live statistics from every daemon of a cluster. It needs a view, which may be stale, and no quorum.
+//! Fetches live statistics from every daemon of a cluster. It needs a view, which may be stale, and
+//! no quorum.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -47,7 +48,8 @@ pub struct Sampler {
 }
 
 impl Sampler {
-    /// A sampler with this identity. Daemons before 0.4.0 accept only an admin's on a cluster with TLS.
+    /// A sampler with this identity. Daemons before 0.4.0 accept only an admin's on a cluster with
+    /// TLS.
     pub fn new(tls: Tls) -> Self {
         Self {
             tls,
@@ -62,7 +64,8 @@ impl Sampler {
         ClusterSample { gateways, members }
     }
 
-    /// Like [`Self::sample`], for the gateways only. The logins at a partner are moved to the owner's volume.
+    /// Like [`Self::sample`], for the gateways only. The logins at a partner are moved to the
+    /// owner's volume.
     pub async fn gateways(
         &self,
         view: &ClusterView,

@@ -43,7 +43,8 @@ impl Denial {
     }
 }
 
-/// The terms on which an initiator may log in. The default is those of a target without an access list.
+/// The terms on which an initiator may log in. The default is those of a target without an access
+/// list.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Grant {
     /// The name of the entry that admits the initiator.
@@ -107,7 +108,8 @@ impl Policy {
         })
     }
 
-    /// Whether discovery lists the target. Initiators discover without CHAP by default, so name and address decide.
+    /// Whether discovery lists the target. Initiators discover without CHAP by default, so name and
+    /// address decide.
     #[doc(hidden)]
     pub fn lists(&self, initiator: &str, address: IpAddr) -> bool {
         !self.access.restricted
@@ -117,10 +119,12 @@ impl Policy {
                 .is_some_and(|entry| entry.covers(address))
     }
 
-    /// Whether a session that logged in under an earlier list continues, and notes the entry that now applies to it.
+    /// Whether a session that logged in under an earlier list continues, and notes the entry that
+    /// now applies to it.
     ///
-    /// A session ends if its entry is revoked, excludes its address or changes its right to write. It outlives the
-    /// introduction of a list and a change of credentials, so that both can be rolled out host by host.
+    /// A session ends if its entry is revoked, excludes its address or changes its right to write.
+    /// It outlives the introduction of a list and a change of credentials, so that both can be
+    /// rolled out host by host.
     pub(crate) fn keeps(&self, grant: &mut Grant, initiator: &str, address: IpAddr) -> bool {
         if grant
             .entry

@@ -1,5 +1,5 @@
-//! Commands that change the state which all sessions share. `plan` decides one without changing anything. The arbiter
-//! stores the plan's record in raft, and only then applies the plan.
+//! Commands that change the state which all sessions share. `plan` decides one without changing
+//! anything. The arbiter stores the plan's record in raft, and only then applies the plan.
 
 use proto_cluster::cluster::{NexusId, UnitRecord};
 
@@ -28,7 +28,8 @@ pub enum Change {
     Persistent(reservation::Request),
     /// Changes the settings.
     Modes(Settings),
-    /// Erases the volume. With `immediate`, the command completes as soon as the operation has begun.
+    /// Erases the volume. With `immediate`, the command completes as soon as the operation has
+    /// begun.
     Sanitize { erase: Erase, immediate: bool },
     /// A sanitize operation has succeeded, or a host accepts its failure.
     EndSanitize,
@@ -117,7 +118,8 @@ pub(crate) fn plan(
         ..Plan::default()
     };
     match change {
-        // SPC-4 §5.12.3: beside registrations, both commands do nothing for a host that has access, and refuse others.
+        // SPC-4 §5.12.3: beside registrations, both commands do nothing for a host that has access,
+        // and refuse others.
         Change::Reserve | Change::Release if !table.registrations.is_empty() => {
             let sender = sender?;
             let is_shared = table

@@ -12,12 +12,14 @@ use crate::block::{BlockDevice, BlockOutcome, BlockRequest, CompletionSink, Devi
 use crate::losses::{Histories, LossHistory};
 use crate::{Host, HostSession, Refusal};
 
-/// The completion queue of a session. Its methods may be called from inside any method of [`Path`] or [`Export`], so
-/// they must only queue their work.
+/// The completion queue of a session. Its methods may be called from inside any method of [`Path`]
+/// or [`Export`], so they must only queue their work.
 pub trait Requester {
-    /// Receives the outcome of the request submitted with `tag`, or the refusal that ends its command.
+    /// Receives the outcome of the request submitted with `tag`, or the refusal that ends its
+    /// command.
     fn ended(&self, tag: u64, result: Result<BlockOutcome, Refusal>);
-    /// [`HostSession::take_notices`] has a notice. A protocol that reports notices with the next command ignores this.
+    /// [`HostSession::take_notices`] has a notice. A protocol that reports notices with the next
+    /// command ignores this.
     fn notified(&self) {}
 }
 
@@ -56,8 +58,8 @@ pub struct Export {
 }
 
 impl Export {
-    /// An export with these options. It sends each new record to `store`, one at a time, and then waits for
-    /// [`stored`](Self::stored). Without a `store`, the record lives in memory only.
+    /// An export with these options. It sends each new record to `store`, one at a time, and then
+    /// waits for [`stored`](Self::stored). Without a `store`, the record lives in memory only.
     pub fn new(
         device: Rc<dyn BlockDevice>,
         options: ScsiOptions,
@@ -75,7 +77,8 @@ impl Export {
         })
     }
 
-    /// Gives the export its test of the volume session's lease. Without one, the lease never expires.
+    /// Gives the export its test of the volume session's lease. Without one, the lease never
+    /// expires.
     pub fn follow_lease(&self, is_leased: Box<dyn Fn() -> bool>) {
         self.is_leased.get_or_init(|| is_leased);
     }
@@ -85,7 +88,8 @@ impl Export {
         &self.device
     }
 
-    /// Subscribes to the device's state. Once the device is gone, no session may send another response (R1).
+    /// Subscribes to the device's state. Once the device is gone, no session may send another
+    /// response (R1).
     pub fn watch(&self) -> watch::Receiver<DeviceState> {
         self.device.watch()
     }
@@ -151,7 +155,8 @@ impl Export {
         }
     }
 
-    /// Nothing is borrowed while the device is called, because it may complete a query inside the call.
+    /// Nothing is borrowed while the device is called, because it may complete a query inside the
+    /// call.
     fn step(&self, input: Input) {
         let mut outputs = self.scratch.take();
         self.arbiter.borrow_mut().step(input, &mut outputs);
@@ -202,7 +207,8 @@ pub struct Path {
 }
 
 impl Path {
-    /// Submits a request. The requester receives exactly one result for it, unless the device is gone.
+    /// Submits a request. The requester receives exactly one result for it, unless the device is
+    /// gone.
     #[inline]
     pub fn submit(&self, tag: u64, request: Request) {
         match request {
@@ -231,7 +237,8 @@ impl Path {
         }
     }
 
-    /// Whether the volume session's lease is valid. Without it, the size and the shared state may be out of date (R3).
+    /// Whether the volume session's lease is valid. Without it, the size and the shared state may
+    /// be out of date (R3).
     pub fn is_leased(&self) -> bool {
         self.export
             .is_leased

@@ -1,16 +1,16 @@
-//! Whether a gateway has applied the cluster's latest metadata. No lease covers a login or the partner's description of a
-//! volume, so a front end asks here before it answers.
+//! Whether a gateway has applied the cluster's latest metadata. No lease covers a login or the
+//! partner's description of a volume, so a front end asks here before it answers.
 //!
-//! The gateway runs one *round* at a time: it reads the leader's revision, and waits until it has applied that revision.
-//! A round answers all requests that were made before it began.
+//! The gateway runs one *round* at a time: it reads the leader's revision, and waits until it has
+//! applied that revision. A round answers all requests that were made before it began.
 
 use std::time::Duration;
 
 use client_block::clock::now_ms;
 use tokio::sync::watch;
 
-/// The metadata counts as stale once a request has waited this long. That covers an election, and is less than the
-/// timeout of any host's login.
+/// The metadata counts as stale once a request has waited this long. That covers an election, and
+/// is less than the timeout of any host's login.
 const STALE_AFTER_MS: u64 = 4_000;
 
 /// Rounds are numbered from 1, and times are those of [`now_ms`].
@@ -104,7 +104,8 @@ impl Freshness {
             return true;
         }
         let number = self.request();
-        // Callers go by `is_stale`, so a failure must agree with it. The end of the round before this one defers that once.
+        // Callers go by `is_stale`, so a failure must agree with it. The end of the round before
+        // this one defers that once.
         loop {
             let left_ms = self
                 .0

@@ -8,9 +8,11 @@ use proto_cluster::cluster::NexusId;
 pub enum Host {
     /// An initiator port and a target portal group.
     Iscsi(NexusId),
-    /// A host NQN and a host id, from [`NexusId::nvme`]. They are the same on all of the host's paths.
+    /// A host NQN and a host id, from [`NexusId::nvme`]. They are the same on all of the host's
+    /// paths.
     Nvme(NexusId),
-    /// The host has given no name. Reservations exclude it, it cannot register, and it replaces no earlier session.
+    /// The host has given no name. Reservations exclude it, it cannot register, and it replaces no
+    /// earlier session.
     Unnamed,
 }
 
@@ -45,7 +47,8 @@ impl Host {
             && !(mutant::is(Mutant::EarlierControllerKept) && matches!(self, Self::Nvme(_)))
     }
 
-    /// Whether `other` is the same host under another port of its own, as after a reconnect with a new ISID.
+    /// Whether `other` is the same host under another port of its own, as after a reconnect with a
+    /// new ISID.
     pub(crate) fn is_other_port(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Iscsi(own), Self::Iscsi(other)) => {

@@ -12,8 +12,9 @@ struct Slot<T> {
     value: Option<T>,
 }
 
-/// A hash table whose values live in a slab. It allocates only to grow beyond its greatest length so far, and a removal
-/// moves no other value. The order of iteration is deterministic, but is not the order of the ids.
+/// A hash table whose values live in a slab. It allocates only to grow beyond its greatest length
+/// so far, and a removal moves no other value. The order of iteration is deterministic, but is not
+/// the order of the ids.
 ///
 /// Ids can be chosen to collide, so limit the length of a map whose ids come from a peer.
 pub struct IdMap<T> {

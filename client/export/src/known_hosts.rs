@@ -1,9 +1,11 @@
-//! The volume that each host last had under a target's name. A name can pass to another volume while a host is cut off, and
-//! the host then reconnects and repeats its writes without looking at the volume's identity.
+//! The volume that each host last had under a target's name. A name can pass to another volume
+//! while a host is cut off, and the host then reconnects and repeats its writes without looking at
+//! the volume's identity.
 //!
-//! Such a host is a *stray*: it gets no I/O until it has identified the volume as a new disk. The front end recognises that.
-//! Only a record of another volume makes a stray, so a host that no gateway knows is served. The gateways share their
-//! records, because a redirect or a floating address can lead a host to any of them.
+//! Such a host is a *stray*: it gets no I/O until it has identified the volume as a new disk. The
+//! front end recognises that. Only a record of another volume makes a stray, so a host that no
+//! gateway knows is served. The gateways share their records, because a redirect or a floating
+//! address can lead a host to any of them.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,9 +18,11 @@ use tokio::sync::watch;
 
 use crate::table::MAX_ALL_SESSIONS;
 
-/// Most records of a gateway's own sessions. Beyond this, the record with the oldest login is forgotten.
+/// Most records of a gateway's own sessions. Beyond this, the record with the oldest login is
+/// forgotten.
 pub const MAX_RECORDS: usize = 2 * MAX_ALL_SESSIONS;
-/// Most records from all other gateways together. Beyond this, those that arrived first are forgotten.
+/// Most records from all other gateways together. Beyond this, those that arrived first are
+/// forgotten.
 pub const MAX_SHARED_RECORDS: usize = 4 * MAX_RECORDS;
 
 /// A host's path to a target.
@@ -31,14 +35,14 @@ pub struct HostPath {
     pub isid: [u8; 6],
     /// The host's address.
     pub address: IpAddr,
-    /// The gateway's address, for NVMe. Nothing else may tell two of a host's controllers apart, and each must identify the
-    /// volume itself.
+    /// The gateway's address, for NVMe. Nothing else may tell two of a host's controllers apart,
+    /// and each must identify the volume itself.
     pub portal: Option<IpAddr>,
 }
 
 impl HostPath {
-    /// Whether a session on `other` may continue a session on this path. qemu reconnects with a new ISID, and any host may
-    /// return with a new address.
+    /// Whether a session on `other` may continue a session on this path. qemu reconnects with a new
+    /// ISID, and any host may return with a new address.
     fn is_related(&self, other: &Self) -> bool {
         (&self.target, &self.initiator) == (&other.target, &other.initiator)
             && (self.isid == other.isid || self.address == other.address)
@@ -49,8 +53,8 @@ impl HostPath {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Successor {
     pub volume: VolumeId,
-    /// The places where hosts log in to the volume, at gateways that are too old to share their records. When such a place
-    /// goes, its sessions may move here.
+    /// The places where hosts log in to the volume, at gateways that are too old to share their
+    /// records. When such a place goes, its sessions may move here.
     pub elsewhere: BTreeSet<String>,
 }
 
@@ -79,7 +83,8 @@ pub struct Record {
     /// The host has come back as a stray, so it is known to be running.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     was_refused: bool,
-    /// The session that this one continues, so that the gateway of that session can drop its record.
+    /// The session that this one continues, so that the gateway of that session can drop its
+    /// record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     continues: Option<HostPath>,
     /// The gateway that has shared the record. `None` for this gateway's own.
@@ -126,7 +131,8 @@ struct Peers {
 }
 
 impl Peers {
-    /// A gateway that has died reports nothing, so only the owner's report of an open connection is believed.
+    /// A gateway that has died reports nothing, so only the owner's report of an open connection is
+    /// believed.
     fn connection(&self, record: &Record) -> Connection {
         let is_current =
             record.is_own() || record.gateway.as_ref() == self.owners.get(&record.path.target);
@@ -144,8 +150,8 @@ impl Peers {
         u8::from(is_waiting) + u8::from(record.was_refused)
     }
 
-    /// The record of another volume that makes a session on `path` a stray. The path's own records decide. Without one, the
-    /// likeliest related record does, and a tie admits the session.
+    /// The record of another volume that makes a session on `path` a stray. The path's own records
+    /// decide. Without one, the likeliest related record does, and a tie admits the session.
     fn find_earlier<'a>(
         &self,
         records: &'a [Record],
@@ -171,7 +177,8 @@ impl Peers {
     }
 }
 
-/// A gateway's records, oldest first, and those that the other gateways have shared. Clones share their state.
+/// A gateway's records, oldest first, and those that the other gateways have shared. Clones share
+/// their state.
 #[derive(Clone, Default)]
 pub struct KnownHosts {
     records: watch::Sender<Vec<Record>>,
@@ -184,7 +191,8 @@ impl KnownHosts {
         self.peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Loads the records of an earlier process, and returns the receiver from which the gateway stores them.
+    /// Loads the records of an earlier process, and returns the receiver from which the gateway
+    /// stores them.
     pub fn restore(&self, mut records: Vec<Record>) -> watch::Receiver<Vec<Record>> {
         for record in records
             .iter_mut()
@@ -223,7 +231,8 @@ impl KnownHosts {
         }
     }
 
-    /// Adds an open session's record, in place of the records of its path and of the session that it continues.
+    /// Adds an open session's record, in place of the records of its path and of the session that
+    /// it continues.
     fn record(&self, mut new: Record) {
         self.records.send_modify(|records| {
             let continues = new.continues.clone();
@@ -261,7 +270,8 @@ impl KnownHosts {
         .collect()
     }
 
-    /// Replaces the records that `gateway` has shared. A session that has moved keeps only its newer record.
+    /// Replaces the records that `gateway` has shared. A session that has moved keeps only its
+    /// newer record.
     pub fn learn(&self, gateway: &str, mut shared: Vec<Record>) {
         shared.truncate(MAX_RECORDS);
         self.records.send_modify(|records| {
@@ -305,7 +315,8 @@ impl KnownHosts {
         self.peers().owners = owners;
     }
 
-    /// Whether exactly this path had an earlier volume of the name. The gateway must not redirect its login.
+    /// Whether exactly this path had an earlier volume of the name. The gateway must not redirect
+    /// its login.
     pub fn has_earlier_volume(&self, path: &HostPath) -> bool {
         self.records
             .borrow()
@@ -313,8 +324,9 @@ impl KnownHosts {
             .any(|record| record.is_own_at(path) && record.successor.is_some())
     }
 
-    /// Applies the volumes whose sessions can move between gateways, by target name. A session that moves here from an
-    /// outdated gateway looks like a stray. The records of earlier volumes are therefore dropped before it can.
+    /// Applies the volumes whose sessions can move between gateways, by target name. A session that
+    /// moves here from an outdated gateway looks like a stray. The records of earlier volumes are
+    /// therefore dropped before it can.
     pub fn follow(&self, volumes: &BTreeMap<String, Successor>) {
         self.records.send_if_modified(|records| {
             let mut is_changed = false;
@@ -347,7 +359,8 @@ fn drop_moved(records: &mut Vec<Record>, others: &[Record]) {
         .retain(|record| record.connection == Connection::Open || !replaced.contains(&record.path));
 }
 
-/// Whether a process that starts with the records `stored` would take an entitled session in `current` for a stray.
+/// Whether a process that starts with the records `stored` would take an entitled session in
+/// `current` for a stray.
 pub fn would_refuse(stored: &[Record], current: &[Record]) -> bool {
     let mut entitled = current
         .iter()
@@ -359,7 +372,8 @@ pub fn would_refuse(stored: &[Record], current: &[Record]) -> bool {
     })
 }
 
-/// One session's part in the records. Its record stays if the session ends without a word from the host.
+/// One session's part in the records. Its record stays if the session ends without a word from the
+/// host.
 pub struct Visit {
     hosts: KnownHosts,
     path: HostPath,
@@ -393,7 +407,8 @@ impl Visit {
         });
     }
 
-    /// Call before a command that uses the volume. Returns false for a stray, and logs its first refusal.
+    /// Call before a command that uses the volume. Returns false for a stray, and logs its first
+    /// refusal.
     pub fn admits_io(&self) -> bool {
         if self.is_decided.replace(true) {
             return !self.is_stray();
@@ -409,7 +424,8 @@ impl Visit {
             }
             return true;
         };
-        // The record that made this session a stray stays, because it may belong to a host that is still frozen.
+        // The record that made this session a stray stays, because it may belong to a host that is
+        // still frozen.
         let continues = self.predecessor(|record| record.volume == earlier && record.was_refused);
         self.hosts.record(Record {
             continues,
@@ -429,7 +445,8 @@ impl Visit {
         false
     }
 
-    /// The latest selected session that has ended, and that this one may continue under a new ISID or address.
+    /// The latest selected session that has ended, and that this one may continue under a new ISID
+    /// or address.
     fn predecessor(&self, is_selected: impl Fn(&Record) -> bool) -> Option<HostPath> {
         if !self.is_new_path {
             return None;
@@ -449,8 +466,8 @@ impl Visit {
         self.hosts.forget(|record| record.is_own_at(&self.path));
     }
 
-    /// Call when the host has closed its connection. A program that has never identified a volume would not do so after its
-    /// next login either, so it is forgotten.
+    /// Call when the host has closed its connection. A program that has never identified a volume
+    /// would not do so after its next login either, so it is forgotten.
     pub fn closed(&self) {
         self.hosts
             .forget(|record| record.is_own_at(&self.path) && !record.has_identified);

@@ -1,19 +1,23 @@
-//! The rules about all hosts of a volume, whichever protocol they speak. `docs/design/export.md` explains the design.
+//! The rules about all hosts of a volume, whichever protocol they speak. `docs/design/export.md`
+//! explains the design.
 //!
-//! A front end turns its protocol's commands into requests to an [`Export`], and turns each [`Refusal`] and [`Notice`]
-//! into its protocol's status. It never submits to the device itself.
+//! A front end turns its protocol's commands into requests to an [`Export`], and turns each
+//! [`Refusal`] and [`Notice`] into its protocol's status. It never submits to the device itself.
 //!
 //! For a whole gateway, on any thread:
 //!
-//! - [`access`] applies an access list, and [`table`] lists the sessions and ends those that a list no longer admits.
+//! - [`access`] applies an access list, and [`table`] lists the sessions and ends those that a list
+//!   no longer admits.
 //! - [`freshness`] tells whether the gateway has the latest metadata.
 //! - [`known_hosts`] keeps a host away from a new volume that has the name of its earlier one.
-//! - [`transport`] accepts connections, limits those before authentication, and queues their output.
+//! - [`transport`] accepts connections, limits those before authentication, and queues their
+//!   output.
 //!
 //! For one volume, on its thread:
 //!
 //! - [`logins`] ends a host's stale session before its successor writes.
-//! - [`arbiter`] orders the requests of all sessions, and `driver` connects it to the device and to raft.
+//! - [`arbiter`] orders the requests of all sessions, and `driver` connects it to the device and to
+//!   raft.
 //! - [`state`] is what all sessions share, and `session` is one session's view of it.
 //! - [`change`] decides how commands change that state, with [`reservation`] and [`sanitize`].
 //! - [`losses`] decides which flushes must fail after a cache loss.

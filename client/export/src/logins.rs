@@ -1,11 +1,12 @@
-//! The logins to one volume. A host's new session starts only after its stale sessions have ended and the device has
-//! finished their commands. An old write could otherwise overwrite what the host sends from now on (R4).
+//! The logins to one volume. A host's new session starts only after its stale sessions have ended
+//! and the device has finished their commands. An old write could otherwise overwrite what the host
+//! sends from now on (R4).
 //!
-//! A session is stale if its host logs in again on the same path. It is also stale if its keep-alive is overdue when
-//! its host logs in from the same address under another port.
+//! A session is stale if its host logs in again on the same path. It is also stale if its
+//! keep-alive is overdue when its host logs in from the same address under another port.
 //!
-//! An NVMe host has one identity on all its paths, so its route identifies a path. Its sessions on different routes take turns;
-//! see [`Admitted::must_stand_by`].
+//! An NVMe host has one identity on all its paths, so its route identifies a path. Its sessions on
+//! different routes take turns; see [`Admitted::must_stand_by`].
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -19,7 +20,8 @@ use tokio::sync::{Notify, watch};
 use crate::block::DeviceState;
 use crate::{Host, Termination};
 
-/// Maximum sessions per volume, including those that wait for an older session to end. Further logins are refused.
+/// Maximum sessions per volume, including those that wait for an older session to end. Further
+/// logins are refused.
 pub const MAX_SESSIONS: usize = 256;
 
 /// Interval at which a login checks whether an older session has answered its keep-alive.
@@ -40,13 +42,16 @@ pub struct SessionStatus {
 
 /// The front end's side of a session.
 pub trait Transport {
-    /// The longest that an unanswered keep-alive takes to become overdue. A login waits at most this long for an answer.
+    /// The longest that an unanswered keep-alive takes to become overdue. A login waits at most
+    /// this long for an answer.
     const KEEP_ALIVE_GRACE: Duration;
-    /// Asks the session to start no more commands. It drops its [`Admitted`] once the device has finished the others.
+    /// Asks the session to start no more commands. It drops its [`Admitted`] once the device has
+    /// finished the others.
     fn terminate(&self, why: Termination);
     /// When the unanswered keep-alive is overdue; `None` if the host owes no answer.
     fn overdue_at(&self) -> Option<Instant>;
-    /// Whether two sessions of one [`Host`] are on the same path, so that the newer one replaces the older one.
+    /// Whether two sessions of one [`Host`] are on the same path, so that the newer one replaces
+    /// the older one.
     fn has_same_route(&self, _other: &Self) -> bool {
         true
     }
@@ -93,8 +98,8 @@ impl<T> Admitted<'_, T> {
         others.map(|(_, entry)| entry.transport.clone()).collect()
     }
 
-    /// The older sessions with this host's name, including those that wait. This session may replace any of them, because a
-    /// host may reconnect from another port and address.
+    /// The older sessions with this host's name, including those that wait. This session may
+    /// replace any of them, because a host may reconnect from another port and address.
     pub fn older_of_same_name(&self) -> Vec<Rc<T>> {
         let entries = self.logins.entries.borrow();
         let Some(name) = entries[&self.number].host.name() else {
@@ -108,8 +113,9 @@ impl<T> Admitted<'_, T> {
 }
 
 impl<T: Transport> Admitted<'_, T> {
-    /// Whether the host has an older session on another route. This session must then start no I/O. The host repeats a
-    /// write here without telling that it has given the other session up, and that session could still deliver it.
+    /// Whether the host has an older session on another route. This session must then start no I/O.
+    /// The host repeats a write here without telling that it has given the other session up, and
+    /// that session could still deliver it.
     pub fn must_stand_by(&self) -> bool {
         let entries = self.logins.entries.borrow();
         let own = &entries[&self.number];
@@ -169,13 +175,15 @@ impl<T: Transport> Logins<T> {
             .collect()
     }
 
-    /// Adds a session, ends the stale ones, and awaits their commands. `on_replace` is called for each started session on
-    /// the same path. Returns `None` if the session must not start, which includes the completion of `cancelled`.
+    /// Adds a session, ends the stale ones, and awaits their commands. `on_replace` is called for
+    /// each started session on the same path. Returns `None` if the session must not start, which
+    /// includes the completion of `cancelled`.
     ///
     /// 1. The gateway asks the older sessions on the same path to end.
     /// 2. It also ends the host's sessions from the same address under another port, if their
     ///    keep-alive is overdue.
-    /// 3. The login waits until those sessions are gone, which is after the device has finished their commands (R4).
+    /// 3. The login waits until those sessions are gone, which is after the device has finished
+    ///    their commands (R4).
     pub async fn enter(
         &self,
         host: Host,
@@ -254,8 +262,8 @@ impl<T: Transport> Logins<T> {
         Some(admitted)
     }
 
-    /// Ends the selected sessions whose keep-alive is overdue, because their sockets may still hold writes. A keep-alive
-    /// that is about to become overdue is awaited.
+    /// Ends the selected sessions whose keep-alive is overdue, because their sockets may still hold
+    /// writes. A keep-alive that is about to become overdue is awaited.
     async fn end_abandoned(&self, is_selected: impl Fn(&Entry<T>) -> bool) {
         let limit = Instant::now() + T::KEEP_ALIVE_GRACE;
         loop {

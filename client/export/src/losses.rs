@@ -1,13 +1,15 @@
-//! Decides which flushes must fail after the caches of all replicas were lost with acknowledged writes in them (R9).
+//! Decides which flushes must fail after the caches of all replicas were lost with acknowledged
+//! writes in them (R9).
 //!
-//! A notice alone does not stop a host, which just retries the command. Its next flush therefore fails if the flush may
-//! cover lost writes. That is so in two cases:
+//! A notice alone does not stop a host, which just retries the command. Its next flush therefore
+//! fails if the flush may cover lost writes. That is so in two cases:
 //!
 //! 1. The volume was opened after the loss, and the host continues work that it began earlier.
 //! 2. The current volume session lost writes that it had acknowledged itself.
 //!
-//! A host that probes the device before using it, as after a boot, starts fresh: earlier losses do not affect it. The
-//! front end recognises a probe. A probe counts only for the port that made it, because unrelated processes share names.
+//! A host that probes the device before using it, as after a boot, starts fresh: earlier losses do
+//! not affect it. The front end recognises a probe. A probe counts only for the port that made it,
+//! because unrelated processes share names.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -16,8 +18,8 @@ use std::rc::Rc;
 use crate::Host;
 use crate::block::{BlockOutcome, DeviceState};
 
-/// Ports remembered for one name. Beyond this, the port that has been unused for longest is forgotten, and has to probe
-/// again.
+/// Ports remembered for one name. Beyond this, the port that has been unused for longest is
+/// forgotten, and has to probe again.
 const MAX_PORTS: usize = 64;
 /// Most names with a loss history. At the limit, the names without a session are forgotten.
 const MAX_NAMES: usize = 4096;
@@ -60,13 +62,14 @@ pub enum FlushVerdict {
     Stands,
     /// The flush may cover lost writes, so it fails whatever the device's outcome.
     Fails,
-    /// The device failed the flush for a loss that does not affect this host. Repeat the flush with a new stamp.
+    /// The device failed the flush for a loss that does not affect this host. Repeat the flush with
+    /// a new stamp.
     Repeat,
 }
 
 impl FlushVerdict {
-    /// The verdict for a read-only session. A loss is reported once for each name, and that report must reach a session
-    /// that writes.
+    /// The verdict for a read-only session. A loss is reported once for each name, and that report
+    /// must reach a session that writes.
     #[must_use]
     pub fn for_reader(self) -> Self {
         if self == Self::Fails {
@@ -78,7 +81,8 @@ impl FlushVerdict {
 }
 
 impl LossHistory {
-    /// The history of a user that opened the volume itself, so that only this volume session's losses affect it.
+    /// The history of a user that opened the volume itself, so that only this volume session's
+    /// losses affect it.
     pub fn fresh() -> Self {
         Self {
             start: Cell::new(Start::Fresh),
@@ -94,7 +98,8 @@ impl LossHistory {
         })
     }
 
-    /// The history of this name's port `id`, which lasts across reconnects. For iSCSI, `id` is the ISID.
+    /// The history of this name's port `id`, which lasts across reconnects. For iSCSI, `id` is the
+    /// ISID.
     pub fn port(&self, id: u64) -> Rc<Self> {
         let mut ports = self.ports.borrow_mut();
         let known = ports
@@ -127,7 +132,8 @@ impl LossHistory {
         }
     }
 
-    /// Records a probe. A host that is already known starts fresh only if it has no other session (`alone`).
+    /// Records a probe. A host that is already known starts fresh only if it has no other session
+    /// (`alone`).
     pub fn record_probe(&self, alone: bool, state: DeviceState) {
         if self.start.get() == Start::Unknown || alone {
             self.start.set(Start::Fresh);
@@ -142,7 +148,8 @@ impl LossHistory {
         }
     }
 
-    /// Records that the host has received a failed flush that reported this many losses. Until then, every flush fails.
+    /// Records that the host has received a failed flush that reported this many losses. Until
+    /// then, every flush fails.
     pub fn acknowledge(&self, losses: u64) {
         self.acknowledged.set(self.acknowledged.get().max(losses));
     }
@@ -167,8 +174,8 @@ impl LossHistory {
 
     /// Decides the result of a completed flush.
     ///
-    /// The stamp is from the flush's arrival. A flush that was in flight while another one reported the loss therefore
-    /// fails too, because it may cover the same lost writes (R9).
+    /// The stamp is from the flush's arrival. A flush that was in flight while another one reported
+    /// the loss therefore fails too, because it may cover the same lost writes (R9).
     pub fn verdict(
         &self,
         stamp: FlushStamp,
@@ -185,7 +192,8 @@ impl LossHistory {
     }
 }
 
-/// A volume's loss histories. They are kept by name, because some hosts use a new port for every login.
+/// A volume's loss histories. They are kept by name, because some hosts use a new port for every
+/// login.
 #[derive(Default)]
 pub(crate) struct Histories(RefCell<BTreeMap<String, Rc<LossHistory>>>);
 

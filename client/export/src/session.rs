@@ -43,8 +43,8 @@ impl HostSession {
         self.shared.borrow()
     }
 
-    /// Checks a command against the shared state when it arrives. The arbiter repeats the check for each request, because
-    /// the command's data may arrive after a preemption.
+    /// Checks a command against the shared state when it arrives. The arbiter repeats the check for
+    /// each request, because the command's data may arrive after a preemption.
     ///
     /// # Errors
     /// The refusal that ends the command.
@@ -59,7 +59,8 @@ impl HostSession {
         self.own.read_only.get()
     }
 
-    /// Applies the session's [grant](crate::access::Grant). The arbiter refuses a read-only session's writes and changes.
+    /// Applies the session's [grant](crate::access::Grant). The arbiter refuses a read-only
+    /// session's writes and changes.
     pub fn set_read_only(&self, read_only: bool) {
         self.own.read_only.set(read_only);
     }
@@ -82,10 +83,12 @@ impl HostSession {
         self.own.aborts.get()
     }
 
-    /// Call before each step of a command. The arbiter cannot abort a command that still waits for its data.
+    /// Call before each step of a command. The arbiter cannot abort a command that still waits for
+    /// its data.
     ///
     /// # Errors
-    /// A preemption has aborted the session's commands since [`Self::aborts`] returned `at_arrival`.
+    /// A preemption has aborted the session's commands since [`Self::aborts`] returned
+    /// `at_arrival`.
     #[inline]
     pub fn check_aborts(&self, at_arrival: u64) -> Result<(), Refusal> {
         if self.aborts() != at_arrival && !mutant::is(Mutant::PreemptSparesTasks) {
@@ -94,8 +97,8 @@ impl HostSession {
         Ok(())
     }
 
-    /// Call when the host resets the volume. That ends any session's [`Reserve`](crate::change::Change::Reserve), unless
-    /// this session is read-only.
+    /// Call when the host resets the volume. That ends any session's
+    /// [`Reserve`](crate::change::Change::Reserve), unless this session is read-only.
     pub fn reset(&self) {
         if !self.is_read_only() {
             self.shared.borrow_mut().reserved_by = None;

@@ -10,8 +10,8 @@ use crate::block::BlockOutcome;
 use crate::change::Settings;
 use crate::{Host, Notice, Refusal};
 
-/// What a command needs of the volume. Each kind is refused in more cases than the one before, except that `Manage` and
-/// `Sanitize` are allowed after a failed sanitize operation.
+/// What a command needs of the volume. Each kind is refused in more cases than the one before,
+/// except that `Manage` and `Sanitize` are allowed after a failed sanitize operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Access {
     Always,
@@ -145,7 +145,8 @@ impl ExportState {
         self.read_only.then_some(Refusal::ReadOnly).or(by_host)
     }
 
-    /// The state of an unfinished sanitize operation. An operation that an earlier owner began has failed.
+    /// The state of an unfinished sanitize operation. An operation that an earlier owner began has
+    /// failed.
     pub fn unfinished_sanitize(&self) -> Option<Refusal> {
         let running = self
             .sanitize_progress
@@ -173,7 +174,8 @@ impl ExportState {
         self.reserved_by.take_if(|holder| *holder == number);
     }
 
-    /// Queues a notice for the hosts that `concerns` selects, and returns the numbers of their sessions.
+    /// Queues a notice for the hosts that `concerns` selects, and returns the numbers of their
+    /// sessions.
     pub(crate) fn announce(&self, notice: Notice, concerns: impl Fn(&Host) -> bool) -> Vec<u64> {
         let mut numbers = Vec::new();
         for session in self

@@ -1,4 +1,5 @@
-//! What the export layer tells a host. Each front end maps these types to its protocol's status codes.
+//! What the export layer tells a host. Each front end maps these types to its protocol's status
+//! codes.
 
 use crate::block::DeviceState;
 

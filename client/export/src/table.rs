@@ -1,9 +1,11 @@
-//! A gateway's session table, with the access lists that admit the sessions. All front ends and threads share it.
+//! A gateway's session table, with the access lists that admit the sessions. All front ends and
+//! threads share it.
 //!
 //! A *target* is a volume under the name that one front end gives it.
 //!
-//! A front end awaits [`Freshness::confirm`] before a login. While the lists are stale, no denial is final and no key is
-//! checked. A host without a key may still log in, but its session must be admitted again by the current list.
+//! A front end awaits [`Freshness::confirm`] before a login. While the lists are stale, no denial
+//! is final and no key is checked. A host without a key may still log in, but its session must be
+//! admitted again by the current list.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -20,7 +22,8 @@ use crate::known_hosts::KnownHosts;
 
 /// Maximum sessions over all targets. Further logins are refused.
 pub const MAX_ALL_SESSIONS: usize = 4096;
-/// The last eighth of the table admits only targets with fewer sessions than this, so that a few volumes cannot fill it.
+/// The last eighth of the table admits only targets with fewer sessions than this, so that a few
+/// volumes cannot fill it.
 const MAX_SESSIONS_WHEN_CROWDED: usize = 4;
 
 /// A session of any target, from its login until its last command has finished.
@@ -154,7 +157,8 @@ impl SessionTable {
         &self.known_hosts
     }
 
-    /// Ends a round. Call it once the table and the front ends have the revision that the leader gave in that round.
+    /// Ends a round. Call it once the table and the front ends have the revision that the leader
+    /// gave in that round.
     pub fn confirmed(&self, round: Round) {
         let mut state = self.state();
         for row in state.rows.values_mut() {
@@ -163,8 +167,8 @@ impl SessionTable {
         self.freshness.finish(round);
     }
 
-    /// Replaces the access lists, which are keyed by target name, and ends the sessions that they no longer admit. From
-    /// the first call on, a target without a list admits no login.
+    /// Replaces the access lists, which are keyed by target name, and ends the sessions that they
+    /// no longer admit. From the first call on, a target without a list admits no login.
     ///
     /// A session that logged in while the metadata was stale also ends, unless the new list admits
     /// its login without a key.
@@ -216,8 +220,8 @@ impl SessionTable {
             .collect()
     }
 
-    /// Whether the access list allows a session that is in another gateway's table to continue. Keep `grant` between
-    /// calls, because it records the entry that applies.
+    /// Whether the access list allows a session that is in another gateway's table to continue.
+    /// Keep `grant` between calls, because it records the entry that applies.
     pub fn keeps(&self, target: &str, initiator: &str, address: IpAddr, grant: &mut Grant) -> bool {
         let state = self.state();
         let policy = state.policies.as_ref().and_then(|all| all.get(target));
@@ -243,7 +247,8 @@ impl SessionTable {
             return Err(Denial::TooManySessions);
         }
         let is_stale = self.freshness.is_stale();
-        // Under one lock with `restrict`, so that a login that overlaps a revocation is either refused or ended.
+        // Under one lock with `restrict`, so that a login that overlaps a revocation is either
+        // refused or ended.
         if let Some(target) = login.target
             && state.admit(target, login.initiator, login.peer.ip(), is_stale)? != *login.grant
         {
@@ -322,7 +327,8 @@ impl SessionTable {
         ended.collect()
     }
 
-    /// Like [`Self::lists`], for a login that another gateway has admitted. It stands while no list is known here.
+    /// Like [`Self::lists`], for a login that another gateway has admitted. It stands while no list
+    /// is known here.
     pub fn accepts_forwarded(&self, target: &str, initiator: &str, address: IpAddr) -> bool {
         let state = self.state();
         let policy = state.policies.as_ref().and_then(|all| all.get(target));

@@ -2,7 +2,8 @@
 //!
 //! - `handshake`: negotiates the options of one connection, without I/O;
 //! - `request`, `reply`: check a request and encode its reply, without I/O;
-//! - `repeats`: recognises the late writes of a connection that its client has replaced, without I/O;
+//! - `repeats`: recognises the late writes of a connection that its client has replaced, without
+//!   I/O;
 //! - `connection`: drives them on a stream, and performs the requests on a [`Disk`];
 //! - `listener`: accepts connections on a Unix socket or on TCP.
 
@@ -33,7 +34,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_OPTION_BYTES: u32 = 16 << 10;
 /// A longer read is refused, and a longer write closes its connection.
 pub const MAX_TRANSFER_BYTES: u32 = 32 << 20;
-/// A connection's requests share these slots until their replies are sent. A request that finds too few waits (R11).
+/// A connection's requests share these slots until their replies are sent. A request that finds too
+/// few waits (R11).
 const SLOTS: u32 = 128;
 /// A read or write takes one slot per this many bytes; every request takes at least one.
 const SLOT_BYTES: u32 = MAX_TRANSFER_BYTES / SLOTS;
@@ -64,11 +66,13 @@ pub enum Context {
 pub trait Disk: Send + Sync {
     fn export(&self) -> &Export;
 
-    /// A read returns its data in pieces. A flush covers the completed writes of all connections. The future is dropped if
-    /// its connection is lost, and a dropped write must not take effect after a later request.
+    /// A read returns its data in pieces. A flush covers the completed writes of all connections.
+    /// The future is dropped if its connection is lost, and a dropped write must not take effect
+    /// after a later request.
     fn perform(&self, request: BlockRequest) -> BoxFuture<'_, Result<Vec<Bytes>, RequestError>>;
 
-    /// The runs from the start of `bytes`. They may end before or after the range does, or be unknown.
+    /// The runs from the start of `bytes`. They may end before or after the range does, or be
+    /// unknown.
     fn map(
         &self,
         context: Context,

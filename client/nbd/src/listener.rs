@@ -1,4 +1,5 @@
-//! Accepts connections. NBD has no initiator names, so a socket's file mode or TLS decides which clients are admitted.
+//! Accepts connections. NBD has no initiator names, so a socket's file mode or TLS decides which
+//! clients are admitted.
 
 use std::fs::{self, Permissions};
 use std::io::{self, ErrorKind};
@@ -19,14 +20,16 @@ use crate::repeats::Repeats;
 use crate::unix::Unix;
 use crate::{ConnectionError, Disk, MAX_CONNECTIONS};
 
-/// The kernel probes a TCP client after this much silence, so that a client that has vanished frees its connection.
+/// The kernel probes a TCP client after this much silence, so that a client that has vanished frees
+/// its connection.
 const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(30))
     .with_interval(Duration::from_secs(10));
-/// The pause after a failed accept, which usually means that the process has no file descriptor left.
+/// The pause after a failed accept, which usually means that the process has no file descriptor
+/// left.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
-/// A Unix socket's buffer for replies, which the kernel caps at `net.core.wmem_max`. The default size splits a large reply
-/// into many writes, each with its own wake-up.
+/// A Unix socket's buffer for replies, which the kernel caps at `net.core.wmem_max`. The default
+/// size splits a large reply into many writes, each with its own wake-up.
 const UNIX_SEND_BYTES: usize = 1 << 20;
 
 /// A listening socket.
@@ -58,7 +61,8 @@ impl Drop for SocketFile {
 }
 
 impl Listener {
-    /// Creates a socket that only this user may connect to. It replaces a socket that a killed server has left behind.
+    /// Creates a socket that only this user may connect to. It replaces a socket that a killed
+    /// server has left behind.
     ///
     /// # Errors
     /// The path is another kind of file, a server listens there, or the socket cannot be created.
@@ -165,7 +169,8 @@ struct Accepted {
     tls: Option<TlsAcceptor>,
 }
 
-/// The box keeps the connection's loop in this crate, which is optimised for speed. The caller is optimised for size.
+/// The box keeps the connection's loop in this crate, which is optimised for speed. The caller is
+/// optimised for size.
 #[inline(never)]
 fn boxed_client(
     stream: Box<dyn Stream>,

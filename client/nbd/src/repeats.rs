@@ -1,7 +1,9 @@
-//! Recognises a write that a lost connection delivers after its client has repeated it on a new one (R4). It does no I/O.
+//! Recognises a write that a lost connection delivers after its client has repeated it on a new one
+//! (R4). It does no I/O.
 //!
-//! NBD has no ping and no session identifier, so a reconnection looks like a client's second connection. Only the write
-//! itself tells them apart: a client that reconnects begins by repeating its unanswered writes. A write is *late* if
+//! NBD has no ping and no session identifier, so a reconnection looks like a client's second
+//! connection. Only the write itself tells them apart: a client that reconnects begins by repeating
+//! its unanswered writes. A write is *late* if
 //!
 //! 1. a newer connection had the same write among its first [`MAX_UNANSWERED`] writes,
 //! 2. another connection has changed that range since, and
@@ -14,7 +16,8 @@ use std::ops::Range;
 
 use client_block::block::BlockRequest;
 
-/// The most writes that a client is assumed to have in flight on a connection. qemu has 16, and Linux 128.
+/// The most writes that a client is assumed to have in flight on a connection. qemu has 16, and
+/// Linux 128.
 const MAX_UNANSWERED: u64 = 256;
 /// The possible repetitions that are kept for one connection. Beyond this, the oldest is forgotten.
 const MAX_REPEATS: usize = 16 * MAX_UNANSWERED as usize;
@@ -57,7 +60,8 @@ impl Repeats {
         self.connections.remove(&number);
     }
 
-    /// Notes a request just before it goes to the disk. Returns false if it is a late write, which must not go there.
+    /// Notes a request just before it goes to the disk. Returns false if it is a late write, which
+    /// must not go there.
     ///
     /// 1. The connection forgets the repetitions whose originals can no longer arrive.
     /// 2. The write is late if it equals a repetition that has been overwritten since.

@@ -39,8 +39,8 @@ pub(crate) struct Extent {
     is_mapped: bool,
 }
 
-/// One or more extents from the start of `bytes`, and none beyond its end. A reader that skips the unmapped ones must miss
-/// nothing, so an unknown range counts as mapped.
+/// One or more extents from the start of `bytes`, and none beyond its end. A reader that skips the
+/// unmapped ones must miss nothing, so an unknown range counts as mapped.
 pub(crate) fn extents(map: &Allocation, bytes: &Range<u64>, max_extents: usize) -> Vec<Extent> {
     let extent = |run: Range<u64>, is_mapped| Extent {
         len: (run.end.min(bytes.end) - run.start) as u32,

@@ -46,7 +46,8 @@ pub(crate) enum Work {
         offset: u64,
         len: u32,
     },
-    /// A request that returns no data. A discard has no FUA of its own, so a flush may have to follow it.
+    /// A request that returns no data. A discard has no FUA of its own, so a flush may have to
+    /// follow it.
     Change {
         request: BlockRequest,
         then_flush: bool,

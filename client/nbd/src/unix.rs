@@ -1,5 +1,5 @@
-//! A Unix socket that asks for write events only while it is full. The kernel reports one each time the client has read
-//! a reply, which would wake the thread once more per request.
+//! A Unix socket that asks for write events only while it is full. The kernel reports one each time
+//! the client has read a reply, which would wake the thread once more per request.
 
 use std::io::{self, ErrorKind, IoSlice, Read, Write};
 use std::net::Shutdown;

@@ -1,4 +1,5 @@
-//! Commands, completions and status codes, as the NVMe specifications lay them out. All integers are little-endian.
+//! Commands, completions and status codes, as the NVMe specifications lay them out. All integers
+//! are little-endian.
 
 use bytes::Bytes;
 
@@ -112,7 +113,8 @@ impl Submission {
     }
 }
 
-/// A status field without the phase tag: the code in bits 0 to 7, its type in bits 8 to 10, and Do Not Retry in bit 14.
+/// A status field without the phase tag: the code in bits 0 to 7, its type in bits 8 to 10, and Do
+/// Not Retry in bit 14.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Status(pub u16);
 
@@ -193,7 +195,8 @@ impl Completion {
         }
     }
 
-    /// A success with exactly as much data as the command's SGL describes, because hosts reject a short transfer.
+    /// A success with exactly as much data as the command's SGL describes, because hosts reject a
+    /// short transfer.
     pub(crate) fn with_page(command: &Command, mut page: Vec<u8>) -> Self {
         page.resize(command.transfer_bytes(), 0);
         Self {

@@ -54,7 +54,8 @@ pub(crate) enum Refusal {
 }
 
 impl Refusal {
-    /// Only a lasting cause sets Do Not Retry, because Linux then deletes a controller that was reconnecting.
+    /// Only a lasting cause sets Do Not Retry, because Linux then deletes a controller that was
+    /// reconnecting.
     pub(crate) fn completion(self, id: u16) -> Completion {
         let in_command = |at: u16| (Status::INVALID_CONNECT, u64::from(at));
         let in_data = |at: u16| (Status::INVALID_CONNECT, 1 << 16 | u64::from(at));

@@ -2,12 +2,13 @@
 //!
 //! These modules are state machines or pure functions without I/O:
 //!
-//! - [`queue`] turns a connection's bytes into whole [commands](command), with `pdu` for the framing.
+//! - [`queue`] turns a connection's bytes into whole [commands](command), with `pdu` for the
+//!   framing.
 //! - `connect` and [`auth`] decide whether a connection becomes a queue.
 //! - [`controller`] runs the commands of all of a host's queues through the export layer.
 //!
-//! `server` drives them with sockets, within the [`limits`]. [`initiator`] is the host's side. It shares only the
-//! Diffie-Hellman arithmetic with the target.
+//! `server` drives them with sockets, within the [`limits`]. [`initiator`] is the host's side. It
+//! shares only the Diffie-Hellman arithmetic with the target.
 //!
 //! This crate is internal.
 

@@ -34,8 +34,8 @@ const DIGEST_BYTES: usize = 4;
 
 /// Refill size of the read buffer, so that one system call receives many small PDUs.
 const READ_CHUNK: usize = 64 << 10;
-/// After data of this size, more of it is likely. Only [`PEEK`] bytes are then read into the read buffer, because data
-/// that lands there must be copied.
+/// After data of this size, more of it is likely. Only [`PEEK`] bytes are then read into the read
+/// buffer, because data that lands there must be copied.
 const LARGE: usize = 32 << 10;
 const PEEK: usize = 2 << 10;
 
@@ -120,7 +120,8 @@ impl Format {
         self.short(outbox, READY_TO_TRANSFER, transfer_body(id, tag, len));
     }
 
-    /// Queues all `len` bytes of a command's data in one C2HData. With `is_final`, no response capsule follows.
+    /// Queues all `len` bytes of a command's data in one C2HData. With `is_final`, no response
+    /// capsule follows.
     pub(crate) fn send(
         self,
         outbox: &mut Outbox,

@@ -1,5 +1,6 @@
-//! One queue pair on its connection, as a state machine without I/O. It turns bytes into whole commands with their
-//! data, and completions into bytes. The driver reads into [`Queue::space`] and writes [`Queue::outbox`].
+//! One queue pair on its connection, as a state machine without I/O. It turns bytes into whole
+//! commands with their data, and completions into bytes. The driver reads into [`Queue::space`] and
+//! writes [`Queue::outbox`].
 
 use std::collections::VecDeque;
 
@@ -72,7 +73,8 @@ impl Capsule {
         } else {
             (len != data.len()).then_some(Status::INVALID_SGL_LENGTH)
         };
-        // A failed command may wait for the other one of a fused operation, and holds no memory meanwhile.
+        // A failed command may wait for the other one of a fused operation, and holds no memory
+        // meanwhile.
         Self {
             command,
             data: if error.is_none() { data } else { Vec::new() },
@@ -262,7 +264,8 @@ impl Queue {
         }
     }
 
-    /// Checks a header, and prepares for its data. Returns the operation of a capsule that has none.
+    /// Checks a header, and prepares for its data. Returns the operation of a capsule that has
+    /// none.
     fn begin(&mut self, format: Format, header: Header) -> Result<Option<Operation>, Fatal> {
         match header {
             Header::Capsule { command, len } => {
@@ -375,7 +378,8 @@ impl Queue {
     /// connection or a digest error during the transfer therefore leaves the volume unchanged.
     fn dispatch(&mut self, mut operation: Operation) -> Option<Submission> {
         if operation.has_failed() {
-            // The other command of a fused operation is retried only together with the one that failed.
+            // The other command of a fused operation is retried only together with the one that
+            // failed.
             let error = operation
                 .first
                 .error

@@ -1,5 +1,6 @@
-//! The control-plane steps of a volume session, shared by the gateway and the client library: open the session,
-//! configure the volume, follow the metadata, commit in-sync sets, release the session.
+//! The control-plane steps of a volume session, shared by the gateway and the client library: open
+//! the session, configure the volume, follow the metadata, commit in-sync sets, release the
+//! session.
 //!
 //! - [`decide`]: pure decisions on the cluster's responses;
 //! - [`driver`]: runs an open session;
@@ -44,7 +45,8 @@ const PROPOSE_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Delay between attempts to release a session or to finish a recovery.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Opens a session under a new epoch in the name of `gateway`, unless another owner's lease may be live (R1).
+/// Opens a session under a new epoch in the name of `gateway`, unless another owner's lease may be
+/// live (R1).
 pub async fn open(
     control: &ControlClient,
     volume: VolumeId,
@@ -54,8 +56,8 @@ pub async fn open(
     control.open_session(request, volume, gateway, false).await
 }
 
-/// Records in the metadata that the session has ended. Retries until the cluster responds, because nothing else
-/// closes the session and an open session prevents deleting the volume.
+/// Records in the metadata that the session has ended. Retries until the cluster responds, because
+/// nothing else closes the session and an open session prevents deleting the volume.
 pub async fn release(control: &ControlClient, volume: VolumeId, epoch: Epoch, clean: bool) {
     loop {
         let closed = async {
@@ -73,7 +75,8 @@ pub async fn release(control: &ControlClient, volume: VolumeId, epoch: Epoch, cl
     }
 }
 
-/// Passes metadata changes to an open volume: addresses, the size, settings, planned changes, scrubs and forced recoveries.
+/// Passes metadata changes to an open volume: addresses, the size, settings, planned changes,
+/// scrubs and forced recoveries.
 struct MetadataFollower {
     lease: Lease,
     /// The first address of each member, until the member has moved.
@@ -115,7 +118,8 @@ impl MetadataFollower {
         for member in &view.members {
             match self.addresses.get_mut(&member.id) {
                 Some(Some(first)) if *first == member.data_addr => continue,
-                // A link may yet start with the old address, so the new one is repeated from now on.
+                // A link may yet start with the old address, so the new one is repeated from now
+                // on.
                 Some(first) => *first = None,
                 None => {
                     _ = self
@@ -129,7 +133,8 @@ impl MetadataFollower {
             });
         }
         let volume = view.volume(self.lease.volume);
-        // An older gateway that took over before the level was raised may write during this session's lease (R9).
+        // An older gateway that took over before the level was raised may write during this
+        // session's lease (R9).
         let is_newest = volume.is_some_and(|volume| volume.session.epoch == self.lease.epoch);
         if !self.skips_flushes && is_newest && view.feature_level >= FeatureLevel::SKIPPED_FLUSHES {
             self.skips_flushes = true;
@@ -187,7 +192,8 @@ impl MetadataFollower {
     }
 }
 
-/// Clears the operator's recovery request once the mirrors have it. It covers only the regions that are blocked now.
+/// Clears the operator's recovery request once the mirrors have it. It covers only the regions that
+/// are blocked now.
 async fn finish_recovery(control: ControlClient, lease: Lease) {
     while !lease.commands.is_closed() {
         let done = async {
@@ -204,9 +210,9 @@ async fn finish_recovery(control: ControlClient, lease: Lease) {
     }
 }
 
-/// Builds the volume's configuration for a newly opened session. `name` identifies the owner in the nodes' logs.
-/// An encrypted volume is locked until the caller sets its key. The caller must also set the
-/// [catalogue](VolumeConfig::catalogue) if the volume has one.
+/// Builds the volume's configuration for a newly opened session. `name` identifies the owner in the
+/// nodes' logs. An encrypted volume is locked until the caller sets its key. The caller must also
+/// set the [catalogue](VolumeConfig::catalogue) if the volume has one.
 pub fn volume_config(
     name: String,
     view: &ClusterView,
@@ -249,7 +255,8 @@ fn hash_seed() -> [u8; 32] {
     seed
 }
 
-/// Spawns a task that proposes a mirror's new in-sync set to the cluster and sends the decision to the volume.
+/// Spawns a task that proposes a mirror's new in-sync set to the cluster and sends the decision to
+/// the volume.
 pub fn propose_set(
     control: &ControlClient,
     opened: &OpenedSession,
@@ -300,7 +307,8 @@ fn propose(
     });
 }
 
-/// Proposes an in-sync set, and repeats the same request for as long as its result is in doubt (R2).
+/// Proposes an in-sync set, and repeats the same request for as long as its result is in doubt
+/// (R2).
 ///
 /// 1. Takes one request id for all attempts. If the leader fails after the commit, the next attempt
 ///    gets the recorded response, and the change is not applied twice.

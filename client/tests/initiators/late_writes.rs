@@ -1,4 +1,5 @@
-//! An initiator that logs in again under a new ISID, while its first session still has a write on its way.
+//! An initiator that logs in again under a new ISID, while its first session still has a write on
+//! its way.
 
 use super::*;
 

@@ -18,9 +18,11 @@ const PACE: Duration = Duration::from_millis(100);
 #[derive(Clone)]
 struct Network {
     addr: SocketAddr,
-    /// Bytes per [`PACE`] in each direction. `None` is no limit, and 0 delivers nothing, not even a close.
+    /// Bytes per [`PACE`] in each direction. `None` is no limit, and 0 delivers nothing, not even a
+    /// close.
     limit: Rc<Cell<Option<usize>>>,
-    /// The target's bytes are discarded, as by a proxy that has lost its connection to the initiator.
+    /// The target's bytes are discarded, as by a proxy that has lost its connection to the
+    /// initiator.
     is_one_way: Rc<Cell<bool>>,
     discarded_bytes: Rc<Cell<usize>>,
 }

@@ -94,7 +94,8 @@ impl Memory {
                 return;
             };
             strong.step();
-            // The strong reference lasts for one wait only, so the task ends at the next wake-up after the device is dropped.
+            // The strong reference lasts for one wait only, so the task ends at the next wake-up
+            // after the device is dropped.
             let woken = strong.wake.notified();
             if strong.hold.get() != Hold::None || strong.queue.borrow().is_empty() {
                 tokio::select! {

@@ -1,4 +1,5 @@
-//! The decisions of a member, as state machines and pure functions. `node_daemon` runs them, and so does the simulator.
+//! The decisions of a member, as state machines and pure functions. `node_daemon` runs them, and so
+//! does the simulator.
 //!
 //! - [`control`]: joins raft, the metadata and the leases;
 //! - [`healing`]: the leader's scheduler;

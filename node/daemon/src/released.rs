@@ -1,4 +1,5 @@
-//! A released method that the product no longer calls. It drops the code and the next step of a refusal.
+//! A released method that the product no longer calls. It drops the code and the next step of a
+//! refusal.
 
 use node_control::control::core::{Reply, Request};
 use proto_cluster::cluster::Refusal;

@@ -1,6 +1,6 @@
-//! The format of raft log entries: a version byte followed by JSON. The log is small and slow, so being able to inspect
-//! it with ordinary tools matters more than its size. The version byte is the feature level that the command needs
-//! ([`Command::needed_level`]).
+//! The format of raft log entries: a version byte followed by JSON. The log is small and slow, so
+//! being able to inspect it with ordinary tools matters more than its size. The version byte is the
+//! feature level that the command needs ([`Command::needed_level`]).
 
 use proto_base::id::{Epoch, MirrorId, NodeId, ReplicaId, SetVersion, VolumeId};
 use proto_cluster::cluster::{
@@ -24,8 +24,8 @@ use super::state::resize::ResizeCommand;
 use super::state::security::SecurityCommand;
 use super::state::snapshots::SnapshotCommand;
 
-/// Longest entry, in bytes. A longer one is refused before it is proposed. A volume of 32 mirrors with five replicas
-/// each takes about 30 KiB.
+/// Longest entry, in bytes. A longer one is refused before it is proposed. A volume of 32 mirrors
+/// with five replicas each takes about 30 KiB.
 pub const MAX_PROPOSAL: usize = 256 << 10;
 
 /// A command with the request id under which it is applied exactly once (R2).
@@ -103,11 +103,12 @@ impl Proposal {
     }
 }
 
-/// The leader's verdict on older leases when it proposed to open a session (R1). The command is applied only if the
-/// verdict still holds: in the same term, and with the same current session.
+/// The leader's verdict on older leases when it proposed to open a session (R1). The command is
+/// applied only if the verdict still holds: in the same term, and with the same current session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseVerdict {
-    /// The term of the verdict. An entry appended in another term was forwarded by a deposed leader.
+    /// The term of the verdict. An entry appended in another term was forwarded by a deposed
+    /// leader.
     pub term: u64,
     /// The session that was current at the time of the verdict.
     pub epoch: Epoch,
@@ -246,7 +247,8 @@ pub enum Command {
     },
     /// Removes a gateway that is permanently gone.
     RemoveGateway { name: String },
-    /// Raises the cluster's feature level. The leader proposes it only if every member supports the level.
+    /// Raises the cluster's feature level. The leader proposes it only if every member supports the
+    /// level.
     RaiseFeatureLevel {
         /// The new level. A lower one than the cluster's changes nothing.
         level: FeatureLevel,

@@ -1,4 +1,5 @@
-//! The feature level that each command needs, and the rule that admits a command at the cluster's level.
+//! The feature level that each command needs, and the rule that admits a command at the cluster's
+//! level.
 
 use proto_cluster::cluster::{Pool, Refused, is_library_client};
 use proto_cluster::level::FeatureLevel;
@@ -8,8 +9,8 @@ use super::state::security::SecurityCommand;
 use super::{Command, Metadata};
 
 impl Command {
-    /// The lowest feature level that understands this command with the fields that it has set. It is also the
-    /// version byte of the log entry.
+    /// The lowest feature level that understands this command with the fields that it has set. It
+    /// is also the version byte of the log entry.
     pub fn needed_level(&self) -> FeatureLevel {
         // No wildcard: a new command must state its level.
         match self {
@@ -61,15 +62,16 @@ impl Command {
             Self::Membership(command) => command.needed_level(),
             Self::Security(SecurityCommand::Rotation(_)) => FeatureLevel::CA_ROTATION,
             Self::Security(_) => FeatureLevel::TLS,
-            // Level 2 introduced the command. A member that lacks the new level must stop at this entry.
+            // Level 2 introduced the command. A member that lacks the new level must stop at this
+            // entry.
             Self::RaiseFeatureLevel { level } => FeatureLevel(2).max(*level),
         }
     }
 }
 
 impl Metadata {
-    /// Checks that the cluster's level allows `command`. A member checks this before it proposes a command, so that
-    /// older members never see it, and again when it applies the command.
+    /// Checks that the cluster's level allows `command`. A member checks this before it proposes a
+    /// command, so that older members never see it, and again when it applies the command.
     ///
     /// # Errors
     /// A refusal that names the level that is needed.

@@ -1,7 +1,8 @@
-//! The metadata state machine: the cluster's members, the owner of each volume, and the in-sync sets.
+//! The metadata state machine: the cluster's members, the owner of each volume, and the in-sync
+//! sets.
 //!
-//! It is deterministic. Ids, times and lease verdicts arrive in commands, and only ordered maps are iterated. Voters
-//! that have applied the same log therefore hold identical state, byte for byte.
+//! It is deterministic. Ids, times and lease verdicts arrive in commands, and only ordered maps are
+//! iterated. Voters that have applied the same log therefore hold identical state, byte for byte.
 //!
 //! - [`command`]: the commands, and their encoding in the log;
 //! - `parts`: the state, in parts with private fields;

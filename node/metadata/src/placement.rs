@@ -1,14 +1,15 @@
 //! Placement of a new volume's replicas: a pure function of the metadata, run by the leader.
 //!
 //! - A mirror's replicas go on distinct nodes, in as many zones as possible.
-//! - The first node is the one whose pool has the most free space. Mirror *m* starts *m* nodes further on. With more
-//!   nodes than replicas, every node gets its share (RAID-1E across nodes). With equally many, each node holds one
-//!   replica of each mirror.
-//! - Within a node, the pool with the fewest replicas of this volume is chosen, so that the stripe spans all disks.
-//!   Ties go to the most free space, then to the first name.
+//! - The first node is the one whose pool has the most free space. Mirror *m* starts *m* nodes
+//!   further on. With more nodes than replicas, every node gets its share (RAID-1E across nodes).
+//!   With equally many, each node holds one replica of each mirror.
+//! - Within a node, the pool with the fewest replicas of this volume is chosen, so that the stripe
+//!   spans all disks. Ties go to the most free space, then to the first name.
 //! - Nodes without room for all remaining mirrors are used last.
 //!
-//! `classes` chooses the pools to which these rules apply, and `width` the number of mirrors if the request leaves it open.
+//! `classes` chooses the pools to which these rules apply, and `width` the number of mirrors if the
+//! request leaves it open.
 
 mod areas;
 mod classes;
@@ -25,8 +26,8 @@ use proto_placement::rooms::{MAX_CHUNK, Room, Rooms};
 
 pub use self::areas::{check_flatten, is_nearly_full, rooms_for_clone};
 
-/// Largest mirror in a directory pool, in bytes. A replica's file also holds its metadata, and a file on ext4 must be
-/// smaller than 16 TiB.
+/// Largest mirror in a directory pool, in bytes. A replica's file also holds its metadata, and a
+/// file on ext4 must be smaller than 16 TiB.
 pub const MAX_FILE_MIRROR_SIZE: u64 = MAX_MIRROR_SIZE - (32 << 30);
 
 /// Unallocated bytes per node and pool.
@@ -103,7 +104,8 @@ pub fn check_spec(spec: &VolumeSpec) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// The size of mirror `index`: its share of the stripe, rounded up to whole chunks, and at least one chunk.
+/// The size of mirror `index`: its share of the stripe, rounded up to whole chunks, and at least
+/// one chunk.
 pub fn mirror_size(spec: &VolumeSpec, index: u32) -> u64 {
     let chunk = u64::from(spec.chunk_size);
     let chunks = spec.size.div_ceil(chunk);
@@ -171,8 +173,9 @@ pub fn place_in_zones(
     let mut plans: Vec<MirrorPlan> = Vec::new();
     for index in 0..spec.stripes {
         let size = mirror_size(spec, index);
-        // Prefer nodes with room for all remaining mirrors. Otherwise small nodes might fill up together and leave too
-        // few for the last mirrors. Among equals, each mirror starts at the next node.
+        // Prefer nodes with room for all remaining mirrors. Otherwise small nodes might fill up
+        // together and leave too few for the last mirrors. Among equals, each mirror starts at the
+        // next node.
         let remaining = u64::from(spec.stripes - index);
         let room = |at: usize| {
             left[at]
@@ -183,7 +186,8 @@ pub fn place_in_zones(
                 .min(remaining)
         };
         let turn = |at: usize| (at + left.len() - index as usize % left.len()) % left.len();
-        // Zones of unequal size disturb the turns, so the node with the fewest replicas so far goes first.
+        // Zones of unequal size disturb the turns, so the node with the fewest replicas so far goes
+        // first.
         let earlier = || {
             plans
                 .iter()

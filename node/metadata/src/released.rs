@@ -1,11 +1,13 @@
-//! Released functions that the product no longer calls. Each drops the code and the next step of a refusal.
+//! Released functions that the product no longer calls. Each drops the code and the next step of a
+//! refusal.
 
 use proto_cluster::cluster::{JoinTokenFault, Refusal, Refused};
 
 use crate::{Answer, Command, Metadata, Proposal};
 
 impl Metadata {
-    /// Applies the entry `index`, which the leader of `term` appended. Entries must arrive in order, once each.
+    /// Applies the entry `index`, which the leader of `term` appended. Entries must arrive in
+    /// order, once each.
     ///
     /// # Panics
     /// When an index is skipped or repeated.

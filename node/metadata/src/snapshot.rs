@@ -1,5 +1,6 @@
-//! The snapshot format: a version byte followed by the whole state as ordered JSON. The version byte is the cluster's
-//! feature level. Equal states encode to equal bytes, so comparing hashes shows whether two voters agree.
+//! The snapshot format: a version byte followed by the whole state as ordered JSON. The version
+//! byte is the cluster's feature level. Equal states encode to equal bytes, so comparing hashes
+//! shows whether two voters agree.
 
 use std::fmt::Display;
 

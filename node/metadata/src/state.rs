@@ -1,7 +1,8 @@
 //! The replicated state, and the dispatch of commands to the submodules that apply them.
 //!
-//! Refusals are stored among the remembered answers, so their text is part of the state. Members of different versions
-//! must hold identical state, so never reword a [`Refused`] that a command can get.
+//! Refusals are stored among the remembered answers, so their text is part of the state. Members of
+//! different versions must hold identical state, so never reword a [`Refused`] that a command can
+//! get.
 
 pub mod access;
 #[doc(hidden)]
@@ -75,7 +76,8 @@ impl Metadata {
     pub fn applied(&self) -> u64 {
         self.applied
     }
-    /// Index of the last entry that changed the state. It also advances whenever it lags far behind the log.
+    /// Index of the last entry that changed the state. It also advances whenever it lags far behind
+    /// the log.
     pub fn revision(&self) -> u64 {
         self.revision
     }
@@ -325,7 +327,8 @@ impl Metadata {
         }
     }
 
-    /// Applies the entry `index`, which the leader of `term` appended. Entries must arrive in order, once each.
+    /// Applies the entry `index`, which the leader of `term` appended. Entries must arrive in
+    /// order, once each.
     ///
     /// A new refusal is also returned in its typed form, which is not part of the state.
     ///
@@ -338,8 +341,9 @@ impl Metadata {
         proposal: Proposal,
     ) -> (Answer, Option<Refused>) {
         self.advance(index);
-        // Clients base requests on a revision (`since`). If a long run of commands changes nothing, the revision must
-        // still stay ahead of the forgotten answers, or every new request would be refused.
+        // Clients base requests on a revision (`since`). If a long run of commands changes nothing,
+        // the revision must still stay ahead of the forgotten answers, or every new request would
+        // be refused.
         if index - self.revision > MAX_ANSWERS as u64 / 2 {
             self.revision = index;
         }

@@ -2,18 +2,21 @@
 //!
 //! # Ordering
 //!
-//! The core returns a list of [`Output`]s, which the driver must carry out in order. A [`Persist`] carries the messages
-//! that depend on it, such as votes and acknowledgements. They are sent *after* it is durable, and its number is then
-//! passed to [`RaftCore::persisted`]. Messages in [`Output::Send`] depend on nothing that is still being written; a
-//! leader may replicate entries while it writes them. A crash between two outputs therefore breaks no promise.
+//! The core returns a list of [`Output`]s, which the driver must carry out in order. A [`Persist`]
+//! carries the messages that depend on it, such as votes and acknowledgements. They are sent
+//! *after* it is durable, and its number is then passed to [`RaftCore::persisted`]. Messages in
+//! [`Output::Send`] depend on nothing that is still being written; a leader may replicate entries
+//! while it writes them. A crash between two outputs therefore breaks no promise.
 //!
-//! A change of the commit index alone is not persisted, because a restarted voter learns it from the others.
+//! A change of the commit index alone is not persisted, because a restarted voter learns it from
+//! the others.
 //!
 //! # Snapshots
 //!
-//! The applied state is stored only as snapshots. After [`CoreConfig::snapshot_entries`] applied entries, a snapshot is
-//! persisted and the log is truncated. A short tail is kept, so that a follower that lags slightly needs no snapshot. A
-//! restart loads the snapshot and applies the log again as it is committed.
+//! The applied state is stored only as snapshots. After [`CoreConfig::snapshot_entries`] applied
+//! entries, a snapshot is persisted and the log is truncated. A short tail is kept, so that a
+//! follower that lags slightly needs no snapshot. A restart loads the snapshot and applies the log
+//! again as it is committed.
 
 mod members;
 mod succession;
@@ -33,14 +36,16 @@ use super::roster::Roster;
 const MAX_ENTRY: usize = 1 << 20;
 /// Maximum entries in an accepted message.
 const MAX_MESSAGE_ENTRIES: usize = 16 << 10;
-/// Maximum bytes of uncommitted proposals on a leader. Further proposals are dropped, and their senders retry.
+/// Maximum bytes of uncommitted proposals on a leader. Further proposals are dropped, and their
+/// senders retry.
 const MAX_UNCOMMITTED: u64 = 16 << 20;
 /// A snapshot is also taken after this many bytes of entries.
 const SNAPSHOT_BYTES: usize = 8 << 20;
 
 /// After this many ticks without a leader, voters stop favouring the preferred candidates.
 const PREFERRED_TICKS: u64 = 30;
-/// The most entries that the target of a transfer may lack. They are sent first, while proposals wait.
+/// The most entries that the target of a transfer may lack. They are sent first, while proposals
+/// wait.
 const BEHIND: u64 = 16;
 
 /// A voter's configuration.
@@ -48,13 +53,15 @@ const BEHIND: u64 = 16;
 pub struct CoreConfig {
     /// Its own id.
     pub id: u64,
-    /// The voters until [`RaftCore::reconfigure`] is called. With none, the member waits for a leader's snapshot.
+    /// The voters until [`RaftCore::reconfigure`] is called. With none, the member waits for a
+    /// leader's snapshot.
     pub voters: Vec<u64>,
     /// Voters that should lead, given a choice (witnesses).
     pub preferred: Vec<u64>,
     /// Minimum election timeout in ticks.
     pub min_election_tick: usize,
-    /// Exclusive maximum of the election timeout. The simulator sets it to the minimum plus one, to remove randomness.
+    /// Exclusive maximum of the election timeout. The simulator sets it to the minimum plus one, to
+    /// remove randomness.
     pub max_election_tick: usize,
     /// Ticks between a leader's heartbeats.
     pub heartbeat_tick: usize,
@@ -83,7 +90,8 @@ impl CoreConfig {
 /// A log write, and the messages to send once it is durable.
 #[derive(Clone, Debug, Default)]
 pub struct Persist {
-    /// A rising number, to be reported when this write and all earlier ones are durable. 0 needs no report.
+    /// A rising number, to be reported when this write and all earlier ones are durable. 0 needs no
+    /// report.
     pub number: u64,
     /// A snapshot from the leader: it replaces the whole log, before `entries` are appended.
     pub install: Option<Snapshot>,
@@ -179,8 +187,8 @@ pub struct RaftCore {
     /// Ticks since the current log write started or last made progress.
     ticks_writing: u64,
     unwritten_commit: bool,
-    /// Set if this voter has lost acknowledged entries, through a new disk or a restored backup: the term of the leader
-    /// that revealed this, and the last index that it had acknowledged.
+    /// Set if this voter has lost acknowledged entries, through a new disk or a restored backup:
+    /// the term of the leader that revealed this, and the last index that it had acknowledged.
     lost: (u64, u64),
     succession: Option<Succession>,
     /// The peers whose streams have ended since their last messages.
@@ -188,8 +196,8 @@ pub struct RaftCore {
 }
 
 impl RaftCore {
-    /// Creates a voter from its loaded log. The state machine must be at the log's snapshot. `nonce` must differ
-    /// between starts.
+    /// Creates a voter from its loaded log. The state machine must be at the log's snapshot.
+    /// `nonce` must differ between starts.
     ///
     /// # Errors
     /// raft-rs refuses the configuration.
@@ -248,7 +256,8 @@ impl RaftCore {
     pub fn applied(&self) -> u64 {
         self.applied
     }
-    /// Whether an entry of the current term is committed. Until then, a leader's commit index may lag.
+    /// Whether an entry of the current term is committed. Until then, a leader's commit index may
+    /// lag.
     pub fn committed_in_term(&self) -> bool {
         self.node.raft.commit_to_current_term()
     }
@@ -271,8 +280,8 @@ impl RaftCore {
 
     /// A tick has passed.
     pub fn tick(&mut self, heard_lately: impl Fn(u64) -> bool) {
-        // Before a campaign, raft-rs scans the entries that it considers unapplied. Until an installed snapshot is
-        // durable, those entries are gone, and raft-rs would panic.
+        // Before a campaign, raft-rs scans the entries that it considers unapplied. Until an
+        // installed snapshot is durable, those entries are gone, and raft-rs would panic.
         if self.installing.is_some() || self.must_not_campaign() {
             return;
         }
@@ -295,9 +304,10 @@ impl RaftCore {
         !self.leads() && self.leader().is_some() && self.node.raft.election_elapsed == 0
     }
 
-    /// Periodically transfers leadership to a preferred voter that has caught up, so that losing a storage node costs
-    /// no election. A leader whose disk hangs transfers to any voter, because it cannot confirm a lease before it has
-    /// applied what the others have committed. So does a leader that is about to lose its vote.
+    /// Periodically transfers leadership to a preferred voter that has caught up, so that losing a
+    /// storage node costs no election. A leader whose disk hangs transfers to any voter, because it
+    /// cannot confirm a lease before it has applied what the others have committed. So does a
+    /// leader that is about to lose its vote.
     fn prefer(&mut self, heard_lately: impl Fn(u64) -> bool) {
         const AFTER: u64 = 10;
         const AGAIN: u64 = 10;
@@ -337,7 +347,8 @@ impl RaftCore {
         }
     }
 
-    /// Appends a proposal, or forwards it to the leader. If it is lost, the caller retries with the same request id.
+    /// Appends a proposal, or forwards it to the leader. If it is lost, the caller retries with the
+    /// same request id.
     ///
     /// # Errors
     /// The proposal was certainly dropped.
@@ -347,8 +358,8 @@ impl RaftCore {
             .map_err(|_| NotProposed::Dropped)
     }
 
-    /// Starts a quorum round to confirm that this voter is still the leader. The result is an [`Output::Read`], or
-    /// nothing, in which case the caller retries.
+    /// Starts a quorum round to confirm that this voter is still the leader. The result is an
+    /// [`Output::Read`], or nothing, in which case the caller retries.
     pub fn read(&mut self) -> u64 {
         self.last_read += 1;
         if !self.leads() {
@@ -368,7 +379,8 @@ impl RaftCore {
         self.message_with_roster(message, None)
     }
 
-    /// Like [`Self::message`]. If the message is a snapshot whose state names the voters, `roster` holds them.
+    /// Like [`Self::message`]. If the message is a snapshot whose state names the voters, `roster`
+    /// holds them.
     ///
     /// # Errors
     /// As [`Self::message`].
@@ -389,16 +401,17 @@ impl RaftCore {
             kind,
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
         );
-        // A candidate with a later last term has the better log, whatever its length. If it were refused for its
-        // priority and this voter for its log, neither could be elected.
+        // A candidate with a later last term has the better log, whatever its length. If it were
+        // refused for its priority and this voter for its log, neither could be elected.
         let is_better = message.log_term > self.node.raft.raft_log.last_term();
-        // Priority must not matter for long either, because the preferred voter may be unable to reach a majority.
-        // Nor does it matter if the leader has chosen the candidate.
+        // Priority must not matter for long either, because the preferred voter may be unable to
+        // reach a majority. Nor does it matter if the leader has chosen the candidate.
         let is_chosen = message.context[..] == *raft::CAMPAIGN_TRANSFER;
         if is_candidates && (is_better || is_chosen || self.ticks_leaderless > PREFERRED_TICKS) {
             message.priority = i64::MAX;
         }
-        // A follower would forward the proposal under its original sender's id. Treat it as lost; the sender retries.
+        // A follower would forward the proposal under its original sender's id. Treat it as lost;
+        // the sender retries.
         let for_leader = message.get_msg_type() == MessageType::MsgPropose;
         // As in `tick`, no campaign may start now. The leader's transfer times out.
         let too_early = (self.installing.is_some() || self.must_not_campaign())
@@ -425,9 +438,9 @@ impl RaftCore {
         })
     }
 
-    /// Filters messages for a voter that has lost acknowledged entries. It answers its leader, which resends them.
-    /// Until they arrive, it confirms no leadership and votes for no candidate that may lack them, including itself.
-    /// The entries could otherwise be lost on all voters.
+    /// Filters messages for a voter that has lost acknowledged entries. It answers its leader,
+    /// which resends them. Until they arrive, it confirms no leadership and votes for no candidate
+    /// that may lack them, including itself. The entries could otherwise be lost on all voters.
     fn may_answer(&mut self, m: &mut Message) -> bool {
         use MessageType::*;
         let last = self.node.raft.raft_log.last_index();
@@ -508,7 +521,8 @@ impl RaftCore {
                 }
                 let mut before = (m.index, m.log_term);
                 for entry in m.entries.iter() {
-                    // No entry has term 0, and raft-rs would treat such an entry beyond the log's end as known.
+                    // No entry has term 0, and raft-rs would treat such an entry beyond the log's
+                    // end as known.
                     let in_order = entry.term >= before.1.max(1) && entry.term <= m.term;
                     if entry.index != before.0 + 1 || !in_order {
                         return refuse(format!(
@@ -532,7 +546,8 @@ impl RaftCore {
                 if index == 0 || index > u64::MAX / 2 || term == 0 || term > m.term {
                     return refuse(format!("snapshot of {index} in term {term}"));
                 }
-                // raft-rs panics on an inconsistent configuration. It ignores a snapshot that is out of date.
+                // raft-rs panics on an inconsistent configuration. It ignores a snapshot that is
+                // out of date.
                 let fits = match roster {
                     Some(roster) => roster.matches(members),
                     None if self.is_dynamic => index < self.node.raft.raft_log.committed,
@@ -704,7 +719,8 @@ impl RaftCore {
         metadata.index = index;
         metadata.term = term;
         metadata.set_conf_state(self.roster.conf_state());
-        // Without entry 1, an empty log can start only from a snapshot. Its member then never acts on early voters.
+        // Without entry 1, an empty log can start only from a snapshot. Its member then never acts
+        // on early voters.
         let at_least = self.log().before().0.max(self.is_dynamic.into());
         let compact_to = index.saturating_sub(self.config.tail_entries).max(at_least);
         self.node.mut_store().compact(snapshot.clone(), compact_to);
@@ -722,7 +738,8 @@ impl RaftCore {
         out.push(Output::Persist(Box::new(persist)));
     }
 
-    /// Returns a write of the commit index for a clean shutdown, which saves the next start a round trip.
+    /// Returns a write of the commit index for a clean shutdown, which saves the next start a round
+    /// trip.
     pub fn last_words(&mut self) -> Option<Persist> {
         std::mem::take(&mut self.unwritten_commit).then(|| Persist {
             hard_state: Some(self.log().hard_state().clone()),

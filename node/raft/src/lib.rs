@@ -1,6 +1,8 @@
-//! Raft among the members. It knows neither the metadata nor the network: `node_daemon` has the driver and the transport.
+//! Raft among the members. It knows neither the metadata nor the network: `node_daemon` has the
+//! driver and the transport.
 //!
-//! - [`core`]: the state machine. raft-rs panics on impossible input, so it validates every message first;
+//! - [`core`]: the state machine. raft-rs panics on impossible input, so it validates every message
+//!   first;
 //! - [`roster`]: the members and their votes;
 //! - [`log_store`]: keeps the log in redb; [`memory_log`] is the copy that raft-rs reads;
 //! - [`logger`]: forwards the slog output of raft-rs to tracing.

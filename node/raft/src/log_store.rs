@@ -7,8 +7,8 @@
 //!               "before"           -> index, term of the entry before the first (two u64, little endian)
 //!               "owner"            -> cluster id (16 bytes), member id (u64, little endian)
 //! ```
-//! A batch of [`Persist`]s is one transaction, so a crash leaves all of it or none. redb verifies its page checksums
-//! when it opens a file that was not closed.
+//! A batch of [`Persist`]s is one transaction, so a crash leaves all of it or none. redb verifies
+//! its page checksums when it opens a file that was not closed.
 
 use std::fs::File;
 use std::io;
@@ -29,7 +29,8 @@ const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 /// Bytes that redb may cache; the log is read once, at start.
 const CACHE: usize = 1 << 20;
 
-/// Disk space reserved for the log, so that replicas which fill the file system cannot stop the voter.
+/// Disk space reserved for the log, so that replicas which fill the file system cannot stop the
+/// voter.
 const ROOM: u64 = 16 << 20;
 /// `statfs` types of file systems that write every change to newly allocated blocks.
 const COPY_ON_WRITE: [(u32, &str); 2] = [(0x9123_683e, "btrfs"), (0x2fc1_2fc1, "ZFS")];
@@ -91,8 +92,9 @@ impl Loaded {
     /// # Errors
     /// The stored data is inconsistent.
     pub fn into_log(mut self, voters: &[u64]) -> Result<MemoryLog, String> {
-        // raft-rs 0.7 panics when a voter in term 0 refuses a vote, as a witness does because of its priority. All
-        // voters therefore start in term 1. That term has no leader, so this promises nothing.
+        // raft-rs 0.7 panics when a voter in term 0 refuses a vote, as a witness does because of
+        // its priority. All voters therefore start in term 1. That term has no leader, so this
+        // promises nothing.
         self.hard_state.term = self.hard_state.term.max(1);
         let conf_state = ConfState {
             voters: voters.to_vec(),
@@ -182,7 +184,8 @@ fn open_file(path: &Path) -> io::Result<File> {
 struct Room(File);
 
 impl Room {
-    /// Reserves the space. It must be repeated, because truncating a file frees the space beyond its end.
+    /// Reserves the space. It must be repeated, because truncating a file frees the space beyond
+    /// its end.
     fn keep(&self) -> io::Result<()> {
         if self.0.metadata()?.blocks() * 512 < ROOM {
             rustix::fs::fallocate(&self.0, FallocateFlags::KEEP_SIZE, 0, ROOM)?;
@@ -408,8 +411,8 @@ impl LogStore for RedbStore {
             path: self.path.clone(),
             source: Box::new(source),
         })?;
-        // The reservation fails on some file systems and on full ones. The log works without it, and `open` logged
-        // that.
+        // The reservation fails on some file systems and on full ones. The log works without it,
+        // and `open` logged that.
         let _ = self.room.keep();
         Ok(())
     }

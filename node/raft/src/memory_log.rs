@@ -1,7 +1,8 @@
-//! The in-memory log that raft-rs reads, from the last snapshot's tail on. It is loaded from disk at start, and the
-//! disk follows it in the order of [`Persist`](super::core::Persist).
+//! The in-memory log that raft-rs reads, from the last snapshot's tail on. It is loaded from disk
+//! at start, and the disk follows it in the order of [`Persist`](super::core::Persist).
 //!
-//! It fits in memory because [`super::core`] takes a snapshot after a bounded number of entries or bytes.
+//! It fits in memory because [`super::core`] takes a snapshot after a bounded number of entries or
+//! bytes.
 
 use raft::prelude::*;
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};

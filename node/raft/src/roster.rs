@@ -37,7 +37,8 @@ impl Roster {
         self.voters.contains(&id) || self.outgoing.contains(&id)
     }
 
-    /// Whether the members that satisfy `counts` are a majority of the voters, and also of the outgoing voters.
+    /// Whether the members that satisfy `counts` are a majority of the voters, and also of the
+    /// outgoing voters.
     pub fn is_quorum(&self, counts: impl Fn(u64) -> bool) -> bool {
         let majority =
             |voters: &[u64]| voters.iter().filter(|id| counts(**id)).count() > voters.len() / 2;

@@ -1,15 +1,21 @@
-//! The data path of an md99 storage node: replicas, their storage and their server. It knows nothing of raft or gRPC.
+//! The data path of an md99 storage node: replicas, their storage and their server. It knows
+//! nothing of raft or gRPC.
 //!
-//! - [`replica`]: one replica as a state machine without I/O. It decides every disk operation, and their order.
-//! - [`store`]: the files and devices that hold replicas, and the engines that execute those operations.
-//! - [`data`]: the server. Its threads connect the replicas with their disks, their gateways and their peers.
+//! - [`replica`]: one replica as a state machine without I/O. It decides every disk operation, and
+//!   their order.
+//! - [`store`]: the files and devices that hold replicas, and the engines that execute those
+//!   operations.
+//! - [`data`]: the server. Its threads connect the replicas with their disks, their gateways and
+//!   their peers.
 //! - [`lvm`]: logical volumes as storage for replicas.
 //! - [`pool`]: the names and sizes that the metadata and the storage must agree on.
 //! - [`sandbox`]: recognises the temporary directories that systemd deletes when the node stops.
 //!
-//! To follow a write, read `data::channel`, `replica::coordinator::dispatch`, `replica::ops::write` and `replica::flush`.
+//! To follow a write, read `data::channel`, `replica::coordinator::dispatch`, `replica::ops::write`
+//! and `replica::flush`.
 //!
-//! Programs use this crate through `node`. Hidden items, and modules that `node` leaves out, are for `node_daemon`.
+//! Programs use this crate through `node`. Hidden items, and modules that `node` leaves out, are
+//! for `node_daemon`.
 
 pub mod data;
 pub mod lvm;

@@ -1,4 +1,5 @@
-//! Recognises the temporary directories of a systemd unit with `PrivateTmp`, which systemd deletes when the unit stops.
+//! Recognises the temporary directories of a systemd unit with `PrivateTmp`, which systemd deletes
+//! when the unit stops.
 
 use std::path::Path;
 use std::sync::LazyLock;
@@ -29,8 +30,9 @@ pub fn private_tmp_of(path: &Path) -> Option<&'static str> {
         .find(|private| real.starts_with(private))
 }
 
-/// Reads `mountinfo`, in which the fourth field is a mount's source directory and the fifth its mount point. A development
-/// cluster that runs inside another program's unit, such as a CI agent's, may use that unit's directories.
+/// Reads `mountinfo`, in which the fourth field is a mount's source directory and the fifth its
+/// mount point. A development cluster that runs inside another program's unit, such as a CI
+/// agent's, may use that unit's directories.
 fn private_directories(table: &str, is_main_process: bool) -> Vec<&'static str> {
     let is_private = |dir: &&str| {
         let topmost = table

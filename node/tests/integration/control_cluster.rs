@@ -1,4 +1,5 @@
-//! Real members in one process, over gRPC on loopback: forming a cluster, elections, volumes, failures and restarts.
+//! Real members in one process, over gRPC on loopback: forming a cluster, elections, volumes,
+//! failures and restarts.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -596,7 +597,8 @@ async fn a_daemon_that_cannot_start_says_why() {
     running.await.unwrap().unwrap();
 }
 
-/// This measures the whole process, so run it alone: `cargo test -p node --test integration -- --ignored`.
+/// This measures the whole process, so run it alone:
+/// `cargo test -p node --test integration -- --ignored`.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "measures the process: run it alone"]
 async fn five_idle_members_use_little_cpu() {
@@ -737,7 +739,8 @@ impl ServerStreamingService<pb::WatchRequest> for Lagging {
     }
 }
 
-/// Starts a fake member that always serves `view`. Returns its address and a count of the watches started on it.
+/// Starts a fake member that always serves `view`. Returns its address and a count of the watches
+/// started on it.
 fn show(view: ClusterView) -> (String, Arc<AtomicU32>) {
     let asked = Arc::new(AtomicU32::new(0));
     let incoming = TcpIncoming::bind("127.0.0.1:0".parse().unwrap()).unwrap();

@@ -1,9 +1,10 @@
-//! A seeded simulation of voters in memory. Messages are lost, late and reordered. Members crash, freeze and are cut
-//! off, and their clocks drift. The test checks that:
+//! A seeded simulation of voters in memory. Messages are lost, late and reordered. Members crash,
+//! freeze and are cut off, and their clocks drift. The test checks that:
 //!
 //! - no two epochs of a volume hold a valid lease at once (R3);
 //! - a request is applied once, however often it is retried (R2);
-//! - all voters have the same state at the same log index, including those restored from a snapshot.
+//! - all voters have the same state at the same log index, including those restored from a
+//!   snapshot.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};

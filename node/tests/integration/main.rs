@@ -1,4 +1,5 @@
-//! Tests of the node through its public interface: the control plane on loopback and in a simulation, and the data plane.
+//! Tests of the node through its public interface: the control plane on loopback and in a
+//! simulation, and the data plane.
 
 mod control_cluster;
 mod control_sim;

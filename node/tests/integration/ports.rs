@@ -4,8 +4,9 @@ use std::net::{SocketAddr, TcpListener};
 
 use tokio::net::TcpSocket;
 
-/// A port that is bound but does not listen. It refuses connections, and the kernel gives it to no other socket. A
-/// listener that names the port can still bind it, so a server can stop and start there.
+/// A port that is bound but does not listen. It refuses connections, and the kernel gives it to no
+/// other socket. A listener that names the port can still bind it, so a server can stop and start
+/// there.
 pub struct ReservedPort(TcpSocket);
 
 impl ReservedPort {

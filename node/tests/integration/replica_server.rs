@@ -328,8 +328,9 @@ async fn pipelined_requests_are_all_answered() {
     }
 }
 
-/// A replica in memory with every other block of its first region written. Each read blocks the thread: for `region`
-/// within that region, and for `behind` beyond it. Also returns the request that hashes the region, in 128 pieces.
+/// A replica in memory with every other block of its first region written. Each read blocks the
+/// thread: for `region` within that region, and for `behind` beyond it. Also returns the request
+/// that hashes the region, in 128 pieces.
 async fn scattered(region: Duration, behind: Duration) -> (DataPlane, Client, Request) {
     let pool = MemPool::default();
     let plane = start_in(PoolPlace::Memory(pool.clone()), EngineKind::Blocking, 1).await;
@@ -613,7 +614,8 @@ async fn more_requests_than_allowed_close_the_connection() {
     let plane = start_in(PoolPlace::Memory(place.clone()), EngineKind::Blocking, 1).await;
     plane.create_replica(spec(10)).await.unwrap();
     let (mut client, _) = Client::attached(&plane, 10, attach_id(1, 1));
-    // The page cache would answer as fast as requests arrive, so send them all at once without reading.
+    // The page cache would answer as fast as requests arrive, so send them all at once without
+    // reading.
     let mut bytes = Vec::new();
     for tag in 0..=proto::limits::MAX_ATTACH_IN_FLIGHT as u64 {
         let copy = Request::CopyTo {
@@ -1097,7 +1099,8 @@ async fn the_cache_is_not_intact_after_a_failed_sync() {
         code(client.ask(Request::Flush { flush: FlushNo(1) }).unwrap()),
         Code::FlushFailed
     );
-    // Clear the fault before the reopen, which would also fail and end the page-cache generation by itself.
+    // Clear the fault before the reopen, which would also fail and end the page-cache generation by
+    // itself.
     pool.set_fault(None);
     plane.open_replica(spec(11), || false).await.unwrap();
     let until = Instant::now() + Duration::from_secs(10);

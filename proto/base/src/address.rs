@@ -9,7 +9,8 @@ pub use crate::released::beside;
 /// Debian's `/etc/hosts` gives the host's own name this loopback address.
 pub const DEBIAN_HOST_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1));
 
-/// Splits `HOST:PORT`, and removes the brackets from an IPv6 address. Returns `None` if the text has another form.
+/// Splits `HOST:PORT`, and removes the brackets from an IPv6 address. Returns `None` if the text
+/// has another form.
 pub fn split(text: &str) -> Option<(&str, u16)> {
     let (host, port) = text.rsplit_once(':')?;
     let is_name = !host.is_empty()
@@ -39,8 +40,8 @@ pub fn is_local(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_ok()
 }
 
-/// Resolves an address to listen on. Among a name's addresses it prefers this host's own, then any that other hosts can
-/// reach, then IPv4. It blocks while DNS answers.
+/// Resolves an address to listen on. Among a name's addresses it prefers this host's own, then any
+/// that other hosts can reach, then IPv4. It blocks while DNS answers.
 ///
 /// # Errors
 /// A message that quotes the text.

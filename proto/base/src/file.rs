@@ -35,8 +35,8 @@ pub fn read_at_most(path: impl AsRef<Path>, limit_bytes: u64) -> io::Result<Vec<
 
 /// Replaces a file atomically and durably. The file gets exactly `mode`, whatever the umask is.
 ///
-/// Root does not take a file from a daemon: the file keeps its owner, and in a private directory it belongs to the
-/// directory's owner.
+/// Root does not take a file from a daemon: the file keeps its owner, and in a private directory it
+/// belongs to the directory's owner.
 pub fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     replace_via(&path.with_extension("new"), path, bytes, mode)
 }

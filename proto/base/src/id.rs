@@ -1,4 +1,5 @@
-//! Identifiers and quantities. Each has its own type, so that an epoch cannot be passed as a version.
+//! Identifiers and quantities. Each has its own type, so that an epoch cannot be passed as a
+//! version.
 
 use std::fmt;
 use std::str::FromStr;
@@ -94,7 +95,8 @@ uuid_id!(
     ReplicaId
 );
 number_id!(
-    /// The number that a write carries, which decides the snapshots that contain it. A layer is named by its highest one.
+    /// The number that a write carries, which decides the snapshots that contain it. A layer is
+    /// named by its highest one.
     Generation,
     u32
 );
@@ -123,7 +125,8 @@ number_id!(
     CleanNo, u64
 );
 number_id!(
-    /// A random number drawn when a node's process starts. It distinguishes a restart from a reconnect (R1).
+    /// A random number drawn when a node's process starts. It distinguishes a restart from a
+    /// reconnect (R1).
     Incarnation, u64
 );
 number_id!(
@@ -135,8 +138,8 @@ number_id!(
     RegionIndex, u32
 );
 
-/// The fencing token. A newer attach ends and drains every older one, and no pair is reused (R1). Ordered by epoch
-/// first.
+/// The fencing token. A newer attach ends and drains every older one, and no pair is reused (R1).
+/// Ordered by epoch first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct AttachId {
     /// The session's epoch.

@@ -3,7 +3,8 @@
 //! - [`id`], [`limits`]: typed identifiers, and the limits that both ends of a connection share;
 //! - [`catalogue`]: a volume's layers, snapshots and origin;
 //! - [`pool`]: the kinds of pools, the names of LVM pools, and the space that a replica takes;
-//! - [`address`], [`size`], [`text`]: host names, sizes as people write them, and text that cannot control a terminal;
+//! - [`address`], [`size`], [`text`]: host names, sizes as people write them, and text that cannot
+//!   control a terminal;
 //! - [`host`]: recognises this host, and derives the addresses of a host's other ports;
 //! - [`mod@file`]: atomic replacement and limited reads of files;
 //! - [`stats`]: counters and histograms;
@@ -25,7 +26,8 @@ pub mod text;
 /// Values by key.
 pub type Labels = std::collections::BTreeMap<String, String>;
 
-/// For `skip_serializing_if`: a field of a later feature level is left out while unused, so older levels keep their bytes.
+/// For `skip_serializing_if`: a field of a later feature level is left out while unused, so older
+/// levels keep their bytes.
 pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }

@@ -12,12 +12,13 @@ pub const MAX_REQUEST_BLOCKS: u32 = 256;
 pub const MAX_DISCARD_BLOCKS: u32 = 1 << 20;
 /// Maximum blocks per allocation query.
 pub const MAX_QUERY_BLOCKS: u32 = 1 << 20;
-/// Maximum runs in the reply to an allocation query. The reply then covers only the start of the range.
+/// Maximum runs in the reply to an allocation query. The reply then covers only the start of the
+/// range.
 pub const MAX_ALLOCATION_RUNS: usize = 64;
 /// Maximum size of a frame's body in bytes, excluding block data.
 pub const MAX_BODY: u32 = 1 << 20;
-/// Maximum requests in flight per attach. The sender waits at this limit, and a replica closes a connection that
-/// exceeds it.
+/// Maximum requests in flight per attach. The sender waits at this limit, and a replica closes a
+/// connection that exceeds it.
 pub const MAX_ATTACH_IN_FLIGHT: usize = 256;
 /// Maximum connections from an open volume to one node.
 pub const MAX_LANES: usize = 4;
@@ -25,9 +26,11 @@ pub const MAX_LANES: usize = 4;
 pub const MAX_REPLICAS: usize = 5;
 /// Maximum mirrors per volume.
 pub const MAX_MIRRORS: usize = 32;
-/// Maximum size of a mirror in bytes. It keeps region indices well within 32 bits, and a region bitmap at 2 MiB.
+/// Maximum size of a mirror in bytes. It keeps region indices well within 32 bits, and a region
+/// bitmap at 2 MiB.
 pub const MAX_MIRROR_SIZE: u64 = 16 << 40;
-/// How long a session's lease lasts, in milliseconds, from the moment the gateway *sent* its request (R3).
+/// How long a session's lease lasts, in milliseconds, from the moment the gateway *sent* its
+/// request (R3).
 pub const LEASE_MS: u64 = 6_000;
 /// How often a gateway renews its lease.
 pub const LEASE_RENEW_MS: u64 = 1_000;

@@ -1,8 +1,9 @@
 //! Faults planted in the shipping code, to check that the simulator detects them.
 //!
-//! A planted fault is one term in a condition, such as `if drained || mutant::is(Mutant::AttachWithoutDrain)`. Only the
-//! `sim` crate enables the feature `mutants`, and only on request. Without it, [`is`] is the constant `false` and the
-//! compiler removes the fault. With it, each thread can enable one fault at a time.
+//! A planted fault is one term in a condition, such as
+//! `if drained || mutant::is(Mutant::AttachWithoutDrain)`. Only the `sim` crate enables the feature
+//! `mutants`, and only on request. Without it, [`is`] is the constant `false` and the compiler
+//! removes the fault. With it, each thread can enable one fault at a time.
 
 macro_rules! mutants {
     ($($name:ident: $rule:literal, $at:literal, $about:literal;)*) => {
@@ -10,7 +11,8 @@ macro_rules! mutants {
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Mutant {
             $(#[doc = concat!($rule, ", in `", $at, "`: ", $about, ".")] $name,)*
-            /// No longer planted, and not in [`Mutant::ALL`]. It remains because it is a released name.
+            /// No longer planted, and not in [`Mutant::ALL`]. It remains because it is a released
+            /// name.
             MadeUpRead,
         }
 

@@ -1,7 +1,7 @@
 //! Sizes as people write them, in options and in configuration files.
 //!
-//! `K`, `Ki` and `KiB` are binary, as in LVM and qemu, and so on up to `P`. `KB` is decimal, as on a disk's label. A
-//! number without a unit counts bytes. Case does not matter.
+//! `K`, `Ki` and `KiB` are binary, as in LVM and qemu, and so on up to `P`. `KB` is decimal, as on
+//! a disk's label. A number without a unit counts bytes. Case does not matter.
 
 use std::fmt;
 
@@ -77,7 +77,8 @@ fn scale(unit: &str) -> Option<(u128, u128)> {
     }
 }
 
-/// Parses a size such as `75G` or `1.5TiB` into bytes. A decimal size such as `10GB` is rounded up to a block.
+/// Parses a size such as `75G` or `1.5TiB` into bytes. A decimal size such as `10GB` is rounded up
+/// to a block.
 ///
 /// # Errors
 /// [`BadSize`].

@@ -1,13 +1,15 @@
 //! Makes text from users and initiators safe to display.
 //!
-//! An invisible character makes two names look alike, and a direction-changing one reorders the rest of its line. Names
-//! are stored and compared as they were given, so that every stored name keeps working. Output escapes them instead.
+//! An invisible character makes two names look alike, and a direction-changing one reorders the
+//! rest of its line. Names are stored and compared as they were given, so that every stored name
+//! keeps working. Output escapes them instead.
 
 use std::borrow::Cow;
 use std::fmt::Write;
 
-/// Whether a character has no glyph, or changes how its neighbours are displayed. These are Unicode's default-ignorable
-/// code points, the C1 controls, the line and paragraph separators, and the annotation marks.
+/// Whether a character has no glyph, or changes how its neighbours are displayed. These are
+/// Unicode's default-ignorable code points, the C1 controls, the line and paragraph separators, and
+/// the annotation marks.
 fn is_invisible(c: char) -> bool {
     matches!(
         c,
@@ -32,12 +34,14 @@ fn is_invisible(c: char) -> bool {
     )
 }
 
-/// Replaces every control or invisible character of a name or a message with `?`. The result is one line.
+/// Replaces every control or invisible character of a name or a message with `?`. The result is one
+/// line.
 pub fn printable(text: &str) -> String {
     text.replace(|c: char| c.is_control() || is_invisible(c), "?")
 }
 
-/// Writes every invisible character of finished output as `\uXXXX`. Line breaks and terminal sequences stay.
+/// Writes every invisible character of finished output as `\uXXXX`. Line breaks and terminal
+/// sequences stay.
 ///
 /// The escapes are JSON's, so a JSON document keeps its meaning.
 pub fn escape_invisible(output: &str) -> Cow<'_, str> {

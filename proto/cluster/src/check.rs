@@ -1,4 +1,5 @@
-//! The checks of values from the network that need no generated type. `proto_grpc::convert` has the others.
+//! The checks of values from the network that need no generated type. `proto_grpc::convert` has the
+//! others.
 
 use proto_base::id::{ClusterId, MirrorId, ReplicaId, VolumeId};
 use uuid::Uuid;
@@ -40,8 +41,8 @@ pub const MAX_NAME: usize = 64;
 /// Maximum length of an address, path or reason in bytes.
 pub const MAX_TEXT: usize = 1024;
 
-/// Checks a user-chosen name: 1 to [`MAX_NAME`] of a-z, A-Z, 0-9, `.`, `_` and `-`, starting with a letter or digit.
-/// Such a name is safe in a path and in a shell command.
+/// Checks a user-chosen name: 1 to [`MAX_NAME`] of a-z, A-Z, 0-9, `.`, `_` and `-`, starting with a
+/// letter or digit. Such a name is safe in a path and in a shell command.
 ///
 /// # Errors
 /// What is wrong with it.

@@ -1,5 +1,5 @@
-//! Validated types for the cluster's metadata, refusals and status reports. `proto::convert` converts them to and
-//! from gRPC messages.
+//! Validated types for the cluster's metadata, refusals and status reports. `proto::convert`
+//! converts them to and from gRPC messages.
 
 mod access;
 mod api_tokens;
@@ -162,12 +162,13 @@ pub struct PoolDetail {
     /// The size of the medium, or 0 if the capacity stands for it. Reported from the same level.
     #[serde(default, skip_serializing_if = "is_default")]
     pub physical_bytes: u64,
-    /// The kind of disk that the node has detected. Reported only from [`FeatureLevel::POOL_CLASSES`].
+    /// The kind of disk that the node has detected. Reported only from
+    /// [`FeatureLevel::POOL_CLASSES`].
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "is_default")]
     pub class: PoolClass,
-    /// The replicas whose snapshot areas have room of their own. Reported only while a thick pool is nearly full, and only
-    /// from [`FeatureLevel::SNAPSHOTS`].
+    /// The replicas whose snapshot areas have room of their own. Reported only while a thick pool
+    /// is nearly full, and only from [`FeatureLevel::SNAPSHOTS`].
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "is_default")]
     pub spare_areas: Vec<ReplicaId>,
@@ -228,7 +229,8 @@ pub struct ClusterView {
 impl ClusterView {
     /// The volume of this id.
     pub fn volume(&self, id: VolumeId) -> Option<&VolumeInfo> {
-        // Members list volumes by id, and a gateway looks up each of its volumes in every view. Any order still works.
+        // Members list volumes by id, and a gateway looks up each of its volumes in every view. Any
+        // order still works.
         let sorted = self
             .volumes
             .binary_search_by_key(&id, |volume| volume.id)
@@ -295,8 +297,8 @@ impl fmt::Display for ObjectKind {
     }
 }
 
-/// Why a request was refused. Except for [`Self::NotLeader`], [`Self::Unavailable`] and [`Self::Rejudge`], a refusal is
-/// final: the request has not been applied and never will be.
+/// Why a request was refused. Except for [`Self::NotLeader`], [`Self::Unavailable`] and
+/// [`Self::Rejudge`], a refusal is final: the request has not been applied and never will be.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     /// Ask the leader instead.
@@ -391,14 +393,15 @@ pub enum Refusal {
         /// The state that it is in.
         state: String,
     },
-    /// The request is older than the oldest remembered reply. It may have been applied long ago, so it is not applied
-    /// now.
+    /// The request is older than the oldest remembered reply. It may have been applied long ago, so
+    /// it is not applied now.
     #[error("the request is older than the oldest remembered reply (revision {revision})")]
     Forgotten {
         /// The oldest revision from which answers are remembered.
         revision: u64,
     },
-    /// The session changed between the leader's lease check and the commit, so the leader must check again.
+    /// The session changed between the leader's lease check and the commit, so the leader must
+    /// check again.
     #[error("the session changed to epoch {epoch} while the request was being checked")]
     Rejudge {
         /// The epoch found.
@@ -509,7 +512,8 @@ pub enum RenewalOutcome {
         /// Milliseconds, before the gateway's own margin for drift.
         lease_ms: u64,
     },
-    /// The session is not current, or is being taken over. Without a current session the volume is gone.
+    /// The session is not current, or is being taken over. Without a current session the volume is
+    /// gone.
     Refused {
         /// The session that is current.
         current: Option<VolumeSession>,
@@ -521,7 +525,8 @@ pub enum RenewalOutcome {
 pub struct Renewals {
     /// One per session asked for, in the same order.
     pub results: Vec<RenewalResult>,
-    /// The leader has a report on every session that it renewed, so the next renewal may omit unchanged reports.
+    /// The leader has a report on every session that it renewed, so the next renewal may omit
+    /// unchanged reports.
     pub has_reports: bool,
     /// The metadata's revision.
     pub revision: u64,

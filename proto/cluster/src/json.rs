@@ -1,6 +1,7 @@
 //! The JSON decoder of the metadata, both as raft stores it and as gRPC messages carry it.
 //!
-//! serde compiles a type's decoder once for each deserializer type. Strict and lenient decoding therefore share one.
+//! serde compiles a type's decoder once for each deserializer type. Strict and lenient decoding
+//! therefore share one.
 
 use serde::Serialize;
 use serde::de::{DeserializeOwned, Error};
@@ -18,7 +19,8 @@ fn decode<T: DeserializeOwned>(
     Ok(value)
 }
 
-/// Decodes a raft entry or snapshot. A member that dropped a field would diverge from the members that understand it.
+/// Decodes a raft entry or snapshot. A member that dropped a field would diverge from the members
+/// that understand it.
 ///
 /// # Errors
 /// The JSON is invalid, or has a field that `T` does not know, at any depth.
@@ -38,7 +40,8 @@ pub fn to_document(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).expect("plain values always serialise")
 }
 
-/// Decodes a message's field that holds a JSON document. It ignores unknown fields, which a later release may send.
+/// Decodes a message's field that holds a JSON document. It ignores unknown fields, which a later
+/// release may send.
 ///
 /// # Errors
 /// The bytes are no such document.
@@ -47,7 +50,8 @@ pub fn from_document<T: DeserializeOwned>(field: &'static str, bytes: &[u8]) -> 
         .map_err(|error| BadMessage::new(field, format!("{:.200}", error.to_string())))
 }
 
-/// A large part of a view. Its decoder is compiled in this crate, so `proto_grpc` and `node_metadata` share the code.
+/// A large part of a view. Its decoder is compiled in this crate, so `proto_grpc` and
+/// `node_metadata` share the code.
 pub trait Document: Sized {
     /// See [`from_document`].
     fn from_document(field: &'static str, bytes: &[u8]) -> Checked<Self>;

@@ -1,7 +1,8 @@
 //! Feature levels, which make rolling upgrades and rollbacks safe.
 //!
-//! Raft stores one level for the cluster. A raft command, a field or a disk format is used only from the level that
-//! introduces it. `docs/design/wire-protocol.md` lists the steps for adding a level.
+//! Raft stores one level for the cluster. A raft command, a field or a disk format is used only
+//! from the level that introduces it. `docs/design/wire-protocol.md` lists the steps for adding a
+//! level.
 
 use std::fmt;
 
@@ -82,13 +83,15 @@ impl FeatureLevel {
     pub const CA_ROTATION: Self = Self(4);
     /// Volumes that are exported over NVMe/TCP, their portals, and host NQNs in access lists.
     pub const NVME: Self = Self(4);
-    /// Grants to a single initiator, and volumes that start with an empty access list on any cluster.
+    /// Grants to a single initiator, and volumes that start with an empty access list on any
+    /// cluster.
     pub const EXCLUSIVE_ACCESS: Self = Self(4);
     /// More than 1,024 volumes and 4,096 access entries.
     pub const MANY_VOLUMES: Self = Self(4);
     /// A volume's choice of replicas for reads, and its node timeout.
     pub const LINK_OPTIONS: Self = Self(4);
-    /// Scheduled verification of backups, lasting marks of damage, locked backups, and a standby's own lag threshold.
+    /// Scheduled verification of backups, lasting marks of damage, locked backups, and a standby's
+    /// own lag threshold.
     pub const BACKUP_VERIFICATION: Self = Self(5);
     /// A new volume starts without the replicas of nodes that are down.
     pub const DEGRADED_CREATION: Self = Self(5);
@@ -176,7 +179,8 @@ impl fmt::Display for Software {
 impl Pool {
     /// The lowest cluster level at which a node may report this pool.
     ///
-    /// A field from a later level raises the result whenever it is set, and is left out of the JSON otherwise.
+    /// A field from a later level raises the result whenever it is set, and is left out of the JSON
+    /// otherwise.
     pub fn needed_level(&self) -> FeatureLevel {
         if self.detected_class().name().is_some() {
             return FeatureLevel::POOL_CLASSES;
@@ -195,7 +199,8 @@ impl Pool {
         {
             return FeatureLevel::REASON_CODES;
         }
-        // Below its level, an LVM pool is reported without capacity, so that `status` can say why it is unused.
+        // Below its level, an LVM pool is reported without capacity, so that `status` can say why
+        // it is unused.
         let is_base = self.detail.is_none() && (self.kind == FILE_KIND || self.capacity == 0);
         if is_base {
             FeatureLevel::BASE
@@ -208,7 +213,8 @@ impl Pool {
 impl VolumeInfo {
     /// The lowest level that a gateway must support to serve this volume.
     ///
-    /// Replica layouts and pool kinds are private to the nodes, so level 2 asks nothing new of a gateway.
+    /// Replica layouts and pool kinds are private to the nodes, so level 2 asks nothing new of a
+    /// gateway.
     pub fn gateway_level(&self) -> FeatureLevel {
         self.options
             .gateway_level()
@@ -220,7 +226,8 @@ impl VolumeInfo {
         if self.snapshots.catalogue > 0 {
             return FeatureLevel::SNAPSHOTS;
         }
-        // An older gateway would neither close a borrowed volume nor keep an incomplete one from its hosts.
+        // An older gateway would neither close a borrowed volume nor keep an incomplete one from
+        // its hosts.
         if self.is_withheld() {
             return FeatureLevel::LIBRARY_SESSIONS;
         }
@@ -260,8 +267,9 @@ impl VolumeInfo {
 }
 
 impl OpenedSession {
-    /// Whether a cluster at level `cluster` withholds this answer for now from a gateway that supports level `gateway`.
-    /// Such a gateway would cache writes while the previous owner can still complete a flush without a replica (R9).
+    /// Whether a cluster at level `cluster` withholds this answer for now from a gateway that
+    /// supports level `gateway`. Such a gateway would cache writes while the previous owner can
+    /// still complete a flush without a replica (R9).
     #[doc(hidden)]
     pub fn is_too_early(&self, cluster: FeatureLevel, gateway: FeatureLevel) -> bool {
         let must_wait =
@@ -271,8 +279,8 @@ impl OpenedSession {
 }
 
 impl ClusterStatus {
-    /// Each member's name and, if the member is up and has reported it, its software. A member that is down may have
-    /// been rolled back since its last report.
+    /// Each member's name and, if the member is up and has reported it, its software. A member that
+    /// is down may have been rolled back since its last report.
     pub fn confirmed_software(&self) -> impl Iterator<Item = (&str, Option<&Software>)> {
         self.view.members.iter().map(|member| {
             let up = self

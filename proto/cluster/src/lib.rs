@@ -1,6 +1,8 @@
-//! The validated types of the cluster's metadata, refusals and reports. Programs use them through `proto`.
+//! The validated types of the cluster's metadata, refusals and reports. Programs use them through
+//! `proto`.
 //!
-//! - [`cluster`]: the types, the rules about a volume's settings, and the codes of causes, refusals and next steps;
+//! - [`cluster`]: the types, the rules about a volume's settings, and the codes of causes, refusals
+//!   and next steps;
 //! - [`level`]: feature levels;
 //! - [`check`], [`json`]: validate names and identifiers, and decode JSON;
 //! - [`stats`], [`disk_health`]: the daemons' samples;

@@ -1,4 +1,5 @@
-//! Released functions that the product no longer calls. Each drops the code and the next step of a refusal.
+//! Released functions that the product no longer calls. Each drops the code and the next step of a
+//! refusal.
 
 use crate::cluster::{Refusal, VolumeInfo};
 use crate::level::{FeatureLevel, Software, check_raise};

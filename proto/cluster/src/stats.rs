@@ -1,7 +1,8 @@
 //! Live statistics. Each daemon answers for itself, so sampling needs no quorum.
 //!
-//! Counters are cumulative. A rate is the difference between two samples, divided by the difference of their
-//! `uptime_us`. A volume's counters restart with each session, and a node's counters restart with its process.
+//! Counters are cumulative. A rate is the difference between two samples, divided by the difference
+//! of their `uptime_us`. A volume's counters restart with each session, and a node's counters
+//! restart with its process.
 
 use proto_base::id::{Epoch, NodeId, ReplicaId, VolumeId};
 pub use proto_base::stats::{Buckets, Histogram, OpCounters, OpStats};
@@ -46,7 +47,8 @@ pub struct VolumeSample {
     pub discard: OpStats,
     /// Open requests, including throttled ones.
     pub queue_depth: u64,
-    /// Periods of at least [`STALL_US`] in which requests were open and none completed. One in progress is included.
+    /// Periods of at least [`STALL_US`] in which requests were open and none completed. One in
+    /// progress is included.
     pub stalls: u64,
     /// The total length of those periods.
     pub stalled_us: u64,
@@ -113,7 +115,8 @@ pub struct LimitSample {
     pub limit: u64,
     /// The rate per second that is allowed now. It exceeds `limit` while there is burst credit.
     pub permitted: u64,
-    /// The total charged to this bucket. Its rate divided by `limit` is the share of the limit in use.
+    /// The total charged to this bucket. Its rate divided by `limit` is the share of the limit in
+    /// use.
     pub charged: u64,
     /// The burst credit that is left.
     pub burst_balance: u64,
@@ -163,8 +166,8 @@ pub struct DiskStats {
     pub checksum_errors: u64,
 }
 
-/// The disk operations of one kind. All are counted, but only a sample is timed, so the count of `latency_us` may be
-/// below `ops`.
+/// The disk operations of one kind. All are counted, but only a sample is timed, so the count of
+/// `latency_us` may be below `ops`.
 pub type DiskOpStats = OpStats;
 
 impl DiskStats {
@@ -199,9 +202,11 @@ pub struct ReplicaSample {
     pub problem: String,
     pub dirty_regions: u64,
     pub disk: DiskStats,
-    /// The version of its on-disk layout; 0 if the node is too old to report it, or cannot open the replica.
+    /// The version of its on-disk layout; 0 if the node is too old to report it, or cannot open the
+    /// replica.
     pub layout: u64,
-    /// Bytes of the pool that it occupies, without its snapshot area; 0 if unknown. The node measures it every few seconds.
+    /// Bytes of the pool that it occupies, without its snapshot area; 0 if unknown. The node
+    /// measures it every few seconds.
     pub data_bytes: u64,
     /// Bytes of its snapshot area that are in use.
     pub snapshot_bytes: u64,

@@ -1,7 +1,9 @@
-//! The rule for stored wall-clock times. Timeouts and leases use monotonic clocks, and need no rule.
+//! The rule for stored wall-clock times. Timeouts and leases use monotonic clocks, and need no
+//! rule.
 //!
-//! A clock that was ahead leaves times in the future, and they stay there after the clock is corrected. **A time that is
-//! over [`MAX_CLOCK_SKEW_MS`] in the future has an unknown age, and its user takes the safe side:**
+//! A clock that was ahead leaves times in the future, and they stay there after the clock is
+//! corrected. **A time that is over [`MAX_CLOCK_SKEW_MS`] in the future has an unknown age, and its
+//! user takes the safe side:**
 //!
 //! | Use | With an unknown age |
 //! |---|---|
@@ -15,14 +17,15 @@
 /// Certificates are issued only between hosts whose clocks differ by at most this much.
 pub const MAX_CLOCK_SKEW_MS: u64 = 5 * 60 * 1000;
 
-/// The time since `then_unix_ms`, or `None` if that is further in the future than two correct clocks can differ.
+/// The time since `then_unix_ms`, or `None` if that is further in the future than two correct
+/// clocks can differ.
 pub fn age_ms(now_unix_ms: u64, then_unix_ms: u64) -> Option<u64> {
     let ahead_ms = then_unix_ms.saturating_sub(now_unix_ms);
     (ahead_ms <= MAX_CLOCK_SKEW_MS).then(|| now_unix_ms.saturating_sub(then_unix_ms))
 }
 
-/// How long periodic work that last ran at `last_unix_ms` has been due, or `None` if it is not due. Work with an unknown
-/// age is the most overdue.
+/// How long periodic work that last ran at `last_unix_ms` has been due, or `None` if it is not due.
+/// Work with an unknown age is the most overdue.
 pub fn overdue_ms(now_unix_ms: u64, last_unix_ms: u64, interval_ms: u64) -> Option<u64> {
     age_ms(now_unix_ms, last_unix_ms)
         .map_or(Some(u64::MAX), |age_ms| age_ms.checked_sub(interval_ms))

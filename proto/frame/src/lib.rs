@@ -2,7 +2,8 @@
 //!
 //! - [`frame`]: the requests and replies, their encoding, and the checksums of blocks (R10).
 //! - [`flow`]: pacing and heartbeats, which keep a connection alive on a slow network.
-//! - [`runtime`]: sockets, buffers and worker threads, and the sender and receiver of a data connection.
+//! - [`runtime`]: sockets, buffers and worker threads, and the sender and receiver of a data
+//!   connection.
 //! - [`tls`]: the part of TLS that handles every byte of a data connection.
 
 pub mod flow;

@@ -6,7 +6,8 @@ use proto_cluster::cluster::{ClusterView, VolumeInfo};
 
 use crate::pb;
 
-/// Asks a watch to send only the id of each volume that is the same as in its previous view. Older members ignore it.
+/// Asks a watch to send only the id of each volume that is the same as in its previous view. Older
+/// members ignore it.
 pub const ABRIDGE_HEADER: &str = "md99-abridge";
 
 fn find(view: &ClusterView, id: VolumeId) -> Option<&VolumeInfo> {

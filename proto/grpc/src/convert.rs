@@ -1,5 +1,5 @@
-//! Conversion between gRPC messages and the validated types of [`proto_cluster::cluster`]. Every value from the network is
-//! checked here before it is used.
+//! Conversion between gRPC messages and the validated types of [`proto_cluster::cluster`]. Every
+//! value from the network is checked here before it is used.
 
 mod access;
 mod backups;
@@ -392,7 +392,8 @@ impl TryFrom<pb::SessionRenewal> for SessionRenewal {
         Ok(Self {
             volume: volume_id("volume", &pb.volume)?,
             epoch: Epoch(pb.epoch),
-            // The report is only displayed, so an unknown value from a newer gateway must not end its lease.
+            // The report is only displayed, so an unknown value from a newer gateway must not end
+            // its lease.
             report: pb.report.and_then(|report| report.try_into().ok()),
         })
     }

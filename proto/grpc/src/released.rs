@@ -5,7 +5,8 @@ use proto_tls::status::grpc_code;
 
 use crate::pb;
 
-/// Converts a refusal to a gRPC status, with the structured refusal in the details and its text as the message.
+/// Converts a refusal to a gRPC status, with the structured refusal in the details and its text as
+/// the message.
 pub fn refusal_to_status(refusal: Refusal) -> tonic::Status {
     let code = grpc_code(&refusal);
     let message = refusal.to_string();

@@ -1,5 +1,5 @@
-//! The `Support` service, which members and gateways share. A report describes the process and its log, so the program
-//! supplies its source once per process.
+//! The `Support` service, which members and gateways share. A report describes the process and its
+//! log, so the program supplies its source once per process.
 
 use std::sync::OnceLock;
 

@@ -1,4 +1,5 @@
-//! Checks that an operator's request can be met, so that an impossible one is refused instead of waiting for ever.
+//! Checks that an operator's request can be met, so that an impossible one is refused instead of
+//! waiting for ever.
 
 use proto_base::id::{NodeId, VolumeId};
 use proto_base::limits::MAX_REPLICAS;
@@ -36,7 +37,8 @@ pub fn is_subject(goal: &Goal, replica: &ReplicaInfo) -> bool {
     }
 }
 
-/// Runs a check for room as if the trash were empty. The scheduler purges entries when a new replica needs their room.
+/// Runs a check for room as if the trash were empty. The scheduler purges entries when a new
+/// replica needs their room.
 pub fn despite_trash<T>(
     cluster: &ObservedCluster,
     check: impl Fn(&ObservedCluster) -> Result<T, Refused>,
@@ -235,7 +237,8 @@ fn check_places(cluster: &ObservedCluster, goal: &Goal) -> Result<(), Refused> {
     }
 }
 
-/// Checks that the volume's gateway can follow new redundancy settings, and that `replicas` per mirror have room.
+/// Checks that the volume's gateway can follow new redundancy settings, and that `replicas` per
+/// mirror have room.
 ///
 /// # Errors
 /// A refusal that names the gateway or the first mirror without room.

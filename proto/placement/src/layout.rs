@@ -1,4 +1,5 @@
-//! How full each pool will be once the changes in progress have finished, and where a further replica fits best.
+//! How full each pool will be once the changes in progress have finished, and where a further
+//! replica fits best.
 
 use std::collections::BTreeMap;
 
@@ -245,9 +246,9 @@ impl<'a> Layout<'a> {
 
     /// The best `allowed` pool for a new replica of the mirror, which may replace `leaving`.
     ///
-    /// It is in the volume's class, is in the zone with the fewest of the mirror's replicas, has no problems, and is on the
-    /// emptiest node. The node of the replica that leaves comes last. Redundancy matters more than speed, so a pool of
-    /// another class is better than none.
+    /// It is in the volume's class, is in the zone with the fewest of the mirror's replicas, has no
+    /// problems, and is on the emptiest node. The node of the replica that leaves comes last.
+    /// Redundancy matters more than speed, so a pool of another class is better than none.
     pub fn target(
         &self,
         mirror: &MirrorInfo,
@@ -334,8 +335,8 @@ impl<'a> Layout<'a> {
         own.or_else(|| self.target(mirror, Some(leaving), |_, _| true))
     }
 
-    /// Where a replica goes that is outside the class that its volume asks for. It stays on its node if it can, and never
-    /// joins more of the mirror's replicas in one zone.
+    /// Where a replica goes that is outside the class that its volume asks for. It stays on its
+    /// node if it can, and never joins more of the mirror's replicas in one zone.
     pub fn target_in_class(&self, mirror: &MirrorInfo, leaving: &ReplicaInfo) -> Option<Spot> {
         let neighbours = |node| self.neighbours(mirror, Some(leaving), node);
         let suits = |node: NodeId, pool: &str| {
@@ -347,8 +348,8 @@ impl<'a> Layout<'a> {
         near.or_else(|| self.target(mirror, Some(leaving), suits))
     }
 
-    /// Where a job puts the replacement of `leaving`. It takes an in-sync replica no further from the class that its volume
-    /// asks for.
+    /// Where a job puts the replacement of `leaving`. It takes an in-sync replica no further from
+    /// the class that its volume asks for.
     pub fn target_for(
         &self,
         goal: &Goal,
@@ -380,7 +381,8 @@ impl<'a> Layout<'a> {
             Goal::Drain { to: Some(to), .. } if mirror.replicas.iter().all(|r| r.node != *to) => {
                 on(*to)
             }
-            // A drained pool's replicas stay on their node if they can, which keeps the nodes in balance.
+            // A drained pool's replicas stay on their node if they can, which keeps the nodes in
+            // balance.
             Goal::Drain { .. } | Goal::Rebalance => {
                 let choices = on(leaving.node).into_iter().chain(self.target(
                     mirror,

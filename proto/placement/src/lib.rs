@@ -1,5 +1,5 @@
-//! Where replicas fit, and how far their moves have come, as pure functions of a view. The leader decides by these rules,
-//! and the commands use the same rules to explain its decisions.
+//! Where replicas fit, and how far their moves have come, as pure functions of a view. The leader
+//! decides by these rules, and the commands use the same rules to explain its decisions.
 //!
 //! - [`rooms`]: the space that the pools have left;
 //! - [`shortage`]: which pools lack room, and which entries of the trash would free it;

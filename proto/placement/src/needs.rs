@@ -32,7 +32,8 @@ pub enum Addition<'a> {
     InClass,
 }
 
-/// The needs of a mirror without a change, most urgent first. The scheduler plans the first one that has room.
+/// The needs of a mirror without a change, most urgent first. The scheduler plans the first one
+/// that has room.
 pub fn of_mirror<'a>(
     cluster: &ObservedCluster<'a>,
     layout: &Layout,
@@ -81,7 +82,8 @@ pub fn of_mirror<'a>(
     if mirror.replicas.len() < wanted {
         needs.push(need(Cause::Count, None, Addition::Anywhere));
     }
-    // A replica of a removed node never returns. Even without a replacement it must go, or no dirty bit is cleared (R6).
+    // A replica of a removed node never returns. Even without a replacement it must go, or no dirty
+    // bit is cleared (R6).
     let gone = mirror
         .replicas
         .iter()
@@ -130,7 +132,8 @@ pub fn class_move_obstacle(
     }
 }
 
-/// Whether replacing `leaving` with `added` brings a replica into the class that its volume asks for.
+/// Whether replacing `leaving` with `added` brings a replica into the class that its volume asks
+/// for.
 fn enters_class(
     view: &ClusterView,
     volume: &VolumeInfo,
@@ -176,8 +179,8 @@ fn dispensability(
     )
 }
 
-/// Whether the owner would let the replica go, once any replacement is in sync. It applies the same rule to its own
-/// state (`client::mirror::redefine`).
+/// Whether the owner would let the replica go, once any replacement is in sync. It applies the same
+/// rule to its own state (`client::mirror::redefine`).
 pub fn is_spare(volume: &VolumeInfo, mirror: &MirrorInfo, replica: &ReplicaInfo) -> bool {
     let members = mirror.in_sync.members.len();
     let is_exchanged = mirror.added().is_some() && members == mirror.replicas.len();
@@ -190,7 +193,8 @@ pub fn is_spare(volume: &VolumeInfo, mirror: &MirrorInfo, replica: &ReplicaInfo)
     !mirror.is_in_sync(replica.id) || members > needed as usize
 }
 
-/// Whether the mirror's change is complete or no longer wanted. The owner ends a change that removes a replica.
+/// Whether the mirror's change is complete or no longer wanted. The owner ends a change that
+/// removes a replica.
 pub fn should_end(
     cluster: &ObservedCluster,
     volume: &VolumeInfo,
@@ -209,7 +213,8 @@ pub fn should_end(
                 && !mirror.shares_a_node();
     };
     if mirror.is_in_sync(added.id) {
-        // The old replica stays while others are absent. If they will not return, the new one replaces one of them.
+        // The old replica stays while others are absent. If they will not return, the new one
+        // replaces one of them.
         let mut absent = mirror
             .replicas
             .iter()

@@ -15,12 +15,14 @@ pub struct ObservedCluster<'a> {
     pub unix_ms: u64,
     /// The members that the leader hears.
     pub up: BTreeSet<NodeId>,
-    /// The gateways that the leader hears, and whether each supports changes of a mirror's definition.
+    /// The gateways that the leader hears, and whether each supports changes of a mirror's
+    /// definition.
     pub gateways: BTreeMap<String, bool>,
     /// The gateways that cannot open a volume that has a catalogue.
     #[doc(hidden)]
     pub below_snapshots: BTreeSet<String>,
-    /// The open sessions that renew their lease, with the replicas' conditions as they last reported them.
+    /// The open sessions that renew their lease, with the replicas' conditions as they last
+    /// reported them.
     pub sessions: BTreeMap<VolumeId, BTreeMap<ReplicaId, ReplicaCondition>>,
 }
 
@@ -117,7 +119,8 @@ impl<'a> ObservedCluster<'a> {
         }
     }
 
-    /// Whether the replica can never rejoin, because its layout cannot hold the volume's snapshots (S7).
+    /// Whether the replica can never rejoin, because its layout cannot hold the volume's snapshots
+    /// (S7).
     pub(crate) fn has_old_layout(&self, volume: &VolumeInfo, replica: &ReplicaInfo) -> bool {
         let reported = self
             .sessions
@@ -146,9 +149,11 @@ impl<'a> ObservedCluster<'a> {
         self.up.contains(&node) && !self.view.healing.maintenance.contains(&node)
     }
 
-    /// The nodes whose absence holds all automatic rebuilds: at least two, and over a third of the storage nodes.
+    /// The nodes whose absence holds all automatic rebuilds: at least two, and over a third of the
+    /// storage nodes.
     ///
-    /// So many failures at once are more likely a network or power fault, and rebuilding would fill the other nodes.
+    /// So many failures at once are more likely a network or power fault, and rebuilding would fill
+    /// the other nodes.
     pub fn outage(&self) -> Vec<NodeId> {
         let healing = &self.view.healing;
         let needed = mirrors(self.view).filter(|(volume, _)| !volume.lifecycle.reclaimable);
@@ -179,8 +184,8 @@ impl<'a> ObservedCluster<'a> {
         }
     }
 
-    /// The gateways that may open the volume for maintenance. A remote gateway is the last resort, and only for a volume
-    /// that it was the last to open.
+    /// The gateways that may open the volume for maintenance. A remote gateway is the last resort,
+    /// and only for a volume that it was the last to open.
     pub fn caretakers(&self, volume: &VolumeInfo) -> Vec<&String> {
         let able = self
             .gateways

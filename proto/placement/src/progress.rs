@@ -214,8 +214,8 @@ pub fn of_class(
     }
 }
 
-/// Why a mirror without a change will not regain its redundancy by itself, if something is in the way. `None` also if
-/// it has all its replicas.
+/// Why a mirror without a change will not regain its redundancy by itself, if something is in the
+/// way. `None` also if it has all its replicas.
 pub fn rebuild_obstacle(
     cluster: &ObservedCluster,
     volume: &VolumeInfo,

@@ -1,7 +1,9 @@
-//! Plans the moves of `cluster rebalance`: first over zones, then between nodes, then between the pools of a node.
+//! Plans the moves of `cluster rebalance`: first over zones, then between nodes, then between the
+//! pools of a node.
 //!
-//! A move must leave its target clearly emptier than its source was. Each move therefore lowers the higher of the two
-//! fills, so the plan ends and no replica moves back. A replica stays in its class, and each class is balanced by itself.
+//! A move must leave its target clearly emptier than its source was. Each move therefore lowers the
+//! higher of the two fills, so the plan ends and no replica moves back. A replica stays in its
+//! class, and each class is balanced by itself.
 
 use std::cmp::Reverse;
 
@@ -12,7 +14,8 @@ use proto_cluster::cluster::*;
 use super::layout::{Fill, Layout, Spot, projected};
 use super::observed::mirrors;
 
-/// Fills within this many percent of each other count as equal. The reported capacities vary a little.
+/// Fills within this many percent of each other count as equal. The reported capacities vary a
+/// little.
 const TOLERANCE_PERCENT: u128 = 5;
 
 /// One replica to move.
@@ -34,8 +37,8 @@ enum Scope {
     Pools,
 }
 
-/// The first `most` moves that balance the cluster, once the changes in progress have finished. Nodes in maintenance
-/// neither give nor take replicas.
+/// The first `most` moves that balance the cluster, once the changes in progress have finished.
+/// Nodes in maintenance neither give nor take replicas.
 pub fn plan(view: &ClusterView, most: usize) -> Vec<PlannedMove> {
     let mut layout = Layout::new(view, |node, _| !view.healing.maintenance.contains(&node));
     let movable = mirrors(view).map(|(volume, mirror)| {
@@ -74,8 +77,8 @@ pub fn plan(view: &ClusterView, most: usize) -> Vec<PlannedMove> {
     moves
 }
 
-/// The mirror, slot and target of the best move. It takes the largest replica from the fullest place, and prefers a
-/// mirror that is not busy with another move.
+/// The mirror, slot and target of the best move. It takes the largest replica from the fullest
+/// place, and prefers a mirror that is not busy with another move.
 fn next_move(
     layout: &Layout,
     movable: &[(VolumeId, MirrorInfo, bool)],

@@ -26,7 +26,8 @@ pub struct Room {
 pub type Rooms = BTreeMap<NodeId, BTreeMap<String, Room>>;
 
 impl Room {
-    /// Bytes that a replica of `size` bytes takes. A logical volume also holds the replica's metadata, in whole extents.
+    /// Bytes that a replica of `size` bytes takes. A logical volume also holds the replica's
+    /// metadata, in whole extents.
     #[doc(hidden)]
     pub fn cost(self, size: u64) -> u64 {
         match self.extent_bytes {
@@ -38,7 +39,8 @@ impl Room {
     }
 }
 
-/// The pools' capacities less the cost of the replicas placed there. A closed or drained pool has no room.
+/// The pools' capacities less the cost of the replicas placed there. A closed or drained pool has
+/// no room.
 pub fn rooms(view: &ClusterView) -> Rooms {
     rooms_beside(view, view.volumes.iter())
 }
@@ -89,14 +91,16 @@ pub fn rooms_beside<'a>(
     rooms
 }
 
-/// Whether the pool's replicas take all of their space when they are created. A thin pool reports its physical size.
+/// Whether the pool's replicas take all of their space when they are created. A thin pool reports
+/// its physical size.
 pub fn is_thick(pool: &Pool) -> bool {
     pool.detail
         .as_ref()
         .is_some_and(|detail| detail.extent_bytes > 0 && detail.physical_bytes == 0)
 }
 
-/// Whether a replica of the volume counts against the pool's capacity. An unflattened clone does so only in a thick pool.
+/// Whether a replica of the volume counts against the pool's capacity. An unflattened clone does so
+/// only in a thick pool.
 pub fn is_charged(volume: &VolumeInfo, pool: &Pool) -> bool {
     !volume.snapshots.is_sparse() || is_thick(pool)
 }

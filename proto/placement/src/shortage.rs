@@ -1,7 +1,8 @@
 //! Which pools lack room, and by how much. The trash gives up its oldest entries there.
 //!
-//! Placement does not count what only the trash holds, so the trash never changes its result. A pool is then
-//! *overcommitted* until the purged replicas are gone, and its node creates and extends nothing in it meanwhile.
+//! Placement does not count what only the trash holds, so the trash never changes its result. A
+//! pool is then *overcommitted* until the purged replicas are gone, and its node creates and
+//! extends nothing in it meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +14,8 @@ use proto_cluster::cluster::{ClusterView, Pool, ReasonCode, VolumeInfo, VolumeSt
 
 use super::rooms::{area_bytes, is_charged, is_thick, new_area_bytes};
 
-/// The share of a pool that the trash leaves free for volumes that can grow into it. `status` asks for the same reserve.
+/// The share of a pool that the trash leaves free for volumes that can grow into it. `status` asks
+/// for the same reserve.
 const RESERVE_PERCENT: u64 = 15;
 
 /// The bytes that a replica of `size` bytes needs in a pool.
@@ -161,12 +163,14 @@ fn charge(volume: &VolumeInfo, size: u64, pool: &Pool) -> u64 {
     }
 }
 
-/// The most free space that writes can take: for the replica unless it is allocated already, and for its snapshot area.
+/// The most free space that writes can take: for the replica unless it is allocated already, and
+/// for its snapshot area.
 fn growth(volume: &VolumeInfo, size: u64, pool: &Pool) -> u64 {
     size * (u64::from(!is_thick(pool)) + u64::from(volume.snapshots.layers > 0))
 }
 
-/// The node's pools in which purged replicas still occupy space that placement has given to other replicas.
+/// The node's pools in which purged replicas still occupy space that placement has given to other
+/// replicas.
 pub fn awaiting_room(view: &ClusterView, node: NodeId) -> BTreeSet<&str> {
     let purged = view
         .volumes
@@ -191,7 +195,8 @@ struct Holding {
     area_bytes: u64,
 }
 
-/// The origin of a live clone loses only its snapshots. An origin that only the trash needs goes with its clone.
+/// The origin of a live clone loses only its snapshots. An origin that only the trash needs goes
+/// with its clone.
 fn holding(view: &ClusterView, entry: &VolumeInfo, pool: &Pool) -> Holding {
     let chain = std::iter::successors(Some(entry), |volume| {
         view.volume(volume.snapshots.origin?.volume)
@@ -215,8 +220,8 @@ fn holding(view: &ClusterView, entry: &VolumeInfo, pool: &Pool) -> Holding {
 
 /// The view with the most room that an empty trash could give.
 ///
-/// Placement already ignores the trash's replicas. It cannot ignore their use of free space, or their snapshot areas, which
-/// reduce the capacity that a thick pool reports.
+/// Placement already ignores the trash's replicas. It cannot ignore their use of free space, or
+/// their snapshot areas, which reduce the capacity that a thick pool reports.
 pub fn with_empty_trash(view: &ClusterView) -> ClusterView {
     let entries = trash_among(&view.volumes);
     let mut emptied = view.clone();
@@ -235,7 +240,8 @@ pub fn with_empty_trash(view: &ClusterView) -> ClusterView {
     emptied
 }
 
-/// The entries that hold snapshot areas in a pool, oldest first. Their replicas count too if the pool lacks `free_bytes`.
+/// The entries that hold snapshot areas in a pool, oldest first. Their replicas count too if the
+/// pool lacks `free_bytes`.
 pub fn trash_in_pool(
     view: &ClusterView,
     node: NodeId,

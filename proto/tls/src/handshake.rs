@@ -9,7 +9,8 @@ use tokio::net::TcpStream;
 
 use crate::tls::{Denied, Expect, Peer, Tls, TlsError};
 
-/// Why a node refuses a peer's identity. The reply has a code that every release knows, and this number in `block`.
+/// Why a node refuses a peer's identity. The reply has a code that every release knows, and this
+/// number in `block`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
     #[error(

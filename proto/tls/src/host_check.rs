@@ -1,4 +1,5 @@
-//! A daemon's check of its own host, for faults that will stop it later. The leader collects the results for `status`.
+//! A daemon's check of its own host, for faults that will stop it later. The leader collects the
+//! results for `status`.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,7 +14,8 @@ use crate::tls::{LIFETIME_MS, RENEW_AFTER_MS, Tls, unix_ms};
 pub const INTERVAL: Duration = Duration::from_secs(5);
 /// A file system with less free space is full.
 const FULL_BYTES: u64 = 1 << 20;
-/// A file system is nearly full with less than this free, if that is also under 1/`NEARLY_FULL_SHARE` of its size.
+/// A file system is nearly full with less than this free, if that is also under
+/// 1/`NEARLY_FULL_SHARE` of its size.
 const NEARLY_FULL_BYTES: u64 = 256 << 20;
 const NEARLY_FULL_SHARE: u64 = 10;
 const DAY_MS: u64 = 86_400_000;
@@ -28,7 +30,8 @@ struct Space {
     has_inodes: bool,
 }
 
-/// Checks the daemon's state directory, if it has one, and its credentials. It waits for as long as a disk hangs.
+/// Checks the daemon's state directory, if it has one, and its credentials. It waits for as long as
+/// a disk hangs.
 pub async fn report(daemon: Principal, state_dir: Option<PathBuf>, tls: &Tls) -> HostReport {
     let identity = tls.identity();
     let credential_dir = if identity.is_some() {

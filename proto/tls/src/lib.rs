@@ -5,7 +5,8 @@
 //! - [`status`]: a refusal as a gRPC status;
 //! - [`host_check`]: a host's faults that will stop its daemon later.
 //!
-//! Everything that names tonic needs the feature `grpc`. The crates of the data path do not enable it.
+//! Everything that names tonic needs the feature `grpc`. The crates of the data path do not enable
+//! it.
 
 // Only the gRPC modules renew certificates and follow a rotation.
 #![cfg_attr(not(feature = "grpc"), allow(dead_code))]

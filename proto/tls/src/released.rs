@@ -1,4 +1,5 @@
-//! A released function that the product no longer calls. It drops the code and the next step of a refusal.
+//! A released function that the product no longer calls. It drops the code and the next step of a
+//! refusal.
 
 use proto_cluster::cluster::Refusal;
 

@@ -23,7 +23,8 @@ pub fn grpc_code(refusal: &Refusal) -> tonic::Code {
     }
 }
 
-/// A status with the refusal's sentence as the message, and its fields, code and next step in the details.
+/// A status with the refusal's sentence as the message, and its fields, code and next step in the
+/// details.
 pub fn to_status(refused: impl Into<Refused>) -> tonic::Status {
     let Explanation {
         refusal,

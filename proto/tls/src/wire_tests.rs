@@ -72,7 +72,8 @@ fn queue(requests: &[Request]) -> Outgoing {
     frames
 }
 
-/// Sends all `frames`, and receives `expected` requests or an error. Also returns whether a worker was seen reading.
+/// Sends all `frames`, and receives `expected` requests or an error. Also returns whether a worker
+/// was seen reading.
 async fn exchange(
     end: &mut End,
     mut frames: Outgoing,

@@ -1,5 +1,6 @@
-//! The CPU cost of a request in the cores: a mirror and three real replicas on files in memory, in one thread without
-//! sockets. Run it with `cargo bench -p microbench --bench cores`. Each benchmark times the steps of only one kind of core.
+//! The CPU cost of a request in the cores: a mirror and three real replicas on files in memory, in
+//! one thread without sockets. Run it with `cargo bench -p microbench --bench cores`. Each
+//! benchmark times the steps of only one kind of core.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,4 +1,5 @@
-//! The cost of a frame: checksums, encoding and decoding. Run with `cargo bench -p microbench --bench frames`.
+//! The cost of a frame: checksums, encoding and decoding. Run with
+//! `cargo bench -p microbench --bench frames`.
 
 use std::hint::black_box;
 use std::time::Duration;

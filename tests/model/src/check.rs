@@ -313,8 +313,9 @@ impl State {
             .any(|m| (m.slot as usize, m.attach, m.what) == (slot, id, What::Attach))
     }
 
-    /// Whether the replica has ended this attach on its own, so that the owner must notice. If a newer session ended it,
-    /// the owner is fenced instead, and losing the connection would count as a partition.
+    /// Whether the replica has ended this attach on its own, so that the owner must notice. If a
+    /// newer session ended it, the owner is fenced instead, and losing the connection would count
+    /// as a partition.
     fn has_ended(&self, slot: usize, id: AttachId) -> bool {
         let r = &self.r[slot];
         let coming = self.is_asked(slot, id) && r.newest <= id;
@@ -518,7 +519,8 @@ impl Config {
         let gw = &s.g[g];
         match gw.phase {
             Phase::Off | Phase::Closed | Phase::Stopped => {
-                // In configurations where sessions die, the next one starts only after the previous one has ended.
+                // In configurations where sessions die, the next one starts only after the previous
+                // one has ended.
                 let alone =
                     s.g.iter()
                         .all(|g| matches!(g.phase, Phase::Off | Phase::Closed | Phase::Stopped));
@@ -597,7 +599,8 @@ impl Config {
                 continue;
             }
             let id = AttachId(known.attach);
-            // The gateway eventually notices an attach that the replica ended. Any other loss is a partition.
+            // The gateway eventually notices an attach that the replica ended. Any other loss is a
+            // partition.
             if s.has_ended(slot, id) || s.left.losses > 0 {
                 out.push(Action::GiveUp { g, slot });
             }

@@ -55,7 +55,8 @@ pub struct Config {
     pub store_at_once: bool,
     /// A flush takes no time, so no write lands during it.
     pub flush_at_once: bool,
-    /// Minimum number of clears that a rolled-back disk has missed, including clears that only announce the next one.
+    /// Minimum number of clears that a rolled-back disk has missed, including clears that only
+    /// announce the next one.
     pub image_cleans: u8,
     /// Sometimes-properties that this configuration must reach.
     pub reaches: &'static [&'static str],
@@ -97,7 +98,8 @@ mutants! {
     NoAttachCheck,
     /// R1: an attach is answered while the disk still has writes of an older one.
     AttachWithoutDrain,
-    /// R2: a write that missed an in-sync replica is acknowledged before raft has evicted that replica.
+    /// R2: a write that missed an in-sync replica is acknowledged before raft has evicted that
+    /// replica.
     AckBeforeCommit,
     /// R2: a session keeps using its old set although raft reports a newer one.
     StaleSet,
@@ -109,13 +111,15 @@ mutants! {
     IgnoreDoubt,
     /// R2, R9: a replica that left and returned counts before its eviction is committed.
     ReturnedMemberCounts,
-    /// R2, R9: a replica that was lost after being proposed counts again before it is flushed again.
+    /// R2, R9: a replica that was lost after being proposed counts again before it is flushed
+    /// again.
     ReturnedCountsUnflushed,
     /// R3: a read is answered after the lease has ended.
     ReplyAfterLease,
     /// R3: a new owner that did not reach every in-sync replica does not wait for the old lease.
     TakeOverUnderOldLease,
-    /// R3: a session that opened without an in-sync replica reads before the smaller set is committed.
+    /// R3: a session that opened without an in-sync replica reads before the smaller set is
+    /// committed.
     ReadBeforeRemoval,
     /// R3: reads are served by joining replicas.
     ReadJoining,
@@ -133,7 +137,8 @@ mutants! {
     ClearUnannounced,
     /// R6: a stale replica is treated as in sync.
     KeepOldImage,
-    /// R7: regions are listed for a join while a write that the joining replica did not receive is in flight.
+    /// R7: regions are listed for a join while a write that the joining replica did not receive is
+    /// in flight.
     NoBarrier,
     /// R7: a joining replica is proposed before it counts and is flushed.
     JoinWithoutCounting,
@@ -141,7 +146,8 @@ mutants! {
     JoinWithoutFlush,
     /// R7: the target of a copy stays attached when the copy's source is lost.
     KeepTargetOfLostCopy,
-    /// R7: while a change is in doubt, a replica joins although no in-sync replica can say what it missed.
+    /// R7: while a change is in doubt, a replica joins although no in-sync replica can say what it
+    /// missed.
     JoinToNobody,
     /// R8: restarted replicas are retained although an intact one is reachable.
     KeepRestarted,
@@ -151,27 +157,33 @@ mutants! {
     LastMemberWithoutFua,
     /// R8: a killed replica with an intact cache counts as having lost it.
     KilledIsLost,
-    /// R8: a replica that lost power may be the repair source although a merely killed one is available.
+    /// R8: a replica that lost power may be the repair source although a merely killed one is
+    /// available.
     KilledRanksAsCut,
     /// R8: a replica reports an intact cache after a power cut.
     KeptAfterCut,
-    /// R8: a replica that lost its cache, and was killed before the repair, reports an intact cache.
+    /// R8: a replica that lost its cache, and was killed before the repair, reports an intact
+    /// cache.
     WholeAfterCut,
     /// R8: a replica reports an intact cache after a failed sync.
     KeptAfterFault,
     /// R9: a flush from before a total cache loss succeeds although its writes cannot be replayed.
     FlushOutlivesLoss,
-    /// R9: a new owner considers its replay buffer complete before the inherited dirty regions are reconciled.
+    /// R9: a new owner considers its replay buffer complete before the inherited dirty regions are
+    /// reconciled.
     CompleteTooEarly,
     /// R9: a write leaves the replay buffer after a flush that started before it.
     LetGoEarly,
-    /// R9: a write leaves the replay buffer although a lost in-sync replica has not answered the flush.
+    /// R9: a write leaves the replay buffer although a lost in-sync replica has not answered the
+    /// flush.
     LetGoWithoutAll,
-    /// R9: a write leaves the replay buffer although a replica being added has not answered the flush.
+    /// R9: a write leaves the replay buffer although a replica being added has not answered the
+    /// flush.
     LetGoWithoutAdded,
     /// R9: durable writes are not buffered, so older writes are replayed over them.
     DurableNotKept,
-    /// R9: every buffered write is replayed in order, so older writes briefly overwrite durable ones.
+    /// R9: every buffered write is replayed in order, so older writes briefly overwrite durable
+    /// ones.
     ReplayInOrder,
     /// R9: replayed writes leave the buffer before they are flushed.
     ReplayedIsDurable,

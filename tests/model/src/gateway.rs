@@ -557,8 +557,8 @@ impl Cx<'_> {
             }
         }
         if cache_intact == 0 && !complete {
-            // A replica judged stale is not trusted (R6). That includes one that was killed before it could store that this
-            // session retained it, if another replica did store that.
+            // A replica judged stale is not trusted (R6). That includes one that was killed before
+            // it could store that this session retained it, if another replica did store that.
             let held = self.untouched & self.g.members & !self.slots_where(|s| s.as_new);
             if !blocked && held != 0 && self.promise.acked > self.promise.flushed {
                 *self.breach = Some(Breach::GivenUpThoughHeld);
@@ -937,7 +937,8 @@ impl Cx<'_> {
 
     /// `Resync::finish_listing`
     fn join_listed(&mut self, slot: usize) {
-        // While a change is in doubt there may be no live in-sync replica, and the joiner's own list is not enough.
+        // While a change is in doubt there may be no live in-sync replica, and the joiner's own
+        // list is not enough.
         if self.live_members() == 0 && !self.is(Mutant::JoinToNobody) {
             return;
         }
@@ -1087,7 +1088,8 @@ impl Cx<'_> {
                 let rank = match (slot.suspect, slot.restarted) {
                     _ if self.is(Mutant::KeepRestarted) => 0,
                     (false, false) => 0,
-                    // A killed replica is intact, whereas one that lost power may lack acknowledged writes.
+                    // A killed replica is intact, whereas one that lost power may lack acknowledged
+                    // writes.
                     _ if slot.reported_intact && !self.is(Mutant::KilledRanksAsCut) => 1,
                     _ if dirty => 2,
                     _ => 3,
@@ -1244,8 +1246,9 @@ impl Cx<'_> {
             || !self.everyone_counts()
     }
 
-    /// A replica that left and returned counts only once a newer set adds it. A replica that was lost after being
-    /// proposed counts only after another flush, because its earlier flushes predate the data copied to it.
+    /// A replica that left and returned counts only once a newer set adds it. A replica that was
+    /// lost after being proposed counts only after another flush, because its earlier flushes
+    /// predate the data copied to it.
     fn everyone_counts(&self) -> bool {
         let back =
             self.g.members & !self.live_members() != 0 && !self.is(Mutant::ReturnedMemberCounts);
@@ -1290,7 +1293,8 @@ impl Cx<'_> {
     }
 
     fn acknowledged(&mut self, value: u8, durable: bool) {
-        // No acknowledgement without a lease. After a reported cache loss, initiators expect nothing from older sessions.
+        // No acknowledgement without a lease. After a reported cache loss, initiators expect
+        // nothing from older sessions.
         if !self.g.lease || self.g.epoch < self.promise.power_on_epoch {
             return;
         }

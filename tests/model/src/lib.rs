@@ -1,6 +1,6 @@
-//! An exhaustively checked model of the replication protocol for one mirror. The simulator runs the real code over
-//! random orders of events; the model runs a description of that code over every order within its bounds. If the two
-//! disagree, one of them is wrong.
+//! An exhaustively checked model of the replication protocol for one mirror. The simulator runs the
+//! real code over random orders of events; the model runs a description of that code over every
+//! order within its bounds. If the two disagree, one of them is wrong.
 //!
 //! ```sh
 //! cargo run --release -p model                                  # every configuration: states seen, depth, time
@@ -11,14 +11,16 @@
 //!
 //! # What is modelled
 //!
-//! Two or three replicas hold one block in one region. There are two gateways, and raft is a single register. Writes are
-//! numbered, and each writes its own number. A replica's disk holds the block, the set of values that a power cut could
-//! leave there, the region's dirty bit, the epochs, the set version and the number of the last dirty-bitmap clear.
+//! Two or three replicas hold one block in one region. There are two gateways, and raft is a single
+//! register. Writes are numbered, and each writes its own number. A replica's disk holds the block,
+//! the set of values that a power cut could leave there, the region's dirty bit, the epochs, the
+//! set version and the number of the last dirty-bitmap clear.
 //!
-//! A request passes five steps, and anything else may happen between them: it is sent, taken by the replica (the dirty
-//! bit is durable and the data is submitted), finished by the disk, answered, and received. Requests and replies may be
-//! reordered, even on one connection. A request from an abandoned attach may still arrive until the replica's process has
-//! seen a newer attach. A reply to an abandoned attach is never received.
+//! A request passes five steps, and anything else may happen between them: it is sent, taken by the
+//! replica (the dirty bit is durable and the data is submitted), finished by the disk, answered,
+//! and received. Requests and replies may be reordered, even on one connection. A request from an
+//! abandoned attach may still arrive until the replica's process has seen a newer attach. A reply
+//! to an abandoned attach is never received.
 //!
 //! | Model action | Code that it represents |
 //! |---|---|
@@ -39,44 +41,50 @@
 //! | `Fault` | `ReplicaCore::fault`, `void_journal`, and the opening after it |
 //! | `Open`, `Die`, `LeaseOver` | `Command::OpenSession`; the leader's lease table; a gateway's process |
 //!
-//! Everything that a gateway does without waiting (`Mirror::advance`) is one step. Timeouts and idle periods are
-//! nondeterministic choices, so they may expire at any moment.
+//! Everything that a gateway does without waiting (`Mirror::advance`) is one step. Timeouts and
+//! idle periods are nondeterministic choices, so they may expire at any moment.
 //!
 //! # Bounds and omissions
 //!
-//! Each configuration in `CONFIGS` limits how often each event may happen. All its states are explored, with no limit on
-//! time or depth. States count once if they differ only in the numbering of replicas, or in the numbers of flushes that
-//! nothing waits for.
+//! Each configuration in `CONFIGS` limits how often each event may happen. All its states are
+//! explored, with no limit on time or depth. States count once if they differ only in the numbering
+//! of replicas, or in the numbers of flushes that nothing waits for.
 //!
 //! The model omits:
 //!
 //! - checksums, torn blocks and pages, and failing disks (R10);
-//! - multiple blocks or regions, and so read-modify-write, wide locks, multi-region clears and concurrent copies;
+//! - multiple blocks or regions, and so read-modify-write, wide locks, multi-region clears and
+//!   concurrent copies;
 //! - copies through the gateway, and allocation;
 //! - more than one concurrent request besides a flush;
 //! - `min-in-sync`, `recover-volume`, replacement and `--write-cache off`;
-//! - the wait for the old lease before a total cache loss is reported (R3), which the simulator checks;
+//! - the wait for the old lease before a total cache loss is reported (R3), which the simulator
+//!   checks;
 //! - raft itself, and clock drift: the leader knows exactly when a lease ends.
 //!
 //! It also simplifies:
 //!
-//! - Listing regions, hashing, marking regions and clearing suspect marks take no time. Some configurations treat storing
-//!   sets and flushing the same way (`store_at_once`, `flush_at_once`). Replies arrive at once unless `late` is set.
-//! - The replay buffer holds one block, so one write is replayed at a time. The buffer is complete (`Replay::complete`) as
-//!   soon as the one region is reconciled.
+//! - Listing regions, hashing, marking regions and clearing suspect marks take no time. Some
+//!   configurations treat storing sets and flushing the same way (`store_at_once`,
+//!   `flush_at_once`). Replies arrive at once unless `late` is set.
+//! - The replay buffer holds one block, so one write is replayed at a time. The buffer is complete
+//!   (`Replay::complete`) as soon as the one region is reconciled.
 //! - A replica reports at once that it has lost data, and that it is intact again.
 //!
-//! Removing the following rules breaks no property in the configurations meant for them, so they have no planted fault:
+//! Removing the following rules breaks no property in the configurations meant for them, so they
+//! have no planted fault:
 //!
-//! - After a take-over, a region is served only once it is flushed. Any loss would involve every cache, and is reported.
+//! - After a take-over, a region is served only once it is flushed. Any loss would involve every
+//!   cache, and is reported.
 //! - Among restarted replicas, dirty ones are preferred as repair sources.
 //! - The lease is checked after the last reply to a single read, rather than when the read starts.
-//! - Replayed writes also go to joining replicas (which are equalised afterwards), and are skipped where an in-sync
-//!   replica has them.
+//! - Replayed writes also go to joining replicas (which are equalised afterwards), and are skipped
+//!   where an in-sync replica has them.
 //! - In `A2`, replies to an abandoned attach are ignored. Their contents would not be wrong there.
 //!
-//! The property `HELD` (R8) excuses one case. A replica is killed before it stores that the session retained it, while
-//! another replica stores that and then loses its cache. The killed replica is then judged stale (R6).
+//! The property `HELD` (R8) excuses one case. A replica is killed before it stores that the session
+//! retained it, while another replica stores that and then loses its cache. The killed replica is
+//! then judged stale (R6).
 
 pub mod check;
 pub mod config;

@@ -1,7 +1,7 @@
 //! `cargo run --release -p model -- [--config NAME] [--mutant NAME | --mutants] [--depth N]`
 //!
-//! Checks one configuration or all, and prints statistics and any counterexample. Exits with status 1 if a property
-//! fails or an expected state is never reached.
+//! Checks one configuration or all, and prints statistics and any counterexample. Exits with status
+//! 1 if a property fails or an expected state is never reached.
 
 use std::process::ExitCode;
 use std::sync::Mutex;

@@ -1,4 +1,5 @@
-//! The replica's side: how `node/store/src/replica` handles a request, its disk, and the effects of a crash.
+//! The replica's side: how `node/store/src/replica` handles a request, its disk, and the effects of
+//! a crash.
 
 use crate::config::{Config, Mutant};
 use crate::state::*;
@@ -158,8 +159,8 @@ impl Replica {
         }
     }
 
-    /// `take_attach`, `continue_attach`, `attach_stored`. Requests from older attaches are refused at once, and those
-    /// already submitted to the disk are drained.
+    /// `take_attach`, `continue_attach`, `attach_stored`. Requests from older attaches are refused
+    /// at once, and those already submitted to the disk are drained.
     fn attach(&mut self, cfg: &Config, wire: &Wire, slot: usize, id: AttachId) -> Taken {
         if id < self.newest || id <= self.current {
             return Taken::Gone;
@@ -241,7 +242,8 @@ impl Replica {
         }
     }
 
-    /// Fails a sync. Writes that were not durable may vanish from the cache, although the host does not restart.
+    /// Fails a sync. Writes that were not durable may vanish from the cache, although the host does
+    /// not restart.
     pub fn fault(&mut self, cfg: &Config, value: u8) {
         let cache_intact = self.cache_intact;
         self.lose(value, self.dirty_disk, self.clean_disk);

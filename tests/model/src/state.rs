@@ -80,7 +80,8 @@ pub struct Replica {
     pub set_stored: bool,
     pub opened_intact: bool,
     pub suspect: bool,
-    /// The newest flush that had begun when the region's last change under this attach was complete.
+    /// The newest flush that had begun when the region's last change under this attach was
+    /// complete.
     pub change: Option<u8>,
     pub begun: u8,
     pub completed: u8,
@@ -414,14 +415,16 @@ pub struct Equalise {
     pub failed: bool,
 }
 
-/// An acknowledged write. It stays buffered until every in-sync replica has answered this flush or a later one.
+/// An acknowledged write. It stays buffered until every in-sync replica has answered this flush or
+/// a later one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Kept {
     pub value: u8,
     pub covered_by: u8,
 }
 
-/// The replay buffer and the progress of a replay. All writes are to one block, so they are replayed one at a time.
+/// The replay buffer and the progress of a replay. All writes are to one block, so they are
+/// replayed one at a time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Replay {
     len: u8,
@@ -496,7 +499,8 @@ pub struct Gateway {
     pub flush_next: u8,
     pub flush_wanted: bool,
     pub flush_pending: Mask,
-    /// The region may be dirty on some replica. The next fields hold its changes in flight and the flush that covers them.
+    /// The region may be dirty on some replica. The next fields hold its changes in flight and the
+    /// flush that covers them.
     pub tracked: bool,
     pub writing: u8,
     pub covered: u8,
@@ -607,7 +611,8 @@ pub struct Image {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Promise {
     pub submitted: u8,
-    /// The newest acknowledged write, and the newest that a read has returned: nothing older may be read.
+    /// The newest acknowledged write, and the newest that a read has returned: nothing older may be
+    /// read.
     pub acked: u8,
     pub seen: u8,
     /// Writes, one bit each, that a later read did not see. They must never take effect.
@@ -620,7 +625,8 @@ pub struct Promise {
 /// Violations that are detected at the moment they happen.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Breach {
-    /// A read returned an older value than one already observed, or a write that an earlier read did not see.
+    /// A read returned an older value than one already observed, or a write that an earlier read
+    /// did not see.
     ReadWentBack { got: u8, known: u8 },
     /// A replica knows a newer set or epoch than raft.
     MetadataIsOld,
@@ -648,7 +654,8 @@ pub struct State {
     pub cleans: bool,
 }
 
-// ---- hashing --------------------------------------------------------------------------------------------------
+// ----
+// hashing --------------------------------------------------------------------------------------------------
 
 /// A permutation of the replicas.
 #[derive(Clone, Copy)]
@@ -816,8 +823,8 @@ impl Replica {
     }
 }
 
-/// The flush numbers that something waits for, one bit each. Two states are equivalent if every flush has the same
-/// rank among these.
+/// The flush numbers that something waits for, one bit each. Two states are equivalent if every
+/// flush has the same rank among these.
 #[derive(Clone, Copy)]
 struct Ranks(Option<u64>);
 

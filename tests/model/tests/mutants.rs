@@ -21,7 +21,8 @@ fn every_planted_fault_violates_the_intended_property() {
             "{mutant:?} in {name}: {} states, {:?}: {found:?}",
             outcome.states, outcome.time
         );
-        // A write missing from an in-sync replica is also missing from its disk, and either property may fail first.
+        // A write missing from an in-sync replica is also missing from its disk, and either
+        // property may fail first.
         let lost = properties
             .iter()
             .any(|p| [MEMBERS, FLUSHED, LAST].contains(p));

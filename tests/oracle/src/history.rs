@@ -1,19 +1,21 @@
-//! Records initiators' requests and replies, and checks that a single disk could have given those replies.
+//! Records initiators' requests and replies, and checks that a single disk could have given those
+//! replies.
 //!
-//! Every write stores its own number in each sector, and zeroes are number 0. Each sector is then a register, and the
-//! checker tests it for linearizability. With unique values it is enough to compare each value's *zone*, the span in
-//! which it must have been present (Gibbons and Korach, *Testing shared memories*, 1997). An unanswered write may or
-//! may not take effect, at any time between its start and the end of its session. All later sessions see the same
-//! outcome.
+//! Every write stores its own number in each sector, and zeroes are number 0. Each sector is then a
+//! register, and the checker tests it for linearizability. With unique values it is enough to
+//! compare each value's *zone*, the span in which it must have been present (Gibbons and Korach,
+//! *Testing shared memories*, 1997). An unanswered write may or may not take effect, at any time
+//! between its start and the end of its session. All later sessions see the same outcome.
 //!
-//! At each POWER ON (R8), acknowledged but unflushed writes may be lost, once. The history is cut there, and the next
-//! piece starts with any one value that no flush has ruled out (R9). The caller decides whether a POWER ON permits a
-//! loss. It does not if processes were only killed, because the page cache and the allocation journal keep everything.
-//! With the replay buffer, it does only if the acknowledging session has ended (see `Setup::replay`). Each mirror loses
-//! its caches independently.
+//! At each POWER ON (R8), acknowledged but unflushed writes may be lost, once. The history is cut
+//! there, and the next piece starts with any one value that no flush has ruled out (R9). The caller
+//! decides whether a POWER ON permits a loss. It does not if processes were only killed, because
+//! the page cache and the allocation journal keep everything. With the replay buffer, it does only
+//! if the acknowledging session has ended (see `Setup::replay`). Each mirror loses its caches
+//! independently.
 //!
-//! A snapshot counts as one read of every sector. A clone, and a volume after a rollback, begin a new history with the
-//! snapshot's values.
+//! A snapshot counts as one read of every sector. A clone, and a volume after a rollback, begin a
+//! new history with the snapshot's values.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -89,7 +91,8 @@ struct PowerOn {
     block: Option<u64>,
 }
 
-/// A cache loss that was reported to initiators. Until the mirror is reconciled, a flush covers no earlier write.
+/// A cache loss that was reported to initiators. Until the mirror is reconciled, a flush covers no
+/// earlier write.
 #[derive(Clone, Copy, Debug)]
 struct Announced {
     at: u64,
@@ -186,7 +189,8 @@ impl History {
         }
     }
 
-    /// An empty history of a clone. Its writes get numbers that no snapshot of this history holds yet.
+    /// An empty history of a clone. Its writes get numbers that no snapshot of this history holds
+    /// yet.
     pub fn branch(&self) -> Self {
         Self {
             records: vec![Record::new(Asked::Read, 0, 0, false, 0); self.len()],
@@ -572,7 +576,8 @@ impl Register<'_> {
         !announced.any(|a| (ended..told).contains(&a.at) && flush.at < a.settled)
     }
 
-    /// Checks the replies between two times, and returns the values that a cache loss at the end may leave.
+    /// Checks the replies between two times, and returns the values that a cache loss at the end
+    /// may leave.
     fn check_piece(
         &self,
         from: u64,

@@ -1,5 +1,5 @@
-//! The only source of randomness in a run: xoshiro256++, seeded by SplitMix64. It is implemented here so that recorded
-//! seeds do not depend on a library's version.
+//! The only source of randomness in a run: xoshiro256++, seeded by SplitMix64. It is implemented
+//! here so that recorded seeds do not depend on a library's version.
 
 /// A stream of random numbers.
 #[derive(Clone, Debug)]
@@ -53,7 +53,8 @@ impl Rng {
         from[self.below(from.len() as u64) as usize]
     }
 
-    /// A time between `low` and `high` that is most often near `low`: delays of real systems have long tails.
+    /// A time between `low` and `high` that is most often near `low`: delays of real systems have
+    /// long tails.
     pub fn tail(&mut self, low: u64, high: u64) -> u64 {
         let cap = if self.chance(30) {
             high

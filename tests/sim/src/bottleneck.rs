@@ -1,8 +1,9 @@
-//! Links of limited bandwidth. All traffic that leaves a host, or all that enters it, passes through one queue with an
-//! unlimited buffer.
+//! Links of limited bandwidth. All traffic that leaves a host, or all that enters it, passes
+//! through one queue with an unlimited buffer.
 //!
-//! Data connections feed the queue through the production [`Pacer`], and frames arrive piece by piece. The receiver's
-//! kernel acknowledges every piece, even if its process is frozen. Control messages wait as long as the queue is.
+//! Data connections feed the queue through the production [`Pacer`], and frames arrive piece by
+//! piece. The receiver's kernel acknowledges every piece, even if its process is frozen. Control
+//! messages wait as long as the queue is.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -127,8 +128,8 @@ impl Bottlenecks {
         )
     }
 
-    /// Starts timing the copy that was last offered on `conn`. Returns the delay until [`check_copy`](Self::check_copy)
-    /// is due, or `None` if the copy passes no bottleneck.
+    /// Starts timing the copy that was last offered on `conn`. Returns the delay until
+    /// [`check_copy`](Self::check_copy) is due, or `None` if the copy passes no bottleneck.
     pub fn time_copy(&mut self, now: u64, conn: u64, node: usize, tag: u64) -> Option<u64> {
         let flow = self.flows.get(&(conn, Direction::Forward))?;
         let mut window = CopyWindow::default();
@@ -138,7 +139,8 @@ impl Bottlenecks {
         Some(COPY_CHECK)
     }
 
-    /// What is due for a copy, and the delay until its next check. `None` if the copy passes no bottleneck.
+    /// What is due for a copy, and the delay until its next check. `None` if the copy passes no
+    /// bottleneck.
     pub fn check_copy(&mut self, now: u64, node: usize, tag: u64) -> Option<(Due, u64)> {
         let arrived = self.arrived((self.copies.get(&(node, tag))?.0, Direction::Forward));
         Some((
@@ -150,7 +152,8 @@ impl Bottlenecks {
         ))
     }
 
-    /// Advances by one step. Returns the pipes on which bytes arrived, each with the number of frames completed.
+    /// Advances by one step. Returns the pipes on which bytes arrived, each with the number of
+    /// frames completed.
     fn advance(&mut self, now_ms: u64, is_cut: impl Fn(Pipe) -> bool) -> Vec<(Pipe, usize)> {
         let sharers = self
             .flows

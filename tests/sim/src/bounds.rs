@@ -1,17 +1,20 @@
-//! The checks of R11 that no single part can make: the limits on requests, logs, connections and messages.
+//! The checks of R11 that no single part can make: the limits on requests, logs, connections and
+//! messages.
 
 use proto::limits::MAX_ATTACH_IN_FLIGHT;
 
 use super::checker::Checker;
 use super::world::World;
 
-/// Limit on open connections (R11). Each session has one to each node, and each node has one to each peer.
+/// Limit on open connections (R11). Each session has one to each node, and each node has one to
+/// each peer.
 const MAX_CONNS: usize = 256;
 
 /// Limit on control-plane messages in flight (R11).
 const MAX_MESSAGES: usize = 20_000;
 
-/// Limit on applied entries that a raft log retains (R11). `control` decides when the log is compacted.
+/// Limit on applied entries that a raft log retains (R11). `control` decides when the log is
+/// compacted.
 const MAX_APPLIED: u64 = 200;
 
 impl World {

@@ -22,7 +22,8 @@ pub struct Counters {
     pub medium: u64,
     pub aborted: u64,
     pub failed_writes: u64,
-    /// Blocks that a disk corrupted silently. The next field counts those that the checker stopped tracking.
+    /// Blocks that a disk corrupted silently. The next field counts those that the checker stopped
+    /// tracking.
     pub corrupted: u64,
     pub unchecked: u64,
     pub recreated: u64,
@@ -35,12 +36,14 @@ pub struct Counters {
     pub voter_changes: u64,
     /// Members that were removed.
     pub removals: u64,
-    /// Commands of multipath hosts that completed, and those that were repeated after the loss of their path.
+    /// Commands of multipath hosts that completed, and those that were repeated after the loss of
+    /// their path.
     pub forwarded: u64,
     pub repeated: u64,
     /// A partner's requests to take over.
     pub take_overs: u64,
-    /// NVMe controllers that were still connected when their host reconnected, and those that still had requests.
+    /// NVMe controllers that were still connected when their host reconnected, and those that still
+    /// had requests.
     pub replaced_controllers: u64,
     pub busy_controllers: u64,
     /// Successful COMPARE AND WRITE commands, and preemptions that removed a registration.
@@ -59,7 +62,8 @@ pub struct Counters {
     pub rollbacks: u64,
     pub clones: u64,
     pub flattenings: u64,
-    /// Backups that were compared with their snapshots, and those of them that built on an earlier backup.
+    /// Backups that were compared with their snapshots, and those of them that built on an earlier
+    /// backup.
     pub backups: u64,
     pub incremental_backups: u64,
     /// Live restores, which count as clones too.

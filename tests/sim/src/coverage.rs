@@ -1,4 +1,5 @@
-//! Which pairs of features and faults have occurred in one run. Faults hide where two of them never meet.
+//! Which pairs of features and faults have occurred in one run. Faults hide where two of them never
+//! meet.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,7 +41,8 @@ fn pairs_of(names: &BTreeSet<&'static str>) -> Vec<NamePair> {
         .collect()
 }
 
-/// The product excludes two combinations: a remote gateway has no partner, and does not offer NVMe/TCP.
+/// The product excludes two combinations: a remote gateway has no partner, and does not offer
+/// NVMe/TCP.
 fn is_possible((a, b): NamePair) -> bool {
     let is = |name, feature| {
         Feature::TABLE

@@ -1,5 +1,5 @@
-//! Scripted scenarios in which a block or a map page is damaged before a restart (R10). Both the tests and the planted faults
-//! use them. Each panics if it does not unfold as scripted.
+//! Scripted scenarios in which a block or a map page is damaged before a restart (R10). Both the
+//! tests and the planted faults use them. Each panics if it does not unfold as scripted.
 
 use client::mirror::Standing;
 use node::replica::layout::MAP_BLOCKS;
@@ -79,8 +79,9 @@ impl World {
         );
     }
 
-    /// The node with the damaged block boots long before the others. The block is then repaired, and no read of it has
-    /// returned anything else. Returns whether another region was served meanwhile.
+    /// The node with the damaged block boots long before the others. The block is then repaired,
+    /// and no read of it has returned anything else. Returns whether another region was served
+    /// meanwhile.
     pub fn boot_the_damaged_node_first(&mut self, stops: [Stop; 3], gateway: GatewayFate) -> bool {
         self.open();
         self.damage_a_dirty_region();
@@ -107,7 +108,8 @@ impl World {
         self.kill_node(2, false);
         self.until("only node 0 is left", |w| w.in_sync() == [0]);
         self.damage_a_dirty_region();
-        // This write is too large for the write log. Its data has arrived, and its checksums may not have.
+        // This write is too large for the write log. Its data has arrived, and its checksums may
+        // not have.
         let replica = self.replicas_of(0)[0];
         let old = self.replicas[replica].block(32, false).cloned();
         self.write(0, 0, 32, 32, false);
@@ -128,7 +130,8 @@ impl World {
         }
     }
 
-    /// The only in-sync replica has a damaged block, and loses power with the gateway. The stale replicas have good copies.
+    /// The only in-sync replica has a damaged block, and loses power with the gateway. The stale
+    /// replicas have good copies.
     fn cut_power_of_the_damaged_member(&mut self) {
         self.open();
         self.damage_a_dirty_region();
@@ -157,7 +160,8 @@ impl World {
         self.read_and_wait(0, 64);
     }
 
-    /// The damaged member boots alone. Its block waits, through a second take-over too, while another region is served.
+    /// The damaged member boots alone. Its block waits, through a second take-over too, while
+    /// another region is served.
     fn wait_for_stale_replicas(&mut self) {
         self.cut_power_of_the_damaged_member();
         self.start_node(0);
@@ -207,7 +211,8 @@ impl World {
         self.start_nodes_1_and_2();
     }
 
-    /// The only in-sync replica loses power during a write to a part of a block. The gateway survives.
+    /// The only in-sync replica loses power during a write to a part of a block. The gateway
+    /// survives.
     pub fn cut_power_during_a_partial_write(&mut self) {
         self.open();
         let node = self
@@ -244,7 +249,8 @@ impl World {
         r.disk.meta.durable(r.layout.map(0) / PAGE).clone()
     }
 
-    /// Writes new blocks under the first map page. The disk of node 0 silently loses the page's write.
+    /// Writes new blocks under the first map page. The disk of node 0 silently loses the page's
+    /// write.
     fn lose_a_map_write(&mut self) {
         self.open();
         // One reply does not describe a region that is so fragmented.
@@ -265,8 +271,9 @@ impl World {
         }
     }
 
-    /// A disk loses the write of a map page, and its node restarts. The blocks are then read, from three replicas and from two.
-    /// The nodes need layout 4, because the others stand for nodes that cannot list their allocation.
+    /// A disk loses the write of a map page, and its node restarts. The blocks are then read, from
+    /// three replicas and from two. The nodes need layout 4, because the others stand for nodes
+    /// that cannot list their allocation.
     pub fn restart_with_an_outdated_map_page(&mut self) {
         self.lose_a_map_write();
         self.stop_node(0, Stop::Reboot);
@@ -286,7 +293,8 @@ impl World {
         self.reconnect(Party::Gateway(0), Party::Node(1));
     }
 
-    /// A disk loses the write of a map page. Its node restarts as the only in-sync replica, so no other replica can tell.
+    /// A disk loses the write of a map page. Its node restarts as the only in-sync replica, so no
+    /// other replica can tell.
     pub fn restart_alone_with_an_outdated_map_page(&mut self) {
         self.lose_a_map_write();
         self.kill_node(1, false);
@@ -302,8 +310,8 @@ impl World {
         self.await_replies();
     }
 
-    /// A disk loses the write of a map page, which the process later reads again as the only in-sync replica. It needs a volume
-    /// with three map pages.
+    /// A disk loses the write of a map page, which the process later reads again as the only
+    /// in-sync replica. It needs a volume with three map pages.
     pub fn reload_an_outdated_map_page(&mut self) {
         self.lose_a_map_write();
         for _ in 0..3 {

@@ -4,8 +4,8 @@ use proto::id::VolumeId;
 
 use super::net::{Direction, Party};
 
-/// A scheduled event. `boot`, `process` and `life` identify a process incarnation, and events for an earlier one are
-/// dropped.
+/// A scheduled event. `boot`, `process` and `life` identify a process incarnation, and events for
+/// an earlier one are dropped.
 #[derive(Clone, Debug, Hash)]
 pub enum Event {
     Deliver {

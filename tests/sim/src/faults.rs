@@ -8,7 +8,8 @@ use super::event::Event;
 use super::net::Party;
 use super::world::{MS, SECOND, World};
 
-/// How long the faults and the load pause so that the cluster becomes healthy, and how often that is checked.
+/// How long the faults and the load pause so that the cluster becomes healthy, and how often that
+/// is checked.
 const PAUSE_FOR: u64 = 30 * SECOND;
 const PAUSE_POLL: u64 = 250 * MS;
 
@@ -47,7 +48,8 @@ pub enum Fault {
     Misdirected,
     LoseFiles,
     RollBack,
-    /// The remaining faults are combinations that rarely occur by chance. They mask most others, so few seeds use them.
+    /// The remaining faults are combinations that rarely occur by chance. They mask most others, so
+    /// few seeds use them.
     IsolateOwner,
     TakeOverAfterPowerCut,
     HungDisk,
@@ -193,7 +195,8 @@ impl Injector {
         self.phase == Phase::Injecting
     }
 
-    /// Whether a replica is about to be lost or rolled back, or is returning. The others must then stay reachable.
+    /// Whether a replica is about to be lost or rolled back, or is returning. The others must then
+    /// stay reachable.
     pub fn needs_all_replicas(&self) -> bool {
         self.pending.is_some() || self.returning_until.is_some()
     }
@@ -307,8 +310,9 @@ impl World {
             .collect()
     }
 
-    /// Whether the cluster is fully healthy: all replicas are in sync, the volume is closed cleanly or has an owner
-    /// that is evicting none, every process runs, and nothing is cut, slow or failing.
+    /// Whether the cluster is fully healthy: all replicas are in sync, the volume is closed cleanly
+    /// or has an owner that is evicting none, every process runs, and nothing is cut, slow or
+    /// failing.
     fn is_healthy(&self) -> bool {
         let Some(volume) = self.model.committed().living() else {
             return false;
@@ -347,8 +351,8 @@ impl World {
         in_sync && kept && volume.state == proto::cluster::VolumeState::Ready
     }
 
-    /// While a lost or rolled-back replica returns, faults that would remove the other replicas are held back. A stale
-    /// replica is recognisable only next to a current one.
+    /// While a lost or rolled-back replica returns, faults that would remove the other replicas are
+    /// held back. A stale replica is recognisable only next to a current one.
     fn is_held_back(&mut self, fault: Fault) -> bool {
         if let Some(until) = self.injector.returning_until {
             let back = self.env.now() > until + 90 * SECOND
@@ -634,8 +638,8 @@ impl World {
         self.counters.fault(fault.name());
     }
 
-    /// Loses or rolls back the faulty node's files. That needs a healthy cluster, which is rare among other faults, so
-    /// they pause for it.
+    /// Loses or rolls back the faulty node's files. That needs a healthy cluster, which is rare
+    /// among other faults, so they pause for it.
     fn replace_files(&mut self, fault: Fault) {
         if !self.is_healthy() {
             if self.injector.is_injecting() && !self.injector.has_waited.contains(&fault) {

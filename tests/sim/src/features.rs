@@ -1,4 +1,5 @@
-//! The features that a seed draws. Each is drawn independently of the other features and of the faults.
+//! The features that a seed draws. Each is drawn independently of the other features and of the
+//! faults.
 
 use super::faults::Fault;
 use super::pair::PairFault;
@@ -11,7 +12,8 @@ const RARE_FAULT: u64 = 100;
 const PAIR_FAULT: u64 = 600;
 /// The probability of clean stops, and of outages.
 const OUTAGE: u64 = 400;
-/// The probability that a seed injects its faults one at a time, if all its features have bounded delays.
+/// The probability that a seed injects its faults one at a time, if all its features have bounded
+/// delays.
 const SINGLE_FAULTS: u64 = 800;
 
 /// A feature of the product, or of the load.
@@ -84,7 +86,8 @@ impl Feature {
         })
     }
 
-    /// The random stream of a feature that has its own. A new feature needs one, so that the fixed seeds keep their events.
+    /// The random stream of a feature that has its own. A new feature needs one, so that the fixed
+    /// seeds keep their events.
     fn stream(self) -> Option<u64> {
         match self {
             Self::Snapshots => Some(0x5a8),
@@ -153,7 +156,8 @@ impl Feature {
 const LARGE_BLOCKS: (u64, u64) = (1_600, 4_000);
 
 impl Setup {
-    /// The parameters of an ordinary seed, which draws every feature and the tuning. It always has the `required` features.
+    /// The parameters of an ordinary seed, which draws every feature and the tuning. It always has
+    /// the `required` features.
     pub fn drawn(seed: u64, ops: u64, required: &[Feature]) -> Self {
         let is_remote = Self::without_snapshots(seed, ops, required).remote;
         let is_drawn = |feature: &Feature| {
@@ -175,7 +179,8 @@ impl Setup {
         self
     }
 
-    /// The parameters of a fixed seed, which draws no NVMe hosts, trash, backups, live restores, outages or tuning, and so keeps its events.
+    /// The parameters of a fixed seed, which draws no NVMe hosts, trash, backups, live restores,
+    /// outages or tuning, and so keeps its events.
     pub fn of_seed(seed: u64, ops: u64) -> Self {
         Self::with_features(seed, ops, &[])
     }

@@ -1,8 +1,9 @@
-//! A deterministic simulation of a whole cluster in one thread. The production state machines run on virtual time,
-//! network and disks, and one seed determines the whole run.
+//! A deterministic simulation of a whole cluster in one thread. The production state machines run
+//! on virtual time, network and disks, and one seed determines the whole run.
 //!
-//! Nodes and witnesses run `ControlCore` (raft-rs, the metadata and the lease table) and `ReplicaCore`. Gateways run
-//! `VolumeSession` over several mirrors, under the owner's state machines.
+//! Nodes and witnesses run `ControlCore` (raft-rs, the metadata and the lease table) and
+//! `ReplicaCore`. Gateways run `VolumeSession` over several mirrors, under the owner's state
+//! machines.
 //!
 //! A [`World`] consists of parts. Each keeps its state private to its module:
 //!
@@ -23,7 +24,8 @@
 //!
 //! - `world`: the dispatch of each `event`, and the list of injected and excluded faults;
 //! - `setup`: the parameters of a run; `features`, `tuning`: how a seed draws them;
-//! - `counters`: the statistics of a run; `coverage`: the pairs of features and faults that occurred;
+//! - `counters`: the statistics of a run; `coverage`: the pairs of features and faults that
+//!   occurred;
 //! - `outages`: clean stops, and outages after which the hosts boot in any order;
 //! - `limits`: limits on IOPS and bandwidth;
 //! - `remote`: a remote gateway and its read-ahead;
@@ -32,8 +34,8 @@
 //! - `history`: checks that a single disk could have given the replies that initiators saw;
 //! - `bounds`: checks the limits of R11; `checker`: the names of all checks;
 //! - `mutants`: checks that planted faults are detected;
-//! - `run`: one seed or scenario from start to end; `scenarios`, `damage`, `write_log`: scripted runs; `script`: their
-//!   building blocks.
+//! - `run`: one seed or scenario from start to end; `scenarios`, `damage`, `write_log`: scripted
+//!   runs; `script`: their building blocks.
 
 mod bottleneck;
 mod bounds;

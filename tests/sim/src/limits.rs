@@ -9,8 +9,8 @@ use super::setup::Setup;
 use super::world::World;
 
 impl Setup {
-    /// Adds limits that bursts and large requests reach. They are too high to make a request wait for as long as the
-    /// liveness checks allow.
+    /// Adds limits that bursts and large requests reach. They are too high to make a request wait
+    /// for as long as the liveness checks allow.
     pub(super) fn with_limits(mut self) -> Self {
         let mut rng = Rng::new(self.seed ^ 0x905u64 << 32);
         let first = rng.pick(&LimitKind::ALL);

@@ -1,6 +1,7 @@
-//! Liveness checks, with one fault at a time. When faults overlap, a later one often unblocks what an earlier one left
-//! stuck, and the expected behaviour is unclear. Here it is clear: requests complete while enough of the cluster is
-//! healthy, and everything recovers promptly by itself once the fault ends.
+//! Liveness checks, with one fault at a time. When faults overlap, a later one often unblocks what
+//! an earlier one left stuck, and the expected behaviour is unclear. Here it is clear: requests
+//! complete while enough of the cluster is healthy, and everything recovers promptly by itself once
+//! the fault ends.
 
 use client::mirror::Standing;
 use client_engine::owner::CLOSE_TIMEOUT_MS;
@@ -11,7 +12,8 @@ use super::faults::Fault;
 use super::net::Party;
 use super::world::{MS, SECOND, World};
 
-/// Limit for a request while the cluster is healthy enough. Writes time out after 8 s, and flushes after 30 s.
+/// Limit for a request while the cluster is healthy enough. Writes time out after 8 s, and flushes
+/// after 30 s.
 const ANSWERED_WITHIN: u64 = 40 * SECOND;
 /// Limit for a gateway to start serving: the previous lease plus some retries.
 const SERVED_WITHIN: u64 = 25 * SECOND;
@@ -25,7 +27,8 @@ const SEPARATED_FOR: u64 = 60 * SECOND;
 const POLL_INTERVAL: u64 = 250 * MS;
 
 impl Fault {
-    /// Whether the fault leaves the control plane available, and costs each mirror at most one replica.
+    /// Whether the fault leaves the control plane available, and costs each mirror at most one
+    /// replica.
     fn leaves_enough(self) -> bool {
         use Fault::*;
         matches!(
@@ -76,7 +79,8 @@ impl World {
     pub(super) fn inject_single_faults(&mut self, micros: u64) {
         let all = self.setup.ops;
         let end = self.env.now() + micros;
-        // No fault is injected during the first opening, where a silent replica gets the long flush timeout.
+        // No fault is injected during the first opening, where a silent replica gets the long flush
+        // timeout.
         self.work.set_budget(self.issued());
         if !self.watch(RECOVERED_WITHIN, Self::has_recovered) {
             return self.env.fail(
@@ -115,7 +119,8 @@ impl World {
         let sets = self.set_versions();
         let power_ons = self.counters.power_ons;
         let failed = self.counters.failed_writes;
-        // A replica that is still being repaired after an earlier disk fault leaves at a take-over, and rejoins.
+        // A replica that is still being repaired after an earlier disk fault leaves at a take-over,
+        // and rejoins.
         let whole = self.replicas.iter().all(|r| {
             r.core
                 .as_ref()
@@ -130,8 +135,9 @@ impl World {
         if !alone {
             let wait = self.env.rng.pick(&[0, 100 * MS, SECOND, 4 * SECOND]);
             self.run_for(wait);
-            // Gateway faults may be added to any fault. So may a total power cut, but only if no replica is away: if
-            // the others restart without it, only an operator can decide what is lost.
+            // Gateway faults may be added to any fault. So may a total power cut, but only if no
+            // replica is away: if the others restart without it, only an operator can decide what
+            // is lost.
             let is_total_power_cut = fault.keeps_caches() && self.env.rng.chance(300);
             enough &= !is_total_power_cut;
             let then = if is_total_power_cut {
@@ -251,7 +257,8 @@ impl World {
             && self.gateways.iter().all(|g| g.is_alive())
     }
 
-    /// A volume that is set aside has every replica in sync, and nothing left to reconcile if it is open.
+    /// A volume that is set aside has every replica in sync, and nothing left to reconcile if it is
+    /// open.
     fn has_recovered_aside(&self, volume: &VolumeInfo) -> bool {
         let mut mirrors = self
             .gateways

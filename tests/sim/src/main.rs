@@ -1,5 +1,6 @@
-//! Runs the simulator: `sim --seeds N [--from S] [--ops K]`, or one seed with `--replay S [--trace]`. When built with
-//! the `mutants` feature, `--mutants` checks that the planted faults are detected.
+//! Runs the simulator: `sim --seeds N [--from S] [--ops K]`, or one seed with
+//! `--replay S [--trace]`. When built with the `mutants` feature, `--mutants` checks that the
+//! planted faults are detected.
 
 use std::ops::Range;
 use std::process::ExitCode;
@@ -272,7 +273,8 @@ fn run_all(args: &Args, seeds: Range<u64>, mut tell: impl FnMut(u64, Ran)) {
     });
 }
 
-/// Prints the pairs of features and faults that occurred. Returns false if a long run has missed a possible pair.
+/// Prints the pairs of features and faults that occurred. Returns false if a long run has missed a
+/// possible pair.
 fn report_coverage(args: &Args, coverage: &Coverage, seeds: u64) -> bool {
     const RAREST: usize = 5;
     let pairs = coverage.pairs();

@@ -1,9 +1,9 @@
-//! Mutation testing of the simulator. Each fault in `proto::mutant` is enabled in turn, and seeds run until one of its
-//! expected checkers detects it.
+//! Mutation testing of the simulator. Each fault in `proto::mutant` is enabled in turn, and seeds
+//! run until one of its expected checkers detects it.
 //!
-//! A seed that fails another check is recorded and skipped. A seed that also fails without the planted fault has found a
-//! real one, and fails the whole run. The seeds are ordinary ones, except that some mutants require certain injected faults, and a few use a
-//! scripted scenario.
+//! A seed that fails another check is recorded and skipped. A seed that also fails without the
+//! planted fault has found a real one, and fails the whole run. The seeds are ordinary ones, except
+//! that some mutants require certain injected faults, and a few use a scripted scenario.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -45,7 +45,8 @@ pub struct Plan {
     pub moves: bool,
     /// Inject one fault at a time.
     pub single: bool,
-    /// The operator takes snapshots. Otherwise no seed does, so that the first seeds of other faults keep their events.
+    /// The operator takes snapshots. Otherwise no seed does, so that the first seeds of other
+    /// faults keep their events.
     pub snapshots: bool,
 }
 
@@ -468,8 +469,8 @@ fn miss_a_write_beside_lost_ones(world: &mut World) {
     world.until("nothing is dirty", |w| w.is_clean());
 }
 
-/// The seed at which the search begins. These seeds have detected a mutant that few seeds detect. If a change makes one
-/// miss, the search only takes longer, and `sim --mutants` prints the next.
+/// The seed at which the search begins. These seeds have detected a mutant that few seeds detect.
+/// If a change makes one miss, the search only takes longer, and `sim --mutants` prints the next.
 pub fn first_seed(mutant: Mutant) -> u64 {
     match mutant {
         Mutant::SkipCopyCheck => 350,
@@ -636,7 +637,8 @@ fn faults_for(plan: Plan, seed: u64, ops: u64) -> Setup {
     setup
 }
 
-/// The outcome of one seed with a mutant enabled. `Unsound` means that it also fails without the mutant.
+/// The outcome of one seed with a mutant enabled. `Unsound` means that it also fails without the
+/// mutant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Tried {
     Passes,
@@ -676,8 +678,8 @@ fn try_seed(mutant: Mutant, setup: &Setup) -> Tried {
     }
 }
 
-/// Runs up to `most` seeds, starting at `from`, until an expected checker detects the mutant. The result does not
-/// depend on the number of threads.
+/// Runs up to `most` seeds, starting at `from`, until an expected checker detects the mutant. The
+/// result does not depend on the number of threads.
 pub fn hunt(mutant: Mutant, from: u64, most: u64, ops: u64, threads: usize) -> Hunt {
     let meant = plan(mutant).meant;
     let next = AtomicU64::new(from);

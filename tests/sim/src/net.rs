@@ -1,5 +1,6 @@
-//! Simulated TCP connections. Packets are ordered within a connection, but not between connections. A packet may be
-//! late or lost, but is never duplicated. Closing does not recall packets in transit.
+//! Simulated TCP connections. Packets are ordered within a connection, but not between connections.
+//! A packet may be late or lost, but is never duplicated. Closing does not recall packets in
+//! transit.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

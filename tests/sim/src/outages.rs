@@ -64,8 +64,9 @@ impl World {
         self.stop_node_for(node, how, longest);
     }
 
-    /// Damages blocks in dirty regions of the faulty node, and takes every node down, each in its own way. The gateways survive
-    /// half of these outages. The boots lie so far apart that a session often opens with one node.
+    /// Damages blocks in dirty regions of the faulty node, and takes every node down, each in its
+    /// own way. The gateways survive half of these outages. The boots lie so far apart that a
+    /// session often opens with one node.
     pub(super) fn inject_blackout(&mut self) {
         for replica in self.replicas_of(self.setup.bad_node) {
             if !self

@@ -1,7 +1,8 @@
 //! Relayed writes: the nodes' matchers, and the path of a payload between two nodes.
 //!
-//! That path is worse than the real one, which is a TCP connection. Payloads overtake each other, and are lost, late,
-//! duplicated or corrupted at the rates of the run. They outlive their sender, and are lost across a cut.
+//! That path is worse than the real one, which is a TCP connection. Payloads overtake each other,
+//! and are lost, late, duplicated or corrupted at the rates of the run. They outlive their sender,
+//! and are lost across a cut.
 
 use std::collections::BTreeMap;
 
@@ -41,7 +42,8 @@ pub struct RelaySetup {
     pub buffer_bytes: usize,
     pub lost: u64,
     pub corrupt: u64,
-    /// A late payload, and the second copy of a duplicated one, is delayed by a time in `late_micros`.
+    /// A late payload, and the second copy of a duplicated one, is delayed by a time in
+    /// `late_micros`.
     pub late: u64,
     pub duplicated: u64,
     pub late_micros: (u64, u64),
@@ -327,7 +329,8 @@ impl World {
         }
     }
 
-    // ---- scenarios ------------------------------------------------------------------------------------------
+    // ----
+    // scenarios ------------------------------------------------------------------------------------------
 
     /// Opens the volume with this relay. Node `n` relays chunk `n`.
     fn open_relayed(&mut self, relay: RelaySetup) {

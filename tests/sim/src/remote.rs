@@ -17,7 +17,8 @@ impl Setup {
 }
 
 impl World {
-    /// Gateway 0 reads the first blocks in order, and has the following ones in its cache afterwards.
+    /// Gateway 0 reads the first blocks in order, and has the following ones in its cache
+    /// afterwards.
     pub fn start_reading_ahead(&mut self) {
         self.open();
         self.write(0, 0, 0, 200, true);
@@ -38,7 +39,8 @@ impl World {
         self.await_replies();
     }
 
-    /// Gateway 1 takes over and writes as early as it can. Gateway 0 does not learn of it, and reads from its cache.
+    /// Gateway 1 takes over and writes as early as it can. Gateway 0 does not learn of it, and
+    /// reads from its cache.
     pub fn take_over_from_a_reader(&mut self) {
         self.start_reading_ahead();
         self.cut(Party::Control, Party::Gateway(0));

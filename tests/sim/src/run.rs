@@ -22,7 +22,8 @@ const RECREATED_WITHIN: u64 = 60 * SECOND;
 const ANSWERED_WITHIN: u64 = 60 * SECOND;
 /// After healing, the operator forces a recovery of a mirror that has been blocked this long.
 pub(super) const OPERATOR_AFTER: u64 = 20 * SECOND;
-/// Maximum number of forced recoveries. A session that ends before it has reconciled passes its regions to the next.
+/// Maximum number of forced recoveries. A session that ends before it has reconciled passes its
+/// regions to the next.
 pub(super) const OPERATOR_CALLS: usize = 3;
 /// Limit for all replicas to become in sync and clean after healing.
 const EQUAL_WITHIN: u64 = 120 * SECOND;
@@ -35,7 +36,8 @@ pub struct Outcome {
     /// Simulated time.
     pub seconds: u64,
     pub counters: Counters,
-    /// The features that were used and the faults that were injected, for [`Coverage`](super::Coverage).
+    /// The features that were used and the faults that were injected, for
+    /// [`Coverage`](super::Coverage).
     pub occurred: BTreeSet<&'static str>,
 }
 
@@ -160,7 +162,8 @@ impl World {
     pub(super) fn settle(&mut self) {
         self.work.set_paused(true);
         let is_ready = |w: &mut World| w.is_ready() && w.is_recreated();
-        // A rollback waits until the previous one is sealed, which needs every region reconciled (S3).
+        // A rollback waits until the previous one is sealed, which needs every region reconciled
+        // (S3).
         for _ in 0..OPERATOR_CALLS {
             if self.snapshots.wants_rollback() && !self.run_until(OPERATOR_AFTER, is_ready) {
                 self.recover_if_blocked();
@@ -230,8 +233,8 @@ impl World {
         self.read_everything();
     }
 
-    /// A fold keeps its region dirty while it runs, and may begin at any time after a deletion (S9). So does a
-    /// flattening that cannot finish, which every maintenance session starts again.
+    /// A fold keeps its region dirty while it runs, and may begin at any time after a deletion
+    /// (S9). So does a flattening that cannot finish, which every maintenance session starts again.
     fn await_background_writes(&mut self) {
         let volume = self.current().id;
         let is_flattening = self.snapshots.is_unflattenable(volume);
@@ -256,7 +259,8 @@ impl World {
             return;
         }
         if self.setup.single_faults {
-            // After single faults, the returning replicas always have the data that blocked regions need.
+            // After single faults, the returning replicas always have the data that blocked regions
+            // need.
             return self.env.fail(
                 Checker::Waits,
                 "a mirror waits for an operator though everything is back".to_owned(),
@@ -329,7 +333,8 @@ impl World {
             .is_some_and(|v| v.state == VolumeState::Ready && self.current().id == v.id)
     }
 
-    /// A block with no good copy stays bad until it is rewritten (R10), and blocks joins until then.
+    /// A block with no good copy stays bad until it is rewritten (R10), and blocks joins until
+    /// then.
     fn write_damaged_again(&mut self) {
         let knows_size = |w: &mut World| {
             let is_settled = w

@@ -1,4 +1,5 @@
-//! Scripted scenarios of take-overs, joins and damaged metadata, which both the tests and the planted faults use.
+//! Scripted scenarios of take-overs, joins and damaged metadata, which both the tests and the
+//! planted faults use.
 
 use client::mirror::Standing;
 use node::replica::layout::MAP_BLOCKS;
@@ -22,8 +23,8 @@ impl World {
         self.want_on(1, true);
     }
 
-    /// Gateway 1 takes over with only node 0, which has lost its cache. The other two are unreachable and leave the
-    /// set, and region 0 is blocked until they return.
+    /// Gateway 1 takes over with only node 0, which has lost its cache. The other two are
+    /// unreachable and leave the set, and region 0 is blocked until they return.
     ///
     /// # Panics
     /// The scenario does not unfold as scripted.
@@ -36,8 +37,9 @@ impl World {
         self.run_for(SECOND);
     }
 
-    /// Like [`Self::block_region_on_awaited_replicas`], but gateway 1 writes a block before node 0 has stored the new set. That write
-    /// makes node 0 find a bad map page, which covers the neighbouring regions too.
+    /// Like [`Self::block_region_on_awaited_replicas`], but gateway 1 writes a block before node 0
+    /// has stored the new set. That write makes node 0 find a bad map page, which covers the
+    /// neighbouring regions too.
     ///
     /// # Panics
     /// The scenario does not unfold as scripted.
@@ -59,8 +61,8 @@ impl World {
         assert_eq!((self.in_sync(), self.suspect(0)), (vec![0], 4));
     }
 
-    /// Reattaches node 0 without a restart, from gateway 1's session or from a new one on gateway 0. Returns the
-    /// gateway.
+    /// Reattaches node 0 without a restart, from gateway 1's session or from a new one on
+    /// gateway 0. Returns the gateway.
     ///
     /// # Panics
     /// The attach does not happen.
@@ -80,8 +82,8 @@ impl World {
         gateway
     }
 
-    /// The last in-sync replica takes a write while the others are away, restarts and is reattached. The others then
-    /// return, and the block is read.
+    /// The last in-sync replica takes a write while the others are away, restarts and is
+    /// reattached. The others then return, and the block is read.
     ///
     /// # Panics
     /// The scenario does not unfold as scripted.
@@ -107,8 +109,8 @@ impl World {
         self.run_for(20 * SECOND);
     }
 
-    /// While the others are away, a write makes the last in-sync replica find a bad map page, and it is reattached. The
-    /// others then return, and the block is read.
+    /// While the others are away, a write makes the last in-sync replica find a bad map page, and
+    /// it is reattached. The others then return, and the block is read.
     ///
     /// # Panics
     /// The scenario does not unfold as scripted.
@@ -149,8 +151,8 @@ impl World {
         assert_eq!(self.suspect(2), 3, "node 2 has found its page bad");
     }
 
-    /// The last in-sync replica loses power and a map page of a dirty region. Clients then read written and unwritten blocks
-    /// of that region.
+    /// The last in-sync replica loses power and a map page of a dirty region. Clients then read
+    /// written and unwritten blocks of that region.
     ///
     /// # Panics
     /// The scenario does not unfold as scripted.
@@ -171,8 +173,8 @@ impl World {
         self.start_node(2);
     }
 
-    /// The last in-sync replica loses power while writing a map page. The page's other regions must stay readable,
-    /// although no other replica is available.
+    /// The last in-sync replica loses power while writing a map page. The page's other regions must
+    /// stay readable, although no other replica is available.
     ///
     /// # Panics
     /// The scenario does not unfold as scripted.
@@ -200,8 +202,9 @@ impl World {
         self.start_node(2);
     }
 
-    /// A replica joins while the last in-sync replica cannot read, so the blocks that it missed are marked bad. It then
-    /// becomes the last replica, and those blocks are read after a neighbouring write has failed.
+    /// A replica joins while the last in-sync replica cannot read, so the blocks that it missed are
+    /// marked bad. It then becomes the last replica, and those blocks are read after a neighbouring
+    /// write has failed.
     ///
     /// # Panics
     /// The scenario does not unfold as scripted.
@@ -221,7 +224,8 @@ impl World {
         });
         self.kill_node(0, false);
         self.until("only node 1 is left", |w| w.in_sync() == [1]);
-        // The failed write may have left anything, so a block that matches no checksum could be accepted.
+        // The failed write may have left anything, so a block that matches no checksum could be
+        // accepted.
         self.nodes[1].faults.full = true;
         self.write(0, 0, 40, 4, false);
         self.await_replies();
@@ -279,8 +283,8 @@ impl World {
             .any(|r| matches!(r.standing, Standing::Joining { .. }))
     }
 
-    /// A replica returns while a write to an unallocated region is pending on the others. Another region delays its
-    /// join.
+    /// A replica returns while a write to an unallocated region is pending on the others. Another
+    /// region delays its join.
     ///
     /// # Panics
     /// The scenario does not unfold as scripted.
@@ -372,7 +376,8 @@ impl World {
         self.until("nothing is dirty", |w| w.is_clean());
     }
 
-    /// A node with a slow disk returns under continuous writes. With `flushes`, one client only flushes.
+    /// A node with a slow disk returns under continuous writes. With `flushes`, one client only
+    /// flushes.
     ///
     /// # Panics
     /// The scenario does not unfold as scripted.
@@ -422,8 +427,9 @@ impl World {
         self.kill_gateway(0);
     }
 
-    /// A write reaches one node and its gateway dies. The next gateway equalises a second node, but has lost the third
-    /// and cannot commit its eviction. The block is read, and later read again from the third node alone.
+    /// A write reaches one node and its gateway dies. The next gateway equalises a second node, but
+    /// has lost the third and cannot commit its eviction. The block is read, and later read again
+    /// from the third node alone.
     ///
     /// # Panics
     /// The scenario does not unfold as scripted.
@@ -465,7 +471,8 @@ impl World {
         }
     }
 
-    /// An owner dies with a write on two replicas. The next owner reaches only the third, and dies too.
+    /// An owner dies with a write on two replicas. The next owner reaches only the third, and dies
+    /// too.
     ///
     /// # Panics
     /// The scenario does not unfold as scripted.
@@ -493,8 +500,9 @@ impl World {
         self.await_replies();
     }
 
-    /// The owner freezes before it acknowledges a completed write, and every node loses power. Gateway 1 takes over, and
-    /// the old owner resumes within its lease. Gateway 1 then flushes, and the blocks are read after a second cache loss.
+    /// The owner freezes before it acknowledges a completed write, and every node loses power.
+    /// Gateway 1 takes over, and the old owner resumes within its lease. Gateway 1 then flushes,
+    /// and the blocks are read after a second cache loss.
     ///
     /// # Panics
     /// The scenario does not unfold as scripted.
@@ -527,8 +535,8 @@ impl World {
         self.until("gateway 1 has reconciled the mirror", is_settled);
         self.flush(1, 1);
         self.await_replies();
-        // The history lets a write that spans a POWER ON precede the surviving value. Only at the next loss does it
-        // require that the flushed write has replaced that value.
+        // The history lets a write that spans a POWER ON precede the surviving value. Only at the
+        // next loss does it require that the flushed write has replaced that value.
         self.kill_gateway(1);
         self.power_cycle_all_nodes();
         self.start_gateway(1);

@@ -103,8 +103,8 @@ impl World {
         nodes
     }
 
-    /// Corrupts the first sector of the map page that covers `block` on a node. The page then fails its checksum, and
-    /// all its blocks become unverified.
+    /// Corrupts the first sector of the map page that covers `block` on a node. The page then fails
+    /// its checksum, and all its blocks become unverified.
     ///
     /// # Panics
     /// The page is not on the disk.

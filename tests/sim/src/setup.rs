@@ -14,7 +14,8 @@ pub struct Setup {
     pub seed: u64,
     pub nodes: usize,
     pub witnesses: usize,
-    /// How many members form the cluster; the others join it (see `operator`). 0: the members never change.
+    /// How many members form the cluster; the others join it (see `operator`). 0: the members never
+    /// change.
     pub founders: usize,
     pub gateways: usize,
     /// Size of the volume in blocks.
@@ -79,7 +80,8 @@ pub struct Setup {
 }
 
 impl Setup {
-    /// Many faults at once. Each run uses a subset of the classes, because together they mask each other.
+    /// Many faults at once. Each run uses a subset of the classes, because together they mask each
+    /// other.
     pub fn mixed(seed: u64, ops: u64) -> Self {
         let mut rng = Rng::new(seed ^ 0x5e7u64 << 32);
         let faults: Vec<Fault> = Fault::ALL.into_iter().filter(|_| rng.chance(300)).collect();

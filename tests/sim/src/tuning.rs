@@ -1,4 +1,5 @@
-//! Nearby reads, a short node timeout, worker threads, skipped flushes, held extents, and elections that start when the leader's streams end.
+//! Nearby reads, a short node timeout, worker threads, skipped flushes, held extents, and elections
+//! that start when the leader's streams end.
 
 use client::mirror::Reach;
 use client::volume::{SessionInput, Surroundings};
@@ -17,17 +18,21 @@ pub struct Tuning {
     /// Nodes are in two zones, and each gateway shares a host with one node.
     pub nearby_reads: bool,
     pub node_timeout_ms: Option<u64>,
-    /// Members notice the end of a stream, sometimes wrongly, and a leader may hand over before it stops.
+    /// Members notice the end of a stream, sometimes wrongly, and a leader may hand over before it
+    /// stops.
     pub quick_elections: bool,
     /// Requests of this size go to workers, which finish in any order.
     pub worker_bytes: Option<usize>,
-    /// Flushes leave out idle mirrors, and a new owner writes through during the old lease. Gateways of 0.4.0 do neither.
+    /// Flushes leave out idle mirrors, and a new owner writes through during the old lease.
+    /// Gateways of 0.4.0 do neither.
     pub skips_flushes: bool,
     /// This gateway runs 0.4.0, although the other skips flushes.
     pub old_gateway: Option<usize>,
-    /// One bit per node: its replicas hold extents, although they are small. Nodes of 0.4.0 hold none.
+    /// One bit per node: its replicas hold extents, although they are small. Nodes of 0.4.0 hold
+    /// none.
     pub extent_nodes: u64,
-    /// Sessions skip the unchanged parts of even small extents. A damaged map page there would then wait for a scrub.
+    /// Sessions skip the unchanged parts of even small extents. A damaged map page there would then
+    /// wait for a scrub.
     pub skips_extents: bool,
     /// One bit per node: it converts its replicas to layout 7, from this time in microseconds.
     pub layout_7_nodes: u64,
@@ -83,7 +88,8 @@ impl Setup {
 }
 
 impl World {
-    /// A host writes through the new owner, and flushes through the old one, which does not know of the take-over.
+    /// A host writes through the new owner, and flushes through the old one, which does not know of
+    /// the take-over.
     ///
     /// # Panics
     /// The scenario does not unfold as scripted.
@@ -106,7 +112,8 @@ impl World {
         self.run_for(100 * MS);
     }
 
-    /// One node loses power, and then all do. Each time, one region of a held extent has unflushed writes and the other is clean.
+    /// One node loses power, and then all do. Each time, one region of a held extent has unflushed
+    /// writes and the other is clean.
     ///
     /// # Panics
     /// The scenario does not unfold as scripted.

@@ -2,51 +2,61 @@
 //!
 //! # Injected faults
 //!
-//! - Network: long-tailed delays, slow hosts, reordering between connections, resets that lose the last packets, and
-//!   refused or unanswered connection attempts. One-way and two-way cuts separate any hosts, and queued data arrives
-//!   when the cut heals. Control messages are lost, duplicated, reordered and delayed by up to 0.8 s. Scenarios can
-//!   also limit a host's bandwidth; see `bottleneck`.
-//! - Relays: half of the seeds relay writes. Payloads are lost, late, duplicated or corrupt, or overflow the buffer.
-//! - Processes: SIGKILL of nodes, witnesses and gateways, freezes longer than a lease, clock rates that differ by up to
-//!   1 %, take-overs of a live session, gateway restarts, closes and reopens. A kill preserves the page cache.
-//!   Submitted disk I/O may or may not complete before the next process starts, and a raft log write is atomic.
-//! - Hosts: power cuts of one, several or all nodes. A page written since its last sync may keep any of its versions,
-//!   or sectors of several. Clean stops, and outages in which each node ends in its own way and boots at its own time.
-//! - Disks: operations complete in any order, take effect at their start or end, are slow, or hang. Reads, writes and
-//!   syncs fail, and space runs out. A failed write leaves undefined contents, and a failed sync loses the cache. One
-//!   node per run also gets bit flips at rest, dropped and misdirected data writes, lost replica files and rollbacks.
-//! - Control plane: isolated voters and leaders, temporary loss of quorum, lost, late and repeated requests, stale
-//!   views.
+//! - Network: long-tailed delays, slow hosts, reordering between connections, resets that lose the
+//!   last packets, and refused or unanswered connection attempts. One-way and two-way cuts separate
+//!   any hosts, and queued data arrives when the cut heals. Control messages are lost, duplicated,
+//!   reordered and delayed by up to 0.8 s. Scenarios can also limit a host's bandwidth; see
+//!   `bottleneck`.
+//! - Relays: half of the seeds relay writes. Payloads are lost, late, duplicated or corrupt, or
+//!   overflow the buffer.
+//! - Processes: SIGKILL of nodes, witnesses and gateways, freezes longer than a lease, clock rates
+//!   that differ by up to 1 %, take-overs of a live session, gateway restarts, closes and reopens.
+//!   A kill preserves the page cache. Submitted disk I/O may or may not complete before the next
+//!   process starts, and a raft log write is atomic.
+//! - Hosts: power cuts of one, several or all nodes. A page written since its last sync may keep
+//!   any of its versions, or sectors of several. Clean stops, and outages in which each node ends
+//!   in its own way and boots at its own time.
+//! - Disks: operations complete in any order, take effect at their start or end, are slow, or hang.
+//!   Reads, writes and syncs fail, and space runs out. A failed write leaves undefined contents,
+//!   and a failed sync loses the cache. One node per run also gets bit flips at rest, dropped and
+//!   misdirected data writes, lost replica files and rollbacks.
+//! - Control plane: isolated voters and leaders, temporary loss of quorum, lost, late and repeated
+//!   requests, stale views.
 //! - Initiators: overlapping requests, partial blocks, aborts and bursts of hundreds of requests.
-//! - Membership: joins, removals, removed members that keep running, and outages after which a voter is replaced.
-//! - Replicas are rebuilt, moved, drained and rebalanced, also between two pools of a node and in maintenance sessions.
-//!   The replica count changes, and jobs are cancelled.
+//! - Membership: joins, removals, removed members that keep running, and outages after which a
+//!   voter is replaced.
+//! - Replicas are rebuilt, moved, drained and rebalanced, also between two pools of a node and in
+//!   maintenance sessions. The replica count changes, and jobs are cancelled.
 //! - Two gateways: cuts of their link, stalled paths, freezes and isolated hosts; see `pair`.
 //! - NVMe hosts: the same, and resets of a controller whose commands arrive up to 20 s late.
-//! - Snapshot areas get the faults of the other files, start with old contents, and are lost or corrupted under the same
-//!   conditions as a whole disk. The operator takes, deletes, rolls back, clones and flattens; see `snapshots`.
-//! - The operator grows or moves the volume, or deletes it and creates another with the same name on the same space.
+//! - Snapshot areas get the faults of the other files, start with old contents, and are lost or
+//!   corrupted under the same conditions as a whole disk. The operator takes, deletes, rolls back,
+//!   clones and flattens; see `snapshots`.
+//! - The operator grows or moves the volume, or deletes it and creates another with the same name
+//!   on the same space.
 //!
-//! `features` draws each feature and each fault independently. Some seeds inject one fault at a time and check that I/O
-//! keeps working; see `liveness`.
+//! `features` draws each feature and each fault independently. Some seeds inject one fault at a
+//! time and check that I/O keeps working; see `liveness`.
 //!
 //! # Excluded faults
 //!
 //! No correct cluster could survive these:
 //!
-//! - Silent corruption of two copies of a block at once, which is why only one node per run corrupts data. `model::damage`
-//!   lists what one corrupt copy excuses.
-//! - Dropped metadata writes, which leave an older valid page. Scenarios cover the cases in which an outdated map page is
-//!   noticed. Bit flips in metadata are detected, and are tested in `node::replica` and in scenarios.
-//! - A rollback or loss of one replica while another is missing, or loss of the others before the rollback is detected.
-//!   A stale replica is recognisable only next to a newer one (R6).
-//! - Voters restored from a backup, since the quorum has then forgotten its commitments. A scenario covers R8's
-//!   response.
+//! - Silent corruption of two copies of a block at once, which is why only one node per run
+//!   corrupts data. `model::damage` lists what one corrupt copy excuses.
+//! - Dropped metadata writes, which leave an older valid page. Scenarios cover the cases in which
+//!   an outdated map page is noticed. Bit flips in metadata are detected, and are tested in
+//!   `node::replica` and in scenarios.
+//! - A rollback or loss of one replica while another is missing, or loss of the others before the
+//!   rollback is detected. A stale replica is recognisable only next to a newer one (R6).
+//! - Voters restored from a backup, since the quorum has then forgotten its commitments. A scenario
+//!   covers R8's response.
 //! - Read failures on a volume with one replica, where a medium error is the only possible result.
 //! - Two processes with the same gateway or node identity at once.
 //!
-//! Acknowledged but unflushed writes may be lost only if all of a mirror's caches are lost and the acknowledging
-//! session has ended. The mirror's history may then roll back to the flushed state, once per POWER ON (R9).
+//! Acknowledged but unflushed writes may be lost only if all of a mirror's caches are lost and the
+//! acknowledging session has ended. The mirror's history may then roll back to the flushed state,
+//! once per POWER ON (R9).
 
 use node::control::core::Input as MemberInput;
 use node::replica::OpId;
@@ -78,9 +88,11 @@ pub const SECOND: u64 = 1000 * MS;
 /// The number of events between full comparisons of all replicas.
 const SWEEP_EVERY: u64 = 4_000;
 
-/// The parts of one run. Each part keeps its state private, and a function takes only the parts that it uses.
+/// The parts of one run. Each part keeps its state private, and a function takes only the parts
+/// that it uses.
 ///
-/// A method of `World` is an event handler that passes one part's outputs to the others, or a step of a scenario.
+/// A method of `World` is an event handler that passes one part's outputs to the others, or a step
+/// of a scenario.
 pub struct World {
     pub setup: Setup,
     pub counters: Counters,

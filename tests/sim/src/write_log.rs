@@ -14,8 +14,8 @@ pub enum Moment {
 }
 
 impl World {
-    /// Every node and the gateway lose power while acknowledged writes are in the logs, and the header of a record is corrupted
-    /// on one node. That node returns first.
+    /// Every node and the gateway lose power while acknowledged writes are in the logs, and the
+    /// header of a record is corrupted on one node. That node returns first.
     ///
     /// # Panics
     /// The scenario does not unfold as scripted.
@@ -56,7 +56,8 @@ impl World {
         self.await_replies();
     }
 
-    /// The last in-sync replica loses power after logged writes. The blocks are read before any other replica returns.
+    /// The last in-sync replica loses power after logged writes. The blocks are read before any
+    /// other replica returns.
     ///
     /// # Panics
     /// The scenario does not unfold as scripted.
@@ -97,7 +98,8 @@ impl World {
             self.want_on(0, true);
             self.until("it serves again", |w| w.is_serving());
             self.read(1, 0, 0, 16);
-            // A block that fails its checksum would wait for the other replicas, and the read would show nothing.
+            // A block that fails its checksum would wait for the other replicas, and the read would
+            // show nothing.
             self.until("the read ends or is blocked", |w| {
                 w.idle() || !w.blocked_on().is_empty()
             });

@@ -1,4 +1,5 @@
-//! Cases that standard benchmarks omit: awkward request shapes, a slow replica and the discard of a whole volume.
+//! Cases that standard benchmarks omit: awkward request shapes, a slow replica and the discard of a
+//! whole volume.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
@@ -15,7 +16,8 @@ use super::peers::{Md99, signal};
 use super::results::medians;
 use super::run::{Length, MD99, Run, say, shape};
 
-/// Lengths of a slow node's pauses. They imitate a remote data centre, a rotating disk and a failing disk.
+/// Lengths of a slow node's pauses. They imitate a remote data centre, a rotating disk and a
+/// failing disk.
 const PAUSES: [Duration; 3] = [
     Duration::from_millis(1),
     Duration::from_millis(8),
@@ -51,7 +53,8 @@ impl Slow {
 
 impl Drop for Slow {
     fn drop(&mut self) {
-        // Neither call can fail: the thread only sleeps and sends signals until it gets this message.
+        // Neither call can fail: the thread only sleeps and sends signals until it gets this
+        // message.
         let _ = self.end.send(());
         let _ = self.thread.take().map(thread::JoinHandle::join);
     }

@@ -1,7 +1,8 @@
 //! A small Ceph cluster with three copies, exported through tgtd, to compare md99 with.
 //!
-//! One monitor and three OSDs run on loopback, without authentication, encryption or librbd's cache. A write completes
-//! when three OSDs have it. The OSDs use Ceph's settings for SSDs, whatever the disk reports.
+//! One monitor and three OSDs run on loopback, without authentication, encryption or librbd's
+//! cache. A write completes when three OSDs have it. The OSDs use Ceph's settings for SSDs,
+//! whatever the disk reports.
 
 use std::path::Path;
 use std::process::Command;

@@ -1,8 +1,8 @@
 //! md99 with its replicas on a disk, beside the bound, tgtd and Ceph on the same disk.
 //!
-//! Small requests are judged against tgtd, which keeps a single copy. The bound of large requests is the lower of two
-//! limits: the disk by fio, and the same build with its replicas on tmpfs. The three replicas share the disk, so a write
-//! gets a third of it.
+//! Small requests are judged against tgtd, which keeps a single copy. The bound of large requests
+//! is the lower of two limits: the disk by fio, and the same build with its replicas on tmpfs. The
+//! three replicas share the disk, so a write gets a third of it.
 
 use std::path::Path;
 use std::process::Command;
@@ -133,7 +133,8 @@ impl<'a> Target<'a> {
 }
 
 impl Run<'_> {
-    /// Compares `md99`, whose volume is filled, with its references, and then measures what only md99 has.
+    /// Compares `md99`, whose volume is filled, with its references, and then measures what only
+    /// md99 has.
     pub(super) async fn on_disk(&mut self, md99: &Md99) -> anyhow::Result<()> {
         let options = self.options;
         let disk = &options.disk;
@@ -387,7 +388,8 @@ fn mib(kib: u64) -> f64 {
     kib as f64 / 1024.0
 }
 
-/// Runs a shape with direct I/O on a file of `size` bytes in `dir`. Returns the share of one of the copies for writes.
+/// Runs a shape with direct I/O on a file of `size` bytes in `dir`. Returns the share of one of the
+/// copies for writes.
 fn fio(dir: &Path, size: u64, shape: &Shape, extra: &[String]) -> anyhow::Result<Figures> {
     let order = if shape.sequential { "" } else { "rand" };
     let kind = if shape.writes() { "write" } else { "read" };

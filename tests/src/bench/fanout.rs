@@ -1,5 +1,6 @@
-//! The upper bound for mirrored writes. One sender writes to sink processes over loopback TCP. Each sink writes every
-//! message to a file and replies with 16 bytes. There are no checksums, no ordering and no membership.
+//! The upper bound for mirrored writes. One sender writes to sink processes over loopback TCP. Each
+//! sink writes every message to a file and replies with 16 bytes. There are no checksums, no
+//! ordering and no membership.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};

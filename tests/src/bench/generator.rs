@@ -1,4 +1,5 @@
-//! Generates load with `cluster bench` of the measured program, so that the figures do not depend on this crate's profile.
+//! Generates load with `cluster bench` of the measured program, so that the figures do not depend
+//! on this crate's profile.
 
 use std::process::Command;
 use std::time::Duration;
@@ -16,8 +17,8 @@ use super::run::{Length, Run};
 const MIN_BYTES_PER_S: u64 = 20 << 20;
 
 impl Run<'_> {
-    /// Runs a load over one session, and records the CPU time and memory of `pids`. A time must be whole seconds.
-    /// A failed request is an error.
+    /// Runs a load over one session, and records the CPU time and memory of `pids`. A time must be
+    /// whole seconds. A failed request is an error.
     pub(super) async fn generate(
         &self,
         portal: &Portal,

@@ -1,6 +1,7 @@
 //! Scattered writes to a large, filled volume, beside the same writes to a small range.
 //!
-//! Under a small load, every region stays dirty. On a large volume, most writes reach a region that is clean.
+//! Under a small load, every region stays dirty. On a large volume, most writes reach a region that
+//! is clean.
 
 use std::time::Duration;
 

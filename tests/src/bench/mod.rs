@@ -1,14 +1,19 @@
-//! Benchmarks md99 against bounds measured on the same machine in the same run. Start it with `tests/bench/run`.
+//! Benchmarks md99 against bounds measured on the same machine in the same run. Start it with
+//! `tests/bench/run`.
 //!
-//! The initiator and the whole cluster share the machine's CPUs, and the targets alternate round by round. Only ratios
-//! are meaningful, because latency at depth 1 varies by a factor of two with the scheduler's placement.
+//! The initiator and the whole cluster share the machine's CPUs, and the targets alternate round by
+//! round. Only ratios are meaningful, because latency at depth 1 varies by a factor of two with the
+//! scheduler's placement.
 //!
-//! - `disk`: replicas on a disk beside tgtd, Ceph and that disk's own limit, which is the default comparison;
+//! - `disk`: replicas on a disk beside tgtd, Ceph and that disk's own limit, which is the default
+//!   comparison;
 //! - `large`: scattered writes to a large volume;
 //! - `stalls`: killed and frozen nodes;
 //! - `generator`: the load, from `cluster bench`;
-//! - [`fanout`]: the bound for writes on tmpfs, which is one sender and a TCP sink for each replica;
-//! - [`peers`]: md99 clusters with TLS, and the bound for reads, which is tgtd with one copy in memory;
+//! - [`fanout`]: the bound for writes on tmpfs, which is one sender and a TCP sink for each
+//!   replica;
+//! - [`peers`]: md99 clusters with TLS, and the bound for reads, which is tgtd with one copy in
+//!   memory;
 //! - [`ceph`]: a small Ceph cluster, if Ceph is installed;
 //! - [`run`]: the measurements and their order;
 //! - [`results`]: target figures and output.

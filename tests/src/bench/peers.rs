@@ -329,8 +329,8 @@ impl Md99 {
         self.wait(timeout, true).await
     }
 
-    /// Waits until raft has every replica in the in-sync set. This shows the end of a resync immediately, whereas the
-    /// owner reports only once a second.
+    /// Waits until raft has every replica in the in-sync set. This shows the end of a resync
+    /// immediately, whereas the owner reports only once a second.
     ///
     /// # Errors
     /// The timeout expires.
@@ -431,7 +431,8 @@ impl Tgtd {
         })
     }
 
-    /// Starts tgtd. `store` creates the backing store in a directory and returns its tgtadm arguments.
+    /// Starts tgtd. `store` creates the backing store in a directory and returns its tgtadm
+    /// arguments.
     ///
     /// # Errors
     /// tgtd is missing or does not start.

@@ -34,7 +34,8 @@ pub enum By {
     AtMost,
 }
 
-/// The floor and the goal of a ratio that only informs: tgtd writes one copy, and md99 three to the same disk.
+/// The floor and the goal of a ratio that only informs: tgtd writes one copy, and md99 three to the
+/// same disk.
 pub const NO_TARGET: (f64, f64) = (0.0, 0.0);
 
 /// One figure with its targets.
@@ -233,7 +234,8 @@ impl Results {
             .join("\n\n")
     }
 
-    /// Renders the figures for the manual, without the raw rows, the targets and the circumstances of the run.
+    /// Renders the figures for the manual, without the raw rows, the targets and the circumstances
+    /// of the run.
     pub fn markdown(&self, about: &About) -> String {
         let Machine {
             processor,

@@ -25,7 +25,8 @@ pub const PARTS: [&str; 12] = [
     "disk", "rest", "stalls", "resync", "large", "compare", "awkward", "slow", "yield", "scale",
     "threads", "dirty",
 ];
-/// The parts that run unless others are selected. They keep their replicas on a disk, and the others on tmpfs.
+/// The parts that run unless others are selected. They keep their replicas on a disk, and the
+/// others on tmpfs.
 pub const DEFAULT_PARTS: [&str; 5] = ["disk", "rest", "stalls", "resync", "large"];
 /// Name of the measured cluster in the results.
 pub(super) const MD99: &str = "md99";
@@ -40,8 +41,8 @@ pub(super) const SYNC_TIMEOUT: Duration = Duration::from_secs(300);
 const RESYNC_RATE: f64 = 20.0;
 /// The cluster counts as idle after this long without I/O.
 const IDLE_AFTER: Duration = Duration::from_secs(12);
-/// Fallback IOPS when Ceph is not installed: Ceph 16.2 with three copies behind tgt on two CPUs, in memory, at
-/// depths 1 and 32.
+/// Fallback IOPS when Ceph is not installed: Ceph 16.2 with three copies behind tgt on two CPUs, in
+/// memory, at depths 1 and 32.
 const CEPH_MEMORY: (f64, f64) = (1094.0, 1886.0);
 /// The shapes that are compared with the fan-out, as (name, bytes, queue depth).
 const FANOUTS: [(&str, usize, usize); 4] = [
@@ -197,8 +198,9 @@ impl Run<'_> {
         .await
     }
 
-    /// Runs a load over `sessions` sessions, assigned to the portals round-robin. It runs in this process, for
-    /// what `cluster bench` lacks: several volumes, strides and fractions of a second. No recorded figure uses it.
+    /// Runs a load over `sessions` sessions, assigned to the portals round-robin. It runs in this
+    /// process, for what `cluster bench` lacks: several volumes, strides and fractions of a second.
+    /// No recorded figure uses it.
     pub async fn sessions(
         &self,
         portals: &[Portal],
@@ -611,7 +613,8 @@ impl Run<'_> {
             )
             .await?;
         self.miss(md99, "node-2").await?;
-        // The load is long enough for any resync at the minimum rate, and stops early when the resync ends.
+        // The load is long enough for any resync at the minimum rate, and stops early when the
+        // resync ends.
         let time = Duration::from_secs_f64(
             (self.changed() / f64::from(1 << 20) / RESYNC_RATE).clamp(4.0, 30.0) + 3.0,
         );

@@ -124,7 +124,8 @@ impl Run<'_> {
         self.shares(&md99, &volumes).await
     }
 
-    /// Measures how a full load is spread over threads. With enough CPUs, the busiest thread is the limit.
+    /// Measures how a full load is spread over threads. With enough CPUs, the busiest thread is the
+    /// limit.
     async fn shares(&mut self, md99: &Md99, volumes: &[Portal]) -> anyhow::Result<()> {
         let processes = md99.processes()?;
         let read = || {
@@ -173,9 +174,10 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Measures the cost of the dirty-region log for random writes across a large volume. The baseline is the same load
-    /// just after every region was written, when no bit needs setting or clearing. The load uses one block per region, so
-    /// that it fits in memory and allocates nothing.
+    /// Measures the cost of the dirty-region log for random writes across a large volume. The
+    /// baseline is the same load just after every region was written, when no bit needs setting or
+    /// clearing. The load uses one block per region, so that it fits in memory and allocates
+    /// nothing.
     pub(super) async fn dirty_log(&mut self) -> anyhow::Result<()> {
         let options = self.options;
         let md99 = Md99::start(&options.program, &options.memory, WIDE)?;
@@ -219,8 +221,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Returns the write rate on the wide volume as a fraction of the rate on the small one. The loads alternate quickly,
-    /// because the machine's speed can change by a fifth within seconds.
+    /// Returns the write rate on the wide volume as a fraction of the rate on the small one. The
+    /// loads alternate quickly, because the machine's speed can change by a fifth within seconds.
     async fn part_of(
         &mut self,
         wide: &Portal,

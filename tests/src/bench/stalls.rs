@@ -71,7 +71,8 @@ impl Run<'_> {
         let stalls = self.freeze(md99).await?;
         self.stall("longest stall, node frozen", stalls, (2500.0, 1500.0));
 
-        // The cluster is new and not filled, because the round trips of a heavy load extend a short timeout for a minute.
+        // The cluster is new and not filled, because the round trips of a heavy load extend a short
+        // timeout for a minute.
         let short_timeout = start(Setup {
             volume: &["--node-timeout", "600"],
             ..Setup::default()

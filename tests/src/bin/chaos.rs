@@ -1,5 +1,6 @@
-//! Runs a chaos test: `chaos [--minutes M] [--seed S]`. Without `--protocol`, an even seed selects NVMe/TCP and an odd
-//! seed iSCSI. Under the name `cluster` it also acts as the daemons, so that they are never an old build.
+//! Runs a chaos test: `chaos [--minutes M] [--seed S]`. Without `--protocol`, an even seed selects
+//! NVMe/TCP and an odd seed iSCSI. Under the name `cluster` it also acts as the daemons, so that
+//! they are never an old build.
 
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -102,7 +103,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Re-executes the program in new namespaces. Everything that it creates or starts disappears when it exits.
+/// Re-executes the program in new namespaces. Everything that it creates or starts disappears when
+/// it exits.
 fn enter() -> std::io::Error {
     let own = match std::env::current_exe() {
         Ok(own) => own,

@@ -1,4 +1,5 @@
-//! `fanout --dir DIR [--sinks 3] [--bytes 4096] [--depth 1] [--seconds 4] [--sync]`: see `tests::bench::fanout`.
+//! `fanout --dir DIR [--sinks 3] [--bytes 4096] [--depth 1] [--seconds 4] [--sync]`: see
+//! `tests::bench::fanout`.
 
 use std::path::PathBuf;
 use std::process::ExitCode;

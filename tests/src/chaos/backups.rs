@@ -1,4 +1,5 @@
-//! The backups of a chaos run. A schedule makes them throughout the faults, and the last is restored at the end.
+//! The backups of a chaos run. A schedule makes them throughout the faults, and the last is
+//! restored at the end.
 
 use std::path::PathBuf;
 
@@ -57,7 +58,8 @@ impl Schedule {
             .await
     }
 
-    /// Restores the last backup, and compares it with its snapshot. It shares the unchanged data of the earlier ones.
+    /// Restores the last backup, and compares it with its snapshot. It shares the unchanged data of
+    /// the earlier ones.
     pub async fn check_restore(&self, operator: &Operator) -> Result<()> {
         // A backup that is still running would replace the last one, and release its snapshot.
         let is_idle =

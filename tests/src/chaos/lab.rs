@@ -1,5 +1,5 @@
-//! The test network. Each process has a network namespace with one link to a bridge, which the initiators also use.
-//! Packets are dropped on arrival, so each direction can be cut separately.
+//! The test network. Each process has a network namespace with one link to a bridge, which the
+//! initiators also use. Packets are dropped on arrival, so each direction can be cut separately.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -26,11 +26,13 @@ use super::run::VOLUME;
 const VOTERS: usize = 5;
 /// Size of a node's disk in bytes.
 const DISK: u64 = 384 << 20;
-/// The same beside an encrypted volume, of which up to six snapshots each keep a copy of the load's working set.
+/// The same beside an encrypted volume, of which up to six snapshots each keep a copy of the load's
+/// working set.
 const DISK_WITH_SNAPSHOTS: u64 = 768 << 20;
 /// Pools per node, all on its one disk.
 pub(super) const POOLS: u32 = 3;
-/// Capacity of a pool in bytes. Replica files are sparse, so it leaves room for resizes beyond the disk's size.
+/// Capacity of a pool in bytes. Replica files are sparse, so it leaves room for resizes beyond the
+/// disk's size.
 const POOL: u64 = 8 << 30;
 const CONTROL_PORT: u16 = 7400;
 const DATA_PORT: u16 = 7401;
@@ -112,7 +114,8 @@ fn netns(name: &str) -> String {
     format!("--net=/run/netns/{name}")
 }
 
-/// Each namespace has one set of addresses whose packets it drops, and one that it answers with resets.
+/// Each namespace has one set of addresses whose packets it drops, and one that it answers with
+/// resets.
 const RULES: &str = "table ip chaos {
     set drops { type ipv4_addr; }
     set resets { type ipv4_addr; }
@@ -124,7 +127,8 @@ const RULES: &str = "table ip chaos {
 }";
 
 impl Lab {
-    /// Assigns names and addresses to three nodes, two witnesses and the gateways, without creating anything.
+    /// Assigns names and addresses to three nodes, two witnesses and the gateways, without creating
+    /// anything.
     pub fn new(dir: &Path, gateways: usize) -> Self {
         Self::with_nodes(dir, 3, gateways)
     }
@@ -175,8 +179,8 @@ impl Lab {
         }
     }
 
-    /// Creates the namespaces, links and disks, and writes the configurations. This process must already be in private
-    /// namespaces.
+    /// Creates the namespaces, links and disks, and writes the configurations. This process must
+    /// already be in private namespaces.
     ///
     /// # Errors
     /// An external tool fails.
@@ -184,7 +188,8 @@ impl Lab {
         Self::new(dir, gateways).create(false)
     }
 
-    /// Like [`Self::set_up`]. If `is_encrypted`, the gateways unlock the volume with [`Self::key_file`] when they start.
+    /// Like [`Self::set_up`]. If `is_encrypted`, the gateways unlock the volume with
+    /// [`Self::key_file`] when they start.
     pub(super) fn create(self, is_encrypted: bool) -> Result<Self> {
         self.make_network()?;
         for member in &self.members {
@@ -210,8 +215,8 @@ impl Lab {
         self.cluster_config()
             .save(&self.config_path())
             .map_err(|failure| anyhow::anyhow!("{failure}"))?;
-        // Without `tests/chaos --binary`, the daemons run this same executable, even if its file is replaced meanwhile. Under
-        // the link's name it acts as the `cluster` command.
+        // Without `tests/chaos --binary`, the daemons run this same executable, even if its file is
+        // replaced meanwhile. Under the link's name it acts as the `cluster` command.
         let own = || format!("/proc/{}/exe", std::process::id()).into();
         std::os::unix::fs::symlink(
             std::env::var_os("MD99_TESTS_PROGRAM").unwrap_or_else(own),

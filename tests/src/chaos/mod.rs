@@ -1,5 +1,5 @@
-//! Chaos tests on real processes. Each process runs in its own network namespace and is killed, frozen, cut off or run
-//! out of disk space at random, while initiators check every reply.
+//! Chaos tests on real processes. Each process runs in its own network namespace and is killed,
+//! frozen, cut off or run out of disk space at random, while initiators check every reply.
 //!
 //! - [`lab`]: namespaces, links, disks and processes, and the faults that can be applied to them;
 //! - [`plan`]: the seeded fault schedule, and the limits of what a cluster must survive;
@@ -10,10 +10,11 @@
 //! - [`run`]: one run from start to verdict;
 //! - [`report`]: the injected faults and the stalls that they caused.
 //!
-//! The cluster uses TLS and CHAP. It has four nodes and a witness, and its volume is encrypted and has two gateways.
-//! [`Options::basic`] selects a simpler cluster.
+//! The cluster uses TLS and CHAP. It has four nodes and a witness, and its volume is encrypted and
+//! has two gateways. [`Options::basic`] selects a simpler cluster.
 //!
-//! The run has private network, mount and pid namespaces, which disappear with it even if it is killed.
+//! The run has private network, mount and pid namespaces, which disappear with it even if it is
+//! killed.
 //!
 //! # Faults
 //!
@@ -24,9 +25,10 @@
 //!
 //! Faults that may lose data or fail I/O by design are excluded:
 //!
-//! - While a node's disk is full, and until the node is in sync again, one replica of every mirror is left alone
-//!   ([`plan::FaultLedger`]).
-//! - The quorum is lost for only seconds at a time, so that the run makes progress. I/O waits meanwhile (R12).
+//! - While a node's disk is full, and until the node is in sync again, one replica of every mirror
+//!   is left alone ([`plan::FaultLedger`]).
+//! - The quorum is lost for only seconds at a time, so that the run makes progress. I/O waits
+//!   meanwhile (R12).
 
 mod backups;
 pub mod lab;
@@ -58,7 +60,8 @@ pub struct Options {
     pub only: Vec<plan::Kind>,
     /// Run each long fault alone, in sequence, instead of a random plan.
     pub drills: bool,
-    /// Use three nodes and two witnesses, a plain volume on one gateway at a time, and no administrative operations.
+    /// Use three nodes and two witnesses, a plain volume on one gateway at a time, and no
+    /// administrative operations.
     pub basic: bool,
     /// The volume's protocol.
     pub protocol: Protocol,

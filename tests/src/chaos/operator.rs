@@ -1,5 +1,6 @@
-//! The administrator of a chaos run, who resizes the volume, takes snapshots, moves replicas and drains pools and nodes
-//! while faults strike. A fault may fail any command, so each command is repeated until the cluster shows its effect.
+//! The administrator of a chaos run, who resizes the volume, takes snapshots, moves replicas and
+//! drains pools and nodes while faults strike. A fault may fail any command, so each command is
+//! repeated until the cluster shows its effect.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -154,7 +155,8 @@ impl Operator {
                 say(args.join(" "));
                 let has_moved =
                     |volume: &VolumeInfo| !all_replicas(volume).any(|other| other.id == replica.id);
-                // A request that seemed to fail may have moved the replica, and its repetition would then be refused.
+                // A request that seemed to fail may have moved the replica, and its repetition
+                // would then be refused.
                 tokio::select! {
                     Err(error) = self.commands.run(&args) => Err(error),
                     moved = self.wait_for("the move", has_moved) => moved.map(drop),
@@ -231,7 +233,8 @@ impl Operator {
         .await
     }
 
-    /// Checks that the space of every resize since `first_size` holds its mark, and otherwise zeroes.
+    /// Checks that the space of every resize since `first_size` holds its mark, and otherwise
+    /// zeroes.
     pub async fn read_back(&self, first_size: u64) -> Result<()> {
         let (_, volume) = self.wait_for("the volume", |_| true).await?;
         for start in (first_size..volume.size).step_by(GROWTH as usize) {
@@ -281,7 +284,8 @@ fn all_replicas(volume: &VolumeInfo) -> impl Iterator<Item = &ReplicaInfo> {
     volume.mirrors.iter().flat_map(|mirror| &mirror.replicas)
 }
 
-/// The other pools of the replica's own node, and the pools of the nodes that the mirror does not use.
+/// The other pools of the replica's own node, and the pools of the nodes that the mirror does not
+/// use.
 fn destinations(view: &ClusterView, mirror: &[ReplicaInfo], moved: &ReplicaInfo) -> Vec<String> {
     let mut found = Vec::new();
     for node in view

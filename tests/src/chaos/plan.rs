@@ -9,8 +9,8 @@ use super::lab::{Kind as Role, Lab, Place};
 use super::run::REPLICAS;
 use super::watch::Seen;
 
-/// A fault's effect may show this long after it ends. A node counts as healthy again only if the cluster reports it in
-/// sync after this delay.
+/// A fault's effect may show this long after it ends. A node counts as healthy again only if the
+/// cluster reports it in sync after this delay.
 const AFTERMATH: Duration = Duration::from_secs(3);
 
 macro_rules! kinds {
@@ -331,7 +331,8 @@ impl Draw {
                 actions.mute = vec![leader];
             }
             Kind::IsolateGateway | Kind::FailOverIsolated => {
-                // The initiators stay connected, so that a reply after the lease has expired would be caught.
+                // The initiators stay connected, so that a reply after the lease has expired would
+                // be caught.
                 let gateway = serving()?;
                 actions.cut = both_ways(voters.iter().map(|other| (gateway, *other)));
             }
@@ -429,7 +430,8 @@ impl FaultLedger {
                 && !hard.contains(node)
         };
         let full = actions.fill.is_some() || self.nodes.iter().any(|node| node.full);
-        // With its other replicas gone, a full disk is an error for a mirror's initiators (R2). Any nodes may hold them.
+        // With its other replicas gone, a full disk is an error for a mirror's initiators (R2). Any
+        // nodes may hold them.
         if full && (0..self.nodes.len()).filter(|node| !sound(node)).count() >= REPLICAS {
             return Err("a mirror might have no replica left that is in sync and untouched");
         }
@@ -583,7 +585,8 @@ mod tests {
         ledger.saw(&seen(60));
         assert!(ledger.allows(&stop(2), &lab).is_ok());
         assert!(ledger.allows(&stop(1), &lab).is_err(), "it is stopped");
-        // No disk has been full since, so any node may be frozen or killed as long as the quorum holds.
+        // No disk has been full since, so any node may be frozen or killed as long as the quorum
+        // holds.
         ledger.begins(&stop(2), &lab);
         assert!(ledger.allows(&stop(0), &lab).is_err());
         assert!(

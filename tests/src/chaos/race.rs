@@ -1,9 +1,9 @@
-//! Initiators whose writes overlap in a small part of the volume. The simulator's checker tests their requests and replies
-//! for linearizability, sector by sector. A write whose session was lost is not repeated, so it may or may not have
-//! taken effect.
+//! Initiators whose writes overlap in a small part of the volume. The simulator's checker tests
+//! their requests and replies for linearizability, sector by sector. A write whose session was lost
+//! is not repeated, so it may or may not have taken effect.
 //!
-//! The history is checked and restarted periodically to keep it small. Every written value includes the number of its
-//! piece of history, and a value from an earlier piece must never be read again.
+//! The history is checked and restarted periodically to keep it small. Every written value includes
+//! the number of its piece of history, and a value from an earlier piece must never be read again.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
@@ -328,9 +328,11 @@ impl Shared {
         Ok(values)
     }
 
-    /// Reads everything, checks the piece and starts the next one with zeroes. No other request is in flight.
+    /// Reads everything, checks the piece and starts the next one with zeroes. No other request is
+    /// in flight.
     async fn end_piece(&self) -> Result<(), String> {
-        // Once an initiator has logged in again, a request from its lost session has either happened or never will.
+        // Once an initiator has logged in again, a request from its lost session has either
+        // happened or never will.
         for line in &self.lines {
             self.until_answered("a test of readiness", || line.run(Request::Ready))
                 .await?;

@@ -1,4 +1,5 @@
-//! One run: start the cluster, inject faults under load, heal, read everything back and give a verdict.
+//! One run: start the cluster, inject faults under load, heal, read everything back and give a
+//! verdict.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,7 +41,8 @@ const PAUSE: Duration = Duration::from_millis(4);
 const PING: Duration = Duration::from_secs(3);
 /// The volume's initiator timeout, which bounds how late a stalled write may land.
 const INITIATOR_TIMEOUT: Duration = Duration::from_secs(5);
-/// Initiators wait this long before they change to the other gateway of a pair. It exceeds the initiator timeout.
+/// Initiators wait this long before they change to the other gateway of a pair. It exceeds the
+/// initiator timeout.
 const PATH_TIMEOUT: Duration = Duration::from_secs(6);
 /// The longest time that the target may be unreachable.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -592,8 +594,8 @@ impl Chaos {
         }
     }
 
-    /// Waits until no fault or operation is active, every node is in sync and commands complete. Returns the load's
-    /// figures since the last measurement.
+    /// Waits until no fault or operation is active, every node is in sync and commands complete.
+    /// Returns the load's figures since the last measurement.
     async fn calm(&mut self) -> Result<Measured> {
         while !self.active.is_empty() || self.operation.is_some() {
             self.wait(TICK).await?;

@@ -1,4 +1,5 @@
-//! The snapshots of a chaos run. One exists at a time, so it outlives the moves and faults until the next is taken.
+//! The snapshots of a chaos run. One exists at a time, so it outlives the moves and faults until
+//! the next is taken.
 
 use std::path::PathBuf;
 
@@ -90,7 +91,8 @@ impl Snapshots {
         retry("delete-snapshot", delete).await
     }
 
-    /// Checks that a snapshot has the writes that followed the earlier resizes, and returns the checksums of its blocks.
+    /// Checks that a snapshot has the writes that followed the earlier resizes, and returns the
+    /// checksums of its blocks.
     async fn export(&self, operator: &Operator, name: &str) -> Result<Vec<u32>> {
         let snapshot = format!("{VOLUME}@{name}");
         let key_file = self.key_file.display().to_string();

@@ -1,5 +1,5 @@
-//! Fuzzes one member's control plane: gRPC messages to a leader, raft messages to a voter, and log entries and
-//! snapshots to the metadata state machine.
+//! Fuzzes one member's control plane: gRPC messages to a leader, raft messages to a voter, and log
+//! entries and snapshots to the metadata state machine.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -22,7 +22,8 @@ use uuid::Uuid;
 
 use super::source::{Seen, Source};
 
-/// Memory limit for one input: the log, two copies of the metadata, their encodings, and the answers.
+/// Memory limit for one input: the log, two copies of the metadata, their encodings, and the
+/// answers.
 pub const MEMORY: usize = 48 << 20;
 /// Most items in one input.
 const MAX_ITEMS: usize = 64;
@@ -82,7 +83,8 @@ fn request_id(n: u128, since: u64) -> RequestId {
     }
 }
 
-/// Checks the metadata's invariants. `before` holds earlier epochs and set versions, which must never decrease.
+/// Checks the metadata's invariants. `before` holds earlier epochs and set versions, which must
+/// never decrease.
 fn check_metadata(machine: &Metadata, before: &mut BTreeMap<(VolumeId, usize), u64>) {
     assert!(machine.volumes().len() <= MAX_VOLUMES && machine.gateways().len() <= MAX_GATEWAYS);
     for node in machine.members().keys() {
@@ -1046,7 +1048,8 @@ pub fn raft_seeds() -> Vec<Vec<u8>> {
             } else {
                 item(2, &[0; 3])
             };
-            // Near the end of the log and in the next term, with valid entries, a context and a snapshot.
+            // Near the end of the log and in the next term, with valid entries, a context and a
+            // snapshot.
             seeds.push(
                 [
                     head.clone(),

@@ -13,8 +13,8 @@ use super::source::Seen;
 use super::{Target, memory};
 use oracle::rng::Rng;
 
-/// An input counts as an infinite loop after this many seconds of CPU time. Normal inputs take milliseconds. CPU time
-/// is used because the machine may be slow or busy.
+/// An input counts as an infinite loop after this many seconds of CPU time. Normal inputs take
+/// milliseconds. CPU time is used because the machine may be slow or busy.
 const ENDLESS_S: i64 = 120;
 /// Maximum number of inputs held in memory because they reached new behaviour.
 const MAX_POOL: usize = 4096;

@@ -13,7 +13,8 @@ use uuid::Uuid;
 use super::source::{Seen, Source};
 use oracle::rng::Rng;
 
-/// A decoder's memory limit: one raw frame and its decoded parts, and the same for the next frame in the buffer.
+/// A decoder's memory limit: one raw frame and its decoded parts, and the same for the next frame
+/// in the buffer.
 pub const MEMORY: usize =
     4 * (MAX_BODY as usize + MAX_REQUEST_BLOCKS as usize * BLOCK_SIZE as usize) + (256 << 10);
 
@@ -51,7 +52,8 @@ pub fn mend(stream: &mut [u8]) {
     }
 }
 
-/// Splits a stream into frames as the drivers do: decode the header as soon as it is complete, then wait for the rest.
+/// Splits a stream into frames as the drivers do: decode the header as soon as it is complete, then
+/// wait for the rest.
 pub fn frames(
     stream: &[u8],
     rng: &mut Rng,
@@ -331,7 +333,8 @@ pub fn requests() -> Vec<Request> {
     ]
 }
 
-/// The life of a clone with a snapshot, in an order that a replica of 1000 blocks accepts once it is attached.
+/// The life of a clone with a snapshot, in an order that a replica of 1000 blocks accepts once it
+/// is attached.
 pub fn layer_requests() -> Vec<Request> {
     let block = BlockIndex;
     let replica = ids().replica;

@@ -1,5 +1,5 @@
-//! An iSCSI connection from its first byte: login, text negotiation and the session. They are driven as in
-//! `client::iscsi::connection`, but without a socket.
+//! An iSCSI connection from its first byte: login, text negotiation and the session. They are
+//! driven as in `client::iscsi::connection`, but without a socket.
 
 use std::collections::BTreeMap;
 use std::io::IoSlice;
@@ -27,8 +27,8 @@ use oracle::rng::Rng;
 const IQN: &str = "iqn.2026-11.io.md99:tank";
 /// Output that may be queued while reading continues, plus the output of one more PDU.
 const UNWRITTEN: usize = (8 << 20) + (4 << 20);
-/// A session's memory limit: data of started commands, unsolicited data of waiting and out-of-order commands, queued
-/// output, and the device.
+/// A session's memory limit: data of started commands, unsolicited data of waiting and out-of-order
+/// commands, queued output, and the device.
 pub const MEMORY: usize = session::MEMORY as usize
     + 2 * (session::WINDOW as usize + session::MAX_IMMEDIATE) * OUR_FIRST_BURST as usize
     + UNWRITTEN
@@ -353,8 +353,8 @@ enum Stage {
     Session(Box<Bench>),
 }
 
-/// Corrects the fields that depend on earlier PDUs. Reserved header bytes control this: byte 3 is the CmdSN's offset,
-/// and byte 2 selects the R2T that a Data-Out answers.
+/// Corrects the fields that depend on earlier PDUs. Reserved header bytes control this: byte 3 is
+/// the CmdSN's offset, and byte 2 selects the R2T that a Data-Out answers.
 fn mend(pdu: &mut [u8], bench: &mut Bench) {
     let opcode = pdu[0] & 0x3f;
     match opcode {

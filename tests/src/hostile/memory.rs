@@ -1,10 +1,11 @@
-//! A global allocator that counts each thread's memory. It detects an excessive reservation even if the memory is never
-//! touched. A program opts in by installing [`Counting`].
+//! A global allocator that counts each thread's memory. It detects an excessive reservation even if
+//! the memory is never touched. A program opts in by installing [`Counting`].
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 
-/// No input may cause a single allocation of this size. It is reported before the kernel can kill the process.
+/// No input may cause a single allocation of this size. It is reported before the kernel can kill
+/// the process.
 const HUGE: usize = 1 << 30;
 
 thread_local! {

@@ -1,12 +1,13 @@
-//! Fuzz targets. Bytes from a network, a disk or a file must be either refused or understood. They must never crash a
-//! process, exceed its stated memory limits or cause an infinite loop.
+//! Fuzz targets. Bytes from a network, a disk or a file must be either refused or understood. They
+//! must never crash a process, exceed its stated memory limits or cause an infinite loop.
 //!
-//! Each [`Target`] feeds an input through the production parser into the state machine behind it, and checks that
-//! machine's invariants. Each target defines its own input format. On request it corrects checksums and sequence
-//! numbers, because almost every mutated input would otherwise be rejected there.
+//! Each [`Target`] feeds an input through the production parser into the state machine behind it,
+//! and checks that machine's invariants. Each target defines its own input format. On request it
+//! corrects checksums and sequence numbers, because almost every mutated input would otherwise be
+//! rejected there.
 //!
-//! - [`drive`]: runs the corpus and then mutations ([`mutate`]). This module's tests run a short share, the
-//!   `hostile` program any amount, and `tests/fuzz` the same functions under cargo-fuzz;
+//! - [`drive`]: runs the corpus and then mutations ([`mutate`]). This module's tests run a short
+//!   share, the `hostile` program any amount, and `tests/fuzz` the same functions under cargo-fuzz;
 //! - [`memory`]: memory accounting;
 //! - [`frames`], [`replica`]: the replica protocol, requests to a replica, and metadata files;
 //! - [`iscsi`], [`portal`], [`unit`]: initiator connections and SCSI commands;

@@ -1,5 +1,5 @@
-//! Mutations: flip bits, change numbers, move, cut, repeat or splice pieces, insert dictionary words, and rearrange
-//! whole records.
+//! Mutations: flip bits, change numbers, move, cut, repeat or splice pieces, insert dictionary
+//! words, and rearrange whole records.
 
 use oracle::rng::Rng;
 

@@ -1,4 +1,5 @@
-//! A client's connection to the NBD server. The disk checks every request that reaches it, and the replies must be framed.
+//! A client's connection to the NBD server. The disk checks every request that reaches it, and the
+//! replies must be framed.
 
 use std::ops::Range;
 
@@ -129,7 +130,8 @@ pub fn run(input: &[u8], seen: &mut Seen) {
     }
 }
 
-/// The replies of a connection that ended in order. Every read returns zeroes, which cannot pass for a magic number.
+/// The replies of a connection that ended in order. Every read returns zeroes, which cannot pass
+/// for a magic number.
 fn check_replies(replies: &[u8], seen: &mut Seen) {
     let mut rest = &replies[18..];
     while rest.starts_with(b"\0\x03\xe8\x89") {

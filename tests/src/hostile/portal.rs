@@ -1,5 +1,6 @@
-//! A portal with one target behind a real socket, as the gateway runs it. It covers what the `iscsi` target omits: the
-//! drivers' loops and discovery. It is slower, and not deterministic, because the kernel splits the stream.
+//! A portal with one target behind a real socket, as the gateway runs it. It covers what the
+//! `iscsi` target omits: the drivers' loops and discovery. It is slower, and not deterministic,
+//! because the kernel splits the stream.
 
 use std::cell::RefCell;
 use std::net::SocketAddr;
@@ -26,7 +27,8 @@ pub const MEMORY: usize = iscsi::MEMORY + (4 << 20);
 const MOST_ANSWERED: usize = 16 << 20;
 /// Bytes of the answer that are examined.
 const MOST_KEPT: usize = 16 << 10;
-/// Timeout for a connection to close after its initiator has gone. It is long because the machine may be busy.
+/// Timeout for a connection to close after its initiator has gone. It is long because the machine
+/// may be busy.
 const STUCK: Duration = Duration::from_secs(100);
 
 struct Device {
@@ -60,7 +62,8 @@ pub(super) fn device() -> Rc<dyn BlockDevice> {
     })
 }
 
-/// Sends the stream of an input in random pieces, reads until the connection closes, and returns the answer's start.
+/// Sends the stream of an input in random pieces, reads until the connection closes, and returns
+/// the answer's start.
 pub(super) async fn exchange(addr: SocketAddr, input: &[u8]) -> Vec<u8> {
     let mut source = Source::new(input);
     let mut rng = Rng::new(source.u8().into());

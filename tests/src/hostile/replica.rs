@@ -1,7 +1,8 @@
-//! Fuzz targets for a replica on in-memory files: requests from a hostile peer, and meta files from a hostile disk.
+//! Fuzz targets for a replica on in-memory files: requests from a hostile peer, and meta files from
+//! a hostile disk.
 //!
-//! Both targets check that the data of every reply matches its checksums. `meta` also knows what it wrote: unless a
-//! checksum was forged, a read must return that data or fail (R10).
+//! Both targets check that the data of every reply matches its checksums. `meta` also knows what it
+//! wrote: unless a checksum was forged, a read must return that data or fail (R10).
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -580,7 +581,8 @@ fn fix_checksum(number: u64, page: &mut [u8]) {
     }
 }
 
-/// The input selects a starting image and a seed, followed by mutations (operation, position, value).
+/// The input selects a starting image and a seed, followed by mutations (operation, position,
+/// value).
 pub fn run_meta(input: &[u8], seen: &mut Seen) {
     let mut source = Source::new(input);
     let flags = source.u8();

@@ -1,4 +1,5 @@
-//! A short fuzz run: the whole corpus, and mutations from a fixed seed. The program `hostile` runs more, or replays one input.
+//! A short fuzz run: the whole corpus, and mutations from a fixed seed. The program `hostile` runs
+//! more, or replays one input.
 
 use super::source::Seen;
 use super::{TARGETS, Target, Until, drive, find, memory::Counting, replay};

@@ -181,8 +181,8 @@ pub fn check_reply(reply: &Reply, data_in: u32) {
     }
 }
 
-/// Input format: a seed for the device, then commands (LUN, CDB, length-prefixed data). A first CDB byte above the
-/// known operation codes selects a known one, so that few inputs are rejected there.
+/// Input format: a seed for the device, then commands (LUN, CDB, length-prefixed data). A first CDB
+/// byte above the known operation codes selects a known one, so that few inputs are rejected there.
 pub fn run(input: &[u8], seen: &mut Seen) {
     let mut source = Source::new(input);
     let mut rng = Rng::new(source.u8().into());

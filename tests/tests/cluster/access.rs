@@ -49,7 +49,8 @@ fn file(cluster: &TestCluster, name: &str, text: &str) -> String {
     path.to_str().expect("a plain path").to_owned()
 }
 
-/// Asserts that no file of the cluster, such as a log or a raft log, and no JSON output contains a secret.
+/// Asserts that no file of the cluster, such as a log or a raft log, and no JSON output contains a
+/// secret.
 fn assert_secrets_are_hidden(cluster: &TestCluster) {
     let dir = cluster.dir().to_str().expect("a plain path");
     assert_eq!(

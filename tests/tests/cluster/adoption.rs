@@ -12,7 +12,8 @@ use crate::support::*;
 
 const MIB: u64 = 1 << 20;
 
-/// Nodes `a` and `b`, of which only `a` votes, and gateway `g`. Each node has the only copy of half of volume `lone`.
+/// Nodes `a` and `b`, of which only `a` votes, and gateway `g`. Each node has the only copy of half
+/// of volume `lone`.
 fn site_with_an_only_copy() -> Site {
     let mut site = Site::new();
     let first = site.start("a", "init POOL --node-name a");

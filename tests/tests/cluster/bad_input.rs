@@ -554,7 +554,8 @@ fn daemons_shut_down_cleanly_whenever_a_signal_arrives() {
                 .expect("piped")
                 .read_to_string(&mut said)
                 .expect("text");
-            // The signal may arrive before the handler is installed. Only a start-up warning can be logged by then.
+            // The signal may arrive before the handler is installed. Only a start-up warning can be
+            // logged by then.
             let unborn = status.code().is_none() && !said.contains(" INFO ");
             assert!(
                 status.success() || unborn,
@@ -700,8 +701,8 @@ async fn damaged_replica_files_are_repaired_or_refused_named_and_resynchronised(
         .unwrap_or_else(|error| panic!("{error}"));
     cluster.verify(VOLUME);
 
-    // Another replica's file has this replica's name. The node refuses and logs it, and never reads from it. The volume
-    // runs without the replica until the right file is back.
+    // Another replica's file has this replica's name. The node refuses and logs it, and never reads
+    // from it. The volume runs without the replica until the right file is back.
     cluster.terminate("node-2");
     let foreign = files[4].clone();
     let kept = foreign.with_extension("kept");

@@ -1,4 +1,5 @@
-//! Two clients that are set up as the manual says: each has a loopback portal, and only one has an admin identity.
+//! Two clients that are set up as the manual says: each has a loopback portal, and only one has an
+//! admin identity.
 
 use serde_json::Value;
 

@@ -6,8 +6,8 @@ use serde_json::Value;
 
 use crate::support::*;
 
-/// Forms a cluster with TLS, a scrubbed volume and a join token, while every process sees the wall clock moved by `offset`.
-/// Then restarts it on the true clock, and returns it with the token.
+/// Forms a cluster with TLS, a scrubbed volume and a join token, while every process sees the wall
+/// clock moved by `offset`. Then restarts it on the true clock, and returns it with the token.
 fn corrected_after(offset: &str) -> (TestCluster, String) {
     let mut library = Command::new("faketime");
     library.args(["-m", "-f", "+0", "printenv", "LD_PRELOAD"]);

@@ -1,7 +1,8 @@
 //! libiscsi's conformance suite, `iscsi-test-cu`.
 //!
-//! Each suite gets its own process, because a test that fails can damage later ones in the same process. A test that the
-//! tool calls "passed" counts as skipped if it printed `[SKIPPED]`, and one without a result counts as failed.
+//! Each suite gets its own process, because a test that fails can damage later ones in the same
+//! process. A test that the tool calls "passed" counts as skipped if it printed `[SKIPPED]`, and
+//! one without a result counts as failed.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -10,14 +11,17 @@ use crate::support::*;
 
 const TOOL: &str = "iscsi-test-cu";
 const MAX_SKIPPED: usize = 25;
-/// A known difference, which is not run. The test fails if its overwrite ends within 3 s. Otherwise it never ends: it sleeps
-/// through the target's pings, logs in again for each poll, and takes the new session's unit attention for an error.
+/// A known difference, which is not run. The test fails if its overwrite ends within 3 s. Otherwise
+/// it never ends: it sleeps through the target's pings, logs in again for each poll, and takes the
+/// new session's unit attention for an error.
 const NEEDS_SLOW_SANITIZE: &str = "Sanitize.Reset";
-/// Tests that fail because they expect what SBC forbids. The first asks for the status of LBA 9, and expects a descriptor
-/// that begins at LBA 16. The second sends a pattern of FFh with UNMAP, and expects to read zeroes.
+/// Tests that fail because they expect what SBC forbids. The first asks for the status of LBA 9,
+/// and expects a descriptor that begins at LBA 16. The second sends a pattern of FFh with UNMAP,
+/// and expects to read zeroes.
 const CONTRADICT_SBC: [&str; 2] = ["GetLBAStatus.UnmapSingle", "WriteSame10.UnmapUntilEnd"];
 
-/// The tests that may be skipped, by the start of their names, and the words with which the manual says why.
+/// The tests that may be skipped, by the start of their names, and the words with which the manual
+/// says why.
 const NOT_OFFERED: &[(&str, &str)] = &[
     ("WriteAtomic16.", "WRITE ATOMIC"),
     ("PreventAllow.", "Removable media"),
@@ -137,7 +141,8 @@ fn libiscsi_suite_passes_at_the_partner_with_a_dead_node() {
     check_suite(1, Some("node-2"));
 }
 
-/// Runs the whole suite. Most tests use only the first URL, which is that of the gateway with the index `first`.
+/// Runs the whole suite. Most tests use only the first URL, which is that of the gateway with the
+/// index `first`.
 fn check_suite(first: usize, dead_node: Option<&str>) {
     if !have(TOOL) {
         return;
@@ -154,12 +159,14 @@ fn check_suite(first: usize, dead_node: Option<&str>) {
     assert!(tests.len() > 200, "{listed}");
     let (sanitize, others): (Vec<_>, Vec<_>) =
         tests.iter().partition(|test| test.starts_with("Sanitize."));
-    // With two URLs, `Sanitize.Reservations` leaves a RESERVE on its second session, so those tests each get a process.
+    // With two URLs, `Sanitize.Reservations` leaves a RESERVE on its second session, so those tests
+    // each get a process.
     let mut patterns: Vec<_> = sanitize.iter().map(|test| test.as_str()).collect();
     patterns.extend(others.iter().filter_map(|test| test.split('.').next()));
     patterns.dedup();
 
-    // The suite sends some 55,000 commands, mostly one at a time, so the disk must not be in their way.
+    // The suite sends some 55,000 commands, mostly one at a time, so the disk must not be in their
+    // way.
     let cluster = TestCluster::three_nodes(&["--gateways", "2", "--io", "buffered"]);
     // Several tests sleep, so three volumes are tested at once.
     let volumes = ["one", "two", "three"].map(|name| create(&cluster, name, &[]));

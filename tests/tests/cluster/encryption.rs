@@ -1,4 +1,5 @@
-//! Encrypted volumes: what the servers hold, locking, key slots, and metadata that disagrees with the gateway.
+//! Encrypted volumes: what the servers hold, locking, key slots, and metadata that disagrees with
+//! the gateway.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -15,7 +16,8 @@ use crate::support::*;
 const MARKER: &[u8; 32] = b"plaintext-marker-0123456789abcde";
 const PASSPHRASE: &str = "correct horse battery";
 
-/// Runs a script in a scratch directory, and returns its standard output. `refused TEXT COMMAND...` expects a failure.
+/// Runs a script in a scratch directory, and returns its standard output. `refused TEXT COMMAND...`
+/// expects a failure.
 pub fn shell(cluster: &TestCluster, script: &str) -> String {
     const PRELUDE: &str = r#"
         trap 'echo "failed: $BASH_COMMAND" >&2' ERR
@@ -346,7 +348,8 @@ async fn a_partner_serves_and_takes_over_only_with_the_key() {
             == data
     );
 
-    // A gateway redirects logins to a plain volume's owner, but not those to a volume in its record.
+    // A gateway redirects logins to a plain volume's owner, but not those to a volume in its
+    // record.
     cluster.ok(&["export-volume", "safe", "--no-ha"]);
     cluster.ok(&[
         "create-volume",

@@ -197,7 +197,8 @@ async fn the_leader_and_the_gateway_can_stop_for_longer_than_a_lease() {
     cluster.verify(VOLUME);
 }
 
-/// I/O therefore stalls only for one change of the in-sync set. `cluster drill` measures that stall.
+/// I/O therefore stalls only for one change of the in-sync set. `cluster drill` measures that
+/// stall.
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn a_killed_node_is_evicted_when_its_connection_closes_and_not_after_a_timeout() {
     let cluster = TestCluster::three_nodes(&[]);
@@ -696,8 +697,8 @@ fn a_volume_that_filled_the_pools_can_be_recreated_immediately() {
         "--no-export",
     ];
     cluster.ok(&create);
-    // The node is slow to delete its replicas, but does not count as down.
-    // It is signalled directly, because starting a command would lengthen the stop on a busy machine.
+    // The node is slow to delete its replicas, but does not count as down. It is signalled
+    // directly, because starting a command would lengthen the stop on a busy machine.
     let node =
         cli::dev::process::Identity::load(&cluster.home("node-3").join("pid")).expect("it runs");
     node.signal(Signal::STOP).expect("it runs");

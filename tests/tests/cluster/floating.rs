@@ -274,7 +274,8 @@ fn aws_script_gives_each_elastic_ip_its_own_private_address() {
     }
 }
 
-/// The test plays the cloud's NAT: it connects to the private address with which the Elastic IP is associated.
+/// The test plays the cloud's NAT: it connects to the private address with which the Elastic IP is
+/// associated.
 #[test]
 fn reservation_holder_keeps_its_access_when_an_elastic_ip_moves() {
     let Some(hosts) = Hosts::boot(3) else { return };
@@ -282,7 +283,8 @@ fn reservation_holder_keeps_its_access_when_an_elastic_ip_moves() {
     let public = ELASTIC_IPS[0];
     hosts.ok("server1", "cluster init --pool /run/pool");
     let admin = |words: &str| hosts.ok("server1", &format!("cluster {words}"));
-    // The second gateway's portal covers its NAT address, and the first has to listen there separately.
+    // The second gateway's portal covers its NAT address, and the first has to listen there
+    // separately.
     for (host, number, portal) in [("server2", 2, "10.0.0.2"), ("server3", 3, "0.0.0.0")] {
         let token = &tokens(&admin("create-token --role client"))[0];
         hosts.ok(

@@ -1,4 +1,5 @@
-//! `status` and the commands tell the truth, and replica files survive what other programs do to them.
+//! `status` and the commands tell the truth, and replica files survive what other programs do to
+//! them.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -27,7 +28,8 @@ fn replica_file(cluster: &TestCluster, node: &str) -> Option<PathBuf> {
     })
 }
 
-/// Waits until `status` has this health and a finding with all of `words`. Every finding must name a command.
+/// Waits until `status` has this health and a finding with all of `words`. Every finding must name
+/// a command.
 fn await_finding(cluster: &TestCluster, health: &str, words: &[&str]) {
     wait_for(&format!("{health} with {words:?}"), || {
         let status = stdout(&output(cluster.command(&["status"])));
@@ -63,7 +65,8 @@ async fn replica_files_that_are_removed_or_replaced_under_running_nodes_are_rest
 
     // With every copy deleted, the open files are the only source.
     for node in NODES {
-        // A node may put a file back between the removal of the last file and that of the directory.
+        // A node may put a file back between the removal of the last file and that of the
+        // directory.
         if let Err(error) = fs::remove_dir_all(pool(&cluster, node)) {
             assert_eq!(
                 error.kind(),
@@ -82,7 +85,8 @@ async fn replica_files_that_are_removed_or_replaced_under_running_nodes_are_rest
         "the copy is sparse"
     );
 
-    // An overwrite shows only until the next write of the superblock, so no clear or eviction may be due.
+    // An overwrite shows only until the next write of the superblock, so no clear or eviction may
+    // be due.
     let is_clean = || {
         cluster.json(&["show-volume", "tank", "--json"])["report"]["mirrors"][0]["dirty_regions"]
             == 0
@@ -97,7 +101,8 @@ async fn replica_files_that_are_removed_or_replaced_under_running_nodes_are_rest
             .exists()
             .then_some(())
     });
-    // The last report may predate the closing of that replica, which is not compared until it is back in sync.
+    // The last report may predate the closing of that replica, which is not compared until it is
+    // back in sync.
     wait_for("every replica to be compared", || {
         let compared = output(cluster.command(&["verify-volume", "tank", "--json"]));
         let found: Value = serde_json::from_slice(&compared.stdout).ok()?;

@@ -1,5 +1,5 @@
-//! Every command that changes something, while a node, the leader or the owning gateway is down. A command succeeds, or
-//! `docs/membership.md` says why it cannot.
+//! Every command that changes something, while a node, the leader or the owning gateway is down. A
+//! command succeeds, or `docs/membership.md` says why it cannot.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -16,11 +16,12 @@ const HOST: &str = "iqn.2026-01.example:host";
 /// A command that takes longer counts as failed.
 const COMMAND_TIMEOUT_SECS: &str = "60";
 
-/// Commands that depend on each other. In a line, `{dir}` is a scratch directory, `{dev}` the cluster's directory, `{node}` a
-/// running node, `{port}` begins a run of free ports, and `{host}` is [`HOST`]. `{token}` and `{id}` come from the script's last
-/// `create-token`.
+/// Commands that depend on each other. In a line, `{dir}` is a scratch directory, `{dev}` the
+/// cluster's directory, `{node}` a running node, `{port}` begins a run of free ports, and `{host}`
+/// is [`HOST`]. `{token}` and `{id}` come from the script's last `create-token`.
 struct Script {
-    /// Each is exported on gateway-1 and admits [`HOST`], so it stays on that gateway when the gateway dies.
+    /// Each is exported on gateway-1 and admits [`HOST`], so it stays on that gateway when the
+    /// gateway dies.
     volumes: &'static [&'static str],
     /// These run before the fault.
     before: &'static [&'static str],
@@ -411,7 +412,8 @@ async fn run_without(choose: fn(&Value) -> &str) -> TestCluster {
     let mut runner = Runner::new(&cluster);
     let failures = runner.run_all(&scripts().map(set_up).collect::<Vec<_>>());
     assert!(failures.is_empty(), "the set-up failed: {failures:#?}");
-    // A node that stalled during the set-up may lack a replica, or have a stale one. The kill must be the only fault.
+    // A node that stalled during the set-up may lack a replica, or have a stale one. The kill must
+    // be the only fault.
     for volume in scripts().flat_map(|script| script.volumes) {
         let count = || {
             cluster.volume(volume)["mirrors"][0]["replicas"]

@@ -11,7 +11,8 @@ use crate::encryption::{login, shell};
 use crate::support::*;
 use crate::upgrade::unpack_fixture;
 
-/// A sparse image whose length is not a multiple of a sector, and the contents of a volume that holds it.
+/// A sparse image whose length is not a multiple of a sector, and the contents of a volume that
+/// holds it.
 const IMAGE: &str = r#"
     head -c 1500000 /dev/urandom >image
     truncate -s 9M image
@@ -115,7 +116,8 @@ fn luks_images_open_without_md99() {
     shell(&cluster, &format!("{IMAGE}{script}"));
 }
 
-/// A command whose standard input and output are pipes, so that it copies only as far as the test lets it.
+/// A command whose standard input and output are pipes, so that it copies only as far as the test
+/// lets it.
 fn start(cluster: &TestCluster, args: &[&str]) -> Child {
     cluster
         .command(args)

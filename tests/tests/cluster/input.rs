@@ -1,4 +1,5 @@
-//! Input as people give it: sizes, host names, an IQN prefix, names with invisible characters, and the wrong file.
+//! Input as people give it: sizes, host names, an IQN prefix, names with invisible characters, and
+//! the wrong file.
 
 use cli::dev::Dev;
 use client::initiator::{Options, Session};
@@ -186,7 +187,8 @@ fn a_huge_or_endless_file_is_refused_wherever_a_small_one_is_expected() {
             "dashboard --listen 127.0.0.1:0 --token-file FILE",
             "dashboard --listen 127.0.0.1:0 --tls-cert FILE --tls-key FILE",
         ] {
-            // Without a limit of its own, the command fails to allocate and does not exhaust the machine.
+            // Without a limit of its own, the command fails to allocate and does not exhaust the
+            // machine.
             let mut command = std::process::Command::new("sh");
             command.args([
                 "-c",

@@ -207,7 +207,8 @@ impl Site {
         assert_eq!(files(), before);
     }
 
-    /// Makes a set-up fail where it is about to write each of `files`, as a power loss would end it there.
+    /// Makes a set-up fail where it is about to write each of `files`, as a power loss would end it
+    /// there.
     pub fn interrupt(&self, host: &str, words: &str, files: &[&str]) {
         for file in files {
             let obstacle = self.path(host).join(format!("{file}.new"));

@@ -1,4 +1,5 @@
-//! The Helm chart's storage pods, as processes on loopback addresses, with a mock of Kubernetes' API.
+//! The Helm chart's storage pods, as processes on loopback addresses, with a mock of Kubernetes'
+//! API.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -239,7 +240,8 @@ impl Kubernetes {
         table[key].clone()
     }
 
-    /// Starts the CSI controller with the files of the driver's Secret, as the chart does. Returns its socket.
+    /// Starts the CSI controller with the files of the driver's Secret, as the chart does. Returns
+    /// its socket.
     fn start_controller(&mut self, secret: &Value) -> PathBuf {
         let socket = self.home.home("csi.sock");
         let mut command = program(&["csi", "--controller", "--endpoint"]);
@@ -295,7 +297,8 @@ impl Drop for Kubernetes {
     }
 }
 
-/// Creates an encrypted claim of the chart's default kind, and attaches it to `node`. Returns the publish context.
+/// Creates an encrypted claim of the chart's default kind, and attaches it to `node`. Returns the
+/// publish context.
 ///
 /// It repeats each call as the sidecars do, because a pod is ready before its API listens.
 fn attach_claim(socket: &Path, node: &str) -> BTreeMap<String, String> {

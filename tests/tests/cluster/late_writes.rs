@@ -1,4 +1,5 @@
-//! Hosts that reconnect as qemu does, with a new ISID and without identifying the volume, at another gateway.
+//! Hosts that reconnect as qemu does, with a new ISID and without identifying the volume, at
+//! another gateway.
 
 use std::net::SocketAddr;
 
@@ -26,8 +27,8 @@ fn sector(fill: u8) -> Bytes {
     Bytes::from(vec![fill; 512])
 }
 
-/// Logs in through a proxy and sends a write. The proxy keeps the write, and closes the initiator's side. Returns the
-/// gateway's side and the write's PDU.
+/// Logs in through a proxy and sends a write. The proxy keeps the write, and closes the initiator's
+/// side. Returns the gateway's side and the write's PDU.
 async fn delay_write(portal: SocketAddr, options: &Options, fill: u8) -> (TcpStream, Vec<u8>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let proxy = listener.local_addr().unwrap();

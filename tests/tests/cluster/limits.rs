@@ -1,4 +1,5 @@
-//! Limits on IOPS and bandwidth, as an operator and an initiator see them. The simulator checks the rates.
+//! Limits on IOPS and bandwidth, as an operator and an initiator see them. The simulator checks the
+//! rates.
 
 use bytes::Bytes;
 use client::initiator::{Command, Options, Session};

@@ -45,7 +45,8 @@ impl Gateway {
         gateway
     }
 
-    /// Sends something that is not a login, and waits until the gateway has hung up. The gateway logs each attempt.
+    /// Sends something that is not a login, and waits until the gateway has hung up. The gateway
+    /// logs each attempt.
     fn probe(&self, times: usize) {
         for _ in 0..times {
             let mut stream = TcpStream::connect(("127.0.0.1", self.port)).unwrap();
@@ -74,7 +75,8 @@ impl Drop for Gateway {
     }
 }
 
-/// Debug logging suppresses no repeats, and JSON lines are long, so these probes overflow the pipe and the queue.
+/// Debug logging suppresses no repeats, and JSON lines are long, so these probes overflow the pipe
+/// and the queue.
 const FLOOD: ([&str; 4], usize) = (["--log", "client=debug", "--log-format", "json"], 8000);
 
 #[test]

@@ -1,6 +1,7 @@
-//! Whole clusters of real processes on loopback: what users meet, what they do wrong, and what happens when
-//! processes die. Each test brings up its own cluster in a temporary directory on free ports, and `tests/nextest.toml` says how
-//! many run at once. A test that fails keeps its directory and prints the ends of the logs.
+//! Whole clusters of real processes on loopback: what users meet, what they do wrong, and what
+//! happens when processes die. Each test brings up its own cluster in a temporary directory on free
+//! ports, and `tests/nextest.toml` says how many run at once. A test that fails keeps its directory
+//! and prints the ends of the logs.
 
 mod access;
 mod adoption;

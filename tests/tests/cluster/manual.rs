@@ -1,5 +1,5 @@
-//! The commands of the README and of getting started, as far as one machine allows. `tests/vm/deployment` runs all of
-//! getting started on four hosts.
+//! The commands of the README and of getting started, as far as one machine allows.
+//! `tests/vm/deployment` runs all of getting started on four hosts.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -110,7 +110,8 @@ fn getting_started_works_up_to_the_first_volume() {
     );
 }
 
-/// Stands in for what needs root or a host of its own. `systemctl enable` starts each unit's daemon in the background.
+/// Stands in for what needs root or a host of its own. `systemctl enable` starts each unit's daemon
+/// in the background.
 const HOST_TOOLS: &str = r#"
 trap 'kill $(jobs -p)' EXIT
 vgcreate() { :; }

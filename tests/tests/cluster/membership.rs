@@ -1,4 +1,5 @@
-//! Members that join and leave, and pools that are added and removed. Each 127.0.0.N stands for a host.
+//! Members that join and leave, and pools that are added and removed. Each 127.0.0.N stands for a
+//! host.
 
 use std::collections::BTreeMap;
 use std::process::Child;
@@ -211,7 +212,8 @@ async fn a_cluster_grows_from_one_node_to_seven_and_shrinks_under_load() {
         .unwrap();
     answered(&load, 100).await;
 
-    // Two servers fail at once. The founder also loses its log, and must not form a cluster of its own.
+    // Two servers fail at once. The founder also loses its log, and must not form a cluster of its
+    // own.
     cluster.kill("n1");
     cluster.kill("n2");
     answered(&load, 100).await;

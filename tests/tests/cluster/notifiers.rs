@@ -60,7 +60,8 @@ impl Receiver {
         .ok()
     }
 
-    /// What the messages say about the quorum and the fault with this key. A loaded host may add findings of its own.
+    /// What the messages say about the quorum and the fault with this key. A loaded host may add
+    /// findings of its own.
     fn story(&self, key: &str) -> Vec<String> {
         let mut story = Vec::new();
         for message in self.messages.lock().unwrap().iter() {

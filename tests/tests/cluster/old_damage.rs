@@ -1,4 +1,5 @@
-//! A block that was damaged long before a crash is never served or copied, and its good copies are kept (R10, R12).
+//! A block that was damaged long before a crash is never served or copied, and its good copies are
+//! kept (R10, R12).
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -88,7 +89,8 @@ fn write_replica(cluster: &TestCluster, node: &str, file_offset: u64, data: &[u8
     file.sync_all().unwrap();
 }
 
-/// Replaces a stopped node's replica by a copy, which starts a new page-cache generation as a reboot does.
+/// Replaces a stopped node's replica by a copy, which starts a new page-cache generation as a
+/// reboot does.
 fn reboot(cluster: &TestCluster, node: &str) {
     let replica = replica_path(cluster, node);
     let copy = cluster.dir().join("copy");
@@ -103,7 +105,8 @@ fn reboot(cluster: &TestCluster, node: &str) {
     fs::rename(copy, replica).unwrap();
 }
 
-/// Creates the volume `tank` with one mirror, and damages the flushed blocks at `offsets` on node-1.
+/// Creates the volume `tank` with one mirror, and damages the flushed blocks at `offsets` on
+/// node-1.
 async fn create_damaged(cluster: &TestCluster, flags: &[&str], offsets: &[u64]) {
     cluster.ok(&[&["create-volume", "tank", "--stripes", "1"], flags].concat());
     // A new volume admits no initiator if the cluster has TLS.
@@ -128,7 +131,8 @@ async fn create_damaged(cluster: &TestCluster, flags: &[&str], offsets: &[u64]) 
     }
 }
 
-/// Keeps the region of [`DAMAGED`] dirty. The neighbour's contents do not change, so a crash cannot tear it.
+/// Keeps the region of [`DAMAGED`] dirty. The neighbour's contents do not change, so a crash cannot
+/// tear it.
 async fn keep_dirty(session: Session) -> JoinHandle<()> {
     write(&session, NEIGHBOUR).await.unwrap();
     let writes = async move {
@@ -162,7 +166,8 @@ async fn three_replicas_under_scattered_writes(flags: &[&str]) -> (TestCluster, 
     (cluster, writer)
 }
 
-/// Whether the gateway has stopped waiting for the other nodes, and has opened the mirror with node-1 alone.
+/// Whether the gateway has stopped waiting for the other nodes, and has opened the mirror with
+/// node-1 alone.
 fn is_open_without_two_replicas(volume: &Value, since_unix_ms: u64) -> bool {
     let mirror = &volume["report"]["mirrors"][0];
     let replicas = mirror["replicas"].as_array().into_iter().flatten();
@@ -178,7 +183,8 @@ fn is_open_without_two_replicas(volume: &Value, since_unix_ms: u64) -> bool {
         && !is_opening
 }
 
-/// Starts the other nodes only after node-1 has served alone, and checks every copy of the damaged blocks.
+/// Starts the other nodes only after node-1 has served alone, and checks every copy of the damaged
+/// blocks.
 async fn boot_the_others_late(cluster: &TestCluster) {
     let since_unix_ms = unix_ms();
     wait_until("the mirror to open on node-1", || {
@@ -296,7 +302,8 @@ async fn a_lost_write_of_a_map_page_does_not_turn_flushed_data_into_zeroes() {
     read_often().await;
 }
 
-/// One replica with a damaged block in a dirty region, whose gateway has been killed. `args` go to `dev up`.
+/// One replica with a damaged block in a dirty region, whose gateway has been killed. `args` go to
+/// `dev up`.
 async fn one_replica_without_its_gateway(args: &[&str], flags: &[&str]) -> TestCluster {
     let cluster = TestCluster::one_node(args);
     create_damaged(
@@ -353,7 +360,8 @@ async fn the_only_copy_stays_unreadable_after_a_clean_stop_and_a_reboot() {
     assert_unreadable_after_restart(&cluster).await;
 }
 
-/// Cuts the node's power, after which the damaged block looks like a torn write. Returns the finding.
+/// Cuts the node's power, after which the damaged block looks like a torn write. Returns the
+/// finding.
 async fn recompute_and_report(cluster: &TestCluster) -> Value {
     cluster.kill("node-1");
     reboot(cluster, "node-1");

@@ -1,4 +1,5 @@
-//! The library of administrative operations, and the `--json` form of the commands that are built on it.
+//! The library of administrative operations, and the `--json` form of the commands that are built
+//! on it.
 
 use std::sync::{Arc, Mutex};
 
@@ -12,7 +13,8 @@ use crate::support::*;
 
 const VOLUME: &str = "tank";
 
-/// Runs a command with `--json`. Returns its exit status, and its standard output, which must be one document.
+/// Runs a command with `--json`. Returns its exit status, and its standard output, which must be
+/// one document.
 fn document(cluster: &TestCluster, line: &str) -> (Option<i32>, Value) {
     let args: Vec<&str> = line.split(' ').chain(["--json"]).collect();
     let output = output(cluster.command(&args));

@@ -1,4 +1,5 @@
-//! A volume with two gateways: forwarding, take-over, swaps and redirects. Run with `--nocapture` to see the pauses.
+//! A volume with two gateways: forwarding, take-over, swaps and redirects. Run with `--nocapture`
+//! to see the pauses.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -137,7 +138,8 @@ async fn partner_takes_over_and_no_stalled_write_lands_late() {
         .write(8, block(1), false)
         .await
         .expect("the new owner serves");
-    // Within the link timeout the initiator cannot have left the path, so the write could still be served.
+    // Within the link timeout the initiator cannot have left the path, so the write could still be
+    // served.
     tokio::time::sleep_until(frozen_at + Duration::from_secs(4)).await;
     cluster.signal(GATEWAYS[1], "CONT");
     assert!(

@@ -59,7 +59,8 @@ impl Filled {
         write_durably(&self.cluster, VOLUME, offset, data).await;
     }
 
-    /// Runs `read-replicas` on the pools of these nodes. Returns the image if it succeeds, and its standard error.
+    /// Runs `read-replicas` on the pools of these nodes. Returns the image if it succeeds, and its
+    /// standard error.
     fn read_replicas(&self, nodes: &[&str]) -> (Option<Vec<u8>>, String) {
         self.read_paths(
             nodes
@@ -159,8 +160,9 @@ impl Filled {
         stdout(&shown)
     }
 
-    /// Waits until the gateway has replaced its session from before the recovery. Until then it accepts logins to that
-    /// session, and closes their connections when it learns that the session has ended.
+    /// Waits until the gateway has replaced its session from before the recovery. Until then it
+    /// accepts logins to that session, and closes their connections when it learns that the session
+    /// has ended.
     fn wait_reopened(&self) {
         let opened = || {
             self.cluster
@@ -308,8 +310,8 @@ impl OtherAdmin {
     }
 }
 
-/// Volume `tank` with two snapshots and later writes, and `copy`, a larger clone of the first with writes of its own.
-/// Returns the contents of each by name.
+/// Volume `tank` with two snapshots and later writes, and `copy`, a larger clone of the first with
+/// writes of its own. Returns the contents of each by name.
 async fn with_history(volume: &mut Filled) -> Vec<(&'static str, Vec<u8>)> {
     let mut images = Vec::new();
     for (seed, name) in [(3, "tank@monday"), (4, "tank@tuesday")] {

@@ -1,4 +1,5 @@
-//! Relayed writes, and links of several connections. The simulator covers the relay's faults (`sim_relay`).
+//! Relayed writes, and links of several connections. The simulator covers the relay's faults
+//! (`sim_relay`).
 
 use std::cell::{Cell, RefCell};
 use std::net::TcpListener;
@@ -18,7 +19,8 @@ use crate::support::*;
 
 const MIB: u64 = 1 << 20;
 
-/// The bytes that a process's open TCP connections have sent, without retransmissions, as the kernel counts them.
+/// The bytes that a process's open TCP connections have sent, without retransmissions, as the
+/// kernel counts them.
 fn sent_by(cluster: &TestCluster, part: &str) -> f64 {
     let listing = std::process::Command::new("ss")
         .args(["--tcp", "--info", "--processes", "--oneline"])
@@ -36,8 +38,8 @@ fn sent_by(cluster: &TestCluster, part: &str) -> f64 {
         .sum()
 }
 
-/// Writes 8 MiB until the gateway sends `copies` of them. A new setting takes a moment to arrive, and a starved node makes
-/// the gateway bypass the relay for a while.
+/// Writes 8 MiB until the gateway sends `copies` of them. A new setting takes a moment to arrive,
+/// and a starved node makes the gateway bypass the relay for a while.
 async fn await_copies(cluster: &TestCluster, load: &Load, copies: f64) {
     let until = Instant::now() + WAIT_TIMEOUT;
     loop {

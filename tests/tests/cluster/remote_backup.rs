@@ -1,5 +1,5 @@
-//! The set-up and both recovery plans of docs/remote-backup.md, with the guide's own commands, and the laptop's
-//! refusal of metadata that would expose its data.
+//! The set-up and both recovery plans of docs/remote-backup.md, with the guide's own commands, and
+//! the laptop's refusal of metadata that would expose its data.
 
 use client::initiator::{Error, Options, Session};
 use client::iscsi::login::status::MOVED_TEMPORARILY;

@@ -1,4 +1,5 @@
-//! Persistent reservations, COMPARE AND WRITE and the SCSI options of a volume, through two gateways.
+//! Persistent reservations, COMPARE AND WRITE and the SCSI options of a volume, through two
+//! gateways.
 
 use bytes::Bytes;
 use client::initiator::{Command, Error, Options, Session};

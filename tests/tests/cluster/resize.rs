@@ -12,7 +12,8 @@ const MIB: u64 = 1 << 20;
 /// UNIT ATTENTION, CAPACITY DATA HAS CHANGED.
 const CAPACITY_CHANGED: (u8, u16) = (6, 0x2a09);
 
-/// Checks that the session is told of the new size, and that its last block is empty and can be written.
+/// Checks that the session is told of the new size, and that its last block is empty and can be
+/// written.
 async fn use_new_size(session: &Session, bytes: u64) {
     assert_eq!(
         session

@@ -1,11 +1,12 @@
-//! A cluster behind a slow network. The simulator covers more cases (`sim_slow_links`); this test runs the kernel's TCP.
+//! A cluster behind a slow network. The simulator covers more cases (`sim_slow_links`); this test
+//! runs the kernel's TCP.
 
 use std::process::{Command, Stdio};
 
 use crate::support::{PROGRAM, TestCluster, can, have, have_root, output, stderr, stdout};
 
-/// All traffic shares one queue of 400 ms: data, lease renewals and raft. A request of 1 MiB needs 8 s there, and the
-/// transfers outlast every timeout for a request.
+/// All traffic shares one queue of 400 ms: data, lease renewals and raft. A request of 1 MiB needs
+/// 8 s there, and the transfers outlast every timeout for a request.
 const SCRIPT: &str = r#"
     "$0" dev up --dir "$1" --pools 1 --base-port 0 --portal 127.0.0.1:0 > /dev/null
     export MD99_CONFIG="$1/cluster.toml"

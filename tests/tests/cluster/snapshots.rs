@@ -1,4 +1,5 @@
-//! Snapshots, clones and rollback as users meet them. `snapshots_faults` has lost nodes, moves and upgrades.
+//! Snapshots, clones and rollback as users meet them. `snapshots_faults` has lost nodes, moves and
+//! upgrades.
 
 use std::path::PathBuf;
 
@@ -378,7 +379,8 @@ fn bad_input_is_refused_and_changes_nothing() {
     );
 }
 
-/// The writer numbers its writes, and alternates between the volumes. At any moment, `db` is level with `logs` or one behind.
+/// The writer numbers its writes, and alternates between the volumes. At any moment, `db` is level
+/// with `logs` or one behind.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn group_snapshot_under_load_is_one_moment() {
     const SNAPSHOTS: usize = 4;

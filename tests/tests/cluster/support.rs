@@ -24,7 +24,8 @@ const POLL_INTERVALS: (Duration, Duration) =
 /// The program under test.
 pub const PROGRAM: &str = env!("CARGO_BIN_EXE_cluster-under-test");
 
-/// A command that ignores this host's own configuration. `create-volume` gets a wide stripe unless `args` choose one.
+/// A command that ignores this host's own configuration. `create-volume` gets a wide stripe unless
+/// `args` choose one.
 pub fn program(args: &[&str]) -> Command {
     let mut command = Command::new(PROGRAM);
     command
@@ -32,7 +33,8 @@ pub fn program(args: &[&str]) -> Command {
         .env_remove("MD99_CONFIG")
         .env_remove("MD99_LOG")
         .stdin(Stdio::null());
-    // Test volumes are small and most nodes have one pool, so the defaults would hardly ever stripe a request.
+    // Test volumes are small and most nodes have one pool, so the defaults would hardly ever stripe
+    // a request.
     let has = |flag: &str| args.iter().any(|arg| arg.starts_with(flag));
     if args.contains(&"create-volume") && has("--size") {
         for (flag, value) in [("--stripes", "5"), ("--chunk-size", "256KiB")] {
@@ -160,16 +162,16 @@ pub fn wait_child(child: &mut Child, timeout: Duration) -> std::process::ExitSta
 
 /// A loopback port that is in use.
 ///
-/// The listener is bound once and kept. A released port could stay busy for a moment, because a process that another
-/// test forks holds every socket until it calls exec.
+/// The listener is bound once and kept. A released port could stay busy for a moment, because a
+/// process that another test forks holds every socket until it calls exec.
 pub fn taken_port() -> (TcpListener, u16) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let port = listener.local_addr().expect("it listens").port();
     (listener, port)
 }
 
-/// The first of `count` consecutive ports for a daemon. No other test and no outgoing connection takes them, unlike a
-/// port that was bound with port 0 and released.
+/// The first of `count` consecutive ports for a daemon. No other test and no outgoing connection
+/// takes them, unlike a port that was bound with port 0 and released.
 pub fn free_ports(count: u16) -> u16 {
     cli::dev::ports::free_run(count).expect("free ports")
 }
@@ -180,12 +182,14 @@ pub struct TestCluster {
     temporary: Option<tempfile::TempDir>,
     /// The `--replicas` of [`Self::create`].
     replicas: &'static str,
-    /// When a process was last signalled or started. An owner's report from before then may be out of date.
+    /// When a process was last signalled or started. An owner's report from before then may be out
+    /// of date.
     disturbed_unix_ms: AtomicU64,
 }
 
 impl TestCluster {
-    /// Starts one node with one pool, and a gateway. A volume needs `--replicas 1`, which [`Self::create`] gives.
+    /// Starts one node with one pool, and a gateway. A volume needs `--replicas 1`, which
+    /// [`Self::create`] gives.
     pub fn one_node(args: &[&str]) -> Self {
         let mut cluster =
             Self::up(&[&["--nodes", "1", "--witnesses", "0", "--pools", "1"], args].concat());
@@ -193,13 +197,14 @@ impl TestCluster {
         cluster
     }
 
-    /// Starts three nodes with one pool each, and a gateway. One node may fail, and it may be the raft leader.
+    /// Starts three nodes with one pool each, and a gateway. One node may fail, and it may be the
+    /// raft leader.
     pub fn three_nodes(args: &[&str]) -> Self {
         Self::up(&[&["--witnesses", "0", "--pools", "1"], args].concat())
     }
 
-    /// Starts three nodes with five pools each, two witnesses and a gateway. `args` go to `dev up`. Use it only if two
-    /// members fail at once, or if the test needs witnesses.
+    /// Starts three nodes with five pools each, two witnesses and a gateway. `args` go to `dev up`.
+    /// Use it only if two members fail at once, or if the test needs witnesses.
     pub fn up(args: &[&str]) -> Self {
         let cluster = Self::empty();
         cluster.dev_up(args);
@@ -402,7 +407,8 @@ impl TestCluster {
             .collect()
     }
 
-    /// Repeats a command, whatever its exit status, until its JSON output satisfies `holds`. Returns that output.
+    /// Repeats a command, whatever its exit status, until its JSON output satisfies `holds`.
+    /// Returns that output.
     #[track_caller]
     fn wait_json(&self, what: &str, args: &[&str], holds: impl Fn(&Value) -> bool) -> Value {
         wait_until(what, || {
@@ -437,7 +443,8 @@ impl TestCluster {
         });
     }
 
-    /// Waits until a process's log contains `words`, and returns the log. A daemon writes its log in the background.
+    /// Waits until a process's log contains `words`, and returns the log. A daemon writes its log
+    /// in the background.
     #[track_caller]
     pub fn wait_log(&self, part: &str, words: &str) -> String {
         wait_for(&format!("{part} to log {words:?}"), || {
@@ -445,8 +452,8 @@ impl TestCluster {
         })
     }
 
-    /// Waits until every replica is in sync, in the metadata and in a report that is newer than the last fault.
-    /// Returns the volume with that report, which a new leader would lack.
+    /// Waits until every replica is in sync, in the metadata and in a report that is newer than the
+    /// last fault. Returns the volume with that report, which a new leader would lack.
     #[track_caller]
     pub fn wait_in_sync(&self, name: &str) -> Value {
         let disturbed = self.disturbed_unix_ms.load(Ordering::Relaxed);
@@ -457,7 +464,8 @@ impl TestCluster {
         )
     }
 
-    /// Compares all replicas; they must be equal. It waits for replicas that cannot be compared yet.
+    /// Compares all replicas; they must be equal. It waits for replicas that cannot be compared
+    /// yet.
     #[track_caller]
     pub fn verify(&self, name: &str) {
         wait_until("every replica to be compared", || {
@@ -489,8 +497,8 @@ impl TestCluster {
         LoadSpec::new(self.portal("gateway-1"), client::iscsi::iqn(volume), seed)
     }
 
-    /// The bytes that gateway-1's session has copied between replicas. Waits for the figure to stop rising, because the
-    /// gateway publishes it only twice a second.
+    /// The bytes that gateway-1's session has copied between replicas. Waits for the figure to stop
+    /// rising, because the gateway publishes it only twice a second.
     pub async fn copied(&self, volume: &str) -> u64 {
         let until = Instant::now() + WAIT_TIMEOUT;
         let mut last = self.copied_now(volume).await;
@@ -584,7 +592,8 @@ impl Drop for TestCluster {
     }
 }
 
-/// Paces a load that only accompanies slow changes of the cluster. At full speed it would keep a core busy throughout.
+/// Paces a load that only accompanies slow changes of the cluster. At full speed it would keep a
+/// core busy throughout.
 pub fn light(spec: LoadSpec) -> LoadSpec {
     LoadSpec {
         depth: 4,

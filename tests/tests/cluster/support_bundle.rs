@@ -117,7 +117,8 @@ fn plant(cluster: &TestCluster) -> (Vec<Vec<u8>>, String) {
     (secrets, api)
 }
 
-/// Part of the secret scalar in a PEM file. It fills bytes 36 to 67 of a P-256 key, and the second line begins at byte 48.
+/// Part of the secret scalar in a PEM file. It fills bytes 36 to 67 of a P-256 key, and the second
+/// line begins at byte 48.
 fn private_key(path: &Path) -> Vec<u8> {
     let text = fs::read_to_string(path).unwrap();
     STANDARD_NO_PAD
@@ -125,7 +126,8 @@ fn private_key(path: &Path) -> Vec<u8> {
         .unwrap()
 }
 
-/// A secret as it is, in hexadecimal, and in both alphabets of base64 at each of the three alignments.
+/// A secret as it is, in hexadecimal, and in both alphabets of base64 at each of the three
+/// alignments.
 fn spellings(secret: &[u8]) -> Vec<String> {
     let mut all = vec![
         String::from_utf8_lossy(secret).into_owned(),
@@ -142,7 +144,8 @@ fn spellings(secret: &[u8]) -> Vec<String> {
     all
 }
 
-/// Asserts that the bundle has no secret, unpacks it with the system's `tar`, and returns its directory.
+/// Asserts that the bundle has no secret, unpacks it with the system's `tar`, and returns its
+/// directory.
 fn unpack(cluster: &TestCluster, name: &str, bundle: &[u8], secrets: &[Vec<u8>]) -> PathBuf {
     let archive = zstd::decode_all(bundle).unwrap();
     let text = String::from_utf8_lossy(&archive);

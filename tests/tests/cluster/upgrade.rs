@@ -1,4 +1,5 @@
-//! Upgrades: the data that earlier versions stored. `tests/rolling-upgrade` replaces a release's daemons under load.
+//! Upgrades: the data that earlier versions stored. `tests/rolling-upgrade` replaces a release's
+//! daemons under load.
 
 use std::process::Command;
 
@@ -35,7 +36,8 @@ fn configure_members(cluster: &TestCluster) {
     }
 }
 
-/// Unpacks the fixture and moves it to its new directory and to free ports. Only the TOML files are edited.
+/// Unpacks the fixture and moves it to its new directory and to free ports. Only the TOML files are
+/// edited.
 pub fn unpack_fixture(version: &str) -> TestCluster {
     let cluster = TestCluster::empty();
     let mut tar = Command::new("tar");

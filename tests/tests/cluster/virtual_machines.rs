@@ -1,4 +1,5 @@
-//! Hypervisors' images, libvirt's XML and hyperconverged hosts. `tests/vm/libvirt` runs a real guest.
+//! Hypervisors' images, libvirt's XML and hyperconverged hosts. `tests/vm/libvirt` runs a real
+//! guest.
 
 use crate::encryption::shell;
 use crate::hosts::{Hosts, tokens};

@@ -1,4 +1,5 @@
-//! Cuts the power of storage nodes in virtual machines a few times. `tests/vm/power-cuts` runs any number of cuts.
+//! Cuts the power of storage nodes in virtual machines a few times. `tests/vm/power-cuts` runs any
+//! number of cuts.
 
 use std::path::Path;
 use std::process::{Command, Stdio};

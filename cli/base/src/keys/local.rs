@@ -1,4 +1,5 @@
-//! Finds the cluster's gateways on this host by their local sockets, and gives them the keys of volumes and repositories.
+//! Finds the cluster's gateways on this host by their local sockets, and gives them the keys of
+//! volumes and repositories.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
@@ -19,7 +20,8 @@ const STATE_VARIABLE: &str = "MD99_GATEWAY_STATE";
 /// Further entries of a directory are not searched.
 const MAX_ENTRIES: usize = 256;
 
-/// A state directory, and the user that may run the gateway there, besides root and this process's user.
+/// A state directory, and the user that may run the gateway there, besides root and this process's
+/// user.
 struct Place {
     dir: PathBuf,
     user: u32,
@@ -37,8 +39,8 @@ impl Place {
     }
 }
 
-/// The named directories belong to their gateways. Other users may be able to create a directory beside the cluster file,
-/// so a gateway there must run as that file's owner.
+/// The named directories belong to their gateways. Other users may be able to create a directory
+/// beside the cluster file, so a gateway there must run as that file's owner.
 fn places(cluster_file: &Path) -> Vec<Place> {
     let owner = |path: &Path| path.metadata().map_or(0, |stat| stat.uid());
     let subdirectories = |dir: &Path| {
@@ -219,14 +221,16 @@ impl LocalGateways {
         .await
     }
 
-    /// Locks the volume after its use, except where the configuration unlocks it for unattended use.
+    /// Locks the volume after its use, except where the configuration unlocks it for unattended
+    /// use.
     pub async fn lock_after_use(mut self) -> Outcome {
         self.gateways
             .retain(|(_, reply)| reply.unlocked && !reply.configured);
         self.lock(LockOptions::default()).await
     }
 
-    /// Removes the key and the record of a volume that has been deleted, so that its name can be used again.
+    /// Removes the key and the record of a volume that has been deleted, so that its name can be
+    /// used again.
     pub async fn forget(mut self, deleted: &VolumeInfo) -> Outcome {
         self.gateways
             .retain(|(_, reply)| reply.recorded == deleted.options.encryption.key_id);
@@ -237,7 +241,8 @@ impl LocalGateways {
         .await
     }
 
-    /// Has each gateway open the repository whose name was given to [`Self::find`]. Returns the id of its key.
+    /// Has each gateway open the repository whose name was given to [`Self::find`]. Returns the id
+    /// of its key.
     pub async fn add_repository(&self, settings: RepositorySettings) -> Outcome<Option<String>> {
         let request = Request::AddRepository {
             name: self.volume.clone(),

@@ -131,7 +131,8 @@ pub async fn unlock_for_login(
     let keys = &volume.options.encryption;
     let mut local = LocalGateways::find(cluster, name).await;
     local.check_record(volume)?;
-    // A remote gateway must get the key, and so record the volume, wherever the servers say that it is exported.
+    // A remote gateway must get the key, and so record the volume, wherever the servers say that it
+    // is exported.
     let remote = crate::remote::own_gateway(cluster);
     local.retain(|gateway| {
         volume.export.is_none()

@@ -1,4 +1,5 @@
-//! The flags and prompts that supply a secret. No secret is ever an argument, where `ps` would show it.
+//! The flags and prompts that supply a secret. No secret is ever an argument, where `ps` would show
+//! it.
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Read, Seek};
@@ -20,7 +21,8 @@ use crate::{render, size};
 /// Attempts to type a passphrase.
 const ATTEMPTS: u32 = 3;
 
-/// Where a secret comes from. Without a flag it is a passphrase, from the terminal or from standard input.
+/// Where a secret comes from. Without a flag it is a passphrase, from the terminal or from standard
+/// input.
 #[derive(Clone, Debug, Default, Args)]
 #[group(id = "secret", multiple = false)]
 pub struct SecretArgs {
@@ -149,8 +151,8 @@ impl SecretArgs {
     }
 }
 
-/// Reads one line, and judges the file by what follows it too. The next line of a pipe may be another passphrase, so
-/// only the pipe's last reader looks at it.
+/// Reads one line, and judges the file by what follows it too. The next line of a pipe may be
+/// another passphrase, so only the pipe's last reader looks at it.
 fn first_line(mut file: File, is_last_reader: bool) -> Outcome<(Secret, PassphraseFile)> {
     let mut rest = Zeroizing::new(vec![0; MAX_SECRET_BYTES]);
     let mut read = || {
@@ -176,7 +178,8 @@ fn first_line(mut file: File, is_last_reader: bool) -> Outcome<(Secret, Passphra
 #[derive(Debug, Args)]
 #[group(skip)]
 pub struct CostArgs {
-    /// Memory that Argon2id needs for each attempt to unlock [default: 256MiB; 1MiB for a key of 32 bytes or more]
+    /// Memory that Argon2id needs for each attempt to unlock
+    /// [default: 256MiB; 1MiB for a key of 32 bytes or more]
     #[arg(long, value_name = "SIZE", value_parser = memory_kib)]
     kdf_memory: Option<u32>,
     /// Passes of Argon2id over that memory [default: 4; 1 for a key of 32 bytes or more]

@@ -4,9 +4,11 @@ use std::fs::File;
 use std::io::{self, IsTerminal};
 use std::os::fd::{AsFd, OwnedFd};
 
-/// This process's terminal, unless it has none or runs in the background, where a read would stop it.
+/// This process's terminal, unless it has none or runs in the background, where a read would stop
+/// it.
 pub(super) fn find() -> Option<OwnedFd> {
-    // A standard stream is preferred, because programs such as gpg pass the terminal's real name on.
+    // A standard stream is preferred, because programs such as gpg pass the terminal's real name
+    // on.
     let streams = [
         io::stdin().as_fd().try_clone_to_owned(),
         io::stderr().as_fd().try_clone_to_owned(),

@@ -1,6 +1,8 @@
-//! Log filters name modules by their public paths, but a module logs under the name of the nested crate that holds it.
+//! Log filters name modules by their public paths, but a module logs under the name of the nested
+//! crate that holds it.
 
-/// Prefixes of public paths and of released targets, each with a prefix under which such modules log.
+/// Prefixes of public paths and of released targets, each with a prefix under which such modules
+/// log.
 const ALIASES: &[(&str, &str)] = &[
     ("proto::", "proto_base::"),
     ("proto::", "proto_cluster::"),

@@ -1,7 +1,8 @@
 //! Suppresses repeated log lines, so that a health check or a lasting fault cannot flood the log.
 //!
-//! Two lines are repeats if one statement logs them about the same objects, and they differ at most in numbers such as a
-//! source port or a block address. The first few pass. The rest are counted until a whole window goes by without one.
+//! Two lines are repeats if one statement logs them about the same objects, and they differ at most
+//! in numbers such as a source port or a block address. The first few pass. The rest are counted
+//! until a whole window goes by without one.
 
 use std::collections::HashMap;
 use std::fmt::{self, Write};
@@ -126,7 +127,8 @@ impl Visit for Line {
 pub struct Limiter(Mutex<HashMap<Identifier, Statement>>);
 
 impl Limiter {
-    /// Starts the next window. Returns the number of lines suppressed, and the last of them, for each statement.
+    /// Starts the next window. Returns the number of lines suppressed, and the last of them, for
+    /// each statement.
     pub fn end_window(&self) -> Vec<(u64, String)> {
         self.0
             .lock()

@@ -1,8 +1,8 @@
 //! The log on standard error.
 //!
-//! A command writes its log directly. A daemon must keep serving when the log's reader stalls, so its lines pass
-//! through `queue` to a thread of their own, after `limit` has removed repeats. `recent` keeps the newest lines for
-//! support bundles.
+//! A command writes its log directly. A daemon must keep serving when the log's reader stalls, so
+//! its lines pass through `queue` to a thread of their own, after `limit` has removed repeats.
+//! `recent` keeps the newest lines for support bundles.
 
 mod filter;
 mod limit;
@@ -65,8 +65,8 @@ impl<W: Write> Write for Escaping<W> {
     }
 }
 
-/// Installs the log. A daemon's lines wait until [`start_writer`] is called, so that the daemon can first set the flags
-/// that its threads inherit.
+/// Installs the log. A daemon's lines wait until [`start_writer`] is called, so that the daemon can
+/// first set the flags that its threads inherit.
 pub fn init(filter: Option<&str>, format: Format, is_daemon: bool) -> Outcome {
     let filter = filter.unwrap_or(if is_daemon { "info" } else { "warn" });
     let mut filter = EnvFilter::try_new(with_crate_names(filter)).map_err(|error| {
@@ -172,7 +172,8 @@ pub fn finish() {
     flush();
 }
 
-/// Writes a fatal error whatever the filter is. It bypasses the subscriber, which a panic may have interrupted.
+/// Writes a fatal error whatever the filter is. It bypasses the subscriber, which a panic may have
+/// interrupted.
 pub fn last_words(error: &str) {
     let Some(log) = DAEMON.get() else {
         return render::aside(format!("error: {error}"));

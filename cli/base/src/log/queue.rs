@@ -42,8 +42,9 @@ impl Queue {
         self.changed.notify_all();
     }
 
-    /// Waits for lines until `deadline`, and writes each with one call, so that processes can share a pipe. Returns the
-    /// number of lines dropped since the last report. It is 0 while writes fail, because a report would fail too.
+    /// Waits for lines until `deadline`, and writes each with one call, so that processes can share
+    /// a pipe. Returns the number of lines dropped since the last report. It is 0 while writes
+    /// fail, because a report would fail too.
     pub fn drain(
         &self,
         deadline: Instant,

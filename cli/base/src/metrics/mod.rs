@@ -1,8 +1,10 @@
-//! The daemons' Prometheus endpoint. A scrape samples the daemon's live statistics, so nothing is kept between scrapes.
+//! The daemons' Prometheus endpoint. A scrape samples the daemon's live statistics, so nothing is
+//! kept between scrapes.
 //!
 //! - `server`: HTTP;
 //! - `page`: the text format;
-//! - `gateway`, `member` and `cluster`: the metrics of a gateway, of a node or witness, and of the leader.
+//! - `gateway`, `member` and `cluster`: the metrics of a gateway, of a node or witness, and of the
+//!   leader.
 
 mod backups;
 mod cluster;

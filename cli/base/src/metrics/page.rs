@@ -186,7 +186,8 @@ impl Collector for Page {
             let mut encoder = encoder.encode_descriptor(name, family.help, None, family.kind)?;
             for (labels, value) in &family.series {
                 let mut series = encoder.encode_family(&labels.0)?;
-                // A counter is written like a gauge. Unlike OpenMetrics, this format has `_total` in the family's name.
+                // A counter is written like a gauge. Unlike OpenMetrics, this format has `_total`
+                // in the family's name.
                 match value {
                     Value::Whole(value) => {
                         series.encode_gauge(&i64::try_from(*value).unwrap_or(i64::MAX))?

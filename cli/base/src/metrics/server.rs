@@ -1,4 +1,5 @@
-//! Serves `/metrics` over HTTP. Clients are not authenticated, so their number and their time are limited.
+//! Serves `/metrics` over HTTP. Clients are not authenticated, so their number and their time are
+//! limited.
 
 use std::io;
 use std::net::SocketAddr;
@@ -26,7 +27,8 @@ const CONNECTION_LIFETIME: Duration = Duration::from_secs(20);
 const BIND_INTERVAL: Duration = Duration::from_secs(5);
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// Starts to serve. A taken address must not keep a daemon from serving data, so it is logged and tried again.
+/// Starts to serve. A taken address must not keep a daemon from serving data, so it is logged and
+/// tried again.
 ///
 /// The future is boxed so that the server is compiled in this crate.
 #[inline(never)]
@@ -94,7 +96,8 @@ async fn metrics(State(source): State<Source>) -> impl IntoResponse {
     )
 }
 
-/// A listener that enforces the limits. A task copies each connection to a pipe, so that it can end the connection.
+/// A listener that enforces the limits. A task copies each connection to a pipe, so that it can end
+/// the connection.
 struct Limited {
     listener: TcpListener,
     permits: Arc<Semaphore>,

@@ -11,7 +11,8 @@ use crate::failure::{Failure, Outcome};
 pub const FIRST_PORT: u16 = 7400;
 /// Offsets of a node's control and data ports.
 pub const NODE_PORTS: [u16; 2] = [0, 1];
-/// Offsets of two witnesses' ports and of the gateway's. They leave room for a node on the same host.
+/// Offsets of two witnesses' ports and of the gateway's. They leave room for a node on the same
+/// host.
 pub const GATEWAY_PORTS: [u16; 3] = [2, 3, 10];
 /// Distance between the ports of members that share a host.
 const PORT_STEP: u16 = 20;
@@ -65,7 +66,8 @@ pub fn towards(peers: &[String]) -> Outcome<IpAddr> {
     })
 }
 
-/// The address of a host without peers: its only one, or the one on the network of its default route.
+/// The address of a host without peers: its only one, or the one on the network of its default
+/// route.
 pub fn own() -> Outcome<IpAddr> {
     let table =
         |name: &str| std::fs::read_to_string(format!("/proc/self/net/{name}")).unwrap_or_default();
@@ -83,7 +85,8 @@ pub fn own() -> Outcome<IpAddr> {
     }
 }
 
-/// The best addresses according to the kernel's tables. IPv6 is considered only on a host without IPv4.
+/// The best addresses according to the kernel's tables. IPv6 is considered only on a host without
+/// IPv4.
 fn candidates(fib_trie: &str, route: &str, if_inet6: &str) -> Vec<IpAddr> {
     let local = fib_trie
         .lines()
@@ -100,7 +103,8 @@ fn candidates(fib_trie: &str, route: &str, if_inet6: &str) -> Vec<IpAddr> {
         let bits = global.filter_map(|line| u128::from_str_radix(line.split(' ').next()?, 16).ok());
         return bits.map(|bits| Ipv6Addr::from_bits(bits).into()).collect();
     }
-    // Interface, destination and mask. The kernel prints the last two as integers in host byte order.
+    // Interface, destination and mask. The kernel prints the last two as integers in host byte
+    // order.
     let routes = route.lines().filter_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let number = |at: usize| {
@@ -130,7 +134,8 @@ fn candidates(fib_trie: &str, route: &str, if_inet6: &str) -> Vec<IpAddr> {
         .collect()
 }
 
-/// Checks that the ports at `offsets` from `first` are free. With `may_move`, tries higher ports until they are.
+/// Checks that the ports at `offsets` from `first` are free. With `may_move`, tries higher ports
+/// until they are.
 pub fn free_ports(
     first: SocketAddr,
     offsets: &[u16],

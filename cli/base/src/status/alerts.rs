@@ -76,7 +76,8 @@ fn shortened(mut text: String, max_bytes: usize) -> String {
     text
 }
 
-/// Drops each number and the word after it, its unit, because they change while a fault lasts. Names keep their digits.
+/// Drops each number and the word after it, its unit, because they change while a fault lasts.
+/// Names keep their digits.
 fn without_figures(cause: &str) -> String {
     let mut words = Vec::new();
     let mut follows_number = false;

@@ -1,4 +1,5 @@
-//! What `status` says about backups, restores and standbys. It never reads a repository, because requests cost money.
+//! What `status` says about backups, restores and standbys. It never reads a repository, because
+//! requests cost money.
 
 pub mod view;
 
@@ -18,8 +19,8 @@ use super::report::Report;
 use super::snapshots::count;
 use crate::render;
 
-/// A follower may not know its primary's interval, so a lag that a daily schedule cannot explain is a warning, unless
-/// the standby has a threshold.
+/// A follower may not know its primary's interval, so a lag that a daily schedule cannot explain is
+/// a warning, unless the standby has a threshold.
 const LONG_LAG_MS: u64 = 26 * 3_600_000;
 
 fn span(ms: u64) -> String {
@@ -273,7 +274,8 @@ fn add_repository(status: &ClusterStatus, repository: &Repository, report: &mut 
     }
 }
 
-/// Adds the findings about repositories, the line under the header, the table of active jobs and the JSON keys.
+/// Adds the findings about repositories, the line under the header, the table of active jobs and
+/// the JSON keys.
 pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
     let view = &status.view;
     let volumes = &status.view.volumes;

@@ -1,4 +1,5 @@
-//! One problem with the volumes that it affects, and the merging of the findings that have one cause.
+//! One problem with the volumes that it affects, and the merging of the findings that have one
+//! cause.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
@@ -119,8 +120,8 @@ impl Finding {
         self
     }
 
-    /// The finding as people read it: what is affected and the cause, and the next step. Paths and initiator names in it
-    /// can neither break the line nor control the terminal.
+    /// The finding as people read it: what is affected and the cause, and the next step. Paths and
+    /// initiator names in it can neither break the line nor control the terminal.
     pub fn worded(&self) -> Reason {
         let mut clauses: Vec<Vec<&(String, Impact)>> = Vec::new();
         for impact in &self.impacts {

@@ -1,4 +1,5 @@
-//! What `status` says about a provisioner's clone that the leader should flatten, and has not begun to.
+//! What `status` says about a provisioner's clone that the leader should flatten, and has not begun
+//! to.
 
 use proto_cluster::cluster::{ClusterStatus, ReasonCode, VolumeInfo};
 

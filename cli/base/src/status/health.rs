@@ -57,7 +57,8 @@ pub fn judge(status: &ClusterStatus) -> Verdict {
     }
 }
 
-/// Whether a finding may only mean that a report is on its way, as just after an election or an export.
+/// Whether a finding may only mean that a report is on its way, as just after an election or an
+/// export.
 pub fn is_provisional(status: &ClusterStatus) -> bool {
     examine(status)
         .findings
@@ -179,8 +180,8 @@ fn gateways(status: &ClusterStatus, report: &mut Report) {
     }
 }
 
-/// Whether a running gateway is opening the volume only for maintenance, as it does briefly for every change of a closed
-/// volume's snapshots. No initiator waits for that session.
+/// Whether a running gateway is opening the volume only for maintenance, as it does briefly for
+/// every change of a closed volume's snapshots. No initiator waits for that session.
 pub(super) fn is_caretaker_opening(status: &ClusterStatus, volume: &VolumeInfo) -> bool {
     let is_recent = |it: &ReplicaReport| {
         status.now_unix_ms.saturating_sub(it.since_unix_ms) < CARETAKER_OPEN_MS

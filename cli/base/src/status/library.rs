@@ -1,4 +1,5 @@
-//! What `status` says about a volume that a program has open through the client library, or has left half imported.
+//! What `status` says about a volume that a program has open through the client library, or has
+//! left half imported.
 
 use proto_cluster::cluster::{ClusterView, ReasonCode, VolumeInfo};
 

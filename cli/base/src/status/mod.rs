@@ -1,7 +1,8 @@
 //! Interprets and renders a status answer, without I/O.
 //!
-//! `health` runs the parts that judge the answer, and each adds its findings to a `report`. `finding` merges those with
-//! one cause. `summary`, `text` and `json` render the result. The parts decide by reason codes, never by texts.
+//! `health` runs the parts that judge the answer, and each adds its findings to a `report`.
+//! `finding` merges those with one cause. `summary`, `text` and `json` render the result. The parts
+//! decide by reason codes, never by texts.
 
 mod advice;
 mod alerts;

@@ -6,8 +6,9 @@ use proto_cluster::cluster::*;
 use super::finding::Origin;
 use super::{advice, member_state, name};
 
-/// A replica's state, combined from raft and the owner's report. The owner learns first that a replica is failing, and
-/// raft that it left the in-sync set, so the worse of the two applies. Raft also learns first that it has entered the set.
+/// A replica's state, combined from raft and the owner's report. The owner learns first that a
+/// replica is failing, and raft that it left the in-sync set, so the worse of the two applies. Raft
+/// also learns first that it has entered the set.
 pub(super) enum Standing<'a> {
     Failed(&'a str),
     Creating,
@@ -97,8 +98,9 @@ impl<'a> Standing<'a> {
     }
 }
 
-/// Why a replica is not in sync, and the member or pool that has its own finding for that. The owner sees only that
-/// requests fail, so the leader's view of the node and the node's view of its pool come first.
+/// Why a replica is not in sync, and the member or pool that has its own finding for that. The
+/// owner sees only that requests fail, so the leader's view of the node and the node's view of its
+/// pool come first.
 pub(super) fn cause(
     status: &ClusterStatus,
     volume: &VolumeInfo,

@@ -34,7 +34,8 @@ impl Report {
         )
     }
 
-    /// Adds a reason that a daemon sent. `fallback` is the next step unless the reason has a remedy.
+    /// Adds a reason that a daemon sent. `fallback` is the next step unless the reason has a
+    /// remedy.
     pub fn relay(
         &mut self,
         health: Health,
@@ -87,7 +88,8 @@ impl Report {
         causes
     }
 
-    /// At most `limit` of the causes. If there are more, those with one code are counted, and the last counts the rest.
+    /// At most `limit` of the causes. If there are more, those with one code are counted, and the
+    /// last counts the rest.
     pub fn condensed(&self, limit: usize) -> Vec<Finding> {
         let causes = self.causes();
         if causes.len() <= limit {

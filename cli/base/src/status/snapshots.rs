@@ -55,7 +55,8 @@ impl<'a> FromIterator<&'a ReplicaSample> for Areas {
 }
 
 impl Areas {
-    /// The space that one copy of a volume takes, without its snapshots. `None` if no replica of some mirror is known.
+    /// The space that one copy of a volume takes, without its snapshots. `None` if no replica of
+    /// some mirror is known.
     pub fn data_bytes(&self, volume: &VolumeInfo) -> Option<u64> {
         volume.mirrors.iter().try_fold(0, |sum: u64, mirror| {
             let largest = mirror
@@ -67,7 +68,8 @@ impl Areas {
         })
     }
 
-    /// The space that one copy of a volume's snapshots takes. `None` if no replica of some mirror is known.
+    /// The space that one copy of a volume's snapshots takes. `None` if no replica of some mirror
+    /// is known.
     pub fn used_bytes(&self, volume: &VolumeInfo) -> Option<u64> {
         let of = |mirror: &MirrorInfo| {
             mirror
@@ -358,7 +360,8 @@ fn places(
     (!places.is_empty()).then(|| list(&places))
 }
 
-/// Warns if the deletion of a snapshot waits for space. That may have been the volume's last snapshot.
+/// Warns if the deletion of a snapshot waits for space. That may have been the volume's last
+/// snapshot.
 pub(super) fn add_waiting_sweep(
     view: &ClusterView,
     volume: &VolumeInfo,

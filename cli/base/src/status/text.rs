@@ -105,7 +105,8 @@ pub fn mirror_table(status: &ClusterStatus, volume: &VolumeInfo) -> String {
     )
 }
 
-/// The lines that begin every view: the health, at most `findings` findings, the leader and the versions.
+/// The lines that begin every view: the health, at most `findings` findings, the leader and the
+/// versions.
 pub(super) fn header(status: &ClusterStatus, report: &Report, findings: usize) -> Vec<String> {
     let view = &status.view;
     let mut out = vec![format!(
@@ -285,7 +286,8 @@ pub fn gateway_table(status: &ClusterStatus) -> String {
     short_gateway_table(status, |_| true, usize::MAX)
 }
 
-/// The table of the `wanted` gateways. It counts a gateway's exports if there are more than `max_names`.
+/// The table of the `wanted` gateways. It counts a gateway's exports if there are more than
+/// `max_names`.
 pub(super) fn short_gateway_table(
     status: &ClusterStatus,
     wanted: impl Fn(&GatewayInfo) -> bool,

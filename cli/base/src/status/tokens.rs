@@ -6,7 +6,8 @@ use super::Health;
 use super::report::Report;
 use crate::{render, size};
 
-/// The earliest warning of a token's expiry. A short-lived token gets it in the last tenth of its lifetime.
+/// The earliest warning of a token's expiry. A short-lived token gets it in the last tenth of its
+/// lifetime.
 const EXPIRY_NOTICE_MS: u64 = 14 * 86_400_000;
 
 fn add_expiry(token: &ApiToken, now_unix_ms: u64, report: &mut Report) {
@@ -34,7 +35,8 @@ fn add_expiry(token: &ApiToken, now_unix_ms: u64, report: &mut Report) {
     report.problem(Health::Healthy, ReasonCode::TokenExpiring, cause, next);
 }
 
-/// Warns about each provisioner that holds more than one of its quotas allows, or that a quota has stopped.
+/// Warns about each provisioner that holds more than one of its quotas allows, or that a quota has
+/// stopped.
 pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
     let view = &status.view;
     for token in view
@@ -108,7 +110,8 @@ mod tests {
 
     const GIB: u64 = 1 << 30;
 
-    /// Volume `tank` takes the whole quota of token `csi`. It has four snapshots, which hold `area_bytes` on each replica.
+    /// Volume `tank` takes the whole quota of token `csi`. It has four snapshots, which hold
+    /// `area_bytes` on each replica.
     fn tenant(replicas: u32, area_bytes: u64) -> ClusterStatus {
         let mut status = status();
         let volume = &mut status.view.volumes[0];

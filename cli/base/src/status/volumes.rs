@@ -1,4 +1,5 @@
-//! Judges each volume: whether it is served, whether its I/O completes, and whether its replicas are in sync.
+//! Judges each volume: whether it is served, whether its I/O completes, and whether its replicas
+//! are in sync.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

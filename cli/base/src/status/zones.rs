@@ -8,8 +8,8 @@ use serde_json::json;
 
 use super::report::Report;
 
-/// Each zone whose loss would stop the quorum or a volume, on top of the members that are down, with what it would stop.
-/// `None` if no member has a zone.
+/// Each zone whose loss would stop the quorum or a volume, on top of the members that are down,
+/// with what it would stop. `None` if no member has a zone.
 fn fatal_zones(status: &ClusterStatus) -> Option<Vec<(&str, String)>> {
     let view = &status.view;
     let zones = view.membership.zones_of(&view.members, &view.healing.zones);

@@ -19,10 +19,12 @@ use super::select;
 use crate::status;
 
 const DIAL: Dial = Dial::new(Duration::from_secs(3), Duration::from_secs(10));
-/// A daemon that takes longer is listed as missing. So is every daemon that has not answered when the total has passed.
+/// A daemon that takes longer is listed as missing. So is every daemon that has not answered when
+/// the total has passed.
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(20);
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(120);
-/// A daemon with a larger report is listed as missing. So is every daemon whose report would exceed the total.
+/// A daemon with a larger report is listed as missing. So is every daemon whose report would exceed
+/// the total.
 const MAX_REPORT_BYTES: usize = 8 << 20;
 const MAX_TOTAL_BYTES: usize = 512 << 20;
 /// This many daemons are asked at the same time.
@@ -66,8 +68,8 @@ type Files = Vec<(String, String)>;
 
 /// Makes a bundle. `tls` is the identity with which the daemons are asked.
 ///
-/// It fails if no member gives a status, because only the status has the daemons' addresses. It also fails if the daemons refuse
-/// the identity.
+/// It fails if no member gives a status, because only the status has the daemons' addresses. It
+/// also fails if the daemons refuse the identity.
 pub fn collect<'a>(admin: &'a Admin, tls: &'a Tls) -> Operation<'a, Bundle> {
     Box::pin(async move {
         let status = admin.status_or_stale().await?;

@@ -1,5 +1,5 @@
-//! Support bundles. Each daemon offers a `report`, `collect` gathers the reports into an archive, and `select` decides what
-//! may enter it.
+//! Support bundles. Each daemon offers a `report`, `collect` gathers the reports into an archive,
+//! and `select` decides what may enter it.
 
 mod collect;
 mod report;

@@ -1,5 +1,5 @@
-//! A daemon's part of a support bundle. It never reads the credential directory, the raft log, a replica, the journal, the
-//! environment or a command line.
+//! A daemon's part of a support bundle. It never reads the credential directory, the raft log, a
+//! replica, the journal, the environment or a command line.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -30,13 +30,15 @@ const SYSTEM_FILES: [&str; 5] = [
     "/proc/meminfo",
 ];
 
-/// Held until a report's commands have ended, so that requests do not pile up commands behind a hung disk.
+/// Held until a report's commands have ended, so that requests do not pile up commands behind a
+/// hung disk.
 static LVM_TURN: Mutex<()> = Mutex::const_new(());
 
 /// Runs LVM, and describes one volume group.
 type DescribeGroup = fn(Target) -> BoxFuture<'static, String>;
 
-/// Lets this process answer requests for its report. `configuration` is the daemon's whole configuration.
+/// Lets this process answer requests for its report. `configuration` is the daemon's whole
+/// configuration.
 pub fn offer_report(name: &str, configuration: Value, describe_group: DescribeGroup) {
     let pools = configuration["pools"].as_array().into_iter().flatten();
     let configured: Vec<String> = pools

@@ -1,7 +1,8 @@
 //! Decides what may enter a support bundle.
 //!
-//! Structured data passes an allow-list, so a new key stays out until it is listed here. Free text cannot be listed, and
-//! md99 writes no secret into it. [`scrub`] removes what a user or another program may have added.
+//! Structured data passes an allow-list, so a new key stays out until it is listed here. Free text
+//! cannot be listed, and md99 writes no secret into it. [`scrub`] removes what a user or another
+//! program may have added.
 
 use serde_json::{Map, Value};
 
@@ -26,7 +27,8 @@ pub(super) const CONFIGURATION: &str = "id name role dir control_listen data_lis
     state unlock.volume";
 
 const OMITTED: &str = "[omitted]";
-/// The prefix of each kind of secret that has one, the fewest characters that follow it, and the punctuation among them.
+/// The prefix of each kind of secret that has one, the fewest characters that follow it, and the
+/// punctuation among them.
 const SECRETS: [(&str, usize, &str); 3] = [
     ("md99api-", 43, "-_"),
     ("md99-", 88, "-_"),
@@ -35,7 +37,8 @@ const SECRETS: [(&str, usize, &str); 3] = [
 /// These begin the exit status of a floating address's program. Its error output follows.
 const PROGRAM_FAILURES: [&str; 2] = [" failed (exit status: ", " failed (signal: "];
 
-/// Keeps only the keys in `allowed`, and scrubs their texts. `a.b` means key `b` of object `a`, or of each object in list `a`.
+/// Keeps only the keys in `allowed`, and scrubs their texts. `a.b` means key `b` of object `a`, or
+/// of each object in list `a`.
 pub(super) fn keep(value: Value, allowed: &str) -> Value {
     let mut kept = keep_paths(value, &allowed.split_whitespace().collect::<Vec<_>>());
     scrub_json(&mut kept);
@@ -78,7 +81,8 @@ pub(super) fn scrub_json(value: &mut Value) {
     }
 }
 
-/// Removes from one message all of each URL but its origin, every token, and a program's error output.
+/// Removes from one message all of each URL but its origin, every token, and a program's error
+/// output.
 pub(super) fn scrub(message: &str) -> String {
     let failure = PROGRAM_FAILURES
         .iter()

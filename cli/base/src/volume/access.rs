@@ -6,9 +6,9 @@ use crate::config::Cluster;
 use crate::failure::Outcome;
 use crate::remote::OwnGateway;
 
-/// Allows `initiator` on a restricted volume, with generated credentials for mutual CHAP. An existing entry keeps its
-/// other terms. Returns `None`, and changes nothing, if the volume admits any initiator. This host's remote
-/// gateway needs no entry, so its local credentials are returned.
+/// Allows `initiator` on a restricted volume, with generated credentials for mutual CHAP. An
+/// existing entry keeps its other terms. Returns `None`, and changes nothing, if the volume admits
+/// any initiator. This host's remote gateway needs no entry, so its local credentials are returned.
 ///
 /// # Errors
 /// If the volume does not exist, or the cluster refuses the entry.

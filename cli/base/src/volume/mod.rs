@@ -67,8 +67,8 @@ pub fn name_or_dated(given: Option<String>, prefix: &str) -> NewName {
     given.map_or_else(dated, NewName::Exact)
 }
 
-/// Creates a volume, and waits until its replicas exist and any export is served. A partly created volume is removed
-/// if a node fails or a signal arrives.
+/// Creates a volume, and waits until its replicas exist and any export is served. A partly created
+/// volume is removed if a node fails or a signal arrives.
 ///
 /// # Errors
 /// If the cluster refuses the volume, a node fails, or a signal arrives.

@@ -1,4 +1,5 @@
-//! Words an error's next step for Kubernetes users. No other module turns a [`NextStep`] into class parameters.
+//! Words an error's next step for Kubernetes users. No other module turns a [`NextStep`] into class
+//! parameters.
 
 use proto_cluster::cluster::{NextStep, Objects, RequestSetting};
 

@@ -123,8 +123,8 @@ impl fmt::Display for Address {
 }
 
 impl Address {
-    /// This URL at the host in `HOST:PORT`: with a certificate for that host, and with one for this URL's name. Empty
-    /// without TLS, because nothing would show that the host is the API's.
+    /// This URL at the host in `HOST:PORT`: with a certificate for that host, and with one for this
+    /// URL's name. Empty without TLS, because nothing would show that the host is the API's.
     pub(super) fn at_host_of(&self, endpoint: &str) -> Vec<Self> {
         if !self.is_tls {
             return Vec::new();
@@ -162,8 +162,8 @@ impl Address {
         } else {
             Trust::nothing()
         };
-        // The token goes only to this address, so the client uses no proxy and follows no redirect. The request's
-        // timeout is the only limit on a silent server.
+        // The token goes only to this address, so the client uses no proxy and follows no redirect.
+        // The request's timeout is the only limit on a silent server.
         let mut client = Client::builder()
             .no_proxy()
             .redirect(redirect::Policy::none())

@@ -18,7 +18,8 @@ use crate::encryption::Key;
 const UNLOCK_TIMEOUT: Duration = Duration::from_secs(40);
 
 impl Api {
-    /// Tries the portal's host first, because the configured addresses may leave it out, or lead to any host.
+    /// Tries the portal's host first, because the configured addresses may leave it out, or lead to
+    /// any host.
     pub async fn unlock(&self, volume: &str, portal: &Portal, key: &Key) -> Answer {
         let token = self
             .token()

@@ -1,7 +1,7 @@
 //! A client of md99's REST API. Every request that it makes can be repeated at another server.
 //!
-//! `http` sends one request to one server, `trust` checks the server's certificate, `keys` unlocks volumes, and `advice`
-//! words a refusal's next step.
+//! `http` sends one request to one server, `trust` checks the server's certificate, `keys` unlocks
+//! volumes, and `advice` words a refusal's next step.
 
 mod advice;
 pub mod http;
@@ -437,8 +437,8 @@ async fn ask(address: &Address, request: &Request<'_>) -> Result<Answer<Bytes>, 
     interpret(response.status, response.body)
 }
 
-/// The server's answer, or the reason to try another server. Only a problem document counts as a refusal: a proxy's 404
-/// must not pass for a completed revocation.
+/// The server's answer, or the reason to try another server. Only a problem document counts as a
+/// refusal: a proxy's 404 must not pass for a completed revocation.
 fn interpret(status: StatusCode, response: Bytes) -> Result<Answer<Bytes>, Outage> {
     use Word::{Known, Unknown};
     use problem::Code::*;
@@ -470,7 +470,8 @@ fn interpret(status: StatusCode, response: Bytes) -> Result<Answer<Bytes>, Outag
             Code::FailedPrecondition
         }
         Known(Interrupted) => Code::Aborted,
-        // The request may have taken effect. With this code, Kubernetes keeps track of it until a repetition succeeds.
+        // The request may have taken effect. With this code, Kubernetes keeps track of it until a
+        // repetition succeeds.
         Known(MethodNotAllowed | Failed | TimedOut) | Unknown(_) => Code::Unavailable,
     };
     Ok(Err(Status::new(code, message)))

@@ -54,7 +54,8 @@ impl Trust {
     /// Requires a certificate for `address` instead of the URL's host.
     pub fn config_for(&self, address: IpAddr) -> Outcome<ClientConfig> {
         let mut config = self.config()?;
-        // rustls builds no verifier without roots. The plain configuration then refuses every certificate.
+        // rustls builds no verifier without roots. The plain configuration then refuses every
+        // certificate.
         if self.0.is_empty() {
             return Ok(config);
         }

@@ -1,4 +1,5 @@
-//! Attaching admits a worker at the gateways, and detaching fences it there. Neither contacts the worker.
+//! Attaching admits a worker at the gateways, and detaching fences it there. Neither contacts the
+//! worker.
 
 use cli_api::access::{AccessTerms, Credentials, DhchapKeys};
 use cli_api::exports::{Connection, PortalRole};
@@ -29,7 +30,8 @@ pub(super) fn worker_label(initiator: &str) -> String {
     )
 }
 
-/// Checks the attributes, which the user writes for an existing volume, and returns whether they ask for two gateways.
+/// Checks the attributes, which the user writes for an existing volume, and returns whether they
+/// ask for two gateways.
 fn wanted_partner(volume: &Volume, attributes: &Map) -> Answer<Partner> {
     let actual = Protocol::from(volume.protocol);
     if let Some(protocol) = attributes
@@ -50,8 +52,8 @@ fn wanted_partner(volume: &Volume, attributes: &Map) -> Answer<Partner> {
     }
 }
 
-/// Refuses to take a volume from its dead gateway if that would strand its key or another worker. A gateway that returns
-/// redirects only iSCSI initiators.
+/// Refuses to take a volume from its dead gateway if that would strand its key or another worker. A
+/// gateway that returns redirects only iSCSI initiators.
 fn check_movable(volume: &Volume, initiator: &str, key: Option<&Key>) -> Answer {
     let is_shared = volume.initiators.iter().any(|other| other != initiator);
     let strands_key = volume.encrypted && key.is_none();
@@ -65,7 +67,8 @@ fn check_movable(volume: &Volume, initiator: &str, key: Option<&Key>) -> Answer 
     Ok(())
 }
 
-/// Whether to export an unused volume from the gateway `local`. That also replaces a partner that is down.
+/// Whether to export an unused volume from the gateway `local`. That also replaces a partner that
+/// is down.
 fn should_move(connection: &Connection, local: &str, partner: Partner) -> bool {
     let Connection {
         portals,
@@ -167,7 +170,8 @@ impl Controller {
             exclusive: replays || !capability.is_multi_node(),
         };
         self.record_worker(&volume, &worker, &initiator).await?;
-        // Raft refuses an exclusive grant beside another entry, whatever the checks above have seen.
+        // Raft refuses an exclusive grant beside another entry, whatever the checks above have
+        // seen.
         self.api
             .admit(name, &initiator, &terms(grant, protocol, chap))
             .await?;
@@ -229,8 +233,8 @@ impl Controller {
         keeper.key_of(&volume.name).await.map(Some)
     }
 
-    /// Exports the volume from the gateway that has the worker's name, which saves each request a network hop. Returns
-    /// `None` if that is unnecessary or fails.
+    /// Exports the volume from the gateway that has the worker's name, which saves each request a
+    /// network hop. Returns `None` if that is unnecessary or fails.
     async fn export_locally(
         &self,
         volume: &Volume,
@@ -326,8 +330,9 @@ impl Controller {
         Ok(())
     }
 
-    /// Labels the volume with the worker that uses an initiator name, and refuses a name that another worker uses. The
-    /// gateways could neither keep two such workers apart nor fence only one.
+    /// Labels the volume with the worker that uses an initiator name, and refuses a name that
+    /// another worker uses. The gateways could neither keep two such workers apart nor fence only
+    /// one.
     async fn record_worker(&self, volume: &Volume, worker: &Worker, initiator: &str) -> Answer {
         let key = worker_label(initiator);
         let node = names::short_node_name(&worker.node);
@@ -363,7 +368,8 @@ impl Controller {
             return Ok(pb::ControllerUnpublishVolumeResponse {});
         };
         for initiator in to_revoke(&volume, &request.node_id) {
-            // An entry that is gone is revoked again, because an earlier call may have ended before the gateways knew.
+            // An entry that is gone is revoked again, because an earlier call may have ended before
+            // the gateways knew.
             if volume.restricted {
                 self.api.revoke(name, &initiator).await?;
             }
@@ -385,7 +391,8 @@ fn to_revoke(volume: &Volume, node_id: &str) -> Vec<String> {
     let Some(worker) = Worker::parse(node_id) else {
         return Vec::new();
     };
-    // A worker that was refused for its duplicate name must not fence the worker that has the volume.
+    // A worker that was refused for its duplicate name must not fence the worker that has the
+    // volume.
     let node = names::short_node_name(&worker.node);
     let is_own = |initiator: &String| {
         volume

@@ -41,7 +41,8 @@ struct Order<'a> {
     key: Option<Key>,
 }
 
-/// The key of a class that encrypts. A key in another class is refused, because its volumes would silently be plain.
+/// The key of a class that encrypts. A key in another class is refused, because its volumes would
+/// silently be plain.
 fn class_key(class: &Class, secrets: &Map) -> Answer<Option<Key>> {
     let key = Key::among(secrets)?;
     if class.encrypted == key.is_some() {
@@ -128,7 +129,8 @@ impl<'a> Order<'a> {
         })
     }
 
-    /// The volume starts unexported and with an empty access list, so it is never open to every initiator.
+    /// The volume starts unexported and with an empty access list, so it is never open to every
+    /// initiator.
     fn blank_volume(&self, size_bytes: u64) -> NewVolume {
         let class = &self.class;
         let stripes = if class.leaves_stripes_open(size_bytes) {
@@ -345,7 +347,8 @@ impl Controller {
             })
     }
 
-    /// A copy of a volume that was never used must be formatted too. A volume that is unused now has always been.
+    /// A copy of a volume that was never used must be formatted too. A volume that is unused now
+    /// has always been.
     async fn contents_of(&self, origin: &Snapshot) -> Answer<Option<String>> {
         if let Some(contents) = origin.labels.get(labels::CONTENTS) {
             return Ok(Some(contents.clone()));

@@ -1,4 +1,5 @@
-//! The access entries that a worker has left under an earlier initiator name, as after a reinstallation.
+//! The access entries that a worker has left under an earlier initiator name, as after a
+//! reinstallation.
 
 use cli_api::volumes::Volume;
 
@@ -24,7 +25,8 @@ pub(super) fn former_names(volume: &Volume, worker: &Worker) -> Vec<String> {
 }
 
 impl Controller {
-    /// Fences the worker's former names, which would keep it from the volume. Returns the volume without them.
+    /// Fences the worker's former names, which would keep it from the volume. Returns the volume
+    /// without them.
     pub(super) async fn revoke_former_names(
         &self,
         mut volume: Volume,

@@ -19,7 +19,8 @@ use crate::locks::Locks;
 use crate::watchers::Watchers;
 use crate::{Answer, pb};
 
-/// Most volumes that are created at once. Further calls wait, because many creations can overload a large cluster.
+/// Most volumes that are created at once. Further calls wait, because many creations can overload a
+/// large cluster.
 const MAX_CREATIONS: usize = 8;
 /// Most entries in a page of a list, which keeps it below gRPC's usual limit of 4 MiB.
 const MAX_PAGE_ENTRIES: usize = 8192;

@@ -15,7 +15,8 @@ use crate::{Answer, Map, names, pb};
 
 /// Kubernetes' own parameters begin with this.
 pub const RESERVED_PREFIX: &str = "csi.storage.k8s.io/";
-/// A volume gets one mirror for each full multiple of this size, so that a small claim costs few replicas.
+/// A volume gets one mirror for each full multiple of this size, so that a small claim costs few
+/// replicas.
 const BYTES_PER_STRIPE: u64 = 32 << 30;
 const MAX_VOLUME_BYTES: u64 = MAX_MIRROR_SIZE * MAX_MIRRORS as u64;
 
@@ -104,7 +105,8 @@ impl Class {
         Ok(class)
     }
 
-    /// Whether the cluster chooses the number of mirrors of a blank volume, because only the cluster knows its disks.
+    /// Whether the cluster chooses the number of mirrors of a blank volume, because only the
+    /// cluster knows its disks.
     pub fn leaves_stripes_open(&self, size_bytes: u64) -> bool {
         self.stripes.is_none() && (2 * BYTES_PER_STRIPE..=MAX_MIRROR_SIZE / 2).contains(&size_bytes)
     }
@@ -312,7 +314,8 @@ impl SizeRange {
         (self.least..=self.most).contains(&size_bytes)
     }
 
-    /// The smallest size of whole blocks that has `min_bytes`. A request without a size gets `default_bytes`.
+    /// The smallest size of whole blocks that has `min_bytes`. A request without a size gets
+    /// `default_bytes`.
     pub fn choose(self, min_bytes: u64, default_bytes: u64) -> Answer<u64> {
         let most = self.most.min(MAX_VOLUME_BYTES);
         let wanted = if self.least == 0 {

@@ -1,8 +1,8 @@
-//! Lets the first reader of a read-only copy replay its journal. A copy of a file system in use cannot be mounted
-//! without a replay, or would lack its last changes.
+//! Lets the first reader of a read-only copy replay its journal. A copy of a file system in use
+//! cannot be mounted without a replay, or would lack its last changes.
 //!
-//! That worker is admitted writable, and its read-only mount replays the journal. Other readers wait until it reports the
-//! mount in the label `csi/journal`. The gateways refuse their writes.
+//! That worker is admitted writable, and its read-only mount replays the journal. Other readers
+//! wait until it reports the mount in the label `csi/journal`. The gateways refuse their writes.
 
 use cli_api::volumes::Volume;
 use tonic::Status;
@@ -16,12 +16,14 @@ use crate::{Answer, labels};
 pub(super) enum Reader {
     /// It must be the only worker until it has mounted the volume.
     Replaying,
-    /// The journal has been replayed. `is_writable` is true if this worker did that, and has been attached since.
+    /// The journal has been replayed. `is_writable` is true if this worker did that, and has been
+    /// attached since.
     Later { is_writable: bool },
 }
 
 impl Controller {
-    /// `None` unless a read-only mount of such a copy is requested. Fails while the worker must wait for another.
+    /// `None` unless a read-only mount of such a copy is requested. Fails while the worker must
+    /// wait for another.
     pub(super) async fn reader_of(
         &self,
         volume: &Volume,
@@ -33,7 +35,8 @@ impl Controller {
             return Ok(None);
         };
         if !capability.is_read_only() {
-            // The volume has another use now, so a writable entry no longer implies a read-only mount.
+            // The volume has another use now, so a writable entry no longer implies a read-only
+            // mount.
             self.api.remove_label(name, labels::JOURNAL).await?;
             return Ok(None);
         }

@@ -1,4 +1,5 @@
-//! Snapshots and group snapshots. The members of a group have the same name, which is the group's id.
+//! Snapshots and group snapshots. The members of a group have the same name, which is the group's
+//! id.
 
 use std::collections::BTreeSet;
 
@@ -153,7 +154,8 @@ impl Controller {
         }
     }
 
-    /// Whether no worker has used any of the volumes, or can do so while the caller holds their locks.
+    /// Whether no worker has used any of the volumes, or can do so while the caller holds their
+    /// locks.
     async fn are_blank(&self, volumes: &[&str]) -> Answer<bool> {
         let mut are_blank = true;
         for name in volumes {

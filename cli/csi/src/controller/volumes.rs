@@ -33,7 +33,8 @@ fn condition(volume: &Volume) -> Option<pb::VolumeCondition> {
     })
 }
 
-/// Whether a snapshot must survive its volume. Those of a schedule or of an abandoned clone go with the volume.
+/// Whether a snapshot must survive its volume. Those of a schedule or of an abandoned clone go with
+/// the volume.
 fn outlives_volume(snapshot: &Snapshot) -> bool {
     !snapshot.scheduled && !snapshot.labels.contains_key(labels::FOR_CLONE)
 }
@@ -67,8 +68,8 @@ impl Controller {
         Ok(pb::DeleteVolumeResponse {})
     }
 
-    /// Deletes a volume, or hides it while it has snapshots. md99 stores those in the volume, and CSI requires that
-    /// they outlive it. The caller holds the volume's lock.
+    /// Deletes a volume, or hides it while it has snapshots. md99 stores those in the volume, and
+    /// CSI requires that they outlive it. The caller holds the volume's lock.
     pub(super) async fn retire(&self, volume: &Volume) -> Answer {
         let name = &volume.name;
         if !volume.initiators.is_empty() {
@@ -120,7 +121,8 @@ impl Controller {
             size_bytes: Some(SizeBytes(size_bytes)),
             ..VolumeChange::default()
         };
-        // With an equal size, this waits until the gateways present the size that an earlier call has committed.
+        // With an equal size, this waits until the gateways present the size that an earlier call
+        // has committed.
         self.api.change_volume(name, &change).await?;
         tracing::info!(volume = name, bytes = size_bytes, "volume expanded");
         // A raw block device needs a rescan too.

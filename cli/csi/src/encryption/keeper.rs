@@ -1,4 +1,5 @@
-//! Finds each volume's Secret through its PersistentVolume, and unlocks volumes after their gateways restart or change.
+//! Finds each volume's Secret through its PersistentVolume, and unlocks volumes after their
+//! gateways restart or change.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -36,7 +37,8 @@ struct Attempt {
     failure: Option<String>,
 }
 
-/// A volume's gateways and findings. The numbers in findings are left out, because they change all the time.
+/// A volume's gateways and findings. The numbers in findings are left out, because they change all
+/// the time.
 fn situation(volume: &Volume) -> String {
     let causes: String = volume
         .findings
@@ -51,7 +53,8 @@ fn situation(volume: &Volume) -> String {
     )
 }
 
-/// A gateway without the key makes the volume unhealthy. Unlocking a volume that is unlocked changes nothing.
+/// A gateway without the key makes the volume unhealthy. Unlocking a volume that is unlocked
+/// changes nothing.
 fn is_due(now: Instant, volume: &Volume, last: Option<&Attempt>) -> bool {
     last.is_none_or(|last| {
         let is_in_doubt = volume.health != Health::Healthy || last.failure.is_some();

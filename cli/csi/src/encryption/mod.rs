@@ -1,6 +1,8 @@
-//! Encrypted claims. A Kubernetes Secret holds what opens a volume's key slot, and the driver stores it nowhere.
+//! Encrypted claims. A Kubernetes Secret holds what opens a volume's key slot, and the driver
+//! stores it nowhere.
 //!
-//! A gateway forgets its keys when it stops. Attaching unlocks a volume, and `keeper` unlocks it again.
+//! A gateway forgets its keys when it stops. Attaching unlocks a volume, and `keeper` unlocks it
+//! again.
 
 mod keeper;
 
@@ -82,7 +84,8 @@ async fn unlock_each(
     failures
 }
 
-/// Unlocks a volume for an attachment. A locked partner does not keep a pod from starting, and shows in md99's status.
+/// Unlocks a volume for an attachment. A locked partner does not keep a pod from starting, and
+/// shows in md99's status.
 pub async fn unlock(api: &Api, volume: &str, connection: &Connection, key: &Key) -> Answer {
     for UnlockFailure { is_owner, status } in unlock_each(api, volume, connection, key).await {
         if is_owner || status.code() == Code::InvalidArgument {

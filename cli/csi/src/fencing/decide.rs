@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Two of the kubelet's status periods. Its first report after an outage may still lack the volumes that it has mounted.
+/// Two of the kubelet's status periods. Its first report after an outage may still lack the volumes
+/// that it has mounted.
 const CLEAN_FOR: Duration = Duration::from_secs(20);
 
 /// A node's `Ready` condition.
@@ -45,7 +46,8 @@ pub enum Action {
     Fence,
     /// Like `Fence`, for a node whose Node object is deleted and so cannot hold a record.
     FenceDeleted,
-    /// Complete the recorded fencing. A pod whose volume may be revoked must go, even if its node has returned.
+    /// Complete the recorded fencing. A pod whose volume may be revoked must go, even if its node
+    /// has returned.
     Finish,
     /// Complete the recorded fencing, or else remove the record.
     Reinstate,
@@ -60,7 +62,8 @@ enum Phase {
 
 /// Its times are on the caller's monotonic clock, so no other host's clock matters.
 pub struct Watch {
-    /// Kubernetes notices nodes that fail together up to 10 s apart. This delay lets it notice all of them.
+    /// Kubernetes notices nodes that fail together up to 10 s apart. This delay lets it notice all
+    /// of them.
     fence_after: Duration,
     phases: BTreeMap<String, Phase>,
 }
@@ -104,8 +107,8 @@ impl Watch {
     }
 }
 
-/// Finds the nodes that still have attachments although their Node objects are deleted, as a cloud controller does with
-/// a lost machine.
+/// Finds the nodes that still have attachments although their Node objects are deleted, as a cloud
+/// controller does with a lost machine.
 pub struct Deletions {
     /// A kubelet that restarts may register its node again within this delay.
     fence_after: Duration,
@@ -124,7 +127,8 @@ impl Deletions {
         }
     }
 
-    /// Takes all nodes. Returns true if [`Self::step`] is due, which needs the long list of attachments.
+    /// Takes all nodes. Returns true if [`Self::step`] is due, which needs the long list of
+    /// attachments.
     pub fn observe(&mut self, nodes: &[Node]) -> bool {
         let listed: BTreeSet<String> = nodes.iter().map(|node| node.name.clone()).collect();
         self.needs_attachments |= !self.listed.is_subset(&listed);

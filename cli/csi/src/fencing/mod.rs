@@ -1,16 +1,20 @@
-//! Frees the pods of a lost node, so that they start elsewhere. `decide` says when, and this module acts:
+//! Frees the pods of a lost node, so that they start elsewhere. `decide` says when, and this module
+//! acts:
 //!
-//! 1. It records the node's volumes in an annotation, and taints the node `NoSchedule`. Any controller then completes
-//!    the fencing, and none admits the node to those volumes again.
+//! 1. It records the node's volumes in an annotation, and taints the node `NoSchedule`. Any
+//!    controller then completes the fencing, and none admits the node to those volumes again.
 //! 2. It revokes the node's access at the gateways.
-//! 3. It deletes each pod whose volumes are all revoked, without waiting for the kubelet. A pod that a finalizer
-//!    keeps is marked as failed, because Kubernetes would otherwise keep its volumes on the node.
-//! 4. It takes the volumes out of the node's `status.volumesInUse`. Kubernetes would otherwise wait six minutes for an
-//!    unmount. The taint `out-of-service` also ends that wait, but for the unfenced volumes of other drivers too.
+//! 3. It deletes each pod whose volumes are all revoked, without waiting for the kubelet. A pod
+//!    that a finalizer keeps is marked as failed, because Kubernetes would otherwise keep its
+//!    volumes on the node.
+//! 4. It takes the volumes out of the node's `status.volumesInUse`. Kubernetes would otherwise wait
+//!    six minutes for an unmount. The taint `out-of-service` also ends that wait, but for the
+//!    unfenced volumes of other drivers too.
 //! 5. It deletes the VolumeAttachments.
 //!
-//! The record stays until the node has rebooted or unmounted the volumes. Its kernel keeps trying to reconnect, and would
-//! write stale data if it were admitted earlier. Every step can be repeated, so several controllers need no leader.
+//! The record stays until the node has rebooted or unmounted the volumes. Its kernel keeps trying
+//! to reconnect, and would write stale data if it were admitted earlier. Every step can be
+//! repeated, so several controllers need no leader.
 //!
 //! A node whose Node object is deleted gets only steps 2, 3 and 5.
 
@@ -239,7 +243,8 @@ impl Fencer {
                 continue;
             };
             let attachment = Attachment::read(attachment, &volume);
-            // A new attachment of a recorded volume is refused. Deleting its pod would only bring another one.
+            // A new attachment of a recorded volume is refused. Deleting its pod would only bring
+            // another one.
             if is_recorded
                 || attachment.is_attached
                 || !record.volumes.contains_key(&attachment.volume)
@@ -415,7 +420,8 @@ impl Fencer {
         Ok(())
     }
 
-    /// Deletes an object at once. Returns false if it is gone, or if another object has taken its name.
+    /// Deletes an object at once. Returns false if it is gone, or if another object has taken its
+    /// name.
     async fn delete(&self, path: &str, uid: &str) -> Result<bool, Error> {
         let options = json!({"gracePeriodSeconds": 0, "preconditions": {"uid": uid}});
         match self.client.delete(path, Some(&options)).await {

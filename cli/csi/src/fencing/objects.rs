@@ -43,7 +43,8 @@ impl Marks {
         }
     }
 
-    /// The patch that stores the record and the taint, or removes both. It fails if the node has changed.
+    /// The patch that stores the record and the taint, or removes both. It fails if the node has
+    /// changed.
     pub fn record_patch(&self, node: &Value, record: Option<&Record>) -> Value {
         let mut taints = items(&node["spec"]["taints"]).to_vec();
         taints.retain(|taint| text(&taint["key"]) != self.key);
@@ -60,7 +61,8 @@ impl Marks {
         })
     }
 
-    /// The patch of the node's status that takes the volumes out of use. It fails if the node has changed.
+    /// The patch of the node's status that takes the volumes out of use. It fails if the node has
+    /// changed.
     pub fn unused_patch(&self, node: &Value, volumes: &[&str]) -> Value {
         let mut in_use = items(&node["status"]["volumesInUse"]).to_vec();
         in_use.retain(|it| {

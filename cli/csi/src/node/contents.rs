@@ -1,7 +1,7 @@
 //! Decides whether a volume may be formatted.
 //!
-//! `blkid` cannot decide that, because it also reports nothing when reads fail. A volume is formatted only if raft says
-//! that it was never used, and a direct read agrees.
+//! `blkid` cannot decide that, because it also reports nothing when reads fail. A volume is
+//! formatted only if raft says that it was never used, and a direct read agrees.
 
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::time::Duration;
@@ -13,7 +13,8 @@ use rustix::fs::OFlags;
 use crate::capability::FileSystem;
 use crate::labels;
 
-/// The start of a volume that is examined. Partition tables, LVM, LUKS and the common file systems have a header there.
+/// The start of a volume that is examined. Partition tables, LVM, LUKS and the common file systems
+/// have a header there.
 const HEAD_BYTES: u64 = 1 << 20;
 const BLOCK_BYTES: usize = 4096;
 /// A read waits while the cluster is unavailable.

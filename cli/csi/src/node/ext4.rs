@@ -1,4 +1,5 @@
-//! The errors that ext4 has recorded, and their repair. The kernel mounts such a file system, but refuses to grow it.
+//! The errors that ext4 has recorded, and their repair. The kernel mounts such a file system, but
+//! refuses to grow it.
 
 use std::time::Duration;
 
@@ -7,7 +8,8 @@ use cli_host::disk::Disk;
 
 use super::filesystem::tool;
 
-/// The offsets of little-endian fields of the superblock, from the start of the disk, and flags in their first bytes.
+/// The offsets of little-endian fields of the superblock, from the start of the disk, and flags in
+/// their first bytes.
 const STATE: usize = 1024 + 0x3a;
 const STATE_HAS_ERRORS: u8 = 0x2;
 const INCOMPATIBLE_FEATURES: usize = 1024 + 0x60;

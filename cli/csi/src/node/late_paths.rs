@@ -1,7 +1,8 @@
 //! Adds the path through a gateway that was down when its volume was staged.
 //!
-//! The kernel reconnects only sessions that once existed. Without this, the volume would not survive the loss of its
-//! other gateway. The attempts end with the driver, because only a staging request has the secrets.
+//! The kernel reconnects only sessions that once existed. Without this, the volume would not
+//! survive the loss of its other gateway. The attempts end with the driver, because only a staging
+//! request has the secrets.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -30,7 +31,8 @@ pub struct Incomplete {
     pub io_timeout: Option<Duration>,
 }
 
-/// The staged volumes that lacked a path, by name. The caller of each method holds the volume's lock.
+/// The staged volumes that lacked a path, by name. The caller of each method holds the volume's
+/// lock.
 #[derive(Default)]
 pub struct LatePaths(Mutex<HashMap<String, Arc<Incomplete>>>);
 

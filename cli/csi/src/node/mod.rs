@@ -1,7 +1,8 @@
 //! The node service.
 //!
-//! Staging logs in to a volume and mounts its file system at the staging path. A raw block volume's device node is
-//! bound to a file in that directory instead. Publishing binds either one into a pod's directory.
+//! Staging logs in to a volume and mounts its file system at the staging path. A raw block volume's
+//! device node is bound to a file in that directory instead. Publishing binds either one into a
+//! pod's directory.
 
 mod contents;
 mod ext4;
@@ -82,7 +83,8 @@ impl Node {
     }
 
     async fn info(&self, _: pb::NodeGetInfoRequest) -> Answer<pb::NodeGetInfoResponse> {
-        // The kubelet asks each new driver. An earlier release may have staged volumes without the guard.
+        // The kubelet asks each new driver. An earlier release may have staged volumes without the
+        // guard.
         if transport::has_connections() {
             transport::guard_shutdown(&self.host).await;
         }

@@ -106,8 +106,9 @@ impl MountPoint {
 
     /// Like [`Self::bind`], where `staged` is the mount at `source`.
     ///
-    /// `mount` makes a bind mount read-only in a second step, which does not propagate from the container to the host.
-    /// A mount that is read-only already keeps that flag in every copy, so the bind passes through a scratch point.
+    /// `mount` makes a bind mount read-only in a second step, which does not propagate from the
+    /// container to the host. A mount that is read-only already keeps that flag in every copy, so
+    /// the bind passes through a scratch point.
     pub async fn bind_read_only(
         &self,
         source: &Path,

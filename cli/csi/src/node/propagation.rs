@@ -1,4 +1,5 @@
-//! Checks that a mount has reached the host. Otherwise the kubelet would give the pod a directory on the root disk.
+//! Checks that a mount has reached the host. Otherwise the kubelet would give the pod a directory
+//! on the root disk.
 
 use cli_host::mounts::{MountInfo, Mounts};
 use cli_host::root::Root;

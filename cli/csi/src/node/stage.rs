@@ -109,7 +109,8 @@ impl Node {
         staged
     }
 
-    /// Lets other readers attach. ext4 and XFS replay their journals, and leave them clean, even in a read-only mount.
+    /// Lets other readers attach. ext4 and XFS replay their journals, and leave them clean, even in
+    /// a read-only mount.
     async fn report_replay(&self, volume: &str) -> Answer {
         let reported = self
             .api
@@ -119,7 +120,8 @@ impl Node {
         reported.map_err(|status| Status::unavailable(status.message()))
     }
 
-    /// Returns true if the volume is staged as requested. Otherwise it removes stale mounts, so that none is covered.
+    /// Returns true if the volume is staged as requested. Otherwise it removes stale mounts, so
+    /// that none is covered.
     async fn keep_or_clear(
         &self,
         staging: &Staging<'_>,
@@ -149,7 +151,8 @@ impl Node {
                 continue;
             };
             if let Some(fault) = point.fault(&mount) {
-                // While a pod has the file system, mounting it again would only share the failed one.
+                // While a pod has the file system, mounting it again would only share the failed
+                // one.
                 if let Some(user) = other_use(&disks, &[point])? {
                     let message = format!(
                         "volume {volume} is staged, but {fault}; stop the pod at {}",
@@ -189,7 +192,8 @@ impl Node {
         Ok(false)
     }
 
-    /// The volume's device. Unused sessions are replaced, because their portals, rights or size may be stale.
+    /// The volume's device. Unused sessions are replaced, because their portals, rights or size may
+    /// be stale.
     async fn open(&self, staging: &Staging<'_>, transport: &dyn Transport) -> Answer<Disk> {
         for disk in transport.disks() {
             let Some(user) = other_use(std::slice::from_ref(&disk), &[])? else {
@@ -246,7 +250,8 @@ impl Node {
         transport::io_timeout(&volume.limits)
     }
 
-    /// Kubernetes keeps a publish context across reboots, and the volume may have moved to other gateways since.
+    /// Kubernetes keeps a publish context across reboots, and the volume may have moved to other
+    /// gateways since.
     async fn current_target(&self, staging: &Staging<'_>) -> Answer<Target> {
         let attached = &staging.attachment.target;
         let current = match timeout(OPTIONAL_TIMEOUT, self.api.connection(staging.volume)).await {
@@ -279,7 +284,8 @@ impl Node {
     }
 
     async fn stage_device(&self, staging: &Staging<'_>, disk: &Disk) -> Answer {
-        // A pod may leave the start of the device empty, so the blocks alone would not show that it holds data.
+        // A pod may leave the start of the device empty, so the blocks alone would not show that it
+        // holds data.
         if !staging.attachment.read_only && self.contents_label(staging).await?.is_some() {
             self.api
                 .remove_label(staging.volume, labels::CONTENTS)
@@ -361,7 +367,8 @@ impl Node {
             .mount_disk(disk, kind.name(), &options)
             .await
             .map_err(|status| {
-                // The option `norecovery` would mount it, but silently without changes that were acknowledged.
+                // The option `norecovery` would mount it, but silently without changes that were
+                // acknowledged.
                 let hint =
                     "a read-only volume cannot replay its journal, so attach it writable once";
                 if staging.attachment.read_only {
@@ -377,8 +384,8 @@ impl Node {
     }
 }
 
-/// Grows the file system of a clone that is larger than its source, for which Kubernetes requests no expansion. A
-/// failure does not keep the pod from its data.
+/// Grows the file system of a clone that is larger than its source, for which Kubernetes requests
+/// no expansion. A failure does not keep the pod from its data.
 async fn fill_disk(staging: &Staging<'_>, kind: FileSystem, disk: &Disk) {
     if !staging.read_only
         && let Err(failure) = filesystem::grow(kind, disk, staging.directory.path()).await

@@ -1,4 +1,5 @@
-//! Unmounts a volume and logs out. This needs neither the API nor a gateway, so it also works on a fenced worker.
+//! Unmounts a volume and logs out. This needs neither the API nor a gateway, so it also works on a
+//! fenced worker.
 
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ use crate::calls::{internal, required};
 use crate::transport::{self, Transport};
 use crate::{Answer, pb};
 
-/// How long an unmount may wait without any path before its I/O is failed. It lets a gateway restart.
+/// How long an unmount may wait without any path before its I/O is failed. It lets a gateway
+/// restart.
 const OUTAGE_GRACE: Duration = Duration::from_secs(20);
 const OUTAGE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -46,8 +48,8 @@ impl Node {
             for point in points {
                 point.unmount().await?;
             }
-            // After an interrupted call, only the target's name leads to the sessions. A target that is mounted
-            // elsewhere belongs to another staging.
+            // After an interrupted call, only the target's name leads to the sessions. A target
+            // that is mounted elsewhere belongs to another staging.
             for transport in transport::connected(&self.host, volume) {
                 if other_use(&transport.disks(), &[])?.is_none() {
                     self.release(&*transport, &[]).await?;

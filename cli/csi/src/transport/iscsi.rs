@@ -12,7 +12,8 @@ use uuid::Uuid;
 use super::{Host, Paths, RESIZE_TIMEOUT, Transport, resolve, warn_of_missing_paths};
 use crate::target::{Target, is_of_volume};
 
-/// The host's initiator name, or `None` without a usable open-iscsi. Such a host can still use NVMe/TCP.
+/// The host's initiator name, or `None` without a usable open-iscsi. Such a host can still use
+/// NVMe/TCP.
 pub async fn initiator_name(host: &Host) -> Option<String> {
     let name = Iscsiadm::in_root(host.place().iscsid_root(), String::new())
         .ok()?
@@ -59,7 +60,8 @@ impl Transport for Iscsi {
     async fn connect(&self, target: &Target, chap: Option<&Chap>) -> Outcome<Disk> {
         let portals = resolve(target).await?;
         let is_multipath = target.portals.len() > 1;
-        // After a reboot, the volume may belong to another worker. Only Kubernetes decides to log in again.
+        // After a reboot, the volume may belong to another worker. Only Kubernetes decides to log
+        // in again.
         self.0
             .record(&portals, is_multipath, Startup::Manual, chap)
             .await?;
@@ -140,7 +142,8 @@ impl Transport for Iscsi {
     }
 
     async fn disconnect(&self) -> Outcome {
-        // A fenced worker must be able to unstage, and without a path no reader has anything to lose.
+        // A fenced worker must be able to unstage, and without a path no reader has anything to
+        // lose.
         self.0
             .detach(if self.paths().live == 0 {
                 Intent::Abandon

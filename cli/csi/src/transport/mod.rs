@@ -51,10 +51,12 @@ pub struct Paths {
 
 #[tonic::async_trait(?Send)]
 pub trait Transport {
-    /// Logs in at every portal that answers, and returns the device to use. Its I/O waits through outages.
+    /// Logs in at every portal that answers, and returns the device to use. Its I/O waits through
+    /// outages.
     async fn connect(&self, target: &Target, chap: Option<&Chap>) -> Outcome<Disk>;
 
-    /// Gives the commands on each path at least `limit`. Only NVMe's default is too short for a throttled volume.
+    /// Gives the commands on each path at least `limit`. Only NVMe's default is too short for a
+    /// throttled volume.
     async fn raise_io_timeout(&self, _limit: Option<Duration>) -> Outcome {
         Ok(())
     }
@@ -67,7 +69,8 @@ pub trait Transport {
 
     fn paths(&self) -> Paths;
 
-    /// Makes the kernel read the size again. Returns once the device and all its paths have at least `min_bytes`.
+    /// Makes the kernel read the size again. Returns once the device and all its paths have at
+    /// least `min_bytes`.
     async fn grow(&self, min_bytes: u64) -> Outcome;
 
     /// Fails the I/O that waits for a path, and all later I/O.
@@ -77,7 +80,8 @@ pub trait Transport {
     async fn disconnect(&self) -> Outcome;
 }
 
-/// Prepares the worker to shut down with staged volumes. A failure does not keep a volume from its pods.
+/// Prepares the worker to shut down with staged volumes. A failure does not keep a volume from its
+/// pods.
 pub async fn guard_shutdown(host: &Host) {
     if let Err(failure) = cli_host::shutdown::arm(host.place().root()).await {
         tracing::warn!("the worker may hang if it shuts down with a staged volume: {failure}");
@@ -102,7 +106,8 @@ pub fn for_target(host: &Host, target: &Target) -> Box<dyn Transport> {
     }
 }
 
-/// The connected targets that bear a volume's name. There are several if other md99 clusters have such a volume too.
+/// The connected targets that bear a volume's name. There are several if other md99 clusters have
+/// such a volume too.
 pub fn connected(host: &Host, volume: &str) -> Vec<Box<dyn Transport>> {
     let named = |mut names: Vec<String>| {
         names.retain(|name| is_of_volume(name, volume));
@@ -117,7 +122,8 @@ pub fn connected(host: &Host, volume: &str) -> Vec<Box<dyn Transport>> {
     iscsi.chain(nvme).collect()
 }
 
-/// The transport for a multipath map that has outlived its sessions. No target's name leads to such a map.
+/// The transport for a multipath map that has outlived its sessions. No target's name leads to such
+/// a map.
 pub fn for_empty_map(host: &Host, disk: Disk) -> Option<Box<dyn Transport>> {
     if !disk.is_empty_map() {
         return None;

@@ -80,7 +80,8 @@ impl Transport for Nvme {
         }
     }
 
-    /// A controller that is down reads the size when it reconnects, and the kernel uses no path that has another size.
+    /// A controller that is down reads the size when it reconnects, and the kernel uses no path
+    /// that has another size.
     async fn grow(&self, min_bytes: u64) -> Outcome {
         for controller in self.subsystem.controllers() {
             if controller.is_live() {

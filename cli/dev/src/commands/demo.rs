@@ -1,5 +1,5 @@
-//! `cluster demo`: starts a cluster on loopback, creates a volume of five 3-way mirrors, and kills nodes and the
-//! gateway under a verifying load.
+//! `cluster demo`: starts a cluster on loopback, creates a volume of five 3-way mirrors, and kills
+//! nodes and the gateway under a verifying load.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

@@ -22,7 +22,8 @@ pub struct DevArgs {
 
 #[derive(Debug, Subcommand)]
 enum DevCommand {
-    /// Start a cluster of separate processes on loopback, on files or LVM; or start the one in DIR again
+    /// Start a cluster of separate processes on loopback, on files or LVM; or start the one in DIR
+    /// again
     Up(Up),
     /// Stop the cluster cleanly: gateways first, then nodes and witnesses
     Down(Dir),
@@ -144,7 +145,8 @@ pub async fn run(args: DevArgs) -> Outcome {
     }
 }
 
-/// Quotes a word for a POSIX shell. Output escapes invisible characters, so `printf` produces those.
+/// Quotes a word for a POSIX shell. Output escapes invisible characters, so `printf` produces
+/// those.
 fn shell_word(text: &str) -> String {
     if text
         .chars()

@@ -1,14 +1,16 @@
 //! Cuts a development node off the network while its process keeps running, without root.
 //!
-//! The processes of a development cluster share the loopback interface, and a firewall needs privileges. The node
-//! therefore asks the kernel to drop its own packets: it sets `IP_MINTTL` (RFC 5082) to 255 on all its sockets, and
-//! loopback packets carry a lower TTL. No data, acknowledgement or connection request reaches the node. What it sends
-//! is never acknowledged, so its senders stop at their first retransmission timeout. Raft opens no new connection
-//! meanwhile. Peers see silence, not a reset.
+//! The processes of a development cluster share the loopback interface, and a firewall needs
+//! privileges. The node therefore asks the kernel to drop its own packets: it sets `IP_MINTTL`
+//! (RFC 5082) to 255 on all its sockets, and loopback packets carry a lower TTL. No data,
+//! acknowledgement or connection request reaches the node. What it sends is never acknowledged, so
+//! its senders stop at their first retransmission timeout. Raft opens no new connection meanwhile.
+//! Peers see silence, not a reset.
 //!
-//! Only a daemon that `cluster dev` started takes requests, on the Unix socket `cut.sock` in its directory. A request
-//! is a time limit in seconds (8 bytes, little-endian), and one byte confirms it. The cut ends at the limit or when
-//! the client closes the connection, so it cannot outlive the client.
+//! Only a daemon that `cluster dev` started takes requests, on the Unix socket `cut.sock` in its
+//! directory. A request is a time limit in seconds (8 bytes, little-endian), and one byte confirms
+//! it. The cut ends at the limit or when the client closes the connection, so it cannot outlive the
+//! client.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
@@ -82,7 +84,8 @@ pub fn listen() {
     }
 }
 
-/// Names the socket through the directory's descriptor, because a socket address holds only 108 bytes.
+/// Names the socket through the directory's descriptor, because a socket address holds only 108
+/// bytes.
 fn at_socket<T>(home: &Path, open: impl FnOnce(PathBuf) -> io::Result<T>) -> io::Result<T> {
     let dir = File::open(home)?;
     open(format!("/proc/self/fd/{}/{SOCKET}", dir.as_raw_fd()).into())
@@ -97,7 +100,8 @@ fn serve(mut request: UnixStream) -> io::Result<()> {
     suspend_connecting(true);
     let held = hold(&mut request, limit);
     suspend_connecting(false);
-    // Twice: a connection accepted during the first sweep may have inherited the option from its listener.
+    // Twice: a connection accepted during the first sweep may have inherited the option from its
+    // listener.
     let restored = sweep(DROP_NONE).and_then(|()| sweep(DROP_NONE));
     tracing::warn!("reconnected to the network");
     held.and(restored)
@@ -139,7 +143,8 @@ fn sweep(min_ttl: libc::c_int) -> io::Result<()> {
 #[expect(unsafe_code, reason = "neither rustix nor socket2 wraps IP_MINTTL")]
 fn set_min_ttl(fd: RawFd, min_ttl: libc::c_int) {
     let length = size_of_val(&min_ttl) as libc::socklen_t;
-    // SAFETY: the pointer and length describe `min_ttl`, which outlives the call. The kernel validates `fd`.
+    // SAFETY: the pointer and length describe `min_ttl`, which outlives the call. The kernel
+    // validates `fd`.
     unsafe {
         libc::setsockopt(
             fd,

@@ -85,7 +85,8 @@ pub struct Part {
     /// Where it serves metrics. A cluster that an older md99 created has none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub metrics: Option<SocketAddr>,
-    /// A gateway's NVMe/TCP port, if it was chosen freely. Otherwise the gateway derives it from the portal.
+    /// A gateway's NVMe/TCP port, if it was chosen freely. Otherwise the gateway derives it from
+    /// the portal.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nvme_port: Option<u16>,
 }

@@ -30,9 +30,11 @@ const GATEWAY_TIMEOUT: Duration = Duration::from_secs(30);
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for a killed process to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a started member may take to read its state. One that has none waits for `cluster init` instead.
+/// How long a started member may take to read its state. One that has none waits for `cluster init`
+/// instead.
 const STATE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long to wait for a leading node to transfer leadership to a witness. The cluster is ready either way.
+/// How long to wait for a leading node to transfer leadership to a witness. The cluster is ready
+/// either way.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -57,18 +59,20 @@ pub struct Up {
     /// Keep replicas in LVM instead of files: one VG or VG/THINPOOL for each node (needs root)
     #[arg(long, value_name = "VG,...", value_delimiter = ',', conflicts_with_all = ["pools", "io"])]
     pub lvm: Vec<Target>,
-    /// How replica files are read and written [default: direct, except on tmpfs and where it is unsupported]
+    /// How replica files are read and written
+    /// [default: direct, except on tmpfs and where it is unsupported]
     #[arg(long, value_parser = PossibleValuesParser::new(["buffered", "direct"])
         .map(|mode| if mode == "direct" { PoolIo::Direct } else { PoolIo::Buffered }))]
     pub io: Option<PoolIo>,
     /// Gateways [default: 1]
     #[arg(long, value_parser = clap::value_parser!(u32).range(0..=8))]
     pub gateways: Option<u32>,
-    /// First of the consecutive ports for the daemons and their metrics; 0 chooses free ports [default: 7400]
+    /// First of the consecutive ports for the daemons and their metrics; 0 chooses free ports
+    /// [default: 7400]
     #[arg(long)]
     pub base_port: Option<u16>,
-    /// iSCSI portal of gateway-1; further gateways use the next ports; NVMe/TCP uses each port plus 1160; port 0
-    /// chooses free ones [default: 127.0.0.1:3260]
+    /// iSCSI portal of gateway-1; further gateways use the next ports; NVMe/TCP uses each port plus
+    /// 1160; port 0 chooses free ones [default: 127.0.0.1:3260]
     #[arg(long, value_name = "HOST:PORT", value_parser = proto_base::address::resolve_listen)]
     pub portal: Option<SocketAddr>,
     /// Use mutual TLS between all processes; new volumes then admit only allowed initiators
@@ -221,8 +225,8 @@ fn differs(dev: &Dev, flag: &str, asked: &str, has: &str) -> Failure {
 /// Starts the cluster in the directory, creating it if necessary, and waits until it is ready.
 ///
 /// # Errors
-/// If the directory holds other files or a running cluster, a port is in use, a process exits at start-up, or the
-/// cluster does not become ready.
+/// If the directory holds other files or a running cluster, a port is in use, a process exits at
+/// start-up, or the cluster does not become ready.
 pub async fn up(args: &Up) -> Outcome<Dev> {
     let shape = args.shape()?;
     let is_new = !Dev::exists(&args.dir)?;
@@ -394,8 +398,8 @@ async fn answers(dev: &Dev, part: &Part, until: Instant) -> Outcome {
     }
 }
 
-/// Waits until there is a leader, every node has reported its pools and every gateway has registered. A new cluster must also
-/// have reached the highest feature level.
+/// Waits until there is a leader, every node has reported its pools and every gateway has
+/// registered. A new cluster must also have reached the highest feature level.
 async fn ready(dev: &Dev, is_new: bool, until: Instant) -> Outcome {
     let mut config = ControlConfig::new(dev.cluster_config().members);
     config.deadline = Duration::from_secs(2);
@@ -437,7 +441,8 @@ async fn ready(dev: &Dev, is_new: bool, until: Instant) -> Outcome {
     }
 }
 
-/// Whether a witness leads, if there is one. Killing a node then causes no election (docs/design/control-plane.md).
+/// Whether a witness leads, if there is one. Killing a node then causes no election
+/// (docs/design/control-plane.md).
 fn witness_leads(status: &ClusterStatus) -> bool {
     let mut witnesses = status
         .view
@@ -515,7 +520,8 @@ pub async fn start(dev: &Dev, part: &Part) -> Outcome {
     }
     dev.start(part)?;
     answers(dev, part, Instant::now() + READY_TIMEOUT).await?;
-    // A member listens before it reads its state, and exits if that is damaged. Once it has, it names its cluster.
+    // A member listens before it reads its state, and exits if that is damaged. Once it has, it
+    // names its cluster.
     let until = Instant::now() + STATE_TIMEOUT;
     let addr = part.control.to_string();
     while part.kind != Kind::Gateway && dev.process(part).is_some() && Instant::now() < until {
@@ -558,8 +564,8 @@ pub fn kill(dev: &Dev, part: &Part, signal: Signal) -> Outcome {
     Ok(())
 }
 
-/// Stops all running processes. Gateways go first, so that they can close their sessions while the nodes are up.
-/// Returns a message for each process that timed out and was killed.
+/// Stops all running processes. Gateways go first, so that they can close their sessions while the
+/// nodes are up. Returns a message for each process that timed out and was killed.
 ///
 /// # Errors
 /// If a process cannot be signalled or survives SIGKILL.

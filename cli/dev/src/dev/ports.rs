@@ -1,5 +1,6 @@
-//! Chooses loopback ports for a dev cluster. They lie below the ephemeral range, so that no outgoing connection takes
-//! one while its process is down. One user's processes take ports in turn, so that no two choose the same free ones.
+//! Chooses loopback ports for a dev cluster. They lie below the ephemeral range, so that no
+//! outgoing connection takes one while its process is down. One user's processes take ports in
+//! turn, so that no two choose the same free ones.
 
 use std::fs::File;
 use std::net::{SocketAddr, TcpListener};
@@ -61,8 +62,9 @@ pub fn free_run(count: u16) -> Outcome<u16> {
     .next("name one with --base-port"))
 }
 
-/// Takes the next `count` ports from a counter that this user's processes share, and returns the first. A new counter
-/// starts at `initial`, and it returns to [`LOWEST`] at `highest`. Returns `None` if the counter cannot be used.
+/// Takes the next `count` ports from a counter that this user's processes share, and returns the
+/// first. A new counter starts at `initial`, and it returns to [`LOWEST`] at `highest`. Returns
+/// `None` if the counter cannot be used.
 fn claim(count: u16, highest: u16, initial: u16) -> Option<u16> {
     let path = private_dir()?.join("next-port");
     let file = File::options()

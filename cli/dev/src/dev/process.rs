@@ -1,5 +1,5 @@
-//! Daemons that outlive the command that started them. Pids are reused, so a pid file also records the process's start
-//! time and the boot id.
+//! Daemons that outlive the command that started them. Pids are reused, so a pid file also records
+//! the process's start time and the boot id.
 
 use std::fs::File;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -134,8 +134,8 @@ impl Identity {
         }
     }
 
-    /// Sends a signal and returns whether the process existed. The pidfd is opened before the identity is checked, so a
-    /// process that reused the pid is never signalled.
+    /// Sends a signal and returns whether the process existed. The pidfd is opened before the
+    /// identity is checked, so a process that reused the pid is never signalled.
     ///
     /// # Errors
     /// If the kernel refuses the signal.
@@ -232,7 +232,8 @@ pub fn start(how: &Start<'_>) -> Outcome<Identity> {
     Ok(identity)
 }
 
-/// A command that leaves the terminal's session before it executes, so that Ctrl-C cannot kill it while it starts.
+/// A command that leaves the terminal's session before it executes, so that Ctrl-C cannot kill it
+/// while it starts.
 #[expect(
     unsafe_code,
     reason = "std has no stable way to start a process in a new session"
@@ -244,8 +245,9 @@ fn detached(executable: &Path) -> Command {
     command
 }
 
-/// A runtime directory for a user other than root who has no `XDG_RUNTIME_DIR` (in a container, or after `su`). A node
-/// records its page-cache generations there. Without them, killing all nodes loses unflushed writes.
+/// A runtime directory for a user other than root who has no `XDG_RUNTIME_DIR` (in a container, or
+/// after `su`). A node records its page-cache generations there. Without them, killing all nodes
+/// loses unflushed writes.
 fn fallback_runtime_dir() -> Option<PathBuf> {
     if rustix::process::geteuid().is_root()
         || std::env::var_os("XDG_RUNTIME_DIR").is_some_and(|dir| is_own(dir.as_ref()))

@@ -7,7 +7,8 @@ use proto_tls::tls::Authority;
 
 use crate::failure::{Failure, Outcome};
 
-/// Fills the credential directories of the members, the gateways and one admin. `dir` maps a daemon's name to its own.
+/// Fills the credential directories of the members, the gateways and one admin. `dir` maps a
+/// daemon's name to its own.
 ///
 /// # Errors
 /// If a directory cannot be written, or there is no storage node to hold the CA's key.

@@ -1,4 +1,5 @@
-//! What the planner needs to know about a cluster: which daemon runs on which host, and where the replicas are.
+//! What the planner needs to know about a cluster: which daemon runs on which host, and where the
+//! replicas are.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
@@ -142,7 +143,8 @@ pub fn cluster_ports(view: &ClusterView) -> BTreeSet<u16> {
         .collect()
 }
 
-/// Finds each daemon's host from its control address. `hosts` holds the pairs of `--host NAME=HOST`.
+/// Finds each daemon's host from its control address. `hosts` holds the pairs of
+/// `--host NAME=HOST`.
 ///
 /// # Errors
 /// When `hosts` names an unknown daemon.
@@ -198,7 +200,8 @@ fn resolve(addr: &str) -> Option<IpAddr> {
     Some(addr.to_socket_addrs().ok()?.next()?.ip())
 }
 
-/// Gives the new name to every daemon on the named daemon's host. Hosts that get the same name are one host.
+/// Gives the new name to every daemon on the named daemon's host. Hosts that get the same name are
+/// one host.
 fn rename_hosts(mut daemons: Vec<Daemon>, hosts: &[(String, String)]) -> Outcome<Vec<Daemon>> {
     for (name, host) in hosts {
         let Some(named) = daemons.iter().find(|daemon| daemon.name == *name) else {

@@ -1,4 +1,5 @@
-//! The commands of `manage-volumes`: a second scratch volume is created, snapshotted, grown and deleted during the fault.
+//! The commands of `manage-volumes`: a second scratch volume is created, snapshotted, grown and
+//! deleted during the fault.
 
 use client_admin::admin::{Admin, CreateSnapshot, NewName, NewSize};
 use proto_cluster::cluster::{Labels, VolumeSpec};
@@ -10,8 +11,8 @@ use crate::failure::Outcome;
 
 const GROWTH_BYTES: u64 = 8 << 20;
 
-/// Runs the commands on a new volume with the parameters of `scratch`, and passes each success to `report`. The volume is
-/// deleted even after a failure or a signal.
+/// Runs the commands on a new volume with the parameters of `scratch`, and passes each success to
+/// `report`. The volume is deleted even after a failure or a signal.
 pub(super) async fn rehearse(
     cluster: &Cluster,
     scratch: &VolumeSpec,

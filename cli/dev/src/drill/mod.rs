@@ -1,4 +1,5 @@
-//! Failover drills: a verifying load runs on a scratch volume while parts of the cluster are broken and restored.
+//! Failover drills: a verifying load runs on a scratch volume while parts of the cluster are broken
+//! and restored.
 //!
 //! | module | job |
 //! |---|---|
@@ -26,8 +27,8 @@ pub mod wait;
 
 use std::io::Write;
 
-/// Prints a progress line to standard error. A closed terminal must not stop a drill that has faults to remove, so
-/// write errors are ignored.
+/// Prints a progress line to standard error. A closed terminal must not stop a drill that has
+/// faults to remove, so write errors are ignored.
 pub fn say(text: impl std::fmt::Display) {
     let _ = writeln!(std::io::stderr(), "{text}");
 }

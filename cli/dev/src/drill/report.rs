@@ -1,4 +1,5 @@
-//! The HTML report of a drill: a summary, then each scenario's IOPS and latency over time with its faults marked.
+//! The HTML report of a drill: a summary, then each scenario's IOPS and latency over time with its
+//! faults marked.
 
 use std::time::Duration;
 

@@ -26,7 +26,8 @@ use crate::verify;
 
 /// A daemon whose control port does not accept a connection within this time counts as down.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often `lose-leader` chooses its victim again because leadership moved while the fault was armed.
+/// How often `lose-leader` chooses its victim again because leadership moved while the fault was
+/// armed.
 const MAX_LEADER_CHANGES: usize = 3;
 /// How long the load may take to finish its requests before its connection is dropped.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -342,7 +343,8 @@ impl Drill {
         Ok(timeline::iops(start..recorder.mark()))
     }
 
-    /// Waits until the cluster itself shows the fault: each victim is down and has no scratch replica in sync.
+    /// Waits until the cluster itself shows the fault: each victim is down and has no scratch
+    /// replica in sync.
     async fn await_evicted(&self, load: &Load, wave: &[Victim]) -> Outcome {
         let evicted = async || {
             check(load)?;
@@ -392,7 +394,8 @@ impl Drill {
             .await
     }
 
-    /// Fails if a victim returned during the fault, which would make the figures look better than they are.
+    /// Fails if a victim returned during the fault, which would make the figures look better than
+    /// they are.
     async fn check_still_down(&self, victims: &[Victim]) -> Outcome {
         let Ok(status) = self.cluster.status(false).await else {
             return Ok(());

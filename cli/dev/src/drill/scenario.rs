@@ -25,17 +25,20 @@ pub enum Scenario {
     RestartGateway,
     /// Kill all nodes, witnesses and gateways, and start them again
     RestartEverything,
-    /// Kill a storage node, and keep it down until its replicas are rebuilt on other nodes; runs only when named
+    /// Kill a storage node, and keep it down until its replicas are rebuilt on other nodes; runs
+    /// only when named
     LoseNode,
-    /// Kill a gateway and all else on its host, so that a second gateway takes over; runs only when named
+    /// Kill a gateway and all else on its host, so that a second gateway takes over; runs only when
+    /// named
     LoseGateway,
     /// Kill a storage node, then create, snapshot, grow and delete a volume; runs only when named
     ManageVolumes,
 }
 
 impl Scenario {
-    /// The scenarios of a full drill, in order. `lose-node` and `lose-gateway` are left out, because they move replicas or
-    /// owners for good, and `manage-volumes` because it needs feature level 5.
+    /// The scenarios of a full drill, in order. `lose-node` and `lose-gateway` are left out,
+    /// because they move replicas or owners for good, and `manage-volumes` because it needs feature
+    /// level 5.
     pub fn all() -> &'static [Self] {
         &Self::value_variants()[..Self::LoseNode as usize]
     }

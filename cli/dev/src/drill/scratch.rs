@@ -1,7 +1,8 @@
 //! The scratch volume that a drill creates, loads and removes.
 //!
-//! A drill deletes only the volume that it created itself, under a random name. A name cannot prove that a volume
-//! holds no user data, so a volume that a killed drill left behind is reported and kept.
+//! A drill deletes only the volume that it created itself, under a random name. A name cannot prove
+//! that a volume holds no user data, so a volume that a killed drill left behind is reported and
+//! kept.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::time::Duration;

@@ -54,7 +54,8 @@ pub fn coarsen(samples: &[Sample], factor: usize) -> Vec<Sample> {
         .collect()
 }
 
-/// The longest that a command waited. A period without completions counts too: its commands may still be waiting.
+/// The longest that a command waited. A period without completions counts too: its commands may
+/// still be waiting.
 pub fn longest_stall_ms(samples: &[Sample]) -> f64 {
     let silences = samples.split(|sample| sample.commands > 0);
     let silences_ms = silences.map(|run| run.iter().map(|sample| sample.seconds * 1e3).sum());

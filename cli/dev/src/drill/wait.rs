@@ -1,7 +1,7 @@
 //! Bounded waits that end early on Ctrl-C.
 //!
-//! A signal never cancels a back end's operation: a fault that is half injected could otherwise take effect after it
-//! was removed. The drill notices the signal at its next wait.
+//! A signal never cancels a back end's operation: a fault that is half injected could otherwise
+//! take effect after it was removed. The drill notices the signal at its next wait.
 
 use std::time::Duration;
 
@@ -23,8 +23,8 @@ pub struct Waiter {
 }
 
 impl Waiter {
-    /// Catches SIGINT, SIGTERM and SIGHUP from now on. Repeated signals do not end the process, which still has to
-    /// restore the cluster.
+    /// Catches SIGINT, SIGTERM and SIGHUP from now on. Repeated signals do not end the process,
+    /// which still has to restore the cluster.
     ///
     /// # Errors
     /// When a handler cannot be installed.

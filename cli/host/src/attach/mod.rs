@@ -1,7 +1,8 @@
 //! Attaches a volume to this host as a disk, and detaches it.
 //!
-//! `plan` holds the settings and the order of the steps. [`IscsiTarget`] and [`NvmeSubsystem`] carry the steps out. The
-//! Proxmox VE plugin does the same in Perl, and the tests in `proxmox` compare its commands with the plan.
+//! `plan` holds the settings and the order of the steps. [`IscsiTarget`] and [`NvmeSubsystem`]
+//! carry the steps out. The Proxmox VE plugin does the same in Perl, and the tests in `proxmox`
+//! compare its commands with the plan.
 
 mod iscsi;
 mod nvme;

@@ -46,8 +46,9 @@ impl NvmeSubsystem {
 
     /// Connects at `portals`. Existing controllers there are kept.
     ///
-    /// With `current`, which lists all of the volume's portals, the disk follows the volume to other gateways while it
-    /// is in use. With `volume`, a disk of another volume is refused. A failure leaves the controllers to the caller.
+    /// With `current`, which lists all of the volume's portals, the disk follows the volume to
+    /// other gateways while it is in use. With `volume`, a disk of another volume is refused. A
+    /// failure leaves the controllers to the caller.
     pub async fn attach(
         &self,
         fabrics: &Fabrics,
@@ -59,7 +60,8 @@ impl NvmeSubsystem {
         let mut failures = Vec::new();
         for step in plan::nvme_steps(current.is_some()) {
             match step {
-                // A former path may be the only one to the volume's owner until every new one is up.
+                // A former path may be the only one to the volume's owner until every new one is
+                // up.
                 NvmeStep::DeleteFormerPaths if !failures.is_empty() => {}
                 NvmeStep::DeleteFormerPaths => {
                     self.delete_former_paths(current.unwrap_or_default())
@@ -84,7 +86,8 @@ impl NvmeSubsystem {
         }
     }
 
-    /// Gives the commands on the paths at `portals` at least `limit`. Without a limit, the kernel's default stays.
+    /// Gives the commands on the paths at `portals` at least `limit`. Without a limit, the kernel's
+    /// default stays.
     pub async fn raise_io_timeout(
         &self,
         portals: &[SocketAddr],

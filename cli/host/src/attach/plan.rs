@@ -9,15 +9,18 @@ use proto_cluster::cluster::{LimitKind, QosOptions};
 
 use crate::iscsiadm::Startup;
 
-/// The gateway holds commands while the cluster is unavailable, and the kernel's default of 30 s would fail them after a
-/// few retries. NOP-Out pings detect a dead gateway regardless of this timeout.
+/// The gateway holds commands while the cluster is unavailable, and the kernel's default of 30 s
+/// would fail them after a few retries. NOP-Out pings detect a dead gateway regardless of this
+/// timeout.
 pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 60 * 60);
-/// dm-multipath retries a command that times out, and multipathd waits this long for its own commands.
+/// dm-multipath retries a command that times out, and multipathd waits this long for its own
+/// commands.
 pub(crate) const PATH_COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Timeouts and queue depths of a node record.
 const SETTINGS: [(&str, &str); 8] = [
-    // Queue I/O for as long as the gateway is away. The default fails it after 120 s, which shuts a file system down.
+    // Queue I/O for as long as the gateway is away. The default fails it after 120 s, which shuts a
+    // file system down.
     ("node.session.timeo.replacement_timeout", "-1"),
     ("node.session.reopen_max", "0"),
     ("node.conn[0].timeo.noop_out_interval", "5"),
@@ -30,8 +33,8 @@ const SETTINGS: [(&str, &str); 8] = [
     ("node.session.cmds_max", "256"),
 ];
 
-/// What differs with two gateways: a path must fail quickly, and dm-multipath queues the I/O instead. Together, the two
-/// timeouts must exceed the volume's initiator timeout.
+/// What differs with two gateways: a path must fail quickly, and dm-multipath queues the I/O
+/// instead. Together, the two timeouts must exceed the volume's initiator timeout.
 const PATH_SETTINGS: [(&str, &str); 2] = [
     ("node.session.timeo.replacement_timeout", "5"),
     ("node.conn[0].timeo.noop_out_timeout", "5"),
@@ -76,7 +79,8 @@ pub(super) fn record_steps(is_multipath: bool) -> &'static [RecordStep] {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LoginStep {
     LogIn,
-    /// Precedes every change to a disk, which may belong to another cluster's volume of the same name.
+    /// Precedes every change to a disk, which may belong to another cluster's volume of the same
+    /// name.
     CheckSerial,
     /// dm-multipath takes a disk's WWID from udev.
     AwaitUdev,
@@ -147,14 +151,16 @@ pub(super) fn device_steps(layout: Layout) -> &'static [DeviceStep] {
     }
 }
 
-/// Why an iSCSI volume is detached. Each intent refuses a device that is mounted, held or open for writing.
+/// Why an iSCSI volume is detached. Each intent refuses a device that is mounted, held or open for
+/// writing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Intent {
     /// The host will log in again, so dm-multipath keeps the volume's WWID.
     Pause,
     /// The host no longer needs the volume.
     Remove,
-    /// Like `Remove`, for a volume whose I/O has been failed. A map that is still open goes when it is closed.
+    /// Like `Remove`, for a volume whose I/O has been failed. A map that is still open goes when it
+    /// is closed.
     Abandon,
 }
 
@@ -164,8 +170,8 @@ pub(super) enum DetachStep {
     CheckMap,
     /// The host's LVM may have taken a path before the map existed.
     CheckPaths,
-    /// The last path may fail at any moment, and udev's reads would then keep the map open for ever. This follows the
-    /// checks, because it would fail the I/O of a map that is in use.
+    /// The last path may fail at any moment, and udev's reads would then keep the map open for
+    /// ever. This follows the checks, because it would fail the I/O of a map that is in use.
     StopQueueing,
     /// While multipathd knows the WWID, it may recreate the map.
     ForgetWwid,
@@ -202,7 +208,8 @@ pub(super) fn detach_steps(has_map: bool, intent: Intent) -> &'static [DetachSte
     }
 }
 
-/// The steps that follow the failure of a step. A map that stays must survive the next outage and the next boot.
+/// The steps that follow the failure of a step. A map that stays must survive the next outage and
+/// the next boot.
 pub(super) fn undo_steps(failed: DetachStep, intent: Intent) -> &'static [DetachStep] {
     use DetachStep::*;
     match (failed, intent) {
@@ -212,7 +219,8 @@ pub(super) fn undo_steps(failed: DetachStep, intent: Intent) -> &'static [Detach
     }
 }
 
-/// Linux's default timeout of an NVMe command. When a command exceeds it, the kernel reconnects and repeats all commands.
+/// Linux's default timeout of an NVMe command. When a command exceeds it, the kernel reconnects and
+/// repeats all commands.
 const NVME_IO_TIMEOUT: Duration = Duration::from_secs(30);
 /// The commands that a host with deep queues has in flight, and the largest size of each.
 const NVME_QUEUED_COMMANDS: u64 = 4096;
@@ -220,7 +228,8 @@ const NVME_COMMAND_BYTES: u64 = 1 << 20;
 
 /// The timeout within which full NVMe queues drain under these limits, or `None` without limits.
 ///
-/// It is no longer than necessary, because deleting a controller waits this long for a command that was lost.
+/// It is no longer than necessary, because deleting a controller waits this long for a command that
+/// was lost.
 pub fn nvme_io_timeout(qos: &QosOptions) -> Option<Duration> {
     let drain_s = |(kind, rate): (&LimitKind, &u64)| {
         let cost = if kind.is_bandwidth() {
@@ -246,7 +255,8 @@ pub(super) enum NvmeStep {
 /// `follows_move` is true if the caller knows all of the volume's current portals.
 pub(super) fn nvme_steps(follows_move: bool) -> &'static [NvmeStep] {
     use NvmeStep::*;
-    // A former gateway's controller may have the id that the new gateway assigns, so it goes first where it can.
+    // A former gateway's controller may have the id that the new gateway assigns, so it goes first
+    // where it can.
     if follows_move {
         &[DeleteFormerPaths, Connect, DeleteFormerPaths]
     } else {

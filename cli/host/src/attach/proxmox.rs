@@ -1,5 +1,6 @@
-//! Compares the Proxmox VE plugin with the plan. Its script `t/trace` runs the plugin on a simulated host, and prints
-//! what the plugin does there. Each function here spells out one kind of step in that form.
+//! Compares the Proxmox VE plugin with the plan. Its script `t/trace` runs the plugin on a
+//! simulated host, and prints what the plugin does there. Each function here spells out one kind of
+//! step in that form.
 
 use std::process::Command;
 

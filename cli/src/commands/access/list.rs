@@ -23,7 +23,8 @@ pub struct AllowArgs {
     /// The initiator's name or host NQN, or '*' for every initiator that has no entry of its own
     #[arg(value_name = "IQN|NQN", value_parser = initiator_name)]
     initiator: String,
-    /// Admit it only from this address or network, such as 10.0.0.0/24; may be repeated [default: any]
+    /// Admit it only from this address or network, such as 10.0.0.0/24; may be repeated
+    /// [default: any]
     #[arg(long, value_name = "CIDR", value_delimiter = ',', value_parser = network)]
     network: Vec<IpNet>,
     /// Present the disk as write-protected

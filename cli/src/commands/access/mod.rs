@@ -13,7 +13,8 @@ use crate::failure::Outcome;
 
 #[derive(Debug, Subcommand)]
 pub enum Verb {
-    /// Add an initiator to a volume's access list, or replace its entry; only listed initiators can then log in
+    /// Add an initiator to a volume's access list, or replace its entry; only listed initiators can
+    /// then log in
     AllowInitiator(list::AllowArgs),
     /// Remove an initiator from a volume's access list, and end its sessions
     RevokeInitiator(list::RevokeArgs),

@@ -16,7 +16,8 @@ const MAX_SECRET_FILE: usize = 1024;
 #[derive(Debug, Args)]
 #[group(skip)]
 pub(crate) struct DhchapArgs {
-    /// For NVMe/TCP: file with the host's DH-HMAC-CHAP key, from `nvme gen-dhchap-key`; - reads standard input
+    /// For NVMe/TCP: file with the host's DH-HMAC-CHAP key, from `nvme gen-dhchap-key`; - reads
+    /// standard input
     #[arg(long, value_name = "FILE", conflicts_with = "chap_secret_file")]
     dhchap_secret_file: Option<PathBuf>,
     /// File with the controller's key, with which the gateway authenticates itself too

@@ -1,4 +1,5 @@
-//! `cluster drill restore`: restores a volume's newest backup to a scratch volume, and compares it with its snapshot.
+//! `cluster drill restore`: restores a volume's newest backup to a scratch volume, and compares it
+//! with its snapshot.
 //!
 //! Both are compared as the replicas store them, so an encrypted volume needs no key.
 
@@ -40,7 +41,8 @@ pub(crate) struct RestoreDrillArgs {
     /// The repository [default: the one with the volume's newest backup]
     #[arg(long, value_name = "REPOSITORY")]
     from: Option<String>,
-    /// Rehearse an ordinary restore instead of a live one, as is always done for an encrypted volume
+    /// Rehearse an ordinary restore instead of a live one, as is always done for an encrypted
+    /// volume
     #[arg(long)]
     no_live: bool,
     /// Most bytes per second to download, such as 50MiB

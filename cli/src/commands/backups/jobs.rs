@@ -53,7 +53,8 @@ pub(crate) struct VerifyArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct LockArgs {
-    /// The backup; the other volumes of its group are locked with it. md99 0.4.0 can then no longer open the repository
+    /// The backup; the other volumes of its group are locked with it. md99 0.4.0 can then no longer
+    /// open the repository
     #[arg(value_name = "REPOSITORY/VOLUME@ID")]
     backup: BackupName,
     /// The end of the lock: a duration such as 30d, a date, or a time such as 2031-01-31T12:00Z
@@ -104,7 +105,8 @@ fn cluster_id(text: &str) -> Result<String, &'static str> {
     Ok(digits)
 }
 
-/// Reports a job that has started, and waits for its end unless `no_wait` is set. `result` has the command's own keys.
+/// Reports a job that has started, and waits for its end unless `no_wait` is set. `result` has the
+/// command's own keys.
 pub(super) async fn watch(
     admin: &Admin,
     id: Uuid,

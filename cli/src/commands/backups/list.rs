@@ -17,7 +17,8 @@ use crate::{render, size};
 
 #[derive(Debug, Args)]
 pub(crate) struct ListArgs {
-    /// The repository's name; or, with no cluster running, s3://BUCKET/PREFIX or a path that contains a slash
+    /// The repository's name; or, with no cluster running, s3://BUCKET/PREFIX or a path that
+    /// contains a slash
     repository: String,
     /// The volumes' names or ids [default: all]
     #[arg(value_name = "VOLUME")]

@@ -1,4 +1,5 @@
-//! The verbs for repositories, backups and standbys. Gateways do the work; these only ask for it and watch.
+//! The verbs for repositories, backups and standbys. Gateways do the work; these only ask for it
+//! and watch.
 
 pub(crate) mod drill;
 mod jobs;

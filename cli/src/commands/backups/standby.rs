@@ -20,7 +20,8 @@ pub(crate) struct FollowArgs {
     /// The primary as REPOSITORY/VOLUME, and then the standby's name; further pairs form a group
     #[arg(value_names = ["REPOSITORY/VOLUME", "STANDBY"], required = true, num_args = 2..)]
     pairs: Vec<String>,
-    /// Also overwrite an existing volume that is not a former primary; a snapshot keeps its contents
+    /// Also overwrite an existing volume that is not a former primary; a snapshot keeps its
+    /// contents
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -66,7 +67,8 @@ pub(crate) struct DemoteArgs {
 pub(crate) struct PromoteArgs {
     /// The standby or the superseded primary, or any member of its group
     volume: String,
-    /// Promote it although the primary was not demoted; the primary's writes since its last backup are lost
+    /// Promote it although the primary was not demoted; the primary's writes since its last backup
+    /// are lost
     #[arg(long)]
     force: bool,
     #[command(flatten)]

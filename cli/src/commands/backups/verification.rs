@@ -34,7 +34,8 @@ pub(crate) struct SetArgs {
     /// The time in which those checks read all data, one share each, or `never` [initially: 30d]
     #[arg(long, value_name = "TIME", value_parser = interval)]
     read_all_every: Option<Interval>,
-    /// How often each volume's newest backup is restored to a scratch volume and compared, or `never` [initially: never]
+    /// How often each volume's newest backup is restored to a scratch volume and compared, or
+    /// `never` [initially: never]
     #[arg(long, value_name = "TIME", value_parser = interval)]
     drill_every: Option<Interval>,
     /// Most bytes per second that each check or drill downloads [initially: 50MiB]

@@ -1,7 +1,8 @@
 //! Finds every error that serde would report for a TOML file.
 //!
-//! Serde stops at its first error. So each error is recorded and then patched in memory, by dropping the key or by
-//! substituting a valid value, until the file deserializes. No second description of the keys has to be maintained.
+//! Serde stops at its first error. So each error is recorded and then patched in memory, by
+//! dropping the key or by substituting a valid value, until the file deserializes. No second
+//! description of the keys has to be maintained.
 
 use std::collections::BTreeMap;
 
@@ -38,7 +39,8 @@ fn enclosing(key: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// Whether a key's value may hold a secret, such as a command with a password. No message quotes such a value.
+/// Whether a key's value may hold a secret, such as a command with a password. No message quotes
+/// such a value.
 fn may_hold_secret(key: &str) -> bool {
     let name = key.rsplit('.').next().unwrap_or(key).to_lowercase();
     key.starts_with("unlock") && name != "volume"
@@ -52,7 +54,8 @@ pub struct Document<'a> {
     root: Spanned<DeValue<'a>>,
     /// The line of each path in the original text.
     lines: BTreeMap<String, usize>,
-    /// Paths with an error that has been reported. Any further problem there would only be a consequence.
+    /// Paths with an error that has been reported. Any further problem there would only be a
+    /// consequence.
     patched: Vec<String>,
     problems: Vec<Problem>,
 }
@@ -124,7 +127,8 @@ impl<'a> Document<'a> {
         self.root.get_ref().get(key).map(Spanned::get_ref)
     }
 
-    /// Replaces the syntax errors by one problem that quotes nothing. Returns false if there is no syntax error.
+    /// Replaces the syntax errors by one problem that quotes nothing. Returns false if there is no
+    /// syntax error.
     pub fn conceal_syntax_errors(&mut self) -> bool {
         let Some(line) = self.problems.iter().map(|problem| problem.line).min() else {
             return false;
@@ -164,7 +168,8 @@ impl<'a> Document<'a> {
         }
     }
 
-    /// Like [`Self::report`], for a daemon's own message. That may begin with the key, which a problem already names.
+    /// Like [`Self::report`], for a daemon's own message. That may begin with the key, which a
+    /// problem already names.
     pub fn report_from_daemon(&mut self, key: &str, severity: Severity, message: &str) {
         let name = key.rsplit('.').next().unwrap_or(key);
         let prefixes = [
@@ -178,9 +183,11 @@ impl<'a> Document<'a> {
         self.report(key, severity, rest.unwrap_or(message));
     }
 
-    /// Records every error of deserializing into `T`, and returns the patched value if there is one.
+    /// Records every error of deserializing into `T`, and returns the patched value if there is
+    /// one.
     ///
-    /// `substitutes` is a TOML text with a valid value for each required key. An array's first element stands for all.
+    /// `substitutes` is a TOML text with a valid value for each required key. An array's first
+    /// element stands for all.
     pub fn deserialize<T: DeserializeOwned>(&mut self, substitutes: &'static str) -> Option<T> {
         let mut substitutes = DeValue::Table(
             DeTable::parse(substitutes)
@@ -247,7 +254,8 @@ impl<'a> Document<'a> {
         Some(())
     }
 
-    /// Drops an unknown key. If it looks like a misspelling, its value is checked under the intended key.
+    /// Drops an unknown key. If it looks like a misspelling, its value is checked under the
+    /// intended key.
     fn patch_unknown(&mut self, path: &[Step], error: &str) -> Option<()> {
         let (Step::Key(key), parent) = path.split_last()? else {
             return None;
@@ -374,8 +382,9 @@ fn find<'v, 'a>(root: &'v mut DeValue<'a>, path: &[Step]) -> Option<&'v mut DeVa
         })
 }
 
-/// Replaces every span with an index into the returned list of paths, so that an error's span identifies its key.
-/// Real spans cannot: an array of tables shares one with its first element. Each path comes with its former offset.
+/// Replaces every span with an index into the returned list of paths, so that an error's span
+/// identifies its key. Real spans cannot: an array of tables shares one with its first element.
+/// Each path comes with its former offset.
 fn label(root: &mut Spanned<DeValue<'_>>) -> Vec<(Vec<Step>, usize)> {
     fn visit(
         value: &mut Spanned<DeValue<'_>>,

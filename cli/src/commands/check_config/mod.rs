@@ -1,6 +1,7 @@
 //! `cluster check-config`: every problem of a configuration file, with its line and key.
 //!
-//! `document` finds what the daemons' own serde types reject, and `rules` applies their checks to the values.
+//! `document` finds what the daemons' own serde types reject, and `rules` applies their checks to
+//! the values.
 
 mod document;
 mod rules;

@@ -88,7 +88,8 @@ impl Kind {
         }
     }
 
-    /// Picks the kind that has the most of the file's keys, so that one wrong key does not mislead it.
+    /// Picks the kind that has the most of the file's keys, so that one wrong key does not mislead
+    /// it.
     pub fn detect(document: &Document) -> Self {
         let count = |keys: &[&str]| {
             keys.iter()
@@ -113,7 +114,8 @@ impl Kind {
         }
     }
 
-    /// Adds the problems of a file of this kind to `document`. `insecure` is the daemon's `--insecure`.
+    /// Adds the problems of a file of this kind to `document`. `insecure` is the daemon's
+    /// `--insecure`.
     pub fn check(self, document: &mut Document, insecure: bool) {
         match self {
             Self::Node | Self::Witness => {

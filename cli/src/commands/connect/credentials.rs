@@ -1,4 +1,5 @@
-//! Chooses the CHAP credentials or DH-HMAC-CHAP keys with which this host logs in to a restricted volume.
+//! Chooses the CHAP credentials or DH-HMAC-CHAP keys with which this host logs in to a restricted
+//! volume.
 
 use std::path::{Path, PathBuf};
 
@@ -15,7 +16,8 @@ use crate::failure::{ErrorKind, Failure, Outcome};
 /// Secrets for an entry that `allow-initiator` made.
 #[derive(Debug, Args)]
 pub(super) struct SecretArgs {
-    /// File with this host's CHAP secret, if `allow-initiator` set one [default: generate credentials if needed]
+    /// File with this host's CHAP secret, if `allow-initiator` set one
+    /// [default: generate credentials if needed]
     #[arg(long, value_name = "FILE")]
     chap_secret_file: Option<PathBuf>,
     /// File with the target's secret, to use mutual CHAP
@@ -93,7 +95,8 @@ fn secret_option(protocol: Protocol) -> &'static str {
     }
 }
 
-/// The credentials for `host`, this host's initiator name or NQN. `recorded` are those of its earlier logins.
+/// The credentials for `host`, this host's initiator name or NQN. `recorded` are those of its
+/// earlier logins.
 ///
 /// A host without an entry gets one. An entry that an administrator made is never changed.
 pub(super) async fn choose(

@@ -1,8 +1,8 @@
 //! `cluster connect-volume` and `disconnect-volume`: a volume as a disk of this host.
 //!
-//! The only persistent state is open-iscsi's node records or an NVMe record, dm-multipath's list of devices, a note of a deferred
-//! change to multipath, and the enabled `md99-volume@NAME.service`. Disconnecting, and logging in at boot, therefore need
-//! no answer from the cluster.
+//! The only persistent state is open-iscsi's node records or an NVMe record, dm-multipath's list of
+//! devices, a note of a deferred change to multipath, and the enabled `md99-volume@NAME.service`.
+//! Disconnecting, and logging in at boot, therefore need no answer from the cluster.
 
 mod credentials;
 mod nvme;
@@ -104,8 +104,8 @@ fn target_name(volume_or_iqn: &str, prefix: &IqnPrefix) -> String {
     }
 }
 
-/// The instance of `md99-volume@.service` for a target: the volume's name under the default prefix, and otherwise the
-/// whole IQN. A host can thus connect equally named volumes of several clusters.
+/// The instance of `md99-volume@.service` for a target: the volume's name under the default prefix,
+/// and otherwise the whole IQN. A host can thus connect equally named volumes of several clusters.
 fn instance(iqn: &str) -> &str {
     iqn.strip_prefix(IQN_PREFIX)
         .filter(|name| !name.contains(':'))
@@ -142,7 +142,8 @@ fn warn_of_old_credentials(name: &str) {
 /// `cluster connect-volume`. Repeating it changes nothing.
 ///
 /// # Errors
-/// Without root or the volume's initiator, if the volume is not served to this host, or if another target has taken its name here.
+/// Without root or the volume's initiator, if the volume is not served to this host, or if another
+/// target has taken its name here.
 pub async fn connect(config: Option<&Path>, args: ConnectArgs) -> Outcome {
     let name = &args.name;
     // Check this host before contacting the cluster.
@@ -328,7 +329,8 @@ pub async fn connect(config: Option<&Path>, args: ConnectArgs) -> Outcome {
     Ok(())
 }
 
-/// `cluster disconnect-volume`. A remote gateway also flushes and closes the volume. Repeating it changes nothing.
+/// `cluster disconnect-volume`. A remote gateway also flushes and closes the volume. Repeating it
+/// changes nothing.
 ///
 /// # Errors
 /// Without root, or if the device is in use.

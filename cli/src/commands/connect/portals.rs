@@ -15,7 +15,8 @@ use crate::render;
 
 /// Limit for one test login to a portal.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Limit for a gateway that is still opening the volume. It may have to wait for an older lease to expire.
+/// Limit for a gateway that is still opening the volume. It may have to wait for an older lease to
+/// expire.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(40);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -111,7 +112,8 @@ fn unreachable(volume: &VolumeInfo, portal: &VolumePortal, why: &str) -> Failure
     ))
 }
 
-/// Refuses an existing session that leads to a former gateway, or to another volume of the same name.
+/// Refuses an existing session that leads to a former gateway, or to another volume of the same
+/// name.
 pub(super) fn check_reusable(
     session: &KernelSession,
     volume: &VolumeInfo,
@@ -150,8 +152,8 @@ fn identifies(page: &[u8], volume: &VolumeInfo) -> bool {
     page.ends_with(volume.id.0.simple().to_string().as_bytes())
 }
 
-/// Returns `portal` after a test login has shown that it serves this very volume to this host. The test
-/// fails faster and more precisely than the kernel's initiator, and leaves no record behind.
+/// Returns `portal` after a test login has shown that it serves this very volume to this host. The
+/// test fails faster and more precisely than the kernel's initiator, and leaves no record behind.
 async fn try_login(
     volume: &VolumeInfo,
     of: &VolumePortal,

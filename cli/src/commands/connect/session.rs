@@ -1,4 +1,5 @@
-//! What the commands add to `cli_host::attach`: the retries at boot, the guard at shutdown, and the device's stable path.
+//! What the commands add to `cli_host::attach`: the retries at boot, the guard at shutdown, and the
+//! device's stable path.
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -31,7 +32,8 @@ pub(super) fn cannot_disconnect(name: &str, failure: cli_host::Failure) -> Failu
     Failure::from(failure).while_doing(&format!("cannot disconnect volume {name}"))
 }
 
-/// Prepares this host to shut down with a volume in use. A failure does not keep the volume from its users.
+/// Prepares this host to shut down with a volume in use. A failure does not keep the volume from
+/// its users.
 pub(super) async fn guard_shutdown() {
     if let Err(failure) = shutdown::arm(Root::Own).await {
         render::aside(format!(
@@ -69,7 +71,8 @@ pub(super) async fn log_in_when_served(target: &IscsiTarget, name: &str, wanted:
     Ok(())
 }
 
-/// Repeats a step that can collide with another volume's unit. For example, two `iscsiadm` race to create their lock directory.
+/// Repeats a step that can collide with another volume's unit. For example, two `iscsiadm` race to
+/// create their lock directory.
 async fn retry_tool<T, E, F: Future<Output = Result<T, E>>>(
     pause: Duration,
     step: impl Fn() -> F,
@@ -83,8 +86,8 @@ async fn retry_tool<T, E, F: Future<Output = Result<T, E>>>(
     step().await
 }
 
-/// Repeats `connect` at each portal until it has succeeded at `wanted` of them, or at all. The servers may boot long after
-/// this host, so only stopping the unit ends the attempts.
+/// Repeats `connect` at each portal until it has succeeded at `wanted` of them, or at all. The
+/// servers may boot long after this host, so only stopping the unit ends the attempts.
 pub(super) async fn retry_paths<P: Display>(
     name: &str,
     portals: &[P],
@@ -147,7 +150,8 @@ mod tests {
 
     use super::*;
 
-    /// Retries a step whose first `failures` attempts fail. The result holds the number of the last attempt.
+    /// Retries a step whose first `failures` attempts fail. The result holds the number of the last
+    /// attempt.
     async fn after_failures(failures: usize) -> Result<usize, usize> {
         let attempts = Cell::new(0);
         retry_tool(Duration::ZERO, || async {

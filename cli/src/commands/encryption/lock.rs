@@ -37,7 +37,8 @@ pub struct LockArgs {
     /// Cut off the initiators that are logged in
     #[arg(long)]
     force: bool,
-    /// Also remove the gateway's record that this name is encrypted, after the volume was deleted from another host
+    /// Also remove the gateway's record that this name is encrypted, after the volume was deleted
+    /// from another host
     #[arg(long)]
     forget: bool,
 }

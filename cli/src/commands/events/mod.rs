@@ -19,7 +19,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Subcommand)]
 pub enum Verb {
-    /// List what happened in the cluster: failures with their causes, elections, take-overs, repairs and commands
+    /// List what happened in the cluster: failures with their causes, elections, take-overs,
+    /// repairs and commands
     Events(EventsArgs),
 }
 

@@ -1,4 +1,5 @@
-//! `cluster drain-node`, `drain-pool`, `replace-node`, `rebalance`, `move-replica` and `upgrade-volume`.
+//! `cluster drain-node`, `drain-pool`, `replace-node`, `rebalance`, `move-replica` and
+//! `upgrade-volume`.
 
 use clap::Args;
 use client_admin::admin::{Admin, CancelledJobs, Change, JobRequest, Jobs};

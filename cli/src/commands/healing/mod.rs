@@ -1,4 +1,5 @@
-//! The verbs that rebuild and move replicas. The leader's scheduler does the work; these only ask for it and watch.
+//! The verbs that rebuild and move replicas. The leader's scheduler does the work; these only ask
+//! for it and watch.
 
 mod jobs;
 pub(crate) mod maintenance;
@@ -27,7 +28,8 @@ pub enum Verb {
     Rebalance(jobs::RebalanceArgs),
     /// Move a volume's replicas from one node or pool to another
     MoveReplica(jobs::MoveReplicaArgs),
-    /// Recreate the replicas that md99 0.1.0 made, while the volume stays in use, so that it can have snapshots
+    /// Recreate the replicas that md99 0.1.0 made, while the volume stays in use, so that it can
+    /// have snapshots
     UpgradeVolume(jobs::UpgradeVolumeArgs),
 }
 

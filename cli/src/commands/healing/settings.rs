@@ -13,7 +13,8 @@ use crate::{render, size};
 /// `cluster set-cluster`. As in the request, 0 stands for `never` and `none`.
 #[derive(Debug, Args)]
 pub struct SetClusterArgs {
-    /// Rebuild a replica elsewhere once its node or disk has been gone this long, such as 10m, or `never`
+    /// Rebuild a replica elsewhere once its node or disk has been gone this long, such as 10m, or
+    /// `never`
     #[arg(long, value_name = "TIME", value_parser = milliseconds)]
     rebuild_after: Option<u64>,
     /// Most bytes per second for all rebuilds and moves together, such as 200MiB, or `none`

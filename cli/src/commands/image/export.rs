@@ -28,7 +28,8 @@ pub struct ExportArgs {
     name: String,
     /// The image to create; - is standard output
     file: PathBuf,
-    /// Read the volume although initiators are logged in or its last import did not finish; the image may be inconsistent
+    /// Read the volume although initiators are logged in or its last import did not finish; the
+    /// image may be inconsistent
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -63,7 +64,8 @@ pub async fn run(config: Option<&Path>, args: ExportArgs) -> Outcome {
         .luks
         .keys(name, &volume.options.encryption, &args.secret)
         .await?;
-    // Typing a passphrase takes time, in which the volume may have been connected, moved or resized.
+    // Typing a passphrase takes time, in which the volume may have been connected, moved or
+    // resized.
     let users = users().await?;
     let status = cluster.status(false).await?;
     let volume = find(&status, name)?;
@@ -87,7 +89,8 @@ pub async fn run(config: Option<&Path>, args: ExportArgs) -> Outcome {
     destination.finish(name, volume.size, data_bytes)
 }
 
-/// A snapshot is read from its replicas without a session, so its volume's initiators do not matter.
+/// A snapshot is read from its replicas without a session, so its volume's initiators do not
+/// matter.
 async fn export_snapshot(config: Option<&Path>, args: ExportArgs) -> Outcome {
     let SnapshotName {
         volume: name,
@@ -176,7 +179,8 @@ impl Source for SnapshotHandle {
     }
 }
 
-/// Returns how many bytes of the image are data. Another thread writes it, so that a full pipe cannot block signals.
+/// Returns how many bytes of the image are data. Another thread writes it, so that a full pipe
+/// cannot block signals.
 pub(super) async fn copy(
     source: &impl Source,
     size: u64,

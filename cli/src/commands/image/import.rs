@@ -23,7 +23,8 @@ pub struct ImportArgs {
     file: PathBuf,
     /// The volume; it is created with the settings below unless it exists
     name: String,
-    /// The volume's size [default: that of the image, for which a pipe is first copied to a temporary file]
+    /// The volume's size
+    /// [default: that of the image, for which a pipe is first copied to a temporary file]
     #[arg(long, value_parser = size::parse_blocks)]
     size: Option<u64>,
     /// Overwrite an existing volume without asking
@@ -32,7 +33,8 @@ pub struct ImportArgs {
     /// Copy the bytes as they are, even if they look like a qcow2, LUKS or compressed image
     #[arg(long)]
     raw: bool,
-    /// Read the backing files and external data files that the image names; use it only for an image that you trust
+    /// Read the backing files and external data files that the image names; use it only for an
+    /// image that you trust
     #[arg(long, conflicts_with = "raw")]
     allow_external_files: bool,
     /// Take a snapshot of the imported volume, as a template for `clone-volume`

@@ -150,7 +150,8 @@ pub(crate) async fn read_first_block(
     with_reader(cluster, view, volume, read).await
 }
 
-/// Runs `work` in a session with the gateway. A restricted volume gets an entry in its access list for that time.
+/// Runs `work` in a session with the gateway. A restricted volume gets an entry in its access list
+/// for that time.
 pub(super) async fn with_reader<T>(
     cluster: &Cluster,
     view: &ClusterView,

@@ -14,7 +14,8 @@ use crate::failure::Outcome;
 
 #[derive(Debug, Subcommand)]
 pub enum Verb {
-    /// Copy a raw, qcow2, VMDK, VHD(X), VDI or LUKS image into a new volume, or over an existing one
+    /// Copy a raw, qcow2, VMDK, VHD(X), VDI or LUKS image into a new volume, or over an existing
+    /// one
     ImportImage(Box<import::ImportArgs>),
     /// Copy a volume or a snapshot to a raw, sparse image or to a LUKS image
     ExportImage(export::ExportArgs),

@@ -41,7 +41,8 @@ pub struct ReadBackupArgs {
     /// Use all bytes that this shell command prints as that secret
     #[arg(long, value_name = "COMMAND", group = "volume_secret")]
     volume_key_command: Option<String>,
-    /// Read the volume's passphrase from the first line of this file instead of asking; - is standard input
+    /// Read the volume's passphrase from the first line of this file instead of asking; - is
+    /// standard input
     #[arg(long, value_name = "FILE", group = "volume_secret")]
     passphrase_file: Option<PathBuf>,
     #[command(flatten)]

@@ -26,7 +26,8 @@ pub struct AddArgs {
     /// Most bytes that replicas may take [default: the size of the file system or thin pool]
     #[arg(long, value_name = "SIZE", value_parser = size::parse)]
     capacity: Option<u64>,
-    /// How replicas in a directory are read and written; direct I/O is skipped on tmpfs and where it is unsupported
+    /// How replicas in a directory are read and written; direct I/O is skipped on tmpfs and where
+    /// it is unsupported
     #[arg(long, value_parser = ["buffered", "direct"], default_value = "direct")]
     io: String,
     /// Use the directory only while it is a mount point
@@ -45,7 +46,8 @@ pub struct AddArgs {
 pub struct SetArgs {
     /// The storage node; it may be down
     node: String,
-    /// The pool's name, as `cluster list-pools` prints it; without a disk's number, every disk of a volume group
+    /// The pool's name, as `cluster list-pools` prints it; without a disk's number, every disk of a
+    /// volume group
     pool: String,
     /// The kind of its disks: nvme, ssd or hdd; auto detects it
     #[arg(long)]
@@ -60,7 +62,8 @@ pub struct SetArgs {
 pub struct RemoveArgs {
     /// The storage node; it may be down
     node: String,
-    /// The pool's name, as `cluster show-node` prints it; for a volume group, without a disk's number
+    /// The pool's name, as `cluster show-node` prints it; for a volume group, without a disk's
+    /// number
     pool: String,
     /// Print JSON
     #[arg(long)]

@@ -10,7 +10,8 @@ use crate::render;
 /// Arguments of `replace-disk`.
 #[derive(Debug, Args)]
 pub struct ReplaceArgs {
-    /// The failing or missing disk, by its device (server2/sdc), its pool (server2/disk.3) or its serial number
+    /// The failing or missing disk, by its device (server2/sdc), its pool (server2/disk.3) or its
+    /// serial number
     #[arg(value_name = "NODE/DISK")]
     disk: String,
     /// An empty device on that node, such as /dev/sdg

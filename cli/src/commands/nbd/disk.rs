@@ -51,7 +51,8 @@ impl Served {
         )
     }
 
-    /// Runs the server on the volume's own thread, so that a request crosses no thread. Returns why it has ended.
+    /// Runs the server on the volume's own thread, so that a request crosses no thread. Returns why
+    /// it has ended.
     pub async fn beside_volume(
         &self,
         server: impl Future<Output = Option<Error>> + Send + 'static,

@@ -29,7 +29,8 @@ use crate::volume::find;
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("address").required(true)))]
 pub(crate) struct ServeArgs {
-    /// VOLUME@SNAPSHOT, which is served read-only while the volume stays in use, or a volume that is not exported
+    /// VOLUME@SNAPSHOT, which is served read-only while the volume stays in use, or a volume that
+    /// is not exported
     name: String,
     /// Listen on this Unix socket, to which only this user may connect
     #[arg(long, value_name = "PATH", group = "address")]
@@ -46,7 +47,8 @@ pub(crate) struct ServeArgs {
     /// Admit only clients with a certificate from a CA in this PEM file
     #[arg(long, value_name = "FILE", conflicts_with = "socket")]
     tls_client_ca: Option<PathBuf>,
-    /// Report the blocks that differ from this other snapshot of the volume as the context qemu:dirty-bitmap:SNAPSHOT
+    /// Report the blocks that differ from this other snapshot of the volume as the context
+    /// qemu:dirty-bitmap:SNAPSHOT
     #[arg(long, value_name = "SNAPSHOT")]
     changes_since: Option<String>,
     /// Refuse writes to a volume

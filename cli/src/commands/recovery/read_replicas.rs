@@ -49,7 +49,8 @@ pub struct ReadReplicasArgs {
     /// List the volumes and snapshots that the paths hold, and write no image
     #[arg(long, conflicts_with_all = ["output", "snapshot", "partial"])]
     list: bool,
-    /// Write the image even if a whole mirror or a clone's origin is missing; those parts read as zeroes
+    /// Write the image even if a whole mirror or a clone's origin is missing; those parts read as
+    /// zeroes
     #[arg(long)]
     partial: bool,
     #[command(flatten)]
@@ -164,7 +165,8 @@ fn open_all(paths: &[PathBuf]) -> Outcome<Vec<OfflineReplica>> {
     Ok(replicas)
 }
 
-/// A logical volume keeps the path by which it was found, because its snapshot area is a link in the same directory.
+/// A logical volume keeps the path by which it was found, because its snapshot area is a link in
+/// the same directory.
 fn add(files: &mut Files, found: &Path, canonical: PathBuf) {
     match replica_path(&canonical) {
         Some(file) => files.insert(file.clone(), file),

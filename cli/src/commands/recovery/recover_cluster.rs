@@ -16,7 +16,8 @@ use crate::{render, size};
 /// `cluster recover-cluster`.
 #[derive(Debug, Args)]
 pub struct RecoverClusterArgs {
-    /// The control address of a survivor that neither the cluster file nor another survivor lists; may be repeated
+    /// The control address of a survivor that neither the cluster file nor another survivor lists;
+    /// may be repeated
     #[arg(long, value_name = "HOST:PORT")]
     member: Vec<String>,
     /// Apply the recovery; without this flag, only show the plan and its risks
@@ -73,7 +74,8 @@ impl RecoveryPlanner for Planner<'_> {
 /// `cluster recover-cluster`.
 ///
 /// # Errors
-/// Without `--force` if there is something to recover, after showing the plan. With it, if the survivors form no quorum.
+/// Without `--force` if there is something to recover, after showing the plan. With it, if the
+/// survivors form no quorum.
 pub async fn recover_cluster(config: Option<&Path>, args: RecoverClusterArgs) -> Outcome {
     let cluster = Cluster::with_patience(config, RecoverCluster::QUORUM_TIMEOUT)?;
     let admin = cluster.admin();

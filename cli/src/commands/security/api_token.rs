@@ -1,4 +1,5 @@
-//! `cluster create-api-token`, `list-api-tokens`, `set-api-token`, `revoke-api-token` and `give-volume`.
+//! `cluster create-api-token`, `list-api-tokens`, `set-api-token`, `revoke-api-token` and
+//! `give-volume`.
 
 use std::path::Path;
 use std::time::Duration;
@@ -37,7 +38,8 @@ pub struct CreateArgs {
     /// With --replace, drop the old token's lifetime
     #[arg(long, requires = "replace", conflicts_with = "ttl")]
     no_expiry: bool,
-    /// Replace the token of this name and keep its volumes, limits and lifetime; the old secret stops working
+    /// Replace the token of this name and keep its volumes, limits and lifetime; the old secret
+    /// stops working
     #[arg(long)]
     replace: bool,
     /// Print JSON
@@ -51,7 +53,8 @@ struct Limit(Option<u64>);
 
 #[derive(Debug, Args)]
 struct LimitArgs {
-    /// Limit the space of its replicas and snapshots; `default` is 16 times --quota, or more above 3 replicas
+    /// Limit the space of its replicas and snapshots; `default` is 16 times --quota, or more above
+    /// 3 replicas
     #[arg(long, value_parser = parse_quota, value_name = "SIZE")]
     pool_quota: Option<Limit>,
     /// Limit the space of its scheduled backups; `default` is 64 times --quota

@@ -17,7 +17,8 @@ use crate::render;
 /// `cluster rotate-ca`.
 #[derive(Debug, Args)]
 pub struct RotateArgs {
-    /// Keep accepting the old CA, so that hosts that are off can switch later; run the command again to finish
+    /// Keep accepting the old CA, so that hosts that are off can switch later; run the command
+    /// again to finish
     #[arg(long)]
     no_finish: bool,
 }
@@ -35,7 +36,8 @@ pub struct RenewArgs {
     /// Read the token from FILE, or from standard input for `-`
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
-    /// Sign with the CA's key in this storage node's credential directory; this needs no token and no quorum
+    /// Sign with the CA's key in this storage node's credential directory; this needs no token and
+    /// no quorum
     #[arg(long, value_name = "DIR")]
     node_tls: Option<PathBuf>,
 }

@@ -40,7 +40,8 @@ pub struct CreateArgs {
     if_not_exists: bool,
 }
 
-/// Takes the name out of each `VOLUME@NAME`, and returns the one name that these and `given` agree on.
+/// Takes the name out of each `VOLUME@NAME`, and returns the one name that these and `given` agree
+/// on.
 fn split_name(volumes: &mut [String], mut given: Option<String>) -> Outcome<Option<String>> {
     for volume in volumes.iter_mut().filter(|volume| volume.contains('@')) {
         let full: SnapshotName = volume

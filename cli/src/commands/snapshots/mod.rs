@@ -1,4 +1,5 @@
-//! The verbs for snapshots and their schedules. The verbs for clones are with the other volume verbs.
+//! The verbs for snapshots and their schedules. The verbs for clones are with the other volume
+//! verbs.
 
 mod create;
 mod list;

@@ -13,7 +13,8 @@ pub struct RollbackArgs {
     /// The snapshot to return to
     #[arg(value_name = "VOLUME@NAME")]
     snapshot: SnapshotName,
-    /// The name of the snapshot that keeps the current state [default: before-rollback-YYYYMMDD-HHMMSS, in UTC]
+    /// The name of the snapshot that keeps the current state
+    /// [default: before-rollback-YYYYMMDD-HHMMSS, in UTC]
     #[arg(long, value_name = "NAME")]
     save_as: Option<String>,
 }

@@ -23,7 +23,8 @@ pub(crate) fn future(text: &str) -> Result<u64, String> {
     future_from(text, Timestamp::now())
 }
 
-/// Parses a time that has come, and returns it in Unix milliseconds. A duration counts back from now.
+/// Parses a time that has come, and returns it in Unix milliseconds. A duration counts back from
+/// now.
 pub(crate) fn past(text: &str) -> Result<u64, String> {
     let now = Timestamp::now();
     let time = parse(text, &|ago| now.checked_sub(ago))?;

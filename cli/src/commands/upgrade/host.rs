@@ -20,7 +20,8 @@ const SWAPPED: &str = "/var/cache/md99-upgrade.swapped";
 /// ssh may take an eighth of this time to connect.
 const SSH_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Prints the lines that [`super::plan::Probe`] reads. The kernel appends "(deleted)" to the path of a replaced program.
+/// Prints the lines that [`super::plan::Probe`] reads. The kernel appends "(deleted)" to the path
+/// of a replaced program.
 const PROBE: &str = r#"if dpkg-query -W dpkg >/dev/null 2>&1; then
     echo "system deb $(dpkg --print-architecture)"
     dpkg-query -W -f='${db:Status-Status} ${Version}\n' md99 2>/dev/null || true
@@ -59,8 +60,9 @@ dpkg-deb -W --showformat='package ${Package} ${Version} ${Architecture}\n' "$fil
 const DESCRIBE_RPM: &str = r#"rpm -K --nosignature "$file" >&2
 rpm -qp --nosignature --qf 'package %{NAME} %{VERSION}-%{RELEASE} %{ARCH}\n' "$file""#;
 
-/// dpkg replaces the program before it looks at dependencies, so they are checked first. apt refuses to look at a half-installed
-/// package. Installing also drops a hold, which is therefore set again.
+/// dpkg replaces the program before it looks at dependencies, so they are checked first. apt
+/// refuses to look at a half-installed package. Installing also drops a hold, which is therefore
+/// set again.
 const INSTALL_DEB: &str = r#"state=$(dpkg-query -W -f='${Status}' md99 2>/dev/null) || true
 if [ "${state##* }" != half-installed ]; then
     needs=$(apt-get --simulate --no-install-recommends satisfy "$(dpkg-deb -f "$file" Depends)" 2>&1) ||
@@ -72,8 +74,8 @@ when_free dpkg --force-confold -i "$file"
 [ "${state%% *}" != hold ] || when_free apt-mark hold md99"#;
 const INSTALL_RPM: &str = r#"when_free rpm -U --oldpackage --replacepkgs "$file""#;
 
-/// Runs a package tool, and waits up to `$tries` seconds while another program holds its lock. The output is collected on the
-/// host, so that a lost connection does not stop the tool halfway.
+/// Runs a package tool, and waits up to `$tries` seconds while another program holds its lock. The
+/// output is collected on the host, so that a lost connection does not stop the tool halfway.
 const WHEN_FREE: &str = r#"when_free() {
     until said=$("$@" 2>&1); do
         tries=$((tries - 1))
@@ -111,7 +113,8 @@ impl Shell {
         }
     }
 
-    /// Keeps other runs away from the host until this process ends. Two runs could each find a different node safe to stop.
+    /// Keeps other runs away from the host until this process ends. Two runs could each find a
+    /// different node safe to stop.
     pub(super) async fn lock(&self, host: &Host) -> Outcome {
         // One machine may appear under two addresses, so the lock is named after a unit.
         let file = quote(&format!(
@@ -171,7 +174,8 @@ impl Shell {
         self.run(host, &script, None).await
     }
 
-    /// Checks a package with the host's tools, which the operator's machine may lack, and describes it.
+    /// Checks a package with the host's tools, which the operator's machine may lack, and describes
+    /// it.
     pub(super) async fn describe(
         &self,
         host: &Host,
@@ -215,7 +219,8 @@ impl Shell {
         })
     }
 
-    /// Records the ids of volumes before their roles are swapped, so that a later run can restore them.
+    /// Records the ids of volumes before their roles are swapped, so that a later run can restore
+    /// them.
     pub(super) async fn record_swaps(&self, host: &Host, ids: &[String]) -> Outcome {
         self.run(
             host,

@@ -1,7 +1,7 @@
 //! `cluster upgrade`: installs a package and restarts the daemons, one at a time, through ssh.
 //!
-//! `plan` and `safety` decide, `host` holds the scripts, and `rollout` carries out the steps. Every run derives its plan
-//! from the hosts and the cluster, so a run may end at any point.
+//! `plan` and `safety` decide, `host` holds the scripts, and `rollout` carries out the steps. Every
+//! run derives its plan from the hosts and the cluster, so a run may end at any point.
 
 mod host;
 mod plan;
@@ -40,13 +40,15 @@ pub(crate) struct UpgradeArgs {
     /// The host of a member or gateway [default: the host of its control address]; can be repeated
     #[arg(long, value_name = "NAME=HOST", value_parser = parse_host)]
     host: Vec<(String, String)>,
-    /// Leave out the host of this member or gateway, for example because it is down; can be repeated
+    /// Leave out the host of this member or gateway, for example because it is down; can be
+    /// repeated
     #[arg(long, value_name = "NAME")]
     skip: Vec<String>,
     /// Limit for each wait: a command, a restart, a resynchronisation
     #[arg(long, value_name = "SECONDS", default_value_t = 900, value_parser = value_parser!(u64).range(1..=86_400))]
     timeout: u64,
-    /// How long the cluster must be well after a restart, and before a gateway stops; initiators reconnect in this time
+    /// How long the cluster must be well after a restart, and before a gateway stops; initiators
+    /// reconnect in this time
     #[arg(long, value_name = "SECONDS", default_value_t = 12, value_parser = value_parser!(u64).range(2..=3600))]
     settle: u64,
     /// Check the hosts and show the plan, but change nothing
@@ -153,7 +155,8 @@ async fn current_status(cluster: &Cluster) -> Outcome<ClusterStatus> {
     Ok(status)
 }
 
-/// The hosts to upgrade, of which there is at least one. The cluster does not know the address of a remote gateway.
+/// The hosts to upgrade, of which there is at least one. The cluster does not know the address of a
+/// remote gateway.
 fn select_hosts(
     cluster: &Cluster,
     status: &ClusterStatus,

@@ -97,7 +97,8 @@ impl Package {
     }
 }
 
-/// Refuses packages of several releases, and a release that cannot run at the cluster's feature level.
+/// Refuses packages of several releases, and a release that cannot run at the cluster's feature
+/// level.
 pub(super) fn check_release(packages: &[Package], level: FeatureLevel) -> Outcome {
     if let Some([a, b]) = packages
         .windows(2)
@@ -127,8 +128,9 @@ pub(super) fn check_release(packages: &[Package], level: FeatureLevel) -> Outcom
     }
 }
 
-/// A host's own report. Its lines are `system FORMAT ARCHITECTURE`, `installed VERSION`, `swapped VOLUME-ID`, and
-/// `UNIT stopped|old|current` for each unit that runs the packaged program.
+/// A host's own report. Its lines are `system FORMAT ARCHITECTURE`, `installed VERSION`,
+/// `swapped VOLUME-ID`, and `UNIT stopped|old|current` for each unit that runs the packaged
+/// program.
 #[derive(Default)]
 pub(super) struct Probe(pub(super) String);
 
@@ -208,8 +210,8 @@ impl Host {
             .find(|daemon| daemon.kind == Kind::Gateway)
     }
 
-    /// Hosts with stopped daemons come first, because the others may depend on them. The leader comes last, which saves
-    /// elections.
+    /// Hosts with stopped daemons come first, because the others may depend on them. The leader
+    /// comes last, which saves elections.
     pub(super) fn rank(&self, leader: &str) -> u8 {
         if self
             .daemons

@@ -24,7 +24,8 @@ pub(super) struct Rollout<'a> {
     pub(super) release: Release,
     /// The limit of each wait.
     pub(super) timeout: Duration,
-    /// How long the cluster must look well. Reports lag, and initiators must reconnect before they lose their other path.
+    /// How long the cluster must look well. Reports lag, and initiators must reconnect before they
+    /// lose their other path.
     pub(super) settle: Duration,
     /// The daemons that must stay up.
     pub(super) running: Vec<&'a Daemon>,
@@ -45,7 +46,8 @@ impl<'a> Rollout<'a> {
                     self.wait_safe(daemon, Duration::ZERO).await?;
                     self.restart(host, daemon, &[]).await?;
                 }
-                // A gateway may have become an owner since the plan was made, so every host ends with this step.
+                // A gateway may have become an owner since the plan was made, so every host ends
+                // with this step.
                 Step::RestoreRoles(_) => {}
                 Step::RestartDashboard => self.shell.restart(host, DASHBOARD).await?,
             }
@@ -117,7 +119,8 @@ impl<'a> Rollout<'a> {
         Ok(())
     }
 
-    /// Makes the partner the owner. A volume that has been deleted, unexported or moved meanwhile is left alone.
+    /// Makes the partner the owner. A volume that has been deleted, unexported or moved meanwhile
+    /// is left alone.
     async fn hand_over(&self, id: VolumeId, partner: &str) -> Outcome {
         let status = self.cluster.status(false).await?;
         let Some(volume) = status

@@ -1,4 +1,5 @@
-//! Decides, without I/O, when a daemon may be restarted, what that costs, and when it has recovered.
+//! Decides, without I/O, when a daemon may be restarted, what that costs, and when it has
+//! recovered.
 //!
 //! It reads only parts of the status that every release reports.
 
@@ -100,7 +101,8 @@ pub(super) fn swaps<'a>(
         .collect()
 }
 
-/// The risks of stopping the member even with every member up and every replica in sync. No wait removes them.
+/// The risks of stopping the member even with every member up and every replica in sync. No wait
+/// removes them.
 fn inherent_risks(status: &ClusterStatus, member: NodeId) -> Vec<String> {
     let mut best = status.clone();
     best.sessions.clear();

@@ -56,7 +56,8 @@ pub(crate) struct Settings {
     /// Replicas per mirror, each on a different node
     #[arg(long, default_value_t = VolumeSpec::DEFAULT_REPLICAS, value_parser = clap::value_parser!(u32).range(1..=MAX_REPLICAS as i64))]
     replicas: u32,
-    /// Mirrors in the stripe [default: one for each pool of a node, up to 5; more if the size needs them]
+    /// Mirrors in the stripe
+    /// [default: one for each pool of a node, up to 5; more if the size needs them]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=MAX_MIRRORS as i64))]
     stripes: Option<u32>,
     /// Stripe unit: a power of two from 4KiB to 16MiB [default: 1MiB]
@@ -180,8 +181,8 @@ impl Settings {
 /// `cluster create-volume`: returns once the volume is served.
 ///
 /// # Errors
-/// If the cluster refuses, or too few nodes create their replicas, in which case the volume is removed. If the gateway
-/// does not open the volume, the command fails but the volume remains.
+/// If the cluster refuses, or too few nodes create their replicas, in which case the volume is
+/// removed. If the gateway does not open the volume, the command fails but the volume remains.
 pub async fn create(config: Option<&Path>, args: CreateArgs) -> Outcome {
     args.settings.check(&args.name)?;
     let cluster = Cluster::find(config)?;
@@ -213,7 +214,8 @@ pub async fn create(config: Option<&Path>, args: CreateArgs) -> Outcome {
     Ok(())
 }
 
-/// Finishes a repeated request, whose first attempt may have ended before it gave this host's gateways the key.
+/// Finishes a repeated request, whose first attempt may have ended before it gave this host's
+/// gateways the key.
 pub(super) async fn adopt(cluster: &Cluster, volume: &VolumeInfo, secret: &SecretArgs) -> Outcome {
     let name = &volume.name;
     let local = LocalGateways::find(cluster, name).await;

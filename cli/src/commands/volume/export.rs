@@ -21,7 +21,8 @@ pub struct ExportArgs {
     name: String,
     #[command(flatten)]
     gateways: Gateways,
-    /// Change to iSCSI or NVMe/TCP, while no host is connected; this drops the volume's reservations
+    /// Change to iSCSI or NVMe/TCP, while no host is connected; this drops the volume's
+    /// reservations
     #[arg(long, value_parser = protocol::parser())]
     protocol: Option<Protocol>,
     /// Drop the partner gateway

@@ -8,8 +8,8 @@ use crate::failure::{Failure, Outcome};
 #[derive(Debug, Args)]
 #[group(skip)]
 pub(crate) struct Gateways {
-    /// The gateway to export it from; a second one becomes the partner [default: a running gateway that this host
-    /// can reach, with the fewest exports]
+    /// The gateway to export it from; a second one becomes the partner
+    /// [default: a running gateway that this host can reach, with the fewest exports]
     #[arg(long)]
     gateway: Vec<String>,
     /// Also export it from a partner gateway, which takes over if the owner is lost

@@ -1,4 +1,5 @@
-//! `cluster show-volume --libvirt`: a volume as a network disk of libvirt, and the secret for its CHAP login.
+//! `cluster show-volume --libvirt`: a volume as a network disk of libvirt, and the secret for its
+//! CHAP login.
 
 use clap::{Args, ValueEnum};
 use proto_base::address;
@@ -17,7 +18,8 @@ const SERIAL_CHARS: usize = 20;
 #[derive(Debug, Args)]
 #[group(skip)]
 pub(super) struct Flags {
-    /// Print libvirt's XML: the disk, and the secret if the login needs CHAP; =disk or =secret prints only that
+    /// Print libvirt's XML: the disk, and the secret if the login needs CHAP; =disk or =secret
+    /// prints only that
     #[arg(long, value_enum, value_name = "PART", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "all", conflicts_with = "json")]
     pub(super) libvirt: Option<Part>,
@@ -186,7 +188,8 @@ impl<'a> Login<'a> {
         }
     }
 
-    /// A migration needs the same id on every hypervisor, so it derives from the volume and the entry.
+    /// A migration needs the same id on every hypervisor, so it derives from the volume and the
+    /// entry.
     fn secret_id(&self, volume: &VolumeInfo) -> Option<Uuid> {
         let entry = self.entry.filter(|entry| entry.chap.is_some())?;
         Some(Uuid::new_v5(&volume.id.0, entry.initiator.as_bytes()))

@@ -22,7 +22,8 @@ pub struct RecoverArgs {
 /// `cluster recover-volume`.
 ///
 /// # Errors
-/// Always without `--force`, after listing the data at risk. With it, if the owner does not complete the recovery.
+/// Always without `--force`, after listing the data at risk. With it, if the owner does not
+/// complete the recovery.
 pub async fn recover(config: Option<&Path>, args: RecoverArgs) -> Outcome {
     let admin = Cluster::find(config)?.admin();
     let name = &args.name;

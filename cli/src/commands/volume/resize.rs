@@ -36,7 +36,8 @@ fn new_size(text: &str) -> Result<NewSize, String> {
 /// `cluster resize-volume`: returns once initiators see the new size.
 ///
 /// # Errors
-/// If the size is smaller than the volume, or a node cannot provide the space. The volume then keeps its size.
+/// If the size is smaller than the volume, or a node cannot provide the space. The volume then
+/// keeps its size.
 pub async fn resize(config: Option<&Path>, args: ResizeArgs) -> Outcome {
     let admin = Cluster::find(config)?.admin();
     let name = &args.name;

@@ -22,10 +22,12 @@ use crate::{output, render, size, status};
 pub struct SetArgs {
     /// The volume
     name: String,
-    /// Most bytes per second that a resync compares, such as 100MiB, or `none`; resync always yields to other I/O
+    /// Most bytes per second that a resync compares, such as 100MiB, or `none`; resync always
+    /// yields to other I/O
     #[arg(long, value_parser = limit, group = "setting")]
     resync_limit: Option<Limit>,
-    /// Copies of the data, each on its own node; replicas are added or removed while the volume serves
+    /// Copies of the data, each on its own node; replicas are added or removed while the volume
+    /// serves
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=MAX_REPLICAS as i64), group = "setting")]
     replicas: Option<u32>,
     /// Writes wait while a mirror has fewer in-sync replicas than this

@@ -175,7 +175,8 @@ fn snapshot_cells(status: &ClusterStatus, volume: &VolumeInfo) -> [String; 3] {
     ]
 }
 
-/// The lines of `show-volume` about the volume's origin, snapshots, schedule and backups, each with its label.
+/// The lines of `show-volume` about the volume's origin, snapshots, schedule and backups, each with
+/// its label.
 fn snapshot_lines(
     status: &ClusterStatus,
     volume: &VolumeInfo,

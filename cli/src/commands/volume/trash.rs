@@ -24,7 +24,8 @@ pub struct ListTrashArgs {
 /// `cluster undelete-volume`.
 #[derive(Debug, Args)]
 pub struct UndeleteArgs {
-    /// Its id, or its former name, Proxmox disk or NAMESPACE/CLAIM, which select the latest deletion
+    /// Its id, or its former name, Proxmox disk or NAMESPACE/CLAIM, which select the latest
+    /// deletion
     name: String,
     /// Give it this name instead
     #[arg(long, value_name = "NAME")]

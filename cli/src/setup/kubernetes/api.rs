@@ -1,4 +1,5 @@
-//! The storage pods' objects in Kubernetes: two Secrets, their Deployment, and the nodes with their annotation and events.
+//! The storage pods' objects in Kubernetes: two Secrets, their Deployment, and the nodes with their
+//! annotation and events.
 
 use std::collections::BTreeMap;
 
@@ -45,7 +46,8 @@ impl Secret {
         self.data.get(key)
     }
 
-    /// The contents of a [`SecretKind::Cluster`]. A damaged value counts as missing, and the coordinator replaces it.
+    /// The contents of a [`SecretKind::Cluster`]. A damaged value counts as missing, and the
+    /// coordinator replaces it.
     pub fn record(&self) -> Option<Record> {
         self.version.is_some().then(|| Record {
             founder: self.get("founder").cloned(),
@@ -161,7 +163,8 @@ impl Kubernetes {
             Severity::Normal => "Normal",
             Severity::Warning => "Warning",
         };
-        // Like the kubelet's events, it has the node's name as the uid, and is in the default namespace.
+        // Like the kubelet's events, it has the node's name as the uid, and is in the default
+        // namespace.
         let event = json!({
             "apiVersion": "v1",
             "kind": "Event",
@@ -220,7 +223,8 @@ impl Kubernetes {
         Ok(self.secret(SecretKind::Cluster).await?.record())
     }
 
-    /// Creates the shared Secret with `name` as the founder. Returns false if another pod was first.
+    /// Creates the shared Secret with `name` as the founder. Returns false if another pod was
+    /// first.
     pub async fn claim_founding(&self, name: &str) -> Outcome<bool> {
         let absent = Secret {
             kind: SecretKind::Cluster,

@@ -9,7 +9,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, timeout};
 
-/// The delay before a restart doubles from the first to the last, and begins again after a run that outlasts the last.
+/// The delay before a restart doubles from the first to the last, and begins again after a run that
+/// outlasts the last.
 const FIRST_DELAY: Duration = Duration::from_secs(1);
 const LAST_DELAY: Duration = Duration::from_secs(30);
 /// A daemon that takes longer to stop is killed. The pod's grace period covers all three.
@@ -70,7 +71,8 @@ impl Daemons {
         }
     }
 
-    /// Stops the daemons in reverse order, so that the gateway closes its volumes while the node still serves.
+    /// Stops the daemons in reverse order, so that the gateway closes its volumes while the node
+    /// still serves.
     pub async fn stop(self) {
         for daemon in self.0.into_iter().rev() {
             let Some(mut child) = daemon.child else {

@@ -47,8 +47,9 @@ pub enum Start {
     Wait(String),
 }
 
-/// A pod creates a cluster only if nothing records an earlier cluster, and every eligible node has reported that it has
-/// no state. The nodes' annotations outlive the namespace, and the hosts' directories outlive Kubernetes itself.
+/// A pod creates a cluster only if nothing records an earlier cluster, and every eligible node has
+/// reported that it has no state. The nodes' annotations outlive the namespace, and the hosts'
+/// directories outlive Kubernetes itself.
 pub fn decide(name: &str, state: State, record: Option<&Record>, workers: &[Worker]) -> Start {
     match state {
         State::Member => return Start::Run,

@@ -117,9 +117,11 @@ impl Pod {
         Cluster::find(Some(&path))
     }
 
-    /// Creates the gateway's identity if the host has none, writes the gateway's file, and returns the file's path.
+    /// Creates the gateway's identity if the host has none, writes the gateway's file, and returns
+    /// the file's path.
     ///
-    /// The host signs the identity itself. A join would refuse a wiped host, whose gateway still has volumes.
+    /// The host signs the identity itself. A join would refuse a wiped host, whose gateway still
+    /// has volumes.
     pub(super) async fn configure_gateway(&self, cluster: &Cluster) -> Outcome<PathBuf> {
         let tls = self.layout.tls(GATEWAY);
         let path = self.layout.config(GATEWAY);
@@ -181,8 +183,8 @@ fn path_value(path: &Path) -> Value {
     Value::String(path.to_string_lossy().into_owned())
 }
 
-/// Sets keys of a configuration file, and keeps its other keys. An up-to-date file is not rewritten, because a member
-/// must be able to start on a full disk.
+/// Sets keys of a configuration file, and keeps its other keys. An up-to-date file is not
+/// rewritten, because a member must be able to start on a full disk.
 fn set_keys(path: &Path, keys: Vec<(&str, Value)>) -> Outcome {
     let text = match proto_base::file::read_text(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),

@@ -1,8 +1,10 @@
-//! `cluster kubernetes-storage`, the program of the Helm chart's storage pods. See `docs/design/kubernetes.md`.
+//! `cluster kubernetes-storage`, the program of the Helm chart's storage pods. See
+//! `docs/design/kubernetes.md`.
 //!
-//! A pod creates the cluster or joins it (`decision`, `member`), and then runs a node, a gateway and the REST API as child
-//! processes (`daemons`). It answers the kubelet's probe (`readiness`), keeps one pod on each eligible Kubernetes node
-//! (`placement`), and publishes what new pods and the CSI driver need (`publish`). `api` makes every request to Kubernetes.
+//! A pod creates the cluster or joins it (`decision`, `member`), and then runs a node, a gateway
+//! and the REST API as child processes (`daemons`). It answers the kubelet's probe (`readiness`),
+//! keeps one pod on each eligible Kubernetes node (`placement`), and publishes what new pods and
+//! the CSI driver need (`publish`). `api` makes every request to Kubernetes.
 
 mod api;
 mod daemons;
@@ -82,7 +84,8 @@ pub(crate) struct StorageArgs {
     /// The port of the readiness probe
     #[arg(long, default_value_t = 9497, value_name = "PORT", value_parser = value_parser!(u16).range(1..))]
     probe_port: u16,
-    /// Load the host's module nvme-tcp, or report in an event that it is missing; needs the host's PID namespace
+    /// Load the host's module nvme-tcp, or report in an event that it is missing; needs the host's
+    /// PID namespace
     #[arg(long)]
     check_nvme: bool,
     /// Milliseconds between two checks of the cluster
@@ -93,7 +96,8 @@ pub(crate) struct StorageArgs {
 /// What the leader last said.
 #[derive(Clone)]
 struct Membership {
-    /// This is the running pod with the lowest member id. It alone changes the Deployment and the Secrets.
+    /// This is the running pod with the lowest member id. It alone changes the Deployment and the
+    /// Secrets.
     is_coordinator: bool,
     /// The names of the storage nodes that run in pods.
     nodes: BTreeSet<String>,
@@ -170,8 +174,8 @@ impl Pod {
         sleep(self.interval()).await;
     }
 
-    /// Restarts daemons that exit. Returns once the host has lost its address, because only a new container learns the
-    /// next address.
+    /// Restarts daemons that exit. Returns once the host has lost its address, because only a new
+    /// container learns the next address.
     async fn supervise(&self) -> Failure {
         while address::is_local(self.args.address) {
             self.daemons.borrow_mut().keep_running();
@@ -184,7 +188,8 @@ impl Pod {
         .next("restart the kubelet, so that it reports the new address")
     }
 
-    /// The coordinator scales the Deployment. Without a quorum every pod does, because the quorum may need more pods.
+    /// The coordinator scales the Deployment. Without a quorum every pod does, because the quorum
+    /// may need more pods.
     async fn keep_scaled(&self) -> Infallible {
         loop {
             let membership = self.membership.borrow().clone();
@@ -244,7 +249,8 @@ impl Pod {
         }
     }
 
-    /// Creates or joins the cluster if necessary, and starts the node. Otherwise returns what the pod waits for.
+    /// Creates or joins the cluster if necessary, and starts the node. Otherwise returns what the
+    /// pod waits for.
     async fn start_node(&self) -> Outcome<Option<String>> {
         let state = self.state()?;
         let mut record = None;

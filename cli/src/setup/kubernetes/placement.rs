@@ -7,7 +7,8 @@ use serde_json::Value;
 
 use crate::setup::host::MAX_NAME_BYTES;
 
-/// With the value `false`, it keeps storage pods off a node. The chart's node affinity has the same rule.
+/// With the value `false`, it keeps storage pods off a node. The chart's node affinity has the same
+/// rule.
 pub const OPT_OUT_LABEL: &str = "md99.io/storage";
 
 /// What a node's storage pod has found on its host.
@@ -74,8 +75,9 @@ fn tolerates(toleration: &Value, taint: &Value) -> bool {
         && (toleration["operator"] == "Exists" || toleration["value"] == taint["value"])
 }
 
-/// One pod for each eligible node and each member. A member on a drained or lost node thus keeps a pod that is not ready,
-/// which uses up the disruption budget. The count never falls while the members are unknown, or below the ready pods.
+/// One pod for each eligible node and each member. A member on a drained or lost node thus keeps a
+/// pod that is not ready, which uses up the disruption budget. The count never falls while the
+/// members are unknown, or below the ready pods.
 pub fn wanted_pods(pods: Pods, workers: &[Worker], members: Option<&BTreeSet<String>>) -> usize {
     let eligible = workers
         .iter()

@@ -1,4 +1,5 @@
-//! Records the cluster in Kubernetes, so that a deleted Secret, an expiring token or a new CA needs no user.
+//! Records the cluster in Kubernetes, so that a deleted Secret, an expiring token or a new CA needs
+//! no user.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -28,7 +29,8 @@ impl Pod {
         status: &ClusterStatus,
         is_coordinator: bool,
     ) -> Outcome {
-        // This comes first, so that a cluster that anything can join or use is on record outside the namespace.
+        // This comes first, so that a cluster that anything can join or use is on record outside
+        // the namespace.
         self.kubernetes.annotate(Some(status.view.id)).await?;
         if is_coordinator {
             let nodes = status
@@ -103,7 +105,8 @@ impl Pod {
             ("members", members),
         ];
         let updated = self.kubernetes.update(&secret, &values).await;
-        // Each failed attempt would otherwise leave a token behind, until the cluster refuses further ones.
+        // Each failed attempt would otherwise leave a token behind, until the cluster refuses
+        // further ones.
         if updated.is_err() && secret.get("joinToken") != Some(&token.to_string()) {
             cluster.quiet_admin().revoke_token(&token.id()).await?;
         }

@@ -23,8 +23,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Why the pod of node `name` could not stand in for another pod that stops.
 ///
-/// It judges only this node, so a stopped pod leaves the others ready. Kubernetes then disrupts no further pod until
-/// every pod is ready.
+/// It judges only this node, so a stopped pod leaves the others ready. Kubernetes then disrupts no
+/// further pod until every pod is ready.
 pub fn obstacle(status: &ClusterStatus, name: &str, was_ready: bool) -> Option<String> {
     let facts = ObservedCluster::of(status);
     let own = status
@@ -63,7 +63,8 @@ pub fn obstacle(status: &ClusterStatus, name: &str, was_ready: bool) -> Option<S
     (!voters::is_settled(status)).then(|| "the cluster is still changing its voters".into())
 }
 
-/// A volume that only the trash holds must not block a drain. `status` does not report its faults either.
+/// A volume that only the trash holds must not block a drain. `status` does not report its faults
+/// either.
 fn needed_volumes(status: &ClusterStatus) -> impl Iterator<Item = &VolumeInfo> {
     status
         .view
@@ -83,8 +84,9 @@ fn has_stale_replica(facts: &ObservedCluster<'_>, volume: &VolumeInfo, node: Nod
     volume.mirrors.iter().any(is_stale)
 }
 
-/// Whether an attached volume could not continue on `gateway` alone. A gateway that restarts has no keys, and a partner
-/// without the key never takes over. A volume that an admin unlocks does not count, because that may take any time.
+/// Whether an attached volume could not continue on `gateway` alone. A gateway that restarts has no
+/// keys, and a partner without the key never takes over. A volume that an admin unlocks does not
+/// count, because that may take any time.
 fn lacks_path(status: &ClusterStatus, volume: &VolumeInfo, gateway: &str) -> bool {
     let options = &volume.options;
     let needs_admin =
@@ -105,7 +107,8 @@ fn lacks_path(status: &ClusterStatus, volume: &VolumeInfo, gateway: &str) -> boo
         })
 }
 
-/// Answers every HTTP request with status 200, or with 503 and the obstacle. It never waits for the cluster.
+/// Answers every HTTP request with status 200, or with 503 and the obstacle. It never waits for the
+/// cluster.
 pub async fn serve(listener: TcpListener, obstacle: &RefCell<Option<String>>) -> Infallible {
     loop {
         let Ok((stream, _)) = listener.accept().await else {

@@ -1,7 +1,9 @@
-//! `cluster bench --direct`: load through the client library, which measures replication without iSCSI.
+//! `cluster bench --direct`: load through the client library, which measures replication without
+//! iSCSI.
 //!
-//! The load runs on the volume's own thread, as a gateway's iSCSI connections do, so no small request crosses threads. If a
-//! gateway opens the volume meanwhile, it fences this process (R1) and the measurement ends.
+//! The load runs on the volume's own thread, as a gateway's iSCSI connections do, so no small
+//! request crosses threads. If a gateway opens the volume meanwhile, it fences this process (R1)
+//! and the measurement ends.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -74,7 +76,8 @@ impl Direct {
             interval: plan.interval,
             stop: plan.stop.clone(),
         };
-        // Without tokio's cooperative budget, a batch of completions is handled in one turn, as in the iSCSI target.
+        // Without tokio's cooperative budget, a batch of completions is handled in one turn, as in
+        // the iSCSI target.
         self.volume
             .run_local(|volume| unconstrained(load.run(volume)))
             .await

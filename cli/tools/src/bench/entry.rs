@@ -19,7 +19,8 @@ pub struct Entry {
 
 #[doc(hidden)]
 impl Entry {
-    /// Adds the entry if the volume is restricted, and removes those that killed benchmarks on this host left behind.
+    /// Adds the entry if the volume is restricted, and removes those that killed benchmarks on this
+    /// host left behind.
     pub async fn add(cluster: &Cluster, volume: &VolumeInfo) -> Outcome<Option<Self>> {
         let host = rustix::system::uname()
             .nodename()

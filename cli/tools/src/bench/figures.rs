@@ -214,8 +214,9 @@ impl Recorder {
         self.current.reset();
     }
 
-    /// Ends the round and returns its figures (without CPU times), counters, time series and length in seconds. The
-    /// round lasts until its last response, or until `ended` if a request never completed.
+    /// Ends the round and returns its figures (without CPU times), counters, time series and length
+    /// in seconds. The round lasts until its last response, or until `ended` if a request never
+    /// completed.
     pub fn finish(mut self, ended: Instant) -> (Figures, Counts, Vec<Point>, f64) {
         let until = if self.counts.unanswered > 0 || self.counts.requests == 0 {
             ended

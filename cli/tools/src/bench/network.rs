@@ -1,5 +1,5 @@
-//! Generates load over iSCSI or NVMe/TCP. Each thread drives several sessions, without an async runtime. For NVMe/TCP, a
-//! session is an I/O queue.
+//! Generates load over iSCSI or NVMe/TCP. Each thread drives several sessions, without an async
+//! runtime. For NVMe/TCP, a session is an I/O queue.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -75,8 +75,8 @@ pub fn cpu_seconds() -> f64 {
     now.tv_sec as f64 + now.tv_nsec as f64 / 1e9
 }
 
-/// Logs in, runs one round and logs out. Sessions are assigned to portals round-robin, but the queues of
-/// NVMe/TCP all use the first portal.
+/// Logs in, runs one round and logs out. Sessions are assigned to portals round-robin, but the
+/// queues of NVMe/TCP all use the first portal.
 ///
 /// # Errors
 /// If a login fails.

@@ -15,7 +15,8 @@ const KEEP_ALIVE: Duration = Duration::from_secs(30);
 /// The status Connect Invalid Host.
 const INVALID_HOST: u16 = 0x184;
 
-/// The options for a namespace. `query` is the part of its URL after `?`, whose names follow `nvme connect`.
+/// The options for a namespace. `query` is the part of its URL after `?`, whose names follow
+/// `nvme connect`.
 pub(super) fn options(subsystem: &str, nsid: u8, query: &str) -> Outcome<Options> {
     let mut options = Options::new(subsystem);
     options.nsid = nsid.into();

@@ -1,4 +1,5 @@
-//! The HTML report of a benchmark: a summary table, then throughput and latency over time for each shape.
+//! The HTML report of a benchmark: a summary table, then throughput and latency over time for each
+//! shape.
 
 use minijinja::{Value, context};
 

@@ -24,7 +24,8 @@ pub struct Shape {
     pub fua: bool,
     /// Whether each write is followed by a flush, which counts towards its latency.
     pub flush: bool,
-    /// The distance between possible offsets in bytes. It equals the request size unless the shape leaves gaps.
+    /// The distance between possible offsets in bytes. It equals the request size unless the shape
+    /// leaves gaps.
     pub stride: u64,
     /// Bytes added to every offset, to misalign requests.
     pub offset: u64,
@@ -182,7 +183,8 @@ pub struct Requests {
 }
 
 impl Requests {
-    /// A generator for one of `workers` workers on the first `region` bytes. Sequential workers start evenly spaced.
+    /// A generator for one of `workers` workers on the first `region` bytes. Sequential workers
+    /// start evenly spaced.
     pub fn new(shape: &Shape, region: u64, worker: u64, workers: u64, seed: u64) -> Self {
         let slots = shape.slots(region);
         let next = (u128::from(slots) * u128::from(worker) / u128::from(workers)) as u64;

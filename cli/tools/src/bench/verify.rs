@@ -16,8 +16,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the target may be unreachable.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Fills the first `region` bytes, runs mixed requests on them for `time`, and reads them back. Every read is checked.
-/// Returns the number of commands. `sessions` counts I/O queues for NVMe/TCP.
+/// Fills the first `region` bytes, runs mixed requests on them for `time`, and reads them back.
+/// Every read is checked. Returns the number of commands. `sessions` counts I/O queues for
+/// NVMe/TCP.
 pub(crate) async fn run(
     portal: &Portal,
     region: u64,
@@ -41,7 +42,8 @@ pub(crate) async fn run(
             vec![Initiator::Nvme(paths, portal.addr)]
         }
         None => {
-            // SCSI promises neither that unmapped blocks read as zeroes, nor WRITE SAME without data.
+            // SCSI promises neither that unmapped blocks read as zeroes, nor WRITE SAME without
+            // data.
             spec.mix = Mix {
                 discard: 0,
                 zeroes: 0,

@@ -1,7 +1,7 @@
 //! `cluster bench`.
 //!
-//! With several targets, each shape runs on every target in turn, round after round, so that background load affects
-//! all of them alike. Only ratios within one run are meaningful.
+//! With several targets, each shape runs on every target in turn, round after round, so that
+//! background load affects all of them alike. Only ratios within one run are meaningful.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -44,13 +44,15 @@ const ROUNDS: u32 = 3;
 pub struct BenchArgs {
     /// The volume
     volume: Option<String>,
-    /// Use the client library in this process instead of a gateway; no gateway may have the volume open
+    /// Use the client library in this process instead of a gateway; no gateway may have the volume
+    /// open
     #[arg(long, requires = "volume", conflicts_with = "sessions")]
     direct: bool,
-    /// Any target, as iscsi://HOST:PORT/IQN/LUN or nvme://HOST:PORT/NQN/NSID; repeat to compare targets
+    /// Any target, as iscsi://HOST:PORT/IQN/LUN or nvme://HOST:PORT/NQN/NSID; repeat to compare
+    /// targets
     ///
-    /// An NVMe/TCP URL may end with ? and these options, joined by &: hdr-digest, data-digest, hostnqn=NQN,
-    /// dhchap-secret-file=FILE and dhchap-ctrl-secret-file=FILE.
+    /// An NVMe/TCP URL may end with ? and these options, joined by &: hdr-digest, data-digest,
+    /// hostnqn=NQN, dhchap-secret-file=FILE and dhchap-ctrl-secret-file=FILE.
     #[arg(long, value_name = "URL")]
     url: Vec<String>,
     /// Label for each target, in order

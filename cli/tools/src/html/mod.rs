@@ -1,5 +1,6 @@
-//! What the HTML reports share: the page, its style, and line plots. A report is one file with no script and no
-//! external resource, in a light and a dark theme. Templates escape every value unless it is marked as markup.
+//! What the HTML reports share: the page, its style, and line plots. A report is one file with no
+//! script and no external resource, in a light and a dark theme. Templates escape every value
+//! unless it is marked as markup.
 
 pub mod plot;
 

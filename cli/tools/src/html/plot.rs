@@ -1,4 +1,5 @@
-//! Line plots over time, as inline SVG. This file computes the coordinates, and `plot.html` holds the markup.
+//! Line plots over time, as inline SVG. This file computes the coordinates, and `plot.html` holds
+//! the markup.
 
 use std::ops::Range;
 
@@ -78,7 +79,8 @@ impl Plot {
         }))
     }
 
-    /// Like [`Self::svg`], with these positions and labels on the horizontal axis, which then need not be time.
+    /// Like [`Self::svg`], with these positions and labels on the horizontal axis, which then need
+    /// not be time.
     pub(crate) fn svg_over(&self, ticks: impl IntoIterator<Item = (f64, String)>) -> Value {
         let columns = ticks
             .into_iter()

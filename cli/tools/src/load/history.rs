@@ -1,16 +1,18 @@
 //! Decides what a read may return.
 //!
-//! Writes to one sector never overlap in time. A write whose connection is lost is retried with the same data until it
-//! is acknowledged. A sector therefore has at most two possible values: its previous contents (`floor`) and the write
-//! in flight (`newest`). A read may return any version from `floor` at its start to `newest` at its end. Once a read
-//! has returned a version, no later read may return an older one (R3). Discards count as writes of zeroes. Zeroes carry
-//! no version, so each read records which zeroing write it may observe.
+//! Writes to one sector never overlap in time. A write whose connection is lost is retried with the
+//! same data until it is acknowledged. A sector therefore has at most two possible values: its
+//! previous contents (`floor`) and the write in flight (`newest`). A read may return any version
+//! from `floor` at its start to `newest` at its end. Once a read has returned a version, no later
+//! read may return an older one (R3). Discards count as writes of zeroes. Zeroes carry no version,
+//! so each read records which zeroing write it may observe.
 //!
-//! Block writes are atomic: a read that finds a write in one sector must not find older data in another sector of that
-//! block that the write covered. This check stops once every cache has been lost, because a disk may then tear a block.
+//! Block writes are atomic: a read that finds a write in one sector must not find older data in
+//! another sector of that block that the write covered. This check stops once every cache has been
+//! lost, because a disk may then tear a block.
 //!
-//! If every cache is lost at once, unflushed writes may be lost (R9). [`History::caches_lost`] then allows any version
-//! since the last durable one, until a read shows which survived.
+//! If every cache is lost at once, unflushed writes may be lost (R9). [`History::caches_lost`] then
+//! allows any version since the last durable one, until a read shows which survived.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -290,7 +292,8 @@ impl History {
         }
     }
 
-    /// Records a power loss of every node and the gateway, after which unflushed writes may be missing.
+    /// Records a power loss of every node and the gateway, after which unflushed writes may be
+    /// missing.
     pub fn caches_lost(&mut self) {
         self.torn = true;
         self.flushed += self.unflushed.len() as u64;
@@ -337,7 +340,8 @@ impl History {
         self.reading.remove(&reading.0);
     }
 
-    /// Checks a completed read and returns the wrong sectors. Later reads must not return older versions.
+    /// Checks a completed read and returns the wrong sectors. Later reads must not return older
+    /// versions.
     ///
     /// # Panics
     /// If `data` is shorter than the range.

@@ -26,7 +26,8 @@ const WRITE_FAULT: u16 = 0x280;
 /// A request to a device with sectors of 512 bytes.
 #[derive(Clone, Debug)]
 pub enum Request {
-    /// Completes only once every request of this initiator's lost connections has either happened or never will.
+    /// Completes only once every request of this initiator's lost connections has either happened
+    /// or never will.
     Ready,
     Read {
         sector: u64,
@@ -96,8 +97,8 @@ impl Initiator {
         }
     }
 
-    /// An initiator for the target of `spec`, whose name selects the protocol. `name` is converted by [`Self::name_in`].
-    /// `number` distinguishes the sessions of one name.
+    /// An initiator for the target of `spec`, whose name selects the protocol. `name` is converted
+    /// by [`Self::name_in`]. `number` distinguishes the sessions of one name.
     pub fn new(spec: &LoadSpec, name: &str, chap: Option<Chap>, number: u8) -> Self {
         let portals: Vec<SocketAddr> = [spec.portal]
             .into_iter()
@@ -144,7 +145,8 @@ impl Initiator {
     /// Runs a request once, and returns the data of a read.
     ///
     /// # Errors
-    /// After [`LineError::Login`] the request was not sent. After another error it may have taken effect.
+    /// After [`LineError::Login`] the request was not sent. After another error it may have taken
+    /// effect.
     pub async fn run(&self, request: Request) -> Result<Bytes, RequestError> {
         match self {
             Self::Iscsi(line) => Ok(line.run(|session| over_iscsi(session, request)).await?),

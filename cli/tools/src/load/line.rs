@@ -15,8 +15,8 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
 const FIRST_COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 const LOGOUT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A session that logs in on demand. Commands in flight fail when the connection is lost, and the caller decides
-/// whether to retry them.
+/// A session that logs in on demand. Commands in flight fail when the connection is lost, and the
+/// caller decides whether to retry them.
 pub struct Line {
     portals: Vec<SocketAddr>,
     options: Options,
@@ -97,8 +97,8 @@ impl Held {
 }
 
 impl Line {
-    /// A session with `target` at any of `portals`. `number` distinguishes the sessions of one initiator. For `ping`
-    /// see [`super::LoadSpec::ping`].
+    /// A session with `target` at any of `portals`. `number` distinguishes the sessions of one
+    /// initiator. For `ping` see [`super::LoadSpec::ping`].
     pub fn new(
         portals: Vec<SocketAddr>,
         target: &str,
@@ -138,7 +138,8 @@ impl Line {
     /// Runs a command once, logging in first if necessary.
     ///
     /// # Errors
-    /// If the login or the command fails. After [`Error::ConnectionLost`] the command may have taken effect.
+    /// If the login or the command fails. After [`Error::ConnectionLost`] the command may have
+    /// taken effect.
     pub async fn run<T, F>(&self, command: impl FnOnce(Session) -> F) -> Result<T, LineError>
     where
         F: Future<Output = Result<T, Error>>,

@@ -1,9 +1,9 @@
-//! A verifying load. It writes, reads, flushes and discards over iSCSI or NVMe/TCP, and checks every byte it
-//! reads against the history of that sector.
+//! A verifying load. It writes, reads, flushes and discards over iSCSI or NVMe/TCP, and checks
+//! every byte it reads against the history of that sector.
 //!
-//! [`history`] decides what a read may return, and [`pattern`] generates sector contents. [`meter`] records throughput
-//! and latency. [`line`](mod@line) is an iSCSI session that reconnects, and `initiator` hides the protocol. [`run`]
-//! drives the workers and retries interrupted commands.
+//! [`history`] decides what a read may return, and [`pattern`] generates sector contents. [`meter`]
+//! records throughput and latency. [`line`](mod@line) is an iSCSI session that reconnects, and
+//! `initiator` hides the protocol. [`run`] drives the workers and retries interrupted commands.
 
 pub mod history;
 mod initiator;

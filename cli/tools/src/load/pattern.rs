@@ -1,5 +1,5 @@
-//! Sector contents, derived from (seed, sector, version). Any sector that is read identifies its address and the write
-//! that produced it.
+//! Sector contents, derived from (seed, sector, version). Any sector that is read identifies its
+//! address and the write that produced it.
 //!
 //! ```text
 //!  0  mark     u32  derived from the seed
@@ -47,7 +47,8 @@ impl std::fmt::Display for Content {
     }
 }
 
-/// The SplitMix64 finaliser. Volumes keep this pattern across versions, so it must not depend on a library's generator.
+/// The SplitMix64 finaliser. Volumes keep this pattern across versions, so it must not depend on a
+/// library's generator.
 fn mix(mut z: u64) -> u64 {
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

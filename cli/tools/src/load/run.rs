@@ -64,14 +64,15 @@ pub struct LoadSpec {
     pub portal: SocketAddr,
     /// Portals to try in turn when the current one fails.
     pub other_portals: Vec<SocketAddr>,
-    /// How long a lost session is retried at its own portal before the next portal is tried. For a volume with two
-    /// gateways it must exceed the volume's initiator timeout, or a stalled write may land after its repetition.
-    /// NVMe/TCP changes paths at once.
+    /// How long a lost session is retried at its own portal before the next portal is tried. For a
+    /// volume with two gateways it must exceed the volume's initiator timeout, or a stalled write
+    /// may land after its repetition. NVMe/TCP changes paths at once.
     pub path_timeout: Duration,
     /// iSCSI sessions, or NVMe hosts, that the workers share.
     pub sessions: usize,
-    /// The ping interval, which is also the ping timeout. With `None`, a session fails only when its connection does.
-    /// For NVMe/TCP it is the keep-alive timeout, and `None` selects the default.
+    /// The ping interval, which is also the ping timeout. With `None`, a session fails only when
+    /// its connection does. For NVMe/TCP it is the keep-alive timeout, and `None` selects the
+    /// default.
     pub ping: Option<Duration>,
     /// The target's IQN, or the subsystem's NQN. It selects the protocol.
     pub target: String,
@@ -89,8 +90,8 @@ pub struct LoadSpec {
     pub pause: Duration,
     /// How long the target may be unreachable before the load fails.
     pub patience: Duration,
-    /// The device may not be md99's, so a read that overlaps a write proves nothing. Each worker then keeps to its own
-    /// part of the area, and the rest of the device is ignored.
+    /// The device may not be md99's, so a read that overlaps a write proves nothing. Each worker
+    /// then keeps to its own part of the area, and the rest of the device is ignored.
     #[doc(hidden)]
     pub foreign: bool,
 }
@@ -320,14 +321,14 @@ impl Load {
         lock(&self.shared.history).under_way()
     }
 
-    /// Records a power loss of every node and the gateway: unflushed writes may be missing (R9). Call this while all of
-    /// them are down.
+    /// Records a power loss of every node and the gateway: unflushed writes may be missing (R9).
+    /// Call this while all of them are down.
     pub fn caches_lost(&self) {
         lock(&self.shared.history).caches_lost();
     }
 
-    /// Sets whether flushes may fail, including those in flight. After every cache is lost, the target fails flushes
-    /// whose writes may be missing (R9). A failed flush covers nothing.
+    /// Sets whether flushes may fail, including those in flight. After every cache is lost, the
+    /// target fails flushes whose writes may be missing (R9). A failed flush covers nothing.
     pub fn let_flushes_fail(&self, may: bool) {
         self.shared.flushes_may_fail.store(may, Ordering::Relaxed);
     }

@@ -138,7 +138,8 @@ async fn revoke_initiator(
     else {
         return Ok(StatusCode::NO_CONTENT);
     };
-    // An earlier request may have timed out before the gateways enforced it. The caller takes a 404 to mean that they do.
+    // An earlier request may have timed out before the gateways enforced it. The caller takes a 404
+    // to mean that they do.
     if error.kind == client_admin::admin::ErrorKind::NotFound {
         admin
             .enforced_sessions(&volume, admin.volume_status(&volume).await?.view.revision)

@@ -1,4 +1,5 @@
-//! Words an error's next step for the REST API. No other module turns a [`NextStep`] into routes and fields.
+//! Words an error's next step for the REST API. No other module turns a [`NextStep`] into routes
+//! and fields.
 //!
 //! If the API has no route for a step, the advice says what the cluster's operator must do.
 

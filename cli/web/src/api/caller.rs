@@ -1,7 +1,7 @@
 //! Authenticates each request, and limits its size and its duration.
 //!
-//! The members enforce a token's role. The checks here only refuse earlier, and guard the figures that the server has
-//! gathered under its own identity.
+//! The members enforce a token's role. The checks here only refuse earlier, and guard the figures
+//! that the server has gathered under its own identity.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -25,7 +25,8 @@ const MAX_BODY_BYTES: usize = 64 << 10;
 pub(super) const MAX_CHANGES: usize = 64;
 /// The client then gets an error, and a change continues.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(180);
-/// How long a request for the live figures waits for a quorum to confirm a token that was accepted before.
+/// How long a request for the live figures waits for a quorum to confirm a token that was accepted
+/// before.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// The holder of a valid token. Only a provisioner or an admin gets this far with a change.
@@ -139,7 +140,8 @@ async fn authenticate(api: &Api, peer: &Peer, request: &Parts) -> Answer<Caller>
         ));
     }
     let admin = api.admin.with_token(secret);
-    // The live figures and a support bundle matter most when the quorum is lost, and no token can be revoked then.
+    // The live figures and a support bundle matter most when the quorum is lost, and no token can
+    // be revoked then.
     let needs_no_quorum =
         request.uri.path().starts_with("/live") || request.uri.path() == "/support-bundle";
     let known = if needs_no_quorum {

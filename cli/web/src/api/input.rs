@@ -1,4 +1,5 @@
-//! Reads a request's path, query and body. Input that the OpenAPI document does not allow becomes a [`Problem`].
+//! Reads a request's path, query and body. Input that the OpenAPI document does not allow becomes a
+//! [`Problem`].
 
 use axum::extract::{self, FromRequest, FromRequestParts, Request};
 use axum::http::request::Parts;

@@ -1,4 +1,5 @@
-//! Encrypted volumes. Like the commands, the server gives a key only to the gateways on its own host.
+//! Encrypted volumes. Like the commands, the server gives a key only to the gateways on its own
+//! host.
 
 use std::sync::Arc;
 

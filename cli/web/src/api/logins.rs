@@ -1,7 +1,8 @@
-//! Limits failed logins by the client's address. It only remembers answers of the cluster, and does no I/O.
+//! Limits failed logins by the client's address. It only remembers answers of the cluster, and does
+//! no I/O.
 //!
-//! A proxy gives all its clients one address. So a token that was accepted before is exempt, and a client that repeats
-//! one revoked token counts once.
+//! A proxy gives all its clients one address. So a token that was accepted before is exempt, and a
+//! client that repeats one revoked token counts once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};

@@ -1,5 +1,5 @@
-//! The REST API under `/api/v1`. It keeps no state: each handler calls `client::admin` with the caller's token, and the
-//! members enforce that token's role, ownership and quota.
+//! The REST API under `/api/v1`. It keeps no state: each handler calls `client::admin` with the
+//! caller's token, and the members enforce that token's role, ownership and quota.
 //!
 //! | Part | Job |
 //! |---|---|
@@ -8,8 +8,8 @@
 //! | `problem`, `page`, `document` | errors, paged lists and the OpenAPI document |
 //! | the other modules | one resource each: its handlers, and the conversions of its bodies |
 //!
-//! The bodies are in `cli_api`, except those that contain a view of `cli_base`. A doc comment on a handler or a body
-//! becomes its description in the document.
+//! The bodies are in `cli_api`, except those that contain a view of `cli_base`. A doc comment on a
+//! handler or a body becomes its description in the document.
 
 mod access;
 mod advice;

@@ -1,4 +1,5 @@
-//! Paged lists. A page continues after a key, so a concurrent change neither repeats nor skips another item.
+//! Paged lists. A page continues after a key, so a concurrent change neither repeats nor skips
+//! another item.
 
 use proto_cluster::cluster::LabelFilter;
 use serde::Deserialize;

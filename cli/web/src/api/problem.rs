@@ -1,4 +1,5 @@
-//! Errors as problem documents (RFC 9457). This is the only place that chooses an error's HTTP status.
+//! Errors as problem documents (RFC 9457). This is the only place that chooses an error's HTTP
+//! status.
 
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};

@@ -1,4 +1,5 @@
-//! Repositories, their pruning and their verification. Only a command on a gateway's host can add one, because it needs a key.
+//! Repositories, their pruning and their verification. Only a command on a gateway's host can add
+//! one, because it needs a key.
 
 use axum::Json;
 use axum::http::StatusCode;

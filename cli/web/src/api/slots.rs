@@ -1,4 +1,5 @@
-//! Limits how many changes or streams a server has at once. A provisioner gets only its share of them.
+//! Limits how many changes or streams a server has at once. A provisioner gets only its share of
+//! them.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

@@ -1,4 +1,5 @@
-//! The space that volumes occupy. It has a route of its own, because the server must ask every node.
+//! The space that volumes occupy. It has a route of its own, because the server must ask every
+//! node.
 
 use std::sync::Arc;
 

@@ -53,8 +53,8 @@ impl Certificate {
         Ok(Self(Arc::new(RwLock::new(Arc::new(certified)))))
     }
 
-    /// Gets a certificate for this host and `extra_names` from the cluster's CA, and keeps renewing it. Its key is only in
-    /// memory.
+    /// Gets a certificate for this host and `extra_names` from the cluster's CA, and keeps renewing
+    /// it. Its key is only in memory.
     pub async fn from_cluster(
         control: ControlClient,
         listen: IpAddr,

@@ -15,7 +15,8 @@ use crate::live::{Snapshot, Watch};
 /// A snapshot is served again for this long.
 const REUSE: Duration = Duration::from_millis(200);
 const POINT_INTERVAL: Duration = Duration::from_secs(1);
-/// A sparing watch is polled only once per this many points, unless the figures have had a reader within [`READER_LASTS`].
+/// A sparing watch is polled only once per this many points, unless the figures have had a reader
+/// within [`READER_LASTS`].
 const UNREAD_POINTS: u64 = 10;
 const READER_LASTS: Duration = Duration::from_secs(60);
 /// Five minutes. Older points are dropped.
@@ -49,7 +50,8 @@ pub(crate) struct Feed {
     history: Mutex<History>,
 }
 
-/// The points of each volume and of the cluster. They follow a rename, and a new volume of the same name does not inherit them.
+/// The points of each volume and of the cluster. They follow a rename, and a new volume of the same
+/// name does not inherit them.
 #[derive(Default)]
 struct History {
     /// The cluster's key is `None`.

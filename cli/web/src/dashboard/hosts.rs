@@ -1,6 +1,7 @@
 //! The names that the dashboard answers to.
 //!
-//! The Host check defeats DNS rebinding, in which a foreign page points its own name at this server and reads the answers.
+//! The Host check defeats DNS rebinding, in which a foreign page points its own name at this server
+//! and reads the answers.
 
 use std::net::IpAddr;
 

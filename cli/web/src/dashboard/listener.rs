@@ -1,4 +1,5 @@
-//! Accepts connections, with TLS if there is a certificate, and limits their number and their idle time.
+//! Accepts connections, with TLS if there is a certificate, and limits their number and their idle
+//! time.
 
 use std::io;
 use std::net::SocketAddr;
@@ -19,7 +20,8 @@ use super::Certificate;
 
 /// Further connections wait in the kernel's backlog.
 const MAX_CONNECTIONS: usize = 512;
-/// A connection is closed once the server has sent nothing on it for this long. That also bounds a slow request.
+/// A connection is closed once the server has sent nothing on it for this long. That also bounds a
+/// slow request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The client of one connection.
@@ -30,7 +32,8 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    /// Suspends the idle timeout until the server next sends. The caller has read the whole request, and limits its own time.
+    /// Suspends the idle timeout until the server next sends. The caller has read the whole
+    /// request, and limits its own time.
     pub fn await_response(&self) {
         self.is_awaiting.store(true, Ordering::Relaxed);
     }

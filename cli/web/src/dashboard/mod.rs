@@ -1,7 +1,8 @@
-//! The web server of `cluster dashboard`. It serves the files in `web`, the cluster's snapshot and the REST API.
+//! The web server of `cluster dashboard`. It serves the files in `web`, the cluster's snapshot and
+//! the REST API.
 //!
-//! A request passes `listener` (TLS and limits) and `hosts`. The API then authenticates its own requests. Any other
-//! request passes `login`, and `routes` answers it from `feed`.
+//! A request passes `listener` (TLS and limits) and `hosts`. The API then authenticates its own
+//! requests. Any other request passes `login`, and `routes` answers it from `feed`.
 
 mod certificate;
 mod feed;

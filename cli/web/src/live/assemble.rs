@@ -16,9 +16,11 @@ use crate::{gateway, render};
 
 /// A status is stale at this age.
 const STALE_AFTER: Duration = Duration::from_secs(3);
-/// The leader notices a dead daemon within this time. If it still hears the daemon, only this host's requests fail.
+/// The leader notices a dead daemon within this time. If it still hears the daemon, only this
+/// host's requests fail.
 const LEADER_NOTICES: Duration = Duration::from_secs(5);
-/// How long provisional findings are held back, and how long while the leader is new. `status` waits as long.
+/// How long provisional findings are held back, and how long while the leader is new. `status`
+/// waits as long.
 const PROVISIONAL: Duration = Duration::from_millis(1_500);
 const PROVISIONAL_AFTER_ELECTION: Duration = Duration::from_secs(4);
 /// Further daemons that do not answer are only counted.
@@ -115,7 +117,8 @@ impl Observed {
         snapshot
     }
 
-    /// Puts the gateways' own reports into the status. They are newer than the leader's copies, and need no leader.
+    /// Puts the gateways' own reports into the status. They are newer than the leader's copies, and
+    /// need no leader.
     fn adopt_reports(&mut self) {
         let Some((status, _)) = &mut self.status else {
             return;
@@ -134,7 +137,8 @@ impl Observed {
             let volume = sample.volume;
             let epoch = sample.epoch;
             let now_unix_ms = status.now_unix_ms;
-            // The time of the last renewal stays, so that a gateway that is cut off from the leader counts as silent.
+            // The time of the last renewal stays, so that a gateway that is cut off from the leader
+            // counts as silent.
             let heard_unix_ms = sessions
                 .get(&(volume, epoch))
                 .map(|session| session.heard_unix_ms);
@@ -197,7 +201,8 @@ impl Observed {
                         .copied()
                         .unwrap_or_default();
                     let answer = daemon.and_then(|daemon| daemon.answer()?.get(&pool.name));
-                    // Raft records only large changes of the free space, so only the node knows how much is used.
+                    // Raft records only large changes of the free space, so only the node knows how
+                    // much is used.
                     let measured = answer
                         .map(|(sample, _)| (sample.capacity, sample.free))
                         .filter(|space| space.0 > 0);

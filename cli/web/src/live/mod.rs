@@ -1,7 +1,8 @@
 //! The live state of a cluster, for `top`, `iostat` and the dashboard.
 //!
-//! [`Watch`] polls the members and gateways, and records their answers in `observed`. Without I/O, `rates` turns counters
-//! into rates, `assemble` and `volumes` turn the observations into a [`Snapshot`], and `tables` lays it out as text.
+//! [`Watch`] polls the members and gateways, and records their answers in `observed`. Without I/O,
+//! `rates` turns counters into rates, `assemble` and `volumes` turn the observations into a
+//! [`Snapshot`], and `tables` lays it out as text.
 
 mod assemble;
 #[cfg(test)]

@@ -149,7 +149,8 @@ impl Observed {
     }
 }
 
-/// Replaces `daemons` by those in `answers`. `update` combines a daemon's previous figures with its new sample.
+/// Replaces `daemons` by those in `answers`. `update` combines a daemon's previous figures with its
+/// new sample.
 fn record<K: Ord, S, T: Default>(
     daemons: &mut BTreeMap<K, Daemon<T>>,
     now: Instant,

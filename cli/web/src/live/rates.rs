@@ -84,7 +84,8 @@ pub(super) struct Meter {
 }
 
 impl Meter {
-    /// The meter after `reading`, which ends the current window if that is at least `min_window` long.
+    /// The meter after `reading`, which ends the current window if that is at least `min_window`
+    /// long.
     pub fn advance(meter: Option<Self>, reading: Reading, min_window: Duration) -> Self {
         let Some(meter) = meter.filter(|meter| meter.window_start.generation == reading.generation)
         else {

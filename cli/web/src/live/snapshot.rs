@@ -1,5 +1,5 @@
-//! Everything that the live views show at one moment. The dashboard serves it as JSON, whose types are repeated in
-//! `dashboard/web/types.d.ts`. `None` means that a figure is unknown.
+//! Everything that the live views show at one moment. The dashboard serves it as JSON, whose types
+//! are repeated in `dashboard/web/types.d.ts`. `None` means that a figure is unknown.
 
 use proto_base::id::VolumeId;
 use serde::{Serialize, Serializer};

@@ -67,7 +67,8 @@ impl<'a> Context<'a> {
         let mut volumes: Vec<&VolumeInfo> = self.status.view.volumes.iter().collect();
         // The trash has a list of its own.
         volumes.retain(|volume| volume.lifecycle.trash.is_none() || !volume.lifecycle.reclaimable);
-        // A deleted volume's name may be in use again, and a look-up by name must find the new volume.
+        // A deleted volume's name may be in use again, and a look-up by name must find the new
+        // volume.
         volumes
             .sort_by_key(|volume| (&volume.name, volume.state == cluster::VolumeState::Deleting));
         for volume in volumes {
@@ -276,7 +277,8 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Why a replica is of no use although it is in the in-sync set, which changes only with a session and a quorum.
+    /// Why a replica is of no use although it is in the in-sync set, which changes only with a
+    /// session and a quorum.
     fn loss(&self, replica: &ReplicaInfo) -> Option<&'static str> {
         match self.nodes.get(&replica.node) {
             Some(MemberState::Down) => Some("is down"),

@@ -1,4 +1,5 @@
-//! Polls the cluster. Each kind of request has a task of its own, so that a lost quorum delays no sample.
+//! Polls the cluster. Each kind of request has a task of its own, so that a lost quorum delays no
+//! sample.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,7 +23,8 @@ const MAX_EVENTS: u64 = 200;
 const SAMPLE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Long enough for an election, as in `status`.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(4);
-/// Without a quorum, this many members are asked for their own state, after one more short wait for a leader.
+/// Without a quorum, this many members are asked for their own state, after one more short wait for
+/// a leader.
 const STALE_SOURCES: usize = 3;
 const LAST_QUORUM_TIMEOUT: Duration = Duration::from_millis(300);
 
@@ -233,7 +235,8 @@ impl Watch {
         self.observed().record_gateways(Instant::now(), answers);
     }
 
-    /// Without a quorum, asks members that are known to answer. Each dead host would cost a timeout.
+    /// Without a quorum, asks members that are known to answer. Each dead host would cost a
+    /// timeout.
     async fn fetch_status(&self) -> Outcome<ClusterStatus> {
         let failure = match self.cluster.status(false).await {
             Ok(status) => return Ok(status),

@@ -17,7 +17,8 @@ pub(super) const VIEWS: [(&str, &[Kind]); 4] = [
 
 type SortKey = fn(&Io) -> f64;
 
-/// Each order's name and key. The highest key comes first, and equal rows stay in the order of the snapshot.
+/// Each order's name and key. The highest key comes first, and equal rows stay in the order of the
+/// snapshot.
 pub(super) const ORDERS: [(&str, Option<SortKey>); 4] = [
     ("IOPS", Some(Io::iops)),
     ("throughput", Some(Io::bytes_per_second)),

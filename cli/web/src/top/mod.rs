@@ -1,4 +1,5 @@
-//! The screen of `cluster top`: `keys` holds what the user has chosen, and `screen` draws a snapshot accordingly.
+//! The screen of `cluster top`: `keys` holds what the user has chosen, and `screen` draws a
+//! snapshot accordingly.
 
 mod keys;
 mod screen;

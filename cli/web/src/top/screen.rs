@@ -10,7 +10,8 @@ use crate::live::Snapshot;
 use crate::live::tables::{self, NONE, Row, Table, printable};
 
 const MAX_FINDINGS: usize = 3;
-/// The lines of a table besides its rows: the header, and a line that counts the hidden rows or is blank.
+/// The lines of a table besides its rows: the header, and a line that counts the hidden rows or is
+/// blank.
 const TABLE_FRAME: usize = 2;
 
 pub(crate) fn draw(frame: &mut Frame, snapshot: &Snapshot, choices: &mut Choices) {
@@ -173,7 +174,8 @@ fn share(wanted: &[usize], rows: usize) -> Vec<usize> {
     granted
 }
 
-/// The indices of the columns that fit into `width`. Details are added later than the rest, and empty columns last.
+/// The indices of the columns that fit into `width`. Details are added later than the rest, and
+/// empty columns last.
 fn fit(table: &Table, widths: &[usize], width: usize) -> Vec<usize> {
     let is_empty = |index: usize| table.rows.iter().all(|row| row.cells[index] == NONE);
     let mut shown: Vec<usize> = (0..widths.len()).collect();

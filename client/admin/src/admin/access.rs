@@ -13,7 +13,8 @@ use super::gateways::{NoAnswer, is_gone};
 use super::state::{self, may_be_up};
 use super::{Admin, Error, ErrorKind, Operation, Result};
 
-/// Timeout for a gateway to enforce a change. It exceeds the time after which a dead gateway counts as down.
+/// Timeout for a gateway to enforce a change. It exceeds the time after which a dead gateway counts
+/// as down.
 const ENFORCE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A request to add an entry to an access list, or to replace the entry of its name.
@@ -28,7 +29,8 @@ pub struct AllowInitiator {
 }
 
 impl AllowInitiator {
-    /// The entry without its credentials. It needs no cluster, and fails if the request is malformed.
+    /// The entry without its credentials. It needs no cluster, and fails if the request is
+    /// malformed.
     pub fn entry(&self) -> Result<AccessEntry> {
         let initiator = self.initiator.clone();
         let networks = self.networks.clone();
@@ -85,7 +87,8 @@ enum Grant {
 /// A gateway that could carry an initiator's commands.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Enforcer {
-    /// It has lost the export, but serves the volume until it closes its session or a newer session fences it.
+    /// It has lost the export, but serves the volume until it closes its session or a newer session
+    /// fences it.
     FormerOwner,
     Owner,
     Partner,
@@ -143,8 +146,8 @@ impl Admin {
         Box::pin(self.grant(request, Grant::Shared))
     }
 
-    /// Like [`Self::allow_initiator`], but fails with [`ErrorKind::InUse`] if the list has another entry. Of concurrent
-    /// requests for different initiators, at most one succeeds.
+    /// Like [`Self::allow_initiator`], but fails with [`ErrorKind::InUse`] if the list has another
+    /// entry. Of concurrent requests for different initiators, at most one succeeds.
     pub fn allow_sole_initiator(&self, request: AllowInitiator) -> Operation<'_, AccessChange> {
         Box::pin(self.grant(request, Grant::Exclusive))
     }
@@ -168,8 +171,9 @@ impl Admin {
         self.enforced_change(volume, revision).await
     }
 
-    /// Allows `initiator` on a restricted volume, with generated credentials for mutual CHAP or DH-HMAC-CHAP. An
-    /// existing entry keeps its other terms. Returns `None`, and changes nothing, if the volume admits any initiator.
+    /// Allows `initiator` on a restricted volume, with generated credentials for mutual CHAP or
+    /// DH-HMAC-CHAP. An existing entry keeps its other terms. Returns `None`, and changes nothing,
+    /// if the volume admits any initiator.
     pub fn admit_initiator<'a>(
         &'a self,
         volume: &'a VolumeInfo,
@@ -201,7 +205,8 @@ impl Admin {
             let revision = self
                 .store_entry(volume, entry, Some(&chap), Grant::Generated)
                 .await?;
-            // This host may reach only the gateway's portal. The caller's login shows whether the entry is in force.
+            // This host may reach only the gateway's portal. The caller's login shows whether the
+            // entry is in force.
             let _ = self.enforced_sessions(&volume.name, revision).await;
             Ok(Some(chap))
         })
@@ -297,7 +302,8 @@ impl Admin {
         })
     }
 
-    /// Ends an initiator's sessions, and returns them once they have no command in flight. It may log in again.
+    /// Ends an initiator's sessions, and returns them once they have no command in flight. It may
+    /// log in again.
     pub fn disconnect_initiator<'a>(
         &'a self,
         name: &'a str,
@@ -345,9 +351,10 @@ impl Admin {
         })
     }
 
-    /// Waits until the volume's gateways enforce the access list of `revision`, and the sessions that they have ended have
-    /// no command in flight. Returns the remaining sessions. A gateway that is stopped has none, and reads the list when it
-    /// starts. A gateway that stays silent until its lease has ended is fenced at the replicas.
+    /// Waits until the volume's gateways enforce the access list of `revision`, and the sessions
+    /// that they have ended have no command in flight. Returns the remaining sessions. A gateway
+    /// that is stopped has none, and reads the list when it starts. A gateway that stays silent
+    /// until its lease has ended is fenced at the replicas.
     pub fn enforced_sessions<'a>(
         &'a self,
         name: &'a str,
@@ -406,7 +413,8 @@ impl Admin {
                 Err(unanswered) if unanswered.cause == NoAnswer::Denied => {
                     return Err(unanswered.error(gateway));
                 }
-                // The owner enforces the list on forwarded commands too, so a partner that is cut off cannot evade it.
+                // The owner enforces the list on forwarded commands too, so a partner that is cut
+                // off cannot evade it.
                 Err(it)
                     if (it.cause == NoAnswer::Stopped || is_partner)
                         && !may_be_up(&status, gateway_name) =>

@@ -31,8 +31,9 @@ pub struct ApiTokenList {
 }
 
 impl Admin {
-    /// The same cluster with only the rights of the API token that has this secret. The members check the token in every
-    /// request. Call [`Self::whoami`] first, because a member below feature level 4 ignores tokens.
+    /// The same cluster with only the rights of the API token that has this secret. The members
+    /// check the token in every request. Call [`Self::whoami`] first, because a member below
+    /// feature level 4 ignores tokens.
     #[must_use]
     pub fn with_token(&self, secret: &str) -> Self {
         Self {
@@ -41,7 +42,8 @@ impl Admin {
         }
     }
 
-    /// Describes the token of [`Self::with_token`]. Fails with [`ErrorKind::Denied`] unless the token is valid.
+    /// Describes the token of [`Self::with_token`]. Fails with [`ErrorKind::Denied`] unless the
+    /// token is valid.
     pub fn whoami(&self) -> Operation<'_, ApiTokenStatus> {
         Box::pin(async move {
             self.control
@@ -61,7 +63,8 @@ impl Admin {
         })
     }
 
-    /// Creates a token, and returns its secret. The cluster stores only a hash, so the secret cannot be shown again.
+    /// Creates a token, and returns its secret. The cluster stores only a hash, so the secret
+    /// cannot be shown again.
     pub fn create_api_token(&self, request: NewApiToken) -> Operation<'_, String> {
         Box::pin(async move {
             self.issue_api_token(self.plan_api_token(request).await?, Vec::new())
@@ -105,7 +108,8 @@ impl Admin {
         })
     }
 
-    /// Creates exactly this token, and returns its secret. A replacement keeps the limits that `limits` does not change.
+    /// Creates exactly this token, and returns its secret. A replacement keeps the limits that
+    /// `limits` does not change.
     pub fn issue_api_token(
         &self,
         spec: ApiTokenSpec,
@@ -189,7 +193,8 @@ impl Admin {
         })
     }
 
-    /// Changes a provisioner's other limits. Changes that have no effect work below feature level 5 too.
+    /// Changes a provisioner's other limits. Changes that have no effect work below feature level 5
+    /// too.
     pub fn set_api_token_limits<'a>(
         &'a self,
         name: &'a str,
@@ -215,7 +220,8 @@ impl Admin {
         })
     }
 
-    /// Makes a provisioner the owner of a volume and its snapshots. With `None`, no token owns them.
+    /// Makes a provisioner the owner of a volume and its snapshots. With `None`, no token owns
+    /// them.
     pub fn give_volume<'a>(&'a self, volume: &'a str, token: Option<&'a str>) -> Operation<'a> {
         Box::pin(async move {
             let status = self.api_token_status().await?;
@@ -232,8 +238,8 @@ impl Admin {
         })
     }
 
-    /// Refuses a token below the role `least`. Gateways do not check tokens, so this precedes each change that only a
-    /// gateway carries out.
+    /// Refuses a token below the role `least`. Gateways do not check tokens, so this precedes each
+    /// change that only a gateway carries out.
     pub(super) async fn require_role(&self, least: ApiRole, action: &str) -> Result {
         if !self.control.has_token() {
             return Ok(());

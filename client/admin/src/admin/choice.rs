@@ -1,4 +1,5 @@
-//! Chooses and checks the gateways that serve a volume. [`Reach`] says which initiators can reach them.
+//! Chooses and checks the gateways that serve a volume. [`Reach`] says which initiators can reach
+//! them.
 
 use proto_base::host::is_this_host;
 use proto_cluster::cluster::{
@@ -11,12 +12,14 @@ use super::error::require_level;
 use super::state::{is_up, may_be_up};
 use super::{Admin, ErrorKind, Result};
 
-/// Which gateways are to serve a volume. The default keeps those that it has, or else chooses an owner.
+/// Which gateways are to serve a volume. The default keeps those that it has, or else chooses an
+/// owner.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GatewayRequest {
     pub owner: Option<String>,
     pub partner: PartnerRequest,
-    /// If the volume has no owner and none is named, the first of these that is up comes before any other gateway.
+    /// If the volume has no owner and none is named, the first of these that is up comes before any
+    /// other gateway.
     pub preferred: Vec<String>,
 }
 
@@ -41,8 +44,8 @@ pub struct CallerHost {
 }
 
 impl CallerHost {
-    /// Finds the gateways with a loopback portal on this host. The host of any other gateway does not matter. It blocks while
-    /// DNS answers.
+    /// Finds the gateways with a loopback portal on this host. The host of any other gateway does
+    /// not matter. It blocks while DNS answers.
     pub fn find(gateways: &[GatewayInfo], remote: Option<String>) -> Self {
         let here = gateways
             .iter()
@@ -254,7 +257,8 @@ impl<'a> Chooser<'a> {
         )
     }
 
-    /// The partner that the volume has under `owner` if the request sets none. Exporting it from its partner swaps the two.
+    /// The partner that the volume has under `owner` if the request sets none. Exporting it from
+    /// its partner swaps the two.
     fn kept_partner(&self, owner: &GatewayInfo) -> Option<&'a GatewayInfo> {
         let volume = self.volume?;
         let partner = volume.options.failover.partner.as_ref()?;
@@ -274,8 +278,8 @@ impl<'a> Chooser<'a> {
     }
 }
 
-/// Chooses one gateway: `asked` if given, and otherwise a running gateway that `host` can reach, with the fewest exports. A
-/// remote gateway is chosen only by name.
+/// Chooses one gateway: `asked` if given, and otherwise a running gateway that `host` can reach,
+/// with the fewest exports. A remote gateway is chosen only by name.
 pub fn choose_gateway<'a>(
     status: &'a ClusterStatus,
     host: &CallerHost,

@@ -26,7 +26,8 @@ pub struct ReplaceDisk {
 }
 
 impl Admin {
-    /// Starts a replacement, or resumes the one that the same request has started. Returns true if it has finished.
+    /// Starts a replacement, or resumes the one that the same request has started. Returns true if
+    /// it has finished.
     pub fn replace_disk<'a>(&'a self, request: &'a ReplaceDisk) -> Operation<'a, bool> {
         Box::pin(async move {
             self.require_role(ApiRole::Admin, "replace a disk").await?;
@@ -39,7 +40,8 @@ impl Admin {
         })
     }
 
-    /// Waits until the disk is replaced and its replicas are in sync. It has no time limit, but fails at an obstacle.
+    /// Waits until the disk is replaced and its replicas are in sync. It has no time limit, but
+    /// fails at an obstacle.
     pub fn wait_disk_replaced<'a>(&'a self, request: &'a ReplaceDisk) -> Operation<'a> {
         Box::pin(async move {
             let node = self.node_of(request).await?;

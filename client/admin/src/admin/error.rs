@@ -1,4 +1,5 @@
-//! The errors of operations. Each has a kind and a next step for programs, and names the object and the cause for people.
+//! The errors of operations. Each has a kind and a next step for programs, and names the object and
+//! the cause for people.
 //!
 //! A message names no command, flag or route. The interface that shows the error words its step.
 
@@ -13,7 +14,8 @@ use proto_cluster::level::FeatureLevel;
 /// The result of an operation.
 pub type Result<T = ()> = std::result::Result<T, Error>;
 
-/// The kinds of failure, by what the caller can do next. `--json` prints them as codes, such as `not-found`.
+/// The kinds of failure, by what the caller can do next. `--json` prints them as codes, such as
+/// `not-found`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
@@ -38,7 +40,8 @@ pub enum ErrorKind {
     NeedsUpgrade,
     /// The request destroys data or risks it, and was not confirmed.
     NeedsConfirmation,
-    /// There is no quorum, or a daemon that the request needs is down. The request may still have taken effect.
+    /// There is no quorum, or a daemon that the request needs is down. The request may still have
+    /// taken effect.
     Unavailable,
     /// The cluster has accepted the change, but a daemon has not applied it in time.
     TimedOut,
@@ -71,13 +74,15 @@ pub struct Error {
     pub reason: Option<RefusalCode>,
     /// The object and the cause.
     pub message: String,
-    /// Advice that needs no command or route, so that it suits every reader. It comes before `step`.
+    /// Advice that needs no command or route, so that it suits every reader. It comes before
+    /// `step`.
     pub next: Option<String>,
     pub step: Option<NextStep>,
 }
 
 impl Error {
-    /// Replaces the advice with a sentence. Use [`Self::step`] if the interfaces would word it differently.
+    /// Replaces the advice with a sentence. Use [`Self::step`] if the interfaces would word it
+    /// differently.
     #[must_use]
     pub fn next(self, next: impl Into<String>) -> Self {
         Self {
@@ -169,7 +174,8 @@ impl Error {
         }
     }
 
-    /// Converts the control plane's error for a request about snapshots, which has no size to lower.
+    /// Converts the control plane's error for a request about snapshots, which has no size to
+    /// lower.
     pub(super) fn of_snapshots(error: &ControlError) -> Self {
         let mut converted = Self::of_control(error);
         if let Some(NextStep::FreeSpace { can_shrink }) = &mut converted.step {
@@ -195,7 +201,8 @@ impl Error {
     }
 }
 
-/// Refuses a feature that the cluster's level does not allow. An older member would ignore it, or not answer at all.
+/// Refuses a feature that the cluster's level does not allow. An older member would ignore it, or
+/// not answer at all.
 pub(super) fn require_level(view: &ClusterView, needed: FeatureLevel, feature: &str) -> Result {
     Ok(view.feature_level.check_feature(needed, feature)?)
 }

@@ -9,7 +9,8 @@ use super::{Difference, Remaining};
 /// One report of a running operation.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
-    /// The work on `subject`, such as `volume tank`, has reached `step`. The same step may be reported many times.
+    /// The work on `subject`, such as `volume tank`, has reached `step`. The same step may be
+    /// reported many times.
     Progress { subject: String, step: Step },
     /// The work of the preceding [`Self::Progress`] events has ended, with or without success.
     ProgressEnded,
@@ -159,7 +160,8 @@ pub enum Warning {
     Degraded { volume: String, cause: String },
     /// The owner serves the volume, but its partner does not.
     PartnerNotServing { volume: String, partner: String },
-    /// The volume is exported, but hosts cannot use it: a library client has borrowed it, or an import has not finished.
+    /// The volume is exported, but hosts cannot use it: a library client has borrowed it, or an
+    /// import has not finished.
     Withheld {
         volume: String,
         borrower: Option<String>,
@@ -172,7 +174,8 @@ pub enum Warning {
     SpaceUnknown { volume: String, cause: String },
     /// A forced promotion goes ahead although the repository may have a newer backup.
     PromotedWithoutUpdate { volume: String, cause: String },
-    /// The volume's gateway has not taken it back after an import or an export of its image, or after a refused request.
+    /// The volume's gateway has not taken it back after an import or an export of its image, or
+    /// after a refused request.
     NotResumed { volume: String, cause: super::Error },
     /// The new volume of a failed import could not be deleted.
     NotRemoved { cause: super::Error },

@@ -1,7 +1,8 @@
 //! Opens a volume through the client library, while no initiator can use it.
 //!
-//! From feature level 4 the volume is borrowed: its export stays, and the cluster returns it to its gateway even if this
-//! process is killed. Below that level it is unexported, and only this process can export it again.
+//! From feature level 4 the volume is borrowed: its export stays, and the cluster returns it to its
+//! gateway even if this process is killed. Below that level it is unexported, and only this process
+//! can export it again.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -29,7 +30,8 @@ pub async fn unless_interrupted<T, E: From<Error>>(
     work: impl Future<Output = std::result::Result<T, E>>,
 ) -> std::result::Result<T, E> {
     tokio::select! {
-        // The same signal may have ended a pipe's producer, which must not pass for the end of the image.
+        // The same signal may have ended a pipe's producer, which must not pass for the end of the
+        // image.
         biased;
         cause = interrupt.next() => Err(ErrorKind::Interrupted.error(format!("interrupted by {cause}")).into()),
         result = Box::pin(work) => result,
@@ -37,7 +39,8 @@ pub async fn unless_interrupted<T, E: From<Error>>(
 }
 
 impl Admin {
-    /// Runs `work`, which only reads, while no initiator can use the volume. The volume is served again afterwards.
+    /// Runs `work`, which only reads, while no initiator can use the volume. The volume is served
+    /// again afterwards.
     ///
     /// # Errors
     /// If the volume cannot be opened, or `work` fails or is interrupted.
@@ -98,8 +101,8 @@ impl<'a> Exclusive<'a> {
         self.can_borrow
     }
 
-    /// Runs `work`, which writes an image. The volume is not served again unless all of it has become durable.
-    /// `new_export` is the gateway for a volume that has none yet.
+    /// Runs `work`, which writes an image. The volume is not served again unless all of it has
+    /// become durable. `new_export` is the gateway for a volume that has none yet.
     pub async fn write<T, E: From<Error> + From<api::Error>>(
         &self,
         new_export: Option<&str>,
@@ -110,7 +113,8 @@ impl<'a> Exclusive<'a> {
             self.written.set(Written::Part);
             if self.can_borrow {
                 handle.set_incomplete(true).await?;
-                // The mark withholds the export, and no step is left for which this process must survive.
+                // The mark withholds the export, and no step is left for which this process must
+                // survive.
                 if let Some(gateway) = new_export {
                     self.export(gateway).await?;
                 }
@@ -188,7 +192,8 @@ impl<'a> Exclusive<'a> {
         })
     }
 
-    /// Waits until the volume is served, if it can be. An operator may have changed its export meanwhile.
+    /// Waits until the volume is served, if it can be. An operator may have changed its export
+    /// meanwhile.
     async fn wait_resumed(&self) -> Result {
         let status = self.admin.status().await?;
         let volume = status

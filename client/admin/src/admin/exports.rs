@@ -20,16 +20,20 @@ use super::{
     Step, Warning,
 };
 
-/// Timeout for a gateway to open or close a volume, which may include waiting for a lease to expire.
+/// Timeout for a gateway to open or close a volume, which may include waiting for a lease to
+/// expire.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(40);
-/// How long an exported volume's mirrors may take to accept I/O: a little more than an older owner's lease.
+/// How long an exported volume's mirrors may take to accept I/O: a little more than an older
+/// owner's lease.
 const OPENING_TIMEOUT: Duration = Duration::from_millis(proto_base::limits::LEASE_MS + 2_000);
 /// Timeout for the trial login.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// From another host, a loopback portal may reach a different target. After this long, the owner's report is trusted.
+/// From another host, a loopback portal may reach a different target. After this long, the owner's
+/// report is trusted.
 const LOOPBACK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A report that the owner sends this long after a new floating address tells whether it could take the address.
+/// A report that the owner sends this long after a new floating address tells whether it could take
+/// the address.
 const FLOATING_REPORT_LAG: Duration = Duration::from_secs(2);
 /// Timeout for the trial connection to a floating address. This host may have no route to it.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -140,8 +144,9 @@ impl Admin {
         })
     }
 
-    /// Prepares a login from this host. If the volume's gateways are down, it moves the volume to a running gateway that this
-    /// host can reach. Returns a status in which the volume has a running gateway, or `None` if the volume is unchanged.
+    /// Prepares a login from this host. If the volume's gateways are down, it moves the volume to a
+    /// running gateway that this host can reach. Returns a status in which the volume has a running
+    /// gateway, or `None` if the volume is unchanged.
     pub fn leave_dead_gateways<'a>(
         &'a self,
         name: &'a str,
@@ -180,8 +185,8 @@ impl Admin {
         })
     }
 
-    /// Begins with the owner `first`, and follows the export if it moves. If replicas still block the I/O of a served
-    /// volume, that is a warning.
+    /// Begins with the owner `first`, and follows the export if it moves. If replicas still block
+    /// the I/O of a served volume, that is a warning.
     pub(super) async fn wait_served(&self, name: &str, first: &str) -> Result<ClusterStatus> {
         let mut poller = self.volume_poller(name);
         let mut heard = Instant::now();
@@ -264,7 +269,8 @@ impl Admin {
         }
     }
 
-    /// Waits until the volume's partner accepts logins. The volume is served without it, so a failure is only a warning.
+    /// Waits until the volume's partner accepts logins. The volume is served without it, so a
+    /// failure is only a warning.
     async fn wait_for_partner(
         &self,
         status: &ClusterStatus,
@@ -401,14 +407,15 @@ impl Admin {
         }
     }
 
-    /// Ends the session of an owner that is gone: opens a new session as `owner`, waits for the old lease to expire, and
-    /// closes the new session.
+    /// Ends the session of an owner that is gone: opens a new session as `owner`, waits for the old
+    /// lease to expire, and closes the new session.
     pub(super) async fn end_session(
         &self,
         volume: &VolumeInfo,
         owner: &str,
     ) -> std::result::Result<(), ControlError> {
-        // Sessions belong to the identity. The members have already accepted the change that needs this.
+        // Sessions belong to the identity. The members have already accepted the change that needs
+        // this.
         let control = self.control.with_token(None);
         let opened = control
             .open_session(control.new_request().await?, volume.id, owner, false)
@@ -425,7 +432,8 @@ impl Admin {
     }
 }
 
-/// Fails if the request names an owner, and another gateway has replaced it. The caller may be about to stop that gateway.
+/// Fails if the request names an owner, and another gateway has replaced it. The caller may be
+/// about to stop that gateway.
 pub(super) fn check_named_owner(volume: &VolumeInfo, request: &GatewayRequest) -> Result {
     match (&request.owner, &volume.export) {
         (Some(named), Some(owner)) if named != owner => {
@@ -442,7 +450,8 @@ pub(super) fn check_named_owner(volume: &VolumeInfo, request: &GatewayRequest) -
     }
 }
 
-/// The gateway that should serve this host in place of the volume's own, unless the volume has to stay.
+/// The gateway that should serve this host in place of the volume's own, unless the volume has to
+/// stay.
 fn successor(status: &ClusterStatus, host: &CallerHost, volume: &VolumeInfo) -> Option<String> {
     // Neither the volume's key nor the repository of a live restore moves with the export.
     let needs_its_gateway =
@@ -524,8 +533,8 @@ pub(super) fn plan(
     Ok((owner, change))
 }
 
-/// Whether the owner has sent a report within the time `waited`. An older report may be the last of a gateway that has died
-/// since.
+/// Whether the owner has sent a report within the time `waited`. An older report may be the last of
+/// a gateway that has died since.
 fn is_heard(status: &ClusterStatus, volume: &VolumeInfo, waited: Duration) -> bool {
     let age = waited.min(Duration::from_millis(SILENT_AFTER_MS));
     status
@@ -533,8 +542,8 @@ fn is_heard(status: &ClusterStatus, volume: &VolumeInfo, waited: Duration) -> bo
         .is_some_and(|session| state::is_within(status, session.heard_unix_ms, age))
 }
 
-/// Whether an iSCSI login to the volume at this gateway succeeds. If the portal is unreachable from this host, trusts the
-/// owner's report.
+/// Whether an iSCSI login to the volume at this gateway succeeds. If the portal is unreachable from
+/// this host, trusts the owner's report.
 async fn accepts_login(
     status: &ClusterStatus,
     host: &CallerHost,

@@ -27,9 +27,11 @@ use super::{Admin, Error, ErrorKind, Operation};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for one request about sessions.
 const ASK_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a gateway may take to show that it runs, before its next lease renewal is awaited instead.
+/// How long a gateway may take to show that it runs, before its next lease renewal is awaited
+/// instead.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
-/// Largest reply accepted. A gateway lists the statistics or the sessions of all its volumes in one reply.
+/// Largest reply accepted. A gateway lists the statistics or the sessions of all its volumes in one
+/// reply.
 const MAX_REPLY_BYTES: usize = 64 << 20;
 /// An owner that stays silent for this long counts as gone.
 pub(super) const GONE_AFTER: Duration = Duration::from_secs(8);
@@ -62,7 +64,8 @@ impl Unanswered {
         }
     }
 
-    /// A failed TLS handshake is no denial: it is also how another gateway at the same address shows.
+    /// A failed TLS handshake is no denial: it is also how another gateway at the same address
+    /// shows.
     pub(super) fn of_connection(error: &tonic::transport::Error) -> Self {
         let causes = std::iter::successors(error.source(), |&cause| cause.source());
         let mut causes = causes.filter_map(|cause| cause.downcast_ref::<io::Error>());
@@ -109,7 +112,8 @@ impl Unanswered {
     }
 }
 
-/// Whether the leader has not heard the gateway for [`GONE_AFTER`]. Unless the gateway is remote, its leases have then ended.
+/// Whether the leader has not heard the gateway for [`GONE_AFTER`]. Unless the gateway is remote,
+/// its leases have then ended.
 pub(super) fn is_gone(status: &ClusterStatus, name: &str) -> bool {
     let gateway = status.gateways.iter().find(|gateway| gateway.name == name);
     let since = gateway.and_then(|gateway| gateway.heard_unix_ms.or(status.leader_since_unix_ms));
@@ -125,7 +129,8 @@ pub fn are_all_down(status: &ClusterStatus, volume: &VolumeInfo) -> bool {
             .any(|gateway| state::may_be_up(status, gateway))
 }
 
-/// Refuses if the volume's gateways are down, unless they have closed it themselves. Hosts may be waiting for them.
+/// Refuses if the volume's gateways are down, unless they have closed it themselves. Hosts may be
+/// waiting for them.
 pub(super) fn check_owner(status: &ClusterStatus, volume: &VolumeInfo) -> Result<(), Error> {
     let was_lost = match &volume.session.state {
         SessionState::Never => false,
@@ -149,7 +154,8 @@ pub(super) fn check_owner(status: &ClusterStatus, volume: &VolumeInfo) -> Result
     }))
 }
 
-/// A connection for any of a gateway's services. With TLS and a `name`, only that gateway is accepted.
+/// A connection for any of a gateway's services. With TLS and a `name`, only that gateway is
+/// accepted.
 pub fn channel<'a>(
     tls: &'a Tls,
     name: Option<String>,
@@ -165,7 +171,8 @@ pub fn channel<'a>(
     })
 }
 
-/// Fetches a volume's statistics from gateway `name`. Returns `None` if the gateway has not opened the volume.
+/// Fetches a volume's statistics from gateway `name`. Returns `None` if the gateway has not opened
+/// the volume.
 pub fn volume_stats<'a>(
     tls: &'a Tls,
     name: &'a str,
@@ -193,7 +200,8 @@ pub fn volume_stats<'a>(
 }
 
 impl Admin {
-    /// Asks a gateway for its sessions. With `disconnect`, it closes and returns only the sessions named there.
+    /// Asks a gateway for its sessions. With `disconnect`, it closes and returns only the sessions
+    /// named there.
     pub fn ask_sessions<'a>(
         &'a self,
         gateway: &'a GatewayInfo,
@@ -230,8 +238,9 @@ impl Admin {
         })
     }
 
-    /// Fetches a status in which [`is_up`] holds for exactly the gateways that were running when this call began. A new
-    /// leader has not heard from them yet, and a gateway that has just died counts as up for a few seconds more.
+    /// Fetches a status in which [`is_up`] holds for exactly the gateways that were running when
+    /// this call began. A new leader has not heard from them yet, and a gateway that has just died
+    /// counts as up for a few seconds more.
     pub fn status_with_gateways(&self) -> Operation<'_, ClusterStatus> {
         self.volume_status_with_gateways("")
     }
@@ -266,7 +275,8 @@ impl Admin {
         })
     }
 
-    /// The gateways that count as up and also answer this host. Asking them is quicker than awaiting their next renewal.
+    /// The gateways that count as up and also answer this host. Asking them is quicker than
+    /// awaiting their next renewal.
     async fn answering_gateways(&self, status: &ClusterStatus) -> Vec<String> {
         let mut probes = Vec::new();
         for gateway in status

@@ -1,4 +1,5 @@
-//! Asks for replicas to be moved, and sets how they are rebuilt. The leader's scheduler does the work.
+//! Asks for replicas to be moved, and sets how they are rebuilt. The leader's scheduler does the
+//! work.
 
 use std::time::Duration;
 
@@ -10,7 +11,8 @@ use super::state::{self, Owner, is_member_up};
 use super::{Admin, Error, ErrorKind, Operation, Result, Step};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// How long to wait at the end for nodes to free the old replicas, and for owners to report the new ones.
+/// How long to wait at the end for nodes to free the old replicas, and for owners to report the new
+/// ones.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Work for the scheduler. A node is given by its name or id, and a place as `NODE` or `NODE/POOL`.
@@ -65,7 +67,8 @@ pub struct Remaining {
     pub summary: String,
 }
 
-/// Measures the scheduler's work. That takes the scheduler's own placement rules, which are in the crate `node`.
+/// Measures the scheduler's work. That takes the scheduler's own placement rules, which are in the
+/// crate `node`.
 pub trait Estimator: Sync {
     /// The work left to reach `goals`. `None` if a goal is not reached and has no job.
     fn of_goals(&self, status: &ClusterStatus, goals: &[Goal]) -> Option<Remaining>;
@@ -108,7 +111,8 @@ impl Admin {
         })
     }
 
-    /// Starts the jobs of a request, all or none. They are complete after [`Change::Jobs`](super::Change::Jobs).
+    /// Starts the jobs of a request, all or none. They are complete after
+    /// [`Change::Jobs`](super::Change::Jobs).
     pub fn start_jobs(&self, request: JobRequest) -> Operation<'_, Jobs> {
         Box::pin(async move {
             let status = self.status().await?;
@@ -195,8 +199,8 @@ impl Admin {
     }
 }
 
-/// Whether running nodes have freed the replicas that left, and the owners' reports have caught up with raft. A report from
-/// before the last step of a move still shows the new replica as joining.
+/// Whether running nodes have freed the replicas that left, and the owners' reports have caught up
+/// with raft. A report from before the last step of a move still shows the new replica as joining.
 pub(super) fn is_finished(status: &ClusterStatus) -> bool {
     status.view.volumes.iter().all(|volume| {
         let mut retired = volume
@@ -296,7 +300,8 @@ fn moves(
         .enumerate()
         .filter(|(index, _)| only.is_none_or(|only| only == *index));
     let replicas = mirrors.flat_map(|(_, mirror)| {
-        // Repeating the request during a move between two pools of a node must not select the new replica.
+        // Repeating the request during a move between two pools of a node must not select the new
+        // replica.
         let is_new = |id| {
             mirror
                 .healing
@@ -325,7 +330,8 @@ fn moves(
             to: to(replica),
         })
         .collect();
-    // The cluster would recreate such a replica, which only `upgrade-volume` has a reason to ask for.
+    // The cluster would recreate such a replica, which only `upgrade-volume` has a reason to ask
+    // for.
     let stays = |goal: &Goal| {
         let Goal::Move {
             replica,

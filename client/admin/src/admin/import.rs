@@ -1,4 +1,5 @@
-//! Writes an image into a new or an existing volume. The caller reads the image, and has the volume's key.
+//! Writes an image into a new or an existing volume. The caller reads the image, and has the
+//! volume's key.
 
 use std::fmt;
 use std::ops::Range;
@@ -31,7 +32,8 @@ const DEPTH: usize = 16;
 #[derive(Clone, Debug)]
 pub struct ImportImage {
     pub volume: String,
-    /// The volume's size in bytes. `None` takes that of an existing volume, or else that of the image.
+    /// The volume's size in bytes. `None` takes that of an existing volume, or else that of the
+    /// image.
     pub size: Option<u64>,
     /// The name of a snapshot to take afterwards.
     pub snapshot: Option<String>,
@@ -63,7 +65,8 @@ pub trait ImageSource: Send + 'static {
     /// The image's length, or `None` for a pipe.
     fn bytes(&self) -> Option<u64>;
 
-    /// Passes on each run in ascending order, and returns the image's length. It runs on a thread of its own, and may block.
+    /// Passes on each run in ascending order, and returns the image's length. It runs on a thread
+    /// of its own, and may block.
     ///
     /// # Errors
     /// If the image cannot be read, or `found` fails.
@@ -191,8 +194,8 @@ impl PlannedImport {
 }
 
 impl Admin {
-    /// Refuses what can be foreseen without the image. It changes nothing, so a caller can ask for a confirmation and a
-    /// passphrase before it passes the result to [`Self::import_image`].
+    /// Refuses what can be foreseen without the image. It changes nothing, so a caller can ask for
+    /// a confirmation and a passphrase before it passes the result to [`Self::import_image`].
     pub fn plan_import(&self, request: ImportImage) -> Operation<'_, PlannedImport> {
         Box::pin(async move {
             let status = self.status().await?;
@@ -207,8 +210,8 @@ impl Admin {
         })
     }
 
-    /// Copies the image, and takes the plan's snapshot. The volume is served only when it is complete. A new volume is
-    /// deleted if the copy fails or is interrupted.
+    /// Copies the image, and takes the plan's snapshot. The volume is served only when it is
+    /// complete. A new volume is deleted if the copy fails or is interrupted.
     ///
     /// # Errors
     /// The cause, with the state that the volume is left in.
@@ -275,7 +278,8 @@ impl Admin {
         Ok(imported)
     }
 
-    /// The caller's questions and temporary files take time, in which the volume may have been connected or replaced.
+    /// The caller's questions and temporary files take time, in which the volume may have been
+    /// connected or replaced.
     async fn current_target(
         &self,
         plan: &PlannedImport,

@@ -10,7 +10,8 @@ use proto_cluster::cluster::{ClusterStatus, ClusterView, GatewayInfo, NextStep, 
 use super::gateways::{GONE_AFTER, NoAnswer, Unanswered, volume_stats};
 use super::{Admin, ErrorKind, Operation, Result, state};
 
-/// Timeout for a gateway that neither has the volume open nor is heard by the leader. Its host is probably down.
+/// Timeout for a gateway that neither has the volume open nor is heard by the leader. Its host is
+/// probably down.
 const SILENT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A gateway, with the names of the volume's initiators there.
@@ -20,8 +21,9 @@ type Answer<'a> = (
 );
 
 impl Admin {
-    /// The initiators that are logged in to a volume, at any of its gateways. A gateway that is down has none. A gateway
-    /// that is up but does not answer this host may have some, so that is an error unless another gateway lists one.
+    /// The initiators that are logged in to a volume, at any of its gateways. A gateway that is
+    /// down has none. A gateway that is up but does not answer this host may have some, so that is
+    /// an error unless another gateway lists one.
     pub fn initiators<'a>(&'a self, volume: &'a VolumeInfo) -> Operation<'a, Vec<String>> {
         Box::pin(async move {
             let mut poller = self.volume_poller(volume.id);
@@ -84,7 +86,8 @@ impl Admin {
                 Err(unanswered) if unanswered.cause == NoAnswer::TooOld => {}
                 Err(unanswered) => return (gateway, Err(unanswered)),
             }
-            // Only the owner's statistics list the sessions that a partner forwards, which may itself be cut off.
+            // Only the owner's statistics list the sessions that a partner forwards, which may
+            // itself be cut off.
             if is_owner {
                 match volume_stats(
                     self.control.tls(),
@@ -138,7 +141,8 @@ fn gateways_to_ask<'a>(view: &'a ClusterView, volume: &VolumeInfo) -> Vec<&'a Ga
         .collect()
 }
 
-/// The initiators in the gateways' answers about the volume `name`, sorted. Fails if only a missing answer could list one.
+/// The initiators in the gateways' answers about the volume `name`, sorted. Fails if only a missing
+/// answer could list one.
 fn combine(status: &ClusterStatus, name: &str, answers: Vec<Answer<'_>>) -> Result<Vec<String>> {
     let mut initiators = BTreeSet::new();
     let mut doubt = None;

@@ -1,4 +1,5 @@
-//! Adds and removes the key slots of an encrypted volume. The caller recovers the key, so no secret is asked for here.
+//! Adds and removes the key slots of an encrypted volume. The caller recovers the key, so no secret
+//! is asked for here.
 
 use std::sync::Arc;
 
@@ -52,8 +53,8 @@ pub fn remaining_key_slots(volume: &VolumeInfo, number: u32) -> Result<Encryptio
 }
 
 impl Admin {
-    /// Wraps the volume's key under a further secret, and returns the new slot's number. It fails if the slots have changed
-    /// since `volume` was read.
+    /// Wraps the volume's key under a further secret, and returns the new slot's number. It fails
+    /// if the slots have changed since `volume` was read.
     pub fn add_key<'a>(
         &'a self,
         volume: &'a VolumeInfo,
@@ -81,7 +82,8 @@ impl Admin {
         })
     }
 
-    /// Removes a slot. The caller recovers `key` from [`remaining_key_slots`], which proves that it can still open the volume.
+    /// Removes a slot. The caller recovers `key` from [`remaining_key_slots`], which proves that it
+    /// can still open the volume.
     pub fn remove_key<'a>(
         &'a self,
         volume: &'a VolumeInfo,

@@ -87,8 +87,8 @@ pub fn losses(view: &ClusterView, node: NodeId) -> Vec<MirrorLoss<'_>> {
     losses
 }
 
-/// [`losses`], which also counts a stale replica while the owner reports blocked regions. That replica may hold the only
-/// good copy of a block, and the metadata does not show it (R10).
+/// [`losses`], which also counts a stale replica while the owner reports blocked regions. That
+/// replica may hold the only good copy of a block, and the metadata does not show it (R10).
 pub fn reported_losses(status: &ClusterStatus, node: NodeId) -> Vec<MirrorLoss<'_>> {
     let mut losses = losses(&status.view, node);
     for MirrorLoss {

@@ -1,7 +1,8 @@
 //! Every administrative operation on a cluster, for the command line and for any other front end.
 //!
-//! An operation is a method of [`Admin`]. It takes a typed request, reports its progress as [`Event`]s, and fails with an
-//! [`Error`] whose [`ErrorKind`] says what the caller can do next. It never prints, asks or handles signals.
+//! An operation is a method of [`Admin`]. It takes a typed request, reports its progress as
+//! [`Event`]s, and fails with an [`Error`] whose [`ErrorKind`] says what the caller can do next. It
+//! never prints, asks or handles signals.
 //!
 //! | Part | Job |
 //! |---|---|
@@ -146,7 +147,8 @@ impl Admin {
         }
     }
 
-    /// Names the remote gateway on the caller's host. It is the default gateway for this caller, and for no other.
+    /// Names the remote gateway on the caller's host. It is the default gateway for this caller,
+    /// and for no other.
     #[must_use]
     pub fn with_own_gateway(self, own_gateway: Option<String>) -> Self {
         Self {
@@ -179,8 +181,9 @@ impl Admin {
         self.fetch_status("", allow_stale)
     }
 
-    /// Like [`Self::status`], but it may omit every volume except the one with this name or id, and its origin. Its cost
-    /// hardly grows with the cluster. It does not tell how much of a pool is allotted.
+    /// Like [`Self::status`], but it may omit every volume except the one with this name or id, and
+    /// its origin. Its cost hardly grows with the cluster. It does not tell how much of a pool is
+    /// allotted.
     pub fn volume_status<'a>(&'a self, name_or_id: &'a str) -> Operation<'a, ClusterStatus> {
         self.fetch_status(name_or_id, false)
     }

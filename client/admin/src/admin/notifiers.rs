@@ -38,7 +38,8 @@ impl Admin {
         })
     }
 
-    /// Has the member that sends the notifier's messages send a test message, and waits for the outcome.
+    /// Has the member that sends the notifier's messages send a test message, and waits for the
+    /// outcome.
     pub fn test_notifier<'a>(&'a self, name: &'a str) -> Operation<'a> {
         Box::pin(async move {
             let status = self.notifier_status().await?;

@@ -32,7 +32,8 @@ pub struct AddedPool {
 }
 
 impl Admin {
-    /// Adds a pool and waits for the node's report. A pool that the node cannot use is removed again.
+    /// Adds a pool and waits for the node's report. A pool that the node cannot use is removed
+    /// again.
     pub fn add_pool(&self, request: AddPool) -> Operation<'_, AddedPool> {
         self.add_pool_of_class(request, PoolClass::Auto)
     }

@@ -24,9 +24,11 @@ pub struct DataAtRisk {
     /// The owner's reason for waiting.
     pub waiting: String,
     pub waiting_code: Option<ReasonCode>,
-    /// The node and pool of each replica that may hold writes, or good copies of blocks, that no other replica has.
+    /// The node and pool of each replica that may hold writes, or good copies of blocks, that no
+    /// other replica has.
     pub places: Vec<String>,
-    /// The most data at risk. `None` if the owner has reached no in-sync replica, and so has no dirty bitmap.
+    /// The most data at risk. `None` if the owner has reached no in-sync replica, and so has no
+    /// dirty bitmap.
     pub max_bytes: Option<u64>,
 }
 
@@ -71,8 +73,8 @@ impl Admin {
         })
     }
 
-    /// Makes the volume continue without its unreachable replicas, which may lose data. Returns false, and changes nothing,
-    /// if its owner reports that it waits for none.
+    /// Makes the volume continue without its unreachable replicas, which may lose data. Returns
+    /// false, and changes nothing, if its owner reports that it waits for none.
     pub fn recover_volume<'a>(&'a self, name: &'a str) -> Operation<'a, bool> {
         Box::pin(async move {
             let status = self.status_with_gateways().await?;
@@ -140,7 +142,8 @@ fn at_risk(status: &ClusterStatus, volume: &VolumeInfo) -> Vec<DataAtRisk> {
             .collect();
         let max_bytes =
             (report.dirty_regions > 0).then(|| report.dirty_regions.saturating_mul(REGION_SIZE));
-        // A mirror that only waits for more replicas has no data at risk, and recovery cannot unblock it.
+        // A mirror that only waits for more replicas has no data at risk, and recovery cannot
+        // unblock it.
         (!places.is_empty()).then_some(DataAtRisk {
             mirror,
             waiting,

@@ -34,13 +34,13 @@ pub struct RecoverCluster {
 }
 
 impl RecoverCluster {
-    /// How long the cluster may take to show that it has a quorum. It outlasts several elections, and should be the
-    /// deadline of the [`Admin`]'s control client.
+    /// How long the cluster may take to show that it has a quorum. It outlasts several elections,
+    /// and should be the deadline of the [`Admin`]'s control client.
     pub const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 }
 
-/// Reads the survivors' reports, and plans from them. That takes the formats of the metadata and of the replicas, which are
-/// in the crate `node`.
+/// Reads the survivors' reports, and plans from them. That takes the formats of the metadata and of
+/// the replicas, which are in the crate `node`.
 pub trait RecoveryPlanner {
     /// One member's metadata and replicas.
     type Report: TryFrom<InspectReply, Error = Refusal>;
@@ -49,7 +49,8 @@ pub trait RecoveryPlanner {
 
     fn survivor(&self, report: &Self::Report) -> Survivor;
 
-    /// Replaces the metadata and the term in `report` with those of a `later` report, which lists no replicas.
+    /// Replaces the metadata and the term in `report` with those of a `later` report, which lists
+    /// no replicas.
     fn update(&self, report: &mut Self::Report, later: Self::Report);
 
     /// # Errors
@@ -125,7 +126,8 @@ impl Admin {
         let quorum = self.status().await.ok();
         let mut answered_at = BTreeMap::new();
         let mut reports = Vec::new();
-        // The metadata is read after the replicas, so that a working cluster never looks older than they are.
+        // The metadata is read after the replicas, so that a working cluster never looks older than
+        // they are.
         for (id, (address, mut report)) in reached {
             let lost = |why| {
                 ErrorKind::Failed
@@ -320,8 +322,8 @@ impl Admin {
     }
 }
 
-/// A cluster with a quorum must have no open volume. A session that runs between the inspection and the restart could
-/// change an in-sync set, and that change would be lost.
+/// A cluster with a quorum must have no open volume. A session that runs between the inspection and
+/// the restart could change an in-sync set, and that change would be lost.
 fn is_needed(quorum: Option<&ClusterStatus>, changes_volumes: bool) -> Result<bool> {
     let Some(status) = quorum else {
         return Ok(true);

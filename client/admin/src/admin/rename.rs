@@ -8,8 +8,9 @@ use super::error::require_level;
 use super::{Admin, Change, ErrorKind, Operation, state};
 
 impl Admin {
-    /// Renames a volume that no initiator uses, which changes its target name. Returns the volume once any export is
-    /// served again. An encrypted volume is then locked, because gateways hold keys by name.
+    /// Renames a volume that no initiator uses, which changes its target name. Returns the volume
+    /// once any export is served again. An encrypted volume is then locked, because gateways hold
+    /// keys by name.
     pub fn rename_volume<'a>(&'a self, old: &'a str, new: &'a str) -> Operation<'a, VolumeInfo> {
         Box::pin(async move {
             let attempt = format!("renaming volume {old}");

@@ -1,7 +1,7 @@
 //! Requests to create something that may be repeated, for example after a timeout.
 //!
-//! An object that exists with the request's parameters is a success, and with other parameters a conflict
-//! ([`ErrorKind::AlreadyExists`]). The comparison uses the object's present settings.
+//! An object that exists with the request's parameters is a success, and with other parameters a
+//! conflict ([`ErrorKind::AlreadyExists`]). The comparison uses the object's present settings.
 
 use std::fmt::Display;
 
@@ -24,7 +24,8 @@ pub struct Ensured<T> {
     pub created: bool,
 }
 
-/// Runs `create`, unless `find` returns the object. Returns what was found, or `None` if `create` has succeeded.
+/// Runs `create`, unless `find` returns the object. Returns what was found, or `None` if `create`
+/// has succeeded.
 ///
 /// # Errors
 /// Those of `find` and `create`. `kind` classifies the latter.
@@ -38,7 +39,8 @@ pub async fn create_unless_found<'a, T, E: From<Error>>(
     }
     match create.await {
         Ok(()) => Ok(None),
-        // A concurrent request for the same object may have taken the name, or the last of the space.
+        // A concurrent request for the same object may have taken the name, or the last of the
+        // space.
         Err(error) if matches!(kind(&error), ErrorKind::AlreadyExists | ErrorKind::NoSpace) => {
             find().await?.map(Some).ok_or(error)
         }
@@ -119,7 +121,8 @@ impl Admin {
         })
     }
 
-    /// The volume that `request` describes, once it is ready and served, or `None` if its name is free.
+    /// The volume that `request` describes, once it is ready and served, or `None` if its name is
+    /// free.
     pub fn existing_volume<'a>(
         &'a self,
         request: &'a CreateVolume,
@@ -196,7 +199,8 @@ impl Differences {
         all
     }
 
-    /// A setting that the request leaves to the origin is not compared, because the origin may have changed since.
+    /// A setting that the request leaves to the origin is not compared, because the origin may have
+    /// changed since.
     pub(super) fn of_clone(clone: &VolumeInfo, request: &CloneVolume, snapshot_bytes: u64) -> Self {
         let CloneVolume {
             origin: _,

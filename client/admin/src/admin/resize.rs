@@ -11,7 +11,8 @@ use super::{Admin, Change, Error, ErrorKind, Operation, Result, Step, gateways, 
 
 /// Timeout for the nodes to extend their storage.
 const EXTEND_TIMEOUT: Duration = Duration::from_secs(90);
-/// The request is repeated at this interval, so that it stops waiting for a node that has gone down.
+/// The request is repeated at this interval, so that it stops waiting for a node that has gone
+/// down.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for the volume's gateway to serve the new size.
 const SERVE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -35,8 +36,8 @@ pub struct Resized {
 }
 
 impl Admin {
-    /// Grows a volume, and returns once initiators see the new size. If a node cannot provide the space, the volume keeps
-    /// its size.
+    /// Grows a volume, and returns once initiators see the new size. If a node cannot provide the
+    /// space, the volume keeps its size.
     pub fn resize_volume<'a>(&'a self, name: &'a str, size: NewSize) -> Operation<'a, Resized> {
         Box::pin(async move {
             let old = self.volume(name).await?;
@@ -113,8 +114,8 @@ impl Admin {
         }
     }
 
-    /// Any later session opens with the new size, and a gateway that cannot be asked from this host still follows the
-    /// metadata.
+    /// Any later session opens with the new size, and a gateway that cannot be asked from this host
+    /// still follows the metadata.
     pub(super) async fn wait_size_served(&self, name: &str) -> Result<ClusterStatus> {
         let mut poller = self.poller();
         loop {

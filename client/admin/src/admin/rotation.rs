@@ -1,4 +1,5 @@
-//! Replaces the cluster's CA. The daemons switch by themselves, so the operation only begins, waits and finishes.
+//! Replaces the cluster's CA. The daemons switch by themselves, so the operation only begins, waits
+//! and finishes.
 
 use std::time::Duration;
 
@@ -10,14 +11,17 @@ use super::{Admin, Error, ErrorKind, Operation, Result, Step, state};
 
 /// How long a running daemon may take to switch.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(60);
-/// The leader cannot tell whether a program with an admin identity runs, so such programs get this long.
+/// The leader cannot tell whether a program with an admin identity runs, so such programs get this
+/// long.
 const ADMIN_GRACE: Duration = Duration::from_secs(3);
-/// A member that counts as down may only have stalled, so it gets this long before it is locked out.
+/// A member that counts as down may only have stalled, so it gets this long before it is locked
+/// out.
 const MEMBER_GRACE: Duration = Duration::from_secs(5);
 
 impl Admin {
-    /// Begins a rotation of the CA or continues the running one, and waits until every running daemon has switched.
-    /// With `finish`, it then drops the old CA, which locks out the identities that are still pending.
+    /// Begins a rotation of the CA or continues the running one, and waits until every running
+    /// daemon has switched. With `finish`, it then drops the old CA, which locks out the identities
+    /// that are still pending.
     pub fn rotate_ca(&self, finish: bool) -> Operation<'_, CaRotation> {
         Box::pin(async move {
             let failed = |error| Error::control("replacing the CA", &error);

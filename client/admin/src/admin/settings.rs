@@ -14,7 +14,8 @@ const RECEIVE_TIMEOUT: Duration = Duration::from_secs(5);
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Admin {
-    /// Changes the given options, all together or not at all. Returns the changed volume once its owner has them.
+    /// Changes the given options, all together or not at all. Returns the changed volume once its
+    /// owner has them.
     pub fn change_options<'a>(
         &'a self,
         name: &'a str,
@@ -57,8 +58,8 @@ impl Admin {
         })
     }
 
-    /// Sets the replicas per mirror, and how many must be in sync for writes. `None` keeps a setting. The replicas are
-    /// added or removed after [`Change::ReplicaCount`].
+    /// Sets the replicas per mirror, and how many must be in sync for writes. `None` keeps a
+    /// setting. The replicas are added or removed after [`Change::ReplicaCount`].
     pub fn set_redundancy<'a>(
         &'a self,
         name: &'a str,
@@ -76,8 +77,8 @@ impl Admin {
         })
     }
 
-    /// An owner that is down, or that cannot be asked from this host, still follows the metadata. So this never fails
-    /// because of the owner.
+    /// An owner that is down, or that cannot be asked from this host, still follows the metadata.
+    /// So this never fails because of the owner.
     pub(super) async fn wait_options(&self, name: &str, revision: u64) -> Result<ClusterStatus> {
         let mut poller = self.poller();
         loop {

@@ -9,7 +9,8 @@ use proto_cluster::level::FeatureLevel;
 
 use super::{ErrorKind, Result};
 
-/// A gateway or owner counts as silent after this long without contact. It normally renews every second.
+/// A gateway or owner counts as silent after this long without contact. It normally renews every
+/// second.
 pub const SILENT_AFTER_MS: u64 = 3_500;
 
 /// What is known of a volume's owner.
@@ -153,7 +154,8 @@ pub(super) fn kept_volume<'a>(status: &'a ClusterStatus, name: &str) -> Result<&
     hidden.map_or_else(|| volume(status, name), Ok)
 }
 
-/// Refuses while a running program has the volume open through the client library, or is about to open it.
+/// Refuses while a running program has the volume open through the client library, or is about to
+/// open it.
 pub(super) fn check_no_library_client(status: &ClusterStatus, volume: &VolumeInfo) -> Result {
     let is_live = match owner(status, volume) {
         Owner::Heard(_) => true,
@@ -278,7 +280,8 @@ pub fn of_pool(view: &ClusterView, pool: &Pool, reason: Reason) -> Reason {
     }
 }
 
-/// A directory records its owner by number. If that is a member of this cluster, its name takes the number's place.
+/// A directory records its owner by number. If that is a member of this cluster, its name takes the
+/// number's place.
 pub(super) fn with_owners_named(view: &ClusterView, cause: String) -> String {
     view.members.iter().fold(cause, |cause, member| {
         cause.replace(

@@ -67,7 +67,8 @@ fn tank() -> VolumeInfo {
     }
 }
 
-/// Four nodes, the volume `tank`, and running gateways, each given by its name, its host and the host of its portal.
+/// Four nodes, the volume `tank`, and running gateways, each given by its name, its host and the
+/// host of its portal.
 pub(super) fn cluster(gateways: &[(&str, &str, &str)]) -> ClusterStatus {
     let member = |id| Member {
         id: NodeId(id),

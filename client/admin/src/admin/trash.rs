@@ -9,8 +9,8 @@ use super::error::require_level;
 use super::{Admin, Change, Error, ErrorKind, Operation, Result};
 
 impl Admin {
-    /// Like [`Self::delete_volume`], but moves the volume to the trash unless `purge` is set or the trash does not take it.
-    /// Returns how long the trash keeps it, or 0.
+    /// Like [`Self::delete_volume`], but moves the volume to the trash unless `purge` is set or the
+    /// trash does not take it. Returns how long the trash keeps it, or 0.
     pub fn discard_volume<'a>(
         &'a self,
         volume: &'a VolumeInfo,
@@ -57,7 +57,8 @@ impl Admin {
         })
     }
 
-    /// Takes the newest volume with this name, or the one with this id, out of the trash. It returns unexported.
+    /// Takes the newest volume with this name, or the one with this id, out of the trash. It
+    /// returns unexported.
     pub fn undelete_volume<'a>(
         &'a self,
         name: &'a str,
@@ -120,7 +121,8 @@ impl Admin {
         })
     }
 
-    /// The volumes in the trash that have this name or id, or without one all of them. The oldest is first.
+    /// The volumes in the trash that have this name or id, or without one all of them. The oldest
+    /// is first.
     pub fn trashed_volumes<'a>(&'a self, name: Option<&'a str>) -> Operation<'a, Vec<VolumeInfo>> {
         Box::pin(async move {
             let view = self.status().await?.view;
@@ -135,7 +137,8 @@ impl Admin {
         })
     }
 
-    /// Deletes volumes in the trash for good, and waits until the nodes that are up have freed their space.
+    /// Deletes volumes in the trash for good, and waits until the nodes that are up have freed
+    /// their space.
     pub fn purge_volumes<'a>(&'a self, volumes: &'a [VolumeInfo]) -> Operation<'a> {
         Box::pin(async move {
             let mut ids: Vec<VolumeId> = volumes.iter().map(|volume| volume.id).collect();
@@ -161,7 +164,8 @@ impl Admin {
                 let status = freed.map_err(|it| {
                     it.while_doing("the volumes are purged, but their space is not free yet")
                 })?;
-                // A node is down, and would delay each further wait. The other nodes have had that time for all volumes.
+                // A node is down, and would delay each further wait. The other nodes have had that
+                // time for all volumes.
                 if status
                     .view
                     .volume(id)
@@ -225,7 +229,8 @@ fn is_called(volume: &VolumeInfo, name: &str) -> bool {
     volume.name == name || volume.id.to_string() == name || volume.alias().as_deref() == Some(name)
 }
 
-/// The entries with this former name, hidden name, alias or id, oldest first. There is at least one.
+/// The entries with this former name, hidden name, alias or id, oldest first. There is at least
+/// one.
 fn matching<'a>(
     view: &'a ClusterView,
     name: &str,

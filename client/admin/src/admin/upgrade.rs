@@ -24,7 +24,8 @@ pub struct Upgraded {
 }
 
 impl Admin {
-    /// Raises the feature level to the highest one that this program or any member supports. This cannot be undone.
+    /// Raises the feature level to the highest one that this program or any member supports. This
+    /// cannot be undone.
     pub fn finish_upgrade(&self) -> Operation<'_, Upgraded> {
         Box::pin(async move {
             let mut status = self.status().await?;
@@ -32,7 +33,8 @@ impl Admin {
             let previous = status.view.feature_level;
             let level = highest_level(&status).max(FeatureLevel::SUPPORTED);
             if level > previous {
-                // The leader checks again. This check covers a leader that is too old to know the request.
+                // The leader checks again. This check covers a leader that is too old to know the
+                // request.
                 check_raise(level, status.confirmed_software())
                     .map_err(|refused| blocked(&refused.stored()))?;
                 self.control.finish_upgrade(level).await.map_err(|error| {
@@ -63,7 +65,8 @@ pub fn highest_level(status: &ClusterStatus) -> FeatureLevel {
     levels.fold(status.view.feature_level, FeatureLevel::max)
 }
 
-/// Asks the daemons themselves for their software if the leader is md99 0.1.0, which does not collect it.
+/// Asks the daemons themselves for their software if the leader is md99 0.1.0, which does not
+/// collect it.
 pub fn complete_software(status: &mut ClusterStatus) -> BoxFuture<'_, ()> {
     Box::pin(async move {
         if status.view.security.secure

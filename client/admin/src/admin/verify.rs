@@ -1,4 +1,5 @@
-//! Compares the replicas of a volume. The gateway that owns the volume does the work, under range locks.
+//! Compares the replicas of a volume. The gateway that owns the volume does the work, under range
+//! locks.
 
 use std::fmt;
 
@@ -32,7 +33,8 @@ pub struct Found {
     pub skipped: Vec<(String, String)>,
     /// The differences that the gateway reported.
     pub told: Vec<Difference>,
-    /// Like `skipped`, for the replicas that the volume does not rely on: they are leaving it, or are still being filled.
+    /// Like `skipped`, for the replicas that the volume does not rely on: they are leaving it, or
+    /// are still being filled.
     pub ignored: Vec<(String, String)>,
 }
 
@@ -40,7 +42,8 @@ impl Found {
     /// Fails if blocks still differ, or if a replica that the volume relies on was not compared.
     ///
     /// # Errors
-    /// For the volume `name`, with the next step after a scrub if `repaired`, and otherwise after a verify.
+    /// For the volume `name`, with the next step after a scrub if `repaired`, and otherwise after a
+    /// verify.
     pub fn check(&self, name: &str, repaired: bool) -> Result {
         let left = self.differences.saturating_sub(self.repaired);
         if left > 0 {
@@ -72,7 +75,8 @@ pub struct Difference {
     pub id: MirrorId,
     /// The block number within the mirror.
     pub block: u64,
-    /// The block's offset in the volume. `None` in the part of the last chunk that lies past the volume's end.
+    /// The block's offset in the volume. `None` in the part of the last chunk that lies past the
+    /// volume's end.
     pub volume_byte: Option<u64>,
     /// The node and pool of each of `replicas`.
     pub places: Vec<String>,
@@ -97,7 +101,8 @@ impl fmt::Display for Difference {
     }
 }
 
-/// Maps a mirror's block to its offset in the volume. With *w* mirrors, chunk *c* is in mirror *c* mod *w*.
+/// Maps a mirror's block to its offset in the volume. With *w* mirrors, chunk *c* is in mirror *c*
+/// mod *w*.
 pub fn volume_byte(volume: &VolumeInfo, mirror: usize, block: u64) -> Option<u64> {
     let chunk = u128::from(volume.chunk_size);
     let byte = u128::from(block) * u128::from(BLOCK_SIZE);
@@ -106,7 +111,8 @@ pub fn volume_byte(volume: &VolumeInfo, mirror: usize, block: u64) -> Option<u64
 }
 
 impl Admin {
-    /// Compares all replicas of a volume. Differences are results, not errors: see [`Found::check`].
+    /// Compares all replicas of a volume. Differences are results, not errors: see
+    /// [`Found::check`].
     pub fn verify_volume<'a>(&'a self, name: &'a str) -> Operation<'a, Found> {
         self.compare(name, false)
     }
@@ -164,7 +170,8 @@ impl Admin {
         })
     }
 
-    /// If no gateway owns the volume, its exporting gateway or any other opens it for the comparison.
+    /// If no gateway owns the volume, its exporting gateway or any other opens it for the
+    /// comparison.
     fn comparing_gateway<'a>(
         &self,
         status: &'a ClusterStatus,
@@ -269,7 +276,8 @@ fn gateway_failed(gateway: &GatewayInfo, unanswered: &Unanswered) -> Error {
         .step(NextStep::list(Objects::Gateways))
 }
 
-/// Why the volume does not rely on a replica that was not compared. `before` is the volume when the comparison began.
+/// Why the volume does not rely on a replica that was not compared. `before` is the volume when the
+/// comparison began.
 pub(super) fn why_ignored(
     before: &VolumeInfo,
     after: &ClusterView,

@@ -22,11 +22,13 @@ use super::{
 const CREATE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to keep waiting once all remaining replicas are on nodes that are down.
 pub(super) const DOWN_TIMEOUT: Duration = Duration::from_secs(4);
-/// The same for a new volume that the leader can start without those nodes, perhaps after an election.
+/// The same for a new volume that the leader can start without those nodes, perhaps after an
+/// election.
 const DEGRADED_TIMEOUT: Duration = Duration::from_secs(12);
 /// Timeout for nodes to delete the next replica.
 const FREE_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long nodes with LVM pools may take to create or delete the next replica: more than two LVM command timeouts.
+/// How long nodes with LVM pools may take to create or delete the next replica: more than two LVM
+/// command timeouts.
 const LVM_STEP_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// A request for a new volume.
@@ -41,8 +43,8 @@ pub struct CreateVolume {
 }
 
 impl Admin {
-    /// Chooses a new volume's gateways, and refuses what can be foreseen. It changes nothing, so a caller can ask for a
-    /// passphrase before it passes the result to [`Self::create_volume`].
+    /// Chooses a new volume's gateways, and refuses what can be foreseen. It changes nothing, so a
+    /// caller can ask for a passphrase before it passes the result to [`Self::create_volume`].
     pub fn plan_volume(&self, request: CreateVolume) -> Operation<'_, VolumeSpec> {
         Box::pin(async move {
             let attempt = format!("creating volume {}", request.spec.name);
@@ -74,8 +76,9 @@ impl Admin {
 
     /// Creates a volume, and waits until its replicas exist and any export is served.
     ///
-    /// While nodes are down, the volume may start degraded; see [`Self::requiring_all_replicas`]. A partly created volume is
-    /// removed if it cannot start, or if `interrupt` completes with its cause. If only the export fails, the volume remains.
+    /// While nodes are down, the volume may start degraded; see [`Self::requiring_all_replicas`]. A
+    /// partly created volume is removed if it cannot start, or if `interrupt` completes with its
+    /// cause. If only the export fails, the volume remains.
     pub fn create_volume<'a>(
         &'a self,
         spec: VolumeSpec,
@@ -115,7 +118,8 @@ impl Admin {
     /// Removes a new volume after `error`, and adds the outcome to that error.
     pub(super) async fn remove_unfinished(&self, volume: VolumeId, error: Error) -> Error {
         let mut deleted = self.control.delete_volume(volume).await;
-        // A gateway opens the volume as soon as it is ready. A repeat of this request may have handed it to a host since.
+        // A gateway opens the volume as soon as it is ready. A repeat of this request may have
+        // handed it to a host since.
         if deleted
             .as_ref()
             .is_err_and(|error| matches!(error.refusal(), Some(Refusal::InUse { .. })))
@@ -158,7 +162,8 @@ impl Admin {
         })
     }
 
-    /// Refuses if the volume is protected, an initiator is logged in to it, or a program has it open.
+    /// Refuses if the volume is protected, an initiator is logged in to it, or a program has it
+    /// open.
     pub fn check_deletable<'a>(&'a self, volume: &'a VolumeInfo) -> Operation<'a> {
         Box::pin(async move {
             volume.check_unprotected()?;
@@ -181,8 +186,8 @@ impl Admin {
         })
     }
 
-    /// Closes and deletes a volume that has no snapshots, and that no initiator uses. Its name is free at once, and its
-    /// space after [`Change::Deleted`]. It bypasses the trash.
+    /// Closes and deletes a volume that has no snapshots, and that no initiator uses. Its name is
+    /// free at once, and its space after [`Change::Deleted`]. It bypasses the trash.
     pub fn delete_volume<'a>(&'a self, volume: &'a VolumeInfo) -> Operation<'a> {
         Box::pin(async move {
             self.check_snapshots_deletable(volume, false).await?;

@@ -1,7 +1,7 @@
 //! Waits until the daemons concerned have applied a change that raft has committed.
 //!
-//! The operations wait by themselves, unless their documentation names the [`Change`] to wait for. Each condition is
-//! beside the operation that causes it.
+//! The operations wait by themselves, unless their documentation names the [`Change`] to wait for.
+//! Each condition is beside the operation that causes it.
 
 use std::time::Duration;
 
@@ -19,11 +19,11 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub enum Change<'a> {
     /// The nodes have created the volume's replicas, except perhaps the nodes that are down.
     Created(VolumeId),
-    /// The running nodes have deleted the volume's replicas, which frees their space. A volume that stays for its
-    /// clones keeps them.
+    /// The running nodes have deleted the volume's replicas, which frees their space. A volume that
+    /// stays for its clones keeps them.
     Deleted(VolumeId),
-    /// The volume's owner serves it to initiators, unless the volume is locked or withheld. That is `gateway`, or the
-    /// gateway that has replaced it meanwhile, as a partner does by taking over.
+    /// The volume's owner serves it to initiators, unless the volume is locked or withheld. That is
+    /// `gateway`, or the gateway that has replaced it meanwhile, as a partner does by taking over.
     Exported { volume: &'a str, gateway: &'a str },
     /// The volume's floating address accepts connections, or its owner reports no problem with it.
     FloatingAddress { volume: &'a str },
@@ -39,7 +39,8 @@ pub enum Change<'a> {
     Recovered { volume: &'a str },
     /// The jobs are complete. This wait has no time limit, and abandoning it does not stop them.
     Jobs(&'a Jobs, &'a dyn Estimator),
-    /// Every mirror has the number of replicas that the volume asks for. This wait has no time limit either.
+    /// Every mirror has the number of replicas that the volume asks for. This wait has no time
+    /// limit either.
     ReplicaCount(&'a VolumeInfo, &'a dyn Estimator),
     /// The clone no longer has an origin. This wait has no time limit either.
     Flattened(&'a VolumeInfo),
@@ -50,7 +51,8 @@ pub enum Change<'a> {
 }
 
 impl Admin {
-    /// Waits until the daemons concerned have applied `change`, and returns the last status that it saw.
+    /// Waits until the daemons concerned have applied `change`, and returns the last status that it
+    /// saw.
     pub fn wait_applied<'a>(&'a self, change: Change<'a>) -> Operation<'a, ClusterStatus> {
         let is_partial = matches!(
             change,
@@ -145,7 +147,8 @@ impl Drop for Progress<'_> {
     }
 }
 
-/// Reads the status again and again. Liveness and the owners' reports are not in raft, so they cannot be watched.
+/// Reads the status again and again. Liveness and the owners' reports are not in raft, so they
+/// cannot be watched.
 pub(super) struct Poller<'a> {
     pub(super) progress: Progress<'a>,
     /// Empty for the whole status.
@@ -169,8 +172,8 @@ impl Poller<'_> {
         self.progress.admin.volume_status(&self.only_volume).await
     }
 
-    /// The time from the start of the wait to the latest request. The latest status is at least that much newer than the
-    /// start.
+    /// The time from the start of the wait to the latest request. The latest status is at least
+    /// that much newer than the start.
     pub(super) fn waited(&self) -> Duration {
         self.waited.unwrap_or_default()
     }

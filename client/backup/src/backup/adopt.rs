@@ -1,7 +1,8 @@
-//! Copies a former primary's packs within the store, so that a promoted volume is not uploaded again.
+//! Copies a former primary's packs within the store, so that a promoted volume is not uploaded
+//! again.
 //!
-//! The other cluster may prune meanwhile. Only original packs are copied, because only those have all their blobs. The job
-//! uploads whatever it cannot copy, and therefore needs no hold.
+//! The other cluster may prune meanwhile. Only original packs are copied, because only those have
+//! all their blobs. The job uploads whatever it cannot copy, and therefore needs no hold.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};

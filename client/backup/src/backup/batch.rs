@@ -22,11 +22,13 @@ use crate::{Error, Progress, Source, compute, is_zero};
 const READ_SEGMENTS: u64 = 4;
 /// Reads that are in flight or being compressed. It also limits the threads that a job uses.
 const PARALLEL_READS: usize = 4;
-/// The segments that a job remembers for deduplication, in 43 MiB. The table is emptied when it is full.
+/// The segments that a job remembers for deduplication, in 43 MiB. The table is emptied when it is
+/// full.
 const MAX_KNOWN_SEGMENTS: usize = 450_000;
 /// Earlier backups fill no more of the table than this.
 const MAX_LOADED_SEGMENTS: usize = MAX_KNOWN_SEGMENTS * 2 / 3;
-/// The pointers that are loaded for each segment to copy. The time to load them thus follows the size of the change.
+/// The pointers that are loaded for each segment to copy. The time to load them thus follows the
+/// size of the change.
 const LOADED_PER_SEGMENT: usize = 256;
 
 /// Segments that the job may refer to instead of storing them again.
@@ -124,7 +126,8 @@ impl Known {
 pub(super) struct Copier<'a> {
     pub source: &'a dyn Source,
     pub size: u64,
-    /// A segment that equals the parent's at the same offset is never stored again, however large the volume is.
+    /// A segment that equals the parent's at the same offset is never stored again, however large
+    /// the volume is.
     pub parent: Tree<'a>,
     /// Set if the parent is another cluster's.
     pub adopter: Option<&'a Adopter>,

@@ -9,7 +9,8 @@ use crate::{Error, Source, VolumeRecord};
 
 /// The leaves per question to the source, which is 4 GiB.
 const WINDOW_LEAVES: u64 = 16;
-/// A batch reads as much as fills this many packs without compression. A crash repeats one batch at most.
+/// A batch reads as much as fills this many packs without compression. A crash repeats one batch at
+/// most.
 const BATCH_PACKS: u64 = 16;
 /// A batch ends after this many leaves, so that they stay cached until they are rewritten.
 const BATCH_LEAVES: usize = CACHED_PAGES / 2;

@@ -1,4 +1,5 @@
-//! Checks that the store has everything that a job's trees refer to (B6). It lists packs and reads pages, but no segments.
+//! Checks that the store has everything that a job's trees refer to (B6). It lists packs and reads
+//! pages, but no segments.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,8 @@ use crate::inventory::Inventory;
 use crate::tree::{Tree, Visited};
 use crate::{Coordinator, Error};
 
-/// The position of each tree that needs a lost or damaged pack, with one such pack. New damage is recorded.
+/// The position of each tree that needs a lost or damaged pack, with one such pack. New damage is
+/// recorded.
 ///
 /// 1. Lists the packs, and the records of damage.
 /// 2. Reads every page of a tree, and compares its pointers with both listings (B6).

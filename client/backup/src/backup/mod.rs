@@ -1,7 +1,8 @@
 //! A backup job (B2).
 //!
-//! The job copies changed segments in batches. Each batch ends with a checkpoint: a blob with the unfinished marker, whose
-//! pointer the cluster stores. The last checkpoint commits the backup, and any attempt can then write the marker.
+//! The job copies changed segments in batches. Each batch ends with a checkpoint: a blob with the
+//! unfinished marker, whose pointer the cluster stores. The last checkpoint commits the backup, and
+//! any attempt can then write the marker.
 //!
 //! - `plan`: chooses the parents, and the backups to deduplicate against;
 //! - `changes`: turns the source's changed ranges into batches;
@@ -40,7 +41,8 @@ use crate::format::page::Pointer;
 use crate::tree::Tree;
 use crate::{Backup, BackupId, Coordinator, Error, Progress, Repository, Source, VolumeRecord};
 
-/// An attempt starts again after damage once per volume, and this many more times. Further damage fails the job.
+/// An attempt starts again after damage once per volume, and this many more times. Further damage
+/// fails the job.
 const EXTRA_REPAIRS: usize = 2;
 
 /// What to back up. An attempt that resumes uses the records of the first attempt.
@@ -73,9 +75,11 @@ struct Checkpoint {
 #[derive(Clone, Serialize, Deserialize)]
 struct Parent {
     root: Option<Pointer>,
-    /// Set if the new tree starts as the parent's, so that only the changes since this snapshot are read.
+    /// Set if the new tree starts as the parent's, so that only the changes since this snapshot are
+    /// read.
     since: Option<VolumeRecord>,
-    /// The cluster that made the backup, if it is a former primary. Such a parent is not held, and has no `since`.
+    /// The cluster that made the backup, if it is a former primary. Such a parent is not held, and
+    /// has no `since`.
     foreign: Option<ClusterId>,
 }
 
@@ -96,8 +100,8 @@ impl Checkpoint {
         self.segment = 0;
     }
 
-    /// Restarts these volumes of a finished job. Each finished tree becomes its volume's parent, so that intact data is not
-    /// uploaded twice.
+    /// Restarts these volumes of a finished job. Each finished tree becomes its volume's parent, so
+    /// that intact data is not uploaded twice.
     fn rebuild(&mut self, volumes: impl Iterator<Item = usize>) {
         assert!(
             self.is_finished(),
@@ -135,8 +139,9 @@ impl Repository {
     /// Makes and publishes a backup, or resumes it from the coordinator's checkpoint.
     ///
     /// # Errors
-    /// [`Error::Promoted`], and those of the store, the sources and the coordinator. Data that the store has lost is uploaded
-    /// again, unless it is the job's checkpoint or the job has committed already (B6).
+    /// [`Error::Promoted`], and those of the store, the sources and the coordinator. Data that the
+    /// store has lost is uploaded again, unless it is the job's checkpoint or the job has committed
+    /// already (B6).
     pub fn backup<'a>(
         &'a self,
         request: BackupRequest,
@@ -196,7 +201,8 @@ impl<'a> Job<'a> {
             .map(|volume| volume.spec.size)
             .sum();
         self.progress.start(0, total_bytes);
-        // An earlier attempt has committed, and may have written the marker. The trees can no longer change (B1).
+        // An earlier attempt has committed, and may have written the marker. The trees can no
+        // longer change (B1).
         if self.state.is_finished()
             && let Some((_, pack)) = self.damaged_trees().await?.pop_first()
         {
@@ -292,8 +298,8 @@ impl<'a> Job<'a> {
         }
     }
 
-    /// Saves a volume's last checkpoint. The job's last one commits the backup, so the trees are checked first (B6). Damaged
-    /// trees are restarted instead, and the damage is returned.
+    /// Saves a volume's last checkpoint. The job's last one commits the backup, so the trees are
+    /// checked first (B6). Damaged trees are restarted instead, and the damage is returned.
     async fn end_volume(&mut self, checkpoint: Pointer) -> Result<Option<Error>, Error> {
         if self.state.is_finished() {
             let damaged = self.damaged_trees().await?;
@@ -334,7 +340,8 @@ impl<'a> Job<'a> {
         Ok(())
     }
 
-    /// Copies one batch, and stores its checkpoint. `next` is the segment after the batch, or `None` at the volume's end.
+    /// Copies one batch, and stores its checkpoint. `next` is the segment after the batch, or
+    /// `None` at the volume's end.
     ///
     /// The packs receive the new segments, then the changed pages, and the checkpoint last. The
     /// call returns only once all of them are durable, so a saved checkpoint never refers to an
@@ -389,7 +396,8 @@ impl<'a> Job<'a> {
 
 /// Reads the saved checkpoint, and checks that it belongs to this request's snapshots (B2).
 async fn resume(request: &BackupRequest, blobs: &Blobs, saved: &str) -> Result<Checkpoint, Error> {
-    // `recover-cluster` can revive a job that had ended. Pruning removes a job's holds before its packs.
+    // `recover-cluster` can revive a job that had ended. Pruning removes a job's holds before its
+    // packs.
     if !blobs
         .repository
         .exists(

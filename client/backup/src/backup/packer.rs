@@ -31,7 +31,8 @@ pub(super) struct Packer<'a> {
 }
 
 impl<'a> Packer<'a> {
-    /// The returned future uploads the packs. It completes when the packer is finished and all of them are durable.
+    /// The returned future uploads the packs. It completes when the packer is finished and all of
+    /// them are durable.
     pub fn new(blobs: &'a Blobs, job: BackupId, progress: &'a Progress) -> (Self, Reply<'a, ()>) {
         let (full, mut queue) = mpsc::channel(1);
         let upload = move |(pack, bytes): (PackId, Vec<u8>)| {

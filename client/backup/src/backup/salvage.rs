@@ -1,4 +1,5 @@
-//! Finds out what a damaged marker said (B4). Each batch's last blob is a checkpoint, which contains the marker so far.
+//! Finds out what a damaged marker said (B4). Each batch's last blob is a checkpoint, which
+//! contains the marker so far.
 
 use futures::{FutureExt, StreamExt, stream};
 use proto_base::id::ClusterId;
@@ -15,7 +16,8 @@ const MAX_CHECKPOINT_BYTES: u64 = 64 << 10;
 const SEARCHED_PACKS: usize = 64;
 
 impl Repository {
-    /// The backup's marker as of any checkpoint. Its volumes are correct, but its trees may be unfinished.
+    /// The backup's marker as of any checkpoint. Its volumes are correct, but its trees may be
+    /// unfinished.
     pub(crate) async fn identify(
         &self,
         cluster: ClusterId,
@@ -28,7 +30,8 @@ impl Repository {
             .map(|checkpoint| checkpoint.marker))
     }
 
-    /// The markers that the job may have published. A superseded attempt may have left a second one.
+    /// The markers that the job may have published. A superseded attempt may have left a second
+    /// one.
     pub(crate) async fn finished_markers(
         &self,
         cluster: ClusterId,
@@ -65,7 +68,8 @@ impl Repository {
         let mut checkpoints = Vec::new();
         while let Some(read) = reads.next().await {
             match read {
-                // A pack that the job has copied from a former primary ends with another job's checkpoint.
+                // A pack that the job has copied from a former primary ends with another job's
+                // checkpoint.
                 Ok(Some(found)) if (found.marker.cluster, found.marker.id) == (cluster, id) => {
                     checkpoints.push(found)
                 }

@@ -1,6 +1,7 @@
 //! The object `config`, which identifies a repository's format and key.
 //!
-//! It depends only on the key and the format, so two clusters that write it at once write the same bytes.
+//! It depends only on the key and the format, so two clusters that write it at once write the same
+//! bytes.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,7 +11,8 @@ use crate::Error;
 
 /// The format of a new repository.
 pub(crate) const FORMAT: u32 = 1;
-/// The format of a repository that may have locks, which md99 0.4.0 would ignore (B13). It is the newest.
+/// The format of a repository that may have locks, which md99 0.4.0 would ignore (B13). It is the
+/// newest.
 pub(crate) const LOCKED_FORMAT: u32 = 2;
 /// A longer `config` is refused.
 pub(crate) const MAX_CONFIG_BYTES: u64 = 64 << 10;

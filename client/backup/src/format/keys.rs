@@ -1,6 +1,7 @@
 //! The repository key, and everything that is derived from it.
 //!
-//! A repository without a key derives its keys from the empty string. The cipher then only detects damage.
+//! A repository without a key derives its keys from the empty string. The cipher then only detects
+//! damage.
 
 use std::path::Path;
 

@@ -12,7 +12,8 @@ use super::page::Pointer;
 /// The hexadecimal digits of an id that a backup's name shows.
 const SHORT_ID_DIGITS: usize = 12;
 
-/// A backup, and the job that makes it. It must be a random UUID, because names show only its first digits.
+/// A backup, and the job that makes it. It must be a random UUID, because names show only its first
+/// digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct BackupId(pub Uuid);
@@ -23,7 +24,8 @@ pub struct Backup {
     pub id: BackupId,
     /// The cluster that made it.
     pub cluster: ClusterId,
-    /// Higher than that of every backup that existed when the job began. It orders backups without a clock.
+    /// Higher than that of every backup that existed when the job began. It orders backups without
+    /// a clock.
     pub sequence: u64,
     /// The volumes were demoted, so no write follows this backup.
     #[serde(rename = "final")]
@@ -43,7 +45,8 @@ pub struct Backup {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeRecord {
     pub id: VolumeId,
-    /// The id of the first primary. A standby inherits it, and any other volume has its own id here.
+    /// The id of the first primary. A standby inherits it, and any other volume has its own id
+    /// here.
     pub lineage: VolumeId,
     /// The number of promotions in the lineage.
     pub promotion: u64,
@@ -68,7 +71,8 @@ impl fmt::Display for BackupId {
     }
 }
 
-/// Whether `text` is the short form of a backup's or a volume's id, the whole id or anything in between.
+/// Whether `text` is the short form of a backup's or a volume's id, the whole id or anything in
+/// between.
 pub fn abbreviates(text: &str, id: Uuid) -> bool {
     let digits = text.replace('-', "").to_ascii_lowercase();
     digits.len() >= SHORT_ID_DIGITS && id.simple().to_string().starts_with(&digits)

@@ -1,4 +1,5 @@
-//! The names of a repository's objects. A name that does not parse belongs to another program, and is left alone.
+//! The names of a repository's objects. A name that does not parse belongs to another program, and
+//! is left alone.
 
 use proto_base::id::{ClusterId, VolumeId};
 use uuid::Uuid;

@@ -30,7 +30,8 @@ const PLAIN: u8 = 0;
 const ZSTD: u8 = 1;
 const ZSTD_LEVEL: i32 = 3;
 
-/// The id of the job that stored a pack, and a salt of 16 bytes. Packs with the same salt have the same contents.
+/// The id of the job that stored a pack, and a salt of 16 bytes. Packs with the same salt have the
+/// same contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct PackId(pub [u8; 32]);
 
@@ -55,7 +56,8 @@ impl PackId {
         &self.0[16..]
     }
 
-    /// Decides which round of a verification reads the pack (B12). The salts spread the packs evenly.
+    /// Decides which round of a verification reads the pack (B12). The salts spread the packs
+    /// evenly.
     pub fn position(&self) -> u64 {
         self.salt()[..4]
             .iter()
@@ -107,7 +109,8 @@ impl Compressed {
     }
 }
 
-/// Decrypts and decompresses a blob, and checks it against its id (B6). The error is the cause of the damage.
+/// Decrypts and decompresses a blob, and checks it against its id (B6). The error is the cause of
+/// the damage.
 pub(crate) fn open_blob(
     keys: &Keys,
     pointer: &Pointer,
@@ -258,7 +261,8 @@ pub(crate) fn compact(keys: &Keys, id: PackId, pack: &[u8], usage: &Usage) -> Op
     Some(copy.finish().1)
 }
 
-/// Whether an object has every used blob intact. Pointers have offsets in the original, so that must have all its slots.
+/// Whether an object has every used blob intact. Pointers have offsets in the original, so that
+/// must have all its slots.
 pub(crate) fn is_intact(
     keys: &Keys,
     id: PackId,

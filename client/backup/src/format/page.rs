@@ -4,7 +4,8 @@
 //! pointer   0  blob id, 32 bytes    32  pack id, 32 bytes    64  slot, u16    66  offset, u32    70  length, u32
 //! ```
 //!
-//! Integers are little-endian. A pointer of zeroes is absent, and a page omits trailing absent pointers.
+//! Integers are little-endian. A pointer of zeroes is absent, and a page omits trailing absent
+//! pointers.
 
 use serde::{Deserialize, Serialize};
 

@@ -9,7 +9,8 @@ use crate::format::page::Pointer;
 use crate::tree::ROOT_LEVEL;
 use crate::{BackupId, Error, Reply};
 
-/// A search is repeated this often without the backups that were deleted during it. The round then starts again.
+/// A search is repeated this often without the backups that were deleted during it. The round then
+/// starts again.
 const MAX_SEARCHES: usize = 4;
 
 struct Tracer<'a> {
@@ -21,7 +22,8 @@ struct Tracer<'a> {
     damage: BTreeMap<PackId, Error>,
 }
 
-/// Adds the damaged backups to `result`, and returns the damaged packs. Data that pruning has removed is no damage.
+/// Adds the damaged backups to `result`, and returns the damaged packs. Data that pruning has
+/// removed is no damage.
 pub(super) async fn trace(
     blobs: &Blobs,
     suspects: &BTreeSet<PackId>,

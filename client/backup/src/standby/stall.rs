@@ -1,6 +1,7 @@
 //! Why a standby has nothing to apply although its primary has moved on.
 //!
-//! A follower reports the cause as its job's failure. Each new text is a raft entry, so no text depends on the present time.
+//! A follower reports the cause as its job's failure. Each new text is a raft entry, so no text
+//! depends on the present time.
 
 use std::collections::BTreeSet;
 
@@ -10,12 +11,14 @@ use proto_cluster::cluster::{ListedBackup, Standby, StandbyVolume};
 
 use crate::{Error, Listing, convert};
 
-/// A standby lags too much after this many of its primary's intervals and [`GRACE_MS`]. One is for the transfers.
+/// A standby lags too much after this many of its primary's intervals and [`GRACE_MS`]. One is for
+/// the transfers.
 const LATE_INTERVALS: u64 = 3;
 const GRACE_MS: u64 = 60_000;
 
 impl Listing {
-    /// The cause and the remedy, if a group for which [`Self::next_for`] finds nothing is not up to date.
+    /// The cause and the remedy, if a group for which [`Self::next_for`] finds nothing is not up to
+    /// date.
     pub fn stall(&self, standby: &Standby, lineages: &[VolumeId]) -> Option<String> {
         let own = self
             .volumes()
@@ -38,8 +41,8 @@ impl Listing {
             .or_else(|| standby.members.iter().zip(lineages).find_map(of_member))
     }
 
-    /// Says that the primary's scheduled backups have stopped. The interval is the longer gap between its last three
-    /// snapshots, because a schedule's first gap may be short.
+    /// Says that the primary's scheduled backups have stopped. The interval is the longer gap
+    /// between its last three snapshots, because a schedule's first gap may be short.
     pub fn overdue(&self, lineage: VolumeId, now_unix_ms: u64) -> Option<String> {
         let (latest, at) = self
             .latest(lineage)
@@ -83,7 +86,8 @@ impl Listing {
         })
     }
 
-    /// The primary cannot publish, or has no backups left. A demoted primary is meant to publish nothing.
+    /// The primary cannot publish, or has no backups left. A demoted primary is meant to publish
+    /// nothing.
     fn silent_primary(&self, member: &StandbyVolume, lineage: VolumeId) -> Option<String> {
         if member
             .applied
@@ -159,7 +163,8 @@ fn unapplied<'a>(
     later.find(|it| it.lineage.first == lineage && is_dated_later(it, member))
 }
 
-/// The last backup of a volume that has taken over the primary's name. A name is no identity, so a standby never applies it.
+/// The last backup of a volume that has taken over the primary's name. A name is no identity, so a
+/// standby never applies it.
 fn replacement<'a>(
     member: &StandbyVolume,
     lineage: VolumeId,

@@ -1,5 +1,6 @@
-//! Finds the endpoint, the region and the credentials of an S3 store as AWS's tools do: options first, then the environment,
-//! then the profile in the shared files. The instance metadata service is never a fallback.
+//! Finds the endpoint, the region and the credentials of an S3 store as AWS's tools do: options
+//! first, then the environment, then the profile in the shared files. The instance metadata service
+//! is never a fallback.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -28,7 +29,8 @@ pub struct Access {
     /// PEM certificates to trust instead of the system's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ca_bundle: Option<PathBuf>,
-    /// Whether the bucket is in the path instead of the host name. By default it is, if there is an endpoint.
+    /// Whether the bucket is in the path instead of the host name. By default it is, if there is an
+    /// endpoint.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub path_style: Option<bool>,
     /// Takes the credentials from the EC2 instance metadata service.

@@ -33,14 +33,16 @@ use crate::{Error, Reply};
 /// A longer location is refused. S3 allows keys of 1,024 bytes, and object names need the rest.
 const MAX_LOCATION_BYTES: usize = 800;
 
-/// A store must show every completed write to later reads and listings. It needs no conditional writes, and a request that
-/// failed may still take effect at any later time.
+/// A store must show every completed write to later reads and listings. It needs no conditional
+/// writes, and a request that failed may still take effect at any later time.
 pub(crate) trait Store: Send + Sync {
     /// Writes a whole object atomically and durably.
     fn put<'a>(&'a self, path: &'a str, bytes: Bytes) -> Reply<'a, ()>;
-    /// The part of a non-empty range that the object has. Fails with [`Error::Missing`] if there is no such object.
+    /// The part of a non-empty range that the object has. Fails with [`Error::Missing`] if there is
+    /// no such object.
     fn get<'a>(&'a self, path: &'a str, range: Range<u64>) -> Reply<'a, Bytes>;
-    /// The objects at any depth below a folder. Objects that are written or deleted meanwhile may be omitted.
+    /// The objects at any depth below a folder. Objects that are written or deleted meanwhile may
+    /// be omitted.
     fn list<'a>(&'a self, folder: &'a str) -> Reply<'a, Vec<Object>>;
     /// Succeeds if there is no such object.
     fn delete<'a>(&'a self, path: &'a str) -> Reply<'a, ()>;

@@ -1,4 +1,5 @@
-//! Read-only views of a repository that offer its deleted backups. `s3::versions` has the view of an earlier time.
+//! Read-only views of a repository that offer its deleted backups. `s3::versions` has the view of
+//! an earlier time.
 
 use std::fmt;
 use std::ops::Range;
@@ -18,7 +19,8 @@ const TIME_FORM: &str = "0000-00-00T00:00:00Z";
 /// What a view shows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Past {
-    /// The repository without its tombstones. An add-only copy then has every backup that it ever had.
+    /// The repository without its tombstones. An add-only copy then has every backup that it ever
+    /// had.
     WithDeleted,
     /// A versioned bucket at the end of this second, such as `2031-01-31T12:00:00Z`.
     AsOf(String),

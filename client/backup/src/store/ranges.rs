@@ -1,5 +1,5 @@
-//! Accepts the answers of `rclone serve s3` to range requests. They have status 200 instead of 206, which `object_store`
-//! refuses. `object_store` still checks their `Content-Range`.
+//! Accepts the answers of `rclone serve s3` to range requests. They have status 200 instead of 206,
+//! which `object_store` refuses. `object_store` still checks their `Content-Range`.
 
 use futures::future::BoxFuture;
 use object_store::ClientOptions;

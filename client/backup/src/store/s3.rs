@@ -24,11 +24,13 @@ use crate::{Error, Reply};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A request other than a pack's upload fails after this long without progress.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// A pack's upload shows no progress until it is complete. Three full packs need 0.7 Mbit/s to finish in this time.
+/// A pack's upload shows no progress until it is complete. Three full packs need 0.7 Mbit/s to
+/// finish in this time.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(600);
 /// Objects above this size get [`UPLOAD_TIMEOUT`].
 const SMALL_OBJECT_BYTES: usize = 64 << 10;
-/// A failing request is repeated this often, within about 5 s if the failures are immediate. The job then decides.
+/// A failing request is repeated this often, within about 5 s if the failures are immediate. The
+/// job then decides.
 const RETRIES: usize = 6;
 /// An error repeats no more of the server's text.
 const MAX_MESSAGE_CHARS: usize = 200;
@@ -36,7 +38,8 @@ const MAX_MESSAGE_CHARS: usize = 200;
 pub(super) struct S3 {
     client: AmazonS3,
     uploader: AmazonS3,
-    /// Set once the store has asked for checksums, as AWS does in a bucket with a default retention.
+    /// Set once the store has asked for checksums, as AWS does in a bucket with a default
+    /// retention.
     checksummed: OnceLock<AmazonS3>,
     builder: AmazonS3Builder,
     options: ClientOptions,
@@ -101,7 +104,8 @@ impl S3 {
                 bucket_url.clone()
             });
         }
-        // A builder without credentials asks the metadata service, so only the explicit option leaves them out.
+        // A builder without credentials asks the metadata service, so only the explicit option
+        // leaves them out.
         builder = match &settings.credentials {
             Credentials::Static {
                 key_id,
@@ -164,7 +168,8 @@ impl S3 {
             .map_err(|error| Error::Invalid(printable(&error.to_string())))
     }
 
-    /// `object_store` does not expose a response, so S3's error code is taken from the XML in the error's text.
+    /// `object_store` does not expose a response, so S3's error code is taken from the XML in the
+    /// error's text.
     fn classify(&self, path: &str, error: &object_store::Error) -> Error {
         let text = error.to_string();
         let code = element(&text, "Code").unwrap_or("");

@@ -259,7 +259,8 @@ fn add_only_copy_restores_deleted_backups() {
         data[len..].fill(0);
         run(cluster.backup(&data));
     }
-    // The copy starts after a compaction, so it has two compacted copies of the first pack, and no original.
+    // The copy starts after a compaction, so it has two compacted copies of the first pack, and no
+    // original.
     let (empty, vault) = Cluster::in_memory();
     for number in 0..3 {
         run(cluster.delete(number));

@@ -8,7 +8,8 @@ use uuid::Uuid;
 use super::support::{CLUSTER, Cluster, id, record, run};
 use crate::{Backup, Listing};
 
-/// Each backup is given by its cluster, its volume and its size. All volumes have the name `volume`.
+/// Each backup is given by its cluster, its volume and its size. All volumes have the name
+/// `volume`.
 fn listing(backups: &[(u128, u128, u64)]) -> Listing {
     let mut listing = Listing::default();
     for (number, &(cluster, volume, size)) in backups.iter().enumerate() {

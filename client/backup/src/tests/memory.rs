@@ -9,7 +9,8 @@ use super::support::{Attempt, CLUSTER, Job, Jobs, VOLUME, id, key, noise, record
 use crate::{Access, BackupRequest, Location, Progress, Reply, Repository, Source, VolumeRecord};
 
 const SEGMENT: usize = 256 << 10;
-/// The volume ends with so much incompressible data, which fills the upload buffers while the tables are at their largest.
+/// The volume ends with so much incompressible data, which fills the upload buffers while the
+/// tables are at their largest.
 const NOISE_BYTES: u64 = 512 << 20;
 
 /// A volume of this size whose segments all differ. Most of them compress to a few bytes.

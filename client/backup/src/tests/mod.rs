@@ -8,7 +8,8 @@
 //! - `rules`: one scenario per rule of the format, and the planted faults;
 //! - `damage`, `space`: lost objects and copied repositories; full stores and lost readers;
 //! - `rounds`, `locks`: the verification of a repository; locked backups;
-//! - `simulation`, `standbys`: seeded runs of concurrent jobs in two clusters, and of switches among three.
+//! - `simulation`, `standbys`: seeded runs of concurrent jobs in two clusters, and of switches
+//!   among three.
 
 mod damage;
 mod directory;

@@ -1,4 +1,5 @@
-//! The S3 back end against MinIO and rclone, and against a scripted server for the refusals that those rarely give.
+//! The S3 back end against MinIO and rclone, and against a scripted server for the refusals that
+//! those rarely give.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;

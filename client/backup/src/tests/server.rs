@@ -19,7 +19,8 @@ pub struct Server {
 }
 
 impl Server {
-    /// Prepares `minio` or `rclone`. Port 0 is any port. Returns `None` if the program is not installed, which fails in CI.
+    /// Prepares `minio` or `rclone`. Port 0 is any port. Returns `None` if the program is not
+    /// installed, which fails in CI.
     pub fn new(program: &'static str, port: u16) -> Option<Self> {
         let path = std::env::var_os("PATH").unwrap_or_default();
         if !std::env::split_paths(&path).any(|directory| directory.join(program).is_file()) {

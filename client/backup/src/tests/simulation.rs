@@ -1,14 +1,18 @@
-//! Seeded runs of backups, restores, deletions and pruning in two clusters, which share a repository and a volume name. Jobs
-//! crash, are cancelled, and keep running after they are superseded. The store fails requests, and completes them late. In
-//! some seeds it also loses and alters objects, or fills up. The checks are:
+//! Seeded runs of backups, restores, deletions and pruning in two clusters, which share a
+//! repository and a volume name. Jobs crash, are cancelled, and keep running after they are
+//! superseded. The store fails requests, and completes them late. In some seeds it also loses and
+//! alters objects, or fills up. The checks are:
 //!
-//! 1. Every published backup restores to its snapshot's bytes, and so does a deleted backup that a reader holds.
-//! 2. After damage, a published backup restores or fails its next verification. It never restores wrong data.
+//! 1. Every published backup restores to its snapshot's bytes, and so does a deleted backup that a
+//!    reader holds.
+//! 2. After damage, a published backup restores or fails its next verification. It never restores
+//!    wrong data.
 //! 3. A backup that starts after the loss of a pack, or after a verification, is intact.
 //! 4. A cluster whose objects are intact meets no damage, whatever happens to the other cluster.
 //! 5. Deleting and pruning work in a full store, and remove every unused object in the end.
-//! 6. Half of the seeds also lock backups, and run rounds of verification. No locked backup is deleted, no round reports an
-//!    intact backup, and a pass reports every backup that does not restore.
+//! 6. Half of the seeds also lock backups, and run rounds of verification. No locked backup is
+//!    deleted, no round reports an intact backup, and a pass reports every backup that does not
+//!    restore.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -247,7 +251,8 @@ impl Simulation {
         }
     }
 
-    /// Deletes and prunes while the store refuses every write. Without tombstones, no marker may be in flight.
+    /// Deletes and prunes while the store refuses every write. Without tombstones, no marker may be
+    /// in flight.
     fn delete_over_quota(&mut self, number: usize) {
         self.tasks.remove(&Task::Prune);
         self.stale.clear();
@@ -391,7 +396,8 @@ impl Simulation {
         .damaged_bytes
     }
 
-    /// Every acknowledged backup is listed, and every listed backup restores to its snapshot or is reported as damaged.
+    /// Every acknowledged backup is listed, and every listed backup restores to its snapshot or is
+    /// reported as damaged.
     fn check(&mut self) {
         self.checked += self.store.reliably(|| {
             let listed = self.listed();
@@ -476,7 +482,8 @@ impl Simulation {
             schedule.complete(&round, result.fresh_unix_s, 0);
             reported.extend(result.damaged.iter().map(|(id, _)| *id));
         }
-        // If a pack has two copies and one is damaged, the order of a reader's requests decides which it uses.
+        // If a pack has two copies and one is damaged, the order of a reader's requests decides
+        // which it uses.
         let copies = self.store.paths("compacted/");
         let folders: BTreeSet<&str> = copies
             .iter()

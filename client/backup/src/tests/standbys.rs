@@ -1,12 +1,16 @@
-//! Seeded runs of a group of two volumes in three clusters, which back up, follow, demote, promote and prune. Every operation
-//! may be interrupted. In half of the seeds, operators also force promotions. The checks are:
+//! Seeded runs of a group of two volumes in three clusters, which back up, follow, demote, promote
+//! and prune. Every operation may be interrupted. In half of the seeds, operators also force
+//! promotions. The checks are:
 //!
-//! 1. A standby holds exactly one published backup after each update, and never returns to an older one.
+//! 1. A standby holds exactly one published backup after each update, and never returns to an older
+//!    one.
 //! 2. A promotion without force loses no write, and makes no second primary.
-//! 3. A former primary starts no backup after a recorded promotion, and one primary at most is left in the end.
+//! 3. A former primary starts no backup after a recorded promotion, and one primary at most is left
+//!    in the end.
 //! 4. Every backup restores, although it uses copies of another cluster's packs.
 //!
-//! The decisions are the crate's. The roles and snapshots, which a cluster keeps in raft, are modelled here.
+//! The decisions are the crate's. The roles and snapshots, which a cluster keeps in raft, are
+//! modelled here.
 
 mod decisions;
 

@@ -1,4 +1,5 @@
-//! An object store in memory. Every request yields first, so that a test can interleave or drop operations.
+//! An object store in memory. Every request yields first, so that a test can interleave or drop
+//! operations.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;

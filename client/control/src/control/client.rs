@@ -1,6 +1,8 @@
-//! Control requests to the cluster's members: finds the leader, and retries unanswered requests on other members.
+//! Control requests to the cluster's members: finds the leader, and retries unanswered requests on
+//! other members.
 
-/// Sends a message to one method of a service, through [`ControlClient::ask`]. Each attempt gets a copy of the message.
+/// Sends a message to one method of a service, through [`ControlClient::ask`]. Each attempt gets a
+/// copy of the message.
 macro_rules! call {
     ($client:ident, $stub:ident::$method:ident($message:expr)) => {
         call!($client, $stub::$method($message), $client.deadline())
@@ -62,12 +64,14 @@ use uuid::Uuid;
 
 use super::route::{Route, Routes};
 
-/// A delay between attempts is half the sum of the earlier delays, within these limits. A new leader is thus found soon.
+/// A delay between attempts is half the sum of the earlier delays, within these limits. A new
+/// leader is thus found soon.
 const MIN_BACK_OFF: Duration = Duration::from_millis(20);
 const MAX_BACK_OFF: Duration = Duration::from_millis(500);
 /// Timeouts for establishing a connection, and for its pings.
 const DIAL: Dial = Dial::new(Duration::from_secs(1), Duration::from_secs(2));
-/// A request fails once this many attempts were denied. One member alone may be wrong, as with a bad clock.
+/// A request fails once this many attempts were denied. One member alone may be wrong, as with a
+/// bad clock.
 const MAX_DENIALS: usize = 4;
 /// Largest message accepted: a view of a full cluster stays far below.
 pub(super) const MAX_MESSAGE: usize = 64 << 20;
@@ -112,7 +116,8 @@ pub enum ControlError {
         waited_ms: u64,
         /// The error of the last attempt.
         last: String,
-        /// The request may have been executed, or may still be. Retry it with the same request id (R2).
+        /// The request may have been executed, or may still be. Retry it with the same request id
+        /// (R2).
         in_doubt: bool,
     },
     /// A member's response is malformed.
@@ -166,7 +171,8 @@ impl ControlError {
     }
 }
 
-/// A request in progress. It is boxed so that its gRPC code is compiled once, in this crate, and not again in every caller.
+/// A request in progress. It is boxed so that its gRPC code is compiled once, in this crate, and
+/// not again in every caller.
 pub(super) type Reply<'a, T> = BoxFuture<'a, Result<T, ControlError>>;
 
 /// A channel to a member that adds the routing headers.
@@ -225,7 +231,8 @@ struct Inner {
     tried_renewal: AtomicBool,
 }
 
-/// A cheap handle to the cluster. Methods may be cancelled, but a cancelled request may still be executed.
+/// A cheap handle to the cluster. Methods may be cancelled, but a cancelled request may still be
+/// executed.
 #[derive(Clone)]
 pub struct ControlClient {
     inner: Arc<Inner>,
@@ -307,13 +314,15 @@ impl ControlClient {
         self.inner.config.deadline
     }
 
-    /// Whether `cluster` is this client's cluster, which the first view fixes. Views are committed, so a cluster that
-    /// failed to form is never chosen. A cluster has no id until its first command, and that is accepted too.
+    /// Whether `cluster` is this client's cluster, which the first view fixes. Views are committed,
+    /// so a cluster that failed to form is never chosen. A cluster has no id until its first
+    /// command, and that is accepted too.
     fn is_ours(&self, cluster: ClusterId) -> bool {
         cluster == ClusterId::default() || *self.inner.cluster.get_or_init(|| cluster) == cluster
     }
 
-    /// Learns from a view. Returns false, and learns nothing, if the view belongs to another cluster.
+    /// Learns from a view. Returns false, and learns nothing, if the view belongs to another
+    /// cluster.
     pub(super) fn saw_view(&self, view: &ClusterView) -> bool {
         if !self.is_ours(view.id) {
             return false;
@@ -374,9 +383,9 @@ impl ControlClient {
         Ok(channel)
     }
 
-    /// Sends `ask` to the leader, or to each member in turn, until it gets a definite answer or the deadline passes. If
-    /// the leader is unreachable from here but not from another member, requests are relayed through that member for
-    /// a while.
+    /// Sends `ask` to the leader, or to each member in turn, until it gets a definite answer or the
+    /// deadline passes. If the leader is unreachable from here but not from another member,
+    /// requests are relayed through that member for a while.
     async fn ask<T, F>(
         &self,
         deadline: Duration,
@@ -395,7 +404,8 @@ impl ControlClient {
             let route = self.known().routes.leader(now_ms());
             let mut route = route.unwrap_or_else(|| Route::to(self.next_member()));
             if route.member == failed {
-                // Detecting a hung member costs a full timeout, so do not try the same one twice in a row.
+                // Detecting a hung member costs a full timeout, so do not try the same one twice in
+                // a row.
                 route = Route::to(self.next_member());
             }
             let addr = route.member.clone();
@@ -522,8 +532,8 @@ impl ControlClient {
         }
     }
 
-    /// A new request id, to be reused for every attempt of one request. Fetches the revision from a member if none is
-    /// known yet.
+    /// A new request id, to be reused for every attempt of one request. Fetches the revision from a
+    /// member if none is known yet.
     ///
     /// # Errors
     /// When no member answers.
@@ -539,7 +549,8 @@ impl ControlClient {
                     })
                     .await?;
                 self.saw(answer.revision);
-                // Any member answers Identify. If it names another member as the leader, use that one from now on.
+                // Any member answers Identify. If it names another member as the leader, use that
+                // one from now on.
                 let mut known = self.known();
                 let by = known
                     .routes
@@ -624,11 +635,13 @@ impl ControlClient {
         })
     }
 
-    /// Closes the session. The caller promises to send nothing more to a replica or initiator under it. `clean` also
-    /// promises that everything is flushed and no region is dirty. Returns the revision.
+    /// Closes the session. The caller promises to send nothing more to a replica or initiator under
+    /// it. `clean` also promises that everything is flushed and no region is dirty. Returns the
+    /// revision.
     ///
     /// # Errors
-    /// [`Refusal::Superseded`] when `epoch` is not the open session's; otherwise see [`ControlError`].
+    /// [`Refusal::Superseded`] when `epoch` is not the open session's; otherwise see
+    /// [`ControlError`].
     pub fn close_session(
         &self,
         request: RequestId,
@@ -648,9 +661,9 @@ impl ControlClient {
         })
     }
 
-    /// Renews the leases of all this gateway's sessions (R3). It is also the gateway's heartbeat, even with no session.
-    /// A granted lease lasts `lease_ms` from *before this call*, so read the boot-time clock first. Retries until
-    /// `deadline`. An error says nothing about the sessions.
+    /// Renews the leases of all this gateway's sessions (R3). It is also the gateway's heartbeat,
+    /// even with no session. A granted lease lasts `lease_ms` from *before this call*, so read the
+    /// boot-time clock first. Retries until `deadline`. An error says nothing about the sessions.
     ///
     /// # Errors
     /// See [`ControlError`]; refused sessions are results, not errors.
@@ -672,11 +685,13 @@ impl ControlClient {
         })
     }
 
-    /// Changes a mirror's in-sync set from version `expected` to `members` (sorted here) (R2). While the error is
-    /// [`ControlError::in_doubt`], call again with the same `request`: it is executed at most once.
+    /// Changes a mirror's in-sync set from version `expected` to `members` (sorted here) (R2).
+    /// While the error is [`ControlError::in_doubt`], call again with the same `request`: it is
+    /// executed at most once.
     ///
     /// # Errors
-    /// [`Refusal::Superseded`] and [`Refusal::SetChanged`] with the current state; otherwise see [`ControlError`].
+    /// [`Refusal::Superseded`] and [`Refusal::SetChanged`] with the current state; otherwise see
+    /// [`ControlError`].
     pub fn change_set(
         &self,
         request: RequestId,
@@ -734,8 +749,8 @@ impl ControlClient {
 
     // ---- administration ----
 
-    /// The cluster's state, confirmed by a quorum. If no quorum responds in time and `allow_stale` is set, returns the
-    /// newest state that any member has, with `stale` set.
+    /// The cluster's state, confirmed by a quorum. If no quorum responds in time and `allow_stale`
+    /// is set, returns the newest state that any member has, with `stale` set.
     ///
     /// # Errors
     /// See [`ControlError`].
@@ -797,8 +812,9 @@ impl ControlClient {
         self.checked(volume)
     }
 
-    /// Waits until every replica of the volume has been created, and returns the volume. Also returns if a node failed
-    /// to create one: `state` is then still [`VolumeState::Creating`], and the replica's `failure` gives the reason.
+    /// Waits until every replica of the volume has been created, and returns the volume. Also
+    /// returns if a node failed to create one: `state` is then still [`VolumeState::Creating`], and
+    /// the replica's `failure` gives the reason.
     ///
     /// # Errors
     /// [`Refusal::NotFound`] when the volume is gone; [`ControlError::NoAnswer`] after `timeout`.
@@ -810,7 +826,8 @@ impl ControlClient {
                     || replicas.any(|replica| replica.failure.is_some())
             };
             let waited = tokio::time::timeout(timeout, async {
-                // A lagging member may not know the volume yet. Only a quorum read proves that it was deleted.
+                // A lagging member may not know the volume yet. Only a quorum read proves that it
+                // was deleted.
                 self.status(false).await?;
                 let least = self.revision();
                 let mut views = self.watch().await?;
@@ -842,7 +859,8 @@ impl ControlClient {
     /// Unregisters a permanently removed gateway. Returns the revision.
     ///
     /// # Errors
-    /// [`Refusal::Invalid`] while it exports a volume or has one open; otherwise see [`ControlError`].
+    /// [`Refusal::Invalid`] while it exports a volume or has one open; otherwise see
+    /// [`ControlError`].
     pub fn remove_gateway<'a>(&'a self, name: &'a str) -> Reply<'a, u64> {
         Box::pin(async move {
             let request = self.new_request().await?;
@@ -855,8 +873,8 @@ impl ControlClient {
         })
     }
 
-    /// Deletes a volume without an open session. Its name is free at once; nodes that are down delete their replicas
-    /// when they return. Returns the revision.
+    /// Deletes a volume without an open session. Its name is free at once; nodes that are down
+    /// delete their replicas when they return. Returns the revision.
     ///
     /// # Errors
     /// [`Refusal::InUse`] while a session is open; otherwise see [`ControlError`].
@@ -909,7 +927,8 @@ impl ControlClient {
         })
     }
 
-    /// Limits the bytes per second that a resync compares; `None` removes the limit. Takes effect at once.
+    /// Limits the bytes per second that a resync compares; `None` removes the limit. Takes effect
+    /// at once.
     ///
     /// # Errors
     /// See [`ControlError`].
@@ -943,12 +962,12 @@ impl ControlClient {
         })
     }
 
-    /// Forms the cluster by sending its definition to every member. It is safe to repeat with the same definition, even
-    /// after it has reached only some members.
+    /// Forms the cluster by sending its definition to every member. It is safe to repeat with the
+    /// same definition, even after it has reached only some members.
     ///
     /// # Errors
-    /// The first member that refused or did not answer, by address; [`Refusal::OtherCluster`] where a member
-    /// belongs to another cluster.
+    /// The first member that refused or did not answer, by address; [`Refusal::OtherCluster`] where
+    /// a member belongs to another cluster.
     pub async fn init(definition: &ClusterDefinition) -> Result<(), ControlError> {
         Self::init_as(&Tls::default(), definition).await
     }
@@ -1018,7 +1037,8 @@ impl ControlClient {
         self.inner.revision.load(Ordering::Relaxed)
     }
 
-    /// Like [`Self::status`]. Unless `only_volume` is empty, the answer may omit the volumes that have another name or id.
+    /// Like [`Self::status`]. Unless `only_volume` is empty, the answer may omit the volumes that
+    /// have another name or id.
     pub fn status_of<'a>(
         &'a self,
         only_volume: &'a str,
@@ -1045,7 +1065,8 @@ impl ControlClient {
                 }
                 Err(error @ ControlError::NoAnswer { .. }) if allow_stale => error,
                 Err(error) => {
-                    // Another process may have moved the identity to a new CA while this one was idle.
+                    // Another process may have moved the identity to a new CA while this one was
+                    // idle.
                     self.tls().reread().await;
                     return Err(error);
                 }

@@ -1,5 +1,5 @@
-//! The joiner's side of the join call. The keys are durable before the call, so repeating it after a crash completes the
-//! same join.
+//! The joiner's side of the join call. The keys are durable before the call, so repeating it after
+//! a crash completes the same join.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -43,7 +43,8 @@ pub struct JoinPlan {
     /// The label of the host's failure domain. By default the host part of its address is used.
     pub host: Option<String>,
     pub node: Option<MemberPlan>,
-    /// The node whose pools this host has kept. If it is still a member, `node` takes its place and its id.
+    /// The node whose pools this host has kept. If it is still a member, `node` takes its place and
+    /// its id.
     pub former_node: Option<NodeId>,
     /// The cluster takes as many of these as it needs, from the front.
     pub witnesses: Vec<MemberPlan>,
@@ -73,7 +74,8 @@ pub enum JoinError {
     /// The cluster refused the token or the plan.
     #[error("{}", with_next_step(.0))]
     Refused(Refusal),
-    /// The secret was not sent, because the server did not prove that it belongs to the token's cluster.
+    /// The secret was not sent, because the server did not prove that it belongs to the token's
+    /// cluster.
     #[error(
         "the token is not for the cluster at {addr}: {why}; \
          get a token from the cluster that you want to join with `cluster create-token`"
@@ -205,7 +207,8 @@ pub async fn join_cluster(token: &Token, plan: &JoinPlan) -> Result<Joined, Join
     })
 }
 
-/// Gets certificates from the token's CA for existing identities that missed a rotation, one for each directory.
+/// Gets certificates from the token's CA for existing identities that missed a rotation, one for
+/// each directory.
 ///
 /// # Errors
 /// See [`JoinError`].

@@ -1,5 +1,6 @@
-//! The client of the control plane, for gateways, the client library and the command line. [`ControlClient`] finds the
-//! leader, retries under one request id and returns validated types. [`ControlClient::watch`] follows the metadata.
+//! The client of the control plane, for gateways, the client library and the command line.
+//! [`ControlClient`] finds the leader, retries under one request id and returns validated types.
+//! [`ControlClient::watch`] follows the metadata.
 
 mod client;
 mod join;

@@ -1,9 +1,10 @@
-//! Chooses the member to ask: the leader, or a relay if the leader is unreachable from here. There is no I/O, so the
-//! simulator runs this code too.
+//! Chooses the member to ask: the leader, or a relay if the leader is unreachable from here. There
+//! is no I/O, so the simulator runs this code too.
 
 use std::collections::BTreeMap;
 
-/// How long requests for an unresponsive member are relayed through others before it is tried directly again.
+/// How long requests for an unresponsive member are relayed through others before it is tried
+/// directly again.
 const SILENT_MS: u64 = 10_000;
 
 /// Where a request goes.
@@ -29,7 +30,8 @@ impl<M> Route<M> {
 #[derive(Clone, Debug)]
 pub struct Routes<M> {
     leader: Option<Route<M>>,
-    /// Members that did not respond, and when. A member that names one of them as the leader becomes the relay.
+    /// Members that did not respond, and when. A member that names one of them as the leader
+    /// becomes the relay.
     silent: BTreeMap<M, u64>,
 }
 
@@ -77,7 +79,8 @@ impl<M: Clone + Ord> Routes<M> {
         });
     }
 
-    /// Records an attempt without a definite answer. `heard` says whether the member responded at all.
+    /// Records an attempt without a definite answer. `heard` says whether the member responded at
+    /// all.
     pub fn failed(&mut self, route: &Route<M>, heard: bool, now: u64) {
         if heard {
             self.heard(route);

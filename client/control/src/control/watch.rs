@@ -1,5 +1,6 @@
-//! Follows the metadata. One task streams views from one member, and moves to the next member when the stream ends,
-//! goes silent, reports that it may be stale, or lags behind other members' responses.
+//! Follows the metadata. One task streams views from one member, and moves to the next member when
+//! the stream ends, goes silent, reports that it may be stale, or lags behind other members'
+//! responses.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,8 +17,8 @@ use super::{ControlClient, ControlError};
 
 /// Delay before trying the next member.
 const NEXT_MEMBER_AFTER: Duration = Duration::from_millis(200);
-/// How long a member may stay silent while others are known to be ahead of it. A member that receives from the leader
-/// but cannot send to it stops getting commands without noticing.
+/// How long a member may stay silent while others are known to be ahead of it. A member that
+/// receives from the leader but cannot send to it stops getting commands without noticing.
 const LAG: Duration = Duration::from_secs(2);
 
 /// The newest view. Revisions never decrease, whichever member sends them.
@@ -141,7 +142,8 @@ async fn follow_one(
     let mut previous = Arc::<ClusterView>::default();
     loop {
         let known_revision = client.revision();
-        // The first view may take longer because it is complete. A caller is waiting, so leave time for other members.
+        // The first view may take longer because it is complete. A caller is waiting, so leave time
+        // for other members.
         let timeout = if sender.borrow().is_some() {
             LAG
         } else {

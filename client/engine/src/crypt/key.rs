@@ -1,7 +1,8 @@
 //! The volume key, and the slots that wrap it.
 //!
-//! A slot holds the key under AES-256-GCM, with the key's id as associated data. The wrapping key is Argon2id of the
-//! secret and a random salt. Each wrapping key encrypts one message, so the nonce is zero.
+//! A slot holds the key under AES-256-GCM, with the key's id as associated data. The wrapping key
+//! is Argon2id of the secret and a random salt. Each wrapping key encrypts one message, so the
+//! nonce is zero.
 
 use std::fmt;
 
@@ -64,7 +65,8 @@ impl VolumeKey {
         self.id
     }
 
-    /// The options of a new volume, whose only slot opens with `secret`. Blocks for the time that `cost` asks for.
+    /// The options of a new volume, whose only slot opens with `secret`. Blocks for the time that
+    /// `cost` asks for.
     ///
     /// # Errors
     /// [`KeyError::Cost`].
@@ -220,7 +222,8 @@ mod tests {
         );
     }
 
-    /// The slot was computed with Python's `cryptography` package, from the description in the manual.
+    /// The slot was computed with Python's `cryptography` package, from the description in the
+    /// manual.
     #[test]
     fn a_stored_slot_still_opens() {
         let keys = serde_json::from_str(include_str!("../../../../tests/fixtures/key-slots.json"))

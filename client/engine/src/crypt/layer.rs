@@ -1,4 +1,5 @@
-//! Encrypts a session's writes before the stripe splits them, and decrypts its reads after they are joined.
+//! Encrypts a session's writes before the stripe splits them, and decrypts its reads after they are
+//! joined.
 
 use std::sync::Arc;
 
@@ -31,7 +32,8 @@ impl Encryption {
     }
 }
 
-/// Converts between a volume's plaintext and what its replicas store. Offsets and lengths are multiples of 512 bytes.
+/// Converts between a volume's plaintext and what its replicas store. Offsets and lengths are
+/// multiples of 512 bytes.
 pub struct Cipher {
     encrypt: Xts,
     decrypt: Xts,

@@ -1,4 +1,5 @@
-//! Encryption of volumes: AES-256-XTS in 512-byte units with the sector number as the tweak (`aes-xts-plain64`).
+//! Encryption of volumes: AES-256-XTS in 512-byte units with the sector number as the tweak
+//! (`aes-xts-plain64`).
 //!
 //! - `xts`: the cipher, and the only unsafe code;
 //! - `key`: the volume key, and the slots that wrap it;
@@ -20,7 +21,8 @@ pub use passphrase::{PassphraseFile, PassphraseLine};
 pub use secret::{MAX_SECRET_BYTES, Secret};
 pub use xts::Xts;
 
-/// Keeps this process's memory out of core dumps, and from debuggers without privileges. Call it before loading a key.
+/// Keeps this process's memory out of core dumps, and from debuggers without privileges. Call it
+/// before loading a key.
 pub fn forbid_core_dumps() {
     if let Err(error) =
         rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable)

@@ -1,7 +1,8 @@
 //! Passphrases as different computers type and save them.
 //!
-//! A new slot uses the text in UTF-8 and Unicode's normalisation form C, without a byte order mark or a line ending.
-//! Earlier releases used the bytes that they were given, so a slot is also tried with the other spellings.
+//! A new slot uses the text in UTF-8 and Unicode's normalisation form C, without a byte order mark
+//! or a line ending. Earlier releases used the bytes that they were given, so a slot is also tried
+//! with the other spellings.
 
 use std::io::{self, Read};
 
@@ -81,7 +82,8 @@ pub enum PassphraseFile {
 pub struct PassphraseLine(SecretBytes);
 
 impl PassphraseLine {
-    /// Reads no further than the line's end, so that the next line can be another passphrase. Blocks.
+    /// Reads no further than the line's end, so that the next line can be another passphrase.
+    /// Blocks.
     ///
     /// # Errors
     /// If `source` fails.
@@ -97,7 +99,8 @@ impl PassphraseLine {
         Ok(Self(line))
     }
 
-    /// Judges the file in which `rest` follows this line. `rest` may end in the middle of a character.
+    /// Judges the file in which `rest` follows this line. `rest` may end in the middle of a
+    /// character.
     pub fn judge(&self, rest: &[u8]) -> PassphraseFile {
         let encoding = Encoding::of(&self.0);
         let cuts = if rest.len() < MAX_SECRET_BYTES {
@@ -138,7 +141,8 @@ impl PassphraseLine {
     }
 }
 
-/// The byte strings that may stand for `text`, which was given as the bytes `stored`. The one for a new slot is first.
+/// The byte strings that may stand for `text`, which was given as the bytes `stored`. The one for a
+/// new slot is first.
 pub(super) fn spellings(text: &str, stored: &[u8]) -> Vec<SecretBytes> {
     let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text);
     distinct([
@@ -149,7 +153,8 @@ pub(super) fn spellings(text: &str, stored: &[u8]) -> Vec<SecretBytes> {
     ])
 }
 
-/// Normalisation at most triples a text of `len` bytes, so the buffer never has to grow, which would leave a copy.
+/// Normalisation at most triples a text of `len` bytes, so the buffer never has to grow, which
+/// would leave a copy.
 fn utf_8(text: impl Iterator<Item = char>, len: usize) -> SecretBytes {
     let mut bytes = Zeroizing::new(Vec::with_capacity(3 * len + BYTE_ORDER_MARK.len_utf8()));
     for c in text {
@@ -182,7 +187,8 @@ mod tests {
         text.encode_utf16().flat_map(bytes).collect()
     }
 
-    /// One passphrase as editors and shells save it. In UTF-16, its first character contains the byte of a newline.
+    /// One passphrase as editors and shells save it. In UTF-16, its first character contains the
+    /// byte of a newline.
     fn files() -> Vec<Vec<u8>> {
         vec![
             COMPOSED.into(),

@@ -1,4 +1,5 @@
-//! The secrets that open key slots: passphrases, the contents of key files, and the output of key commands.
+//! The secrets that open key slots: passphrases, the contents of key files, and the output of key
+//! commands.
 
 use std::fmt;
 use std::io::Read;
@@ -16,7 +17,8 @@ use super::passphrase::{self, PassphraseLine};
 
 /// A longer secret is refused.
 pub const MAX_SECRET_BYTES: usize = 64 << 10;
-/// A key file or a command's output of this length is taken to be random, so guessing needs no slowing down.
+/// A key file or a command's output of this length is taken to be random, so guessing needs no
+/// slowing down.
 const RANDOM_BYTES: usize = 32;
 /// A key command that takes longer is killed.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
@@ -51,7 +53,8 @@ impl Secret {
         }
     }
 
-    /// A passphrase. It opens a slot whether its accented letters were typed composed or decomposed.
+    /// A passphrase. It opens a slot whether its accented letters were typed composed or
+    /// decomposed.
     ///
     /// # Errors
     /// As for [`Self::new`].
@@ -95,7 +98,8 @@ impl Secret {
         Self::new(kind, std::mem::take(&mut bytes))
     }
 
-    /// Every byte that `sh -c COMMAND` prints. The command finds the volume's name in `MD99_VOLUME`.
+    /// Every byte that `sh -c COMMAND` prints. The command finds the volume's name in
+    /// `MD99_VOLUME`.
     ///
     /// # Errors
     /// If the command fails, takes more than a minute, or prints nothing or too much.
@@ -137,7 +141,8 @@ impl Secret {
         Self::spelt(line.spellings())
     }
 
-    /// Like [`Self::from_command`]. With a `terminal` as its standard input, the command has ten minutes.
+    /// Like [`Self::from_command`]. With a `terminal` as its standard input, the command has ten
+    /// minutes.
     ///
     /// # Errors
     /// As for [`Self::from_command`].

@@ -14,7 +14,8 @@ const UNIT: usize = crate::block::SECTOR as usize;
 /// Tells `EVP_CipherInit_ex` to keep the direction.
 const SAME_DIRECTION: i32 = -1;
 
-/// One direction of the cipher under one key. The library wipes the key schedule when this is dropped.
+/// One direction of the cipher under one key. The library wipes the key schedule when this is
+/// dropped.
 pub struct Xts(NonNull<EVP_CIPHER_CTX>);
 
 // SAFETY: the context is owned, and refers to no thread-local state.
@@ -37,7 +38,8 @@ impl Xts {
         // SAFETY: the call has no preconditions.
         let xts = Self(NonNull::new(unsafe { EVP_CIPHER_CTX_new() }).expect("memory is available"));
         let key: &[u8; 64] = key.bytes();
-        // SAFETY: the context is valid, and this cipher reads a key of 64 bytes, which it does not keep.
+        // SAFETY: the context is valid, and this cipher reads a key of 64 bytes, which it does not
+        // keep.
         let done = unsafe {
             let cipher = aws_lc_sys::EVP_aes_256_xts();
             EVP_CipherInit_ex(
@@ -70,7 +72,8 @@ impl Xts {
         for ((input, output), sector) in sectors.zip(first..) {
             let context = self.0.as_ptr();
             let tweak = u128::from(sector).to_le_bytes();
-            // SAFETY: the context has its key. The tweak has 16 bytes, and both buffers have `UNIT` bytes.
+            // SAFETY: the context has its key. The tweak has 16 bytes, and both buffers have `UNIT`
+            // bytes.
             let done = unsafe {
                 EVP_CipherInit_ex(
                     context,
@@ -100,8 +103,8 @@ mod tests {
 
     use super::*;
 
-    /// IEEE 1619-2007, annex B, vectors 10 to 14: the sector, the first block of its ciphertext, and the SHA-256 of all
-    /// 512 bytes.
+    /// IEEE 1619-2007, annex B, vectors 10 to 14: the sector, the first block of its ciphertext,
+    /// and the SHA-256 of all 512 bytes.
     const VECTORS: [(u64, &str, &str); 5] = [
         (
             0xff,

@@ -1,37 +1,46 @@
-//! Tells a silent node from a slow network. See "Failure detection" in `docs/design/control-plane.md`, and R2 in
-//! `docs/design/replication.md` for what happens next.
+//! Tells a silent node from a slow network. See "Failure detection" in
+//! `docs/design/control-plane.md`, and R2 in `docs/design/replication.md` for what happens next.
 //!
-//! Only bytes from the node's process count as a sign of life, because the kernel of a frozen process still
-//! acknowledges data. A node that is busy receiving sends keepalives ([`proto_frame::flow::Heartbeat`]).
+//! Only bytes from the node's process count as a sign of life, because the kernel of a frozen
+//! process still acknowledges data. A node that is busy receiving sends keepalives
+//! ([`proto_frame::flow::Heartbeat`]).
 
 use proto_frame::flow::{COPYING_TAG, KEEPALIVE_TAG};
 use proto_frame::runtime::socket::TcpStats;
 
 use crate::mirror::Congestion;
 
-/// The default silence after which a node counts as failed. With the failover that follows, initiators wait about 1.5 s.
+/// The default silence after which a node counts as failed. With the failover that follows,
+/// initiators wait about 1.5 s.
 pub const SILENT_MS: u64 = proto_cluster::cluster::DEFAULT_NODE_TIMEOUT_MS as u64;
-/// A volume may set a shorter timeout. Its links are *alert* for this long after a request, and only then use it.
+/// A volume may set a shorter timeout. Its links are *alert* for this long after a request, and
+/// only then use it.
 const ALERT_MS: u64 = 2_000;
-/// An alert link's interval between pings, and the gap between two checks that counts as a pause of this process.
+/// An alert link's interval between pings, and the gap between two checks that counts as a pause of
+/// this process.
 const ALERT_PING_MS: u64 = 100;
 const ALERT_PAUSE_MS: u64 = 250;
-/// An alert link allows this multiple of the longest round trip of a ping, which it remembers for this long.
+/// An alert link allows this multiple of the longest round trip of a ping, which it remembers for
+/// this long.
 const PEAK_FACTOR: u64 = 8;
 const PEAK_LASTS_MS: u64 = 60_000;
 /// Interval between pings.
 const PING_MS: u64 = 500;
-/// Interval between the pings of a resting link. All of them are due at once, so that they share a wake-up.
+/// Interval between the pings of a resting link. All of them are due at once, so that they share a
+/// wake-up.
 const RESTING_PING_MS: u64 = 2_000;
-/// A longer gap between two checks means that this process was itself paused, so the silence is not the node's fault.
+/// A longer gap between two checks means that this process was itself paused, so the silence is not
+/// the node's fault.
 const LOCAL_PAUSE_MS: u64 = 1_000;
 /// The shortest interval between two samples of TCP's statistics.
 const SAMPLE_MS: u64 = 200;
-/// [`SILENT_MS`] allows for round trips up to this long. Beyond it, the limit grows by four times the excess.
+/// [`SILENT_MS`] allows for round trips up to this long. Beyond it, the limit grows by four times
+/// the excess.
 const TOLERATED_RTT_MS: u64 = 500;
 /// What lost packets add to a round trip: two retransmission timeouts.
 const LOSS_MS: u64 = 800;
-/// A link is slow above this round-trip time and below this rate. Only there do losses cause long pauses.
+/// A link is slow above this round-trip time and below this rate. Only there do losses cause long
+/// pauses.
 const SLOW_RTT_MS: u64 = 20;
 const SLOW_BYTES_PER_MS: u64 = 1_000;
 /// The most that is added to [`SILENT_MS`], and how long an addition lasts.
@@ -41,7 +50,8 @@ const GRACE_LASTS_MS: u64 = 10_000;
 const HELD_BACK_GRACE_MS: u64 = 2_500;
 /// The link has a backlog if the last answered ping was queued this long ago.
 const BACKLOG_MS: u64 = 3 * PING_MS;
-/// More than pings and keepalives amount to. A link advances once it has carried [`ADVANCE_BYTES`] beyond that.
+/// More than pings and keepalives amount to. A link advances once it has carried [`ADVANCE_BYTES`]
+/// beyond that.
 const CHATTER_BYTES_PER_S: u64 = 400;
 const ADVANCE_BYTES: u64 = 512;
 /// A reply that takes this long to arrive shows that the network is slow.
@@ -61,7 +71,8 @@ pub enum Due {
     GiveUp,
 }
 
-/// What a link has measured. Links share it, because one whose packets are all dropped can measure nothing.
+/// What a link has measured. Links share it, because one whose packets are all dropped can measure
+/// nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Network {
     /// Data is waiting for a slow link.
@@ -101,7 +112,8 @@ pub struct Liveness {
     sample: Sample,
     /// Bytes carried beyond pings and keepalives, since the last report of a backlog.
     advanced_bytes: u64,
-    /// When the last answered ping was queued. Frames keep their order, so all earlier ones have arrived.
+    /// When the last answered ping was queued. Frames keep their order, so all earlier ones have
+    /// arrived.
     carried_until: u64,
     /// When the reply that is arriving began, or was last reported.
     partial_since: Option<u64>,
@@ -144,7 +156,8 @@ impl Liveness {
         self.awaiting = false;
     }
 
-    /// Like [`heard`](Self::heard), and reports a reply that arrives slowly. `completed`: the data completed a frame.
+    /// Like [`heard`](Self::heard), and reports a reply that arrives slowly. `completed`: the data
+    /// completed a frame.
     pub fn on_received(&mut self, now: u64, completed: bool) -> Option<Congestion> {
         self.heard(now);
         if completed {
@@ -182,8 +195,8 @@ impl Liveness {
         self.timeout_ms = timeout_ms;
     }
 
-    /// Records that requests wait for the node, under the volume's node timeout. Returns whether [`next`](Self::next)
-    /// may have become earlier.
+    /// Records that requests wait for the node, under the volume's node timeout. Returns whether
+    /// [`next`](Self::next) may have become earlier.
     #[doc(hidden)]
     pub fn on_waiting(&mut self, now: u64, timeout_ms: u64) -> bool {
         let was_alert = self.alert_until.is_some();
@@ -198,13 +211,14 @@ impl Liveness {
         has_woken
     }
 
-    /// Whether [`on_sample`](Self::on_sample) is due. Ask only after receiving data: the delays and losses that a dead
-    /// host causes must not extend its own timeout.
+    /// Whether [`on_sample`](Self::on_sample) is due. Ask only after receiving data: the delays and
+    /// losses that a dead host causes must not extend its own timeout.
     pub fn wants_sample(&self, now: u64) -> bool {
         now >= self.sample.at + SAMPLE_MS && (!self.resting || now >= self.pinged + SLOW_RTT_MS)
     }
 
-    /// Takes in TCP's statistics, and the bytes received plus those acknowledged so far. Reports a backlog that advances.
+    /// Takes in TCP's statistics, and the bytes received plus those acknowledged so far. Reports a
+    /// backlog that advances.
     pub fn on_sample(
         &mut self,
         now: u64,
@@ -232,7 +246,8 @@ impl Liveness {
                 at: now,
             };
         }
-        // A node whose disk hangs stops reading and sends keepalives. That is no backlog of the network's.
+        // A node whose disk hangs stops reading and sends keepalives. That is no backlog of the
+        // network's.
         let waiting = now >= self.carried_until + BACKLOG_MS;
         let advanced =
             (self.advanced_bytes + moved).saturating_sub(elapsed * CHATTER_BYTES_PER_S / 1_000);
@@ -254,8 +269,9 @@ impl Liveness {
         }
     }
 
-    /// Takes in what the process's links have measured. `held_back` returns [`TcpStats::held_back`] for this link. That
-    /// counts only on a full network, because a firewall or a missing route has the same effect.
+    /// Takes in what the process's links have measured. `held_back` returns [`TcpStats::held_back`]
+    /// for this link. That counts only on a full network, because a firewall or a missing route has
+    /// the same effect.
     pub fn on_nearby(&mut self, now: u64, nearby: Network, held_back: impl FnOnce() -> bool) {
         self.nearby_grace_ms = nearby.grace_ms;
         if nearby.full && held_back() {
@@ -266,7 +282,8 @@ impl Liveness {
         }
     }
 
-    /// The silence after which the node counts as failed. It grows if the network has lately been congested.
+    /// The silence after which the node counts as failed. It grows if the network has lately been
+    /// congested.
     pub fn limit_ms(&self) -> u64 {
         let measured_ms = if self.alert_until.is_some() {
             PEAK_FACTOR * self.peak.ms

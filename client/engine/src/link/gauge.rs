@@ -1,4 +1,5 @@
-//! Classifies the network behind a link, for the choice between direct and relayed writes. There is no I/O.
+//! Classifies the network behind a link, for the choice between direct and relayed writes. There is
+//! no I/O.
 
 use proto_frame::runtime::socket::TcpStats;
 
@@ -11,8 +12,8 @@ const QUEUED_RTT_MS: u64 = 20;
 const SLOW_BYTES_PER_MS: u64 = 12_500;
 /// Fewer bytes between two samples are only pings.
 const MIN_SAMPLE_BYTES: u64 = 2_048;
-/// Relaying shortens the queue that showed the link to be slow, so the finding lasts this long. It ends early if the link
-/// carries this rate without a queue.
+/// Relaying shortens the queue that showed the link to be slow, so the finding lasts this long. It
+/// ends early if the link carries this rate without a queue.
 const SLOW_LASTS_MS: u64 = 600_000;
 const FAST_BYTES_PER_MS: u64 = 1_000;
 

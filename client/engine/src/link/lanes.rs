@@ -1,10 +1,12 @@
-//! Spreads a link's channels over several connections, called lanes, while the link carries bulk data. There is no I/O.
+//! Spreads a link's channels over several connections, called lanes, while the link carries bulk
+//! data. There is no I/O.
 //!
-//! Networks limit the rate of a single flow. An idle link, a slow one and one with small requests use only lane 0, because
-//! more connections would cost them pings, pacing accuracy and batching.
+//! Networks limit the rate of a single flow. An idle link, a slow one and one with small requests
+//! use only lane 0, because more connections would cost them pings, pacing accuracy and batching.
 //!
-//! A channel's frames must reach the node in order. A change of width therefore sends a [`Request::Lane`] on every lane, and
-//! holds all later frames until the node has answered each of those.
+//! A channel's frames must reach the node in order. A change of width therefore sends a
+//! [`Request::Lane`] on every lane, and holds all later frames until the node has answered each of
+//! those.
 
 use proto_base::id::AttachId;
 use proto_base::limits::MAX_LANES;
@@ -89,7 +91,8 @@ impl Lanes {
         Some(index)
     }
 
-    /// Lets `send` take frames from a lane. Only sent bytes count as traffic, because a slow link has a long queue too.
+    /// Lets `send` take frames from a lane. Only sent bytes count as traffic, because a slow link
+    /// has a long queue too.
     pub fn send<T>(&mut self, lane: usize, send: impl FnOnce(&mut Outgoing) -> T) -> T {
         let frames = &mut self.lanes[lane].frames;
         let before = frames.bytes();
@@ -172,7 +175,8 @@ impl Lanes {
         self.barriers == 0
     }
 
-    /// Uses `width` lanes from now on. The link must be settled, and all the old and the new lanes must be connected.
+    /// Uses `width` lanes from now on. The link must be settled, and all the old and the new lanes
+    /// must be connected.
     pub fn set_width(&mut self, width: usize) {
         for lane in 0..width.max(self.extra + 1) {
             self.announce(lane);

@@ -1,9 +1,9 @@
 //! A link: the connection from an open volume to one node, shared by the volume's mirrors.
 //!
-//! `core` tells a silent node from a slow network, `task` owns the socket, and `shared` holds what the links of a process
-//! know together. A mirror's channel on a link is its index in the stripe, which is unambiguous because a node holds at
-//! most one replica of a mirror. `lanes` spreads a busy link over several connections, and `gauge` classifies its
-//! network.
+//! `core` tells a silent node from a slow network, `task` owns the socket, and `shared` holds what
+//! the links of a process know together. A mirror's channel on a link is its index in the stripe,
+//! which is unambiguous because a node holds at most one replica of a mirror. `lanes` spreads a
+//! busy link over several connections, and `gauge` classifies its network.
 
 mod core;
 mod gauge;

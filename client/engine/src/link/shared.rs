@@ -1,4 +1,5 @@
-//! What the links of one process know together: how many they are, and whether their network is congested.
+//! What the links of one process know together: how many they are, and whether their network is
+//! congested.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -9,16 +10,20 @@ use proto_tls::tls::Dial;
 use super::core::Network;
 use crate::clock::now_ms;
 
-/// With more links than this, the idle ones rest, because their pings would cost noticeable CPU time and bandwidth.
+/// With more links than this, the idle ones rest, because their pings would cost noticeable CPU
+/// time and bandwidth.
 const MAX_ALERT_LINKS: usize = 32;
 /// How long one report counts.
 const REPORT_LASTS_MS: u64 = 4_000;
-/// The most that is added to the timeout of a control request. A later lease renewal would be of little use.
+/// The most that is added to the timeout of a control request. A later lease renewal would be of
+/// little use.
 const MAX_CONTROL_GRACE_MS: u64 = 2_000;
 
-/// What a remote gateway adds to every link's timeout. Wireless and mobile links pause for seconds without warning.
+/// What a remote gateway adds to every link's timeout. Wireless and mobile links pause for seconds
+/// without warning.
 const REMOTE_GRACE_MS: u64 = 3_500;
-/// A control request on a new connection takes this many round trips: TCP, TLS, HTTP/2 and the request.
+/// A control request on a new connection takes this many round trips: TCP, TLS, HTTP/2 and the
+/// request.
 const CONTROL_ROUND_TRIPS: u32 = 4;
 
 static BASE_GRACE_MS: AtomicU64 = AtomicU64::new(0);

@@ -1,5 +1,5 @@
-//! The task that owns a link's socket: connects, performs the handshake, sends queued frames in batches, and delivers
-//! replies.
+//! The task that owns a link's socket: connects, performs the handshake, sends queued frames in
+//! batches, and delivers replies.
 
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
@@ -53,7 +53,8 @@ pub struct LinkConfig {
     pub name: String,
 }
 
-/// A node's address and the frames queued for it. Bounded by what the mirrors may have in flight (R11).
+/// A node's address and the frames queued for it. Bounded by what the mirrors may have in flight
+/// (R11).
 #[derive(Debug, Default)]
 pub struct LinkQueue {
     /// `host:port` of its data plane.
@@ -82,8 +83,8 @@ impl LinkQueue {
         }
     }
 
-    /// Sets the `host:port` of the node's data plane. Returns true if it has changed. The link then reconnects, because
-    /// another node may have the old address now.
+    /// Sets the `host:port` of the node's data plane. Returns true if it has changed. The link then
+    /// reconnects, because another node may have the old address now.
     pub fn node_at(&self, addr: &str) -> bool {
         let moved = *self.addr.borrow() != addr;
         if moved {
@@ -94,8 +95,8 @@ impl LinkQueue {
         moved
     }
 
-    /// What the node and this process both support. A reconnect may change it, because the node may have been upgraded
-    /// or rolled back.
+    /// What the node and this process both support. A reconnect may change it, because the node may
+    /// have been upgraded or rolled back.
     pub fn capabilities(&self) -> Capabilities {
         self.capabilities.get()
     }
@@ -249,7 +250,8 @@ pub async fn run_as(tls: &Tls, config: LinkConfig, queue: &LinkQueue, events: &d
     }
 }
 
-/// Runs further lanes whenever the link is busy. A lane that fails while it is in use fails the link.
+/// Runs further lanes whenever the link is busy. A lane that fails while it is in use fails the
+/// link.
 async fn spread(
     node: NodeId,
     connect: &impl AsyncFn() -> Result<Connected, HandshakeError>,

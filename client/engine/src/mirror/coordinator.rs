@@ -55,16 +55,18 @@ pub struct Mirror {
     layers: Layers,
     equaliser: Equaliser,
     foreground: Foreground,
-    /// The last result of [`Self::check_health`]. It is false from any input that could change that result until every
-    /// part has run again.
+    /// The last result of [`Self::check_health`]. It is false from any input that could change that
+    /// result until every part has run again.
     is_healthy: bool,
 }
 
 impl Mirror {
-    /// Creates the mirror for a session that has just opened. It attaches to a replica after [`Input::LinkUp`].
+    /// Creates the mirror for a session that has just opened. It attaches to a replica after
+    /// [`Input::LinkUp`].
     ///
     /// # Panics
-    /// If the definition has no replicas or too many, or names a member that is not one of its replicas.
+    /// If the definition has no replicas or too many, or names a member that is not one of its
+    /// replicas.
     pub fn new(now: u64, cfg: MirrorConfig) -> Self {
         assert!(!cfg.replicas.is_empty() && cfg.replicas.len() <= proto_base::limits::MAX_REPLICAS);
         let replicas = Replicas::new(now, &cfg);
@@ -88,8 +90,8 @@ impl Mirror {
         }
     }
 
-    /// Handles one input and appends what must be done to `out`. `now` is in milliseconds on the session's clock, which
-    /// never goes back.
+    /// Handles one input and appends what must be done to `out`. `now` is in milliseconds on the
+    /// session's clock, which never goes back.
     pub fn step(&mut self, now: u64, input: Input, out: &mut Vec<Output>) {
         if self.phase.has_ended() {
             return;
@@ -194,8 +196,9 @@ impl Mirror {
         self.foreground.set_proximity(slot, proximity);
     }
 
-    /// Whether nothing is in progress, so that ticks may be as rare as [`REST_TICK_MS`](super::REST_TICK_MS). An absent
-    /// replica needs no ticks, because its return is an input.
+    /// Whether nothing is in progress, so that ticks may be as rare as
+    /// [`REST_TICK_MS`](super::REST_TICK_MS). An absent replica needs no ticks, because its return
+    /// is an input.
     pub fn at_rest(&self) -> bool {
         let busy = || {
             self.replicas
@@ -216,13 +219,14 @@ impl Mirror {
         self.phase.is_serving()
     }
 
-    /// Whether the mirror serves and has nothing left to reconcile. From then on, the session can replay every write
-    /// that it acknowledges (R9).
+    /// Whether the mirror serves and has nothing left to reconcile. From then on, the session can
+    /// replay every write that it acknowledges (R9).
     pub fn is_settled(&self) -> bool {
         self.phase.is_serving() && self.reconciler.is_done()
     }
 
-    /// Whether every write that this session or an earlier one acknowledged is durable on every in-sync replica (R9).
+    /// Whether every write that this session or an earlier one acknowledged is durable on every
+    /// in-sync replica (R9).
     pub(crate) fn has_nothing_to_flush(&self) -> bool {
         self.is_settled()
             && self.replay.is_complete()
@@ -231,7 +235,8 @@ impl Mirror {
             && self.set.all_required_attached(&self.replicas)
     }
 
-    /// The number of requests in flight to replicas, not counting attaches. For tests and assertions.
+    /// The number of requests in flight to replicas, not counting attaches. For tests and
+    /// assertions.
     pub fn sent_requests(&self) -> usize {
         self.replicas
             .in_flight()
@@ -284,12 +289,14 @@ impl Mirror {
         Equaliser::has_background(&self.reconciler, &self.replicas)
     }
 
-    /// Sets how many of the volume's mirrors have background work, this one included. They share one pace.
+    /// Sets how many of the volume's mirrors have background work, this one included. They share
+    /// one pace.
     pub(crate) fn rest_for(&mut self, busy_mirrors: u64) {
         self.equaliser.throttle_mut().set_busy_mirrors(busy_mirrors);
     }
 
-    // ---- lending parts to each other --------------------------------------------------------------------------
+    // ---- lending parts to each
+    // other --------------------------------------------------------------------------
 
     fn foreground(&mut self) -> (&mut Foreground, foreground::Context<'_>) {
         let Self {
@@ -377,9 +384,11 @@ impl Mirror {
         )
     }
 
-    // ---- the main loop --------------------------------------------------------------------------------------
+    // ---- the main
+    // loop --------------------------------------------------------------------------------------
 
-    /// Whether every replica is an attached member, and no change of the set, the definition or the catalogue is pending.
+    /// Whether every replica is an attached member, and no change of the set, the definition or the
+    /// catalogue is pending.
     fn check_health(&self) -> bool {
         let all = self.replicas.all();
         self.phase.is_serving()
@@ -392,10 +401,11 @@ impl Mirror {
             && self.layers.is_idle()
     }
 
-    /// The fast path of [`Self::advance`], with the same outputs: it leaves out the parts that have nothing to do in a
-    /// healthy mirror. Returns false if they must run.
+    /// The fast path of [`Self::advance`], with the same outputs: it leaves out the parts that have
+    /// nothing to do in a healthy mirror. Returns false if they must run.
     fn advance_healthy(&mut self, step: &mut Step) -> bool {
-        // A request's reply can stop the session, fault a replica, or leave a region to reconcile or repair.
+        // A request's reply can stop the session, fault a replica, or leave a region to reconcile
+        // or repair.
         let is_quiet = self.is_healthy
             && self.phase.is_serving()
             && !self.replicas.has_faults()
@@ -425,8 +435,9 @@ impl Mirror {
 
     /// Runs every part in turn, and repeats while one of them has left work for another.
     ///
-    /// Evictions come first, so that no later part counts a faulted replica. The in-sync set advances before the
-    /// requests, so that an acknowledgement is judged by the set as it is after this input (R2).
+    /// Evictions come first, so that no later part counts a faulted replica. The in-sync set
+    /// advances before the requests, so that an acknowledgement is judged by the set as it is after
+    /// this input (R2).
     fn advance(&mut self, step: &mut Step) {
         loop {
             while let Some((slot, reason)) = self.replicas.next_fault() {
@@ -445,7 +456,8 @@ impl Mirror {
             self.advance_dirty(step);
             self.advance_close(step);
             if !self.needs_another_pass(step) {
-                // This comes last, so that the flush for an eviction does not wait behind the payloads.
+                // This comes last, so that the flush for an eviction does not wait behind the
+                // payloads.
                 return self.replicas.supply_stranded(step);
             }
         }
@@ -552,7 +564,8 @@ impl Mirror {
         }
     }
 
-    /// Passes granted locks to their owners, advances the volume's requests, and starts a flush if one is due.
+    /// Passes granted locks to their owners, advances the volume's requests, and starts a flush if
+    /// one is due.
     fn advance_requests(&mut self, step: &mut Step) {
         while let Some(owner) = self.locks.next_grant() {
             match owner {
@@ -566,7 +579,8 @@ impl Mirror {
                 }
             }
         }
-        // A request or its reply neither ends a flush nor adds a write that an earlier flush covers (R9).
+        // A request or its reply neither ends a flush nor adds a write that an earlier flush covers
+        // (R9).
         let may_trim = !self.is_healthy || mutant::is(Mutant::FlushCountsFromHeader);
         if may_trim && !matches!(self.phase, Phase::Replaying { .. }) {
             self.replay.trim(&self.replicas, &self.set, &self.flusher);
@@ -602,7 +616,8 @@ impl Mirror {
         }
     }
 
-    // ---- inputs ---------------------------------------------------------------------------------------------
+    // ----
+    // inputs ---------------------------------------------------------------------------------------------
 
     fn on_tick(&mut self, step: &mut Step) {
         let attach_optional = match &mut self.phase {
@@ -715,8 +730,8 @@ impl Mirror {
         }
     }
 
-    /// A flush reply names regions under a damaged block-map page (R10). A write can find such a page without failing,
-    /// so the replica reports it with its next flush.
+    /// A flush reply names regions under a damaged block-map page (R10). A write can find such a
+    /// page without failing, so the replica reports it with its next flush.
     fn on_bad_map(&mut self, slot: usize, first: RegionIndex, count: u32) {
         for region in (first.0..first.0 + count).map(RegionIndex) {
             self.replicas.attach_mut(slot).on_bad_map(region);
@@ -726,8 +741,8 @@ impl Mirror {
         self.flusher.request();
     }
 
-    /// Adopts a larger size. A replica holds later requests until it has grown, and fails them if it cannot, so nothing
-    /// here waits for it.
+    /// Adopts a larger size. A replica holds later requests until it has grown, and fails them if
+    /// it cannot, so nothing here waits for it.
     fn grow(&mut self, step: &mut Step, blocks: u64, volume_bytes: u64) {
         if blocks < self.cfg.blocks || self.volume_bytes >= Some(volume_bytes) {
             return;
@@ -822,8 +837,8 @@ impl Mirror {
                 if promoted {
                     self.equaliser.on_new_member();
                 }
-                // Step 4 of an eviction (R2). A mirror that is still opening or replaying stores the set when it begins
-                // to serve.
+                // Step 4 of an eviction (R2). A mirror that is still opening or replaying stores
+                // the set when it begins to serve.
                 if self.phase.runs_requests() {
                     self.store_set(step);
                 }
@@ -842,9 +857,9 @@ impl Mirror {
 
     /// Ends a replica's attach, and has every part stop waiting for it (R2, R4).
     ///
-    /// This is step 1 of an eviction. A member stays in the committed set, so no write is acknowledged until `in_sync`
-    /// has taken the other steps. The regions with a change in flight are recorded as missed, because that change may
-    /// not have reached the replica.
+    /// This is step 1 of an eviction. A member stays in the committed set, so no write is
+    /// acknowledged until `in_sync` has taken the other steps. The regions with a change in flight
+    /// are recorded as missed, because that change may not have reached the replica.
     fn evict(&mut self, step: &mut Step, slot: usize, reason: FaultReason) {
         let written = self
             .foreground
@@ -875,7 +890,8 @@ impl Mirror {
         step.request_recheck();
     }
 
-    // ---- opening --------------------------------------------------------------------------------------------
+    // ----
+    // opening --------------------------------------------------------------------------------------------
 
     fn advance_opening(&mut self, step: &mut Step) {
         if !self.phase.is_opening() {
@@ -899,7 +915,8 @@ impl Mirror {
                     self.force_sole_member(step, slot);
                 }
             }
-            // The first replica to return must not become the set before the others have had time to follow.
+            // The first replica to return must not become the set before the others have had time
+            // to follow.
             Decision::NoMember { fallback: None } => self.recovery.restart_grace(),
         }
     }
@@ -918,8 +935,10 @@ impl Mirror {
     ///
     /// 1. Regions that only held extents explain need a flush, and no comparison.
     /// 2. The reconciler takes the regions that may differ, and holds back the requests for them.
-    /// 3. The replicas that the plan keeps become members. Every other attached replica starts to join.
-    /// 4. A loss of acknowledged writes fails the open flushes, and is reported before any request is served.
+    /// 3. The replicas that the plan keeps become members. Every other attached replica starts to
+    ///    join.
+    /// 4. A loss of acknowledged writes fails the open flushes, and is reported before any request
+    ///    is served.
     /// 5. The mirror replays its buffer if the plan says so (R9), and then serves.
     fn take_over(&mut self, step: &mut Step, mut plan: Plan) {
         // A session that has been reconciled once has recorded every change since.
@@ -983,14 +1002,15 @@ impl Mirror {
         }
     }
 
-    /// Begins to rewrite the buffered writes (R9). The writes that were in flight follow them, because those may have
-    /// changed blocks without their checksums (R10).
+    /// Begins to rewrite the buffered writes (R9). The writes that were in flight follow them,
+    /// because those may have changed blocks without their checksums (R10).
     fn start_replay(&mut self, step: &mut Step) {
         let mut interrupted = Vec::new();
         if self.knows_every_write() {
             interrupted.extend(self.foreground.interrupted_writes().cloned());
         }
-        // A member may refuse such a write, so its regions are reconciled like those of a failed one.
+        // A member may refuse such a write, so its regions are reconciled like those of a failed
+        // one.
         for write in &interrupted {
             self.reconciler.on_failed_write(write.block, write.count);
         }
@@ -1007,8 +1027,9 @@ impl Mirror {
     fn force_sole_member(&mut self, step: &mut Step, slot: usize) {
         self.replicas.attach_mut(slot).force_trust();
         self.recovery.restart_grace();
-        // The replica lacks everything written since it left, flushed or not, and initiators must be told. Replaying
-        // only the latest writes onto it would produce contents that the volume never had.
+        // The replica lacks everything written since it left, flushed or not, and initiators must
+        // be told. Replaying only the latest writes onto it would produce contents that the volume
+        // never had.
         self.replay = ReplayBuffer::default();
         self.layers.on_forced_member();
         self.foreground.on_data_loss(step);
@@ -1017,8 +1038,8 @@ impl Mirror {
             .propose(step, &self.replicas, Mask::one(slot), Mask::EMPTY);
     }
 
-    /// The buffer keeps its writes until a flush after the replay, so a second loss of all caches only repeats the
-    /// replay (R9).
+    /// The buffer keeps its writes until a flush after the replay, so a second loss of all caches
+    /// only repeats the replay (R9).
     fn advance_replay(&mut self, step: &mut Step) {
         let Phase::Replaying { replay, .. } = &mut self.phase else {
             return;
@@ -1037,7 +1058,8 @@ impl Mirror {
     }
 
     fn begin_serving(&mut self, step: &mut Step) {
-        // The members learn this before the set can shrink, so that no later session recomputes a checksum there (R10).
+        // The members learn this before the set can shrink, so that no later session recomputes a
+        // checksum there (R10).
         if !self.reconciler.checksums_may_lag() {
             for slot in self.set.live_members(&self.replicas).iter() {
                 if self.replicas.attach(slot).info().suspect > 0 {
@@ -1052,9 +1074,9 @@ impl Mirror {
                 }
             }
         }
-        // A member's stored set is old if it restarted, or if an owner died after committing a removal. The set must
-        // not be stored before this point: a later session assumes that a member which has it holds every acknowledged
-        // write.
+        // A member's stored set is old if it restarted, or if an owner died after committing a
+        // removal. The set must not be stored before this point: a later session assumes that a
+        // member which has it holds every acknowledged write.
         if self
             .set
             .needs_storing(&self.replicas, self.cfg.epoch, self.dirty.last_clear())
@@ -1071,8 +1093,9 @@ impl Mirror {
 
     /// Every member is lost. What was known about the replicas is void, and take-over starts again.
     ///
-    /// The replay buffer, the dirty regions and the open requests survive, because the new take-over needs them (R9).
-    /// So does a proposal that is in doubt, because raft may still commit it (R2).
+    /// The replay buffer, the dirty regions and the open requests survive, because the new
+    /// take-over needs them (R9). So does a proposal that is in doubt, because raft may still
+    /// commit it (R2).
     fn reopen(&mut self, step: &mut Step) {
         if matches!(self.phase, Phase::Closing(_)) && self.replay.is_empty() {
             return self.finish_close(step, CloseOutcome::Unclean);
@@ -1090,10 +1113,12 @@ impl Mirror {
         self.phase.enter(self.phase.reopening(step.now));
     }
 
-    // ---- closing --------------------------------------------------------------------------------------------
+    // ----
+    // closing --------------------------------------------------------------------------------------------
 
     fn begin_close(&mut self, step: &mut Step) {
-        // A replay that is still to come needs the interrupted writes. The close begins again after it.
+        // A replay that is still to come needs the interrupted writes. The close begins again after
+        // it.
         let awaits_replay = self.phase.is_opening() && !self.replay.is_empty();
         if !awaits_replay || self.foreground.interrupted_writes().next().is_none() {
             self.foreground.end_writes_below_minimum(step, &self.set);
@@ -1174,7 +1199,8 @@ impl Mirror {
         self.layers.start(catalogue);
     }
 
-    /// Whether the replay buffer holds acknowledged writes that are not yet durable on every in-sync replica (R9).
+    /// Whether the replay buffer holds acknowledged writes that are not yet durable on every
+    /// in-sync replica (R9).
     pub fn has_unflushed_writes(&self) -> bool {
         !self.replay.is_empty()
     }

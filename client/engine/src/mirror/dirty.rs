@@ -1,19 +1,20 @@
 //! The gateway's half of the dirty-region log: deciding which dirty bits may be cleared (R6).
 //!
-//! A bit is cleared when its region has been idle for a while, every replica of the definition is in sync, and each has
-//! answered a flush that began after the region's last write. Clears are numbered, and the next begins only when the
-//! previous one is durable everywhere.
+//! A bit is cleared when its region has been idle for a while, every replica of the definition is
+//! in sync, and each has answered a flush that began after the region's last write. Clears are
+//! numbered, and the next begins only when the previous one is durable everywhere.
 //!
 //! ```text
 //! clear n: announces A          clear n + 1: clears A, announces B          clear n + 2: clears B, ...
 //! ```
 //!
-//! A clear covers only regions that were already dirty when the previous clear began, and have not changed since. A
-//! rolled-back replica that holds a region's old data and considers it clean is therefore at least two clears behind,
-//! while a member that merely missed the last clear is one behind.
+//! A clear covers only regions that were already dirty when the previous clear began, and have not
+//! changed since. A rolled-back replica that holds a region's old data and considers it clean is
+//! therefore at least two clears behind, while a member that merely missed the last clear is one
+//! behind.
 //!
-//! A write and a clear of the same region can cross. Each entry therefore carries a flush number, and the replica
-//! ignores the entry if the region has changed since that flush.
+//! A write and a clear of the same region can cross. Each entry therefore carries a flush number,
+//! and the replica ignores the entry if the region has changed since that flush.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,8 +39,8 @@ const MAX_IDLE_MS: u64 = 48_000;
 const ADJUST_EVERY_MS: u64 = 3_000;
 /// The idle time doubles if more than one write in this many hits a recently cleared region.
 const WRITES_PER_REDIRTY: u32 = 32;
-/// Regions that a replica marks dirty ahead of a sequential stream (R5). The replica does not report them, so they are
-/// cleared together with the region that the stream was in.
+/// Regions that a replica marks dirty ahead of a sequential stream (R5). The replica does not
+/// report them, so they are cleared together with the region that the stream was in.
 const MARKED_AHEAD: u32 = 8;
 /// How often the mirror looks for bits to clear.
 const CLEAR_EVERY_MS: u64 = 1_000;
@@ -47,10 +48,12 @@ const CLEAR_EVERY_MS: u64 = 1_000;
 const SCATTERED_REGIONS: usize = 64;
 /// The time between clears under scattered writes. Each clear costs every replica two syncs.
 const SCATTERED_CLEAR_EVERY_MS: u64 = 6_000;
-/// A clear that clears and announces this many regions is worth its syncs, so the next one is not put off.
+/// A clear that clears and announces this many regions is worth its syncs, so the next one is not
+/// put off.
 const LARGE_CLEAR_REGIONS: usize = limits::MAX_CLEAN_REGIONS / 4;
-/// The most regions that are compared although only restarted replicas list them as dirty. A few such regions may lie
-/// under damaged map pages. More are the unchanged parts of the extents that the replicas held (R5).
+/// The most regions that are compared although only restarted replicas list them as dirty. A few
+/// such regions may lie under damaged map pages. More are the unchanged parts of the extents that
+/// the replicas held (R5).
 const MAX_UNEXPLAINED_REGIONS: usize = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,13 +64,15 @@ struct DirtyRegion {
     covered_by: FlushNo,
 }
 
-/// Regions with their state at one moment, in ascending order. A region whose state has since changed stays dirty.
+/// Regions with their state at one moment, in ascending order. A region whose state has since
+/// changed stays dirty.
 type Snapshot = Vec<(RegionIndex, DirtyRegion)>;
 
 /// Adapts how long a region must be idle.
 ///
-/// Setting a bit again costs a sync on every replica, and the write waits for it. So when many cleared regions are soon
-/// rewritten, as in a large volume under random writes, regions must stay idle for longer.
+/// Setting a bit again costs a sync on every replica, and the write waits for it. So when many
+/// cleared regions are soon rewritten, as in a large volume under random writes, regions must stay
+/// idle for longer.
 #[derive(Debug)]
 struct IdleThreshold {
     idle_ms: u64,
@@ -175,8 +180,9 @@ impl DirtyRegions {
         self.regions.keys().copied()
     }
 
-    /// The `listed` regions that only held extents explain, because this session has not changed them since their last
-    /// clear. They are equal and durable on each replica whose changes the session has recorded throughout (R6).
+    /// The `listed` regions that only held extents explain, because this session has not changed
+    /// them since their last clear. They are equal and durable on each replica whose changes the
+    /// session has recorded throughout (R6).
     pub fn unchanged_extents(&self, listed: impl Iterator<Item = RegionIndex>) -> RegionSet {
         let mut regions = RegionSet::new();
         for region in listed.filter(|region| !self.contains(*region)) {
@@ -193,7 +199,8 @@ impl DirtyRegions {
         self.has_small_extents = true;
     }
 
-    // ---- tracking -------------------------------------------------------------------------------------------
+    // ----
+    // tracking -------------------------------------------------------------------------------------------
 
     /// A change to `blocks` of `region` is about to be sent to `targets`. See
     /// [`Replicas::record_change`] for `divergence`.
@@ -256,7 +263,8 @@ impl DirtyRegions {
         }
     }
 
-    // ---- clearing -------------------------------------------------------------------------------------------
+    // ----
+    // clearing -------------------------------------------------------------------------------------------
 
     /// The highest clear number issued or seen.
     pub fn last_clear(&self) -> CleanNo {
@@ -296,8 +304,8 @@ impl DirtyRegions {
 
     /// Applies the clear in flight, once every replica has answered it or has been evicted.
     ///
-    /// If a replica was evicted before it answered, the regions stay dirty here, because that replica may still have
-    /// their bits.
+    /// If a replica was evicted before it answered, the regions stay dirty here, because that
+    /// replica may still have their bits.
     pub fn finish_clear(&mut self) {
         let Some(clear) = self.in_flight.take_if(|clear| clear.pending.is_empty()) else {
             return;
@@ -316,14 +324,17 @@ impl DirtyRegions {
 
     /// Begins the next clear if one is due and R6 allows it.
     ///
-    /// 1. Every replica of the definition must be an attached member, with nothing left to reconcile. An absent replica
-    ///    needs the others' bits to find the writes that it has missed.
-    /// 2. The clear takes the regions that the previous clear announced, unless they have changed since.
-    /// 3. It announces the idle regions whose last write every replica has flushed. A power cut can no longer make the
-    ///    replicas differ there.
+    /// 1. Every replica of the definition must be an attached member, with nothing left to
+    ///    reconcile. An absent replica needs the others' bits to find the writes that it has
+    ///    missed.
+    /// 2. The clear takes the regions that the previous clear announced, unless they have changed
+    ///    since.
+    /// 3. It announces the idle regions whose last write every replica has flushed. A power cut can
+    ///    no longer make the replicas differ there.
     /// 4. Each replica gets the entries with its own last flush, and checks them again.
     ///
-    /// If only some replicas store the clear, the others keep their bits, which costs only a comparison.
+    /// If only some replicas store the clear, the others keep their bits, which costs only a
+    /// comparison.
     pub fn start_clear(
         &mut self,
         step: &mut Step,
@@ -414,7 +425,8 @@ impl DirtyRegions {
             }
             return;
         }
-        // A replica that is evicted before it answers receives this number when it re-enters the set.
+        // A replica that is evicted before it answers receives this number when it re-enters the
+        // set.
         let number = self.last_clear.next();
         self.last_clear = number;
         for slot in all.iter() {
@@ -445,8 +457,9 @@ impl DirtyRegions {
         });
     }
 
-    /// The regions in `clears`, plus the unchanged regions after each that replicas may have marked ahead. A region
-    /// whose followers cannot be named now is removed from `clears`, because nothing would name them after it is forgotten.
+    /// The regions in `clears`, plus the unchanged regions after each that replicas may have marked
+    /// ahead. A region whose followers cannot be named now is removed from `clears`, because
+    /// nothing would name them after it is forgotten.
     fn with_marked_ahead(
         &self,
         clears: &mut Snapshot,
@@ -499,7 +512,8 @@ mod tests {
     fn idle_threshold_grows_while_cleared_regions_are_rewritten_and_then_shrinks() {
         let mut dirty = DirtyRegions::default();
         let mut now = 0;
-        // Makes 100 writes, `redirtied` of them to cleared regions, waits `ms`, and returns the threshold.
+        // Makes 100 writes, `redirtied` of them to cleared regions, waits `ms`, and returns the
+        // threshold.
         let mut after = |redirtied: u32, ms: u64| {
             for region in 0..100 {
                 dirty.regions.clear();

@@ -1,7 +1,8 @@
 //! Numbering and batching of flushes (R9).
 //!
-//! Every part that needs durability requests a flush here and gets its number. Requests made while a flush is in flight
-//! share the next one. [`Replicas::have_flushed`] reports when a flush has completed.
+//! Every part that needs durability requests a flush here and gets its number. Requests made while
+//! a flush is in flight share the next one. [`Replicas::have_flushed`] reports when a flush has
+//! completed.
 
 use proto_base::id::FlushNo;
 use proto_frame::frame::Request;
@@ -11,8 +12,8 @@ use super::mask::Mask;
 use super::replicas::{Purpose, Replicas};
 use super::step::Step;
 
-/// Acknowledged, unflushed writes at which the mirror starts a flush by itself (R9). Each can cost the flush a map page and a
-/// seek, so their bytes do not bound its work.
+/// Acknowledged, unflushed writes at which the mirror starts a flush by itself (R9). Each can cost
+/// the flush a map page and a seek, so their bytes do not bound its work.
 const MAX_UNFLUSHED_WRITES: u32 = 1024;
 /// The age up to which further scattered writes put off the flush of an acknowledged write (R9).
 const MAX_POSTPONED_MS: u64 = 3_000;
@@ -23,7 +24,8 @@ pub struct Flusher {
     requested: bool,
     /// The replicas with a flush in flight.
     pending: Mask,
-    /// Volatile bytes acknowledged since the last flush began, and when the first write that needs a flush was.
+    /// Volatile bytes acknowledged since the last flush began, and when the first write that needs
+    /// a flush was.
     unflushed_bytes: u64,
     unflushed_since: Option<u64>,
     unflushed_writes: u32,
@@ -55,14 +57,16 @@ impl Flusher {
         self.next
     }
 
-    /// Accounts for an acknowledged write, so that a flush follows within the limits even if no initiator asks for one.
+    /// Accounts for an acknowledged write, so that a flush follows within the limits even if no
+    /// initiator asks for one.
     pub fn add_unflushed(&mut self, now: u64, bytes: u64) {
         self.unflushed_bytes += bytes;
         self.unflushed_writes += u32::from(bytes > 0);
         self.unflushed_since.get_or_insert(now);
     }
 
-    /// Lets the flush that no initiator has asked for wait for more writes. On a slow disk it would cover only a few.
+    /// Lets the flush that no initiator has asked for wait for more writes. On a slow disk it would
+    /// cover only a few.
     pub fn postpone(&mut self, now: u64) {
         self.postponed_at = now;
     }
@@ -79,16 +83,16 @@ impl Flusher {
         self.pending.is_empty()
     }
 
-    /// Whether `flush` has begun and none of `slots` has a flush in flight. A replica among them that has not completed
-    /// it by then was not sent it, and needs another.
+    /// Whether `flush` has begun and none of `slots` has a flush in flight. A replica among them
+    /// that has not completed it by then was not sent it, and needs another.
     pub fn is_over(&self, flush: FlushNo, slots: Mask) -> bool {
         self.has_begun(flush) && (self.pending & slots).is_empty()
     }
 
     /// Begins the next flush if one is due.
     ///
-    /// It waits only for the previous flush of the `required` replicas. Otherwise a slow replica would delay every
-    /// flush from the moment that it began to join.
+    /// It waits only for the previous flush of the `required` replicas. Otherwise a slow replica
+    /// would delay every flush from the moment that it began to join.
     #[inline]
     pub fn advance(&mut self, step: &mut Step, replicas: &mut Replicas, required: Mask) {
         let due_at = |since: u64| {

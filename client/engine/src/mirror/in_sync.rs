@@ -5,9 +5,9 @@
 //! a joining replica is ready  ─────────────────────────► Proposed ─► Storing ─► done
 //! ```
 //!
-//! No write is acknowledged during a removal. Until the commit the evicted member is still required and cannot answer;
-//! after it, acknowledgements wait until the survivors have stored the new set. While an addition is in doubt, both the
-//! old and the proposed set are required.
+//! No write is acknowledged during a removal. Until the commit the evicted member is still required
+//! and cannot answer; after it, acknowledgements wait until the survivors have stored the new set.
+//! While an addition is in doubt, both the old and the proposed set are required.
 
 use proto_base::id::{CleanNo, Epoch, FlushNo, SetVersion};
 use proto_base::mutant::{self, Mutant};
@@ -23,8 +23,8 @@ use super::types::{Event, MirrorConfig, Output, SetDecision};
 /// A change in progress.
 #[derive(Clone, Copy, Debug)]
 enum Change {
-    /// The survivors are flushing. Without that, a second failure could lose data that was durable only on the evicted
-    /// member.
+    /// The survivors are flushing. Without that, a second failure could lose data that was durable
+    /// only on the evicted member.
     Flushing { survivors: Mask, flush: FlushNo },
     /// Raft has not yet given a definite answer: the change is in doubt.
     Proposed { members: Mask, awaited: Mask },
@@ -48,7 +48,8 @@ pub enum Decided {
 pub struct InSyncSet {
     version: SetVersion,
     members: Mask,
-    /// Former members that suspect regions are waiting for (R8). Raft stores them so that later sessions wait too.
+    /// Former members that suspect regions are waiting for (R8). Raft stores them so that later
+    /// sessions wait too.
     awaited: Mask,
     min_in_sync: usize,
     change: Option<Change>,
@@ -93,7 +94,8 @@ impl InSyncSet {
         replicas.matching(|slot| slot.is_member()) & self.members
     }
 
-    // ---- when a write may be acknowledged -------------------------------------------------------------------
+    // ---- when a write may be
+    // acknowledged -------------------------------------------------------------------
 
     pub fn set_minimum(&mut self, min_in_sync: usize) {
         self.min_in_sync = min_in_sync;
@@ -104,7 +106,8 @@ impl InSyncSet {
         self.members.len() >= self.min_in_sync || mutant::is(Mutant::TooFewMembers)
     }
 
-    /// Whether writes must be durable before they are acknowledged, because no second member holds them (R9).
+    /// Whether writes must be durable before they are acknowledged, because no second member holds
+    /// them (R9).
     pub fn needs_write_through(&self) -> bool {
         self.members.len() == 1 && !mutant::is(Mutant::LastMemberCaches)
     }
@@ -117,17 +120,18 @@ impl InSyncSet {
         }
     }
 
-    /// The replicas that must complete a write or flush before it is acknowledged: the committed members, the members
-    /// of a proposed set, and joining replicas in their last stages (R2, R7).
+    /// The replicas that must complete a write or flush before it is acknowledged: the committed
+    /// members, the members of a proposed set, and joining replicas in their last stages (R2, R7).
     pub fn required(&self, replicas: &Replicas) -> Mask {
         self.members | self.proposed() | replicas.required_joiners()
     }
 
     /// Whether every required replica is attached in a role in which its replies count (R2, R9).
     ///
-    /// An evicted member that returns joins under a new attach. However far that join has come, its replies say nothing
-    /// about what it lost in between, until a newer set includes it. A proposed replica that was evicted and has
-    /// returned must first flush everything sent since, because its addition may already be committed.
+    /// An evicted member that returns joins under a new attach. However far that join has come, its
+    /// replies say nothing about what it lost in between, until a newer set includes it. A proposed
+    /// replica that was evicted and has returned must first flush everything sent since, because
+    /// its addition may already be committed.
     pub fn all_required_attached(&self, replicas: &Replicas) -> bool {
         let live = self.live_members(replicas);
         self.members.within(live)
@@ -142,7 +146,8 @@ impl InSyncSet {
         !self.is_storing() && self.all_required_attached(replicas)
     }
 
-    // ---- changing the set -----------------------------------------------------------------------------------
+    // ---- changing the
+    // set -----------------------------------------------------------------------------------
 
     pub fn is_changing(&self) -> bool {
         self.change.is_some()
@@ -157,10 +162,11 @@ impl InSyncSet {
         matches!(self.change, Some(Change::Storing { pending }) if !pending.is_empty())
     }
 
-    /// Starts or continues the next change. Returns false if every member is lost: the last member is never removed, so
-    /// the mirror must reopen and wait for it or for its equals (R2, R8).
+    /// Starts or continues the next change. Returns false if every member is lost: the last member
+    /// is never removed, so the mirror must reopen and wait for it or for its equals (R2, R8).
     ///
-    /// `still_needed`: non-members that reconciliation depends on. `reconciled`: reconciliation has nothing left to do.
+    /// `still_needed`: non-members that reconciliation depends on. `reconciled`: reconciliation has
+    /// nothing left to do.
     #[must_use]
     pub fn advance(
         &mut self,
@@ -205,8 +211,8 @@ impl InSyncSet {
     ) {
         let is_rebuilt = |slot: usize| replicas.attach(slot).info().rebuilt;
         match self.change {
-            // A recreated replica counts as empty until it has stored a set that includes it. As the last member, it
-            // would leave the next take-over without a usable replica.
+            // A recreated replica counts as empty until it has stored a set that includes it. As
+            // the last member, it would leave the next take-over without a usable replica.
             Some(Change::Storing { pending }) if (pending & live).iter().any(is_rebuilt) => {}
             Some(Change::Flushing { survivors, flush }) if survivors == live => {
                 if replicas.have_flushed(flush, live) || mutant::is(Mutant::RemovedUnflushed) {
@@ -266,8 +272,9 @@ impl InSyncSet {
         };
         (self.version, self.members, self.awaited) = match decision {
             SetDecision::Superseded => return Decided::Superseded,
-            // Raft holds a set that this session did not know of. Adopting it is safe: nothing was acknowledged under
-            // the proposed set alone, and missing members will be detected again.
+            // Raft holds a set that this session did not know of. Adopting it is safe: nothing was
+            // acknowledged under the proposed set alone, and missing members will be detected
+            // again.
             SetDecision::Refused {
                 version,
                 members,
@@ -309,7 +316,8 @@ impl InSyncSet {
         self.live_members(replicas) == self.members && !self.members.iter().all(is_current)
     }
 
-    /// Stores the committed set on the live members, and holds acknowledgements until they have answered.
+    /// Stores the committed set on the live members, and holds acknowledgements until they have
+    /// answered.
     ///
     /// `accounted`: no awaited replica has missed a write to a suspect region (R8).
     pub fn store(
@@ -353,7 +361,8 @@ impl InSyncSet {
         }
     }
 
-    /// Every attach has ended. Only a change that is in doubt survives, because raft may still commit it.
+    /// Every attach has ended. Only a change that is in doubt survives, because raft may still
+    /// commit it.
     pub fn reset(&mut self) {
         if !self.is_in_doubt() {
             self.change = None;

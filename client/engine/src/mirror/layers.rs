@@ -1,12 +1,12 @@
-//! A mirror's part in snapshots: giving the catalogue to its replicas (S1), sealing a pending change (S3), and keeping the
-//! watermarks (S7).
+//! A mirror's part in snapshots: giving the catalogue to its replicas (S1), sealing a pending
+//! change (S3), and keeping the watermarks (S7).
 //!
 //! ```text
 //! Seal ─► Draining: older writes end, regions are reconciled ─► Flushing ─► Raising the watermarks ─► sealed
 //! ```
 //!
-//! Replicas compare layers by their own catalogues, so a new catalogue waits until no region is being equalised, and no run
-//! starts until every live replica has stored it (S6).
+//! Replicas compare layers by their own catalogues, so a new catalogue waits until no region is
+//! being equalised, and no run starts until every live replica has stored it (S6).
 
 use std::sync::Arc;
 
@@ -100,7 +100,8 @@ impl Layers {
         self.generation
     }
 
-    /// Whether a replica may be folding a deleted snapshot. Replicas do not report when they have finished (S9).
+    /// Whether a replica may be folding a deleted snapshot. Replicas do not report when they have
+    /// finished (S9).
     pub fn may_fold(&self) -> bool {
         self.catalogue.version > 0 || self.next.is_some()
     }
@@ -152,7 +153,8 @@ impl Layers {
         }
     }
 
-    /// A stale replica has been forced to be the only member. It must not get the watermark of what the others had sealed.
+    /// A stale replica has been forced to be the only member. It must not get the watermark of what
+    /// the others had sealed.
     pub fn on_forced_member(&mut self) {
         let unreported = self
             .sealing
@@ -171,7 +173,8 @@ impl Layers {
         }
     }
 
-    /// The highest watermark up to which replicas that have it hold the same layers. They may differ in a damaged one.
+    /// The highest watermark up to which replicas that have it hold the same layers. They may
+    /// differ in a damaged one.
     pub fn trusted_watermark(&self) -> u64 {
         let damaged = self
             .catalogue
@@ -182,7 +185,8 @@ impl Layers {
         damaged.map_or(u64::MAX, |frozen| frozen.saturating_sub(1))
     }
 
-    /// Whether a run may start. A damaged layer must be known as such before it is copied over a good one.
+    /// Whether a run may start. A damaged layer must be known as such before it is copied over a
+    /// good one.
     pub fn allows_runs(&self, replicas: &Replicas) -> bool {
         let is_current = self.next.is_none()
             && self.state.damaged.is_none()
@@ -232,7 +236,8 @@ impl Layers {
         }
     }
 
-    /// A replica has stored catalogue `version`. It was to raise its watermark to `asked`, and now has `watermark`.
+    /// A replica has stored catalogue `version`. It was to raise its watermark to `asked`, and now
+    /// has `watermark`.
     pub fn on_stored(
         step: &mut Step,
         replicas: &mut Replicas,
@@ -268,11 +273,12 @@ impl Layers {
 
     /// Takes the next steps, and reports a new state. The mirror must be running requests.
     ///
-    /// 1. If no member has the watermark that the catalogue needs, the snapshots are reported as damaged (S7).
-    ///    Otherwise a member without it is faulted, and the sealing advances.
-    /// 2. The catalogue goes to each live replica that lacks it (S1), and the watermark to the members and to the
-    ///    joining replicas that have flushed.
-    /// 3. The state says that the catalogue is stored, or the change sealed, only once the replicas have answered.
+    /// 1. If no member has the watermark that the catalogue needs, the snapshots are reported as
+    ///    damaged (S7). Otherwise a member without it is faulted, and the sealing advances.
+    /// 2. The catalogue goes to each live replica that lacks it (S1), and the watermark to the
+    ///    members and to the joining replicas that have flushed.
+    /// 3. The state says that the catalogue is stored, or the change sealed, only once the replicas
+    ///    have answered.
     pub fn advance(&mut self, step: &mut Step, mut cx: Context<impl Fn(Generation) -> bool>) {
         if self.catalogue.version == 0 {
             return;
@@ -289,7 +295,8 @@ impl Layers {
         let damaged = (best < self.required).then_some(best);
         let mut to_raise = Mask::EMPTY;
         if damaged.is_none() {
-            // Every member had this watermark when it was committed, so such a member has been rolled back.
+            // Every member had this watermark when it was committed, so such a member has been
+            // rolled back.
             for slot in members
                 .iter()
                 .filter(|slot| watermark(cx.replicas, *slot) < self.required)
@@ -360,11 +367,11 @@ impl Layers {
 
     /// Takes the next step of a seal (S3).
     ///
-    /// 1. `Draining`: the writes of older generations end, and every region is reconciled. The frozen layers are then
-    ///    equal on all members.
+    /// 1. `Draining`: the writes of older generations end, and every region is reconciled. The
+    ///    frozen layers are then equal on all members.
     /// 2. `Flushing`: every required replica makes them durable.
-    /// 3. `Raising`: the watermarks rise. They come last, so that no crash leaves a watermark over a layer with lost
-    ///    writes (S7).
+    /// 3. `Raising`: the watermarks rise. They come last, so that no crash leaves a watermark over
+    ///    a layer with lost writes (S7).
     fn advance_sealing(&mut self, step: &mut Step, cx: &mut Context<impl Fn(Generation) -> bool>) {
         let Some(PendingSeal { stage, .. }) = &mut self.sealing else {
             return;

@@ -1,15 +1,18 @@
 //! The mirror's limits (R11).
 
-/// Volume requests in progress at once. Further requests wait in arrival order. Together with the mirror's own
-/// requests, this stays below a replica's in-flight limit.
+/// Volume requests in progress at once. Further requests wait in arrival order. Together with the
+/// mirror's own requests, this stays below a replica's in-flight limit.
 pub const MAX_OPEN_OPS: usize = 128;
-/// Blocks being discarded or zeroed at once. Further such requests wait, but a single request may be larger.
+/// Blocks being discarded or zeroed at once. Further such requests wait, but a single request may
+/// be larger.
 pub const MAX_ZEROED_BLOCKS: u64 = 1 << 15;
-/// Hedged reads in flight, including those whose reply is no longer needed. At the limit, late reads are not hedged.
+/// Hedged reads in flight, including those whose reply is no longer needed. At the limit, late
+/// reads are not hedged.
 pub const MAX_HEDGED: usize = 24;
 /// Regions equalised at once in the background while the volume is idle.
 pub const MAX_BACKGROUND_REGIONS: usize = 4;
-/// Regions equalised at once in total, including those that a request is waiting for. Further regions wait.
+/// Regions equalised at once in total, including those that a request is waiting for. Further
+/// regions wait.
 pub const MAX_DEMANDED_REGIONS: usize = 16;
 /// Hash requests per replica in a run over part of a region, which is always background work. More
 /// extents than this are coalesced.
@@ -23,7 +26,8 @@ pub const REQUEST_TIMEOUT_MS: u64 = 8_000;
 pub const FLUSH_TIMEOUT_MS: u64 = 30_000;
 /// Acknowledged, unflushed bytes at which the mirror starts a flush by itself (R9).
 pub const MAX_UNFLUSHED_BYTES: u64 = 8 << 20;
-/// Age of an acknowledged, unflushed write at which the mirror starts a flush by itself, unless scattered writes continue (R9).
+/// Age of an acknowledged, unflushed write at which the mirror starts a flush by itself, unless
+/// scattered writes continue (R9).
 pub const MAX_UNFLUSHED_MS: u64 = 500;
 /// Size of the replay buffer. When it is full, new writes wait for a flush (R9).
 pub const MAX_KEPT_BYTES: u64 = 2 * MAX_UNFLUSHED_BYTES;

@@ -1,4 +1,5 @@
-//! A set of replica slots in one byte, so that the request path can copy and combine sets without allocating.
+//! A set of replica slots in one byte, so that the request path can copy and combine sets without
+//! allocating.
 
 /// A set of one mirror's replicas, by slot.
 #[derive(Clone, Copy, PartialEq, Eq, Default, PartialOrd, Ord)]

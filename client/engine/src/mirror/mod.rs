@@ -1,11 +1,12 @@
 //! A mirror: up to five replicas that hold the same bytes, and the rules that keep them equal.
 //!
-//! [`Mirror`] is a state machine without I/O: [`Mirror::step`] takes the time and an [`Input`], and appends
-//! [`Output`]s for its driver. Rules R1 to R13 are stated in `docs/design/replication.md`; take-over and replay are
-//! described in `docs/design/recovery.md`.
+//! [`Mirror`] is a state machine without I/O: [`Mirror::step`] takes the time and an [`Input`], and
+//! appends [`Output`]s for its driver. Rules R1 to R13 are stated in `docs/design/replication.md`;
+//! take-over and replay are described in `docs/design/recovery.md`.
 //!
-//! `Mirror` (in `coordinator`) owns the parts below and routes events between them. Each part keeps its state private
-//! and borrows the parts that it needs. A part uses only parts listed above it, and no part uses `Mirror`.
+//! `Mirror` (in `coordinator`) owns the parts below and routes events between them. Each part keeps
+//! its state private and borrows the parts that it needs. A part uses only parts listed above it,
+//! and no part uses `Mirror`.
 //!
 //! | Part | Job | Rules |
 //! |---|---|---|
@@ -27,11 +28,15 @@
 //! | `status` | the report for operators | R12 |
 //!
 //! Terms used throughout:
-//! - A *slot* is a replica's index in the session. An added replica takes the slot of a removed one.
-//! - A *member* is a replica in the in-sync set. A *live* replica is an attached member or a joining replica.
+//! - A *slot* is a replica's index in the session. An added replica takes the slot of a removed
+//!   one.
+//! - A *member* is a replica in the in-sync set. A *live* replica is an attached member or a
+//!   joining replica.
 //! - To *evict* a replica is to end its attach: nothing more is sent or accepted under that attach.
-//! - A *suspect* region was dirty when the replica's process started, or lies under a damaged block-map page.
-//! - An *awaited* replica left the in-sync set while it might hold the only good copy of a suspect region.
+//! - A *suspect* region was dirty when the replica's process started, or lies under a damaged
+//!   block-map page.
+//! - An *awaited* replica left the in-sync set while it might hold the only good copy of a suspect
+//!   region.
 //! - A *rolled-back* replica runs from an older image of its disk.
 
 mod block_mask;

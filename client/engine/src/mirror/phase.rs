@@ -6,8 +6,8 @@
 //! Opening ──► (Replaying) ──► Serving ──Close──► Closing ──► Closed
 //! ```
 //!
-//! A mirror that has not opened can close at once. Any phase but `Closed` can end in `Stopped`. [`Phase::enter`] is the
-//! only way to change phase.
+//! A mirror that has not opened can close at once. Any phase but `Closed` can end in `Stopped`.
+//! [`Phase::enter`] is the only way to change phase.
 
 use proto_base::id::FlushNo;
 
@@ -18,7 +18,8 @@ use super::replicas::Replicas;
 use super::step::Step;
 use super::take_over::Opening;
 
-/// Where the mirror is in its life cycle. `then_close`: a close is waiting until the replay buffer has been rewritten.
+/// Where the mirror is in its life cycle. `then_close`: a close is waiting until the replay buffer
+/// has been rewritten.
 #[derive(Debug)]
 pub enum Phase {
     /// Attaching to the replicas, to decide which members to keep (R8).

@@ -1,8 +1,9 @@
 //! Range locks over whole blocks (R4): shared and exclusive, first come first served.
 //!
-//! A request waits for every earlier conflicting request, whether that holds its lock or is still waiting. A stream of
-//! reads therefore cannot starve a write. The table is a list in arrival order: a mirror admits at most a few hundred
-//! requests at once, for which a scan is cheaper than a tree.
+//! A request waits for every earlier conflicting request, whether that holds its lock or is still
+//! waiting. A stream of reads therefore cannot starve a write. The table is a list in arrival
+//! order: a mirror admits at most a few hundred requests at once, for which a scan is cheaper than
+//! a tree.
 
 use std::collections::VecDeque;
 
@@ -40,8 +41,8 @@ pub struct RangeLocks {
 }
 
 impl RangeLocks {
-    /// Requests a lock over `count` blocks. Returns true if it is granted at once. Otherwise a later [`Self::release`]
-    /// reports the grant.
+    /// Requests a lock over `count` blocks. Returns true if it is granted at once. Otherwise a
+    /// later [`Self::release`] reports the grant.
     pub fn acquire(
         &mut self,
         owner: LockOwner,
@@ -63,7 +64,8 @@ impl RangeLocks {
         granted
     }
 
-    /// Releases a lock or cancels the wait for one. Appends the owners whose locks this grants to `granted`.
+    /// Releases a lock or cancels the wait for one. Appends the owners whose locks this grants to
+    /// `granted`.
     ///
     /// # Panics
     /// If `owner` neither holds nor awaits a lock.
@@ -122,7 +124,8 @@ pub struct Locks {
 }
 
 impl Locks {
-    /// Returns true if the lock is granted at once. Otherwise [`Self::next_grant`] reports it later.
+    /// Returns true if the lock is granted at once. Otherwise [`Self::next_grant`] reports it
+    /// later.
     pub fn acquire(
         &mut self,
         owner: LockOwner,

@@ -1,11 +1,13 @@
-//! Reconciliation: regions that may differ between members are not served until they are equal and durable (R7, R8).
+//! Reconciliation: regions that may differ between members are not served until they are equal and
+//! durable (R7, R8).
 //!
 //! ```text
 //! blocked ──awaited replicas return, or recovery is forced──► pending ──equalised──► flushed in groups ──► served
 //! ```
 //!
-//! Regions enter when a take-over finds them dirty, when a write fails on every member, or when a read finds
-//! that the members' block maps differ. A pending region is equalised on demand before its first use, or in the background.
+//! Regions enter when a take-over finds them dirty, when a write fails on every member, or when a
+//! read finds that the members' block maps differ. A pending region is equalised on demand before
+//! its first use, or in the background.
 
 use std::collections::BTreeMap;
 
@@ -24,8 +26,8 @@ use super::step::Step;
 use super::take_over::{ForcedRecovery, RegionPlan};
 use super::witnesses::Witnesses;
 
-/// Regions for which the blocks of failed writes are tracked. Beyond this, such a block is bad if it matches no
-/// checksum.
+/// Regions for which the blocks of failed writes are tracked. Beyond this, such a block is bad if
+/// it matches no checksum.
 const MAX_UNDEFINED_REGIONS: usize = 1 << 16;
 
 /// Regions that need a flush. They are flushed in groups, one group at a time.
@@ -66,7 +68,8 @@ impl FlushQueue {
 pub struct Reconciler {
     /// Regions to equalise.
     pending: RegionSet,
-    /// The pending regions that requests are waiting for, each with its position in the order of demand.
+    /// The pending regions that requests are waiting for, each with its position in the order of
+    /// demand.
     demanded: BTreeMap<RegionIndex, u64>,
     demand_count: u64,
     /// Equalised regions. They are served after their flush.
@@ -74,26 +77,31 @@ pub struct Reconciler {
     /// Regions in which bad blocks were replaced. They are served throughout.
     repaired: FlushQueue,
 
-    /// Regions that are suspect on every reachable member, while a replica in `wait_for` may hold better data, and regions
-    /// that wait for `witnesses`.
+    /// Regions that are suspect on every reachable member, while a replica in `wait_for` may hold
+    /// better data, and regions that wait for `witnesses`.
     blocked: RegionSet,
     wait_for: Mask,
-    /// Awaited replicas that were offline when a member restarted. They are stale for regions that are now suspect.
+    /// Awaited replicas that were offline when a member restarted. They are stale for regions that
+    /// are now suspect.
     stale_awaited: Mask,
     /// Formerly blocked regions, and the non-members that are repair sources for them.
     released: RegionSet,
     extra_sources: Mask,
     witnesses: Witnesses,
-    /// The session has replayed every write whose checksum a member may have lost, so a mismatch is damage (R10).
+    /// The session has replayed every write whose checksum a member may have lost, so a mismatch is
+    /// damage (R10).
     is_replayed: bool,
 
-    /// The members that take-over did not reach, and the newest epoch in which the others stored the set (R6).
+    /// The members that take-over did not reach, and the newest epoch in which the others stored
+    /// the set (R6).
     unreached: Mask,
     set_epoch: Epoch,
 
-    /// Blocks that a write which failed on every member may have left different, or not matching their checksums.
+    /// Blocks that a write which failed on every member may have left different, or not matching
+    /// their checksums.
     undefined: BTreeMap<RegionIndex, BlockMask>,
-    /// Regions that have become pending again. The effects of any restart there are already reconciled.
+    /// Regions that have become pending again. The effects of any restart there are already
+    /// reconciled.
     pending_again: RegionSet,
 
     /// See [`Self::holds_reads`].
@@ -132,7 +140,8 @@ impl Reconciler {
         };
     }
 
-    /// Every attach has ended. Only the record of failed writes survives, because no replica can report them.
+    /// Every attach has ended. Only the record of failed writes survives, because no replica can
+    /// report them.
     pub fn reset(&mut self) {
         *self = Self {
             undefined: std::mem::take(&mut self.undefined),
@@ -140,7 +149,8 @@ impl Reconciler {
         };
     }
 
-    // ---- for requests ---------------------------------------------------------------------------------------
+    // ---- for
+    // requests ---------------------------------------------------------------------------------------
 
     /// The number of regions that are not served yet.
     pub fn remaining(&self) -> usize {
@@ -157,10 +167,11 @@ impl Reconciler {
         self.finished && self.is_done() && !self.hold_reads && self.repaired.len() == 0
     }
 
-    /// Whether reads must wait because the session opened without a replica whose removal is not yet committed.
+    /// Whether reads must wait because the session opened without a replica whose removal is not
+    /// yet committed.
     ///
-    /// A previous owner that was cut off may have left a write on that replica alone. The next session could take it as
-    /// the repair source, which would contradict a read served here (R3).
+    /// A previous owner that was cut off may have left a write on that replica alone. The next
+    /// session could take it as the repair source, which would contradict a read served here (R3).
     pub fn holds_reads(&self) -> bool {
         self.hold_reads
     }
@@ -175,7 +186,8 @@ impl Reconciler {
         !(self.blocked.contains(region) || self.equalised.contains(region))
     }
 
-    /// A write failed on every member. Its blocks are undefined, and must not be read until they are equal again (R2).
+    /// A write failed on every member. Its blocks are undefined, and must not be read until they
+    /// are equal again (R2).
     pub fn on_failed_write(&mut self, first: BlockIndex, count: u32) {
         for region in regions_of(first, count) {
             if self.undefined.len() < MAX_UNDEFINED_REGIONS || self.undefined.contains_key(&region)
@@ -202,7 +214,8 @@ impl Reconciler {
         }
     }
 
-    // ---- for repair -----------------------------------------------------------------------------------------
+    // ---- for
+    // repair -----------------------------------------------------------------------------------------
 
     pub fn pending(&self) -> &RegionSet {
         &self.pending
@@ -212,7 +225,8 @@ impl Reconciler {
         &self.blocked
     }
 
-    /// The eligible region that was demanded first. Ordering by index instead could starve the last regions.
+    /// The eligible region that was demanded first. Ordering by index instead could starve the last
+    /// regions.
     pub fn first_demanded(&self, eligible: impl Fn(RegionIndex) -> bool) -> Option<RegionIndex> {
         let demanded = self
             .demanded
@@ -223,8 +237,8 @@ impl Reconciler {
             .map(|(region, _)| *region)
     }
 
-    /// The non-members that are repair sources for `region`. They are sources only while it is pending, because later
-    /// writes may not reach them.
+    /// The non-members that are repair sources for `region`. They are sources only while it is
+    /// pending, because later writes may not reach them.
     pub fn extra_sources(&self, region: RegionIndex) -> Mask {
         if !self.pending.contains(region) {
             return Mask::EMPTY;
@@ -237,12 +251,14 @@ impl Reconciler {
             }
     }
 
-    /// The extra sources that may have missed writes. Their copies count only if they match the members' checksums.
+    /// The extra sources that may have missed writes. Their copies count only if they match the
+    /// members' checksums.
     pub fn stale_sources(&self) -> Mask {
         self.stale_awaited | self.witnesses.stale()
     }
 
-    /// Whether a member's checksums may lag behind its data in a region that is suspect there (R10).
+    /// Whether a member's checksums may lag behind its data in a region that is suspect there
+    /// (R10).
     pub fn checksums_may_lag(&self) -> bool {
         !self.is_replayed
     }
@@ -254,7 +270,8 @@ impl Reconciler {
             && !self.witnesses.all().within(participants)
     }
 
-    /// A run has found a block that no participant can verify. The region waits for the other witnesses.
+    /// A run has found a block that no participant can verify. The region waits for the other
+    /// witnesses.
     pub fn wait_for_witnesses(&mut self, region: RegionIndex, participants: Mask) {
         // Witnesses may have returned before this region needed them, or since its run began.
         if !self.witnesses.returned().within(participants) {
@@ -288,15 +305,17 @@ impl Reconciler {
         if self.pending.remove(region) {
             self.demanded.remove(&region);
             self.undefined.remove(&region);
-            // A failed write can make the region pending again, and by then the extra sources may be stale.
+            // A failed write can make the region pending again, and by then the extra sources may
+            // be stale.
             self.released.remove(region);
             self.witnesses.on_reconciled(region);
             self.pending_again.remove(region);
             self.equalised.waiting.insert(region);
         }
-        // A damaged block-map page makes its regions suspect whenever the replica finds it. After the repair is flushed
-        // the replica must be told to clear them, or they would stay dirty for the rest of the session. A blocked
-        // region stays suspect: an awaited replica may hold better data, and a later session must wait for it too (R8).
+        // A damaged block-map page makes its regions suspect whenever the replica finds it. After
+        // the repair is flushed the replica must be told to clear them, or they would stay dirty
+        // for the rest of the session. A blocked region stays suspect: an awaited replica may hold
+        // better data, and a later session must wait for it too (R8).
         if self.blocked.contains(region) {
             return;
         }
@@ -314,9 +333,11 @@ impl Reconciler {
         self.repaired.contains(region)
     }
 
-    // ---- replicas outside the set ---------------------------------------------------------------------------
+    // ---- replicas outside the
+    // set ---------------------------------------------------------------------------
 
-    /// The former members that regions are waiting for, or are being reconciled from. Raft stores them as awaited.
+    /// The former members that regions are waiting for, or are being reconciled from. Raft stores
+    /// them as awaited.
     pub fn needed_replicas(&self) -> Mask {
         self.wait_for | self.extra_sources | (self.witnesses.all() - self.witnesses.stale())
     }
@@ -330,26 +351,29 @@ impl Reconciler {
         }
     }
 
-    /// Whether no awaited replica has missed a write to a suspect region. If so, a later session may also use those
-    /// replicas as repair sources (R8). Members store this, because a later session cannot work it out.
+    /// Whether no awaited replica has missed a write to a suspect region. If so, a later session
+    /// may also use those replicas as repair sources (R8). Members store this, because a later
+    /// session cannot work it out.
     pub fn is_accounted(&self) -> bool {
         self.stale_awaited.is_empty() || self.is_done()
     }
 
-    /// Whether a member that arrives after take-over is rolled back: it has restarted and lost its cache, and the
-    /// session that stored the set on the others did not store it there (R6).
+    /// Whether a member that arrives after take-over is rolled back: it has restarted and lost its
+    /// cache, and the session that stored the set on the others did not store it there (R6).
     pub fn is_late_and_rolled_back(&self, slot: usize, restarted: bool, info: &AttachInfo) -> bool {
         self.unreached.contains(slot) && restarted && !info.kept && info.kept_epoch < self.set_epoch
     }
 
-    /// An operator has forced a recovery. It applies to the witnesses only if a region is waiting now.
+    /// An operator has forced a recovery. It applies to the witnesses only if a region is waiting
+    /// now.
     pub fn on_forced_recovery(&mut self) {
         if !self.blocked.is_empty() || self.witnesses.are_needed() {
             self.witnesses.force();
         }
     }
 
-    /// If the evicted replica was an extra source, the regions that still need it are blocked again.
+    /// If the evicted replica was an extra source, the regions that still need it are blocked
+    /// again.
     pub fn on_evicted(&mut self, slot: usize) {
         self.witnesses.on_evicted(slot);
         if !self.extra_sources.contains(slot) || mutant::is(Mutant::LostBaseForgotten) {
@@ -366,8 +390,8 @@ impl Reconciler {
         }
     }
 
-    /// Releases the blocked regions once the replicas that they wait for are back, or an operator has written those
-    /// off.
+    /// Releases the blocked regions once the replicas that they wait for are back, or an operator
+    /// has written those off.
     fn try_release(
         &mut self,
         step: &mut Step,
@@ -401,7 +425,8 @@ impl Reconciler {
         step.request_recheck();
     }
 
-    /// Releases the regions that wait for witnesses as soon as one more is back, or an operator has written them off.
+    /// Releases the regions that wait for witnesses as soon as one more is back, or an operator has
+    /// written them off.
     fn try_release_to_witnesses(
         &mut self,
         step: &mut Step,
@@ -436,9 +461,11 @@ impl Reconciler {
         step.request_recheck();
     }
 
-    // ---- progress -------------------------------------------------------------------------------------------
+    // ----
+    // progress -------------------------------------------------------------------------------------------
 
-    /// Releases, flushes and serves whatever regions it can. Returns true when reconciliation has just finished.
+    /// Releases, flushes and serves whatever regions it can. Returns true when reconciliation has
+    /// just finished.
     #[must_use]
     pub fn advance(
         &mut self,
@@ -453,9 +480,10 @@ impl Reconciler {
         } else if !self.blocked.is_empty() {
             self.try_release_to_witnesses(step, replicas, set, recovery);
         }
-        // An absent member may lack what the others were equalised to, or hold a write that only it received from an
-        // earlier owner. Until its removal is committed, a later session could use it as the repair source and undo a
-        // read served here (R3). The same holds for an awaited replica until the members have stored the new set.
+        // An absent member may lack what the others were equalised to, or hold a write that only it
+        // received from an earlier owner. Until its removal is committed, a later session could use
+        // it as the repair source and undo a read served here (R3). The same holds for an awaited
+        // replica until the members have stored the new set.
         let awaited_stored = set.awaited().is_empty() || !set.is_storing();
         self.hold_reads =
             self.hold_reads && !(set.all_required_attached(replicas) && awaited_stored);
@@ -483,7 +511,8 @@ impl Reconciler {
         self.extra_sources = Mask::EMPTY;
         self.witnesses = Witnesses::default();
         for slot in set.live_members(replicas).iter() {
-            // This covers suspect regions that are unallocated everywhere, which had nothing to equalise.
+            // This covers suspect regions that are unallocated everywhere, which had nothing to
+            // equalise.
             replicas.clear_suspects(step, slot, None);
             replicas[slot].on_reconciled();
         }
@@ -492,7 +521,8 @@ impl Reconciler {
     }
 }
 
-/// The joining replicas among `slots` that have listed their regions. The other joining ones are asked to.
+/// The joining replicas among `slots` that have listed their regions. The other joining ones are
+/// asked to.
 fn listed_joiners(step: &mut Step, replicas: &mut Replicas, slots: Mask) -> Mask {
     let mut listed = Mask::EMPTY;
     for slot in (slots & replicas.joining(|_| true)).iter() {

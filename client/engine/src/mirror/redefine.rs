@@ -5,8 +5,9 @@
 //! remove:  evict it like a failed member ─► propose ─► the slot closes
 //! ```
 //!
-//! A step keeps the members and gives the in-sync set a new version, so it is an ordinary change of the set while it
-//! is in doubt. Nothing here outlasts a step: a later session continues from the committed state alone.
+//! A step keeps the members and gives the in-sync set a new version, so it is an ordinary change of
+//! the set while it is in doubt. Nothing here outlasts a step: a later session continues from the
+//! committed state alone.
 
 use proto_base::mutant::{self, Mutant};
 use proto_cluster::cluster::Redefinition;
@@ -44,11 +45,12 @@ impl Redefiner {
         self.desired.add.is_none() && self.desired.remove.is_none()
     }
 
-    /// Takes the next step if it is safe. The mirror must be serving. `reconciled`: no region waits for reconciliation.
-    /// `is_equalising`: a region is being equalised on this slot.
+    /// Takes the next step if it is safe. The mirror must be serving. `reconciled`: no region waits
+    /// for reconciliation. `is_equalising`: a region is being equalised on this slot.
     ///
-    /// A replica leaves in two changes (R2). It is first evicted from the in-sync set, like a failed member, and only
-    /// then removed from the definition. A session that takes over in between finds an ordinary absent replica.
+    /// A replica leaves in two changes (R2). It is first evicted from the in-sync set, like a
+    /// failed member, and only then removed from the definition. A session that takes over in
+    /// between finds an ordinary absent replica.
     pub fn advance(
         &mut self,
         step: &mut Step,
@@ -60,10 +62,12 @@ impl Redefiner {
         if self.is_idle() || step.now < self.not_before {
             return;
         }
-        // A replica outside the set may hold the only good copy of a region that is not reconciled yet (R8).
+        // A replica outside the set may hold the only good copy of a region that is not reconciled
+        // yet (R8).
         let is_settled =
             reconciled && set.awaited().is_empty() || mutant::is(Mutant::AwaitedRemoved);
-        // Without a change in progress, every member has stored the set, and so counts in a later take-over.
+        // Without a change in progress, every member has stored the set, and so counts in a later
+        // take-over.
         if !is_settled || set.is_changing() || set.live_members(replicas) != set.members() {
             return;
         }

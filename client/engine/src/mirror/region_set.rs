@@ -3,7 +3,8 @@
 use fixedbitset::FixedBitSet;
 use proto_base::id::RegionIndex;
 
-/// A set of regions of one mirror. It grows as regions are inserted, and knows its size without counting.
+/// A set of regions of one mirror. It grows as regions are inserted, and knows its size without
+/// counting.
 #[derive(Clone, Default)]
 pub struct RegionSet {
     bits: FixedBitSet,
@@ -60,7 +61,8 @@ impl RegionSet {
         self.bits.remove(region.0 as usize);
         self.count -= 1;
         if self.count == 0 {
-            // The mirror searches its sets on every step, so an empty set must have no words to scan.
+            // The mirror searches its sets on every step, so an empty set must have no words to
+            // scan.
             self.bits = FixedBitSet::new();
         }
         true
@@ -72,7 +74,8 @@ impl RegionSet {
         self.count = self.bits.count_ones(..);
     }
 
-    /// Adds the regions whose bits are set among the first `count` of `bits`. Bit 0 of byte 0 is region `first`.
+    /// Adds the regions whose bits are set among the first `count` of `bits`. Bit 0 of byte 0 is
+    /// region `first`.
     pub fn insert_bits(&mut self, first: RegionIndex, count: u32, bits: &[u8]) {
         for (i, byte) in bits.iter().enumerate().filter(|(_, byte)| **byte != 0) {
             for bit in (0..8).filter(|bit| byte >> bit & 1 == 1) {

@@ -1,23 +1,25 @@
-//! The replay buffer: acknowledged writes that are not yet durable, held so that losing every cache loses none (R9).
+//! The replay buffer: acknowledged writes that are not yet durable, held so that losing every cache
+//! loses none (R9).
 //!
 //! ```text
 //! Opening ──every member has restarted──► Replaying ──all rewritten──► Serving
 //! ```
 //!
-//! A write stays in the buffer until every member has answered a flush that began after its acknowledgement. Once the
-//! regions that take-over found dirty are reconciled, any one member's durable data plus the buffer therefore contains
-//! every acknowledged write. From then on a member that lost its cache is as good as any other, and no missing replica
-//! needs to be awaited. Initiators lose nothing: they see no POWER ON, and their flushes succeed.
+//! A write stays in the buffer until every member has answered a flush that began after its
+//! acknowledgement. Once the regions that take-over found dirty are reconciled, any one member's
+//! durable data plus the buffer therefore contains every acknowledged write. From then on a member
+//! that lost its cache is as good as any other, and no missing replica needs to be awaited.
+//! Initiators lose nothing: they see no POWER ON, and their flushes succeed.
 //!
-//! Durable writes are buffered too while older writes are, so that a replay cannot overwrite them. Each block is
-//! replayed once for each layer, with its newest contents there (S5).
+//! Durable writes are buffered too while older writes are, so that a replay cannot overwrite them.
+//! Each block is replayed once for each layer, with its newest contents there (S5).
 //!
-//! The writes that were in flight are replayed last. They may have changed blocks without their checksums, and after the replay
-//! every mismatch must be damage (R10).
+//! The writes that were in flight are replayed last. They may have changed blocks without their
+//! checksums, and after the replay every mismatch must be damage (R10).
 //!
-//! A replay needs no locks, because nothing is served or equalised meanwhile. It does not reconfirm the lease either:
-//! attaches fence other owners (R1), this epoch's owner acknowledged the writes under a dirty bit, and no initiator
-//! gets a reply without a live lease.
+//! A replay needs no locks, because nothing is served or equalised meanwhile. It does not reconfirm
+//! the lease either: attaches fence other owners (R1), this epoch's owner acknowledged the writes
+//! under a dirty bit, and no initiator gets a reply without a live lease.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -160,8 +162,9 @@ impl ReplayBuffer {
 
     /// Drops the writes that are durable on every required replica.
     ///
-    /// Nothing is dropped while a required replica is not attached. That replica may return without its cache as the
-    /// only member, and then needs the writes that only the others have flushed (R9).
+    /// Nothing is dropped while a required replica is not attached. That replica may return without
+    /// its cache as the only member, and then needs the writes that only the others have flushed
+    /// (R9).
     pub fn trim(&mut self, replicas: &Replicas, set: &InSyncSet, flusher: &Flusher) {
         // Usually no flush that could cover an entry has begun.
         let flush_begun = self
@@ -189,7 +192,8 @@ impl ReplayBuffer {
         }
     }
 
-    /// `interrupted`: the writes that were in flight when the last member was lost. No two of them overlap.
+    /// `interrupted`: the writes that were in flight when the last member was lost. No two of them
+    /// overlap.
     pub fn start_replay(
         &self,
         step: &mut Step,
@@ -219,8 +223,8 @@ impl ReplayBuffer {
         }
     }
 
-    /// The newest contents of each block in each layer, oldest layer first. Overwritten data is left out, because the later write may
-    /// have been durable.
+    /// The newest contents of each block in each layer, oldest layer first. Overwritten data is
+    /// left out, because the later write may have been durable.
     fn newest_writes(&self, catalogue: &Catalogue) -> Vec<Write> {
         let mut writes = Vec::new();
         // The disjoint block ranges that newer writes cover, as start -> end, by layer.
@@ -270,8 +274,9 @@ pub struct Replay {
 impl Replay {
     /// Retires answered writes and sends more. Returns true when the replay is complete.
     ///
-    /// The writes of one layer run concurrently, because they do not overlap. The next layer waits for them (S5). So do
-    /// the interrupted writes, which may overlap acknowledged ones and are newer.
+    /// The writes of one layer run concurrently, because they do not overlap. The next layer waits
+    /// for them (S5). So do the interrupted writes, which may overlap acknowledged ones and are
+    /// newer.
     #[must_use]
     pub fn advance(
         &mut self,
@@ -289,7 +294,8 @@ impl Replay {
                 dirty.end_change(step.now, region, next_flush);
             }
         }
-        // Layers do not overlap, because a discard stores nothing where the layers below read as zeroes (S5).
+        // Layers do not overlap, because a discard stores nothing where the layers below read as
+        // zeroes (S5).
         while let Some(write) = self.writes.get(self.next)
             && self.in_flight.len() < limits::MAX_REPLAYED
             && (self.in_flight.is_empty()

@@ -5,13 +5,14 @@
 //!             (if new)                                                  └─── required for acknowledgements ──┘
 //! ```
 //!
-//! The replica receives every new write from the moment that it attaches. If it fails one, its attach ends, and the
-//! join with it. While a replica is away the session records what it misses, so a replica that returns without having
-//! lost data is compared only there, and an interrupted join resumes where it stopped.
-//! The record names blocks, so a region is compared whole only if the replica may lack others.
+//! The replica receives every new write from the moment that it attaches. If it fails one, its
+//! attach ends, and the join with it. While a replica is away the session records what it misses,
+//! so a replica that returns without having lost data is compared only there, and an interrupted
+//! join resumes where it stopped. The record names blocks, so a region is compared whole only if
+//! the replica may lack others.
 //!
-//! No join passes the barrier until reconciliation is done. So while a region waits for an absent replica, no other
-//! replica can enter the set.
+//! No join passes the barrier until reconciliation is done. So while a region waits for an absent
+//! replica, no other replica can enter the set.
 
 use proto_base::id::RegionIndex;
 use proto_base::mutant::{self, Mutant};
@@ -38,7 +39,8 @@ pub trait OpenWrites {
     fn any_pending_on(&self, slot: usize, last: u64) -> bool;
 }
 
-/// Moves joins through their stages. Each join's state lives in its attach, so that it ends with the attach.
+/// Moves joins through their stages. Each join's state lives in its attach, so that it ends with
+/// the attach.
 pub struct Resync<'a> {
     pub replicas: &'a mut Replicas,
     pub flusher: &'a mut Flusher,
@@ -56,7 +58,8 @@ impl Resync<'_> {
     pub fn start(&mut self, step: &mut Step, slot: usize) {
         let attach = self.replicas.attach_mut(slot);
         let its_clear = attach.info().set.clean;
-        // A replica that is more than one clear behind has forgotten a clear that it took part in (R6).
+        // A replica that is more than one clear behind has forgotten a clear that it took part in
+        // (R6).
         if its_clear.0 + 1 < self.dirty.last_clear().0
             || self
                 .reconciler
@@ -73,15 +76,17 @@ impl Resync<'_> {
                     .enter(JoinStage::Marking);
             }
         } else {
-            // It may be the only replica that received the previous session's last clear. If that number were issued
-            // again, an image of the replica from before the second use would not look rolled back.
+            // It may be the only replica that received the previous session's last clear. If that
+            // number were issued again, an image of the replica from before the second use would
+            // not look rolled back.
             self.dirty.observe_clear(its_clear);
         }
         step.request_recheck();
     }
 
-    /// Begins a full resync, and returns whether it did. That resets the watermark, so it waits until raft has removed the
-    /// replica from the set. A later session could otherwise find no other member, and report the snapshots as lost (S7).
+    /// Begins a full resync, and returns whether it did. That resets the watermark, so it waits
+    /// until raft has removed the replica from the set. A later session could otherwise find no
+    /// other member, and report the snapshots as lost (S7).
     fn start_marking(&mut self, step: &mut Step, slot: usize) -> bool {
         let may_be_member = (self.set.members() | self.set.proposed()).contains(slot);
         let must_wait =
@@ -123,8 +128,8 @@ impl Resync<'_> {
     /// | `Draining` | it has answered the writes that were acknowledged without it | its last flush would not cover them |
     /// | `Flushing` | that flush has completed, and its watermark is raised (S7) | a power cut could leave a member without flushed writes |
     ///
-    /// Raft learns of the replica only in `Proposing`. No dirty bit is cleared until it is a member (R6), so a join
-    /// that a crash interrupts can start again from the listings.
+    /// Raft learns of the replica only in `Proposing`. No dirty bit is cleared until it is a member
+    /// (R6), so a join that a crash interrupts can start again from the listings.
     fn next_stage(
         &mut self,
         step: &mut Step,
@@ -146,8 +151,8 @@ impl Resync<'_> {
             JoinStage::Equalising => caught_up.then(|| JoinStage::Syncing(self.flusher.request())),
             JoinStage::Syncing(_) if !caught_up => Some(JoinStage::Equalising),
             JoinStage::Syncing(flush) if self.replicas.have_flushed(flush, itself) => {
-                // The replica is required from here on. Writes acknowledged without it must reach it before its last
-                // flush.
+                // The replica is required from here on. Writes acknowledged without it must reach
+                // it before its last flush.
                 step.request_recheck();
                 Some(JoinStage::Draining(writes.last_id()))
             }
@@ -170,7 +175,8 @@ impl Resync<'_> {
         }
     }
 
-    /// Requests the listings once every write that bypassed the replica has ended. Returns whether it did.
+    /// Requests the listings once every write that bypassed the replica has ended. Returns whether
+    /// it did.
     fn start_listing(&mut self, step: &mut Step, slot: usize, writes: &impl OpenWrites) -> bool {
         let members = self.set.live_members(self.replicas);
         // Until reconciliation is done, the members themselves may differ.
@@ -189,12 +195,13 @@ impl Resync<'_> {
         ready
     }
 
-    /// Builds the backlog once the members and the replica have listed their regions. Returns whether it did.
+    /// Builds the backlog once the members and the replica have listed their regions. Returns
+    /// whether it did.
     fn finish_listing(&mut self, step: &mut Step, slot: usize) -> bool {
         let members = self.set.live_members(self.replicas);
         let listers = members | Mask::one(slot);
-        // The replica's own list does not show what it missed, so a member is needed. There may be none: the last
-        // member can be lost while an addition is in doubt.
+        // The replica's own list does not show what it missed, so a member is needed. There may be
+        // none: the last member can be lost while an addition is in doubt.
         let mut complete = !members.is_empty();
         for lister in listers.iter() {
             complete &= self.replicas.attach(lister).has_complete_listing();
@@ -252,7 +259,8 @@ impl Resync<'_> {
         true
     }
 
-    /// The listed regions that need no comparison: the unchanged parts of the extents that a restarted replica held.
+    /// The listed regions that need no comparison: the unchanged parts of the extents that a
+    /// restarted replica held.
     fn unchanged_regions(
         &self,
         lists: &RegionLists,

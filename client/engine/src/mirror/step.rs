@@ -37,8 +37,8 @@ impl<'a> Step<'a> {
         self.emit(Output::Complete { id, outcome });
     }
 
-    /// Notes a change that open requests may be waiting for, such as a finished flush or a new in-sync set. Every
-    /// request is re-examined, and every part runs again, before the step ends.
+    /// Notes a change that open requests may be waiting for, such as a finished flush or a new
+    /// in-sync set. Every request is re-examined, and every part runs again, before the step ends.
     pub fn request_recheck(&mut self) {
         self.recheck = true;
     }

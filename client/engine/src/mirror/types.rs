@@ -41,9 +41,11 @@ pub struct MirrorConfig {
     pub min_in_sync: usize,
     /// If false, every write is durable before it is acknowledged (R9).
     pub write_cache: bool,
-    /// When the previous owner's lease ends, in milliseconds on the session's clock (R3). 0 if it has ended.
+    /// When the previous owner's lease ends, in milliseconds on the session's clock (R3). 0 if it
+    /// has ended.
     pub old_lease_until: u64,
-    /// The length of the session's leases. A replica that hears nothing for this long ends its attach (R1).
+    /// The length of the session's leases. A replica that hears nothing for this long ends its
+    /// attach (R1).
     pub lease_ms: u64,
     /// Random for every session. Block hashes are keyed with this seed and a counter (R7).
     pub hash_seed: [u8; 32],
@@ -93,7 +95,8 @@ pub enum MirrorOp {
     },
     /// Makes every previously acknowledged write durable (R9).
     Flush,
-    /// Compares a region across the in-sync replicas (verify). With `repair`, also equalises it (scrub).
+    /// Compares a region across the in-sync replicas (verify). With `repair`, also equalises it
+    /// (scrub).
     Compare { region: RegionIndex, repair: bool },
     /// Finds which of `count` blocks are mapped, at most `MAX_QUERY_BLOCKS`.
     Allocation { block: BlockIndex, count: u32 },
@@ -109,8 +112,8 @@ pub enum MirrorOp {
     /// Durably writes those of these blocks that are absent in the root layer (S11).
     #[doc(hidden)]
     Fill { block: BlockIndex, data: Bytes },
-    /// Like `Allocation`, but only the blocks that a clone may have written itself count as mapped. It can stand in for a
-    /// `Zero`, so it waits whenever that would (S11).
+    /// Like `Allocation`, but only the blocks that a clone may have written itself count as mapped.
+    /// It can stand in for a `Zero`, so it waits whenever that would (S11).
     #[doc(hidden)]
     Written { block: BlockIndex, count: u32 },
 }
@@ -131,7 +134,8 @@ pub enum OpOutcome {
     Compared(Comparison),
     /// In the mirror's byte offsets. It covers at least one block.
     Allocation(Allocation),
-    /// A read of a clone, or a `Merge` that has had no effect. The blocks named by the bits of `absent` hold zeroes here.
+    /// A read of a clone, or a `Merge` that has had no effect. The blocks named by the bits of
+    /// `absent` hold zeroes here.
     #[doc(hidden)]
     Partial {
         data: Bytes,
@@ -196,7 +200,8 @@ pub enum Input {
     LinkDown { slot: usize },
     /// The network delays the slot's requests or replies. Repeated while that lasts.
     Congested { slot: usize, congestion: Congestion },
-    /// What the link to the slot's node is like. It is [`Reach::DirectOnly`] until the first such input.
+    /// What the link to the slot's node is like. It is [`Reach::DirectOnly`] until the first such
+    /// input.
     Reach { slot: usize, reach: Reach },
     /// The volume's write path, and the mirror's index in the stripe.
     WritePath { path: WritePath, position: usize },
@@ -217,13 +222,14 @@ pub enum Input {
     Recover,
     /// Limits background equalising, in bytes compared per second. `None` removes the limit.
     LimitResync(Option<u64>),
-    /// The committed sizes of the mirror and its volume. Later requests may use the new blocks at once. Until the first
-    /// such input, a replica that is too small is rejected rather than grown.
+    /// The committed sizes of the mirror and its volume. Later requests may use the new blocks at
+    /// once. Until the first such input, a replica that is too small is rejected rather than grown.
     Grow { blocks: u64, volume_bytes: u64 },
     /// A newer catalogue, for the replicas to store (S1).
     #[doc(hidden)]
     Catalogue(Arc<Catalogue>),
-    /// Later writes carry this generation, and the mirror seals the pending change `version` (S2, S3).
+    /// Later writes carry this generation, and the mirror seals the pending change `version` (S2,
+    /// S3).
     #[doc(hidden)]
     Seal {
         version: u64,
@@ -260,7 +266,8 @@ pub enum Reach {
 /// How a slow network affects a link whose node is alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Congestion {
-    /// The link is moving data, but is known to have carried only what was sent before this time, in either direction.
+    /// The link is moving data, but is known to have carried only what was sent before this time,
+    /// in either direction.
     Backlog { since: u64 },
     /// A reply is arriving slowly.
     SlowReply,
@@ -287,8 +294,8 @@ pub enum SetDecision {
 pub enum StopReason {
     #[error("another session owns the volume")]
     Superseded,
-    /// If `epoch` is a later session's, this is the same as `Superseded`. If raft has not issued it, raft's metadata
-    /// was rolled back.
+    /// If `epoch` is a later session's, this is the same as `Superseded`. If raft has not issued
+    /// it, raft's metadata was rolled back.
     #[error("replica {replica} is attached to session epoch {epoch}")]
     Fenced { replica: ReplicaId, epoch: Epoch },
     #[error(
@@ -316,25 +323,28 @@ pub enum Output {
     GiveUp { slot: usize, attach: AttachId },
     /// Request `id` has ended. Pass the outcome on only while the lease is valid (R3).
     Complete { id: u64, outcome: OpOutcome },
-    /// Ask raft to replace set `version` with this set. Retry until there is a definite answer (R2).
+    /// Ask raft to replace set `version` with this set. Retry until there is a definite answer
+    /// (R2).
     ProposeSet {
         version: SetVersion,
         members: Vec<ReplicaId>,
         awaited: Vec<ReplicaId>,
     },
-    /// Ask raft to take this step, if set `version` of these `members` is still current. Retry as for a set (R2).
+    /// Ask raft to take this step, if set `version` of these `members` is still current. Retry as
+    /// for a set (R2).
     ProposeRedefinition {
         version: SetVersion,
         members: Vec<ReplicaId>,
         step: Redefinition,
     },
-    /// The slot now holds this replica, or none. A new replica's link is down until [`Input::LinkUp`].
+    /// The slot now holds this replica, or none. A new replica's link is down until
+    /// [`Input::LinkUp`].
     SlotChanged {
         slot: usize,
         replica: Option<ReplicaDef>,
     },
-    /// Acknowledged writes may have been lost, and initiators must be told (R8). `own`: they include writes that this
-    /// session acknowledged.
+    /// Acknowledged writes may have been lost, and initiators must be told (R8). `own`: they
+    /// include writes that this session acknowledged.
     PowerOn { own: bool },
     /// The mirror has stopped. The session must end without replying to any further request.
     Stop(StopReason),
@@ -421,7 +431,8 @@ pub enum Event {
         "a disk error keeps replica {replica} from creating its snapshot area; its node's log has the cause"
     )]
     AreaFailed { replica: ReplicaId },
-    /// No replica could verify these consecutive blocks of the mirror, so their contents were accepted unverified (R10).
+    /// No replica could verify these consecutive blocks of the mirror, so their contents were
+    /// accepted unverified (R10).
     #[doc(hidden)]
     #[error(
         "{count} blocks from block {block} fail their checksum on every replica; using the data on {replica}"

@@ -1,12 +1,14 @@
-//! The replicas that may still verify a block which no member can verify after a total cache loss (R10).
+//! The replicas that may still verify a block which no member can verify after a total cache loss
+//! (R10).
 //!
 //! ```text
 //! pending ──a block matches no checksum──► waiting ──a witness returns, or recovery is forced──► pending, with the witnesses
 //! ```
 //!
-//! Such a block may be torn or damaged. Its checksum is recomputed only once every replica of the mirror has been asked. Until
-//! then its region waits, and every other region is served. The region stays suspect on the members, so a later session asks too.
-//! Raft lists the absent witnesses that were in sync at the loss as awaited.
+//! Such a block may be torn or damaged. Its checksum is recomputed only once every replica of the
+//! mirror has been asked. Until then its region waits, and every other region is served. The region
+//! stays suspect on the members, so a later session asks too. Raft lists the absent witnesses that
+//! were in sync at the loss as awaited.
 
 use proto_base::id::RegionIndex;
 use proto_base::mutant::{self, Mutant};
@@ -19,14 +21,17 @@ use super::take_over::ForcedRecovery;
 pub struct Witnesses {
     /// The witnesses that have not been written off.
     all: Mask,
-    /// Those that may have missed writes: they had left the set before the take-over, or are rolled back or recreated.
+    /// Those that may have missed writes: they had left the set before the take-over, or are rolled
+    /// back or recreated.
     stale: Mask,
     /// Those that have returned as joining replicas.
     returned: Mask,
     waiting: RegionSet,
-    /// The regions with a block that no member can verify. Only their runs include the returned replicas.
+    /// The regions with a block that no member can verify. Only their runs include the returned
+    /// replicas.
     asked: RegionSet,
-    /// A forced recovery lasts until reconciliation ends, because further regions may need the same witnesses.
+    /// A forced recovery lasts until reconciliation ends, because further regions may need the same
+    /// witnesses.
     recovery: ForcedRecovery,
 }
 
@@ -93,7 +98,8 @@ impl Witnesses {
         }
     }
 
-    /// Whether the absent witnesses may be written off. `is_linked`: one of them is connected, and gets a grace period.
+    /// Whether the absent witnesses may be written off. `is_linked`: one of them is connected, and
+    /// gets a grace period.
     pub fn are_abandoned(&mut self, now: u64, is_linked: bool) -> bool {
         self.recovery.is_requested() && (!is_linked || self.recovery.grace_expired(now))
     }
@@ -115,7 +121,8 @@ impl Witnesses {
 
     pub fn on_evicted(&mut self, slot: usize) {
         self.returned.remove(slot);
-        // A witness that attaches and then fails every time would otherwise outlast the forced recovery.
+        // A witness that attaches and then fails every time would otherwise outlast the forced
+        // recovery.
         if self.recovery.is_requested() {
             self.all.remove(slot);
         }

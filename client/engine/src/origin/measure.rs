@@ -1,4 +1,5 @@
-//! One measurement of the space that deleting each snapshot would free. Each part of each mirror is counted on one replica.
+//! One measurement of the space that deleting each snapshot would free. Each part of each mirror is
+//! counted on one replica.
 
 use std::collections::BTreeMap;
 

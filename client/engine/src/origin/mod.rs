@@ -1,5 +1,5 @@
-//! Reads a snapshot from its replicas, without a session (S8). A clone's session reads its origin this way (S11), and so does
-//! a program that opens a snapshot.
+//! Reads a snapshot from its replicas, without a session (S8). A clone's session reads its origin
+//! this way (S11), and so does a program that opens a snapshot.
 //!
 //! - `source`: the chain of snapshots that supply the blocks, from the cluster's view;
 //! - `reader`: the state machine, which turns each request into queries for single mirrors;
@@ -31,8 +31,8 @@ pub use self::reader::Reader;
 pub use self::source::{Source, sources};
 use crate::allocation::Allocation;
 
-/// An input of the [`Reader`]. Offsets and lengths are bytes of the volume, and multiples of the block size. The `id` of a
-/// request must differ from those of all open requests.
+/// An input of the [`Reader`]. Offsets and lengths are bytes of the volume, and multiples of the
+/// block size. The `id` of a request must differ from those of all open requests.
 #[derive(Clone, Debug)]
 pub enum Input {
     /// Replaces the chain. Requests wait while it is empty.
@@ -48,8 +48,8 @@ pub enum Input {
         id: u64,
         bytes: Range<u64>,
     },
-    /// Asks which blocks may differ between the first source and the snapshot `since` of the same volume. They count as
-    /// mapped in the [`Output::Mapped`] that answers it.
+    /// Asks which blocks may differ between the first source and the snapshot `since` of the same
+    /// volume. They count as mapped in the [`Output::Mapped`] that answers it.
     Changes {
         id: u64,
         since: Generation,
@@ -69,9 +69,9 @@ pub enum Input {
 }
 
 impl Input {
-    /// Asks which blocks at the start of `bytes` may differ from the snapshot `since`, given as its layer and its size, or
-    /// else from zeroes. A snapshot counts as zeroes beyond its size. Its layer may still have data there, if the volume grew
-    /// while the snapshot was pending.
+    /// Asks which blocks at the start of `bytes` may differ from the snapshot `since`, given as its
+    /// layer and its size, or else from zeroes. A snapshot counts as zeroes beyond its size. Its
+    /// layer may still have data there, if the volume grew while the snapshot was pending.
     pub fn survey(id: u64, bytes: Range<u64>, since: Option<(Generation, u64)>) -> Self {
         match since.filter(|(_, size)| bytes.start < *size) {
             Some((since, size)) => Self::Changes {
@@ -84,11 +84,12 @@ impl Input {
     }
 }
 
-/// What a session asks of the backup that is its origin (B8). The driver answers with the [`Output`] of the same name. It keeps
-/// trying while the repository is unreachable (R12).
+/// What a session asks of the backup that is its origin (B8). The driver answers with the
+/// [`Output`] of the same name. It keeps trying while the repository is unreachable (R12).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fetch {
-    /// At most 1 MiB. Bytes beyond the backup's size are zeroes. No host waits for a background read.
+    /// At most 1 MiB. Bytes beyond the backup's size are zeroes. No host waits for a background
+    /// read.
     Read {
         id: u64,
         offset: u64,

@@ -9,12 +9,15 @@ use super::queries::QueryId;
 use super::{LinkOutput, Output, Source};
 use crate::mirror::ReplicaDef;
 
-/// Requests in flight per replica. Further queries wait (R11). A replica serves 64 for all its readers together.
+/// Requests in flight per replica. Further queries wait (R11). A replica serves 64 for all its
+/// readers together.
 pub(super) const MAX_IN_FLIGHT: usize = 32;
-/// A request is overdue after this multiple of the usual latency, and its query then also goes to another replica.
+/// A request is overdue after this multiple of the usual latency, and its query then also goes to
+/// another replica.
 const OVERDUE_FACTOR: u64 = 4;
 pub(super) const MIN_OVERDUE_MS: u64 = 300;
-/// An overdue request is written off after [`OVERDUE_FACTOR`] times as long again, but not before this.
+/// An overdue request is written off after [`OVERDUE_FACTOR`] times as long again, but not before
+/// this.
 pub(super) const MIN_TIMEOUT_MS: u64 = 10_000;
 
 type LinkKey = (VolumeId, NodeId);
@@ -42,7 +45,8 @@ pub(super) struct Peers {
     attempts: BTreeMap<u64, Attempt>,
     load: BTreeMap<ReplicaId, usize>,
     last_tag: u64,
-    /// The moving average of the latency of useful replies. It keeps a slow network from getting every request twice.
+    /// The moving average of the latency of useful replies. It keeps a slow network from getting
+    /// every request twice.
     latency_ms: u64,
 }
 

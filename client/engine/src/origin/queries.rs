@@ -1,7 +1,8 @@
 //! Gets each query answered by some replica of its mirror.
 //!
-//! A query goes to the in-sync replica with the fewest requests in flight. It goes to the next if that replica refuses it, loses
-//! its link or is overdue. When no replica is left, the query waits and starts again (R12).
+//! A query goes to the in-sync replica with the fewest requests in flight. It goes to the next if
+//! that replica refuses it, loses its link or is overdue. When no replica is left, the query waits
+//! and starts again (R12).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -13,7 +14,8 @@ use super::peers::{Attempt, MAX_IN_FLIGHT, Peers};
 use super::{LinkInput, Output, Source};
 use crate::mirror::ReplicaDef;
 
-/// The first and the longest wait of a query that no replica can answer. The wait doubles each time.
+/// The first and the longest wait of a query that no replica can answer. The wait doubles each
+/// time.
 const FIRST_RETRY_MS: u64 = 5;
 const MAX_RETRY_MS: u64 = 250;
 
@@ -61,8 +63,8 @@ impl Query {
 pub(super) enum Answer {
     /// The reply fits the query, and its checksums match.
     Reply(Reply),
-    /// Every in-sync replica has reported a bad block. For a read of several blocks, it is enough that one has and that no
-    /// other is available.
+    /// Every in-sync replica has reported a bad block. For a read of several blocks, it is enough
+    /// that one has and that no other is available.
     Bad,
     Deleted,
 }
@@ -137,7 +139,8 @@ impl Queries {
         }
     }
 
-    /// Follows the replicas of `sources`. If the chain itself has changed, every request must have been cancelled.
+    /// Follows the replicas of `sources`. If the chain itself has changed, every request must have
+    /// been cancelled.
     pub fn follow(&mut self, sources: &[Source], out: &mut Vec<Output>) {
         let lost = self.peers.follow(sources, out);
         self.on_lost(lost);
@@ -176,7 +179,8 @@ impl Queries {
             let Some(open) = self.open.get_mut(&id) else {
                 continue;
             };
-            // A bad block may have been repaired. While a reply is awaited, though, it may complete a unanimous verdict.
+            // A bad block may have been repaired. While a reply is awaited, though, it may complete
+            // a unanimous verdict.
             let is_awaited = open.has(Verdict::InFlight);
             open.verdicts
                 .retain(|_, verdict| is_awaited && *verdict != Verdict::Unavailable);
@@ -206,7 +210,8 @@ impl Queries {
         self.answered.pop_front()
     }
 
-    /// The requests that have waited since `since` for a mirror that has given no useful reply in that time.
+    /// The requests that have waited since `since` for a mirror that has given no useful reply in
+    /// that time.
     pub fn stalled(&self, since: u64) -> BTreeSet<u64> {
         let is_silent = |target| self.heard_at.get(target).is_none_or(|at| *at <= since);
         let stalled = self
@@ -246,7 +251,8 @@ impl Queries {
                 code: Code::Checksum | Code::ReadFailed,
                 ..
             } => Verdict::Bad,
-            // A deeper source goes only after its clone has been flattened, which the next chain will show.
+            // A deeper source goes only after its clone has been flattened, which the next chain
+            // will show.
             Reply::Failed {
                 code: Code::Invalid,
                 ..
@@ -281,7 +287,8 @@ impl Queries {
         }
     }
 
-    /// Sends a query, or delays it. Returns false if it must stay at the head of its mirror's queue.
+    /// Sends a query, or delays it. Returns false if it must stay at the head of its mirror's
+    /// queue.
     fn dispatch(
         &mut self,
         now: u64,
@@ -296,10 +303,11 @@ impl Queries {
         let source = &sources[target.depth];
         let peers = &self.peers;
         let replicas = &source.mirrors[target.mirror];
-        // A stale replica refuses a read that it cannot serve (S8). Its other replies would not show that it has missed a
-        // flattening or a deletion.
+        // A stale replica refuses a read that it cannot serve (S8). Its other replies would not
+        // show that it has missed a flattening or a deletion.
         let may_be_stale = matches!(what, ReaderQuery::Read { .. });
-        // Among equally loaded replicas each region has its own, so that sequential reads profit from read-ahead.
+        // Among equally loaded replicas each region has its own, so that sequential reads profit
+        // from read-ahead.
         let first = (open.query.block().0 / REGION_BLOCKS) as usize % replicas.len().max(1);
         let best = (replicas[first..].iter().chain(&replicas[..first]))
             .filter(|(replica, is_in_sync)| {
@@ -333,7 +341,8 @@ impl Queries {
     }
 }
 
-/// Whether `reply` answers `query`. A replica that leaves blocks to an origin is outdated unless the chain has one.
+/// Whether `reply` answers `query`. A replica that leaves blocks to an origin is outdated unless
+/// the chain has one.
 fn fits(query: Query, reply: &Reply, has_origin: bool) -> bool {
     match (query.what, reply) {
         (_, Reply::Partial { absent, .. }) if !has_origin && *absent != [0; 4] => false,

@@ -78,7 +78,8 @@ impl Read {
         let (Reply::Read { data, .. } | Reply::Partial { data, .. }) = &reply else {
             unreachable!("the reply fits")
         };
-        // A run ends where the blocks change between absent and present, and where the volume continues in another mirror.
+        // A run ends where the blocks change between absent and present, and where the volume
+        // continues in another mirror.
         let mut start = 0;
         for end in 1..=count as usize {
             let continues = is_absent(&reply, end) == is_absent(&reply, start)
@@ -118,7 +119,8 @@ impl Read {
     }
 }
 
-/// Asks the source at `depth` for a range of the volume, with one query for each region of each mirror.
+/// Asks the source at `depth` for a range of the volume, with one query for each region of each
+/// mirror.
 fn ask(
     sources: &[Source],
     depth: usize,

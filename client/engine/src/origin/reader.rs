@@ -89,8 +89,8 @@ impl Reader {
         self.requests.is_empty()
     }
 
-    /// The requests that have waited since the time `since` for a mirror of which no replica has served anything in that
-    /// time. The reader itself never gives up (R12).
+    /// The requests that have waited since the time `since` for a mirror of which no replica has
+    /// served anything in that time. The reader itself never gives up (R12).
     pub fn stalled(&self, since: u64) -> BTreeSet<u64> {
         self.queries.stalled(since)
     }

@@ -38,8 +38,9 @@ impl Source {
     }
 }
 
-/// The chain that starts with `top`: each further source is the origin of the previous one's volume. It is empty if the view
-/// lacks one of the undamaged volumes, because a part of a chain would pass for all of it.
+/// The chain that starts with `top`: each further source is the origin of the previous one's
+/// volume. It is empty if the view lacks one of the undamaged volumes, because a part of a chain
+/// would pass for all of it.
 pub fn sources(view: &ClusterView, top: Origin) -> Vec<Source> {
     let mut chain = Vec::new();
     let mut next = Some(top);

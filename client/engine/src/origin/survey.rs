@@ -1,4 +1,5 @@
-//! One question about which blocks hold data, or have changed. Wherever the answer is in doubt, the blocks count as mapped.
+//! One question about which blocks hold data, or have changed. Wherever the answer is in doubt, the
+//! blocks count as mapped.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -33,8 +34,8 @@ impl Survey {
         }
     }
 
-    /// The sources that matter, each with its depth and the length of its part of the range. Two snapshots of one volume have
-    /// the same origin.
+    /// The sources that matter, each with its depth and the length of its part of the range. Two
+    /// snapshots of one volume have the same origin.
     fn parts<'a>(
         &self,
         sources: &'a [Source],

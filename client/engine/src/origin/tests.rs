@@ -1,4 +1,5 @@
-//! The reader against fake replicas. Block `b` of volume `v` holds the bytes `v`, `b`, `v`, `b`, and so on.
+//! The reader against fake replicas. Block `b` of volume `v` holds the bytes `v`, `b`, `v`, `b`,
+//! and so on.
 
 use std::collections::{BTreeSet, VecDeque};
 

@@ -1,4 +1,5 @@
-//! The successive sessions of one volume on a gateway: when to open the next one, and when to stop trying.
+//! The successive sessions of one volume on a gateway: when to open the next one, and when to stop
+//! trying.
 
 use proto_base::id::Epoch;
 use proto_cluster::cluster::VolumeSession;
@@ -15,15 +16,16 @@ const DUPLICATE_NAME_MS: u64 = 60_000;
 /// How long to wait for the response to an open that is no longer wanted.
 const UNWANTED_OPEN_TIMEOUT_MS: u64 = 3_000;
 
-/// Whether raft has forgotten an epoch that a replica knows. A new epoch exceeds every epoch that raft has issued, so
-/// this means that the voters were restored from an old backup (R8).
+/// Whether raft has forgotten an epoch that a replica knows. A new epoch exceeds every epoch that
+/// raft has issued, so this means that the voters were restored from an old backup (R8).
 pub fn is_forgotten(opened: Epoch, fenced: Epoch) -> bool {
     opened <= fenced
 }
 
 #[derive(Clone, Debug)]
 pub enum SequenceInput<'a> {
-    /// Due at the start, after every other input, after every change, and at [`SessionSequence::wake_at`].
+    /// Due at the start, after every other input, after every change, and at
+    /// [`SessionSequence::wake_at`].
     Observed {
         want: Want,
         /// The revision of the gateway's view.
@@ -44,7 +46,8 @@ pub enum SequenceInput<'a> {
 
 #[derive(Clone, Debug)]
 pub enum SequenceOutput {
-    /// Ask the cluster for a session, and report [`SequenceInput::Opened`] or [`SequenceInput::OpenFailed`].
+    /// Ask the cluster for a session, and report [`SequenceInput::Opened`] or
+    /// [`SequenceInput::OpenFailed`].
     Open {
         for_maintenance: bool,
     },
@@ -127,8 +130,8 @@ pub struct SessionSequence {
 }
 
 impl SessionSequence {
-    /// A volume that is unwanted at the first observation is opened once, in order to close the session that an earlier
-    /// process of `gateway` left open.
+    /// A volume that is unwanted at the first observation is opened once, in order to close the
+    /// session that an earlier process of `gateway` left open.
     pub fn new(gateway: String) -> Self {
         Self {
             gateway,
@@ -225,7 +228,8 @@ impl SessionSequence {
                 open_at,
                 refused_at,
             } => {
-                // Initiators wait during a swap, so the open follows the other gateway's close at once.
+                // Initiators wait during a swap, so the open follows the other gateway's close at
+                // once.
                 let is_freed = refused_at.is_some_and(|revision| self.revision > revision)
                     && session.is_some_and(|session| session.owner().is_none());
                 if has_changed || is_freed || now >= open_at {
@@ -284,7 +288,8 @@ impl SessionSequence {
             SessionEnd::Stopped(reason @ StopReason::MetadataIsOld { .. }) => {
                 self.halt(epoch, OwnerFault::MetadataIsOld(reason), out);
             }
-            // A session that a replica has fenced is still open in metadata that was restored from a backup.
+            // A session that a replica has fenced is still open in metadata that was restored from
+            // a backup.
             _ if end.needs_release() || is_stopped && purpose == Purpose::Cleanup => {
                 self.phase = Phase::Releasing { then_halt: false };
                 out.push(SequenceOutput::Release {
@@ -292,7 +297,8 @@ impl SessionSequence {
                     clean: end.is_clean(),
                 });
             }
-            // Below feature level 4, a library client takes a maintenance session over under the same name.
+            // Below feature level 4, a library client takes a maintenance session over under the
+            // same name.
             _ if is_stopped && purpose == Purpose::Use => {
                 self.phase = Phase::Superseded {
                     epoch,

@@ -24,7 +24,8 @@ pub struct Conditions {
 
 #[derive(Clone, Debug)]
 pub enum SupervisorInput {
-    /// Due after every change of [`Conditions::want`], and at [`SessionSupervisor::wake_at`]. More are harmless.
+    /// Due after every change of [`Conditions::want`], and at [`SessionSupervisor::wake_at`]. More
+    /// are harmless.
     Observed(Conditions),
     /// The volume has finished its close.
     Closed { clean: bool },
@@ -71,8 +72,9 @@ pub enum SessionEnd {
 }
 
 impl SessionEnd {
-    /// Whether the owner records the end in raft. That promises that nothing more is sent under the session (R3), so an
-    /// unresponsive volume keeps its session. A superseded session is no longer the owner's to release.
+    /// Whether the owner records the end in raft. That promises that nothing more is sent under the
+    /// session (R3), so an unresponsive volume keeps its session. A superseded session is no longer
+    /// the owner's to release.
     pub fn needs_release(&self) -> bool {
         !matches!(
             self,
@@ -166,8 +168,8 @@ impl SessionSupervisor {
         out: &mut Vec<SupervisorOutput>,
     ) {
         if conditions.want == Want::Export {
-            // An isolated gateway cannot learn that another one has taken over. If it kept answering pings and path
-            // checks, multipath initiators would never fail over.
+            // An isolated gateway cannot learn that another one has taken over. If it kept
+            // answering pings and path checks, multipath initiators would never fail over.
             let cut_off_at = conditions.lease_until.max(self.opened_at) + LEASE_MS;
             let is_path = now < cut_off_at || !conditions.has_other_gateway;
             let was_offered = self.is_offered;
@@ -182,7 +184,8 @@ impl SessionSupervisor {
             self.phase = Phase::Serving {
                 check_at: Some(cut_off_at.max(now + LEASE_CHECK_MS)),
             };
-        // Unexporting must end the hosts' sessions, even if a verify or scrub still needs the volume.
+        // Unexporting must end the hosts' sessions, even if a verify or scrub still needs the
+        // volume.
         } else if was_exported || conditions.want == Want::Nothing {
             self.withdraw(out);
             self.phase = Phase::Closing {

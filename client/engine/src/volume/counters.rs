@@ -1,6 +1,8 @@
-//! Counts an open volume's requests. The volume's thread owns the counters, so they need no atomics and no lock.
+//! Counts an open volume's requests. The volume's thread owns the counters, so they need no atomics
+//! and no lock.
 //!
-//! The functions on a request's path are never inlined, so that `tests/bench/counters` can measure them.
+//! The functions on a request's path are never inlined, so that `tests/bench/counters` can measure
+//! them.
 
 use std::collections::BTreeMap;
 
@@ -115,7 +117,8 @@ impl Counters {
         *self.damage.entry(replica).or_default() += 1;
     }
 
-    /// The counters' part of a sample. `throttled` requests are waiting for a limit, which alone is no stall.
+    /// The counters' part of a sample. `throttled` requests are waiting for a limit, which alone is
+    /// no stall.
     pub(super) fn sample(
         &self,
         now_us: u64,

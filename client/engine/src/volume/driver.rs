@@ -1,8 +1,8 @@
 //! Runs an open volume on its thread.
 //!
-//! No task sits between an initiator's connection and the state machine. A request steps it directly from `submit`, and
-//! a batch of replies steps it from the link that read them. Outgoing frames are queued on the links, whose tasks write
-//! them once per wake-up.
+//! No task sits between an initiator's connection and the state machine. A request steps it
+//! directly from `submit`, and a batch of replies steps it from the link that read them. Outgoing
+//! frames are queued on the links, whose tasks write them once per wake-up.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -51,7 +51,8 @@ const STATUS_INTERVAL_MS: u64 = 500;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Deliver {
     Now,
-    /// The volume's task delivers them, so that a sink is never called from inside its own `submit` or `abort`.
+    /// The volume's task delivers them, so that a sink is never called from inside its own `submit`
+    /// or `abort`.
     Later,
 }
 
@@ -67,11 +68,12 @@ pub struct VolumeConfig {
     pub encryption: Encryption,
     pub stripe: Stripe,
     pub mirrors: Vec<MirrorConfig>,
-    /// Required if the volume has ever had a snapshot or an origin. It must have been read from the leader after the session
-    /// opened (S1).
+    /// Required if the volume has ever had a snapshot or an origin. It must have been read from the
+    /// leader after the session opened (S1).
     pub catalogue: Option<Arc<Catalogue>>,
     pub write_path: WritePath,
-    /// The session is a remote gateway's. It reads ahead, and [`WritePath::Auto`] relays every write.
+    /// The session is a remote gateway's. It reads ahead, and [`WritePath::Auto`] relays every
+    /// write.
     pub remote: bool,
     /// When the session's lease expires, on the clock of [`now_ms`]. The renewal task writes it.
     pub lease_until: Arc<AtomicU64>,
@@ -204,10 +206,12 @@ struct Inner {
     next_request: u64,
     counters: Counters,
     outputs: Vec<SessionOutput>,
-    /// Completions waiting for delivery. Those that arise inside `submit` are delivered by the volume's task.
+    /// Completions waiting for delivery. Those that arise inside `submit` are delivered by the
+    /// volume's task.
     deferred: Vec<(Waiter, Ended)>,
     status_at: u64,
-    /// Set during a step. It stays set if the step panics, and the session's state must then not be used again.
+    /// Set during a step. It stays set if the step panics, and the session's state must then not be
+    /// used again.
     stepping: bool,
 }
 

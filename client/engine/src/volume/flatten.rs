@@ -1,12 +1,14 @@
-//! Flattening a clone (S11): which ranges of the origin to copy next. The replicas ignore the blocks that the clone has written.
+//! Flattening a clone (S11): which ranges of the origin to copy next. The replicas ignore the
+//! blocks that the clone has written.
 //!
 //! ```text
 //! ask for the origin's mapped ranges ─► check a range ─► read what is absent ─► fill each of its pieces ─► done
 //!                                      (live restores)
 //! ```
 //!
-//! A backup is slow to read, so a live restore (B8) first checks what the volume already has. A new session thus continues where
-//! the last one stopped, without any stored position that a forced recovery could make wrong.
+//! A backup is slow to read, so a live restore (B8) first checks what the volume already has. A new
+//! session thus continues where the last one stopped, without any stored position that a forced
+//! recovery could make wrong.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -21,7 +23,8 @@ const MAX_COPIES: usize = 32;
 const MAX_BYTES: u64 = 4 << 20;
 /// The total size for a backup, whose store has a higher latency.
 const MAX_RESTORE_BYTES: u64 = 16 << 20;
-/// The checks end after this many absent bytes in a row, which is more than an earlier session can have had in flight.
+/// The checks end after this many absent bytes in a row, which is more than an earlier session can
+/// have had in flight.
 const CHECKED_GAP_BYTES: u64 = 2 * MAX_RESTORE_BYTES;
 /// The pause before another attempt at the damaged ranges of a backup.
 const RETRY_DAMAGED_MS: u64 = 20_000;
@@ -63,7 +66,8 @@ struct Restore {
     gap_bytes: u64,
     /// Ranges that are damaged in the backup. They wait until everything else is copied.
     damaged: Vec<Range<u64>>,
-    /// Only damaged ranges are left. They are always checked, because a host may have overwritten them.
+    /// Only damaged ranges are left. They are always checked, because a host may have overwritten
+    /// them.
     is_retrying: bool,
 }
 
@@ -219,7 +223,8 @@ impl Flatten {
         self.on_filled(id);
     }
 
-    /// A read has found damage. Returns whether it was put off, so that the rest of a backup is restored first.
+    /// A read has found damage. Returns whether it was put off, so that the rest of a backup is
+    /// restored first.
     pub fn postpone(&mut self, id: u64) -> bool {
         let Some(restore) = &mut self.restore else {
             return false;
@@ -251,7 +256,8 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// Runs a restore until it waits, and returns the offsets in MiB that it has checked, and those that it has read.
+    /// Runs a restore until it waits, and returns the offsets in MiB that it has checked, and those
+    /// that it has read.
     fn run(
         flatten: &mut Flatten,
         now: u64,

@@ -2,7 +2,8 @@
 
 use proto_base::mutant::{self, Mutant};
 
-/// The largest write that gets FUA because a flush is expected. A replica's write log takes writes up to this size.
+/// The largest write that gets FUA because a flush is expected. A replica's write log takes writes
+/// up to this size.
 const MAX_PROMOTED_BYTES: usize = 32 << 10;
 /// The score rises while more than three writes in four have a flush of their own.
 const FLUSH_CREDIT: u32 = 4;
@@ -11,7 +12,8 @@ const WRITE_COST: u32 = 3;
 const PROMOTING_SCORE: u32 = 16;
 /// The highest score. It limits the writes that still get FUA after the host has stopped flushing.
 const MAX_SCORE: u32 = 128;
-/// The most writes whose flush may still come, as when several threads of a host each write and then flush.
+/// The most writes whose flush may still come, as when several threads of a host each write and
+/// then flush.
 const MAX_UNMATCHED: u32 = 32;
 
 #[derive(Debug, Default)]
@@ -41,8 +43,8 @@ impl FlushPolicy {
         self.may_skip
     }
 
-    /// Whether every change must be durable. The previous owner can complete a flush without a replica until its lease
-    /// ends, and that flush must cover this session's writes too.
+    /// Whether every change must be durable. The previous owner can complete a flush without a
+    /// replica until its lease ends, and that flush must cover this session's writes too.
     pub(super) fn writes_through(&self, now: u64) -> bool {
         now < self.old_lease_until && !mutant::is(Mutant::CachesInOldLease)
     }
@@ -68,7 +70,8 @@ impl FlushPolicy {
 mod tests {
     use super::*;
 
-    /// Runs 100 rounds of writes followed by flushes, and returns how many writes of the last round got FUA.
+    /// Runs 100 rounds of writes followed by flushes, and returns how many writes of the last round
+    /// got FUA.
     fn promoted(policy: &mut FlushPolicy, writes: usize, bytes: usize, flushes: usize) -> usize {
         let mut last = 0;
         for _ in 0..100 {

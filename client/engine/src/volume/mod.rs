@@ -3,8 +3,8 @@
 //! - `stripe`: maps volume offsets to mirrors;
 //! - `routes`: maps replica slots to nodes and channels;
 //! - `nearby`: which nodes are preferred for reads;
-//! - `session`: the state machine that splits requests over the mirrors, merges their results, and completes a request
-//!   only under a live lease (R3);
+//! - `session`: the state machine that splits requests over the mirrors, merges their results, and
+//!   completes a request only under a live lease (R3);
 //! - `snapshot`, `flatten`: take a snapshot with all mirrors at once, and copy a clone's origin;
 //! - `zeroing`: leaves out the blocks of a clone's discard that read as zeroes already;
 //! - `flushes`: which flushes need no frame, and which writes get FUA for that reason;

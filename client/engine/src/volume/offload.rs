@@ -1,7 +1,8 @@
-//! Gives the encryption, decryption and checksums of large requests to worker threads. There is no I/O here.
+//! Gives the encryption, decryption and checksums of large requests to worker threads. There is no
+//! I/O here.
 //!
-//! A write waits here before the mirrors see it, and a read before its lease is checked (R3). Writes leave in the order of
-//! their arrival, and no request passes a write that it overlaps.
+//! A write waits here before the mirrors see it, and a read before its lease is checked (R3).
+//! Writes leave in the order of their arrival, and no request passes a write that it overlaps.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -128,7 +129,8 @@ impl Offload {
         self.unstarted.drain(..)
     }
 
-    /// Takes a worker's result, and returns it if it completes a read. The result of a request that has left is dropped.
+    /// Takes a worker's result, and returns it if it completes a read. The result of a request that
+    /// has left is dropped.
     pub(super) fn on_result(&mut self, id: u64, mut pieces: Vec<Bytes>) -> Option<Vec<Bytes>> {
         if let Some(write) = self.writes.iter_mut().find(|write| write.id == id) {
             write.stored = pieces.pop();
@@ -142,8 +144,8 @@ impl Offload {
         at.and_then(|at| self.writes.remove(at)).is_some()
     }
 
-    /// Removes the oldest write if its data is ready. If any write overlaps `urgent`, this thread does the work instead of
-    /// waiting for the worker.
+    /// Removes the oldest write if its data is ready. If any write overlaps `urgent`, this thread
+    /// does the work instead of waiting for the worker.
     pub(super) fn next_write(&mut self, urgent: &Range<u64>) -> Option<(u64, BlockRequest)> {
         if self.writes.is_empty() {
             return None;

@@ -37,7 +37,8 @@ pub(super) struct Progress {
 impl Progress {
     pub(super) fn on_ended(&mut self, now: u64, outcome: &OpOutcome) {
         let failure = match outcome {
-            // An initiator that gives up on a request, or a scrub that advances, shows no progress of its I/O.
+            // An initiator that gives up on a request, or a scrub that advances, shows no progress
+            // of its I/O.
             OpOutcome::Aborted | OpOutcome::Compared(_) => return,
             OpOutcome::NoSpace => Some(failure!(
                 OutOfSpace,

@@ -7,8 +7,8 @@ use proto_base::limits::{MAX_MIRRORS, MAX_REPLICAS};
 
 use crate::mirror::{MirrorConfig, Reach};
 
-/// A channel is the mirror's index. While a replica moves between two pools of a node, the node's second replica of the
-/// mirror uses the index plus this.
+/// A channel is the mirror's index. While a replica moves between two pools of a node, the node's
+/// second replica of the mirror uses the index plus this.
 const SECOND_CHANNEL: u32 = MAX_MIRRORS as u32;
 
 /// Where the frames of one replica slot go.

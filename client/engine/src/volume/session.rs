@@ -1,5 +1,5 @@
-//! The state machine of an open volume: splits requests over the mirrors, merges their results, and enforces the
-//! lease (R3).
+//! The state machine of an open volume: splits requests over the mirrors, merges their results, and
+//! enforces the lease (R3).
 
 mod interface;
 mod layers;
@@ -49,7 +49,8 @@ struct Pending {
     outcome: Option<BlockOutcome>,
     compared: Option<Box<Comparison>>,
     query: Option<Box<Query>>,
-    /// Its whole blocks are zeroed in several parts, of which some may have had an effect. An abort drops none of them (R4).
+    /// Its whole blocks are zeroed in several parts, of which some may have had an effect. An abort
+    /// drops none of them (R4).
     runs_to_end: bool,
 }
 
@@ -193,7 +194,8 @@ impl VolumeSession {
     }
 
     /// Turns on read-ahead and the other savings for a distant link. The session must be
-    /// [remote](proto_cluster::cluster::VolumeSession::is_remote), because cached reads rely on that (R3).
+    /// [remote](proto_cluster::cluster::VolumeSession::is_remote), because cached reads rely on
+    /// that (R3).
     #[must_use]
     pub fn at_a_distance(self, volume_bytes: u64) -> Self {
         Self {
@@ -203,8 +205,8 @@ impl VolumeSession {
         }
     }
 
-    /// Handles an input at `now`. The lease is live while `now < lease_until`. The clock must have been read
-    /// after the input arrived (R3).
+    /// Handles an input at `now`. The lease is live while `now < lease_until`. The clock must have
+    /// been read after the input arrived (R3).
     pub fn step(
         &mut self,
         now: u64,
@@ -397,7 +399,8 @@ impl VolumeSession {
         self.end_step(now, lease_until, complete, out);
     }
 
-    /// A [step](Self::step) with [`SessionInput::Reply`], without the cost of moving a `SessionInput`.
+    /// A [step](Self::step) with [`SessionInput::Reply`], without the cost of moving a
+    /// `SessionInput`.
     #[inline]
     pub(super) fn step_reply(
         &mut self,
@@ -424,7 +427,8 @@ impl VolumeSession {
         }
     }
 
-    /// A [step](Self::step) with [`SessionInput::SubmitFor`], without the cost of moving a `SessionInput`.
+    /// A [step](Self::step) with [`SessionInput::SubmitFor`], without the cost of moving a
+    /// `SessionInput`.
     #[inline]
     pub(super) fn step_submit(
         &mut self,
@@ -460,12 +464,15 @@ impl VolumeSession {
         }
     }
 
-    /// Runs the layers after an input, and reports the requests that have ended. `complete`: see [`Self::run_distance`].
+    /// Runs the layers after an input, and reports the requests that have ended. `complete`: see
+    /// [`Self::run_distance`].
     ///
-    /// Every outcome waits in `held`, and leaves only here. Without a live lease, it waits for a later step.
+    /// Every outcome waits in `held`, and leaves only here. Without a live lease, it waits for a
+    /// later step.
     ///
-    /// A new owner either fences the replicas that this session reads, or waits for this session's lease (R3). `now`
-    /// was read after the replicas' answers arrived, so no new owner had served when they gave those answers.
+    /// A new owner either fences the replicas that this session reads, or waits for this session's
+    /// lease (R3). `now` was read after the replicas' answers arrived, so no new owner had served
+    /// when they gave those answers.
     fn end_step(
         &mut self,
         now: u64,
@@ -518,8 +525,8 @@ impl VolumeSession {
         self.throttle.sample(now)
     }
 
-    /// When [`SessionInput::Release`] is due; `None` if no request is throttled. Ticks release requests too, in larger
-    /// batches.
+    /// When [`SessionInput::Release`] is due; `None` if no request is throttled. Ticks release
+    /// requests too, in larger batches.
     pub fn release_at(&self) -> Option<u64> {
         if self.stopped {
             None
@@ -528,7 +535,8 @@ impl VolumeSession {
         }
     }
 
-    /// Whether the volume is idle, so that the tick interval may be [`REST_TICK_MS`](crate::mirror::REST_TICK_MS).
+    /// Whether the volume is idle, so that the tick interval may be
+    /// [`REST_TICK_MS`](crate::mirror::REST_TICK_MS).
     pub fn at_rest(&self) -> bool {
         self.requests.is_empty()
             && self.throttle.is_empty()
@@ -686,7 +694,8 @@ impl VolumeSession {
         }
     }
 
-    // ---- before splitting -----------------------------------------------------------------------------------
+    // ---- before
+    // splitting -----------------------------------------------------------------------------------
 
     fn admit(&mut self, now: u64, submission: Submission, out: &mut Vec<SessionOutput>) {
         if !self.throttle.applies_to(&submission.request) {
@@ -715,8 +724,8 @@ impl VolumeSession {
         }
     }
 
-    /// Gives the distance layer the new outcomes and executes its actions, until there are none left. The first
-    /// `complete` entries of `held` have already been through it.
+    /// Gives the distance layer the new outcomes and executes its actions, until there are none
+    /// left. The first `complete` entries of `held` have already been through it.
     fn run_distance(&mut self, now: u64, complete: &mut usize, out: &mut Vec<SessionOutput>) {
         while let Some(distance) = &mut self.distance
             && !self.stopped
@@ -741,7 +750,8 @@ impl VolumeSession {
         }
     }
 
-    // ---- splitting ------------------------------------------------------------------------------------------
+    // ----
+    // splitting ------------------------------------------------------------------------------------------
 
     fn split(&mut self, now: u64, id: u64, request: BlockRequest, out: &mut Vec<SessionOutput>) {
         // Two requests for zeroes have the same effect in either order.
@@ -859,8 +869,9 @@ impl VolumeSession {
         self.start(now, id, Pending::new(ops.len()), ops, out);
     }
 
-    /// Aborts the parts of a request in the order of their submission. The request still ends only with its last part,
-    /// because a part that has been sent keeps its lock until the replicas have answered (R4).
+    /// Aborts the parts of a request in the order of their submission. The request still ends only
+    /// with its last part, because a part that has been sent keeps its lock until the replicas have
+    /// answered (R4).
     fn abort(&mut self, now: u64, id: u64, out: &mut Vec<SessionOutput>) {
         if self.abort_zeroing(now, id, out) {
             return;
@@ -869,7 +880,8 @@ impl VolumeSession {
             .requests
             .get(&id)
             .is_some_and(|request| request.runs_to_end);
-        // Of a request that runs to its end, only partial blocks are aborted. They may wait for an origin that is down.
+        // Of a request that runs to its end, only partial blocks are aborted. They may wait for an
+        // origin that is down.
         let parts = self
             .parts
             .iter()
@@ -941,7 +953,8 @@ impl VolumeSession {
         }
     }
 
-    /// The range's only piece, if it consists of whole blocks that fit one request to a mirror. Most requests do.
+    /// The range's only piece, if it consists of whole blocks that fit one request to a mirror.
+    /// Most requests do.
     fn sole_piece(&self, offset: u64, len: u64) -> Option<Piece> {
         let is_aligned = offset.is_multiple_of(BLOCK_SIZE) && len.is_multiple_of(BLOCK_SIZE);
         let fits = is_aligned && len <= u64::from(MAX_REQUEST_BLOCKS) * BLOCK_SIZE;
@@ -1025,7 +1038,8 @@ impl VolumeSession {
         self.apply_outputs(now, mirror, out);
     }
 
-    // ---- merging --------------------------------------------------------------------------------------------
+    // ----
+    // merging --------------------------------------------------------------------------------------------
 
     fn part_ended(&mut self, op: u64, outcome: OpOutcome) {
         let part = self.parts.remove(&op).expect("every part ends once");
@@ -1059,7 +1073,8 @@ impl VolumeSession {
             }
             OpOutcome::WriteFailed => request.failed(BlockOutcome::WriteFailed),
             OpOutcome::NoSpace => request.failed(BlockOutcome::NoSpace),
-            // A closing mirror has dropped whole blocks, and others of the same chunk may have been zeroed.
+            // A closing mirror has dropped whole blocks, and others of the same chunk may have been
+            // zeroed.
             OpOutcome::Aborted if request.runs_to_end && part.op.is_none() => {
                 request.failed(BlockOutcome::WriteFailed)
             }
@@ -1090,7 +1105,8 @@ impl VolumeSession {
 
 #[doc(hidden)]
 impl VolumeSession {
-    /// Takes any number of unexplained dirty regions for held extents, so that a test with small replicas skips them.
+    /// Takes any number of unexplained dirty regions for held extents, so that a test with small
+    /// replicas skips them.
     pub fn use_small_extents(&mut self) {
         self.mirrors.iter_mut().for_each(Mirror::use_small_extents);
     }
@@ -1145,7 +1161,8 @@ impl Pending {
     }
 }
 
-/// Splits a piece into a partial head block, whole blocks and a partial tail block, omitting empty parts.
+/// Splits a piece into a partial head block, whole blocks and a partial tail block, omitting empty
+/// parts.
 fn by_alignment(piece: Piece) -> impl Iterator<Item = Piece> {
     let end = piece.offset + piece.len;
     let head_end = piece.offset.next_multiple_of(BLOCK_SIZE).min(end);

@@ -1,5 +1,5 @@
-//! The session's part in a pending change of the catalogue: switching all mirrors in one step (S2), together with the other
-//! volumes of a group (S4), and telling the cluster the result (S3).
+//! The session's part in a pending change of the catalogue: switching all mirrors in one step (S2),
+//! together with the other volumes of a group (S4), and telling the cluster the result (S3).
 //!
 //! ```text
 //! Storing ─┬──────────────────────────────────────────► Sealing ─► Ended
@@ -20,8 +20,8 @@ enum Stage {
     Storing,
     /// Waiting until the other owners of the group are ready.
     Ready,
-    /// Replies are held until the other owners have switched. A reply could otherwise cause a write to another volume of the
-    /// group, which that volume's snapshot would hold without its cause.
+    /// Replies are held until the other owners have switched. A reply could otherwise cause a write
+    /// to another volume of the group, which that volume's snapshot would hold without its cause.
     Holding {
         until: u64,
     },
@@ -179,11 +179,12 @@ impl Snapshots {
 
     /// Returns the actions that are due.
     ///
-    /// 1. `Storing` ends when every live replica of every mirror has the catalogue, because a replica refuses a
-    ///    generation that it does not know (S1).
-    /// 2. All mirrors then switch in one step (S2). A volume of a group first waits for the other owners (S4).
-    /// 3. The change is reported as sealed once every mirror has sealed it (S3). If the session ends before that, raft
-    ///    cancels a pending snapshot.
+    /// 1. `Storing` ends when every live replica of every mirror has the catalogue, because a
+    ///    replica refuses a generation that it does not know (S1).
+    /// 2. All mirrors then switch in one step (S2). A volume of a group first waits for the other
+    ///    owners (S4).
+    /// 3. The change is reported as sealed once every mirror has sealed it (S3). If the session
+    ///    ends before that, raft cancels a pending snapshot.
     pub fn advance(&mut self, now: u64) -> Vec<Action> {
         let version = self.catalogue.version;
         if self.reported_stored < version

@@ -47,8 +47,8 @@ impl Stripe {
         })
     }
 
-    /// Maps a range to at most one piece per mirror, in no particular order. The part of a volume range that lies in
-    /// one mirror is always contiguous there.
+    /// Maps a range to at most one piece per mirror, in no particular order. The part of a volume
+    /// range that lies in one mirror is always contiguous there.
     pub fn spans(self, offset: u64, len: u64) -> Vec<Piece> {
         if len == 0 {
             return Vec::new();
@@ -79,7 +79,8 @@ impl Stripe {
         (offset / self.chunk * self.width + mirror as u64) * self.chunk + offset % self.chunk
     }
 
-    /// Maps a range of a mirror back to the volume, chunk by chunk. It leaves out what lies past `volume_bytes`.
+    /// Maps a range of a mirror back to the volume, chunk by chunk. It leaves out what lies past
+    /// `volume_bytes`.
     pub(super) fn volume_ranges(self, piece: Piece, volume_bytes: u64) -> Vec<RangeInclusive<u64>> {
         let mut ranges = Vec::new();
         for part in (Self { width: 1, ..self }).pieces(piece.offset, piece.len) {
@@ -91,8 +92,8 @@ impl Stripe {
         ranges
     }
 
-    /// The allocation of a volume range, from that of each mirror's [span](Self::spans). It ends where the first mirror's
-    /// knowledge does.
+    /// The allocation of a volume range, from that of each mirror's [span](Self::spans). It ends
+    /// where the first mirror's knowledge does.
     pub fn merge(self, offset: u64, len: u64, mirrors: &[(usize, Allocation)]) -> Allocation {
         let mut ends = Vec::<u64>::new();
         let mut at = offset;

@@ -1,14 +1,16 @@
 //! Which parts of a discard, or of a write of zeroes, a clone's replicas must carry out (S11).
 //!
-//! A replica records every absent block that it zeroes, because only the gateway can see what the origin holds there. A block
-//! that the clone has never written, and that is unmapped in the origin, reads as zeroes already and is left alone.
+//! A replica records every absent block that it zeroes, because only the gateway can see what the
+//! origin holds there. A block that the clone has never written, and that is unmapped in the
+//! origin, reads as zeroes already and is left alone.
 //!
 //! ```text
 //! ask the mirrors what the clone has written ─► ask the origin what it maps ─► zero all other blocks ─► next round
 //! ```
 //!
-//! The mirrors answer under the rules of a read (R3, R4), and an origin never changes. For the blocks that are left alone, the
-//! request thus takes effect at that answer, and leaves nothing to make durable (R9).
+//! The mirrors answer under the rules of a read (R3, R4), and an origin never changes. For the
+//! blocks that are left alone, the request thus takes effect at that answer, and leaves nothing to
+//! make durable (R9).
 
 use std::ops::Range;
 
@@ -120,7 +122,8 @@ impl Zeroing {
                         };
                         Some(Step::AskOrigin(round.start..hole.end))
                     }
-                    // Either the clone has written every block, or the origin is too short to hold any of them.
+                    // Either the clone has written every block, or the origin is too short to hold
+                    // any of them.
                     _ => Some(self.end_round(
                         &written,
                         &Allocation {

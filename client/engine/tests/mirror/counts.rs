@@ -1,4 +1,5 @@
-//! The frames that a request costs on a volume of five mirrors. `tests/bench/costs` counts them on a cluster.
+//! The frames that a request costs on a volume of five mirrors. `tests/bench/costs` counts them on
+//! a cluster.
 
 use std::collections::VecDeque;
 
@@ -41,7 +42,8 @@ impl Volume {
         volume
     }
 
-    /// Lets the replicas answer until the session is quiet. Returns the frames that it sent and the requests that ended.
+    /// Lets the replicas answer until the session is quiet. Returns the frames that it sent and the
+    /// requests that ended.
     fn give(&mut self, input: SessionInput) -> (Vec<Kind>, Vec<Ended>) {
         let mut inputs = VecDeque::from([input]);
         let mut kinds = Vec::new();

@@ -402,7 +402,8 @@ fn replica_lost_during_a_checksum_recompute_neither_sends_nor_receives_a_copy() 
         for slot in 0..3 {
             rig.replicas[slot].cut_power();
         }
-        // Replica 0's checksum is recomputed for one block, and replica 1 is the source of the other.
+        // Replica 0's checksum is recomputed for one block, and replica 1 is the source of the
+        // other.
         for slot in 0..3 {
             rig.replicas[slot].put(7, Block::bad(1));
         }
@@ -1220,7 +1221,8 @@ fn concurrent_comparisons_stay_within_the_replica_request_limit() {
     assert!(all.iter().all(|id| rig.ended.contains_key(id)));
 }
 
-/// A scrub is about to repair a block on replica 2, whose disk lost the last write together with its checksum.
+/// A scrub is about to repair a block on replica 2, whose disk lost the last write together with
+/// its checksum.
 fn scrubbing() -> (Rig, u64) {
     let mut rig = Rig::new(3);
     rig.write(300, 7);

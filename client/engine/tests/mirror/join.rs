@@ -77,7 +77,8 @@ fn mirror_idles_while_a_replica_is_away_but_not_during_a_resync() {
 fn replica_that_receives_only_small_packets_is_retried_with_backoff() {
     let mut rig = Rig::new(3);
     rig.down(2);
-    // It attaches, and every write to it hangs until the link is dropped. The link then reconnects at once.
+    // It attaches, and every write to it hangs until the link is dropped. The link then reconnects
+    // at once.
     rig.hold(2, Kind::Write);
     rig.up(2);
     let mut hung = 0;
@@ -463,8 +464,8 @@ fn region_list_from_an_earlier_join_is_ignored() {
     rig.up(2);
     rig.run(100);
     assert!(rig.has_held(0, Kind::ListRegions));
-    // The in-sync replicas answer the first listing, taken when nothing was dirty, after a write that the joiner
-    // missed.
+    // The in-sync replicas answer the first listing, taken when nothing was dirty, after a write
+    // that the joiner missed.
     rig.down(2);
     rig.write(300, 2);
     rig.up(2);
@@ -597,8 +598,8 @@ fn writes_wait_for_a_copy_through_the_gateway() {
     rig.must_heal();
 }
 
-/// Replica 2 is slow and about to enter the set. It has not completed one write that was acknowledged without it, nor
-/// the returned write, which is not acknowledged yet.
+/// Replica 2 is slow and about to enter the set. It has not completed one write that was
+/// acknowledged without it, nor the returned write, which is not acknowledged yet.
 fn about_to_enter() -> (Rig, u64) {
     let mut rig = Rig::new(3);
     rig.down(2);

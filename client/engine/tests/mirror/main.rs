@@ -1,5 +1,5 @@
-//! Tests of the mirror state machine alone. Each test withholds, delays, refuses or alters replies from scripted
-//! replicas. [`rig`] lists the invariants that every test checks.
+//! Tests of the mirror state machine alone. Each test withholds, delays, refuses or alters replies
+//! from scripted replicas. [`rig`] lists the invariants that every test checks.
 
 mod replica;
 mod rig;

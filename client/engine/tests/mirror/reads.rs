@@ -106,7 +106,8 @@ fn range_with_a_bad_block_on_every_replica_is_read_block_by_block_despite_losses
 
 #[test]
 fn read_waits_without_replicas_and_reports_no_bad_block() {
-    // Three replies for the whole range, then also one for the first block from the replica where it is bad.
+    // Three replies for the whole range, then also one for the first block from the replica where
+    // it is bad.
     for answers in [3, 4] {
         let mut rig = Rig::new(3);
         for slot in 0..3 {

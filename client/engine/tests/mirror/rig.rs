@@ -1,10 +1,11 @@
-//! A mirror state machine with scripted replicas, which reply at once unless a test withholds or refuses a request.
-//! Every test checks these invariants:
+//! A mirror state machine with scripted replicas, which reply at once unless a test withholds or
+//! refuses a request. Every test checks these invariants:
 //!
 //! - A read returns the last acknowledged or previously read value (R3).
-//! - An acknowledged write is on every replica of the committed set and of a proposed set, and each has stored the
-//!   committed set (R2). After a flush it is on their disks (R9).
-//! - No replica exceeds its limit of requests in flight (R11), or gets a second attach before the first ended (R1).
+//! - An acknowledged write is on every replica of the committed set and of a proposed set, and each
+//!   has stored the committed set (R2). After a flush it is on their disks (R9).
+//! - No replica exceeds its limit of requests in flight (R11), or gets a second attach before the
+//!   first ended (R1).
 //! - The mirror produces no output after it has stopped or closed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -315,7 +316,8 @@ impl Rig {
         self.step(Input::Recover);
     }
 
-    // ---- requests -------------------------------------------------------------------------------------------
+    // ----
+    // requests -------------------------------------------------------------------------------------------
 
     pub fn submit(&mut self, op: MirrorOp) -> u64 {
         let id = self.next_id;
@@ -483,10 +485,11 @@ impl Rig {
         );
     }
 
-    // ---- time and messages ----------------------------------------------------------------------------------
+    // ---- time and
+    // messages ----------------------------------------------------------------------------------
 
-    /// Corrupts a block on the only in-sync replica, and makes its disk refuse a write to another block. Checks that
-    /// the corrupt block still gives an error after the region is reconciled.
+    /// Corrupts a block on the only in-sync replica, and makes its disk refuse a write to another
+    /// block. Checks that the corrupt block still gives an error after the region is reconciled.
     pub fn must_report_corruption(&mut self, slot: usize, block: u64, neighbour: u64) {
         self.replicas[slot].blocks.insert(block, Block::bad(66));
         self.refuse(slot, Kind::Write, Code::NoSpace);
@@ -501,8 +504,8 @@ impl Rig {
         );
     }
 
-    /// Corrupts block 7 on replica 0, the only one in sync. Checks that the older copy on the returning replica 1 is
-    /// not used.
+    /// Corrupts block 7 on replica 0, the only one in sync. Checks that the older copy on the
+    /// returning replica 1 is not used.
     pub fn must_not_go_back(&mut self) {
         self.replicas[0].put(7, Block::bad(66));
         self.up(1);

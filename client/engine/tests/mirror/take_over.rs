@@ -1,5 +1,5 @@
-//! After a take-over, data is identical and durable on every replica before it is served. Regions that only an absent
-//! replica may hold are blocked (R8).
+//! After a take-over, data is identical and durable on every replica before it is served. Regions
+//! that only an absent replica may hold are blocked (R8).
 
 use client_engine::mirror::{FaultReason, Input, MirrorOp, OpOutcome, SetDecision, StopReason};
 use proto_base::id::{BlockIndex, CleanNo, Epoch, SetVersion};
@@ -184,7 +184,8 @@ fn clean_handover_keeps_all_replicas_and_copies_nothing() {
         ),
         (3, SetVersion(1), 0, 0)
     );
-    // Each replica has stored that this session retained it, which is how stale replicas are detected (R6).
+    // Each replica has stored that this session retained it, which is how stale replicas are
+    // detected (R6).
     assert!(
         rig.replicas
             .iter()
@@ -540,7 +541,8 @@ fn first_replicas_back_do_not_reconcile_what_the_others_may_hold() {
     rig.must_heal();
 }
 
-/// Replica 0, which two regions were waiting for, is back, and the first region has been reconciled.
+/// Replica 0, which two regions were waiting for, is back, and the first region has been
+/// reconciled.
 fn half_reconciled() -> Rig {
     let mut rig = orphan(0);
     rig.run(10_000);

@@ -1,5 +1,5 @@
-//! An acknowledged write is on every replica of the committed and the proposed set (R2), and a flush makes it durable
-//! (R9). A request that cannot be served fails or waits, and reports why.
+//! An acknowledged write is on every replica of the committed and the proposed set (R2), and a
+//! flush makes it durable (R9). A request that cannot be served fails or waits, and reports why.
 
 use client_engine::mirror::{
     FaultReason, Input, MirrorOp, OpOutcome, SetDecision, StopReason, limits,
@@ -316,7 +316,8 @@ fn replica_added_and_lost_again_does_not_satisfy_min_in_sync() {
 
 #[test]
 fn write_waiting_for_min_in_sync_fails_when_its_replicas_are_lost() {
-    // Either every cache is lost while the replay buffer is incomplete, or another replica becomes the set.
+    // Either every cache is lost while the replay buffer is incomplete, or another replica becomes
+    // the set.
     for adopted in [false, true] {
         let mut rig = Rig::new(3);
         rig.write(7, 7);
@@ -427,7 +428,8 @@ fn durable_writes_do_not_fill_the_replay_buffer() {
     }
 }
 
-// ---- disks that refuse ------------------------------------------------------------------------------------------
+// ---- disks that
+// refuse ------------------------------------------------------------------------------------------
 
 /// Makes every disk refuse writes, and holds back the reconciliation that follows.
 fn refuse_everywhere(rig: &mut Rig, code: Code) {
@@ -636,8 +638,8 @@ fn joining_replica_listed_before_a_refused_write_is_equalised_there() {
     rig.hold(2, Kind::Write);
     rig.hold(0, Kind::ListRegions);
     rig.up(2);
-    // It completes the write after listing its regions, and the in-sync replicas are reconciled before they list
-    // theirs.
+    // It completes the write after listing its regions, and the in-sync replicas are reconciled
+    // before they list theirs.
     let write = rig.write(7, 7);
     rig.run(100);
     assert_eq!(rig.ended.get(&write), Some(&OpOutcome::NoSpace));
@@ -1037,7 +1039,8 @@ fn replica_back_before_its_eviction_does_not_count_for_the_writes_it_lost() {
 
 #[test]
 fn set_change_interrupted_by_the_loss_of_all_replicas_does_not_block_their_return() {
-    // The replicas stored the set but the replies were lost, did not store it, or did not flush for it.
+    // The replicas stored the set but the replies were lost, did not store it, or did not flush for
+    // it.
     for case in 0..3 {
         let mut rig = Rig::new(3);
         let kind = if case == 2 {

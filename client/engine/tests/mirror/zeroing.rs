@@ -17,7 +17,8 @@ const BLOCK: u64 = 4096;
 const BLOCKS: u64 = 1024;
 const DONE: Ended = Ended::Block(BlockOutcome::Done(Vec::new()));
 
-/// A volume that has written its first ten blocks. Its origin is a backup, so that the test gets the questions to it.
+/// A volume that has written its first ten blocks. Its origin is a backup, so that the test gets
+/// the questions to it.
 struct Restore {
     rig: Rig,
     session: VolumeSession,

@@ -52,7 +52,8 @@ impl<T> Jobs<T> {
         }
     }
 
-    /// Whether any job holds or awaits an exclusive lock. If not, a job with a shared lock never waits.
+    /// Whether any job holds or awaits an exclusive lock. If not, a job with a shared lock never
+    /// waits.
     pub(super) fn has_exclusive(&self) -> bool {
         self.exclusive > 0
     }
@@ -85,7 +86,8 @@ impl<T> Jobs<T> {
         }
     }
 
-    /// Removes a job, and appends the ids of the jobs that get their locks to `granted`, oldest first.
+    /// Removes a job, and appends the ids of the jobs that get their locks to `granted`, oldest
+    /// first.
     #[inline]
     pub(super) fn remove(&mut self, id: u64, granted: &mut VecDeque<u64>) -> T {
         let entry = self.entries.remove(id).expect("a job ends once");

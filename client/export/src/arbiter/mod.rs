@@ -1,10 +1,12 @@
 //! Orders the requests of all sessions of a volume, as a state machine without I/O.
 //!
 //! - Each request is checked against the reservations at the moment it goes to the device.
-//! - An [`Update`] locks its range against all other requests. It reads once and then issues an ordinary write, so a
-//!   mirror that reopens repeats only the write, and never compares against a part of it.
-//! - A [`Change`] first flushes the device. That proves that this gateway still owns the volume, and that no earlier
-//!   owner can write any more (R1). Changes are then decided one at a time, and take effect once raft has stored them.
+//! - An [`Update`] locks its range against all other requests. It reads once and then issues an
+//!   ordinary write, so a mirror that reopens repeats only the write, and never compares against a
+//!   part of it.
+//! - A [`Change`] first flushes the device. That proves that this gateway still owns the volume,
+//!   and that no earlier owner can write any more (R1). Changes are then decided one at a time, and
+//!   take effect once raft has stored them.
 //!
 //! The sessions' command windows bound the number of requests.
 
@@ -26,14 +28,16 @@ use crate::sanitize::Sanitizer;
 use crate::state::{Access, ExportState, SessionState};
 use crate::{Host, HostSession, Notice, Refusal};
 
-/// Flushes that may fail before the command that needs one does. Each loss of a mirror's caches fails one.
+/// Flushes that may fail before the command that needs one does. Each loss of a mirror's caches
+/// fails one.
 const MAX_FLUSH_FAILURES: u32 = 8;
 
 /// An atomic read-modify-write cycle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Update {
     pub offset: u64,
-    /// For a compare-and-write, what the range must hold. Without it, `data` is ORed into the range.
+    /// For a compare-and-write, what the range must hold. Without it, `data` is ORed into the
+    /// range.
     pub expected: Option<Bytes>,
     pub data: Bytes,
     pub fua: bool,
@@ -57,7 +61,8 @@ pub enum Request {
     Ask(Ask),
 }
 
-/// An input to the arbiter. `session` is a number from [`HostSession::number`], and `tag` is the session's own.
+/// An input to the arbiter. `session` is a number from [`HostSession::number`], and `tag` is the
+/// session's own.
 #[derive(Debug)]
 pub enum Input {
     Submit {
@@ -79,7 +84,8 @@ pub enum Input {
         id: u64,
         outcome: BlockOutcome,
     },
-    /// The answer to [`Output::Store`]: false if the cluster's feature level is too low to store a record.
+    /// The answer to [`Output::Store`]: false if the cluster's feature level is too low to store a
+    /// record.
     Stored(bool),
     ReadOnly(bool),
     /// Each port's tag, and whether it is optimised.
@@ -297,8 +303,9 @@ impl Arbiter {
         self.jobs.get_mut(id).expect("the job has not ended")
     }
 
-    /// The common case of [`Input::Submit`]: a request that goes to the device at once, under the returned id. `None`
-    /// means that the request may wait or be refused, and that nothing has changed.
+    /// The common case of [`Input::Submit`]: a request that goes to the device at once, under the
+    /// returned id. `None` means that the request may wait or be refused, and that nothing has
+    /// changed.
     #[inline]
     pub(crate) fn try_submit(
         &mut self,
@@ -396,7 +403,8 @@ impl Arbiter {
             },
         };
         let state = self.state.borrow();
-        // A sanitize operation locks everything, and no request may wait for it. A confirmation needs no lock.
+        // A sanitize operation locks everything, and no request may wait for it. A confirmation
+        // needs no lock.
         if let Some(progress) = state.sanitize_progress
             && !matches!(request, Request::Ask(Ask::Confirm))
         {
@@ -630,15 +638,17 @@ impl Arbiter {
         }
     }
 
-    // ---- changes of the shared state ------------------------------------------------------------------------
+    // ---- changes of the shared
+    // state ------------------------------------------------------------------------
 
     fn enqueue(&mut self, id: u64, change: Change) {
         self.job(id).stage = Stage::Queued(change);
         self.changes.push_back(id);
     }
 
-    /// Plans a change whose flush has confirmed the owner (R1). If it alters the record, raft stores that before the
-    /// change takes effect. A crash therefore never loses an acknowledged reservation.
+    /// Plans a change whose flush has confirmed the owner (R1). If it alters the record, raft
+    /// stores that before the change takes effect. A crash therefore never loses an acknowledged
+    /// reservation.
     fn decide(&mut self, id: u64, out: &mut Vec<Output>) {
         let job = self.jobs.get_mut(id).expect("a queued job has not ended");
         let Stage::Queued(change) = std::mem::replace(&mut job.stage, Stage::Storing) else {
@@ -669,8 +679,8 @@ impl Arbiter {
     /// 1. The shared state changes, so that the preempted hosts' later requests are refused.
     /// 2. A sanitize operation queues for a lock on the whole volume.
     /// 3. The preempted hosts' requests are aborted, if the command asks for that.
-    /// 4. The command ends only after their writes have ended. One of those could otherwise land after the new holder's
-    ///    write.
+    /// 4. The command ends only after their writes have ended. One of those could otherwise land
+    ///    after the new holder's write.
     fn apply(&mut self, id: u64, plan: Plan, out: &mut Vec<Output>) {
         let number = self.job(id).number();
         let mut state = self.state.borrow_mut();

@@ -1,4 +1,5 @@
-//! The rules as a front end without checks of its own meets them. The SCSI crate tests whole commands.
+//! The rules as a front end without checks of its own meets them. The SCSI crate tests whole
+//! commands.
 
 use proto_cluster::cluster::{NexusId, ReservationType};
 
@@ -7,7 +8,8 @@ use crate::change::Settings;
 use crate::reservation::{self, Action};
 use crate::sanitize::Erase;
 
-/// Runs a request against a device full of zeroes. Returns its result, and the sessions that were notified.
+/// Runs a request against a device full of zeroes. Returns its result, and the sessions that were
+/// notified.
 fn run(
     arbiter: &mut Arbiter,
     session: &HostSession,

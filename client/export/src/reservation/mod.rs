@@ -1,5 +1,5 @@
-//! Persistent reservations (SPC-4 §5.12). [`decide`] is a pure function from the table and a command to the next table.
-//! Hosts appear here as [registrants](crate::Host::registrant).
+//! Persistent reservations (SPC-4 §5.12). [`decide`] is a pure function from the table and a
+//! command to the next table. Hosts appear here as [registrants](crate::Host::registrant).
 
 use proto_cluster::cluster::{
     MAX_REGISTRATIONS, NexusId, Registration, Reservation, ReservationTable, ReservationType,
@@ -18,7 +18,8 @@ pub struct Request {
 /// What a [`Request`] does.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Registers `key`, or unregisters if it is 0. With `all_ports`, it applies to every target port.
+    /// Registers `key`, or unregisters if it is 0. With `all_ports`, it applies to every target
+    /// port.
     Register {
         key: u64,
         aptpl: bool,
@@ -175,7 +176,8 @@ pub fn holder_key(table: &ReservationTable, reservation: &Reservation) -> u64 {
 }
 
 impl Effect {
-    /// Sets the key of a nexus. The key 0 removes the registration, and the reservation if that leaves it no holder.
+    /// Sets the key of a nexus. The key 0 removes the registration, and the reservation if that
+    /// leaves it no holder.
     fn register(&mut self, nexus: NexusId, key: u64) -> Result<(), Refusal> {
         let registrations = &mut self.table.registrations;
         match (

@@ -1,4 +1,5 @@
-//! What the front ends over TCP share: the listening socket with its limits, and a connection's data.
+//! What the front ends over TCP share: the listening socket with its limits, and a connection's
+//! data.
 
 mod outbox;
 mod portal;

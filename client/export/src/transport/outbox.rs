@@ -1,5 +1,5 @@
-//! A connection's output: an ordered byte queue that does not copy large payloads. A worker thread writes those,
-//! and computes their digests.
+//! A connection's output: an ordered byte queue that does not copy large payloads. A worker thread
+//! writes those, and computes their digests.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice, Write};
@@ -21,7 +21,8 @@ const TAIL_BYTES: usize = 4096;
 /// Slices per vectored write.
 const SLICES: usize = 128;
 const DIGEST_BYTES: usize = 4;
-/// A header of at most this size between two payloads is stored in the queue itself, which needs no reference count.
+/// A header of at most this size between two payloads is stored in the queue itself, which needs no
+/// reference count.
 const INLINE_BYTES: usize = 56;
 
 /// The digest of a payload. The first thread that writes it computes it.
@@ -153,7 +154,8 @@ impl Outbox {
         self.queued - self.written
     }
 
-    /// Total bytes ever queued. [`Self::written`] reaches this value when everything queued so far has been sent.
+    /// Total bytes ever queued. [`Self::written`] reaches this value when everything queued so far
+    /// has been sent.
     pub fn queued(&self) -> u64 {
         self.queued
     }
@@ -163,7 +165,8 @@ impl Outbox {
         self.written
     }
 
-    /// The pending bytes that keep a worker busy. It grows only as far as the socket takes that many at once.
+    /// The pending bytes that keep a worker busy. It grows only as far as the socket takes that
+    /// many at once.
     #[inline]
     pub fn batch_bytes(&self) -> u64 {
         (2 * self.accepted).min(MAX_JOB_BYTES) as u64
@@ -201,8 +204,8 @@ impl Outbox {
         }
     }
 
-    /// Writes as much as the socket accepts. Returns whether anything was written. If bytes are left, the task is woken
-    /// when the socket has room.
+    /// Writes as much as the socket accepts. Returns whether anything was written. If bytes are
+    /// left, the task is woken when the socket has room.
     ///
     /// # Errors
     /// The connection is lost.

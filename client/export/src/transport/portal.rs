@@ -1,5 +1,5 @@
-//! Accepts a portal's connections, and limits those that are not logged in to a target, so that one host cannot lock out
-//! the others.
+//! Accepts a portal's connections, and limits those that are not logged in to a target, so that one
+//! host cannot lock out the others.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -11,10 +11,11 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinSet};
 
-/// Maximum connections in login or discovery per source address. Further ones wait, and are not read from.
+/// Maximum connections in login or discovery per source address. Further ones wait, and are not
+/// read from.
 pub const MAX_LOGINS: usize = 64;
-/// Maximum connections that wait or are in login or discovery, per portal. A further one closes the oldest connection
-/// of the address that has the most.
+/// Maximum connections that wait or are in login or discovery, per portal. A further one closes the
+/// oldest connection of the address that has the most.
 pub const MAX_PENDING: usize = 256;
 /// Delay after `accept` fails, typically for lack of file descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -36,7 +37,8 @@ pub fn listen(addr: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
-/// Runs `serve` for each connection and its peer until `shutdown` completes, and then drops those that still run.
+/// Runs `serve` for each connection and its peer until `shutdown` completes, and then drops those
+/// that still run.
 pub async fn accept<F: Future<Output = ()> + Send + 'static>(
     listener: TcpListener,
     serve: impl Fn(TcpStream, SocketAddr) -> F,
@@ -53,7 +55,8 @@ pub async fn accept<F: Future<Output = ()> + Send + 'static>(
             Ok((stream, peer)) => {
                 let peer = canonical(peer);
                 pending.spawn(peer.ip(), serve(stream, peer));
-                // A connection that was closed to make room releases its socket before the next one is accepted.
+                // A connection that was closed to make room releases its socket before the next one
+                // is accepted.
                 tokio::task::yield_now().await;
             }
             Err(error) => {

@@ -54,14 +54,16 @@ impl Segment {
         Self { data, job: None }
     }
 
-    /// The buffer for the next read, unless too little is missing. The connection's read buffer must be empty.
+    /// The buffer for the next read, unless too little is missing. The connection's read buffer
+    /// must be empty.
     pub fn space(&mut self) -> Option<Limit<&mut (dyn BufMut + Send)>> {
         let missing = Some(self.data.missing()).filter(|missing| *missing >= DIRECT_READ)?;
         self.data.bytes.reserve(missing);
         Some((&mut self.data.bytes as &mut (dyn BufMut + Send)).limit(missing))
     }
 
-    /// Takes the segment's bytes from the connection's read buffer. Returns whether the segment is complete.
+    /// Takes the segment's bytes from the connection's read buffer. Returns whether the segment is
+    /// complete.
     pub fn fill(&mut self, buffer: &mut BytesMut) -> bool {
         let here = buffer.len().min(self.data.missing());
         self.data.bytes.extend_from_slice(&buffer[..here]);
@@ -69,15 +71,16 @@ impl Segment {
         self.job.is_none() && self.data.missing() == 0
     }
 
-    /// Returns a complete segment's destination, the segment's position in it, and its CRC32C if it has a digest.
+    /// Returns a complete segment's destination, the segment's position in it, and its CRC32C if it
+    /// has a digest.
     pub fn finish(&mut self) -> (Vec<u8>, usize, Option<u32>) {
         let mut data = std::mem::take(&mut self.data);
         data.update_digest();
         (data.bytes, data.start, data.digest.map(|digest| digest.crc))
     }
 
-    /// Lets a worker read, if the socket holds much of a large segment. Returns false if the caller is to read instead. The
-    /// connection's read buffer must be empty.
+    /// Lets a worker read, if the socket holds much of a large segment. Returns false if the caller
+    /// is to read instead. The connection's read buffer must be empty.
     ///
     /// # Errors
     /// The connection is lost.

@@ -1,5 +1,5 @@
-//! One gateway's attempt at a job, under one epoch (B2). It reports progress, and repeats the work after a transient error.
-//! Every repetition resumes at the job's checkpoint.
+//! One gateway's attempt at a job, under one epoch (B2). It reports progress, and repeats the work
+//! after a transient error. Every repetition resumes at the job's checkpoint.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

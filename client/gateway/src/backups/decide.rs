@@ -6,10 +6,12 @@ use proto_base::id::{ClusterId, VolumeId};
 use proto_cluster::cluster::*;
 use uuid::Uuid;
 
-/// Jobs of one kind that a gateway runs at once. Further ones wait, or go to another gateway. Followers do not count.
+/// Jobs of one kind that a gateway runs at once. Further ones wait, or go to another gateway.
+/// Followers do not count.
 const MAX_RUNNING_PER_KIND: usize = 2;
 
-/// The jobs that `gateway` should start: waiting ones, its own after a restart, and those of gateways that are down.
+/// The jobs that `gateway` should start: waiting ones, its own after a restart, and those of
+/// gateways that are down.
 pub(super) fn startable<'a>(
     view: &'a ClusterView,
     gateway: &str,
@@ -45,7 +47,8 @@ pub(super) fn startable<'a>(
             .iter()
             .filter(|other| other.work.kind() == job.work.kind())
             .count();
-        // One more job may run for an owner that has none, so that a provisioner's slow jobs do not hold up all others.
+        // One more job may run for an owner that has none, so that a provisioner's slow jobs do not
+        // hold up all others.
         let owner = |job: &BackupJob| {
             job.work
                 .volumes()

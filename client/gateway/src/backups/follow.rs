@@ -4,7 +4,8 @@
 //! poll ─► record the target ─► grow ─► write what differs ─► snapshot the group ─► record it as applied
 //! ```
 //!
-//! Each step may be repeated. Raft knows the target before the first write, so a promotion knows when to roll back.
+//! Each step may be repeated. Raft knows the target before the first write, so a promotion knows
+//! when to roll back.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -18,11 +19,13 @@ use super::work::open_reader;
 
 /// The time between two listings of the repository.
 const POLL_INTERVAL: Duration = Duration::from_secs(15);
-/// How often, and how long, the job asks whether the cluster has resized a volume or completed a snapshot.
+/// How often, and how long, the job asks whether the cluster has resized a volume or completed a
+/// snapshot.
 const WAIT_INTERVAL: Duration = Duration::from_millis(100);
 const WAIT_ATTEMPTS: u32 = 600;
 
-/// Returns only with an error. `is_stuck` says that the last update met a missing or damaged backup.
+/// Returns only with an error. `is_stuck` says that the last update met a missing or damaged
+/// backup.
 pub(super) fn follow(attempt: &Attempt, mut is_stuck: bool) -> Reply<'_, Outcome> {
     Box::pin(async move {
         let repository = attempt.repository().await?;
@@ -30,7 +33,8 @@ pub(super) fn follow(attempt: &Attempt, mut is_stuck: bool) -> Reply<'_, Outcome
         loop {
             asked.mark_unchanged();
             let listing = repository.list().await?;
-            // An outdated view delays an update by one interval at most, and spares the leader a request.
+            // An outdated view delays an update by one interval at most, and spares the leader a
+            // request.
             let view = attempt.context.views.borrow();
             if targets(attempt, &view, &listing, is_stuck).is_some() {
                 attempt.clear_stall();
@@ -50,8 +54,8 @@ pub(super) fn follow(attempt: &Attempt, mut is_stuck: bool) -> Reply<'_, Outcome
     })
 }
 
-/// The group, and the backup that each member is to apply. An unfinished update is completed first, because a change of target
-/// means comparing every segment.
+/// The group, and the backup that each member is to apply. An unfinished update is completed first,
+/// because a change of target means comparing every segment.
 fn targets(
     attempt: &Attempt,
     view: &ClusterView,

@@ -1,5 +1,5 @@
-//! Answers a session's requests for the backup of a live restore (B8). A request waits while the repository is unreachable
-//! (R12), and fails only for damaged data.
+//! Answers a session's requests for the backup of a live restore (B8). A request waits while the
+//! repository is unreachable (R12), and fails only for damaged data.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

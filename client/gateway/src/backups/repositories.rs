@@ -1,5 +1,6 @@
-//! The repositories that this gateway can open. Each has one private file in the state directory, with its key and its
-//! credentials. They arrive through the local socket, never from the cluster (B7).
+//! The repositories that this gateway can open. Each has one private file in the state directory,
+//! with its key and its credentials. They arrive through the local socket, never from the cluster
+//! (B7).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,7 +19,8 @@ use zeroize::{Zeroize, Zeroizing};
 
 use super::BackupHost;
 
-/// How long a store may take to answer when a repository is added. The local socket's timeout is longer.
+/// How long a store may take to answer when a repository is added. The local socket's timeout is
+/// longer.
 const ADD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Everything that opens a repository, including its secrets.
@@ -59,7 +61,8 @@ impl Drop for RepositorySettings {
     }
 }
 
-/// Opens repositories by name. Their connections run on the runtime that made them, so each runtime has its own instance.
+/// Opens repositories by name. Their connections run on the runtime that made them, so each runtime
+/// has its own instance.
 pub(super) struct Repositories {
     gateway: String,
     dir: Option<PathBuf>,
@@ -252,7 +255,8 @@ pub(crate) async fn add_repository(
     let known = view.backups.repositories.get(name);
     let opening = async {
         match known {
-            // A second host must see the first one's repository, and not an empty directory of the same name.
+            // A second host must see the first one's repository, and not an empty directory of the
+            // same name.
             Some(_) => Repository::open(&location, &settings.access, key.as_ref()).await,
             None => Repository::create(&location, &settings.access, key.as_ref()).await,
         }

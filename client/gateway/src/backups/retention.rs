@@ -1,4 +1,5 @@
-//! Deletes the scheduled backups that no rule keeps. `proto::cluster::retention` decides which those are.
+//! Deletes the scheduled backups that no rule keeps. `proto::cluster::retention` decides which
+//! those are.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,7 +16,8 @@ use super::attempt::Attempt;
 /// How long pruning waits for the listing of a repository to which a schedule has moved.
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The expired backups in the repository `name` whose locks have ended by this host's clock. With `volumes`, only theirs.
+/// The expired backups in the repository `name` whose locks have ended by this host's clock. With
+/// `volumes`, only theirs.
 pub(super) async fn expired(
     view: &ClusterView,
     repositories: &Repositories,
@@ -56,8 +58,9 @@ pub(super) async fn expired(
     Ok(expired.into_iter().map(BackupId).collect())
 }
 
-/// For each volume whose schedule has left the repository `name`, the times of its scheduled backups in the schedule's present
-/// repository, newest first. Only listed backups count, because the schedule may have been failing.
+/// For each volume whose schedule has left the repository `name`, the times of its scheduled
+/// backups in the schedule's present repository, newest first. Only listed backups count, because
+/// the schedule may have been failing.
 async fn moved_times(
     view: &ClusterView,
     repositories: &Repositories,
@@ -101,7 +104,8 @@ async fn moved_times(
     times
 }
 
-/// The backups that `unkept` selects, except intact ones that the rules would keep in place of damaged ones.
+/// The backups that `unkept` selects, except intact ones that the rules would keep in place of
+/// damaged ones.
 fn sparing_intact(
     backups: &[ListedBackup],
     marks: &RepositoryMarks,
@@ -120,8 +124,8 @@ fn sparing_intact(
     expired
 }
 
-/// Refuses to prune if the cluster's markers have vanished, because pruning would then delete every pack. `view` must be older
-/// than this call.
+/// Refuses to prune if the cluster's markers have vanished, because pruning would then delete every
+/// pack. `view` must be older than this call.
 pub(super) async fn check_markers(
     view: &ClusterView,
     name: &str,

@@ -1,4 +1,5 @@
-//! Follows the metadata: starts and stops this gateway's jobs, and cleans up after jobs, volumes and repositories.
+//! Follows the metadata: starts and stops this gateway's jobs, and cleans up after jobs, volumes
+//! and repositories.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -32,7 +33,8 @@ const MAX_UPDATES: usize = 2;
 /// A hold that cannot be released in this many attempts stays until `delete-backup --force`.
 const RELEASE_ATTEMPTS: u32 = 60;
 const RELEASE_RETRY: Duration = Duration::from_secs(60);
-/// The interval between renewals of the holds on deleted backups. Such a hold expires after 30 days (B5).
+/// The interval between renewals of the holds on deleted backups. Such a hold expires after 30 days
+/// (B5).
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Starts the tasks. Dropping the result ends them and the jobs, which any gateway may then resume.
@@ -119,7 +121,8 @@ impl Runner {
         )
     }
 
-    /// The gateways that have jobs and are down. Asks the leader only if this gateway could take over a job.
+    /// The gateways that have jobs and are down. Asks the leader only if this gateway could take
+    /// over a job.
     async fn down_gateways(&self, view: &ClusterView) -> Vec<String> {
         let mut others: Vec<String> = self
             .startable(view, |_| true)
@@ -155,7 +158,8 @@ impl Runner {
             epoch: job.epoch,
             step: JobStep::Start,
         };
-        // Another gateway may have been quicker. After a lost answer, the next view shows whose job it is.
+        // Another gateway may have been quicker. After a lost answer, the next view shows whose job
+        // it is.
         if self.host.control.report_job(&report).await.is_err() {
             return;
         }
@@ -189,7 +193,8 @@ impl Drop for Runner {
 }
 
 fn start_threads(host: &BackupHost, views: &ViewReceiver) -> io::Result<JobThreads> {
-    // On Linux, both calls are about the calling thread. A thread that keeps its priority only competes more.
+    // On Linux, both calls are about the calling thread. A thread that keeps its priority only
+    // competes more.
     let nice = getpriority_process(None).unwrap_or(0) + NICENESS;
     let runtime = Builder::new_multi_thread()
         .worker_threads(WORKER_THREADS)
@@ -215,8 +220,8 @@ fn start_threads(host: &BackupHost, views: &ViewReceiver) -> io::Result<JobThrea
     })
 }
 
-/// Releases the holds that are no longer needed, and forgets removed repositories. Every gateway that has the repository
-/// does this, so it also happens after the holder's gateway has died.
+/// Releases the holds that are no longer needed, and forgets removed repositories. Every gateway
+/// that has the repository does this, so it also happens after the holder's gateway has died.
 async fn clean_up(host: Arc<BackupHost>, mut views: ViewReceiver) {
     let mut previous = views.borrow_and_update();
     let mut held = decide::holds(&previous);
@@ -242,7 +247,8 @@ async fn clean_up(host: Arc<BackupHost>, mut views: ViewReceiver) {
     }
 }
 
-/// Every gateway that has the repository renews the cluster's holds, so that an idle or waiting reader keeps its hold too.
+/// Every gateway that has the repository renews the cluster's holds, so that an idle or waiting
+/// reader keeps its hold too.
 async fn renew_holds(host: Arc<BackupHost>, views: ViewReceiver) {
     loop {
         let holds = decide::holds(&views.borrow());

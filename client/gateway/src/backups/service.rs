@@ -1,4 +1,5 @@
-//! The `Repositories` gRPC service, through which commands reach a repository without having its key.
+//! The `Repositories` gRPC service, through which commands reach a repository without having its
+//! key.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,7 +50,8 @@ impl Service {
                 locks,
             });
         }
-        // Only `delete-backup` accepts this answer. It can thus remove a lost reader's hold on a deleted backup (B5).
+        // Only `delete-backup` accepts this answer. It can thus remove a lost reader's hold on a
+        // deleted backup (B5).
         let (cluster, id) = listing.find_id(&name)?;
         if listing.is_deleted(cluster, id) {
             repository.check_held(cluster, id).await?;

@@ -1,4 +1,5 @@
-//! The jobs that prove backups restorable: the verification of a backup or of a repository, and the scheduled drill.
+//! The jobs that prove backups restorable: the verification of a backup or of a repository, and the
+//! scheduled drill.
 
 use client_backup::{BackupId, Error, Reader, Repository};
 use client_session::api::{self, SnapshotHandle, VolumeHandle};
@@ -116,7 +117,8 @@ fn last_backups(view: &ClusterView, repository: &str) -> Vec<Uuid> {
         .collect()
 }
 
-/// Restores the backup of `held` to the volume `scratch`, and compares the two as the replicas store them.
+/// Restores the backup of `held` to the volume `scratch`, and compares the two as the replicas
+/// store them.
 pub(super) async fn drill(
     attempt: &Attempt,
     repository: &Repository,

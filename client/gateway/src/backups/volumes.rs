@@ -1,4 +1,5 @@
-//! Snapshots and volumes as the source and the destination of a transfer. An encrypted volume is copied as ciphertext (B7).
+//! Snapshots and volumes as the source and the destination of a transfer. An encrypted volume is
+//! copied as ciphertext (B7).
 
 use std::ops::Range;
 
@@ -86,7 +87,8 @@ impl Source for Contents<'_> {
     fn read(&self, offset: u64, len: usize) -> Reply<'_, Bytes> {
         Box::pin(async move {
             match self.0.read(offset, len).await {
-                // Any contents that differ from the backup's have the segment rewritten, which repairs it.
+                // Any contents that differ from the backup's have the segment rewritten, which
+                // repairs it.
                 Err(api::Error::Medium { .. }) => Ok(std::iter::repeat_with(|| fastrand::u8(..))
                     .take(len)
                     .collect()),
@@ -104,7 +106,8 @@ impl Source for Contents<'_> {
     }
 }
 
-/// Writes a job's volumes in order. Its checkpoint is `POSITION OFFSET`: everything before that is durable.
+/// Writes a job's volumes in order. Its checkpoint is `POSITION OFFSET`: everything before that is
+/// durable.
 pub(super) struct Filler<'a> {
     attempt: &'a Attempt,
     checkpoint: Mutex<Option<String>>,

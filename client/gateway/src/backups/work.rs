@@ -77,8 +77,8 @@ pub(super) async fn open_reader(
         .await
 }
 
-/// Releases the job's hold before the job ends, so that the user's next command does not find it. After a failure, the
-/// runner releases it.
+/// Releases the job's hold before the job ends, so that the user's next command does not find it.
+/// After a failure, the runner releases it.
 pub(super) async fn release(attempt: &Attempt, repository: &Repository, backup: &BackupRef) {
     let _ = repository
         .release(backup.cluster, BackupId(backup.id), attempt.job.id)

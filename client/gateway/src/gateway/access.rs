@@ -1,5 +1,6 @@
-//! Keeps the session table's access lists equal to the metadata, fetches their CHAP secrets, and serves the `Initiators`
-//! gRPC service. Secrets stay in memory, and only for as long as their volume is exported here.
+//! Keeps the session table's access lists equal to the metadata, fetches their CHAP secrets, and
+//! serves the `Initiators` gRPC service. Secrets stay in memory, and only for as long as their
+//! volume is exported here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -59,8 +60,8 @@ impl Access {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Applies a view. The first one must be current, because an old one may admit an initiator that has been revoked.
-    /// Returns false if it has ignored the view for that reason.
+    /// Applies a view. The first one must be current, because an old one may admit an initiator
+    /// that has been revoked. Returns false if it has ignored the view for that reason.
     pub(super) fn follow(&self, view: &ClusterView, is_current: bool) -> bool {
         let mut state = self.state();
         if state.revision == 0 && !is_current {
@@ -84,8 +85,9 @@ impl Access {
         true
     }
 
-    /// Applies the list that came with a volume's session, until the view has caught up with `revision`. A partner that was
-    /// cut off may take over before it has seen a revocation, and must not serve the revoked host.
+    /// Applies the list that came with a volume's session, until the view has caught up with
+    /// `revision`. A partner that was cut off may take over before it has seen a revocation, and
+    /// must not serve the revoked host.
     pub(super) fn adopt(&self, target: &str, revision: u64, list: &VolumeAccess) {
         let mut state = self.state();
         if (1..revision).contains(&state.revision) {

@@ -24,10 +24,12 @@ pub struct GatewayConfig {
     pub listen: String,
     /// `host:port` where initiators log in.
     pub portal: String,
-    /// `host` or `host:port` where initiators reach the portal, if NAT or a forwarded port lies in between.
+    /// `host` or `host:port` where initiators reach the portal, if NAT or a forwarded port lies in
+    /// between.
     #[serde(default)]
     pub advertise: Option<String>,
-    /// The NVMe/TCP port, on the host of `portal`. By default it is the portal's port plus 1160; 0 turns NVMe/TCP off.
+    /// The NVMe/TCP port, on the host of `portal`. By default it is the portal's port plus 1160; 0
+    /// turns NVMe/TCP off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nvme_port: Option<u16>,
     /// The port for NVMe/TCP discovery, on the same host. By default it is 8009; 0 turns it off.
@@ -36,20 +38,23 @@ pub struct GatewayConfig {
     /// `host:port` where `cluster gateway` serves Prometheus metrics, over plain HTTP.
     #[serde(default)]
     pub metrics_listen: Option<String>,
-    /// A program that moves a volume's floating address to this host, where announcing it is not enough.
+    /// A program that moves a volume's floating address to this host, where announcing it is not
+    /// enough.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub floating_ip_command: Option<PathBuf>,
-    /// The local addresses to which a cloud translates floating addresses. A login at any of them belongs to the floating
-    /// portal.
+    /// The local addresses to which a cloud translates floating addresses. A login at any of them
+    /// belongs to the floating portal.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub floating_nat_addresses: Vec<IpAddr>,
-    /// Accept no connection from other hosts, and admit only this host's credentials at the portal. Needs `tls`.
+    /// Accept no connection from other hosts, and admit only this host's credentials at the portal.
+    /// Needs `tls`.
     #[serde(default, skip_serializing_if = "proto_base::is_default")]
     pub remote: bool,
     /// This host's zone. Reads prefer the replicas on nodes of the same zone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
-    /// Threads that serve volumes; by default one per CPU, up to four. If set above 1, large requests always go to workers.
+    /// Threads that serve volumes; by default one per CPU, up to four. If set above 1, large
+    /// requests always go to workers.
     #[serde(default)]
     pub threads: Option<usize>,
     /// Allows listening on addresses other than loopback without `tls`.
@@ -165,8 +170,8 @@ impl GatewayConfig {
             .transpose()
     }
 
-    /// `advertise` as `host:port`, with the portal's port by default. The name is not resolved, because it only has to
-    /// be valid for initiators.
+    /// `advertise` as `host:port`, with the portal's port by default. The name is not resolved,
+    /// because it only has to be valid for initiators.
     ///
     /// # Errors
     /// If the key is not an address that an initiator could connect to.

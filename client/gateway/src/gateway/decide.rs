@@ -1,4 +1,5 @@
-//! A gateway's decisions on the cluster's responses. There is no clock and no I/O, so the simulator runs this code too.
+//! A gateway's decisions on the cluster's responses. There is no clock and no I/O, so the simulator
+//! runs this code too.
 
 pub(super) use client_session::session::decide::limit_to_session;
 pub use client_session::session::decide::{

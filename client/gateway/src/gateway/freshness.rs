@@ -1,4 +1,5 @@
-//! Confirms with the leader that this gateway has the latest metadata, for its front ends and for leases that have lapsed.
+//! Confirms with the leader that this gateway has the latest metadata, for its front ends and for
+//! leases that have lapsed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -54,8 +55,9 @@ fn has_lapsed(lease_until: &AtomicU64) -> bool {
     (1..=now_ms()).contains(&lease_until.load(Ordering::Acquire))
 }
 
-/// The lease as the next renewal should see it. An administrator may have revoked a host or protected the volume while the
-/// lease was lapsed. Until the metadata is confirmed, a grant therefore extends only a copy.
+/// The lease as the next renewal should see it. An administrator may have revoked a host or
+/// protected the volume while the lease was lapsed. Until the metadata is confirmed, a grant
+/// therefore extends only a copy.
 pub(super) fn for_renewal(mut lease: Lease, freshness: &Freshness) -> Lease {
     if has_lapsed(&lease.until) && !freshness.is_confirmed_within(MAX_AGE_MS) {
         freshness.request();

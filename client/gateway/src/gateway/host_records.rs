@@ -1,5 +1,6 @@
-//! Shares the gateway's [`KnownHosts`] with the other gateways. Each change is sent at once, because the gateway may be down
-//! by the time that its hosts return. Remote gateways take no part: they serve only their own host.
+//! Shares the gateway's [`KnownHosts`] with the other gateways. Each change is sent at once,
+//! because the gateway may be down by the time that its hosts return. Remote gateways take no part:
+//! they serve only their own host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -23,9 +24,11 @@ const DIAL: Dial = Dial::new(Duration::from_secs(1), Duration::from_secs(20));
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Shortest interval between two calls to a gateway, so that a burst of logins shares one.
 const CALL_INTERVAL: Duration = Duration::from_millis(200);
-/// Each record that was sent lengthens that interval, which bounds the traffic of a gateway with many sessions.
+/// Each record that was sent lengthens that interval, which bounds the traffic of a gateway with
+/// many sessions.
 const INTERVAL_PER_RECORD: Duration = Duration::from_millis(1);
-/// Delay after a failed call. A gateway that starts does not wait for it, because it asks for the records itself.
+/// Delay after a failed call. A gateway that starts does not wait for it, because it asks for the
+/// records itself.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Interval at which a starting gateway checks for its first view.
 const VIEW_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -121,7 +124,8 @@ impl Exchange {
                     sent = Some(records);
                 }
                 Err(status) => {
-                    // An older gateway lacks the service, and with TLS admits only admins to a method that it does not know.
+                    // An older gateway lacks the service, and with TLS admits only admins to a
+                    // method that it does not know.
                     if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) {
                         self.set_outdated(&peer.name, true);
                     }

@@ -1,5 +1,5 @@
-//! Keeps the gateway's [`KnownHosts`] in its state directory. The hosts that were cut off by the end of a process are the
-//! ones that the next process must know.
+//! Keeps the gateway's [`KnownHosts`] in its state directory. The hosts that were cut off by the
+//! end of a process are the ones that the next process must know.
 
 use std::fs::{self, File};
 use std::io;
@@ -22,7 +22,8 @@ const WRITE_INTERVAL: Duration = Duration::from_millis(200);
 /// Delay after a failed write.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Loads the records, and starts the task that stores their changes. A damaged file does not keep the gateway from serving.
+/// Loads the records, and starts the task that stores their changes. A damaged file does not keep
+/// the gateway from serving.
 pub(super) fn keep(hosts: &KnownHosts, state: &Path) -> JoinHandle<()> {
     let path = state.join(FILE);
     let records = read(&path).unwrap_or_else(|error| {
@@ -40,7 +41,8 @@ pub(super) fn keep(hosts: &KnownHosts, state: &Path) -> JoinHandle<()> {
 }
 
 fn read(path: &Path) -> io::Result<Vec<Record>> {
-    // A file that cannot be written may be out of date, and would refuse the same hosts after every start.
+    // A file that cannot be written may be out of date, and would refuse the same hosts after every
+    // start.
     match File::options().append(true).open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         opened => drop(opened?),
@@ -58,7 +60,8 @@ struct RecordFile {
 }
 
 impl RecordFile {
-    /// After a failure, as on a full disk, the old file stays unless it would refuse a host that now has the right volume.
+    /// After a failure, as on a full disk, the old file stays unless it would refuse a host that
+    /// now has the right volume.
     fn write(&mut self, records: Vec<Record>) -> io::Result<()> {
         let bytes = serde_json::to_vec(&records).expect("plain values");
         let written = proto_base::file::replace(&self.path, &bytes, 0o600);

@@ -1,7 +1,8 @@
 //! The gateway's local socket, which carries what the servers must neither see nor control.
 //!
-//! The socket is in the gateway's state directory, and admits only root and the gateway's own user. A connection carries
-//! one [`Request`] and one [`Reply`], each as JSON up to the end of the stream.
+//! The socket is in the gateway's state directory, and admits only root and the gateway's own user.
+//! A connection carries one [`Request`] and one [`Reply`], each as JSON up to the end of the
+//! stream.
 
 use std::fs::{DirBuilder, File, Permissions};
 use std::io;
@@ -44,14 +45,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub enum Request {
     /// Changes nothing.
     Status { name: String },
-    /// With `is_new`, the sender has just generated the key, which replaces the record of an earlier volume.
+    /// With `is_new`, the sender has just generated the key, which replaces the record of an
+    /// earlier volume.
     Unlock {
         name: String,
         volume: VolumeId,
         key: KeyText,
         is_new: bool,
     },
-    /// Is refused while initiators are logged in, unless `force` is set. `forget` also removes the volume's record.
+    /// Is refused while initiators are logged in, unless `force` is set. `forget` also removes the
+    /// volume's record.
     Lock {
         name: String,
         force: bool,
@@ -129,7 +132,8 @@ impl Drop for KeyText {
     }
 }
 
-/// Sends a request to the gateway whose state directory is `dir`, if `trusts` accepts the id of the gateway's user.
+/// Sends a request to the gateway whose state directory is `dir`, if `trusts` accepts the id of the
+/// gateway's user.
 ///
 /// # Errors
 /// If no trusted gateway answers there.

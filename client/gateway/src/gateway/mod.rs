@@ -1,7 +1,8 @@
 //! The gateway: serves the volumes that the metadata exports on it over iSCSI or NVMe/TCP.
 //!
 //! - `config`: the configuration file;
-//! - `run` (here): registers the gateway, follows the metadata and keeps one owner task per volume to serve;
+//! - `run` (here): registers the gateway, follows the metadata and keeps one owner task per volume
+//!   to serve;
 //! - [`decide`]: pure decisions on the cluster's responses;
 //! - `owner`: the successive sessions of one volume: open, serve, close;
 //! - `partner`: the fronts of volumes with two gateways, and take-overs;
@@ -11,12 +12,14 @@
 //! - `freshness`: confirms with the leader that the gateway has the latest metadata;
 //! - `floating`: holds the floating addresses of the volumes that it owns;
 //! - `keys`: the keys of encrypted volumes, which arrive through the [`local`] socket;
-//! - `known_hosts`: stores which volume each host was using; `host_records` shares that with the other gateways;
+//! - `known_hosts`: stores which volume each host was using; `host_records` shares that with the
+//!   other gateways;
 //! - `remote`: the calls and the portal of a gateway that accepts no inbound connection;
 //! - `observer`: samples the live statistics;
 //! - `service`: the gRPC service for the command line.
 //!
-//! Nothing here runs for every request. The volumes' threads and the links between gateways are in `client_session::gateway`.
+//! Nothing here runs for every request. The volumes' threads and the links between gateways are in
+//! `client_session::gateway`.
 
 mod access;
 mod config;
@@ -140,7 +143,8 @@ impl Shared {
 /// Runs a gateway until `shutdown` is done, then closes its sessions cleanly.
 ///
 /// # Errors
-/// Fails if the configuration is invalid or a listener cannot be bound. An unreachable cluster is retried.
+/// Fails if the configuration is invalid or a listener cannot be bound. An unreachable cluster is
+/// retried.
 pub async fn run(
     config: GatewayConfig,
     shutdown: impl Future<Output = ()>,
@@ -308,7 +312,8 @@ async fn serve(
         .add_service(proto_grpc::support::server())
         .add_service(host_records.server())
         .add_service(InitiatorsServer::from_arc(shared.access.clone()));
-    // The servers own the CA, so they could pose as a remote gateway's partner and read its plaintext.
+    // The servers own the CA, so they could pose as a remote gateway's partner and read its
+    // plaintext.
     let forwarding = (!shared.config.remote).then(|| forwarding_service(shared.clone()));
     let service = tasks::spawn_server(
         &tls,
@@ -317,11 +322,13 @@ async fn serve(
         forwarding,
         Box::pin(stopped(stopping.clone())),
     );
-    // A floating address would open a remote gateway's portal to the network, at the servers' request.
+    // A floating address would open a remote gateway's portal to the network, at the servers'
+    // request.
     let floating = floating::follow(shared.clone(), portal_addr, stopped(stopping.clone()));
     let floating = (!shared.config.remote).then(|| tokio::spawn(floating));
     let leases = tokio::spawn(renew_leases(shared.clone()));
-    // A remote gateway takes no access list from the metadata, and must admit its host while the link is slow.
+    // A remote gateway takes no access list from the metadata, and must admit its host while the
+    // link is slow.
     let rounds = (!shared.config.remote).then(|| tokio::spawn(freshness::run(shared.clone())));
     let secrets = tokio::spawn(shared.access.clone().fetch_secrets(shared.control.clone()));
     let host_reports = tokio::spawn(
@@ -379,8 +386,8 @@ async fn renew_leases(shared: Arc<Shared>) {
     lease::renew(&shared.control, &shared.config.name, leases, &shared.renew).await;
 }
 
-/// The address to advertise for a listener on `addr`. A wildcard address is replaced by the local address that routes
-/// to the cluster.
+/// The address to advertise for a listener on `addr`. A wildcard address is replaced by the local
+/// address that routes to the cluster.
 fn reached_at(addr: SocketAddr, members: &[String]) -> SocketAddr {
     if !addr.ip().is_unspecified() {
         return addr;
@@ -468,7 +475,8 @@ async fn follow(
     fronts: &mut partner::Fronts,
 ) {
     register(shared, portal, listen).await;
-    // The leader ignores heartbeats from before the registration, and would list this gateway as silent until the next.
+    // The leader ignores heartbeats from before the registration, and would list this gateway as
+    // silent until the next.
     shared.renew.notify_one();
     let mut views = loop {
         match shared.control.watch().await {
@@ -503,8 +511,8 @@ async fn follow(
     }
 }
 
-/// Starts and updates owner tasks to match `view`. `first` stays set until a current view has been seen. Returns
-/// false if this gateway has to register.
+/// Starts and updates owner tasks to match `view`. `first` stays set until a current view has been
+/// seen. Returns false if this gateway has to register.
 fn reconcile(
     shared: &Arc<Shared>,
     view: &ClusterView,
@@ -533,8 +541,9 @@ fn reconcile(
             .want
             .send_if_modified(|w| std::mem::replace(w, want) != want);
     }
-    // Close sessions that the previous process left open, because they prevent deleting the volume. Do so only at
-    // start-up: a later session in this gateway's name may belong to a library client.
+    // Close sessions that the previous process left open, because they prevent deleting the volume.
+    // Do so only at start-up: a later session in this gateway's name may belong to a library
+    // client.
     if *first && is_current {
         *first = false;
         let left = |volume: &&VolumeInfo| {

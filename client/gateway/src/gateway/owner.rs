@@ -1,5 +1,5 @@
-//! The owner task: runs one session after another for as long as this gateway should have the volume open.
-//! [`SessionSequence`] decides when to open them, and the [`SessionDriver`] runs each.
+//! The owner task: runs one session after another for as long as this gateway should have the
+//! volume open. [`SessionSequence`] decides when to open them, and the [`SessionDriver`] runs each.
 
 use std::sync::Arc;
 

@@ -1,6 +1,6 @@
-//! Runs this gateway's front for each volume that has a partner: links it to the owner, and takes over when
-//! [`Standby`] says so. Both gateways run it, because either may become the partner. The front of an NVMe volume has no
-//! sessions, and its link carries only beats.
+//! Runs this gateway's front for each volume that has a partner: links it to the owner, and takes
+//! over when [`Standby`] says so. Both gateways run it, because either may become the partner. The
+//! front of an NVMe volume has no sessions, and its link carries only beats.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,7 +25,8 @@ use super::Shared;
 
 /// Delay between attempts to link to the owner.
 const REDIAL_DELAY: Duration = Duration::from_millis(100);
-/// How long to wait for the nodes' answers about the owner, and for the request that looks for the leader meanwhile.
+/// How long to wait for the nodes' answers about the owner, and for the request that looks for the
+/// leader meanwhile.
 const ASK_TIMEOUT: Duration = Duration::from_millis(300);
 /// Delay between rounds of questions: short at first, and long once [`URGENT_MS`] have passed.
 const ROUND_DELAYS: [Duration; 2] = [Duration::from_millis(50), Duration::from_millis(500)];
@@ -56,13 +57,15 @@ enum OwnerLocation {
 
 /// Dropping it closes the front.
 struct OpenFront {
-    /// The volume's IQN or NQN when the front opened. A view may skip the claim under which the volume was renamed.
+    /// The volume's IQN or NQN when the front opened. A view may skip the claim under which the
+    /// volume was renamed.
     target: String,
     _stop: oneshot::Sender<()>,
 }
 
 impl Fronts {
-    /// Starts and stops fronts to match `view`. A front outlasts the loss of the partner, and so do its sessions.
+    /// Starts and stops fronts to match `view`. A front outlasts the loss of the partner, and so do
+    /// its sessions.
     pub(super) fn reconcile(
         &mut self,
         shared: &Arc<Shared>,
@@ -132,7 +135,8 @@ impl Fronts {
     }
 }
 
-/// The take-overs that the view may not show yet, with their revisions. The view can come from the lost host.
+/// The take-overs that the view may not show yet, with their revisions. The view can come from the
+/// lost host.
 #[derive(Default)]
 pub(super) struct Promotions(Mutex<BTreeMap<VolumeId, u64>>);
 
@@ -237,8 +241,8 @@ impl Partner {
         let _ = released.await;
     }
 
-    /// Never returns. A link to the other gateway lasts until it ends or this gateway has opened the volume, so that a
-    /// closing owner can answer the commands that it has started.
+    /// Never returns. A link to the other gateway lasts until it ends or this gateway has opened
+    /// the volume, so that a closing owner can answer the commands that it has started.
     async fn keep_linked(&self) {
         let mut listeners = self.shared.link_listeners.subscribe();
         let mut last_error = String::new();
@@ -313,7 +317,8 @@ impl Partner {
         }
     }
 
-    /// Follows the link's health, asks the nodes while it is bad, and offers or withdraws this path. Never returns.
+    /// Follows the link's health, asks the nodes while it is bad, and offers or withdraws this
+    /// path. Never returns.
     async fn stand_by(&self, offer: &impl Fn(bool)) {
         let mut views = self.views.clone();
         let mut link = self.link.clone();
@@ -366,7 +371,8 @@ impl Partner {
         }
     }
 
-    /// The answers of the volume's nodes that arrive in time, or as soon as they justify a take-over.
+    /// The answers of the volume's nodes that arrive in time, or as soon as they justify a
+    /// take-over.
     async fn ask_the_nodes(&self, view: &ClusterView, volume: &VolumeInfo) -> Vec<Observation> {
         let control = &self.shared.control;
         let owner = volume.export.as_deref().unwrap_or_default();
@@ -380,7 +386,8 @@ impl Partner {
             .collect();
         let count = asked.len();
         let mut observations = Vec::<Observation>::new();
-        // The leader may have been lost with the owner. An empty renewal finds that out before the take-over needs it.
+        // The leader may have been lost with the owner. An empty renewal finds that out before the
+        // take-over needs it.
         let searching = control.clone();
         let gateway = self.shared.config.name.clone();
         tokio::spawn(async move {
@@ -408,7 +415,8 @@ impl Partner {
         observations
     }
 
-    /// Takes over from an owner that has stopped renewing its leases, even if the nodes still hear it. Never returns.
+    /// Takes over from an owner that has stopped renewing its leases, even if the nodes still hear
+    /// it. Never returns.
     async fn ask_the_leader(&self) {
         let mut link = self.link.clone();
         loop {

@@ -1,5 +1,5 @@
-//! What is special about a remote gateway: it takes admins' calls over a connection that it opened, and its portal
-//! admits only credentials that never leave this host.
+//! What is special about a remote gateway: it takes admins' calls over a connection that it opened,
+//! and its portal admits only credentials that never leave this host.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -62,8 +62,8 @@ pub(super) fn prepare(config: &GatewayConfig) -> Result<Option<Policy>, GatewayE
         })
 }
 
-/// The policy of all targets. The servers control raft, so its access lists cannot guard the plaintext. Creates the
-/// secrets at the first start.
+/// The policy of all targets. The servers control raft, so its access lists cannot guard the
+/// plaintext. Creates the secrets at the first start.
 fn portal_policy(dir: &Path) -> io::Result<Policy> {
     for path in [INITIATOR, TARGET]
         .map(|(_, file)| dir.join(file))
@@ -102,8 +102,8 @@ fn portal_policy(dir: &Path) -> io::Result<Policy> {
     ))
 }
 
-/// Listens for calls at one member after another, registers there, and connects each call to the gateway's own gRPC
-/// server at `listen`. Never returns.
+/// Listens for calls at one member after another, registers there, and connects each call to the
+/// gateway's own gRPC server at `listen`. Never returns.
 pub(super) async fn take_calls(
     control: &ControlClient,
     name: &str,

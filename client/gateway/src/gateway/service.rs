@@ -1,5 +1,5 @@
-//! The gateway's gRPC service for the command line: statistics, and verify and scrub, which run through the volume's
-//! owner under range locks.
+//! The gateway's gRPC service for the command line: statistics, and verify and scrub, which run
+//! through the volume's owner under range locks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -182,7 +182,8 @@ async fn compare(
         }
     }
     if repair && skipped.is_empty() {
-        // This restarts the schedule. A cluster below feature level 3 has none, and refuses the record.
+        // This restarts the schedule. A cluster below feature level 3 has none, and refuses the
+        // record.
         let finished_unix_ms = Some(super::unix_ms());
         let damaged = summary.differences;
         let repaired = summary.repaired;

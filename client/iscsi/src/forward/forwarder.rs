@@ -1,4 +1,5 @@
-//! The front's end of a volume's links: keeps each command until it is answered, and decides its fate when a link ends.
+//! The front's end of a volume's links: keeps each command until it is answered, and decides its
+//! fate when a link ends.
 //!
 //! | How a nexus left its link | What happens to it |
 //! |---|---|
@@ -18,11 +19,14 @@ use super::*;
 use crate::iscsi::session::Clear;
 use crate::scsi::cdb;
 
-/// A link counts as dead after this much silence, and gets no further commands until it speaks again.
+/// A link counts as dead after this much silence, and gets no further commands until it speaks
+/// again.
 const SILENT_MS: u64 = 1_500;
-/// Bytes of unanswered commands on a link between two gateways. Further commands wait, so that beats are not delayed.
+/// Bytes of unanswered commands on a link between two gateways. Further commands wait, so that
+/// beats are not delayed.
 const WINDOW_BYTES: u64 = 16 << 20;
-/// A command without write data that reads at most this much never waits for the window. Path checks are such commands.
+/// A command without write data that reads at most this much never waits for the window. Path
+/// checks are such commands.
 const SMALL_BYTES: u64 = 4096;
 
 /// An event for [`Forwarder::step`].
@@ -462,7 +466,8 @@ impl Forwarder {
             if !self.leave(id, Placement::Orphaned(link.epoch.unwrap_or_default())) {
                 continue;
             }
-            // A second try would compare against the first one's write, or find its own registration.
+            // A second try would compare against the first one's write, or find its own
+            // registration.
             let is_in_doubt =
                 |it: &Pending| it.sent && !it.aborted && !cdb::is_repeatable(&it.command.cdb);
             if link.local
@@ -495,7 +500,8 @@ impl FrontHalf {
         now >= self.alive_until && !mutant::is(Mutant::SilentInitiatorKept)
     }
 
-    /// Call once no earlier owner can run the commands any more. Completes the aborts that were waiting for that.
+    /// Call once no earlier owner can run the commands any more. Completes the aborts that were
+    /// waiting for that.
     fn reclaim_commands(&mut self, id: u64, out: &mut Vec<Output>) {
         for pending in self.commands.values_mut() {
             pending.sent = false;

@@ -1,8 +1,9 @@
 //! The owner's end of a link: bounds the time that a command can spend on it.
 //!
-//! The front echoes each beat, and a link keeps its order. A command that follows the echo of stamp *s* was therefore
-//! sent after *s*, and the owner accepts it only until *s* plus the timeout. This holds wherever the delay was: in the
-//! network, or in either process while it was frozen. Only the owner's clock is read.
+//! The front echoes each beat, and a link keeps its order. A command that follows the echo of stamp
+//! *s* was therefore sent after *s*, and the owner accepts it only until *s* plus the timeout. This
+//! holds wherever the delay was: in the network, or in either process while it was frozen. Only the
+//! owner's clock is read.
 
 use proto_base::mutant::{self, Mutant};
 

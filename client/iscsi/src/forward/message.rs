@@ -11,8 +11,8 @@ use crate::iscsi::session::Clear;
 /// The most data that a command carries in either direction. No supported command needs more.
 pub const MAX_DATA: u32 = 4 << 20;
 
-/// The number that marks the messages of a roll call, and that no nexus, command or function has. md99 0.5.0 ignores an
-/// unknown number, but would end the link at a new kind of message.
+/// The number that marks the messages of a roll call, and that no nexus, command or function has.
+/// md99 0.5.0 ignores an unknown number, but would end the link at a new kind of message.
 ///
 /// | Message | Meaning |
 /// |---|---|
@@ -45,7 +45,8 @@ pub struct WholeCommand {
     pub read: bool,
     pub write: bool,
     pub data: Bytes,
-    /// The command waited for a new owner, so it must not fail with the unit attention that reports the change.
+    /// The command waited for a new owner, so it must not fail with the unit attention that reports
+    /// the change.
     pub held: bool,
 }
 
@@ -123,7 +124,8 @@ pub enum Reply {
         nexus: u64,
         result: Return,
     },
-    /// The owner has ended a nexus. `drained`: the owner is closing, and has answered every command that it started.
+    /// The owner has ended a nexus. `drained`: the owner is closing, and has answered every command
+    /// that it started.
     Ended {
         nexus: u64,
         drained: bool,

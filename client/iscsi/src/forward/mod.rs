@@ -1,11 +1,13 @@
-//! A volume with two gateways, as state machines without I/O. `docs/design/high-availability.md` explains the design.
+//! A volume with two gateways, as state machines without I/O. `docs/design/high-availability.md`
+//! explains the design.
 //!
-//! The gateway that an initiator logs in to (the *front*) runs only the iSCSI transport. It sends whole commands over
-//! one link to the owner, where each I_T nexus has its state. The owner's own sessions use a link inside the process,
-//! so that they outlast a change of roles.
+//! The gateway that an initiator logs in to (the *front*) runs only the iSCSI transport. It sends
+//! whole commands over one link to the owner, where each I_T nexus has its state. The owner's own
+//! sessions use a link inside the process, so that they outlast a change of roles.
 //!
 //! - `message`: what a link carries; `convert`: its gRPC form;
-//! - [`Forwarder`]: the front's end of successive links. It holds commands, and repeats them at a new owner;
+//! - [`Forwarder`]: the front's end of successive links. It holds commands, and repeats them at a
+//!   new owner;
 //! - [`LinkLease`]: the owner's end. It ends a link whose messages may be old;
 //! - [`Standby`]: decides when the partner takes over, and whether a front is a usable path.
 
@@ -28,8 +30,8 @@ pub const BEAT_MS: u64 = 250;
 /// The most that a link may delay a command.
 const MAX_LINK_MS: u64 = 3_000;
 
-/// The two parts of a volume's initiator timeout. A forwarded command can stall on its way to the front, and again on
-/// the link, so their sum bounds its age when it starts.
+/// The two parts of a volume's initiator timeout. A forwarded command can stall on its way to the
+/// front, and again on the link, so their sum bounds its age when it starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timeouts {
     /// The front drops an initiator that has been silent for this long.

@@ -1,9 +1,10 @@
 //! Decides when the partner takes over, and whether a gateway is a usable path.
 //!
-//! A take-over never mixes data, because the new owner fences the old one at the replicas (R1) or waits for its lease
-//! (R3). But it discards the old owner's replay buffer, which after a power cut of the nodes has the only copy of
-//! acknowledged writes (R9). The partner therefore takes over promptly only while the replicas have lost nothing.
-//! Otherwise it waits for as long as the owner shows signs of life.
+//! A take-over never mixes data, because the new owner fences the old one at the replicas (R1) or
+//! waits for its lease (R3). But it discards the old owner's replay buffer, which after a power cut
+//! of the nodes has the only copy of acknowledged writes (R9). The partner therefore takes over
+//! promptly only while the replicas have lost nothing. Otherwise it waits for as long as the owner
+//! shows signs of life.
 
 use std::collections::BTreeMap;
 
@@ -14,18 +15,21 @@ use proto_cluster::cluster::{ClusterStatus, MirrorInfo, ReplicaInfo, SessionStat
 
 use super::LinkState;
 
-/// A node finds the owner gone after this much silence. An idle data connection is pinged at least every 2 s.
+/// A node finds the owner gone after this much silence. An idle data connection is pinged at least
+/// every 2 s.
 const NODE_SILENT_MS: u64 = 2_200;
 /// A gateway without a link stays a path for this long, unless the nodes say where the owner is.
 const HOLD_MS: u64 = 2 * LEASE_MS;
 /// A partner without a link stops being a path once the nodes have heard the owner for this long.
 const BYPASSED_MS: u64 = 4_000;
-/// How long an owner whose replay buffer may be needed has to show a sign of life. It is less than [`HOLD_MS`], so
-/// that the partner keeps its initiators meanwhile.
+/// How long an owner whose replay buffer may be needed has to show a sign of life. It is less than
+/// [`HOLD_MS`], so that the partner keeps its initiators meanwhile.
 const REPLAY_GRACE_MS: u64 = 10_000;
-/// A node that answers after this long a gap has been away, and the owner may not have reconnected to it yet.
+/// A node that answers after this long a gap has been away, and the owner may not have reconnected
+/// to it yet.
 const NODE_AWAY_MS: u64 = 3_000;
-/// A node that does not report its intact replicas is assumed not to have restarted for this long after the link failed.
+/// A node that does not report its intact replicas is assumed not to have restarted for this long
+/// after the link failed.
 const OLD_NODE_TRUST_MS: u64 = 4_000;
 
 /// The part of an [`Observation`] that tells how long the owner has been silent.
@@ -46,7 +50,8 @@ pub struct Observation {
     pub node: NodeId,
     /// How long the owner has been silent. `None` if it has no connection.
     pub silent_ms: Option<u64>,
-    /// The node's replicas that are open and have no suspect region (R8). `None` from a node of md99 0.3.0.
+    /// The node's replicas that are open and have no suspect region (R8). `None` from a node of
+    /// md99 0.3.0.
     pub intact: Option<Vec<ReplicaId>>,
 }
 
@@ -140,7 +145,8 @@ impl Standby {
         let is_dead = self
             .grace_from
             .is_some_and(|from| now >= from + REPLAY_GRACE_MS);
-        // A partner that reaches no node could serve nothing, and the owner may be behind the same failed switch.
+        // A partner that reaches no node could serve nothing, and the owner may be behind the same
+        // failed switch.
         if is_dead && !observations.is_empty() || self.needs_no_replay(now, volume, observations) {
             TakeOver::Replace(epoch)
         } else {
@@ -148,11 +154,13 @@ impl Standby {
         }
     }
 
-    /// Returns the epoch of the session whose owner most of these nodes find gone. That alone does not make a take-over
-    /// safe, because a node that has restarted finds a live owner gone until it reconnects.
+    /// Returns the epoch of the session whose owner most of these nodes find gone. That alone does
+    /// not make a take-over safe, because a node that has restarted finds a live owner gone until
+    /// it reconnects.
     ///
-    /// The partner must have had a link to this very session. An owner that is still opening has no data connections
-    /// either, and [`is_unheard`] covers an owner that died before it could be reached.
+    /// The partner must have had a link to this very session. An owner that is still opening has no
+    /// data connections either, and [`is_unheard`] covers an owner that died before it could be
+    /// reached.
     pub fn on_sightings(
         &mut self,
         now: u64,
@@ -172,7 +180,8 @@ impl Standby {
             return None;
         }
         self.gone_at = Some(now);
-        // The view may lag behind the link. Raft refuses the take-over if the epoch is not the latest.
+        // The view may lag behind the link. Raft refuses the take-over if the epoch is not the
+        // latest.
         let session = &volume.session;
         let is_owners = match &session.state {
             SessionState::Open { gateway } | SessionState::Closed { gateway, .. } => {
@@ -189,8 +198,9 @@ impl Standby {
         now.saturating_sub(self.healthy_at)
     }
 
-    /// Whether initiators may use this gateway. It holds their commands for as long as the owner is gone (R12). But if
-    /// the owner may be serving, a gateway that cannot reach it must fail as a path, so that initiators leave it.
+    /// Whether initiators may use this gateway. It holds their commands for as long as the owner is
+    /// gone (R12). But if the owner may be serving, a gateway that cannot reach it must fail as a
+    /// path, so that initiators leave it.
     pub fn is_path(&self, now: u64) -> bool {
         let Some(linked_at) = self.linked_at else {
             return false;
@@ -202,7 +212,8 @@ impl Standby {
 
 #[doc(hidden)]
 impl Standby {
-    /// Call when the owner refuses a link although its session is open. It does so while it has no lease.
+    /// Call when the owner refuses a link although its session is open. It does so while it has no
+    /// lease.
     pub fn on_owner_cut_off(&mut self, now: u64) {
         if !mutant::is(Mutant::CutOffOwnerReplaced) {
             self.grace_from = Some(now);
@@ -228,8 +239,8 @@ impl Standby {
         }
     }
 
-    /// Takes the nodes' answers after the leader has found the owner [unheard](is_unheard). A leader that was elected
-    /// after a power cut finds that of a live owner too.
+    /// Takes the nodes' answers after the leader has found the owner [unheard](is_unheard). A
+    /// leader that was elected after a power cut finds that of a live owner too.
     pub fn on_unheard(
         &mut self,
         now: u64,
@@ -245,8 +256,8 @@ impl Standby {
 
     /// Whether these answers show that the replicas have every acknowledged write.
     ///
-    /// One intact in-sync replica in each mirror would do. Half of them must be intact, because the view may lag behind
-    /// an eviction.
+    /// One intact in-sync replica in each mirror would do. Half of them must be intact, because the
+    /// view may lag behind an eviction.
     pub fn needs_no_replay(
         &self,
         now: u64,

@@ -1,4 +1,5 @@
-//! The task that owns a session's connection: many commands in flight, one read and one write per wake-up.
+//! The task that owns a session's connection: many commands in flight, one read and one write per
+//! wake-up.
 
 use std::collections::BTreeMap;
 use std::io::IoSlice;
@@ -84,8 +85,8 @@ impl Driver {
         }
     }
 
-    /// Serves calls until the connection ends or the last handle is dropped. Outstanding calls then fail, because their
-    /// senders are dropped.
+    /// Serves calls until the connection ends or the last handle is dropped. Outstanding calls then
+    /// fail, because their senders are dropped.
     pub(super) async fn run(mut self, mut calls: mpsc::Receiver<Call>) {
         std::future::poll_fn(|cx| self.poll(cx, &mut calls)).await;
     }
@@ -463,7 +464,8 @@ impl Driver {
                 }
                 Ok(())
             }
-            // The target announces a disconnect or requests a logout. It still answers outstanding commands until then.
+            // The target announces a disconnect or requests a logout. It still answers outstanding
+            // commands until then.
             Body::Async { .. } => Ok(()),
             Body::Reject { .. } => Err("the target rejected a PDU"),
             Body::Login(_) | Body::Text { .. } => Err("unexpected response PDU"),

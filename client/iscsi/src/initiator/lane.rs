@@ -1,9 +1,9 @@
-//! A session driven directly by its caller's thread, with no task, channel or allocation per command. It is meant for
-//! benchmarks, where the initiator's own cost must be negligible: a command at depth 1 takes one `sendmsg` and one
-//! blocking `readv`.
+//! A session driven directly by its caller's thread, with no task, channel or allocation per
+//! command. It is meant for benchmarks, where the initiator's own cost must be negligible: a
+//! command at depth 1 takes one `sendmsg` and one blocking `readv`.
 //!
-//! It supports no digests. It has its own framing, so that a change to the target's framing does not also change the
-//! measuring tool.
+//! It supports no digests. It has its own framing, so that a change to the target's framing does
+//! not also change the measuring tool.
 
 use std::collections::VecDeque;
 use std::io::{IoSlice, IoSliceMut};
@@ -151,8 +151,9 @@ pub struct Lane {
 }
 
 impl Lane {
-    /// Logs in, waits until pending unit attentions are cleared, and asks for the size. At most `depth` commands
-    /// of `bytes` bytes, a multiple of 512, will be in flight at once. Write buffers are filled from `pattern`.
+    /// Logs in, waits until pending unit attentions are cleared, and asks for the size. At most
+    /// `depth` commands of `bytes` bytes, a multiple of 512, will be in flight at once. Write
+    /// buffers are filled from `pattern`.
     ///
     /// # Errors
     /// No connection, a refused login, a time-out, or a device that is not ready.
@@ -264,7 +265,8 @@ impl Lane {
         &mut self.slots[slot].write
     }
 
-    /// Starts a command in a free slot. Its offset and the lane's length must be multiples of the device's logical block size.
+    /// Starts a command in a free slot. Its offset and the lane's length must be multiples of the
+    /// device's logical block size.
     ///
     /// # Panics
     /// If the slot is in use.
@@ -427,7 +429,8 @@ impl Lane {
     pub fn turn(&mut self, ended: &mut Vec<Ended>) -> Result<(), Error> {
         self.flush()?;
         if !self.out.is_empty() {
-            // The socket is full. Wait for both directions, because the target may need this side to read first.
+            // The socket is full. Wait for both directions, because the target may need this side
+            // to read first.
             let mut fds = [PollFd::new(&self.stream, PollFlags::IN | PollFlags::OUT)];
             wait(&mut fds)?;
             if !fds[0].revents().intersects(READABLE) {
@@ -702,7 +705,8 @@ impl Lane {
             exp_stat_sn: self.terms.exp_stat_sn,
         };
         self.queue(Request::Logout(logout).encode(), 0, 0, 0);
-        // Wait for the response and ignore it, so that this session has ended before the next login.
+        // Wait for the response and ignore it, so that this session has ended before the next
+        // login.
         if self.flush().is_ok() {
             let _ = self.read(&mut Vec::new());
         }

@@ -107,8 +107,8 @@ pub(super) struct Exchange<'a> {
 }
 
 impl Exchange<'_> {
-    /// Sends all of `text` in `stage`, and returns the target's pairs. With `next`, it continues until the target has
-    /// moved on to that stage.
+    /// Sends all of `text` in `stage`, and returns the target's pairs. With `next`, it continues
+    /// until the target has moved on to that stage.
     pub(super) async fn send(
         &mut self,
         stage: u8,
@@ -322,7 +322,8 @@ async fn ask(portal: SocketAddr, options: &Options) -> Result<Vec<Found>, Error>
         request.exp_stat_sn = response.stat_sn.wrapping_add(1);
         request.cmd_sn = request.cmd_sn.plus(1);
         request.ttt = ttt;
-        // Only the F bit ends the text. It may continue without the C bit, for example after an empty segment.
+        // Only the F bit ends the text. It may continue without the C bit, for example after an
+        // empty segment.
         let more = more || !last;
         if let Some(pairs) = incoming
             .push(pdu.segment(), more)

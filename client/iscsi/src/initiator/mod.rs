@@ -1,8 +1,9 @@
-//! A small iSCSI initiator for `demo`, `bench` and tests, built on the target's PDU codec. A session has one connection
-//! and ErrorRecoveryLevel 0. [`lane`] is a variant without tasks, for `bench`.
+//! A small iSCSI initiator for `demo`, `bench` and tests, built on the target's PDU codec. A
+//! session has one connection and ErrorRecoveryLevel 0. [`lane`] is a variant without tasks, for
+//! `bench`.
 //!
-//! The initiator never retries after a lost connection. Outstanding commands may or may not have taken effect, and
-//! only the caller knows how to handle that.
+//! The initiator never retries after a lost connection. Outstanding commands may or may not have
+//! taken effect, and only the caller knows how to handle that.
 
 mod chap;
 mod driver;
@@ -56,8 +57,8 @@ pub struct Options {
     pub first_burst: u32,
     /// MaxOutstandingR2T.
     pub max_outstanding_r2t: u32,
-    /// Deadline for connecting and logging in. A target responds late while it waits for an older session's commands
-    /// (R4).
+    /// Deadline for connecting and logging in. A target responds late while it waits for an older
+    /// session's commands (R4).
     pub login_timeout: Duration,
     /// How many redirects a login follows. One more is reported as [`Error::Login`].
     pub max_redirects: u8,
@@ -108,7 +109,8 @@ pub enum Error {
     /// Connecting and logging in took too long.
     #[error("the login timed out")]
     LoginTimeout,
-    /// The connection was lost, or the session has ended. Outstanding commands may or may not have taken effect.
+    /// The connection was lost, or the session has ended. Outstanding commands may or may not have
+    /// taken effect.
     #[error("connection lost")]
     ConnectionLost,
     /// The target violated RFC 7143.
@@ -184,7 +186,8 @@ pub struct Response {
 }
 
 impl Response {
-    /// Sense key, and additional sense code with qualifier, of fixed-format sense; zeroes if there is none.
+    /// Sense key, and additional sense code with qualifier, of fixed-format sense; zeroes if there
+    /// is none.
     pub fn sense_code(&self) -> (u8, u16) {
         match self.sense.get(..14) {
             Some(s) => (s[2] & 0xf, u16::from_be_bytes([s[12], s[13]])),
@@ -301,8 +304,8 @@ impl Session {
         self.issue(command).await?.response().await
     }
 
-    /// Like [`execute`](Self::execute), but retries after a unit attention and treats any other status except GOOD as
-    /// an error.
+    /// Like [`execute`](Self::execute), but retries after a unit attention and treats any other
+    /// status except GOOD as an error.
     ///
     /// # Errors
     /// As `execute`, and [`Error::Status`].

@@ -1,4 +1,5 @@
-//! The owner's end of a link: runs each forwarded nexus as a session of the target, without a connection.
+//! The owner's end of a link: runs each forwarded nexus as a session of the target, without a
+//! connection.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -38,7 +39,8 @@ struct BackHalf {
 }
 
 impl Target {
-    /// Serves a link until it ends or expires, and then ends its nexuses. Spawn it on the device's thread.
+    /// Serves a link until it ends or expires, and then ends its nexuses. Spawn it on the device's
+    /// thread.
     ///
     /// 1. The link replaces the previous link of its portal group.
     /// 2. Each beat checks the link's lease, and ends the nexuses that the access list no longer
@@ -122,7 +124,8 @@ impl Target {
                             continue;
                         }
                         if relays_roll_calls {
-                            // The session that replaces this one may have arrived first, through the other gateway.
+                            // The session that replaces this one may have arrived first, through
+                            // the other gateway.
                             nexus.inbox.gate.doubt();
                         } else {
                             nexus.inbox.gate.exempt();
@@ -296,7 +299,8 @@ impl Target {
                     is_quiet = false;
                 }
                 if is_quiet {
-                    // R4: the nexus is not over until the commands that hold range locks have finished.
+                    // R4: the nexus is not over until the commands that hold range locks have
+                    // finished.
                     return if has_ended && session.is_drained() {
                         Poll::Ready(())
                     } else {

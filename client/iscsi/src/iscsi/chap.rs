@@ -89,7 +89,8 @@ impl Challenge {
     }
 }
 
-/// Reads a binary value (§6.1): hexadecimal after `0x`, where a leading zero may be left out, or base64 after `0b`.
+/// Reads a binary value (§6.1): hexadecimal after `0x`, where a leading zero may be left out, or
+/// base64 after `0b`.
 fn binary(value: &str) -> Option<Vec<u8>> {
     let bytes = match value.split_at_checked(2)? {
         ("0x" | "0X", digits) => {

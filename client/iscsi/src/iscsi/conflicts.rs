@@ -1,7 +1,8 @@
 //! Detects hosts that share an initiator name, as clones of one image do.
 //!
-//! Such hosts also choose the same ISID, so each login ends the other's session (RFC 7143 §6.3.5). One such eviction is
-//! normal, for example when a host returns with a new address. Repeated ones are a conflict.
+//! Such hosts also choose the same ISID, so each login ends the other's session (RFC 7143 §6.3.5).
+//! One such eviction is normal, for example when a host returns with a new address. Repeated ones
+//! are a conflict.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,7 +12,8 @@ use proto_cluster::cluster::{Reason, ReasonCode};
 
 use super::target::InitiatorPort;
 
-/// Evictions belong to one conflict while they are less than this far apart. The conflict then counts as resolved.
+/// Evictions belong to one conflict while they are less than this far apart. The conflict then
+/// counts as resolved.
 const QUIET: Duration = Duration::from_secs(60);
 /// Evictions that make a conflict if the addresses differ.
 const BETWEEN_ADDRESSES: u64 = 2;
@@ -55,8 +57,8 @@ impl Evictions {
 pub(super) struct Conflicts(BTreeMap<(String, InitiatorPort), Evictions>);
 
 impl Conflicts {
-    /// Records that a login from `new` has ended a responsive session from `old`. Returns a warning if one is due in
-    /// the log.
+    /// Records that a login from `new` has ended a responsive session from `old`. Returns a warning
+    /// if one is due in the log.
     pub(super) fn evicted(
         &mut self,
         now: Instant,

@@ -1,5 +1,6 @@
-//! Drives a session between its socket and the device, on the device's thread. Each connection is one task. On each
-//! wake-up it processes all pending input and sends all responses with one system call.
+//! Drives a session between its socket and the device, on the device's thread. Each connection is
+//! one task. On each wake-up it processes all pending input and sends all responses with one system
+//! call.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -24,15 +25,16 @@ use crate::scsi::arbiter::Request;
 use crate::scsi::unit::Reply;
 use crate::scsi::{Path, Requester};
 
-/// Unsent bytes at which the connection stops reading, so that an initiator that does not read gets back-pressure. Read
-/// data alone does not reach it, so pings are still answered on a slow link.
+/// Unsent bytes at which the connection stops reading, so that an initiator that does not read gets
+/// back-pressure. Read data alone does not reach it, so pings are still answered on a slow link.
 const MAX_UNWRITTEN: u64 = MEMORY + (2 << 20);
 /// Reads per wake-up, so that one connection does not monopolise the thread.
 const READS_PER_TURN: usize = 16;
 
 /// A message to a connection from the rest of the target.
 pub(super) enum Event {
-    /// Abort all tasks for another session's task management function, and drop the barrier when they have ended.
+    /// Abort all tasks for another session's task management function, and drop the barrier when
+    /// they have ended.
     Clear(Clear, Rc<ResetBarrier>),
     /// All other sessions have cleared their tasks.
     OthersDone(u64),
@@ -50,7 +52,8 @@ pub(super) enum Event {
 
 type Outcomes = Vec<(u64, Result<BlockOutcome, Reply>)>;
 
-/// Shared by all sessions that clear their tasks for one function. Dropping the last reference notifies the requester.
+/// Shared by all sessions that clear their tasks for one function. Dropping the last reference
+/// notifies the requester.
 pub(super) struct ResetBarrier {
     pub(super) inbox: Rc<Inbox>,
     pub(super) id: u64,
@@ -105,7 +108,8 @@ impl Inbox {
         self.push(Event::End(end));
     }
 
-    /// Removes a forwarded command that the session has not taken yet. Returns whether there was one.
+    /// Removes a forwarded command that the session has not taken yet. Returns whether there was
+    /// one.
     pub(super) fn cancel_queued(&self, tag: u64) -> bool {
         let has_tag = |event: &mut Event| matches!(event, Event::Call(Call::Command(command)) if command.tag == tag);
         self.events
@@ -142,7 +146,8 @@ impl Inbox {
         !self.closed.get() && self.overdue_at.get().is_none_or(|at| now < at)
     }
 
-    /// Call when the session's initiator has started the session `newer`, which may replace this one.
+    /// Call when the session's initiator has started the session `newer`, which may replace this
+    /// one.
     pub(super) fn doubt(&self, newer: &Rc<Inbox>) {
         self.gate.doubt();
         if self.gate.blocks_successors() {
@@ -154,7 +159,8 @@ impl Inbox {
         self.wake();
     }
 
-    /// Takes the answer to a roll call, and sends one if it is due. Call it before [`apply_outputs`].
+    /// Takes the answer to a roll call, and sends one if it is due. Call it before
+    /// [`apply_outputs`].
     #[inline]
     pub(super) fn follow_roll_call(&self, session: &mut IscsiSession, out: &mut Outputs) {
         if !self.gate.is_in_doubt() {
@@ -233,7 +239,8 @@ pub(super) struct Connection<'a> {
 }
 
 impl Connection<'_> {
-    /// Serves until the session has ended and the device has finished all its commands. Returns why it ended.
+    /// Serves until the session has ended and the device has finished all its commands. Returns why
+    /// it ended.
     ///
     /// 1. The session runs until the connection fails, a ping times out, or either side ends it.
     /// 2. The socket is shut down, so that the initiator gets no further response.
@@ -363,7 +370,8 @@ impl Connection<'_> {
                     }
                     Event::OthersDone(id) => self.session.others_done(id, &mut self.out),
                     Event::End(end) => {
-                        // Keep the remaining events: a request to clear tasks must still wait for them to end (R4).
+                        // Keep the remaining events: a request to clear tasks must still wait for
+                        // them to end (R4).
                         self.inbox.events.borrow_mut().extend(events);
                         return Poll::Ready(end);
                     }
@@ -549,7 +557,8 @@ pub(super) fn apply_outputs(
     }
 }
 
-/// The requests that have yet to be submitted. While the gate is closed, they stay in `out`. A command has at most one.
+/// The requests that have yet to be submitted. While the gate is closed, they stay in `out`. A
+/// command has at most one.
 #[inline]
 fn count_requests(out: &Outputs) -> usize {
     out.requests.len() + out.queries.len() + out.asks.len()

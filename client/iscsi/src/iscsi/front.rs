@@ -1,4 +1,5 @@
-//! A volume's sessions at a gateway that forwards their commands. Drives the [`Forwarder`] between them and a link.
+//! A volume's sessions at a gateway that forwards their commands. Drives the [`Forwarder`] between
+//! them and a link.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

@@ -1,11 +1,15 @@
-//! Decides when a session's requests may go to the device, given the other sessions of its initiator (R4). It does no I/O.
+//! Decides when a session's requests may go to the device, given the other sessions of its
+//! initiator (R4). It does no I/O.
 //!
-//! qemu logs in with a new ISID after a reset, and repeats its writes. The login looks like that of a second session, and
-//! the first session may still deliver a delayed write. Each login therefore puts the initiator's older sessions in doubt:
+//! qemu logs in with a new ISID after a reset, and repeats its writes. The login looks like that of
+//! a second session, and the first session may still deliver a delayed write. Each login therefore
+//! puts the initiator's older sessions in doubt:
 //!
-//! 1. A session in doubt submits nothing until its initiator has answered a *roll call*, a ping that was sent after the login.
-//!    An initiator gives a session up before it replaces it, so a replaced session never answers.
-//! 2. The new session submits nothing until each older one has answered, or has no request left at the device.
+//! 1. A session in doubt submits nothing until its initiator has answered a *roll call*, a ping
+//!    that was sent after the login. An initiator gives a session up before it replaces it, so a
+//!    replaced session never answers.
+//! 2. The new session submits nothing until each older one has answered, or has no request left at
+//!    the device.
 
 use std::cell::Cell;
 
@@ -55,7 +59,8 @@ impl Gate {
         )
     }
 
-    /// Returns true if the caller must send a roll call now. An idle session gets none, because nothing waits for it.
+    /// Returns true if the caller must send a roll call now. An idle session gets none, because
+    /// nothing waits for it.
     pub(super) fn start_roll_call(&self, holds_requests: bool) -> bool {
         let is_due = self.presence.get() == Presence::Doubted
             && (holds_requests || self.in_flight.get() > 0);

@@ -1,8 +1,9 @@
-//! The target's side of the login phase (RFC 7143 §6.2, §6.3, §13), as a state machine without I/O. It turns Login
-//! Requests into Login Responses until the login succeeds or is refused.
+//! The target's side of the login phase (RFC 7143 §6.2, §6.3, §13), as a state machine without I/O.
+//! It turns Login Requests into Login Responses until the login succeeds or is refused.
 //!
-//! The stages are security (CSG 0; see `authentication`), operational (CSG 1) and full feature (3). An initiator may
-//! start in either of the first two. [`answer`] holds the negotiation rule of each key (§13).
+//! The stages are security (CSG 0; see `authentication`), operational (CSG 1) and full feature (3).
+//! An initiator may start in either of the first two. [`answer`] holds the negotiation rule of each
+//! key (§13).
 
 mod authentication;
 
@@ -27,8 +28,8 @@ pub const OUR_SEGMENT: u32 = 256 * 1024;
 /// The target's limit for MaxBurstLength (§13.13).
 pub const OUR_MAX_BURST: u32 = 1024 * 1024;
 
-/// The target's limit for FirstBurstLength (§13.14). Multiplied by the command window, it bounds the memory that an
-/// initiator can fill with unsolicited data.
+/// The target's limit for FirstBurstLength (§13.14). Multiplied by the command window, it bounds
+/// the memory that an initiator can fill with unsolicited data.
 pub const OUR_FIRST_BURST: u32 = 256 * 1024;
 
 /// The target's limit for MaxOutstandingR2T (§13.17).
@@ -107,7 +108,8 @@ impl Default for Parameters {
             immediate_data: true,
             max_outstanding_r2t: 1,
             time2wait: 2,
-            // As if negotiated against the target's 0: no state is kept for a lost connection (§13.16).
+            // As if negotiated against the target's 0: no state is kept for a lost connection
+            // (§13.16).
             time2retain: 0,
         }
     }
@@ -154,14 +156,16 @@ pub struct Agreed {
 pub trait Targets {
     /// Whether this name can be logged in to.
     fn has_target(&self, name: &str) -> bool;
-    /// Whether a target of this name may be added soon. Initiators treat "not found" as final, and do not retry a login
-    /// made at boot.
+    /// Whether a target of this name may be added soon. Initiators treat "not found" as final, and
+    /// do not retry a login made at boot.
     fn may_come(&self, name: &str) -> bool;
-    /// Whether the list of targets is known yet. Initiators log out of targets that discovery omits.
+    /// Whether the list of targets is known yet. Initiators log out of targets that discovery
+    /// omits.
     fn are_known(&self) -> bool {
         true
     }
-    /// The portal group through which this connection reaches a target, if it is not the portal's default.
+    /// The portal group through which this connection reaches a target, if it is not the portal's
+    /// default.
     fn portal_group(&self, _target: &str) -> Option<u16> {
         None
     }
@@ -281,7 +285,8 @@ impl Login {
         self.portal_group_tag
     }
 
-    /// The data segment that goes with a [`Next::Refuse`]. Only a redirect has one (RFC 7143 §11.13.5).
+    /// The data segment that goes with a [`Next::Refuse`]. Only a redirect has one (RFC 7143
+    /// §11.13.5).
     pub fn refusal_text(&self) -> Bytes {
         self.redirect.as_ref().map_or_else(Bytes::new, |address| {
             format!("TargetAddress={address}\0").into()
@@ -376,13 +381,15 @@ impl Login {
             && let Err(refusal) = self.identify(targets)
         {
             if refusal.0 == status::MISSING_PARAMETER {
-                // No access list applies without the names, so an unacceptable AuthMethod is reported first.
+                // No access list applies without the names, so an unacceptable AuthMethod is
+                // reported first.
                 self.authentication.step(&pairs, &mut self.outgoing)?;
             }
             return Err(refusal);
         }
         self.authentication.step(&pairs, &mut self.outgoing)?;
-        // Every way to the full-feature phase passes this check, including a login that begins in the second stage.
+        // Every way to the full-feature phase passes this check, including a login that begins in
+        // the second stage.
         let may_leave = (self.stage > 0 || request.transit) && self.authentication.may_leave()?;
         if !self.discovery && !self.sent_portal_group {
             // §13.9: in the first response of a normal session.
@@ -554,7 +561,8 @@ impl Login {
                         "initiator or target name contains a control character",
                     ));
                 }
-                // §4.2.7.2: names are compared in their normalized form, which is lower case for the ASCII in use.
+                // §4.2.7.2: names are compared in their normalized form, which is lower case for
+                // the ASCII in use.
                 let name = value.to_lowercase();
                 match key {
                     "InitiatorName" => self.identity.initiator = name,
@@ -644,7 +652,8 @@ pub fn answer(key: &str, value: &str, p: &mut Parameters, discovery: bool) -> An
     fn word(yes: bool) -> Answer {
         Answer::Is(if yes { "Yes" } else { "No" }.into())
     }
-    // Parses a number in a range. The negotiated value is the minimum or maximum of both sides' values.
+    // Parses a number in a range. The negotiated value is the minimum or maximum of both sides'
+    // values.
     fn between(value: &str, range: std::ops::RangeInclusive<u64>) -> Option<u32> {
         text::number(value)
             .filter(|n| range.contains(n))

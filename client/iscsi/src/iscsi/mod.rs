@@ -1,21 +1,22 @@
-//! The iSCSI target (RFC 7143): turns TCP connections into requests to a [`BlockDevice`](crate::block::BlockDevice).
-//! It never talks to a replica.
+//! The iSCSI target (RFC 7143): turns TCP connections into requests to a
+//! [`BlockDevice`](crate::block::BlockDevice). It never talks to a replica.
 //!
 //! - [`pdu`]: PDUs and their encoding.
 //! - [`text`], [`login`]: negotiation, as a state machine without I/O.
 //! - [`access`], [`chap`]: which initiators may log in, and how they prove it.
 //! - [`session`]: the full-feature phase, also without I/O. [`task`] is the state of one command.
-//! - [`server`]: accepts connections on a portal, runs logins and discovery on any thread, and hands each logged-in
-//!   connection to its target's thread.
-//! - `registry`: the targets of all portals. `conflicts` detects hosts that share an initiator name.
+//! - [`server`]: accepts connections on a portal, runs logins and discovery on any thread, and
+//!   hands each logged-in connection to its target's thread.
+//! - `registry`: the targets of all portals. `conflicts` detects hosts that share an initiator
+//!   name.
 //! - [`target`]: the sessions of one volume, on the volume's thread.
-//! - [`connection`]: drives a session between its socket and the device. `gate` holds the requests of a session that its
-//!   initiator may have replaced.
+//! - [`connection`]: drives a session between its socket and the device. `gate` holds the requests
+//!   of a session that its initiator may have replaced.
 //! - [`front`], `back`: the two ends of a link that carries [forwarded](crate::forward) commands.
 //! - [`route`]: portal groups and redirects.
 //!
-//! A session has one connection (MaxConnections=1) and ErrorRecoveryLevel 0. Any connection error ends the session,
-//! and the initiator logs in again.
+//! A session has one connection (MaxConnections=1) and ErrorRecoveryLevel 0. Any connection error
+//! ends the session, and the initiator logs in again.
 
 pub mod access;
 mod back;

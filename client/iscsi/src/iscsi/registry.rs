@@ -1,4 +1,5 @@
-//! The state that portals share with the targets' threads: the targets, their routes, and the session table.
+//! The state that portals share with the targets' threads: the targets, their routes, and the
+//! session table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -20,7 +21,8 @@ use super::server::LoggedIn;
 use super::target::InitiatorPort;
 use crate::forward::Initiator;
 
-/// Targets that may be added soon. Logins to them get "service unavailable" instead of the final "not found".
+/// Targets that may be added soon. Logins to them get "service unavailable" instead of the final
+/// "not found".
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PendingTargets {
     /// The set of targets is not known yet.
@@ -38,7 +40,8 @@ impl Default for PendingTargets {
 #[derive(Default)]
 struct State {
     targets: BTreeMap<String, mpsc::UnboundedSender<LoggedIn>>,
-    /// The targets whose sessions forward their commands. They take precedence, except at a floating address.
+    /// The targets whose sessions forward their commands. They take precedence, except at a
+    /// floating address.
     fronts: BTreeMap<String, mpsc::UnboundedSender<LoggedIn>>,
     routes: BTreeMap<String, Route>,
     pending: PendingTargets,
@@ -99,7 +102,8 @@ impl Tsih {
 }
 
 impl Registry {
-    /// An empty registry for portals of this group; use [`PORTAL_GROUP_TAG`](super::PORTAL_GROUP_TAG).
+    /// An empty registry for portals of this group; use
+    /// [`PORTAL_GROUP_TAG`](super::PORTAL_GROUP_TAG).
     pub fn new(portal_group_tag: u16) -> Self {
         Self::with_table(portal_group_tag, SessionTable::default())
     }
@@ -109,14 +113,15 @@ impl Registry {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds a target, replacing any of the same name. Logged-in connections go to `sender`, and the receiving thread
-    /// passes each to [`Target::serve`](super::target::Target::serve). The session table's size bounds the queue.
+    /// Adds a target, replacing any of the same name. Logged-in connections go to `sender`, and the
+    /// receiving thread passes each to [`Target::serve`](super::target::Target::serve). The session
+    /// table's size bounds the queue.
     pub fn add(&self, iqn: &str, sender: mpsc::UnboundedSender<LoggedIn>) {
         self.state().targets.insert(iqn.to_lowercase(), sender);
     }
 
-    /// Stops logins to the target registered with `sender`. A newer target of the same name is kept. Existing sessions
-    /// continue; see [`Target::close`](super::target::Target::close).
+    /// Stops logins to the target registered with `sender`. A newer target of the same name is
+    /// kept. Existing sessions continue; see [`Target::close`](super::target::Target::close).
     pub fn remove(&self, iqn: &str, sender: &mpsc::UnboundedSender<LoggedIn>) {
         let mut state = self.state();
         let iqn = iqn.to_lowercase();
@@ -147,7 +152,8 @@ impl Registry {
         self.state().pending = pending;
     }
 
-    /// Makes SendTargets give `portal` (`host:port`) instead of the local address, for a portal behind NAT.
+    /// Makes SendTargets give `portal` (`host:port`) instead of the local address, for a portal
+    /// behind NAT.
     pub fn advertise(&self, portal: String) {
         self.state().advertised = Some(portal);
     }
@@ -160,7 +166,8 @@ impl Registry {
             .unwrap_or_else(|| local.to_string())
     }
 
-    /// Current problems with a target's initiators, each as a sentence with the cause and the next step.
+    /// Current problems with a target's initiators, each as a sentence with the cause and the next
+    /// step.
     pub fn warnings(&self, iqn: &str) -> Vec<String> {
         self.warning_reasons(iqn)
             .into_iter()
@@ -168,8 +175,8 @@ impl Registry {
             .collect()
     }
 
-    /// Replaces the access lists, which are keyed by target name, and ends the sessions that they no longer admit. From
-    /// the first call on, a target without a list admits no login.
+    /// Replaces the access lists, which are keyed by target name, and ends the sessions that they
+    /// no longer admit. From the first call on, a target without a list admits no login.
     pub fn restrict(&self, policies: BTreeMap<String, Policy>) {
         self.table.restrict(policies);
     }
@@ -184,8 +191,8 @@ impl Registry {
         self.table.disconnect(target, initiator)
     }
 
-    /// Whether the access list allows a nexus that the other gateway has admitted. That gateway's list may be old.
-    /// `grant` is `None` for a new login, and is kept between calls.
+    /// Whether the access list allows a nexus that the other gateway has admitted. That gateway's
+    /// list may be old. `grant` is `None` for a new login, and is kept between calls.
     pub(super) fn allows_forwarded(
         &self,
         target: &str,
@@ -250,8 +257,8 @@ impl Registry {
         }
     }
 
-    /// Sets the local addresses to which a cloud translates floating addresses. A login at any of them belongs to the
-    /// floating portal group, if its target has one.
+    /// Sets the local addresses to which a cloud translates floating addresses. A login at any of
+    /// them belongs to the floating portal group, if its target has one.
     pub fn set_nat_addresses(&self, addresses: Vec<IpAddr>) {
         self.state().nat_addresses = addresses;
     }
@@ -321,9 +328,9 @@ pub(super) struct SeenFrom<'a> {
 }
 
 impl SeenFrom<'_> {
-    /// The names that discovery lists for an initiator. They include expected targets, because initiators forget or log
-    /// out of unlisted ones. A floating address lists only its own target, because it moves with that one. A NAT
-    /// address lists every target that it may stand for.
+    /// The names that discovery lists for an initiator. They include expected targets, because
+    /// initiators forget or log out of unlisted ones. A floating address lists only its own target,
+    /// because it moves with that one. A NAT address lists every target that it may stand for.
     pub(super) fn names(&self, initiator: &str) -> BTreeSet<String> {
         let state = self.registry.state();
         let pending = match &state.pending {

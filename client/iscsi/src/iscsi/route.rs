@@ -1,4 +1,5 @@
-//! Where a target is served: the portal group of a login, the addresses that discovery lists, and redirects.
+//! Where a target is served: the portal group of a login, the addresses that discovery lists, and
+//! redirects.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -57,8 +58,8 @@ impl Route {
         routes.collect()
     }
 
-    /// The floating address, if a connection to the address `local` came through it. A cloud translates floating addresses
-    /// to `nat_addresses`.
+    /// The floating address, if a connection to the address `local` came through it. A cloud
+    /// translates floating addresses to `nat_addresses`.
     pub(super) fn floating_at(&self, local: IpAddr, nat_addresses: &[IpAddr]) -> Option<IpAddr> {
         let Self::Here { floating, .. } = self else {
             return None;
@@ -78,8 +79,8 @@ impl Route {
         })
     }
 
-    /// The TargetAddress to which a login at `local` is redirected. Gateways on different hosts can have the same loopback
-    /// portal, and a redirect to that portal would return here without end.
+    /// The TargetAddress to which a login at `local` is redirected. Gateways on different hosts can
+    /// have the same loopback portal, and a redirect to that portal would return here without end.
     pub(super) fn redirect(&self, local: SocketAddr) -> Option<&str> {
         let Self::Elsewhere(address) = self else {
             return None;

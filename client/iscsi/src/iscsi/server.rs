@@ -1,5 +1,6 @@
-//! Portals: accept connections, run the login, answer discovery, and hand logged-in connections to their target's
-//! thread. A portal may run on any thread. It shares only the [`Registry`] with the targets' threads.
+//! Portals: accept connections, run the login, answer discovery, and hand logged-in connections to
+//! their target's thread. A portal may run on any thread. It shares only the [`Registry`] with the
+//! targets' threads.
 
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
@@ -31,11 +32,12 @@ pub const LOGIN_TIME: Duration = Duration::from_secs(15);
 pub const DISCOVERY_TIME: Duration = Duration::from_secs(60);
 /// Deadline for a discovery session, however busy it is. Any host can open one.
 pub const DISCOVERY_LIFETIME: Duration = Duration::from_secs(300);
-/// The initiator name of the command line's trial logins. Their refusal is routine, and logged only for debugging.
+/// The initiator name of the command line's trial logins. Their refusal is routine, and logged only
+/// for debugging.
 pub const PROBE_NAME: &str = "iqn.2026-11.io.md99:cluster";
 
-/// A connection whose login succeeded. [`Target::serve`](super::target::Target::serve) sends its final login
-/// response.
+/// A connection whose login succeeded. [`Target::serve`](super::target::Target::serve) sends its
+/// final login response.
 pub struct LoggedIn {
     pub(super) stream: std::net::TcpStream,
     pub(super) response: Response,
@@ -92,7 +94,8 @@ impl Portal {
         self.listener.local_addr()
     }
 
-    /// Accepts connections until `shutdown` completes. Then drops logins and discovery sessions, but not normal sessions.
+    /// Accepts connections until `shutdown` completes. Then drops logins and discovery sessions,
+    /// but not normal sessions.
     pub async fn run(self, shutdown: impl Future<Output = ()>) {
         let Self { listener, registry } = self;
         transport::accept(
@@ -189,7 +192,8 @@ async fn handle_connection(stream: TcpStream, peer: SocketAddr, registry: Regist
             let Identity {
                 initiator, target, ..
             } = state.identity();
-            // Port scanners and health checks send nothing, or something other than iSCSI, or leave early.
+            // Port scanners and health checks send nothing, or something other than iSCSI, or leave
+            // early.
             let is_probe =
                 !state.has_begun() || initiator == PROBE_NAME && state.grant().entry.is_none();
             if matches!(failure, Failure::Refused(_) | Failure::TimedOut) && !is_probe {
@@ -209,7 +213,8 @@ struct DiscoveryLogin {
     local: SocketAddr,
 }
 
-/// Runs the login. Returns a discovery session to the caller, and hands a normal session to its target.
+/// Runs the login. Returns a discovery session to the caller, and hands a normal session to its
+/// target.
 async fn login(
     stream: TcpStream,
     peer: SocketAddr,
@@ -248,7 +253,8 @@ async fn login(
             Next::Respond(response, text) => connection.send(response, text).await?,
             Next::Refuse(mut response, mut reason) => {
                 let mut redirect = login.refusal_text();
-                // The other gateway may not know that this session continues from an earlier volume.
+                // The other gateway may not know that this session continues from an earlier
+                // volume.
                 if !redirect.is_empty()
                     && registry
                         .table
@@ -308,7 +314,8 @@ async fn login(
                     read_only: login.grant().read_only,
                     ended,
                 };
-                // If the target was removed since the lookup, close the connection. The initiator retries.
+                // If the target was removed since the lookup, close the connection. The initiator
+                // retries.
                 return match registry.hand_over(&name, login) {
                     Ok(()) => Ok(None),
                     Err(_) => Err(Failure::Refused("the target is closing")),

@@ -26,7 +26,8 @@ use crate::forward::{Initiator, Timeouts};
 use crate::scsi::unit::Nexus;
 use crate::scsi::{LogicalUnit, Path};
 
-/// Initiator name and ISID, which identify a session for reinstatement within a portal group (RFC 7143 §6.3.5).
+/// Initiator name and ISID, which identify a session for reinstatement within a portal group (RFC
+/// 7143 §6.3.5).
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct InitiatorPort {
     pub(super) name: String,
@@ -128,7 +129,8 @@ impl Target {
         &*self.device
     }
 
-    /// Starts no session from now on, and still serves links. A volume of another protocol needs only their beats.
+    /// Starts no session from now on, and still serves links. A volume of another protocol needs
+    /// only their beats.
     #[doc(hidden)]
     pub fn refuse_sessions(&self) {
         self.logins.close();
@@ -147,12 +149,13 @@ impl Target {
         self.logins.statuses()
     }
 
-    /// Serves a connection until its session has ended and the device has finished all its commands. Spawn it on the
-    /// device's thread. Dropping the future drops the connection without awaiting requests in flight, so do that only
-    /// when the device is dropped too.
+    /// Serves a connection until its session has ended and the device has finished all its
+    /// commands. Spawn it on the device's thread. Dropping the future drops the connection without
+    /// awaiting requests in flight, so do that only when the device is dropped too.
     ///
-    /// An older session of the same initiator port is ended first, and its commands awaited, before the last login
-    /// response is sent (RFC 7143 §6.3.5, R4). So is any session that this initiator has abandoned.
+    /// An older session of the same initiator port is ended first, and its commands awaited, before
+    /// the last login response is sent (RFC 7143 §6.3.5, R4). So is any session that this initiator
+    /// has abandoned.
     pub async fn serve(self: Rc<Self>, login: LoggedIn) {
         self.serve_at(login, None).await;
     }
@@ -323,8 +326,9 @@ impl Target {
         }
     }
 
-    /// Registers a session, ends the older ones that it replaces, and awaits their commands. Puts the initiator's
-    /// other sessions in doubt. Returns `None` if the session must not start, which includes the completion of `ended`.
+    /// Registers a session, ends the older ones that it replaces, and awaits their commands. Puts
+    /// the initiator's other sessions in doubt. Returns `None` if the session must not start, which
+    /// includes the completion of `ended`.
     pub(super) async fn enter(
         &self,
         status: SessionStatus,
@@ -372,9 +376,10 @@ impl Target {
         })
     }
 
-    /// Closes the target: refuses new sessions, tells each initiator that its connection will be dropped, and finishes
-    /// the commands that have started. Returns when all connections are closed, or after `timeout`. Commands that are
-    /// still in flight then get no response, though their session's future still awaits them.
+    /// Closes the target: refuses new sessions, tells each initiator that its connection will be
+    /// dropped, and finishes the commands that have started. Returns when all connections are
+    /// closed, or after `timeout`. Commands that are still in flight then get no response, though
+    /// their session's future still awaits them.
     pub async fn close(&self, timeout: Duration) {
         self.logins.close();
         for inbox in self.logins.transports() {
@@ -388,7 +393,8 @@ impl Target {
         }
     }
 
-    /// Drops all connections and links without responding. The sessions' futures still await their commands.
+    /// Drops all connections and links without responding. The sessions' futures still await their
+    /// commands.
     pub fn expel(&self) {
         for inbox in self.logins.transports() {
             inbox.end(End::Closed);

@@ -47,7 +47,8 @@ pub struct Task {
     pub command: request::Command,
     /// The device operation; `None` if the command needs none.
     pub operation: Option<Operation>,
-    /// A reply that is held until all unsolicited data has arrived. Some are held until they are confirmed too.
+    /// A reply that is held until all unsolicited data has arrived. Some are held until they are
+    /// confirmed too.
     pub reply: Option<Reply>,
     pub phase: Phase,
     /// Whether another initiator aborted the task, in which case it gets the status TASK ABORTED.
@@ -120,7 +121,8 @@ impl Task {
         }
     }
 
-    /// A task that collects its data and is then forwarded. Only the owner knows how much data the CDB specifies.
+    /// A task that collects its data and is then forwarded. Only the owner knows how much data the
+    /// CDB specifies.
     pub(super) fn to_forward(command: request::Command) -> Self {
         let len = command.expected_len.min(MAX_DATA);
         Task {
@@ -197,8 +199,9 @@ impl Task {
         }
     }
 
-    /// The common case of [`answer`](Self::answer): the only response PDU of a READ or WRITE without a residual, whose
-    /// request has succeeded with these `pieces`. They are the PDU's data segment.
+    /// The common case of [`answer`](Self::answer): the only response PDU of a READ or WRITE
+    /// without a residual, whose request has succeeded with these `pieces`. They are the PDU's data
+    /// segment.
     #[inline]
     pub(super) fn single_response(
         &self,
@@ -279,8 +282,9 @@ impl Task {
         })
     }
 
-    /// Emits the response PDUs: Data-Ins with the status in the last one for a successful read, or else a SCSI
-    /// Response (RFC 7143 §11.4, §11.7). The last argument of `emit` says whether the PDU carries the status.
+    /// Emits the response PDUs: Data-Ins with the status in the last one for a successful read, or
+    /// else a SCSI Response (RFC 7143 §11.4, §11.7). The last argument of `emit` says whether the
+    /// PDU carries the status.
     pub fn answer(
         &self,
         reply: Reply,

@@ -1,5 +1,5 @@
-//! Key=value text of login and text negotiation (RFC 7143 §6.1): pairs end in a NUL byte; a text longer than a data
-//! segment is continued under the C bit.
+//! Key=value text of login and text negotiation (RFC 7143 §6.1): pairs end in a NUL byte; a text
+//! longer than a data segment is continued under the C bit.
 
 use bytes::{Buf, Bytes, BytesMut};
 

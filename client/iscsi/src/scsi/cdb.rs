@@ -1,7 +1,7 @@
 //! Command descriptor blocks: the supported commands, their valid bits and their fields.
 //!
-//! [`COMMANDS`] is the single table of commands. It is used to refuse unsupported commands, to refuse reserved bits
-//! with a field pointer, and to answer REPORT SUPPORTED OPERATION CODES.
+//! [`COMMANDS`] is the single table of commands. It is used to refuse unsupported commands, to
+//! refuse reserved bits with a field pointer, and to answer REPORT SUPPORTED OPERATION CODES.
 
 use super::be;
 use super::sense::Sense;
@@ -248,7 +248,8 @@ pub enum Command {
     OrWrite { extent: Extent, fua: bool },
     /// PRE-FETCH.
     PreFetch { extent: Extent },
-    /// READ DEFECT DATA; `long` is the 12-byte form, and `lists` has the requested lists and their format.
+    /// READ DEFECT DATA; `long` is the 12-byte form, and `lists` has the requested lists and their
+    /// format.
     ReadDefects {
         long: bool,
         lists: u8,
@@ -288,18 +289,20 @@ pub enum Command {
     CopyParameters { allocation: u32 },
 }
 
-/// Whether a command of unknown outcome may be sent again. A second COMPARE AND WRITE, for example, would compare against
-/// the data of the first.
+/// Whether a command of unknown outcome may be sent again. A second COMPARE AND WRITE, for example,
+/// would compare against the data of the first.
 pub fn is_repeatable(cdb: &[u8; 16]) -> bool {
     !matches!(cdb[0], 0x48 | 0x5f | 0x83 | 0x89 | 0x8b)
 }
 
-/// Whether a command is a RESERVE. Its reservation ends with the nexus, and is not passed to the volume's next owner.
+/// Whether a command is a RESERVE. Its reservation ends with the nexus, and is not passed to the
+/// volume's next owner.
 pub fn is_reserve(cdb: &[u8; 16]) -> bool {
     matches!(cdb[0], 0x16 | 0x56)
 }
 
-/// For each operation code, the index of its first row in [`COMMANDS`], or the table's length if it has none.
+/// For each operation code, the index of its first row in [`COMMANDS`], or the table's length if it
+/// has none.
 static FIRST_ROW: [u8; 256] = {
     assert!(COMMANDS.len() < 256);
     let mut first = [COMMANDS.len() as u8; 256];

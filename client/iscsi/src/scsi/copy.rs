@@ -67,8 +67,9 @@ struct Segment {
 }
 
 impl Segment {
-    /// The next piece's offset in the segment, and its length. A destination that overlaps the end of the source is
-    /// filled from its end, so that no block is overwritten before it has been read.
+    /// The next piece's offset in the segment, and its length. A destination that overlaps the end
+    /// of the source is filled from its end, so that no block is overwritten before it has been
+    /// read.
     fn piece(self) -> (u64, u64) {
         let len = self.len.min(PIECE.into());
         (
@@ -91,7 +92,8 @@ pub(super) struct CopyJob {
 }
 
 impl CopyJob {
-    /// Validates a whole parameter list for the unit with this `designator`, which has `blocks` blocks of `block` bytes.
+    /// Validates a whole parameter list for the unit with this `designator`, which has `blocks`
+    /// blocks of `block` bytes.
     pub(super) fn new(
         list: &[u8],
         designator: &[u8],

@@ -12,8 +12,9 @@ use crate::block::{BlockDevice, BlockOutcome};
 
 /// The completion queue of a nexus.
 pub trait Requester {
-    /// Receives the outcome of the request submitted with `tag`, or the reply that ends its command. It may be called
-    /// from inside any method of [`Path`], so it must only queue the result.
+    /// Receives the outcome of the request submitted with `tag`, or the reply that ends its
+    /// command. It may be called from inside any method of [`Path`], so it must only queue the
+    /// result.
     fn ended(&self, tag: u64, result: Result<BlockOutcome, Reply>);
 }
 
@@ -30,8 +31,8 @@ impl client_export::Requester for Translating {
 pub struct LogicalUnit(pub(crate) Rc<Export>);
 
 impl LogicalUnit {
-    /// A logical unit with these options. It sends each new record to `store`, one at a time, and then waits for
-    /// [`stored`](Self::stored). Without a `store`, the record lives in memory only.
+    /// A logical unit with these options. It sends each new record to `store`, one at a time, and
+    /// then waits for [`stored`](Self::stored). Without a `store`, the record lives in memory only.
     pub fn new(
         device: Rc<dyn BlockDevice>,
         options: ScsiOptions,
@@ -74,7 +75,8 @@ impl LogicalUnit {
         self.0.set_read_only(read_only);
     }
 
-    /// Sets each target port's portal group tag, and whether it is optimised. A change raises a unit attention.
+    /// Sets each target port's portal group tag, and whether it is optimised. A change raises a
+    /// unit attention.
     pub fn set_port_groups(self: &Rc<Self>, ports: Vec<(u16, bool)>) {
         self.0.set_ports(ports);
     }

@@ -128,8 +128,9 @@ fn identification(info: &DeviceInfo, iqn: &str, port: u16) -> Vec<u8> {
     all
 }
 
-/// The optimal transfer length in 512-byte blocks. Linux sends no longer requests, so it is the fewest whole stripes
-/// that reach 1 MiB. A stripe beyond the maximum transfer length cannot be sent whole.
+/// The optimal transfer length in 512-byte blocks. Linux sends no longer requests, so it is the
+/// fewest whole stripes that reach 1 MiB. A stripe beyond the maximum transfer length cannot be
+/// sent whole.
 fn optimal_blocks(stripe_bytes: u64) -> u32 {
     let bytes = (1_u64 << 20).next_multiple_of(stripe_bytes.max(SECTOR));
     (bytes / SECTOR).min(MAX_TRANSFER_BLOCKS.into()) as u32
@@ -146,7 +147,8 @@ fn block_limits(
     let mut body = vec![0; 60];
     body[1] = MAX_COMPARE_BLOCKS;
     let mut put = |at: usize, value: u32| body[at - 4..at].copy_from_slice(&value.to_be_bytes());
-    // `at` is the field's offset in the page (SBC-4 table 270). The body starts after the 4-byte page header.
+    // `at` is the field's offset in the page (SBC-4 table 270). The body starts after the 4-byte
+    // page header.
     put(8, blocks(MAX_TRANSFER_BLOCKS));
     put(12, blocks(optimal_blocks(stripe_bytes)));
     put(20, blocks(MAX_UNMAP_BLOCKS));
@@ -158,7 +160,8 @@ fn block_limits(
     body
 }
 
-/// The data of REPORT TARGET PORT GROUPS (SPC-5 §6.36). Each port is a group of its own, numbered by its portal group tag.
+/// The data of REPORT TARGET PORT GROUPS (SPC-5 §6.36). Each port is a group of its own, numbered
+/// by its portal group tag.
 pub(super) fn port_groups(ports: &[(u16, bool)], extended: bool) -> Vec<u8> {
     let mut data = if extended {
         vec![0, 0, 0, 0, 0x10, 0, 0, 0]

@@ -7,8 +7,8 @@ const DESCRIPTOR_BYTES: usize = 16;
 /// Most logical blocks in one descriptor, in whole physical blocks.
 const MAX_BLOCKS: u64 = 1 << 31;
 
-/// Describes the runs from `lba`, as many as fit in `allocation_len` bytes but at least one. If nothing is known, the
-/// rest of the device's `blocks` is "mapped or unknown".
+/// Describes the runs from `lba`, as many as fit in `allocation_len` bytes but at least one. If
+/// nothing is known, the rest of the device's `blocks` is "mapped or unknown".
 pub(super) fn data(
     lba: u64,
     blocks: u64,

@@ -1,4 +1,5 @@
-//! Log pages (SPC-5 §7.3): the write and read error counters 02h and 03h, and informational exceptions 2Fh.
+//! Log pages (SPC-5 §7.3): the write and read error counters 02h and 03h, and informational
+//! exceptions 2Fh.
 
 use client_export::state::{Counter, Counters};
 
@@ -6,7 +7,8 @@ use super::sense::Sense;
 
 const PAGES: [u8; 4] = [0x00, 0x02, 0x03, 0x2f];
 
-/// A log page, from the parameter code `first`. Only the cumulative values (`control` 01b) are ever above zero.
+/// A log page, from the parameter code `first`. Only the cumulative values (`control` 01b) are ever
+/// above zero.
 pub(super) fn page(
     counters: &Counters,
     control: u8,

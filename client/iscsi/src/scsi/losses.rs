@@ -1,4 +1,5 @@
-//! The export layer's loss history under its released names. `client_export::losses` explains which flushes fail (R9).
+//! The export layer's loss history under its released names. `client_export::losses` explains which
+//! flushes fail (R9).
 
 use std::rc::Rc;
 
@@ -18,7 +19,8 @@ pub enum Verdict {
     Stands,
     /// The flush may cover lost writes, so it fails whatever the device's outcome.
     InVain,
-    /// The device failed the flush for a loss that does not affect this initiator. Repeat the flush.
+    /// The device failed the flush for a loss that does not affect this initiator. Repeat the
+    /// flush.
     Again,
 }
 
@@ -33,7 +35,8 @@ impl From<FlushVerdict> for Verdict {
 }
 
 impl Past {
-    /// Records a probe. An initiator that is already known starts fresh only if it has no other session (`alone`).
+    /// Records a probe. An initiator that is already known starts fresh only if it has no other
+    /// session (`alone`).
     pub fn looks(&self, alone: bool, state: DeviceState) {
         self.0.record_probe(alone, state);
     }

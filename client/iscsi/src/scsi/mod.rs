@@ -1,9 +1,12 @@
-//! The SCSI command set of a direct-access block device (SPC-5, SBC-4). There is no iSCSI and no I/O here. The rules
-//! about all nexuses of a logical unit are in the export layer, `client_export`.
+//! The SCSI command set of a direct-access block device (SPC-5, SBC-4). There is no iSCSI and no
+//! I/O here. The rules about all nexuses of a logical unit are in the export layer,
+//! `client_export`.
 //!
 //! - [`cdb`] parses commands.
-//! - [`unit`](mod@unit) validates a command, and `operation` turns it into requests and their outcomes into status.
-//! - [`reservation`], `copy` and [`sanitize`] handle the commands with parameter lists of their own.
+//! - [`unit`](mod@unit) validates a command, and `operation` turns it into requests and their
+//!   outcomes into status.
+//! - [`reservation`], `copy` and [`sanitize`] handle the commands with parameter lists of their
+//!   own.
 //! - [`inquiry`], `lba_status`, `log`, [`mode`] and [`sense`] encode the data that initiators read.
 //! - `nexus` holds what is particular to one session: unit attentions and its probe.
 //! - `translation` maps the export layer's refusals and notices to status and sense.

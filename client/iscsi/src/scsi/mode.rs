@@ -1,5 +1,5 @@
-//! Mode pages (SPC-5 §7.5, SBC-4 §6.5): read-write error recovery 01h, caching 08h, control 0Ah, informational
-//! exceptions control 1Ch. Only D_SENSE and SWP in the control page can be changed.
+//! Mode pages (SPC-5 §7.5, SBC-4 §6.5): read-write error recovery 01h, caching 08h, control 0Ah,
+//! informational exceptions control 1Ch. Only D_SENSE and SWP in the control page can be changed.
 
 pub use client_export::change::Settings as Modes;
 use client_export::state::ExportState;

@@ -34,7 +34,8 @@ pub struct Nexus {
     name: Rc<LossHistory>,
     history: Rc<LossHistory>,
     probe: Probe,
-    /// See [`BlockDevice::stripe_bytes`](crate::block::BlockDevice::stripe_bytes); `None` means one chunk.
+    /// See [`BlockDevice::stripe_bytes`](crate::block::BlockDevice::stripe_bytes); `None` means one
+    /// chunk.
     pub(super) stripe_bytes: Option<u64>,
     /// It belongs to no export until the nexus is attached to a logical unit.
     pub(super) session: HostSession,
@@ -79,14 +80,16 @@ impl Nexus {
             .map_or(1, |id| id.portal_group)
     }
 
-    /// Continues a session that outlived the volume's previous owner, so that the initiator is not told of a new nexus.
+    /// Continues a session that outlived the volume's previous owner, so that the initiator is not
+    /// told of a new nexus.
     #[must_use]
     pub fn resumed(mut self) -> Self {
         self.attentions.retain(|sense| *sense != Sense::NEW_NEXUS);
         self
     }
 
-    /// Call for a logical unit reset or target reset from this nexus. It ends a RESERVE, unless the nexus is read-only.
+    /// Call for a logical unit reset or target reset from this nexus. It ends a RESERVE, unless the
+    /// nexus is read-only.
     pub fn reset_unit(&mut self) {
         self.attention(Sense::RESET);
         self.session.reset();
@@ -116,7 +119,8 @@ impl Nexus {
         self.attentions.pop_front()
     }
 
-    /// Continues the history of earlier sessions with this ISID, so that a probe outlasts a reconnect.
+    /// Continues the history of earlier sessions with this ISID, so that a probe outlasts a
+    /// reconnect.
     #[must_use]
     pub fn at_port(self, isid: [u8; 6]) -> Self {
         Nexus {
@@ -147,7 +151,8 @@ impl Nexus {
         }
     }
 
-    /// Refuses or allows commands that change the medium. A logged-in initiator gets a unit attention.
+    /// Refuses or allows commands that change the medium. A logged-in initiator gets a unit
+    /// attention.
     pub fn set_write_protected(&mut self, protected: bool) {
         let is_new = self
             .attentions
@@ -161,8 +166,9 @@ impl Nexus {
 
     /// Notes a command that succeeded without the device.
     ///
-    /// A standard INQUIRY alone is no probe, because libiscsi sends one on every reconnect. A session that begins with
-    /// VPD pages is none either: a running host rereads them when an offline device returns.
+    /// A standard INQUIRY alone is no probe, because libiscsi sends one on every reconnect. A
+    /// session that begins with VPD pages is none either: a running host rereads them when an
+    /// offline device returns.
     pub(super) fn record_probe_step(&mut self, command: Command) {
         let Probe::Open { inquiry, capacity } = &mut self.probe else {
             return;

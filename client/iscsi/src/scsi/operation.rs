@@ -1,4 +1,5 @@
-//! A command in progress. It submits one request at a time, and turns the last outcome into its reply.
+//! A command in progress. It submits one request at a time, and turns the last outcome into its
+//! reply.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -110,8 +111,8 @@ pub(super) enum Kind {
     },
 }
 
-/// The reply for a failed request, or `None` for a successful one. This is the only mapping from device outcomes to
-/// SCSI sense.
+/// The reply for a failed request, or `None` for a successful one. This is the only mapping from
+/// device outcomes to SCSI sense.
 pub fn failure(outcome: &BlockOutcome) -> Option<Reply> {
     failure_with(outcome, SECTOR)
 }
@@ -167,8 +168,8 @@ impl Operation {
         }
     }
 
-    /// Whether the operation is a READ or WRITE that no preemption has aborted. Its reply is GOOD if its only request
-    /// succeeds.
+    /// Whether the operation is a READ or WRITE that no preemption has aborted. Its reply is GOOD
+    /// if its only request succeeds.
     #[inline]
     pub(crate) fn is_plain_transfer(&self) -> bool {
         matches!(self.kind, Kind::Read(_) | Kind::Write { check: None, .. })
@@ -180,8 +181,8 @@ impl Operation {
         matches!(self.kind, Kind::Flush)
     }
 
-    /// The byte range whose allocation the operation needs. Instead of calling [`start`](Self::start), query the device
-    /// and pass the result to [`outcome`](Self::outcome).
+    /// The byte range whose allocation the operation needs. Instead of calling
+    /// [`start`](Self::start), query the device and pass the result to [`outcome`](Self::outcome).
     pub fn query(&self) -> Option<Range<u64>> {
         let Kind::LbaStatus { lba, .. } = self.kind else {
             return None;
@@ -200,8 +201,8 @@ impl Operation {
         ) || matches!(self.kind, Kind::Sanitize { .. } | Kind::Copy { .. })
     }
 
-    /// Whether the initiator must announce exactly [`data_out`](Self::data_out) bytes. For other commands the excess
-    /// is a residual.
+    /// Whether the initiator must announce exactly [`data_out`](Self::data_out) bytes. For other
+    /// commands the excess is a residual.
     pub fn is_exact(&self) -> bool {
         matches!(
             self.kind,
@@ -234,8 +235,9 @@ impl Operation {
         }
     }
 
-    /// Starts the operation with the initiator's data. The data is shorter than [`data_out`](Self::data_out) if the
-    /// expected transfer length was too small. A write then writes only the whole blocks that arrived.
+    /// Starts the operation with the initiator's data. The data is shorter than
+    /// [`data_out`](Self::data_out) if the expected transfer length was too small. A write then
+    /// writes only the whole blocks that arrived.
     pub fn start(&mut self, data: Bytes) -> Step {
         if let Some(step) = self.preempted() {
             return step;
@@ -329,7 +331,8 @@ impl Operation {
                         }
                     });
                 }
-                // Unmapped blocks read as zeroes, so a non-zero pattern is written even with UNMAP set (SBC-4 §5.50).
+                // Unmapped blocks read as zeroes, so a non-zero pattern is written even with UNMAP
+                // set (SBC-4 §5.50).
                 let mut piece = BytesMut::with_capacity(len.min(u64::from(PIECE)) as usize);
                 while (piece.len() as u64) < len.min(u64::from(PIECE)) {
                     piece.extend_from_slice(&data[..block as usize]);
@@ -475,7 +478,8 @@ impl Operation {
                         }),
                     };
                     if let Some(differs) = differs {
-                        // SBC-4 §5.36: INFORMATION is the offset in the data-out buffer of the first difference.
+                        // SBC-4 §5.36: INFORMATION is the offset in the data-out buffer of the
+                        // first difference.
                         let information = Some(at + differs as u64);
                         return Step::Finish(Reply::check(Sense {
                             information,
@@ -564,8 +568,9 @@ impl Operation {
     }
 }
 
-/// The extents of an UNMAP parameter list (SBC-4 §5.35.2), all validated before any is used. Empty ones are omitted,
-/// and adjacent ones are joined, so that the parts of a physical block can free it.
+/// The extents of an UNMAP parameter list (SBC-4 §5.35.2), all validated before any is used. Empty
+/// ones are omitted, and adjacent ones are joined, so that the parts of a physical block can free
+/// it.
 fn unmap_list(list: &[u8], blocks: u64, block: u64) -> Result<VecDeque<Extent>, Sense> {
     if list.is_empty() {
         return Ok(VecDeque::new());

@@ -10,7 +10,8 @@ use super::sense::Sense;
 pub(super) const OVERWRITE: u8 = 0x01;
 const BLOCK_ERASE: u8 = 0x02;
 
-/// Parses a command for a medium of `bytes` in blocks of `block` bytes. The list of an OVERWRITE has over four bytes.
+/// Parses a command for a medium of `bytes` in blocks of `block` bytes. The list of an OVERWRITE
+/// has over four bytes.
 pub(super) fn parse(
     action: u8,
     immediate: bool,

@@ -163,8 +163,9 @@ impl Sense {
         [flags, high, low]
     }
 
-    /// The sense data of a response, given the D_SENSE bit. Resets and MODE PARAMETERS CHANGED always have the fixed
-    /// format, because the initiator may not know that bit then (SPC-5 §4.4.1).
+    /// The sense data of a response, given the D_SENSE bit. Resets and MODE PARAMETERS CHANGED
+    /// always have the fixed format, because the initiator may not know that bit then (SPC-5
+    /// §4.4.1).
     pub fn encode(&self, descriptor: bool) -> Vec<u8> {
         let is_fixed =
             !descriptor || self.code >> 8 == 0x29 || *self == Sense::MODE_PARAMETERS_CHANGED;
@@ -175,7 +176,8 @@ impl Sense {
         }
     }
 
-    /// Fixed format, 18 bytes (SPC-5 §4.4.3). As specified there, INFORMATION is omitted if it exceeds 32 bits.
+    /// Fixed format, 18 bytes (SPC-5 §4.4.3). As specified there, INFORMATION is omitted if it
+    /// exceeds 32 bits.
     pub fn fixed(&self) -> [u8; 18] {
         let mut bytes = [0; 18];
         bytes[0] = 0x70;

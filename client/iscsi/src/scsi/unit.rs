@@ -1,5 +1,5 @@
-//! The logical unit. [`start`] validates a command, and either replies or returns an [`Operation`] that submits one
-//! device request at a time. All validation precedes any effect.
+//! The logical unit. [`start`] validates a command, and either replies or returns an [`Operation`]
+//! that submits one device request at a time. All validation precedes any effect.
 //!
 //! The limits count 512-byte blocks. A unit with 4096-byte blocks has the same limits in bytes.
 
@@ -16,14 +16,15 @@ use super::sense::Sense;
 use super::{copy, inquiry, log, mode, reservation, sanitize, status};
 use crate::block::{DeviceInfo, SECTOR};
 
-/// Maximum blocks for READ, WRITE, WRITE AND VERIFY and a comparing VERIFY: 4 MiB. VPD page B0h reports the limit,
-/// and longer commands are refused.
+/// Maximum blocks for READ, WRITE, WRITE AND VERIFY and a comparing VERIFY: 4 MiB. VPD page B0h
+/// reports the limit, and longer commands are refused.
 pub const MAX_TRANSFER_BLOCKS: u32 = 8192;
 /// Maximum blocks for one UNMAP, over all its descriptors: 512 MiB.
 pub const MAX_UNMAP_BLOCKS: u32 = 1024 * 1024;
 /// Maximum descriptors for one UNMAP.
 pub const MAX_UNMAP_DESCRIPTORS: u32 = 256;
-/// Maximum blocks for one WRITE SAME: just under 32 MiB, because a non-zero pattern is written out in full.
+/// Maximum blocks for one WRITE SAME: just under 32 MiB, because a non-zero pattern is written out
+/// in full.
 pub const MAX_WRITE_SAME_BLOCKS: u32 = 65_528;
 /// Maximum logical blocks, of either size, for one COMPARE AND WRITE. The CDB allows no more.
 pub const MAX_COMPARE_BLOCKS: u8 = 255;
@@ -108,8 +109,8 @@ pub fn is_lun_zero(lun: u64) -> bool {
     lun == 0 || lun == 0x4000 << 48
 }
 
-/// Validates and starts a command. The caller must hold a refusal that depends on the unit's state until
-/// [`Ask::Confirm`](super::arbiter::Ask::Confirm) has completed (R3).
+/// Validates and starts a command. The caller must hold a refusal that depends on the unit's state
+/// until [`Ask::Confirm`](super::arbiter::Ask::Confirm) has completed (R3).
 #[inline]
 pub fn start(cdb: &[u8; 16], lun: u64, nexus: &mut Nexus, info: &DeviceInfo, iqn: &str) -> Start {
     match start_transfer(cdb, lun, nexus, info) {
@@ -239,7 +240,8 @@ fn start_any(cdb: &[u8; 16], lun: u64, nexus: &mut Nexus, info: &DeviceInfo, iqn
     }
     let started = command.and_then(|command| begin(command, info, nexus));
     if let Ok(Start::Run(operation)) = &started {
-        // Reads do not count: boot firmware reads before it starts the operating system, which then probes the device.
+        // Reads do not count: boot firmware reads before it starts the operating system, which then
+        // probes the device.
         nexus.record_io(operation.writes() || operation.is_flush());
     }
     if let Some(sense) = nexus.next_attention() {
@@ -315,7 +317,8 @@ fn begin(command: Command, info: &DeviceInfo, nexus: &Nexus) -> Result<Start, Se
             power_condition,
             start,
         } => {
-            // The medium cannot be ejected, and there are no power conditions. A stop flushes the cache.
+            // The medium cannot be ejected, and there are no power conditions. A stop flushes the
+            // cache.
             if load_eject || power_condition != 0 {
                 Err(Sense::in_cdb(4))
             } else if start {
@@ -364,7 +367,8 @@ fn begin(command: Command, info: &DeviceInfo, nexus: &Nexus) -> Result<Start, Se
         Command::ReadCapacity16 { allocation } => {
             let mut data = (blocks - 1).to_be_bytes().to_vec();
             data.extend(unit.block_bytes().to_be_bytes());
-            // No protection; the exponent of the logical blocks per physical block; LBPME and LBPRZ; aligned at 0.
+            // No protection; the exponent of the logical blocks per physical block; LBPME and
+            // LBPRZ; aligned at 0.
             data.extend([
                 0,
                 in_blocks(BLOCKS_PER_PHYSICAL, block).trailing_zeros() as u8,
@@ -466,7 +470,8 @@ fn begin(command: Command, info: &DeviceInfo, nexus: &Nexus) -> Result<Start, Se
             transfer(extent)?;
             run(Kind::OrWrite { extent, fua })
         }
-        // GOOD, unlike CONDITION MET, says that the blocks were not all placed in a cache (SBC-4 §5.9).
+        // GOOD, unlike CONDITION MET, says that the blocks were not all placed in a cache (SBC-4
+        // §5.9).
         Command::PreFetch { extent } => within(extent).and_then(|()| done(vec![], 0)),
         // A bad block is repaired from another replica, so both lists are always empty.
         Command::ReadDefects {
@@ -558,7 +563,8 @@ fn begin(command: Command, info: &DeviceInfo, nexus: &Nexus) -> Result<Start, Se
     }
 }
 
-/// Offset of the transfer length in the CDB, for the sense field pointer. It assumes the common 10- and 16-byte forms.
+/// Offset of the transfer length in the CDB, for the sense field pointer. It assumes the common 10-
+/// and 16-byte forms.
 fn length_at(command: &Command) -> u16 {
     match command {
         Command::Read { extent } | Command::Write { extent, .. }

@@ -1,5 +1,5 @@
-//! Drives one connection: the handshake, and then its requests, which run concurrently. On each wake-up it starts every
-//! request that has arrived, and sends all replies together.
+//! Drives one connection: the handshake, and then its requests, which run concurrently. On each
+//! wake-up it starts every request that has arrived, and sends all replies together.
 
 mod replies;
 mod requests;
@@ -33,7 +33,8 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 type Socket = BufReader<BufWriter<Box<dyn Stream>>>;
 
-/// Serves one client until it disconnects. With `tls`, the client learns nothing before it has started TLS.
+/// Serves one client until it disconnects. With `tls`, the client learns nothing before it has
+/// started TLS.
 ///
 /// # Errors
 /// The connection was lost, or the client broke the protocol. Its requests in flight are cancelled.
@@ -96,7 +97,8 @@ fn lock(repeats: &Mutex<Repeats>) -> MutexGuard<'_, Repeats> {
     repeats.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Returns `None` if the client aborts. Reads are not buffered, so that no plaintext can pass for the start of the TLS stream.
+/// Returns `None` if the client aborts. Reads are not buffered, so that no plaintext can pass for
+/// the start of the TLS stream.
 async fn negotiate(
     mut stream: Box<dyn Stream>,
     export: &Export,

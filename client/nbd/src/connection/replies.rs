@@ -45,7 +45,8 @@ impl Replies {
         self.waiting.push_back(reply);
     }
 
-    /// Writes all replies, and then flushes once. Returns each reply's slots when the socket has taken it.
+    /// Writes all replies, and then flushes once. Returns each reply's slots when the socket has
+    /// taken it.
     pub(super) fn poll_send(
         &mut self,
         socket: &mut Socket,
@@ -54,7 +55,8 @@ impl Replies {
     ) -> Poll<io::Result<()>> {
         while let Some(slots) = self.current.or_else(|| self.encode_next()) {
             while !self.head.is_empty() {
-                // A large piece bypasses the buffer, and must not leave its head to a system call of its own.
+                // A large piece bypasses the buffer, and must not leave its head to a system call
+                // of its own.
                 let piece = self
                     .data
                     .as_slice()
@@ -102,7 +104,8 @@ impl Replies {
     }
 }
 
-/// Writes the rest of `bytes`, from `written` on. Resets `written` when the socket has taken all of them.
+/// Writes the rest of `bytes`, from `written` on. Resets `written` when the socket has taken all of
+/// them.
 fn poll_write_all(
     socket: &mut Socket,
     cx: &mut Context<'_>,

@@ -34,8 +34,8 @@ impl Requests {
         self.header.is_some() && self.payload.is_none()
     }
 
-    /// Returns the next request with its payload, and deducts its slots. Returns `None` after a disconnect, and while the
-    /// request [awaits slots](Self::awaits_slots).
+    /// Returns the next request with its payload, and deducts its slots. Returns `None` after a
+    /// disconnect, and while the request [awaits slots](Self::awaits_slots).
     pub(super) fn poll_next(
         &mut self,
         socket: &mut Socket,

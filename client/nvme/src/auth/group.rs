@@ -1,4 +1,5 @@
-//! Diffie-Hellman in the groups of RFC 7919. The arithmetic is AWS-LC's, which `aws-lc-rs` does not wrap.
+//! Diffie-Hellman in the groups of RFC 7919. The arithmetic is AWS-LC's, which `aws-lc-rs` does not
+//! wrap.
 
 #![expect(unsafe_code, reason = "calls the C library")]
 
@@ -71,7 +72,8 @@ impl Group {
         let numbers = [&[][..], base, exponent, &self.prime].map(Number::new);
         let [result, base, exponent, prime] = numbers.each_ref().map(|number| number.0.as_ptr());
         let mut bytes = Zeroizing::new(vec![0; self.prime.len()]);
-        // SAFETY: the numbers outlive the block, the context is checked and freed once, and `bytes` has the given length.
+        // SAFETY: the numbers outlive the block, the context is checked and freed once, and `bytes`
+        // has the given length.
         let is_done = unsafe {
             let context = BN_CTX_new();
             let is_done = !context.is_null()

@@ -30,7 +30,8 @@ const SUCCESS_2: [u8; 2] = [1, 0x04];
 const HEADER_BYTES: usize = 16;
 /// SECP, SPSP1 and SPSP0: the upper three bytes of command dword 10.
 const PROTOCOL: u32 = 0xe9_0101;
-/// The identifiers of the groups in the order of preference: ffdhe2048, ffdhe3072, ffdhe4096 and NULL.
+/// The identifiers of the groups in the order of preference: ffdhe2048, ffdhe3072, ffdhe4096 and
+/// NULL.
 const GROUPS: [u8; 4] = [1, 2, 3, 0];
 /// The hashes with the identifiers 1 to 3.
 const HASHES: [hmac::Algorithm; 3] = [hmac::HMAC_SHA256, hmac::HMAC_SHA384, hmac::HMAC_SHA512];
@@ -144,7 +145,8 @@ impl Exchange {
             )
     }
 
-    /// The result, once the host has fetched the last message. `Ok(true)`: the controller has authenticated itself too.
+    /// The result, once the host has fetched the last message. `Ok(true)`: the controller has
+    /// authenticated itself too.
     pub fn result(&self) -> Option<Result<bool, Failure>> {
         match self.step {
             Step::Done(result) if self.outgoing.is_none() => Some(result),
@@ -362,7 +364,8 @@ fn algorithm(id: u8) -> Option<hmac::Algorithm> {
     HASHES.get(usize::from(id).checked_sub(1)?).copied()
 }
 
-/// Binds a key to its owner's NQN, if the key asks for that. A CHAP secret of an iSCSI entry matches no response.
+/// Binds a key to its owner's NQN, if the key asks for that. A CHAP secret of an iSCSI entry
+/// matches no response.
 fn transformed(secret: &ChapSecret, nqn: &str) -> Result<Zeroizing<Vec<u8>>, Failure> {
     let key = secret.dhchap_key().map_err(|_| Failure::WrongKey)?;
     let Some(hash) = algorithm(key.hash) else {

@@ -1,4 +1,5 @@
-//! The admin queue of an I/O controller or a discovery controller: properties, features, keep-alive and events.
+//! The admin queue of an I/O controller or a discovery controller: properties, features, keep-alive
+//! and events.
 
 use std::collections::VecDeque;
 
@@ -162,7 +163,8 @@ impl Admin {
         self.heard_at = now;
     }
 
-    /// When the controller ends unless its host is heard. Any traffic counts, so the limit is twice the timeout.
+    /// When the controller ends unless its host is heard. Any traffic counts, so the limit is twice
+    /// the timeout.
     pub(crate) fn expires_at(&self) -> Option<u64> {
         let timeout_ms = match (self.keep_alive_ms, self.namespace) {
             (0, Some(_)) => return None,
@@ -247,7 +249,8 @@ impl Admin {
             (None, GET_LOG_PAGE) => self.get_log(command).map(with_page),
             (None, GET_FEATURES) => self.get_feature(command),
             (None, SET_FEATURES) => self.set_feature(command).map(with_result),
-            // Bit 0: the command was not aborted. A command that may have an effect runs to completion anyway (R4).
+            // Bit 0: the command was not aborted. A command that may have an effect runs to
+            // completion anyway (R4).
             (None, ABORT) => Ok(with_result(1)),
             (None, EVENT_REQUEST) if self.requests.len() >= MAX_EVENT_REQUESTS => {
                 Err(Status::TOO_MANY_EVENT_REQUESTS)
@@ -319,7 +322,8 @@ impl Admin {
                 Ok(Completion::with_page(command, self.identity.host_id.into()))
             }
             3 => {
-                // A host may have provided a buffer for the feature's data, and rejects a short transfer.
+                // A host may have provided a buffer for the feature's data, and rejects a short
+                // transfer.
                 let completion = if command.transfer_bytes() == 0 {
                     Completion::new(command.id(), Status::SUCCESS)
                 } else {
@@ -346,7 +350,8 @@ impl Admin {
             (_, None) => return Err(Status::INVALID_FIELD),
             (feature::WRITE_CACHE, Some(namespace)) => namespace.write_cache.into(),
             (feature::QUEUES, _) => u32::from(MAX_IO_QUEUES - 1) * 0x1_0001,
-            // TMPSEL and THSEL select the composite temperature's upper threshold. The others are 0.
+            // TMPSEL and THSEL select the composite temperature's upper threshold. The others
+            // are 0.
             (feature::TEMPERATURE_THRESHOLD, _) if command.0[46] & 0x3f == 0 => {
                 identify::WARNING_KELVIN.into()
             }

@@ -1,4 +1,5 @@
-//! The discovery log. Its entries have addresses, because Linux and SPDK do not resolve a name there.
+//! The discovery log. Its entries have addresses, because Linux and SPDK do not resolve a name
+//! there.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -36,7 +37,8 @@ pub(crate) struct Directory {
 }
 
 impl Directory {
-    /// `resolved` has the addresses of the records' hosts. Another gateway without a usable address is left out.
+    /// `resolved` has the addresses of the records' hosts. Another gateway without a usable address
+    /// is left out.
     pub(crate) fn new(
         mut records: Vec<Arc<Record>>,
         local: SocketAddr,
@@ -105,8 +107,8 @@ impl Directory {
             .unwrap_or(self.local.ip());
         let is_own = record.subsystem == DISCOVERY_NQN;
         let mut entry = vec![0; RECORD_BYTES];
-        // TCP, the family, the current discovery subsystem or an NVM subsystem, and optional flow control. nvme-cli tries TLS
-        // if the entry says anything about it.
+        // TCP, the family, the current discovery subsystem or an NVM subsystem, and optional flow
+        // control. nvme-cli tries TLS if the entry says anything about it.
         put(
             &mut entry,
             0,

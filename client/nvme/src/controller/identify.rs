@@ -1,4 +1,5 @@
-//! The data structures of the Identify command. Comments give the fields' names in the specification.
+//! The data structures of the Identify command. Comments give the fields' names in the
+//! specification.
 
 use super::admin::Event;
 use super::{Identity, Namespace};
@@ -16,15 +17,17 @@ pub(super) const NAMESPACE: u32 = 1;
 pub(super) const ALL_NAMESPACES: u32 = u32::MAX;
 /// The granularity of the keep-alive timer.
 pub(super) const KEEP_ALIVE_STEP_MS: u64 = 1_000;
-/// The longest range of one request to discard. Hosts are asked to keep to it, and longer ranges are split.
+/// The longest range of one request to discard. Hosts are asked to keep to it, and longer ranges
+/// are split.
 pub(super) const DISCARD_BYTES: u64 = 512 << 20;
-/// The ranges that hosts are asked to put in one command. They run in turn, within the command's timeout.
+/// The ranges that hosts are asked to put in one command. They run in turn, within the command's
+/// timeout.
 const DISCARD_RANGES: u8 = 16;
 /// The firmware revision, which changes when hosts need to tell the target's behaviour apart.
 pub(super) const REVISION: &[u8; 8] = b"0001    ";
 
-/// A volume has no sensor, but the composite temperature is mandatory and hosts show 0 as -273 °C. It need not be that of
-/// any physical point, so it is a constant 20 °C.
+/// A volume has no sensor, but the composite temperature is mandatory and hosts show 0 as -273 °C.
+/// It need not be that of any physical point, so it is a constant 20 °C.
 pub(super) const NOMINAL_KELVIN: u16 = 293;
 pub(super) const WARNING_KELVIN: u16 = 343;
 const CRITICAL_KELVIN: u16 = 358;
@@ -140,7 +143,8 @@ fn describe(page: &mut [u8], namespace: &Namespace, is_host_read_only: bool) {
             (namespace.bytes / u64::from(namespace.block_bytes)).to_le_bytes(),
         ); // NSZE, NCAP, NUSE
     }
-    // No atomic sizes: a power cut can tear a 4 KiB block on every replica, and equalising then keeps one of the copies (R7).
+    // No atomic sizes: a power cut can tear a 4 KiB block on every replica, and equalising then
+    // keeps one of the copies (R7).
     page[24] = 1 << 4; // NSFEAT: preferred sizes
     page[30] = 1; // NMIC: shared
     page[31] = 0xff; // RESCAP: all types, persistent

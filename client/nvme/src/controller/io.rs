@@ -1,10 +1,10 @@
-//! The NVM command set under one volume session: turns commands into requests to the export, and their results into
-//! completions.
+//! The NVM command set under one volume session: turns commands into requests to the export, and
+//! their results into completions.
 //!
-//! After a cache loss, a flush that may cover lost writes fails (R9). Only a host that has just found the volume is
-//! exempt. Linux identifies a controller again at every reconnect, so Identify proves nothing. It reads the command
-//! effects only at the first connect, and it begins with the partition table only on a new disk. Both together count as a
-//! probe.
+//! After a cache loss, a flush that may cover lost writes fails (R9). Only a host that has just
+//! found the volume is exempt. Linux identifies a controller again at every reconnect, so Identify
+//! proves nothing. It reads the command effects only at the first connect, and it begins with the
+//! partition table only on a new disk. Both together count as a probe.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -397,7 +397,8 @@ impl Io {
         }
     }
 
-    /// The ranges that a Dataset Management command deallocates, last first. Its other attributes are only hints.
+    /// The ranges that a Dataset Management command deallocates, last first. Its other attributes
+    /// are only hints.
     fn deallocated_ranges(
         &self,
         command: &Command,
@@ -600,8 +601,8 @@ impl Io {
     }
 }
 
-/// Whether the status is a refusal that comes from this gateway's state. It bypasses the device's check of the lease (R3),
-/// and a newer owner may have changed that state.
+/// Whether the status is a refusal that comes from this gateway's state. It bypasses the device's
+/// check of the lease (R3), and a newer owner may have changed that state.
 fn needs_confirmation(status: Status) -> bool {
     let is_refusal = matches!(
         status,

@@ -1,11 +1,13 @@
-//! A host's controller at one gateway, as a state machine without I/O. It takes whole commands from all its queues.
-//! Times are in milliseconds.
+//! A host's controller at one gateway, as a state machine without I/O. It takes whole commands from
+//! all its queues. Times are in milliseconds.
 //!
-//! - `admin`: properties, features, keep-alive and asynchronous events, with `identify`, `logs` and `discovery`;
+//! - `admin`: properties, features, keep-alive and asynchronous events, with `identify`, `logs` and
+//!   `discovery`;
 //! - `io`: the NVM command set, with `reservations`.
 //!
-//! A controller's ANA state only moves forward: Inaccessible, Optimized under one volume session, ended. A write that
-//! has stalled in one of its connections can therefore never run under a later epoch.
+//! A controller's ANA state only moves forward: Inaccessible, Optimized under one volume session,
+//! ended. A write that has stalled in one of its connections can therefore never run under a later
+//! epoch.
 
 pub(crate) mod admin;
 pub(crate) mod discovery;
@@ -69,15 +71,17 @@ pub enum Output {
     Abort {
         tag: u64,
     },
-    /// The previous completion on this queue reports a cache loss. Call [`Controller::loss_delivered`] once the host's
-    /// TCP has it, and [`Controller::acknowledge_loss`] once the host has certainly used it.
+    /// The previous completion on this queue reports a cache loss. Call
+    /// [`Controller::loss_delivered`] once the host's TCP has it, and
+    /// [`Controller::acknowledge_loss`] once the host has certainly used it.
     LossReported {
         queue: u16,
         losses: u64,
     },
 }
 
-/// Why a controller has ended. Its connections close without further responses, except after [`End::Closed`].
+/// Why a controller has ended. Its connections close without further responses, except after
+/// [`End::Closed`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum End {
     #[error("the host has closed the admin queue")]
@@ -107,8 +111,9 @@ enum Phase {
 
 /// Whether the host knows which volume the namespace is.
 ///
-/// Linux repeats its writes as soon as it has reconnected, and compares the NGUID later, in a scan. Its scans do not overlap,
-/// and a notice makes the next one begin with the changed-namespace log. Reading that log thus shows that it has compared.
+/// Linux repeats its writes as soon as it has reconnected, and compares the NGUID later, in a scan.
+/// Its scans do not overlap, and a notice makes the next one begin with the changed-namespace log.
+/// Reading that log thus shows that it has compared.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Recognition {
     Missing,
@@ -145,8 +150,9 @@ impl Controller {
         }
     }
 
-    /// Call if this gateway is the owner, and may only be late in opening the volume. A probe may then begin before the
-    /// controller is attached. On a path that stands by it may not, because the host uses another path meanwhile.
+    /// Call if this gateway is the owner, and may only be late in opening the volume. A probe may
+    /// then begin before the controller is attached. On a path that stands by it may not, because
+    /// the host uses another path meanwhile.
     pub fn expect_session(&mut self) {
         self.expects_session = true;
     }
@@ -175,7 +181,8 @@ impl Controller {
         }
     }
 
-    /// Whether none of its requests can still reach the volume. The host's next controller waits for this (R4).
+    /// Whether none of its requests can still reach the volume. The host's next controller waits
+    /// for this (R4).
     pub fn is_drained(&self) -> bool {
         self.io.as_ref().is_none_or(Io::is_idle)
     }
@@ -192,7 +199,8 @@ impl Controller {
         }
     }
 
-    /// Call before using bytes from the host. A gateway that wakes from a freeze then ignores what waits in its sockets.
+    /// Call before using bytes from the host. A gateway that wakes from a freeze then ignores what
+    /// waits in its sockets.
     pub fn heard(&mut self, now: u64, out: &mut Vec<Output>) {
         self.check_keep_alive(now, out);
         self.admin.heard(now);
@@ -218,7 +226,8 @@ impl Controller {
     }
 
     fn administer(&mut self, submission: &Submission, out: &mut Vec<Output>) {
-        // The host gets a notice when the device has grown. A device that was superseded never grows.
+        // The host gets a notice when the device has grown. A device that was superseded never
+        // grows.
         if identifies_namespace(submission)
             && self
                 .io
@@ -247,7 +256,8 @@ impl Controller {
         self.announce(out);
     }
 
-    /// Notes an admin command that has succeeded. Linux probes only with a new controller, which has no disk yet.
+    /// Notes an admin command that has succeeded. Linux probes only with a new controller, which
+    /// has no disk yet.
     fn recognise(&mut self, submission: &Submission, is_probe: bool) {
         self.recognition = match self.recognition {
             _ if is_probe => Recognition::Complete,
@@ -264,8 +274,8 @@ impl Controller {
         };
     }
 
-    /// Makes the controller Optimized under a volume session. `history` is that of the host's name, and `bytes` is the
-    /// device's size.
+    /// Makes the controller Optimized under a volume session. `history` is that of the host's name,
+    /// and `bytes` is the device's size.
     pub fn attach(
         &mut self,
         session: HostSession,
@@ -308,7 +318,8 @@ impl Controller {
         self.announce(out);
     }
 
-    /// Applies the metadata's description. While the controller is attached, the device decides the size.
+    /// Applies the metadata's description. While the controller is attached, the device decides the
+    /// size.
     pub fn describe(&mut self, namespace: Namespace, out: &mut Vec<Output>) {
         self.described_bytes = namespace.bytes;
         self.publish(namespace, out);
@@ -328,7 +339,8 @@ impl Controller {
         self.announce(out);
     }
 
-    /// Applies the device's state and size. Call it before [`Self::ended`] for the requests that completed later.
+    /// Applies the device's state and size. Call it before [`Self::ended`] for the requests that
+    /// completed later.
     pub fn update(&mut self, state: DeviceState, bytes: u64, out: &mut Vec<Output>) {
         if let Some((io, namespace)) = self.io.as_mut().zip(self.admin.namespace()) {
             io.update(state, bytes);
@@ -363,7 +375,8 @@ impl Controller {
         self.announce(out);
     }
 
-    /// Lets this controller's flushes succeed again. The host's other controllers still report the loss.
+    /// Lets this controller's flushes succeed again. The host's other controllers still report the
+    /// loss.
     pub fn loss_delivered(&mut self, losses: u64) {
         if let Some(io) = &mut self.io {
             io.loss_delivered(losses);
@@ -377,7 +390,8 @@ impl Controller {
         }
     }
 
-    /// Starts no more I/O, and ends the controller once the commands that have started are complete.
+    /// Starts no more I/O, and ends the controller once the commands that have started are
+    /// complete.
     pub fn close(&mut self) {
         if self.phase == Phase::Running {
             self.phase = Phase::Closing;

@@ -1,5 +1,5 @@
-//! NVMe's reservation commands in the export layer's terms. A registration belongs to a host, whichever controller or
-//! gateway it uses, and it always persists.
+//! NVMe's reservation commands in the export layer's terms. A registration belongs to a host,
+//! whichever controller or gateway it uses, and it always persists.
 
 use client_export::HostSession;
 use client_export::reservation::{Action, Request};

@@ -99,7 +99,8 @@ impl Bench {
 
 #[test]
 fn only_a_host_that_has_just_found_the_volume_is_exempt_from_a_loss() {
-    // Whether the gateway is the owner, whether the effects are read before or after attaching, and the first block.
+    // Whether the gateway is the owner, whether the effects are read before or after attaching, and
+    // the first block.
     for (is_at_owner, before, after, block, expected) in [
         (true, false, true, 0, Status::SUCCESS),
         (true, true, false, 0, Status::SUCCESS),

@@ -1,4 +1,5 @@
-//! The host's side of DH-HMAC-CHAP. It offers every hash, and the groups NULL, ffdhe2048, ffdhe3072 and ffdhe4096.
+//! The host's side of DH-HMAC-CHAP. It offers every hash, and the groups NULL, ffdhe2048, ffdhe3072
+//! and ffdhe4096.
 //!
 //! ```text
 //! offset     0     1   4            6            8                  10         12        16
@@ -45,7 +46,8 @@ pub(super) async fn authenticate(
         connection,
         transaction,
     };
-    // One protocol descriptor: DH-HMAC-CHAP with three hashes and four groups. Linux's target refuses an offer of only NULL.
+    // One protocol descriptor: DH-HMAC-CHAP with three hashes and four groups. Linux's target
+    // refuses an offer of only NULL.
     let mut offer = [0; 66];
     offer[..9].copy_from_slice(&[0, 1, 1, 0, 3, 4, 1, 2, 3]);
     offer[36..40].copy_from_slice(&[0, 1, 2, 3]);

@@ -148,7 +148,8 @@ impl Connection {
             .ready(interest)
             .await
             .map_err(|_| Error::ConnectionLost)?;
-        // Reading comes first, because a target that has closed the connection may have sent the reason.
+        // Reading comes first, because a target that has closed the connection may have sent the
+        // reason.
         unless_lost(stream.try_io(Interest::READABLE, || queue.receive(&*stream)))?;
         queue.parse(done)?;
         unless_lost(stream.try_io(Interest::WRITABLE, || queue.send(&*stream)))

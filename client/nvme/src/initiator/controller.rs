@@ -41,9 +41,11 @@ const ANA_DELAY: Duration = Duration::from_millis(10);
 /// The most blocks in one command.
 const MAX_BLOCKS: u32 = 1 << 16;
 
-/// A connected controller. Clones share it; it is closed without a shutdown when the last is dropped.
+/// A connected controller. Clones share it; it is closed without a shutdown when the last is
+/// dropped.
 ///
-/// A command is never repeated. After an error other than [`Error::Status`], it may or may not have taken effect.
+/// A command is never repeated. After an error other than [`Error::Status`], it may or may not have
+/// taken effect.
 #[derive(Clone, Debug)]
 pub struct Controller(Arc<Association>);
 
@@ -81,7 +83,8 @@ struct Admin {
 }
 
 impl Controller {
-    /// Connects the admin queue and the I/O queues, of which the controller may grant fewer than requested.
+    /// Connects the admin queue and the I/O queues, of which the controller may grant fewer than
+    /// requested.
     ///
     /// # Errors
     /// No connection, a refusal, a failed authentication or a timeout.
@@ -398,7 +401,8 @@ async fn configure(admin: &Handle, value: u32, holds: impl Fn(u64) -> bool) -> R
 }
 
 impl Association {
-    /// Enables a new controller, and returns it with the number of I/O queues that may be connected.
+    /// Enables a new controller, and returns it with the number of I/O queues that may be
+    /// connected.
     async fn open(portal: SocketAddr, options: &Options) -> Result<(Self, u16), Error> {
         let request = Request {
             queue_id: 0,
@@ -471,8 +475,8 @@ impl Association {
 }
 
 impl Admin {
-    /// Runs a task for as long as the controller lasts. The task's failure ends the controller, except during a
-    /// shutdown, when the target refuses most commands.
+    /// Runs a task for as long as the controller lasts. The task's failure ends the controller,
+    /// except during a shutdown, when the target refuses most commands.
     fn run(&self, task: impl Future<Output = Result<(), Error>> + Send + 'static) {
         let fate = self.fate.clone();
         let is_shutting_down = self.is_shutting_down.clone();
@@ -531,7 +535,8 @@ impl Admin {
         Ok(IoQueue { connection, depth })
     }
 
-    /// Sends the commands of Linux's first scan. They tell a gateway that this host has no unflushed writes (R9).
+    /// Sends the commands of Linux's first scan. They tell a gateway that this host has no
+    /// unflushed writes (R9).
     async fn scan(&self, io: &mut Connection) -> Result<(), Error> {
         // The log is optional.
         self.queue
@@ -572,7 +577,8 @@ impl Admin {
         Ok(())
     }
 
-    /// Keeps one Asynchronous Event Request outstanding, and reads the logs that notices and path errors call for.
+    /// Keeps one Asynchronous Event Request outstanding, and reads the logs that notices and path
+    /// errors call for.
     async fn follow_notices(self: Arc<Self>) -> Result<(), Error> {
         loop {
             let mut request = std::pin::pin!(self.queue.checked(Command::event_request()));

@@ -126,7 +126,8 @@ impl Namespace {
         })
     }
 
-    /// Reads the state of the namespace's group from the ANA log. This also enables the next ANA change notice.
+    /// Reads the state of the namespace's group from the ANA log. This also enables the next ANA
+    /// change notice.
     pub(super) async fn read_ana(&self, admin: &Handle, identity: &Identity) -> Result<Ana, Error> {
         let Some(len) = identity.ana_log_len else {
             return Ok(Ana::Optimized);

@@ -1,5 +1,6 @@
-//! An I/O queue driven directly by its caller's thread, with no task, channel or allocation per command. It is meant for
-//! benchmarks: a command at depth 1 takes one `sendmsg` and one blocking `readv`. The admin queue stays on the runtime.
+//! An I/O queue driven directly by its caller's thread, with no task, channel or allocation per
+//! command. It is meant for benchmarks: a command at depth 1 takes one `sendmsg` and one blocking
+//! `readv`. The admin queue stays on the runtime.
 
 use std::collections::VecDeque;
 use std::net::{SocketAddr, TcpStream};
@@ -45,8 +46,9 @@ pub struct Lane {
 }
 
 impl Lane {
-    /// Connects `options.io_queues` lanes. If a controller grants fewer, further controllers with the following host
-    /// IDs provide the rest. Each lane has `depth` slots of `bytes` bytes, whose write buffers are filled from `pattern`.
+    /// Connects `options.io_queues` lanes. If a controller grants fewer, further controllers with
+    /// the following host IDs provide the rest. Each lane has `depth` slots of `bytes` bytes, whose
+    /// write buffers are filled from `pattern`.
     ///
     /// # Errors
     /// As [`Controller::connect`], or the controller does not accept commands of this length.
@@ -121,7 +123,8 @@ impl Lane {
         )
     }
 
-    /// Starts a read in a free slot. Its offset and the lane's length must be multiples of the logical block size.
+    /// Starts a read in a free slot. Its offset and the lane's length must be multiples of the
+    /// logical block size.
     pub fn read(&mut self, slot: usize, sector: u64) {
         let (lba, blocks) = self.range(sector);
         self.begin(
@@ -164,8 +167,8 @@ impl Lane {
         }
     }
 
-    /// Sends the queued commands of all lanes, and waits briefly for input. `ended` gets the lane's index, the slot and
-    /// the status of each completed command.
+    /// Sends the queued commands of all lanes, and waits briefly for input. `ended` gets the lane's
+    /// index, the slot and the status of each completed command.
     ///
     /// # Errors
     /// A connection was lost, or the target violated the protocol.

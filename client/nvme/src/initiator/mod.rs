@@ -1,8 +1,8 @@
-//! A small NVMe/TCP initiator for `bench`, `drill` and tests. It behaves like Linux's, and shares no codec with the
-//! target, so that the two cannot share a mistake.
+//! A small NVMe/TCP initiator for `bench`, `drill` and tests. It behaves like Linux's, and shares
+//! no codec with the target, so that the two cannot share a mistake.
 //!
-//! A [`Controller`] is one association. [`Multipath`] keeps a controller at each portal, and fails over by ANA state.
-//! A [`Lane`] is an I/O queue without a task, for benchmarks.
+//! A [`Controller`] is one association. [`Multipath`] keeps a controller at each portal, and fails
+//! over by ANA state. A [`Lane`] is an I/O queue without a task, for benchmarks.
 
 mod auth;
 mod command;
@@ -37,7 +37,8 @@ pub struct Options {
     pub nsid: u32,
     /// The host's NQN.
     pub host_nqn: String,
-    /// The host identifier. A gateway ends the earlier controller with the same NQN, identifier and addresses.
+    /// The host identifier. A gateway ends the earlier controller with the same NQN, identifier and
+    /// addresses.
     pub host_id: Uuid,
     /// DH-HMAC-CHAP keys. If they include the target's, the controller must authenticate itself.
     pub chap: Option<Chap>,

@@ -1,5 +1,5 @@
-//! A host with a controller at each of several portals. Like Linux, it reconnects for ever, sends I/O through the best
-//! path by ANA state, and moves to another path as soon as one fails.
+//! A host with a controller at each of several portals. Like Linux, it reconnects for ever, sends
+//! I/O through the best path by ANA state, and moves to another path as soon as one fails.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -50,7 +50,8 @@ impl Multipath {
     /// Returns the best usable path, waiting at most `wait` for one.
     ///
     /// # Errors
-    /// [`Error::Inaccessible`] if a controller is connected, and otherwise the first portal's last error.
+    /// [`Error::Inaccessible`] if a controller is connected, and otherwise the first portal's last
+    /// error.
     pub async fn path(&self, wait: Duration) -> Result<Controller, Error> {
         let mut paths = self.paths.subscribe();
         let usable = async {

@@ -1,5 +1,5 @@
-//! The PDUs of one queue after its handshake. The same code runs on a blocking and on a non-blocking socket, and
-//! allocates nothing per command.
+//! The PDUs of one queue after its handshake. The same code runs on a blocking and on a
+//! non-blocking socket, and allocates nothing per command.
 //!
 //! ```text
 //! offset      0     1      2     3    4     8           10    12      16      20
@@ -36,13 +36,15 @@ const HEADER_LEN: usize = 24;
 const DIGEST_LEN: usize = 4;
 /// In-capsule data that every controller accepts in admin and Fabrics commands.
 pub(super) const ADMIN_IN_CAPSULE: usize = 8192;
-/// The low bits of a command ID are its slot. The others count the slot's uses, which exposes a repeated response.
+/// The low bits of a command ID are its slot. The others count the slot's uses, which exposes a
+/// repeated response.
 const SLOT_BITS: u32 = 12;
 /// The most slots that a queue can have.
 pub(super) const MAX_SLOTS: usize = 1 << SLOT_BITS;
 /// Size of the receive buffer, for everything except data that is read straight into a slot.
 const RECEIVE: usize = 64 << 10;
-/// While the latest read is longer than this, the queue reads little ahead, so that the data is not copied.
+/// While the latest read is longer than this, the queue reads little ahead, so that the data is not
+/// copied.
 const LARGE: usize = 32 << 10;
 /// Read-ahead in bytes in that case.
 const AHEAD: usize = 512;
@@ -145,7 +147,8 @@ impl Queue {
         }
     }
 
-    /// Queues a command in a free slot, whose buffers hold the transfer. The command's own data fields are ignored.
+    /// Queues a command in a free slot, whose buffers hold the transfer. The command's own data
+    /// fields are ignored.
     pub fn submit(&mut self, index: usize, command: &Command, transfer: Transfer) {
         let slot = &mut self.slots[index];
         assert!(!slot.busy, "slot {index} is in use");
@@ -459,7 +462,8 @@ impl Queue {
     fn finish(&mut self, index: usize, status: Status, result: u64) -> Done {
         let slot = &mut self.slots[index];
         slot.busy = false;
-        // A controller may fail a command before it has all the data. The queued PDUs must still be sent intact.
+        // A controller may fail a command before it has all the data. The queued PDUs must still be
+        // sent intact.
         if std::mem::take(&mut slot.unsent) > 0 {
             for queued in self
                 .out

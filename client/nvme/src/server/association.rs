@@ -1,5 +1,6 @@
-//! Drives one controller between its sockets and the volume, on the volume's thread. All its queues share one task. On each
-//! wake-up the task processes the queues that have input, and sends each queue's responses with one system call.
+//! Drives one controller between its sockets and the volume, on the volume's thread. All its queues
+//! share one task. On each wake-up the task processes the queues that have input, and sends each
+//! queue's responses with one system call.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -39,9 +40,11 @@ const ROUNDS_PER_TURN: usize = 16;
 const TICK: Duration = Duration::from_secs(1);
 /// Interval between checks whether the host has received a failed flush.
 const DELIVERY_POLL: Duration = Duration::from_millis(5);
-/// A host that speaks on its admin queue this long after a failed flush has reached it was not resetting the controller.
+/// A host that speaks on its admin queue this long after a failed flush has reached it was not
+/// resetting the controller.
 const LOSS_CONFIRMATION_MS: u64 = 500;
-/// A controller is in use if its host was heard this recently. Linux sends a keep-alive every 2.5 s.
+/// A controller is in use if its host was heard this recently. Linux sends a keep-alive every 2.5
+/// s.
 const IN_USE_MS: u64 = 3_000;
 
 type Outcomes = Vec<(u64, Result<BlockOutcome, Refusal>)>;
@@ -115,7 +118,8 @@ impl Transport for Inbox {
         self.refresh();
     }
 
-    // A host keeps its id across reconnects, so it never abandons a controller under another identity.
+    // A host keeps its id across reconnects, so it never abandons a controller under another
+    // identity.
     fn overdue_at(&self) -> Option<Instant> {
         None
     }
@@ -165,14 +169,15 @@ impl OpenQueue {
 /// A failed flush that reports a cache loss (R9). NVMe has no acknowledgement for a completion.
 #[derive(Clone, Copy)]
 enum LossReport {
-    /// The host's TCP has yet to acknowledge this position in the queue's output. No I/O command starts meanwhile, so that
-    /// the next flush neither overtakes the failure nor fails too.
+    /// The host's TCP has yet to acknowledge this position in the queue's output. No I/O command
+    /// starts meanwhile, so that the next flush neither overtakes the failure nor fails too.
     Sent {
         losses: u64,
         queue: usize,
         position: u64,
     },
-    /// A host that is resetting the controller drops the completion, so its next controller still reports the loss.
+    /// A host that is resetting the controller drops the completion, so its next controller still
+    /// reports the loss.
     Delivered { losses: u64, at_ms: u64 },
 }
 
@@ -320,7 +325,8 @@ impl<'a> Association<'a> {
             self.poll_control();
         }
         for _ in 0..ROUNDS_PER_TURN {
-            // The device's state comes first, because the requests may have completed after it changed.
+            // The device's state comes first, because the requests may have completed after it
+            // changed.
             self.follow_device();
             if !self.inbox.is_empty() {
                 self.take_inbox();
@@ -361,7 +367,8 @@ impl<'a> Association<'a> {
         Poll::Pending
     }
 
-    /// Checks the deadlines, and takes the session table's order to end, new I/O queues and the commands that were held.
+    /// Checks the deadlines, and takes the session table's order to end, new I/O queues and the
+    /// commands that were held.
     fn poll_control(&mut self) {
         let cx = &mut self.control.lower();
         let now = now_ms();
@@ -495,7 +502,8 @@ impl<'a> Association<'a> {
             .sum()
     }
 
-    /// Reads each queue that has input at most once, and starts its commands. Returns whether anything was read.
+    /// Reads each queue that has input at most once, and starts its commands. Returns whether
+    /// anything was read.
     fn read(&mut self, cx: &mut Context<'_>) -> bool {
         let count = self.queues.len();
         let mut has_read = false;
@@ -561,7 +569,8 @@ impl<'a> Association<'a> {
                 } else {
                     self.controller.submit(id, submission, &mut self.outputs);
                 }
-                // Most admin commands complete at once, and their data must count before the next one runs.
+                // Most admin commands complete at once, and their data must count before the next
+                // one runs.
                 if id == 0 {
                     if self.visit.is_stray() && self.controller.is_recognised() {
                         self.visit.identified();
@@ -597,7 +606,8 @@ impl<'a> Association<'a> {
         }
     }
 
-    /// Runs a command of a host that authenticates again, with the keys that its access entry has now.
+    /// Runs a command of a host that authenticates again, with the keys that its access entry has
+    /// now.
     fn authenticate(
         &mut self,
         queue: &mut OpenQueue,
@@ -645,7 +655,8 @@ impl<'a> Association<'a> {
         }
     }
 
-    /// Closes one connection. The commands of an I/O queue run on, and the host's next controller waits for them.
+    /// Closes one connection. The commands of an I/O queue run on, and the host's next controller
+    /// waits for them.
     fn drop_queue(&mut self, id: usize, broken: &Broken, cx: &mut Context<'_>) {
         let Some(mut queue) = self.queues[id].take() else {
             return;

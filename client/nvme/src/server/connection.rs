@@ -86,7 +86,8 @@ impl Connection {
     }
 }
 
-/// An authenticated connection on its way to the volume's thread, which sends what is left of its handshake.
+/// An authenticated connection on its way to the volume's thread, which sends what is left of its
+/// handshake.
 pub(super) struct Connected {
     pub connect: Connect,
     pub peer: SocketAddr,

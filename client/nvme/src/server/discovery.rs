@@ -1,4 +1,5 @@
-//! A discovery controller. It needs no authentication, and lists only the subsystems whose access lists admit its host.
+//! A discovery controller. It needs no authentication, and lists only the subsystems whose access
+//! lists admit its host.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -1,5 +1,6 @@
-//! Holds a controller's Identify Namespace commands until the gateway has confirmed its metadata. Linux takes the size from
-//! the path that it has scanned last, and stops using every path that had another size.
+//! Holds a controller's Identify Namespace commands until the gateway has confirmed its metadata.
+//! Linux takes the size from the path that it has scanned last, and stops using every path that had
+//! another size.
 
 use std::collections::VecDeque;
 use std::pin::Pin;

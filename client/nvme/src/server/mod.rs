@@ -1,10 +1,10 @@
 //! The target's drivers, which own the sockets and the clock.
 //!
-//! - `portal`: accepts connections on any thread, and runs their Connect and authentication. `discovery` serves the
-//!   discovery controllers there, with addresses from `resolver`.
+//! - `portal`: accepts connections on any thread, and runs their Connect and authentication.
+//!   `discovery` serves the discovery controllers there, with addresses from `resolver`.
 //! - `registry`: what the portals share with the volumes' threads.
-//! - `subsystem`: one volume's controllers, on the volume's thread. Each `association` drives one of them,
-//!   and `identifies` keeps it from reporting an old size.
+//! - `subsystem`: one volume's controllers, on the volume's thread. Each `association` drives one
+//!   of them, and `identifies` keeps it from reporting an old size.
 
 mod association;
 mod connection;

@@ -1,4 +1,5 @@
-//! Accepts connections, runs their Connect and authentication, and hands each to its volume's thread.
+//! Accepts connections, runs their Connect and authentication, and hands each to its volume's
+//! thread.
 
 use std::io;
 use std::net::SocketAddr;
@@ -44,7 +45,8 @@ impl Portal {
         self.listener.local_addr()
     }
 
-    /// Accepts connections until `shutdown` completes. Then drops handshakes and discovery controllers, but no others.
+    /// Accepts connections until `shutdown` completes. Then drops handshakes and discovery
+    /// controllers, but no others.
     pub async fn run(self, shutdown: impl Future<Output = ()>) {
         let Self { listener, registry } = self;
         transport::accept(
@@ -88,7 +90,8 @@ async fn serve(stream: TcpStream, peer: SocketAddr, registry: Registry) {
             }
         }
         (Ok(_), _) => {}
-        // A host keeps reconnecting to a gateway that a volume has left, and port scanners send no Connect.
+        // A host keeps reconnecting to a gateway that a volume has left, and port scanners send no
+        // Connect.
         (Err(failure @ (Failure::Broken(_) | Failure::Refused(Refusal::NotServed))), _)
         | (Err(failure), None) => {
             tracing::debug!(%peer, %failure, "connection ended without a queue");
@@ -104,7 +107,8 @@ async fn serve(stream: TcpStream, peer: SocketAddr, registry: Registry) {
     }
 }
 
-/// Returns a connection to the discovery controller, and hands any other over. Stores a valid Connect in `seen`.
+/// Returns a connection to the discovery controller, and hands any other over. Stores a valid
+/// Connect in `seen`.
 async fn handshake(
     stream: TcpStream,
     peer: SocketAddr,
@@ -162,7 +166,8 @@ async fn handshake(
         .queue
         .complete(connect.accept(controller, authentication));
     let is_mutual = authenticate(&mut connection, connect, &grant).await?;
-    // From here on, a refusal closes the connection before the handshake's last response. The host then retries.
+    // From here on, a refusal closes the connection before the handshake's last response. The host
+    // then retries.
     let Some((id, queues)) = reserved else {
         registry.join(Connected::new(connection, connect.clone(), peer)?)?;
         return Ok(None);
@@ -178,8 +183,8 @@ async fn handshake(
         is_mutual,
     };
     let (handle, terminated) = registry.table.enter(&candidate).map_err(Refusal::Denied)?;
-    // The host's next command waits for its earlier controller, and this response must not. After an authentication
-    // command has timed out, Linux spends another timeout on it.
+    // The host's next command waits for its earlier controller, and this response must not. After
+    // an authentication command has timed out, Linux spends another timeout on it.
     connection.flush().await?;
     let connected = Connected::new(connection, connect.clone(), peer)?;
     let read_only = grant.read_only;
@@ -202,7 +207,8 @@ async fn refuse<T>(mut connection: Connection, id: u16, refusal: Refusal) -> Res
     Err(refusal.into())
 }
 
-/// Authenticates the host if its grant has a key. Returns whether the controller has authenticated itself too.
+/// Authenticates the host if its grant has a key. Returns whether the controller has authenticated
+/// itself too.
 async fn authenticate(
     connection: &mut Connection,
     connect: &Connect,

@@ -1,4 +1,5 @@
-//! The state that portals share with the volumes' threads: the subsystems, their controllers' ids, and the session table.
+//! The state that portals share with the volumes' threads: the subsystems, their controllers' ids,
+//! and the session table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,10 +16,12 @@ use crate::connect::{Connect, Refusal};
 use crate::controller::Namespace;
 use crate::controller::discovery::Record;
 
-/// Controller ids for each of a volume's two gateways. Linux refuses two controllers of a subsystem with the same id.
+/// Controller ids for each of a volume's two gateways. Linux refuses two controllers of a subsystem
+/// with the same id.
 const IDS_PER_TAG: u16 = 0x7ff0;
 
-/// A portal of a subsystem. What is `None` is the same as in the host's connection to the discovery controller.
+/// A portal of a subsystem. What is `None` is the same as in the host's connection to the discovery
+/// controller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Address {
     pub tag: u16,
@@ -49,7 +52,8 @@ pub(super) struct Arrival {
     pub terminated: oneshot::Receiver<Termination>,
 }
 
-/// A subsystem's end of its entry in the registry, for [`Subsystem::listen`](super::Subsystem::listen).
+/// A subsystem's end of its entry in the registry, for
+/// [`Subsystem::listen`](super::Subsystem::listen).
 pub struct Listing {
     pub(super) table: SessionTable,
     /// The session table's size bounds this queue.
@@ -182,8 +186,8 @@ impl Registry {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds or updates a subsystem, and returns its listing if it is new. Another volume or tag under the same NQN is a
-    /// new subsystem.
+    /// Adds or updates a subsystem, and returns its listing if it is new. Another volume or tag
+    /// under the same NQN is a new subsystem.
     pub fn set(
         &self,
         nqn: &str,
@@ -228,7 +232,8 @@ impl Registry {
         })
     }
 
-    /// Replaces the subsystems that discovery lists at other gateways: each with its NQN, its access list and its portals.
+    /// Replaces the subsystems that discovery lists at other gateways: each with its NQN, its
+    /// access list and its portals.
     pub fn set_foreign(&self, subsystems: Vec<(String, Policy, Vec<Address>)>) {
         let mut state = self.state();
         let mut earlier = std::mem::take(&mut state.foreign);
@@ -249,14 +254,15 @@ impl Registry {
         }
     }
 
-    /// Removes the other subsystems, which closes their controllers. Call it after each round of changes, including those of
-    /// access lists, because it also updates the discovery controllers.
+    /// Removes the other subsystems, which closes their controllers. Call it after each round of
+    /// changes, including those of access lists, because it also updates the discovery controllers.
     pub fn retain(&self, keeps: impl Fn(&str) -> bool) {
         self.state().subsystems.retain(|nqn, _| keeps(nqn));
         self.changed.send_replace(());
     }
 
-    /// Sets the NQNs that may be added later; `None` stands for any. Only those get a retryable status.
+    /// Sets the NQNs that may be added later; `None` stands for any. Only those get a retryable
+    /// status.
     pub fn expect(&self, names: Option<BTreeSet<String>>) {
         self.state().expected = names;
     }
@@ -320,7 +326,8 @@ impl Registry {
             .is_ok_and(|entry| entry.is_owner)
     }
 
-    /// Passes a new controller to its subsystem. If that has gone, the connection closes and the host retries.
+    /// Passes a new controller to its subsystem. If that has gone, the connection closes and the
+    /// host retries.
     pub(super) fn hand_over(&self, arrival: Arrival) -> Result<(), Refusal> {
         // A refused arrival must be dropped outside the lock, because it releases its id.
         let arrivals = self

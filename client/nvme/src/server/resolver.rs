@@ -1,4 +1,5 @@
-//! Resolves the names of gateways for the discovery log. Discovery needs no authentication, so its hosts share the lookups.
+//! Resolves the names of gateways for the discovery log. Discovery needs no authentication, so its
+//! hosts share the lookups.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -1,7 +1,8 @@
 //! A volume's controllers at one gateway, on the volume's thread.
 //!
-//! A [`Subsystem`] outlives the volume's sessions, and exists at the partner too. Its controllers are Inaccessible until a
-//! [`Service`] offers them a volume session. Of one host's controllers, only the oldest takes the offer.
+//! A [`Subsystem`] outlives the volume's sessions, and exists at the partner too. Its controllers
+//! are Inaccessible until a [`Service`] offers them a volume session. Of one host's controllers,
+//! only the oldest takes the offer.
 
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
@@ -23,7 +24,8 @@ use crate::controller::{End, Namespace};
 /// The controllers of one volume.
 pub struct Subsystem {
     logins: Logins<Inbox>,
-    /// The state that `logins` watches. It never changes, because controllers wait across volume sessions.
+    /// The state that `logins` watches. It never changes, because controllers wait across volume
+    /// sessions.
     _device: watch::Sender<DeviceState>,
     service: RefCell<Weak<Service>>,
 }
@@ -79,7 +81,8 @@ impl Subsystem {
         subsystem.serve(Export::new(device, options, None), watch::channel(true).1)
     }
 
-    /// Starts the controllers that arrive. Once the registry has dropped the listing, closes them and returns.
+    /// Starts the controllers that arrive. Once the registry has dropped the listing, closes them
+    /// and returns.
     pub async fn listen(self: Rc<Self>, mut listing: Listing) {
         loop {
             tokio::select! {
@@ -94,7 +97,8 @@ impl Subsystem {
         }
     }
 
-    /// Runs a controller, once the earlier one on its path has ended and the volume has finished its commands (R4).
+    /// Runs a controller, once the earlier one on its path has ended and the volume has finished
+    /// its commands (R4).
     async fn run_controller(
         &self,
         mut arrival: Arrival,
@@ -159,7 +163,8 @@ impl Subsystem {
         }
     }
 
-    /// It is not `async`, so that the controller is compiled in this crate and not in the caller of [`Self::listen`].
+    /// It is not `async`, so that the controller is compiled in this crate and not in the caller of
+    /// [`Self::listen`].
     fn spawn_controller(self: Rc<Self>, arrival: Arrival, listing: &Listing) {
         let table = listing.table.clone();
         let namespace = listing.namespace.clone();
@@ -170,7 +175,8 @@ impl Subsystem {
         });
     }
 
-    /// Attaches the controllers to a volume session whenever `is_offered` is true. Dropping the result ends them.
+    /// Attaches the controllers to a volume session whenever `is_offered` is true. Dropping the
+    /// result ends them.
     pub fn serve(
         self: Rc<Self>,
         export: Rc<Export>,
@@ -246,8 +252,8 @@ impl Service {
         self.order(Order::Expel);
     }
 
-    /// Attaches no more controllers, and ends the attached ones once they have answered the commands that have started.
-    /// Expels those that are left after `timeout`.
+    /// Attaches no more controllers, and ends the attached ones once they have answered the
+    /// commands that have started. Expels those that are left after `timeout`.
     pub async fn close(&self, timeout: Duration) {
         self.is_closed.set(true);
         self.order(Order::Close);

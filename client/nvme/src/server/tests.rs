@@ -137,7 +137,8 @@ async fn reconnect_waits_for_the_writes_of_the_earlier_controller() {
             .await;
         let second = spawn_local(async move { Controller::connect(addr, &options).await });
         assert!(write.await.unwrap().is_err());
-        // Another host connects meanwhile, which takes longer than the second controller would need.
+        // Another host connects meanwhile, which takes longer than the second controller would
+        // need.
         let _other = Controller::connect(addr, &Options::new(NQN)).await.unwrap();
         assert!(!second.is_finished());
         target.device.complete_all();

@@ -1,11 +1,12 @@
 //! Decides whether a client may open a volume, and under which name.
 //!
-//! From feature level 4 a client has a name of its own, and raft refuses it while another owner's lease may be live.
-//! These checks then only tell a busy volume from one that is about to be free.
+//! From feature level 4 a client has a name of its own, and raft refuses it while another owner's
+//! lease may be live. These checks then only tell a busy volume from one that is about to be free.
 //!
-//! Below that level the cluster opens sessions only for registered gateways, so a client uses a gateway's name. The
-//! leader lets a gateway replace its own session, and therefore cannot keep two clients apart. These checks do that. If
-//! two clients race past them, the later session fences the earlier one (R1, R3).
+//! Below that level the cluster opens sessions only for registered gateways, so a client uses a
+//! gateway's name. The leader lets a gateway replace its own session, and therefore cannot keep two
+//! clients apart. These checks do that. If two clients race past them, the later session fences the
+//! earlier one (R1, R3).
 
 use proto_base::limits::LEASE_MS;
 use proto_cluster::cluster::{ClusterStatus, VolumeInfo, is_library_client};
@@ -96,7 +97,8 @@ impl Occupancy {
     }
 }
 
-/// `waited` says that every live owner and gateway has had time to reach the leader. The result is then definite.
+/// `waited` says that every live owner and gateway has had time to reach the leader. The result is
+/// then definite.
 pub(super) fn decide(occupancy: Occupancy, waited: bool) -> Result<Admission, Error> {
     let volume = occupancy.volume;
     let is_exported = occupancy.export.is_some();

@@ -22,7 +22,8 @@ impl CompletionSink for Answer {
 }
 
 impl VolumeHandle {
-    /// Which parts of a range of bytes are mapped. The result may cover only the start of the range, or nothing.
+    /// Which parts of a range of bytes are mapped. The result may cover only the start of the
+    /// range, or nothing.
     ///
     /// # Errors
     /// An invalid range, or the reason why the session ended.

@@ -32,11 +32,12 @@ pub enum Error {
         "snapshot {snapshot} is not complete yet; try again, and check `cluster status` if it stays pending"
     )]
     SnapshotPending { snapshot: String },
-    /// No replica of a mirror that the request needs has served anything for this long. The snapshot stays open.
+    /// No replica of a mirror that the request needs has served anything for this long. The
+    /// snapshot stays open.
     #[error("no replica that holds {snapshot} has responded for {} s; `cluster status` shows which nodes are down", waited.as_secs())]
     SnapshotUnreachable { snapshot: String, waited: Duration },
-    /// The volume has another owner: `gateway` if it is `exported`, or else the gateway that runs a verify or a
-    /// scrub, or another client.
+    /// The volume has another owner: `gateway` if it is `exported`, or else the gateway that runs a
+    /// verify or a scrub, or another client.
     #[error("volume {volume} is open on {gateway} and can have only one owner; {}", in_use_hint(volume, *exported))]
     InUse {
         volume: String,
@@ -46,7 +47,8 @@ pub enum Error {
     /// The volume is encrypted, and [`open`](super::Client::open) has no key.
     #[error("volume {volume} is encrypted, so it can be opened only with a key")]
     Locked { volume: String },
-    /// A key was given, but the metadata says that the volume is plain or has another key. Nothing was written.
+    /// A key was given, but the metadata says that the volume is plain or has another key. Nothing
+    /// was written.
     #[error(
         "the cluster says that volume {volume} is not encrypted with this key; check `cluster show-volume {volume}`"
     )]
@@ -57,7 +59,8 @@ pub enum Error {
         volume: String,
         cause: client_engine::crypt::KeyError,
     },
-    /// Below feature level 4 a session is opened in the name of a running gateway, and none is running.
+    /// Below feature level 4 a session is opened in the name of a running gateway, and none is
+    /// running.
     #[error(
         "no gateway is up, and below feature level 4 a session needs one; start a gateway, or run `cluster finish-upgrade`"
     )]
@@ -89,7 +92,8 @@ pub enum Error {
         "the block at offset {offset} is unreadable on every in-sync replica; overwrite it to repair it"
     )]
     Medium { offset: u64 },
-    /// The replicas could not perform the write or flush. The contents of a written range are undefined.
+    /// The replicas could not perform the write or flush. The contents of a written range are
+    /// undefined.
     #[error(
         "the replicas could not complete the write; check `cluster status` and the nodes' logs"
     )]
@@ -97,15 +101,16 @@ pub enum Error {
     /// The last in-sync replica has run out of space.
     #[error("no space is left for the last in-sync replica; free space in its pool")]
     NoSpace,
-    /// Completed but unflushed writes were lost with the caches of all replicas (R9). Every later flush through
-    /// this session fails in the same way.
+    /// Completed but unflushed writes were lost with the caches of all replicas (R9). Every later
+    /// flush through this session fails in the same way.
     #[error(
         "unflushed writes were lost with the caches of all replicas; reopen the volume and write them again"
     )]
     WritesLost,
 
     // The snapshot, or a part of it, is lost.
-    /// The 4 KiB block at this byte offset is bad on every in-sync replica (R10), or lies in a damaged origin.
+    /// The 4 KiB block at this byte offset is bad on every in-sync replica (R10), or lies in a
+    /// damaged origin.
     #[error(
         "the block at offset {offset} of {snapshot} is unreadable on every in-sync replica; use another snapshot"
     )]
@@ -122,8 +127,8 @@ pub enum Error {
     SnapshotDeleted { snapshot: String },
 
     // The session has ended. Writes that were in flight may or may not have taken effect.
-    /// Another owner has opened the volume and fenced this session (R1), or a borrowed volume has returned to its
-    /// gateway because the lease lapsed.
+    /// Another owner has opened the volume and fenced this session (R1), or a borrowed volume has
+    /// returned to its gateway because the lease lapsed.
     #[error("volume {volume} was taken over by another owner; open it again when it is free")]
     Superseded { volume: String },
     /// The volume stopped for a reason that needs an operator (R8).

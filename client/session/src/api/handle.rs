@@ -1,4 +1,5 @@
-//! The caller's side of an open volume: checks a request, applies back-pressure and awaits the result.
+//! The caller's side of an open volume: checks a request, applies back-pressure and awaits the
+//! result.
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, resume_unwind};
@@ -117,19 +118,21 @@ impl Shared {
 
 /// An open volume. Clones share one session, and any number of tasks may use them at once.
 ///
-/// Offsets and lengths are in bytes and must be multiples of 512. Requests that are in flight together may take
-/// effect in any order. A request has no timeout: while the cluster has no quorum or too few replicas are in sync,
-/// it waits (R12). Wrap it in [`tokio::time::timeout`] to give up.
+/// Offsets and lengths are in bytes and must be multiples of 512. Requests that are in flight
+/// together may take effect in any order. A request has no timeout: while the cluster has no quorum
+/// or too few replicas are in sync, it waits (R12). Wrap it in [`tokio::time::timeout`] to give up.
 ///
 /// # Cancellation
 ///
-/// A write or discard whose future is dropped may take effect wholly, partly or not at all. It never takes effect
-/// after a request that was made later: overlapping requests wait until it has ended.
+/// A write or discard whose future is dropped may take effect wholly, partly or not at all. It
+/// never takes effect after a request that was made later: overlapping requests wait until it has
+/// ended.
 ///
 /// # Dropping
 ///
-/// Dropping the last clone closes the volume in the background. Call [`close`](Self::close) to wait for that and to
-/// learn the result. If the process exits first, unflushed writes are only as safe as the replicas' caches.
+/// Dropping the last clone closes the volume in the background. Call [`close`](Self::close) to wait
+/// for that and to learn the result. If the process exits first, unflushed writes are only as safe
+/// as the replicas' caches.
 #[derive(Clone)]
 pub struct VolumeHandle {
     pub(super) shared: Arc<Shared>,
@@ -164,7 +167,8 @@ impl VolumeHandle {
     /// Writes `data` to every in-sync replica. It is durable after the next [`flush`](Self::flush).
     ///
     /// # Errors
-    /// An invalid range, [`Error::WriteFailed`], [`Error::NoSpace`], or the reason why the session ended.
+    /// An invalid range, [`Error::WriteFailed`], [`Error::NoSpace`], or the reason why the session
+    /// ended.
     pub async fn write(&self, offset: u64, data: impl Into<Bytes>) -> Result<(), Error> {
         self.submit(BlockRequest::Write {
             offset,
@@ -175,7 +179,8 @@ impl VolumeHandle {
         .map(drop)
     }
 
-    /// Makes every write and discard that completed before this call durable on every in-sync replica (R9).
+    /// Makes every write and discard that completed before this call durable on every in-sync
+    /// replica (R9).
     ///
     /// # Errors
     /// [`Error::WritesLost`], [`Error::WriteFailed`], or the reason why the session ended.
@@ -193,7 +198,8 @@ impl VolumeHandle {
             .map(drop)
     }
 
-    /// Performs any block request, such as a write with FUA. A read returns its data in pieces, without copying.
+    /// Performs any block request, such as a write with FUA. A read returns its data in pieces,
+    /// without copying.
     ///
     /// # Errors
     /// As for the method that corresponds to the request.
@@ -207,8 +213,8 @@ impl VolumeHandle {
 
     /// Runs `task` on the volume's own thread, where requests need no hand-over between threads.
     ///
-    /// The task must not block, because that thread also performs the I/O and renews the lease. Dropping the
-    /// returned future cancels the task. A panic in the task resumes in the caller.
+    /// The task must not block, because that thread also performs the I/O and renews the lease.
+    /// Dropping the returned future cancels the task. A panic in the task resumes in the caller.
     ///
     /// # Errors
     /// The reason why the session ended, if it ended before the task started.
@@ -238,8 +244,9 @@ impl VolumeHandle {
         }
     }
 
-    /// Records in the cluster whether the volume holds an unfinished import. No gateway serves it while it does. Set
-    /// the mark before the first write, and clear it after a flush. It needs feature level 4.
+    /// Records in the cluster whether the volume holds an unfinished import. No gateway serves it
+    /// while it does. Set the mark before the first write, and clear it after a flush. It needs
+    /// feature level 4.
     ///
     /// # Errors
     /// [`Error::NoQuorum`], [`Error::Cluster`], or the reason why the session ended.
@@ -253,12 +260,13 @@ impl VolumeHandle {
         }
     }
 
-    /// Finishes the requests that have started, flushes, and releases the session. Other requests on any clone fail
-    /// with [`Error::Closed`]. Closing continues if this future is dropped, and a second call returns the same result.
+    /// Finishes the requests that have started, flushes, and releases the session. Other requests
+    /// on any clone fail with [`Error::Closed`]. Closing continues if this future is dropped, and a
+    /// second call returns the same result.
     ///
     /// # Errors
-    /// After [`Error::NoQuorum`] the data is durable, but the cluster still lists the session as open. After any
-    /// other error, writes since the last successful flush may not be durable.
+    /// After [`Error::NoQuorum`] the data is durable, but the cluster still lists the session as
+    /// open. After any other error, writes since the last successful flush may not be durable.
     pub async fn close(&self) -> Result<(), Error> {
         drop(self.thread.send(Message::Close));
         self.shared.ended().await

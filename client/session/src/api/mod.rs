@@ -1,8 +1,8 @@
 //! Block I/O on a volume from a Rust program, without a gateway or iSCSI in the data path.
 //!
-//! [`Client`] connects to a cluster and opens volumes. A [`VolumeHandle`] reads and writes. The library opens the
-//! volume's session, renews its lease, and replicates, fails over and resynchronises as a gateway does. A
-//! [`SnapshotHandle`] reads a snapshot, and needs no session.
+//! [`Client`] connects to a cluster and opens volumes. A [`VolumeHandle`] reads and writes. The
+//! library opens the volume's session, renews its lease, and replicates, fails over and
+//! resynchronises as a gateway does. A [`SnapshotHandle`] reads a snapshot, and needs no session.
 //!
 //! ```no_run
 //! # use client_session as client;
@@ -52,7 +52,8 @@ pub use self::handle::{LocalVolume, MAX_TRANSFER_BYTES, VolumeHandle};
 use self::opening::{OpenRequest, Purpose, client_name};
 pub use self::snapshot::{Changes, SnapshotHandle};
 
-/// How long an opened volume may take to start serving. The previous owner's lease may have to expire first.
+/// How long an opened volume may take to start serving. The previous owner's lease may have to
+/// expire first.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The keys of `cluster.toml` that the library needs.
@@ -63,7 +64,8 @@ struct ConfigFile {
     tls: Option<PathBuf>,
 }
 
-/// A cluster in which volumes can be opened. Open volumes do not depend on it, so it may be dropped first.
+/// A cluster in which volumes can be opened. Open volumes do not depend on it, so it may be dropped
+/// first.
 #[derive(Clone, Debug)]
 pub struct Client {
     config: ControlConfig,
@@ -73,10 +75,12 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects through the `host:port` control addresses of a plaintext cluster's members. One reachable member is enough.
+    /// Connects through the `host:port` control addresses of a plaintext cluster's members. One
+    /// reachable member is enough.
     ///
     /// # Errors
-    /// [`Error::Config`] if `members` is empty; [`Error::NoQuorum`] if no leader responds within 15 seconds.
+    /// [`Error::Config`] if `members` is empty; [`Error::NoQuorum`] if no leader responds within 15
+    /// seconds.
     pub async fn connect(
         members: impl IntoIterator<Item = impl Into<String>>,
     ) -> Result<Self, Error> {
@@ -110,12 +114,13 @@ impl Client {
         self.job.clone().unwrap_or_else(client_name)
     }
 
-    /// Connects to the cluster described by a `cluster.toml`, as written by `cluster init` and `cluster dev up`.
-    /// On a secure cluster, the process must be able to read the admin identity that the file names.
+    /// Connects to the cluster described by a `cluster.toml`, as written by `cluster init` and
+    /// `cluster dev up`. On a secure cluster, the process must be able to read the admin identity
+    /// that the file names.
     ///
     /// # Errors
-    /// [`Error::Config`] if the file is unreadable or invalid, or if its members belong to another cluster;
-    /// otherwise as for [`connect`](Self::connect).
+    /// [`Error::Config`] if the file is unreadable or invalid, or if its members belong to another
+    /// cluster; otherwise as for [`connect`](Self::connect).
     pub async fn from_config_file(path: impl AsRef<Path>) -> Result<Self, Error> {
         let path = path.as_ref();
         let invalid = |cause: String| Error::Config(format!("{}: {cause}", path.display()));
@@ -141,12 +146,13 @@ impl Client {
 
     /// Opens a volume for exclusive use and waits until it serves I/O.
     ///
-    /// The volume must not be exported. If its previous client exited without closing it, it can be opened again
-    /// once that client's lease has expired. If this future is dropped, the volume is closed in the background.
+    /// The volume must not be exported. If its previous client exited without closing it, it can be
+    /// opened again once that client's lease has expired. If this future is dropped, the volume is
+    /// closed in the background.
     ///
     /// # Errors
-    /// [`Error::UnknownVolume`], [`Error::InUse`], [`Error::Locked`], [`Error::NoQuorum`], [`Error::NotServing`] after
-    /// 40 seconds, or below feature level 4 [`Error::NoGateway`].
+    /// [`Error::UnknownVolume`], [`Error::InUse`], [`Error::Locked`], [`Error::NoQuorum`],
+    /// [`Error::NotServing`] after 40 seconds, or below feature level 4 [`Error::NoGateway`].
     pub async fn open(&self, name: &str) -> Result<VolumeHandle, Error> {
         self.open_as(OpenRequest {
             volume: name.into(),
@@ -160,7 +166,8 @@ impl Client {
     /// Like [`open`](Self::open), for an encrypted volume. `secret` must open one of its key slots.
     ///
     /// # Errors
-    /// [`Error::Key`], [`Error::KeyMismatch`] if the volume is not encrypted, or as for [`open`](Self::open).
+    /// [`Error::Key`], [`Error::KeyMismatch`] if the volume is not encrypted, or as for
+    /// [`open`](Self::open).
     pub async fn open_encrypted(&self, name: &str, secret: &Secret) -> Result<VolumeHandle, Error> {
         let status = self
             .status(&ControlClient::new(self.config.clone()))
@@ -209,10 +216,11 @@ impl Client {
         .await
     }
 
-    /// Like [`open`](Self::open) or [`open_with_key`](Self::open_with_key), but also takes an exported volume from its
-    /// gateways, which ends the sessions of its initiators. The export stays in place. The gateways serve the volume
-    /// again when it is closed here, or when this client has not renewed its lease for 6 seconds. Until then, no
-    /// export or verify takes the volume over.
+    /// Like [`open`](Self::open) or [`open_with_key`](Self::open_with_key), but also takes an
+    /// exported volume from its gateways, which ends the sessions of its initiators. The export
+    /// stays in place. The gateways serve the volume again when it is closed here, or when this
+    /// client has not renewed its lease for 6 seconds. Until then, no export or verify takes the
+    /// volume over.
     ///
     /// # Errors
     /// As for those methods. Below feature level 4, an exported volume is still [`Error::InUse`].
@@ -246,7 +254,8 @@ impl Client {
         }
     }
 
-    /// Reads the cluster's status through a quorum, and checks that the addresses still lead to the same cluster.
+    /// Reads the cluster's status through a quorum, and checks that the addresses still lead to the
+    /// same cluster.
     async fn status(&self, control: &ControlClient) -> Result<ClusterStatus, Error> {
         let status = control.status(false).await?;
         if status.view.id != self.cluster {
@@ -283,8 +292,9 @@ impl Client {
         }
     }
 
-    /// Opens a session that only does the work that the volume's catalogue asks for. It needs no key, and may not serve yet.
-    /// An exported volume is borrowed, so the caller must first check that its gateways are down.
+    /// Opens a session that only does the work that the volume's catalogue asks for. It needs no
+    /// key, and may not serve yet. An exported volume is borrowed, so the caller must first check
+    /// that its gateways are down.
     pub async fn open_caretaker(&self, name: &str) -> Result<VolumeHandle, Error> {
         owner::spawn(
             self.clone(),

@@ -1,4 +1,5 @@
-//! Obtains a session for a library client: follows the [admission](super::admission) until the cluster has opened it.
+//! Obtains a session for a library client: follows the [admission](super::admission) until the
+//! cluster has opened it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +14,8 @@ use super::admission::{self, Admission, Occupancy};
 use super::{Client, Error};
 use crate::session;
 
-/// Time in which every live owner and gateway reaches the leader: three renewal periods and a margin.
+/// Time in which every live owner and gateway reaches the leader: three renewal periods and a
+/// margin.
 const ADMISSION_WAIT: Duration = Duration::from_millis(3_500);
 /// The longest interval between attempts. Each attempt to open also keeps the claim alive.
 const ADMISSION_POLL: Duration = Duration::from_millis(250);
@@ -33,14 +35,16 @@ pub(super) struct OpenRequest {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
     Use,
-    /// The session transfers no data, so an encrypted volume stays locked. The volume is borrowed only if it is exported.
+    /// The session transfers no data, so an encrypted volume stays locked. The volume is borrowed
+    /// only if it is exported.
     Caretaker,
     /// The session transfers an encrypted volume's ciphertext.
     Raw,
 }
 
 pub(super) struct Opened {
-    /// The name under which the session is open: the client's own, or below feature level 4 a gateway's.
+    /// The name under which the session is open: the client's own, or below feature level 4 a
+    /// gateway's.
     pub owner: String,
     pub session: OpenedSession,
     pub views: ViewReceiver,

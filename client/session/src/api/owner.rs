@@ -1,5 +1,6 @@
-//! The thread that owns one open volume. It runs the I/O, the lease and the control requests on a runtime of its own,
-//! so the session is closed properly whatever happens to the caller's futures and runtime.
+//! The thread that owns one open volume. It runs the I/O, the lease and the control requests on a
+//! runtime of its own, so the session is closed properly whatever happens to the caller's futures
+//! and runtime.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -45,7 +46,8 @@ pub(super) async fn spawn(client: Client, request: OpenRequest) -> Result<Volume
 }
 
 async fn run(client: Client, request: OpenRequest, reply: OpenReply) {
-    // A control client's connections run on the runtime that made them, so this thread needs its own.
+    // A control client's connections run on the runtime that made them, so this thread needs its
+    // own.
     let control = ControlClient::new(client.config.clone());
     let name = client.session_name();
     let opened = opening::open(&client, &control, &name, &request, || reply.is_closed()).await;
@@ -117,7 +119,8 @@ async fn run(client: Client, request: OpenRequest, reply: OpenReply) {
         ..
     } = handles;
     drop(messages);
-    // Releasing the session promises that nothing more is sent under it, so wait for the volume to stop.
+    // Releasing the session promises that nothing more is sent under it, so wait for the volume to
+    // stop.
     let _ = running.await;
     renewing.abort();
     queue.abandon();

@@ -1,4 +1,5 @@
-//! Requests in flight on the volume's thread: connects the device's completions to the callers' futures.
+//! Requests in flight on the volume's thread: connects the device's completions to the callers'
+//! futures.
 
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
@@ -12,12 +13,14 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot, watch};
 
 use super::Error;
 
-/// A checked request. If it is dropped without a reply, the caller gets the reason why the session ended.
+/// A checked request. If it is dropped without a reply, the caller gets the reason why the session
+/// ended.
 pub(super) struct Submission {
     pub request: BlockRequest,
     /// Closed when the caller has cancelled the request.
     pub reply: oneshot::Sender<Result<Vec<Bytes>, Error>>,
-    /// Held until the device completes the request, so that cancelled requests count against the limit too.
+    /// Held until the device completes the request, so that cancelled requests count against the
+    /// limit too.
     pub slots: OwnedSemaphorePermit,
 }
 
@@ -113,8 +116,8 @@ impl Queue {
         self.device.submit(&sink, tag, request);
     }
 
-    /// A device may reorder requests, and a caller cannot wait for a write that it has cancelled. The queue waits on
-    /// its behalf, so that the cancelled write cannot overwrite newer data.
+    /// A device may reorder requests, and a caller cannot wait for a write that it has cancelled.
+    /// The queue waits on its behalf, so that the cancelled write cannot overwrite newer data.
     fn overlaps_cancelled_write(&self, bytes: &Range<u64>) -> bool {
         self.writes.borrow().iter().any(|write| {
             write.bytes.start.max(bytes.start) < write.bytes.end.min(bytes.end)

@@ -1,4 +1,5 @@
-//! Carries a link between two gateways in a gRPC stream. The control listener provides TLS and the peer's identity.
+//! Carries a link between two gateways in a gRPC stream. The control listener provides TLS and the
+//! peer's identity.
 
 use std::pin::Pin;
 use std::sync::atomic::Ordering;
@@ -33,7 +34,8 @@ const DIAL: Dial = Dial::new(Duration::from_secs(1), Duration::from_secs(20));
 /// How long a gateway that is no longer the partner may finish the commands that have started.
 const DISMISSAL_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// The code with which an owner refuses a link while its session is open, as it does after its lease has long expired.
+/// The code with which an owner refuses a link while its session is open, as it does after its
+/// lease has long expired.
 const SESSION_OPEN: Code = Code::Aborted;
 
 /// Why there is no link to the owner.
@@ -178,7 +180,8 @@ impl Forwarding for Service {
     }
 }
 
-/// Opens a link to the volume's owner. It lasts until the caller drops the receiver. `gateway` is the caller's name.
+/// Opens a link to the volume's owner. It lasts until the caller drops the receiver. `gateway` is
+/// the caller's name.
 pub fn dial<'a>(
     tls: &'a Tls,
     gateway: &'a str,

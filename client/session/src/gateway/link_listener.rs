@@ -71,8 +71,8 @@ impl LinkListener {
         )
     }
 
-    /// Opens a link for the portal group `tag`, which ends that group's previous link. With `registry`, the access list
-    /// applies to the link's nexuses.
+    /// Opens a link for the portal group `tag`, which ends that group's previous link. With
+    /// `registry`, the access list applies to the link's nexuses.
     pub fn link(&self, tag: u16, registry: Option<Registry>) -> Ends {
         let (sender, requests) = mpsc::unbounded_channel();
         let (replies, receiver) = mpsc::unbounded_channel();
@@ -114,7 +114,8 @@ pub struct LinkAcceptor {
 }
 
 impl LinkAcceptor {
-    /// Spawns the task that serves links, and keeps the target's ports and timeout current, until the listener is gone.
+    /// Spawns the task that serves links, and keeps the target's ports and timeout current, until
+    /// the listener is gone.
     pub fn start(self, target: Rc<Target>) {
         let Self {
             volume,

@@ -1,4 +1,5 @@
-//! The parts of the gateway that run for every request. They are here because `client` is compiled with little optimisation.
+//! The parts of the gateway that run for every request. They are here because `client` is compiled
+//! with little optimisation.
 //!
 //! - [`threads`]: the threads that run volumes, their links and their hosts' connections;
 //! - [`tasks`]: starts the loops of the data path;

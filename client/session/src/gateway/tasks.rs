@@ -1,7 +1,7 @@
 //! Starts the tasks that run for every request.
 //!
-//! The body of an `async fn` is compiled in the crate that spawns it. These functions must stay neither generic nor `async`, so
-//! that the loops are compiled here, fully optimised.
+//! The body of an `async fn` is compiled in the crate that spawns it. These functions must stay
+//! neither generic nor `async`, so that the loops are compiled here, fully optimised.
 
 use std::rc::Rc;
 
@@ -56,7 +56,8 @@ pub fn spawn_front(
     });
 }
 
-/// Runs the gateway's gRPC server until `shutdown` completes. Its connections carry the forwarded commands.
+/// Runs the gateway's gRPC server until `shutdown` completes. Its connections carry the forwarded
+/// commands.
 pub fn spawn_server(
     tls: &Tls,
     listener: TcpListener,

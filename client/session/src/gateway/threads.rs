@@ -1,5 +1,6 @@
-//! The threads that run volumes. A volume's links, state machine and hosts' connections share one thread, so a small
-//! request crosses no threads between the host's socket and the replicas' sockets.
+//! The threads that run volumes. A volume's links, state machine and hosts' connections share one
+//! thread, so a small request crosses no threads between the host's socket and the replicas'
+//! sockets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -44,8 +45,8 @@ impl Threads {
         })
     }
 
-    /// Runs the task of an open volume on the next thread, in round-robin order. A volume with a partner shares the thread
-    /// of its front instead, and an NVMe volume that of its controllers.
+    /// Runs the task of an open volume on the next thread, in round-robin order. A volume with a
+    /// partner shares the thread of its front instead, and an NVMe volume that of its controllers.
     pub fn spawn_volume<F: Future + 'static>(
         &self,
         volume: &VolumeInfo,
@@ -69,7 +70,8 @@ impl Threads {
         self.spawn_on(volume.0.as_bytes()[0].into(), task);
     }
 
-    /// Runs a task on the thread of this volume's earlier tasks. The first task takes the next thread.
+    /// Runs a task on the thread of this volume's earlier tasks. The first task takes the next
+    /// thread.
     pub fn spawn_at_home<F: Future + 'static>(
         &self,
         volume: VolumeId,

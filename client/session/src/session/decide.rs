@@ -1,4 +1,5 @@
-//! A gateway's decisions on the cluster's responses. There is no clock and no I/O, so the simulator runs this code too.
+//! A gateway's decisions on the cluster's responses. There is no clock and no I/O, so the simulator
+//! runs this code too.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +16,8 @@ use proto_cluster::cluster::{
     VolumeState,
 };
 
-/// The volumes that this gateway should have open. `pinned` says whether a verify or scrub needs a volume.
+/// The volumes that this gateway should have open. `pinned` says whether a verify or scrub needs a
+/// volume.
 pub fn wants(
     view: &ClusterView,
     gateway: &str,
@@ -28,7 +30,8 @@ pub fn wants(
         .filter(|v| v.state == VolumeState::Ready && v.borrower().is_none())
     {
         if volume.export.as_deref() == Some(gateway) {
-            // A volume that is not offered stays open, so that it is still resynchronised and moved.
+            // A volume that is not offered stays open, so that it is still resynchronised and
+            // moved.
             wanted.insert(
                 volume.id,
                 if may_offer(volume) {
@@ -52,19 +55,22 @@ fn may_offer(volume: &VolumeInfo) -> bool {
     !volume.is_incomplete() && !volume.lifecycle.hidden
 }
 
-/// Whether the cluster has closed the session without its owner, as a rollback does with a maintenance session (S10). Its lease
-/// may still run, but it would show hosts the state before the rollback.
+/// Whether the cluster has closed the session without its owner, as a rollback does with a
+/// maintenance session (S10). Its lease may still run, but it would show hosts the state before the
+/// rollback.
 pub fn is_ended(volume: &VolumeInfo, epoch: Epoch) -> bool {
     volume.session.epoch == epoch && volume.session.owner().is_none()
 }
 
-/// Limits what is wanted of the session `opened`. The wish may come from a view that is older than the session.
+/// Limits what is wanted of the session `opened`. The wish may come from a view that is older than
+/// the session.
 pub fn limit_to_session(wanted: Want, opened: &OpenedSession, view: &ClusterView) -> Want {
     let current = match view.volume(opened.volume.id) {
         Some(current) if view.revision >= opened.revision => current,
         _ => &opened.volume,
     };
-    // A session addresses a replica by its node, so only a new session finds a replica that another node has adopted.
+    // A session addresses a replica by its node, so only a new session finds a replica that another
+    // node has adopted.
     let has_moved = opened
         .volume
         .mirrors
@@ -84,13 +90,14 @@ pub fn limit_to_session(wanted: Want, opened: &OpenedSession, view: &ClusterView
     }
 }
 
-/// When a lease expires on its holder's clock, if it was requested at `sent` and granted for `lease_ms` (R3).
+/// When a lease expires on its holder's clock, if it was requested at `sent` and granted for
+/// `lease_ms` (R3).
 pub fn lease_until(sent: u64, lease_ms: u64) -> u64 {
     sent + lease_ms * (1_000 - CLOCK_DRIFT_PERMILLE) / 1_000
 }
 
-/// When the previous owner's lease has certainly expired, given the remaining time that the leader reported no later
-/// than `now`. Returns 0 if no such lease is live (R3).
+/// When the previous owner's lease has certainly expired, given the remaining time that the leader
+/// reported no later than `now`. Returns 0 if no such lease is live (R3).
 pub fn old_lease_until(now: u64, old_lease_ms: u64) -> u64 {
     match old_lease_ms {
         0 => 0,
@@ -98,13 +105,14 @@ pub fn old_lease_until(now: u64, old_lease_ms: u64) -> u64 {
     }
 }
 
-/// Whether a refused renewal means that the session has ended. While a take-over is in progress the epoch is still
-/// this session's, and its lease simply expires.
+/// Whether a refused renewal means that the session has ended. While a take-over is in progress the
+/// epoch is still this session's, and its lease simply expires.
 pub fn is_superseded(current: Option<&VolumeSession>, epoch: Epoch) -> bool {
     current.is_none_or(|c| c.epoch != epoch || c.owner().is_none())
 }
 
-/// Tracks a session's forced recoveries. Each is forwarded once, because it covers only what is blocked at that time.
+/// Tracks a session's forced recoveries. Each is forwarded once, because it covers only what is
+/// blocked at that time.
 #[derive(Debug)]
 pub struct Recovery {
     epoch: Epoch,
@@ -121,8 +129,9 @@ impl Recovery {
         }
     }
 
-    /// Whether the view requests a recovery that has not been forwarded yet, and marks it as forwarded. A request for
-    /// an earlier session is ignored, because the operator has not accepted the loss of what this session waits for.
+    /// Whether the view requests a recovery that has not been forwarded yet, and marks it as
+    /// forwarded. A request for an earlier session is ignored, because the operator has not
+    /// accepted the loss of what this session waits for.
     pub fn is_new(&mut self, volume: Option<&VolumeInfo>) -> bool {
         let asked = volume
             .filter(|volume| volume.session.epoch == self.epoch)
@@ -172,7 +181,8 @@ pub fn mirror_configs(
             .map(|r| ReplicaDef {
                 replica: r.id,
                 node: r.node,
-                // A view from before the node registered has no address yet; the link logs that and retries.
+                // A view from before the node registered has no address yet; the link logs that and
+                // retries.
                 data_addr: data_addr(r.node).unwrap_or_default(),
             })
             .collect(),
@@ -188,7 +198,8 @@ pub fn mirror_configs(
     mirrors.collect()
 }
 
-/// What `view` asks of each mirror of the session `epoch`. `None` if the view is from before or after that session.
+/// What `view` asks of each mirror of the session `epoch`. `None` if the view is from before or
+/// after that session.
 pub fn desired(view: &ClusterView, volume: VolumeId, epoch: Epoch) -> Option<Vec<Desired>> {
     let volume = view
         .volume(volume)
@@ -228,7 +239,8 @@ pub fn desired(view: &ClusterView, volume: VolumeId, epoch: Epoch) -> Option<Vec
     Some(mirrors.collect())
 }
 
-/// The catalogue version in `view`. The owner reads the catalogue from the leader whenever this exceeds the session's.
+/// The catalogue version in `view`. The owner reads the catalogue from the leader whenever this
+/// exceeds the session's.
 pub fn catalogue_version(view: &ClusterView, volume: VolumeId) -> u64 {
     view.volume(volume)
         .map_or(0, |volume| volume.snapshots.catalogue)
@@ -252,12 +264,14 @@ pub fn report_answer(report: &Report) -> Option<VolumeCommand> {
     }
 }
 
-/// Whether a refusal is the cluster's answer to a report. Otherwise the report is repeated as a new request.
+/// Whether a refusal is the cluster's answer to a report. Otherwise the report is repeated as a new
+/// request.
 pub fn ends_report(refusal: &Refusal) -> bool {
     !matches!(refusal, Refusal::Forgotten { .. })
 }
 
-/// Interprets the response to a proposed in-sync set. `None` means that the same request must be repeated (R2).
+/// Interprets the response to a proposed in-sync set. `None` means that the same request must be
+/// repeated (R2).
 pub fn set_decision(answer: Result<&InSyncSet, &Refusal>) -> Option<SetDecision> {
     match answer {
         Ok(set) => Some(SetDecision::Committed(set.version)),
@@ -267,7 +281,8 @@ pub fn set_decision(answer: Result<&InSyncSet, &Refusal>) -> Option<SetDecision>
     }
 }
 
-/// Infers the result of a proposal from the committed set, when the cluster no longer remembers its response.
+/// Infers the result of a proposal from the committed set, when the cluster no longer remembers its
+/// response.
 pub fn decided_before(
     view: &ClusterView,
     volume: VolumeId,

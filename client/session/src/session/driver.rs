@@ -1,5 +1,6 @@
-//! The driver of one open session, for the gateway and the client library alike. It passes metadata to the volume and
-//! the volume's proposals to the cluster, and applies the decisions of the [`SessionSupervisor`].
+//! The driver of one open session, for the gateway and the client library alike. It passes metadata
+//! to the volume and the volume's proposals to the cluster, and applies the decisions of the
+//! [`SessionSupervisor`].
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -25,7 +26,8 @@ use super::{MetadataFollower, Proposal, propose, volume_config};
     reason = "a library client's session stays on one thread, so its futures are not `Send`"
 )]
 pub trait SessionUser {
-    /// What the user wants of the session now. The volume has already been sent the changes in `view`.
+    /// What the user wants of the session now. The volume has already been sent the changes in
+    /// `view`.
     fn want(&mut self, view: &ClusterView) -> Want;
 
     /// Waits until [`Self::want`] may have changed. It must be cancellation safe.

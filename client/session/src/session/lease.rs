@@ -1,4 +1,5 @@
-//! Lease renewal (R3). One request renews all the sessions of a gateway, or the one session of a library client.
+//! Lease renewal (R3). One request renews all the sessions of a gateway, or the one session of a
+//! library client.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,9 +25,11 @@ use super::{decide, unix_ms};
 const RENEW_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Delay after a renewal that got no response.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// Delay after a renewal while the leader's report on a session is missing, or about to be outdated.
+/// Delay after a renewal while the leader's report on a session is missing, or about to be
+/// outdated.
 const REPORT_DELAY: Duration = Duration::from_millis(50);
-/// A renewal covers every session, so the next one waits a millisecond per this many sessions, up to [`RETRY_DELAY`].
+/// A renewal covers every session, so the next one waits a millisecond per this many sessions, up
+/// to [`RETRY_DELAY`].
 const SESSIONS_PER_MS: usize = 16;
 /// A new session counts as about to serve for this long.
 const OPENING_MS: u64 = 1_000;
@@ -112,7 +115,8 @@ impl Lease {
         }
     }
 
-    /// Applies the result of a renewal sent at `sent_ms`. A late result for an earlier session is ignored (R3).
+    /// Applies the result of a renewal sent at `sent_ms`. A late result for an earlier session is
+    /// ignored (R3).
     fn apply(&self, result: RenewalResult, sent_ms: u64) {
         if result.epoch != self.epoch {
             return;
@@ -131,7 +135,8 @@ impl Lease {
     }
 }
 
-/// Renews the leases that `leases` lists, periodically and whenever `renew_now` is notified. Never returns.
+/// Renews the leases that `leases` lists, periodically and whenever `renew_now` is notified. Never
+/// returns.
 ///
 /// The request is also the gateway's heartbeat, so it is sent even if no session is open.
 ///

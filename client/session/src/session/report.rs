@@ -25,8 +25,8 @@ struct ClockOrigin {
     unix_ms: u64,
 }
 
-/// Reports on the sessions of one gateway, and leaves out what the leader has already. Idle volumes then add next to
-/// nothing to a renewal.
+/// Reports on the sessions of one gateway, and leaves out what the leader has already. Idle volumes
+/// then add next to nothing to a renewal.
 pub(super) struct Reporter {
     origin: ClockOrigin,
     /// The reports that the leader has, or is being sent.
@@ -67,8 +67,8 @@ impl Reporter {
         changed
     }
 
-    /// Ends a renewal. `is_complete`: the leader answered that it has a report on every session. Returns true if the
-    /// leader may lack a report that was left out.
+    /// Ends a renewal. `is_complete`: the leader answered that it has a report on every session.
+    /// Returns true if the leader may lack a report that was left out.
     pub(super) fn on_renewed(&mut self, is_complete: bool) -> bool {
         self.held = std::mem::take(&mut self.sent);
         if !is_complete {

@@ -1,4 +1,5 @@
-//! Runs a volume's scheduled scrub in the background, and records its progress so that a later session can continue.
+//! Runs a volume's scheduled scrub in the background, and records its progress so that a later
+//! session can continue.
 
 use std::time::Duration;
 
@@ -16,7 +17,8 @@ use super::unix_ms;
 
 /// The scrub compares one region at a time for this long, and then rests.
 const TURN: Duration = Duration::from_millis(50);
-/// A rest is this many times as long as the turn before it, so the scrub runs a quarter of the time.
+/// A rest is this many times as long as the turn before it, so the scrub runs a quarter of the
+/// time.
 const REST_FACTOR: u32 = 3;
 /// The longest rest. A turn is long if the volume had to wait for a replica.
 const MAX_REST: Duration = Duration::from_secs(1);

@@ -1,4 +1,5 @@
-//! A session's side of snapshots: brings the volume its catalogues and its origin's sources, and delivers its reports.
+//! A session's side of snapshots: brings the volume its catalogues and its origin's sources, and
+//! delivers its reports.
 
 use std::sync::Arc;
 
@@ -13,7 +14,8 @@ use super::PROPOSE_RETRY_DELAY;
 use super::decide;
 use super::lease::Lease;
 
-/// The catalogue with which a session starts. An older one could name a generation that a snapshot has frozen since (S1).
+/// The catalogue with which a session starts. An older one could name a generation that a snapshot
+/// has frozen since (S1).
 pub(super) async fn first_catalogue(
     control: &ControlClient,
     opened: &OpenedSession,
@@ -34,7 +36,8 @@ pub(super) struct SnapshotFollower {
     lease: Lease,
     /// The newest catalogue version that the volume has, or that is being fetched for it.
     version: u64,
-    /// Wakes the task that fetches catalogues, which starts with the first change and ends when this is dropped.
+    /// Wakes the task that fetches catalogues, which starts with the first change and ends when
+    /// this is dropped.
     wanted: Option<watch::Sender<u64>>,
     sources: Vec<Source>,
 }
@@ -73,7 +76,8 @@ impl SnapshotFollower {
     }
 }
 
-/// The leader refuses an ended session, which would otherwise act on changes that are meant for its successor (S3).
+/// The leader refuses an ended session, which would otherwise act on changes that are meant for its
+/// successor (S3).
 async fn fetch_catalogues(control: ControlClient, lease: Lease, mut wanted: watch::Receiver<u64>) {
     let mut fetched = 0;
     let mut logged = false;
@@ -101,8 +105,9 @@ async fn fetch_catalogues(control: ControlClient, lease: Lease, mut wanted: watc
     }
 }
 
-/// Repeats a report until the cluster has answered it or the session has ended, and passes the answer to the volume. Each report
-/// has its own task, because one that waits for the volume's group must not delay the others (S4).
+/// Repeats a report until the cluster has answered it or the session has ended, and passes the
+/// answer to the volume. Each report has its own task, because one that waits for the volume's
+/// group must not delay the others (S4).
 ///
 /// The report is repeated across a change of leader. The volume gets the command to switch or to
 /// resume only once the cluster has accepted the report. A crash of the gateway ends the session,

@@ -1,4 +1,5 @@
-//! Tells the leader where the volume has recomputed checksums. The leader records an event, and labels the volume.
+//! Tells the leader where the volume has recomputed checksums. The leader records an event, and
+//! labels the volume.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -64,7 +65,8 @@ enum Outcome {
     Failed,
 }
 
-/// Runs a task that sends a session's unverified bytes. Dropping it tells the task that the session has ended.
+/// Runs a task that sends a session's unverified bytes. Dropping it tells the task that the session
+/// has ended.
 pub(super) struct Recorder {
     unrecorded: Arc<Mutex<Unrecorded>>,
     wake: watch::Sender<()>,

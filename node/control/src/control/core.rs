@@ -1,6 +1,6 @@
-//! One member's control plane as a state machine: raft, the replicated metadata and, on the leader, the lease table and
-//! the gateways' reports. It has no clock and does no I/O: [`ControlCore::step`] takes the time and an input, and
-//! returns outputs for the driver.
+//! One member's control plane as a state machine: raft, the replicated metadata and, on the leader,
+//! the lease table and the gateways' reports. It has no clock and does no I/O:
+//! [`ControlCore::step`] takes the time and an input, and returns outputs for the driver.
 //!
 //! Each request has a ticket and is answered exactly once, within [`REQUEST_MS`].
 
@@ -32,10 +32,11 @@ use self::snapshots::SnapshotLeader;
 use super::lease::{BootMs, Borrowers, LeaseTable};
 use super::upgrade::{Versions, init_request};
 
-/// Request timeout. The answer is then [`Refusal::Unavailable`], but the command may still be applied.
+/// Request timeout. The answer is then [`Refusal::Unavailable`], but the command may still be
+/// applied.
 pub const REQUEST_MS: u64 = 4_000;
-/// An unanswered ReadIndex round is retried after this long. A leader drops them until it has committed an entry of its
-/// own term.
+/// An unanswered ReadIndex round is retried after this long. A leader drops them until it has
+/// committed an entry of its own term.
 const READ_RETRY_MS: u64 = 300;
 /// Most pending requests on one member. Further requests are refused as unavailable.
 pub const MAX_WAITING: usize = 4096;
@@ -57,7 +58,8 @@ pub struct Now {
 }
 
 impl Now {
-    /// An earlier moment on the wall clock as it is set now. Ages then stay right when that clock is stepped.
+    /// An earlier moment on the wall clock as it is set now. Ages then stay right when that clock
+    /// is stepped.
     fn wall(self, then: BootMs) -> u64 {
         self.unix_ms
             .saturating_sub(self.boot_ms.saturating_sub(then))
@@ -99,16 +101,18 @@ pub enum Request {
     VolumeStatus(String),
     /// Reads this member's local, possibly stale, status.
     StaleStatus,
-    /// A request from a gateway that states its software. Without this wrapper the gateway counts as md99 0.1.0.
+    /// A request from a gateway that states its software. Without this wrapper the gateway counts
+    /// as md99 0.1.0.
     FromGateway(Software, Box<Request>),
-    /// A request of the provisioner whose API token has this hash. The command is checked against that token.
+    /// A request of the provisioner whose API token has this hash. The command is checked against
+    /// that token.
     #[doc(hidden)]
     FromProvisioner(String, Box<Request>),
     /// Checks and applies a request about snapshots or clones. Leader only.
     #[doc(hidden)]
     Snapshot(RequestId, SnapshotRequest),
-    /// Purges the first of these entries of the trash for their room. It is refused as unavailable while the nodes free
-    /// space. Leader only.
+    /// Purges the first of these entries of the trash for their room. It is refused as unavailable
+    /// while the nodes free space. Leader only.
     #[doc(hidden)]
     FreeTrash(Vec<VolumeId>),
     /// Checks and applies a request about backups. Leader only.
@@ -120,7 +124,8 @@ pub enum Request {
     /// Reads a volume's catalogue through ReadIndex. Leader only.
     #[doc(hidden)]
     Catalogue(VolumeId),
-    /// The same, but refused unless this is the open session. Its owner must not act on a later session's change (S3).
+    /// The same, but refused unless this is the open session. Its owner must not act on a later
+    /// session's change (S3).
     #[doc(hidden)]
     SessionCatalogue(VolumeId, Epoch),
     /// A report on the catalogue from the session `epoch`. Leader only.
@@ -151,7 +156,8 @@ pub enum Reply {
     /// A volume's catalogue, and the revision.
     #[doc(hidden)]
     Catalogue(Arc<Catalogue>, u64),
-    /// The rest of the report's group has not got that far yet. The owner repeats its report at once.
+    /// The rest of the report's group has not got that far yet. The owner repeats its report at
+    /// once.
     #[doc(hidden)]
     Waiting,
 }
@@ -204,7 +210,8 @@ pub enum Output {
     BadMessage(node_raft::core::BadMessage),
 }
 
-/// The log holds something that this program cannot read. The member stops rather than diverge from the others.
+/// The log holds something that this program cannot read. The member stops rather than diverge from
+/// the others.
 #[derive(Debug, thiserror::Error)]
 pub enum CoreError {
     /// An unreadable log entry.
@@ -224,8 +231,8 @@ pub enum CoreError {
 enum Waiting {
     /// Waiting for this request's command to be applied.
     Applied(Uuid),
-    /// Waiting for a ReadIndex round that began after the request arrived. `read` is the first such round, and `asked`
-    /// is when the latest one was requested.
+    /// Waiting for a ReadIndex round that began after the request arrived. `read` is the first such
+    /// round, and `asked` is when the latest one was requested.
     Round {
         read: u64,
         asked: BootMs,
@@ -297,10 +304,11 @@ pub struct ControlCore {
     proposed_level: Option<u64>,
     /// The feature level of the latest snapshot.
     snapshot_level: FeatureLevel,
-    /// The members or their pools have changed since the latest snapshot. A new member can start only from a snapshot
-    /// that lists it, and a restarting node must not reopen a removed pool.
+    /// The members or their pools have changed since the latest snapshot. A new member can start
+    /// only from a snapshot that lists it, and a restarting node must not reopen a removed pool.
     is_snapshot_outdated: bool,
-    /// See [`Self::is_confirmed`]. Set once a command that this process requested has been applied locally.
+    /// See [`Self::is_confirmed`]. Set once a command that this process requested has been applied
+    /// locally.
     is_confirmed: bool,
     shown: Shown,
     confirmed: Vec<ConfirmedRound>,
@@ -367,8 +375,8 @@ impl ControlCore {
     pub fn id(&self) -> NodeId {
         self.id
     }
-    /// Whether the applied state includes everything committed before this process started. A member starts from its
-    /// snapshot, and may learn of a leader long before it has caught up.
+    /// Whether the applied state includes everything committed before this process started. A
+    /// member starts from its snapshot, and may learn of a leader long before it has caught up.
     pub fn is_confirmed(&self) -> bool {
         self.is_confirmed || mutant::is(Mutant::ActOnOldNews)
     }
@@ -501,7 +509,8 @@ impl ControlCore {
                         .is_ok_and(|sent| !is_reconfiguration(&sent.command))
                 })
                 .then(|| "unreadable proposal".to_owned()),
-            // raft-rs cannot undo an accepted snapshot, so check first that it holds the state at its index.
+            // raft-rs cannot undo an accepted snapshot, so check first that it holds the state at
+            // its index.
             MsgSnapshot => {
                 let snapshot = message.get_snapshot();
                 let index = snapshot.get_metadata().index;
@@ -580,7 +589,8 @@ impl ControlCore {
         // An applied answer is final, so any member may return it.
         if let Some(answer) = id.and_then(|id| self.machine.answer(id)).cloned() {
             let reply = self.reply(now, answer);
-            // Only this process forwards requests, so the command was applied after the process started.
+            // Only this process forwards requests, so the command was applied after the process
+            // started.
             self.is_confirmed |= matches!(request, Request::Forward(..));
             return self.answer(ticket, reply, out);
         }
@@ -634,7 +644,8 @@ impl ControlCore {
                 mut sessions,
             } => {
                 self.borrowers.heard(&gateway);
-                // A volume may have gained a feature, such as an access list, since an older gateway opened it.
+                // A volume may have gained a feature, such as an access list, since an older
+                // gateway opened it.
                 let volumes = self.machine.volumes();
                 sessions.retain(|it| {
                     volumes
@@ -754,8 +765,8 @@ impl ControlCore {
         })
     }
 
-    /// Places a volume using the applied state. The ids derive from the request id, so a request that is tried on two
-    /// leaders creates one volume, whichever plan is applied.
+    /// Places a volume using the applied state. The ids derive from the request id, so a request
+    /// that is tried on two leaders creates one volume, whichever plan is applied.
     fn place(
         &self,
         request: RequestId,
@@ -765,8 +776,9 @@ impl ControlCore {
         let id = |kind: &str, a: usize, b: usize| {
             Uuid::new_v5(&request.id, format!("{kind} {a} {b}").as_bytes())
         };
-        // iSCSI target names are case-insensitive, so initiators of one volume would write to the other. The state
-        // machine cannot enforce this, because existing logs may hold such volumes.
+        // iSCSI target names are case-insensitive, so initiators of one volume would write to the
+        // other. The state machine cannot enforce this, because existing logs may hold such
+        // volumes.
         let same = |v: &&VolumeInfo| {
             v.name != spec.name && v.name.eq_ignore_ascii_case(&spec.name) && !v.is_deleted()
         };
@@ -802,7 +814,8 @@ impl ControlCore {
         Ok((VolumeId(id("volume", 0, 0)), mirrors.collect()))
     }
 
-    /// Judges older leases and proposes in one step, so that no renewal comes between (see [`super::lease`]).
+    /// Judges older leases and proposes in one step, so that no renewal comes between (see
+    /// [`super::lease`]).
     fn open(
         &mut self,
         now: Now,
@@ -853,7 +866,8 @@ impl ControlCore {
             let Some(known) = self.machine.volumes().get(&volume) else {
                 continue;
             };
-            // The applied state holds only committed entries, so an older epoch is permanently superseded.
+            // The applied state holds only committed entries, so an older epoch is permanently
+            // superseded.
             if epoch < known.session.epoch {
                 continue;
             }
@@ -978,8 +992,8 @@ impl ControlCore {
                 }
             }
             self.lead_or_follow(now, out);
-            // The followers' disks can commit entries before the leader's own disk has them. The leader applies them
-            // only after its own write, and reads wait for that.
+            // The followers' disks can commit entries before the leader's own disk has them. The
+            // leader applies them only after its own write, and reads wait for that.
             let applied = self.machine.applied();
             for ConfirmedRound { number, index } in self
                 .confirmed
@@ -988,7 +1002,8 @@ impl ControlCore {
             {
                 self.finish_round(now, number, index, out);
             }
-            // A snapshot at the new level makes an older program stop at start-up, before it opens any replica.
+            // A snapshot at the new level makes an older program stop at start-up, before it opens
+            // any replica.
             let is_outdated = std::mem::take(&mut self.is_snapshot_outdated);
             if self.raft.wants_snapshot()
                 || is_outdated
@@ -1023,7 +1038,8 @@ impl ControlCore {
                 self.reports.clear();
             }
             self.confirmed.clear();
-            // ReadIndex rounds and gatherings end with leadership. Proposed commands may still be applied, so they keep waiting.
+            // ReadIndex rounds and gatherings end with leadership. Proposed commands may still be
+            // applied, so they keep waiting.
             let rounds = self
                 .waiting
                 .iter()
@@ -1047,8 +1063,8 @@ impl ControlCore {
         self.propose_initial_level();
     }
 
-    /// Makes the leader's own `Init` the first command of a new log, ahead of an `Init` that a member forwards. Only
-    /// the leader's marks the cluster as new (see [`super::upgrade`]).
+    /// Makes the leader's own `Init` the first command of a new log, ahead of an `Init` that a
+    /// member forwards. Only the leader's marks the cluster as new (see [`super::upgrade`]).
     fn form_first(&mut self) {
         let log = self.raft.log();
         if self.raft.leads() && log.bytes() == 0 && log.latest_snapshot().is_empty() {
@@ -1162,7 +1178,8 @@ impl ControlCore {
                     self.leases.older_lease_ms(id, epoch, false, now.boot_ms)
                 };
                 let volume = volume(id)?;
-                // The request was retried after its session ended, so the volume is no longer as it was opened.
+                // The request was retried after its session ended, so the volume is no longer as it
+                // was opened.
                 if volume.session.epoch != epoch || volume.session.owner().is_none() {
                     let gateway = volume.session.owner().unwrap_or_default().to_owned();
                     return Err(Refusal::Superseded {
@@ -1206,7 +1223,8 @@ impl ControlCore {
             && self.versions.is_unsettled(&self.machine);
         for (ticket, then) in answered.collect::<Vec<_>>() {
             let reply = match then {
-                // `init` and `dev up` wait for a status, and must not return before the level is set.
+                // `init` and `dev up` wait for a status, and must not return before the level is
+                // set.
                 AfterRound::Status { .. } if is_settling => {
                     self.answer(ticket, Err(NotReady::Forming.into()), out);
                     continue;

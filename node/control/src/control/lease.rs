@@ -1,41 +1,46 @@
 //! The leader's table of leases that may still be valid (R1, R3).
 //!
-//! A gateway counts its lease from when it *sent* the request. The leader counts from when it *received* the request,
-//! on a clock that runs during suspend (CLOCK_BOOTTIME), and adds the assumed clock drift. A lease therefore expires on
-//! the gateway before it expires on the leader. The table maintains this invariant:
+//! A gateway counts its lease from when it *sent* the request. The leader counts from when it
+//! *received* the request, on a clock that runs during suspend (CLOCK_BOOTTIME), and adds the
+//! assumed clock drift. A lease therefore expires on the gateway before it expires on the leader.
+//! The table maintains this invariant:
 //!
-//! **The leader judges a session's lease expired only if no renewal under that epoch or an older one, which any leader
-//! has granted or will grant, was sent less than one lease period ago.**
+//! **The leader judges a session's lease expired only if no renewal under that epoch or an older
+//! one, which any leader has granted or will grant, was sent less than one lease period ago.**
 //!
-//! *Grants by this leader.* [`LeaseTable::received`] records the lease when the request arrives, before the quorum
-//! round that grants it. A verdict made during the round therefore counts it. Records are never withdrawn, so a failed
-//! round makes the table too conservative by one lease period.
+//! *Grants by this leader.* [`LeaseTable::received`] records the lease when the request arrives,
+//! before the quorum round that grants it. A verdict made during the round therefore counts it.
+//! Records are never withdrawn, so a failed round makes the table too conservative by one lease
+//! period.
 //!
-//! *Grants by earlier leaders.* An earlier leader grants only after a quorum has answered a round that began after the
-//! request arrived. That quorum shares a voter with the quorum that elected this leader, and the voter answered before
-//! it voted. The request was therefore sent before this election. No grant by an earlier leader, however late, outlasts
-//! one lease period after [`LeaseTable::lead`]. Until then every session may have a lease, unless the metadata rules it
-//! out: the volume was never opened, or its session was closed by the owner and is *settled* (no older lease was valid
-//! when it opened).
+//! *Grants by earlier leaders.* An earlier leader grants only after a quorum has answered a round
+//! that began after the request arrived. That quorum shares a voter with the quorum that elected
+//! this leader, and the voter answered before it voted. The request was therefore sent before this
+//! election. No grant by an earlier leader, however late, outlasts one lease period after
+//! [`LeaseTable::lead`]. Until then every session may have a lease, unless the metadata rules it
+//! out: the volume was never opened, or its session was closed by the owner and is *settled* (no
+//! older lease was valid when it opened).
 //!
-//! *Grants by later leaders.* A verdict must not be used after another leader could have granted a lease. The command
-//! carries the term of the verdict, and the state machine applies it only from an entry of that term. A later leader
-//! grants only after applying every entry of this leader that a quorum may have kept, because its read index is at
-//! least the first entry of its term. By then the open is either applied, so that the older epoch is refused, or will
-//! never commit. A leader that was paused (SIGSTOP) between verdict and proposal, and then deposed, forwards its
-//! proposal to the new leader. The entry gets the new term there, and must be judged again. The verdict's epoch detects
-//! an open by another gateway that committed in between.
+//! *Grants by later leaders.* A verdict must not be used after another leader could have granted a
+//! lease. The command carries the term of the verdict, and the state machine applies it only from
+//! an entry of that term. A later leader grants only after applying every entry of this leader that
+//! a quorum may have kept, because its read index is at least the first entry of its term. By then
+//! the open is either applied, so that the older epoch is refused, or will never commit. A leader
+//! that was paused (SIGSTOP) between verdict and proposal, and then deposed, forwards its proposal
+//! to the new leader. The entry gets the new term there, and must be judged again. The verdict's
+//! epoch detects an open by another gateway that committed in between.
 //!
-//! *Grants after the verdict.* From the proposal ([`LeaseTable::opening`]) until its outcome is known, renewals under
-//! older epochs are refused, even if their round has already begun. Within a term, every appended entry gets an
-//! outcome. When the term ends, the whole table is discarded.
+//! *Grants after the verdict.* From the proposal ([`LeaseTable::opening`]) until its outcome is
+//! known, renewals under older epochs are refused, even if their round has already begun. Within a
+//! term, every appended entry gets an outcome. When the term ends, the whole table is discarded.
 //!
-//! *Epochs.* A take-over opens a session while the older lease is still valid, and the new owner waits for that lease
-//! itself (R3). It may close its session before then. Leases are therefore kept per epoch, and a close removes only its
-//! own. The wait reported to the owner of epoch *e* is that of the longest lease of any epoch below *e*.
+//! *Epochs.* A take-over opens a session while the older lease is still valid, and the new owner
+//! waits for that lease itself (R3). It may close its session before then. Leases are therefore
+//! kept per epoch, and a close removes only its own. The wait reported to the owner of epoch *e* is
+//! that of the longest lease of any epoch below *e*.
 //!
-//! *Lengths.* A remote gateway's session has a longer lease period. No session opens until that lease has ended, so only
-//! the latest session can have one.
+//! *Lengths.* A remote gateway's session has a longer lease period. No session opens until that
+//! lease has ended, so only the latest session can have one.
 
 mod borrowers;
 
@@ -52,7 +57,8 @@ pub(super) use self::borrowers::Borrowers;
 /// Milliseconds of CLOCK_BOOTTIME.
 pub type BootMs = u64;
 
-/// The lease period as the leader counts it. It adds twice the assumed drift: one clock may be slow and the other fast.
+/// The lease period as the leader counts it. It adds twice the assumed drift: one clock may be slow
+/// and the other fast.
 pub const FULL_LEASE_MS: u64 = with_drift(LEASE_MS);
 
 const fn with_drift(lease_ms: u64) -> u64 {
@@ -66,7 +72,8 @@ pub struct LeaseTable {
     leading: Option<(u64, BootMs)>,
     /// The latest time at which each epoch's lease may expire.
     until: BTreeMap<VolumeId, BTreeMap<Epoch, BootMs>>,
-    /// Opens proposed in this term whose outcome is unknown, each with the epoch that it supersedes.
+    /// Opens proposed in this term whose outcome is unknown, each with the epoch that it
+    /// supersedes.
     opening: BTreeMap<VolumeId, BTreeSet<(Uuid, Epoch)>>,
 }
 
@@ -106,8 +113,8 @@ impl LeaseTable {
         *until = (*until).max(now + with_drift(lease_ms));
     }
 
-    /// Whether to grant a renewal whose quorum round has ended. `current` is the volume's session, in state applied up
-    /// to the read index.
+    /// Whether to grant a renewal whose quorum round has ended. `current` is the volume's session,
+    /// in state applied up to the read index.
     pub fn may_grant(
         &self,
         volume: VolumeId,
@@ -123,8 +130,8 @@ impl LeaseTable {
             && !self.opening.get(&volume).is_some_and(superseded)
     }
 
-    /// How long a lease of an epoch below `epoch` may remain valid. `settled` means that the metadata rules out any
-    /// such lease from an earlier leader.
+    /// How long a lease of an epoch below `epoch` may remain valid. `settled` means that the
+    /// metadata rules out any such lease from an earlier leader.
     pub fn older_lease_ms(
         &self,
         volume: VolumeId,
@@ -160,8 +167,8 @@ impl LeaseTable {
             && !(has_long_lease && self.leading_since().is_some_and(may_be_inherited))
     }
 
-    /// Records that this leader is proposing an open that supersedes `old`. Returns `false` if the same request is
-    /// already in flight.
+    /// Records that this leader is proposing an open that supersedes `old`. Returns `false` if the
+    /// same request is already in flight.
     pub fn opening(&mut self, volume: VolumeId, request: Uuid, old: Epoch) -> bool {
         self.opening
             .entry(volume)

@@ -1,7 +1,8 @@
 //! The leader's meeting point for the owners of a consistency group (S4).
 //!
-//! It is not replicated. An owner never leaves a stage that it has reported, so whatever one leader has heard stays true. A
-//! new leader starts empty: owners that wait repeat their reports, and a group that does not gather in time is cancelled.
+//! It is not replicated. An owner never leaves a stage that it has reported, so whatever one leader
+//! has heard stays true. A new leader starts empty: owners that wait repeat their reports, and a
+//! group that does not gather in time is cancelled.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +23,8 @@ pub enum Stage {
 pub struct Rendezvous(BTreeMap<VolumeId, (Uuid, Stage)>);
 
 impl Rendezvous {
-    /// Records a report. The caller has checked that it is from the owner, and about the volume's pending snapshot.
+    /// Records a report. The caller has checked that it is from the owner, and about the volume's
+    /// pending snapshot.
     pub fn arrive(&mut self, group: Uuid, volume: VolumeId, stage: Stage) {
         if !self.has_gathered(group, &[volume], stage) {
             self.0.insert(volume, (group, stage));

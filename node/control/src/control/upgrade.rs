@@ -1,9 +1,10 @@
 //! What the leader knows about the daemons' software, and when it may raise the feature level.
 //!
-//! Every cluster begins with a level 1 `Init` command, because the leader may not have heard from every member yet.
-//! A leader that supports levels proposes that command under [`init_request`]. The remembered answer marks the
-//! cluster as new, in a way that md99 0.1.0 stores and ignores. As soon as all members are confirmed, the leader
-//! settles the initial level once, under [`initial_level_request`]. After that only `finish-upgrade` raises it.
+//! Every cluster begins with a level 1 `Init` command, because the leader may not have heard from
+//! every member yet. A leader that supports levels proposes that command under [`init_request`].
+//! The remembered answer marks the cluster as new, in a way that md99 0.1.0 stores and ignores. As
+//! soon as all members are confirmed, the leader settles the initial level once, under
+//! [`initial_level_request`]. After that only `finish-upgrade` raises it.
 
 use std::collections::BTreeMap;
 
@@ -127,7 +128,8 @@ impl Versions {
         let command = if level > FeatureLevel::BASE {
             Command::RaiseFeatureLevel { level }
         } else {
-            // A second `Init` changes nothing and every version reads it. Its answer records the decision.
+            // A second `Init` changes nothing and every version reads it. Its answer records the
+            // decision.
             Command::Init {
                 definition: definition.clone(),
             }

@@ -49,7 +49,8 @@ pub fn restrict_status(status: &mut ClusterStatus, token: &ApiToken) {
         .sessions
         .retain(|session| owned.contains(&session.volume));
 
-    // The pools shrink by the other volumes' space, so that the view still shows what can be allocated.
+    // The pools shrink by the other volumes' space, so that the view still shows what can be
+    // allocated.
     let apparent = rooms(view);
     for pool in &mut view.pools {
         let hidden_bytes = apparent[&pool.node][&pool.name]
@@ -66,7 +67,8 @@ struct Since {
     unix_ms: u64,
 }
 
-/// The newest `limit` of `events` that a provisioner may see: its own commands, and the events of its volumes.
+/// The newest `limit` of `events` that a provisioner may see: its own commands, and the events of
+/// its volumes.
 pub fn provisioner_events(
     mut events: Vec<ClusterEvent>,
     limit: u64,
@@ -99,7 +101,8 @@ pub fn provisioner_events(
             },
         );
     }
-    // Below feature level 5, only its event records a rename. Its time also excludes events that were recorded late.
+    // Below feature level 5, only its event records a rename. Its time also excludes events that
+    // were recorded late.
     for rename in events.iter().filter(|event| is_rename(event)) {
         if let Some(since) = rename
             .volume

@@ -8,7 +8,8 @@ use proto_cluster::cluster::{
     ClusterStatus, MAX_VOTERS, Member, MembershipView, Role, failures_survived,
 };
 
-/// A voter that is silent for this long is replaced or demoted, if that lets the cluster survive more failures.
+/// A voter that is silent for this long is replaced or demoted, if that lets the cluster survive
+/// more failures.
 pub const DEAD_AFTER_MS: u64 = 30_000;
 
 /// A member's condition, as the leader sees it.
@@ -67,8 +68,8 @@ pub fn pick(members: &[Candidate<'_>]) -> Option<Vec<NodeId>> {
     pick_in_zones(members, &BTreeMap::new())
 }
 
-/// The voters that the cluster should change to, sorted, or `None` if the current voters should stay. The host of a member
-/// that is not in `zones` counts as a zone of its own.
+/// The voters that the cluster should change to, sorted, or `None` if the current voters should
+/// stay. The host of a member that is not in `zones` counts as a zone of its own.
 ///
 /// Voters are compared by these criteria, in order:
 ///
@@ -146,8 +147,8 @@ fn zone_of<'a>(member: &Candidate<'a>, zones: &BTreeMap<NodeId, &'a str>) -> &'a
     zones.get(&member.id).copied().unwrap_or(member.host)
 }
 
-/// Up to [`MAX_VOTERS`] eligible members, ordered so that every prefix is spread over as many domains of the kind `first` as
-/// possible, and then over those of the other kind.
+/// Up to [`MAX_VOTERS`] eligible members, ordered so that every prefix is spread over as many
+/// domains of the kind `first` as possible, and then over those of the other kind.
 fn spread<'a, 'b>(
     members: &'a [Candidate<'b>],
     zones: &BTreeMap<NodeId, &str>,
@@ -218,8 +219,9 @@ pub fn is_settled(status: &ClusterStatus) -> bool {
 mod tests {
     use super::*;
 
-    /// Each word is a member, with ids from 1. Its letter is the host: upper case for a storage node, lower case for a
-    /// witness. `*` votes, `!` is dead, `?` is unready and `-` is leaving. `/` precedes a zone.
+    /// Each word is a member, with ids from 1. Its letter is the host: upper case for a storage
+    /// node, lower case for a witness. `*` votes, `!` is dead, `?` is unready and `-` is leaving.
+    /// `/` precedes a zone.
     fn picked(members: &str) -> Option<String> {
         let words = (1..).zip(members.split(' '));
         let zones: BTreeMap<_, _> = words

@@ -16,7 +16,8 @@ use serde_json::Value;
 use super::node_name;
 use crate::control::core::Request;
 
-/// The event for a request that changes the metadata. `method` is the gRPC method, and `view` the state before it.
+/// The event for a request that changes the metadata. `method` is the gRPC method, and `view` the
+/// state before it.
 pub fn describe(
     request: &Request,
     method: &str,

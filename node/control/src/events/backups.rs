@@ -93,7 +93,8 @@ pub(super) fn describe(request: &BackupRequest, view: &ClusterView) -> ClusterEv
     ClusterEvent::new(Info, EventKind::Command, message)
 }
 
-/// The jobs that have ended or begun to fail between two views. A schedule's successes are too many to list.
+/// The jobs that have ended or begun to fail between two views. A schedule's successes are too many
+/// to list.
 pub(super) fn between<'a>(
     old: &'a ClusterView,
     new: &'a ClusterView,

@@ -1,4 +1,5 @@
-//! The events between two views of the metadata. Commands are not among them, because a view does not show the caller.
+//! The events between two views of the metadata. Commands are not among them, because a view does
+//! not show the caller.
 
 use proto_base::id::{NodeId, ReplicaId, VolumeId};
 use proto_cluster::cluster::Severity::{Error, Info, Warning};
@@ -240,7 +241,8 @@ fn session(old: &VolumeInfo, new: &VolumeInfo) -> Option<ClusterEvent> {
                 format!("took over volume {name} from {previous}"),
             )
         }
-        // Each snapshot of a closed volume takes a maintenance session, so a schedule would crowd out all other events.
+        // Each snapshot of a closed volume takes a maintenance session, so a schedule would crowd
+        // out all other events.
         (SessionState::Open { .. }, _)
             if new.is_in_maintenance() && new.snapshots.catalogue > 0 =>
         {
@@ -307,7 +309,8 @@ fn scrub(old: &VolumeInfo, new: &VolumeInfo) -> Option<ClusterEvent> {
     })
 }
 
-/// The replicas that left or entered the in-sync set. Those that a planned change removes or adds are left to [`repairs`].
+/// The replicas that left or entered the in-sync set. Those that a planned change removes or adds
+/// are left to [`repairs`].
 fn set_changes<'a>(
     view: &'a ClusterView,
     volume: &'a VolumeInfo,

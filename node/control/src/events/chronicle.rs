@@ -1,7 +1,8 @@
 //! Decides which events to record, without I/O.
 //!
-//! Every member notes the changes of the metadata, but only the leader records them. A new leader can therefore record
-//! what its predecessor had not. A replica's departure waits a moment for its cause, and later events wait behind it.
+//! Every member notes the changes of the metadata, but only the leader records them. A new leader
+//! can therefore record what its predecessor had not. A replica's departure waits a moment for its
+//! cause, and later events wait behind it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -20,9 +21,11 @@ const MAX_PENDING: usize = 8_192;
 const KEEP_MS: u64 = 30_000;
 /// A change of an in-sync set waits this long for those of the volume's other mirrors.
 const MERGE_MS: u64 = 500;
-/// A departure waits at most this long for its cause. A report takes 1.5 s, and so does finding that a node is down.
+/// A departure waits at most this long for its cause. A report takes 1.5 s, and so does finding
+/// that a node is down.
 const CAUSE_MS: u64 = 3_000;
-/// A gateway that has not renewed for this long is silent. A new leader waits as long before it judges any daemon.
+/// A gateway that has not renewed for this long is silent. A new leader waits as long before it
+/// judges any daemon.
 const SILENT_MS: u64 = 3_500;
 
 struct Pending {
@@ -43,7 +46,8 @@ pub struct Chronicle {
     elected_ms: u64,
     /// The daemons that are on record as down. Only the leader keeps it current.
     down: BTreeSet<(EventKind, String)>,
-    /// When this leader first saw each daemon. One that has just joined or registered has not been heard yet.
+    /// When this leader first saw each daemon. One that has just joined or registered has not been
+    /// heard yet.
     seen_ms: BTreeMap<(EventKind, String), u64>,
 }
 
@@ -68,7 +72,8 @@ impl Chronicle {
         }
     }
 
-    /// This member has begun to lead. The list holds `recorded`, and covers the metadata up to revision `through`.
+    /// This member has begun to lead. The list holds `recorded`, and covers the metadata up to
+    /// revision `through`.
     pub fn on_elected(
         &mut self,
         now: Now,
@@ -115,7 +120,8 @@ impl Chronicle {
         })
     }
 
-    /// Takes the leader's status. Returns the events to record now, and the revision up to which the list is then complete.
+    /// Takes the leader's status. Returns the events to record now, and the revision up to which
+    /// the list is then complete.
     pub fn on_status(&mut self, now: Now, status: &ClusterStatus) -> (Vec<ClusterEvent>, u64) {
         let age_ms = |unix_ms: u64| status.now_unix_ms.saturating_sub(unix_ms);
         let led_ms = now.boot_ms.saturating_sub(self.elected_ms);
@@ -191,7 +197,8 @@ impl Chronicle {
         }
     }
 
-    /// Notes a daemon that has gone down or returned. A silence counts once the daemon has had time to be heard.
+    /// Notes a daemon that has gone down or returned. A silence counts once the daemon has had time
+    /// to be heard.
     fn judge(&mut self, now: Now, kind: EventKind, name: &str, is_down: bool) {
         let seen_ms = *self
             .seen_ms

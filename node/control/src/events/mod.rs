@@ -1,7 +1,8 @@
 //! Fills the cluster's list of events, which `node_metadata::state::events` stores.
 //!
 //! - `changes`: the events between two views of the metadata, as a pure function;
-//! - `chronicle`: the state machine that adds causes, elections and outages, and decides what the leader records;
+//! - `chronicle`: the state machine that adds causes, elections and outages, and decides what the
+//!   leader records;
 //! - `audit`: describes administrative commands.
 //!
 //! No decision of the cluster depends on an event, and no event delays a change of the metadata.

@@ -1,4 +1,5 @@
-//! The events of snapshots: administrative requests in words, and the outcomes that no request waits for.
+//! The events of snapshots: administrative requests in words, and the outcomes that no request
+//! waits for.
 
 use proto_base::catalogue::Work;
 use proto_base::id::VolumeId;
@@ -117,7 +118,8 @@ pub(super) fn describe(request: &SnapshotRequest, view: &ClusterView) -> Cluster
     }
 }
 
-/// What has happened to a volume's snapshots between two views. A schedule's successes are too many to list.
+/// What has happened to a volume's snapshots between two views. A schedule's successes are too many
+/// to list.
 pub(super) fn between(old: &VolumeInfo, new: &VolumeInfo) -> Vec<ClusterEvent> {
     let before = &old.snapshots;
     let after = &new.snapshots;

@@ -1,5 +1,5 @@
-//! Chooses the clones to flatten in the background, so that a chain of restores reaches neither the limit on nested
-//! origins nor its provisioner's quota.
+//! Chooses the clones to flatten in the background, so that a chain of restores reaches neither the
+//! limit on nested origins nor its provisioner's quota.
 
 use node_metadata::Metadata;
 use node_metadata::placement::check_flatten;
@@ -7,7 +7,8 @@ use node_metadata::state::snapshots::{SnapshotCommand, Stamp};
 use proto_cluster::cluster::{SnapshotRequest, VolumeInfo, has_free_slot};
 use uuid::Uuid;
 
-/// Most flattenings in progress when another begins. Further clones wait, but never for one other provisioner.
+/// Most flattenings in progress when another begins. Further clones wait, but never for one other
+/// provisioner.
 const MAX_RUNNING: usize = 4;
 
 /// The command that begins one more flattening, if a clone is due and its pools have room.

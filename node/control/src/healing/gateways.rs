@@ -7,8 +7,9 @@
 //! | the owner of another NVMe volume, because NVMe has no redirect | never |
 //! | the partner of an owner that is up | `rebuild-after` |
 //!
-//! An owner whose partner is up is left to that partner. An encrypted volume and a live restore are left alone, because no
-//! gateway can pass on a key or a repository. So is the volume of a remote gateway, which is expected to be away.
+//! An owner whose partner is up is left to that partner. An encrypted volume and a live restore are
+//! left alone, because no gateway can pass on a key or a repository. So is the volume of a remote
+//! gateway, which is expected to be away.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +23,8 @@ use proto_placement::observed::volumes;
 const UP_WITHIN_MS: u64 = LEASE_MS / 2;
 /// A gateway that is down for this long is lost. It outlasts a restart of the process.
 const LOST_AFTER_MS: u64 = 10_000;
-/// A longer gap between two steps means that this process was paused, so it counts as no more absence than this.
+/// A longer gap between two steps means that this process was paused, so it counts as no more
+/// absence than this.
 const MAX_STEP_MS: u64 = 2_000;
 /// Most replacements in one step. Further volumes wait, so that they spread over the gateways.
 const MAX_PER_STEP: usize = 16;
@@ -163,7 +165,8 @@ fn ties_no_host(volume: &VolumeInfo) -> bool {
     is_floating || volume.access.restricted && volume.access.entries.is_empty()
 }
 
-/// Whether the gateway's portal is on the floating address's network, and has the port that hosts know.
+/// Whether the gateway's portal is on the floating address's network, and has the port that hosts
+/// know.
 fn can_float(net: IpNet, lost: &GatewayInfo, gateway: &GatewayInfo) -> bool {
     let Ok(portal) = gateway.portal.parse::<std::net::SocketAddr>() else {
         return false;
@@ -191,7 +194,8 @@ mod tests {
 
     const MINUTE_MS: u64 = 60_000;
 
-    /// Gateways `a` to `c` have network portals on hosts of their own. `a` exports the volume, and only `down` is down.
+    /// Gateways `a` to `c` have network portals on hosts of their own. `a` exports the volume, and
+    /// only `down` is down.
     fn cluster(down: &str) -> ClusterStatus {
         let mut status = ClusterStatus {
             view: Bench::ready().machine.view(false),

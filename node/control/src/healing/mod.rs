@@ -1,7 +1,8 @@
-//! Decides which replicas to rebuild or move, and which volumes to scrub. See `docs/design/healing.md`.
+//! Decides which replicas to rebuild or move, and which volumes to scrub. See
+//! `docs/design/healing.md`.
 //!
-//! Nothing here touches data. The scheduler plans changes in the metadata, and each volume's owner carries them out.
-//! `proto_placement` has the rules by which it plans.
+//! Nothing here touches data. The scheduler plans changes in the metadata, and each volume's owner
+//! carries them out. `proto_placement` has the rules by which it plans.
 //!
 //! | Part | Job |
 //! |---|---|

@@ -1,6 +1,7 @@
 //! The state machine that runs snapshot schedules on the leader.
 //!
-//! Its only state is timers. A command names its scheduled time, so a new leader continues without repeating a snapshot.
+//! Its only state is timers. A command names its scheduled time, so a new leader continues without
+//! repeating a snapshot.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,8 @@ use uuid::Uuid;
 /// A failed attempt is repeated after a tenth of the interval, within these bounds.
 const MIN_RETRY_MS: u64 = 2_000;
 const MAX_RETRY_MS: u64 = 30_000;
-/// The time between two deletions that make room. The nodes need it to free the space and to report their pools.
+/// The time between two deletions that make room. The nodes need it to free the space and to report
+/// their pools.
 const RECLAIM_MS: u64 = 15_000;
 
 /// What only the leader can judge.
@@ -122,7 +124,8 @@ impl Schedules {
     }
 }
 
-/// The latest scheduled time that has come, if it has no snapshot yet. Earlier ones are not made up for.
+/// The latest scheduled time that has come, if it has no snapshot yet. Earlier ones are not made up
+/// for.
 fn due_slot(schedule: &VolumeSchedule, now: Stamp) -> Option<u64> {
     match wall_clock::age_ms(now.unix_ms, schedule.slot_unix_ms) {
         // A clock that was ahead has been corrected, so the intervals start again.
@@ -134,8 +137,8 @@ fn due_slot(schedule: &VolumeSchedule, now: Stamp) -> Option<u64> {
     }
 }
 
-/// A schedule waits for a volume that is busy or being created. After a whole interval it runs anyway, which records why it
-/// fails.
+/// A schedule waits for a volume that is busy or being created. After a whole interval it runs
+/// anyway, which records why it fails.
 fn may_run(
     machine: &Metadata,
     schedule: &VolumeSchedule,
@@ -152,7 +155,8 @@ fn may_run(
     })
 }
 
-/// The schedule's unlocked snapshots that no rule keeps. If there is none and it `needs_room`, the oldest but not the newest.
+/// The schedule's unlocked snapshots that no rule keeps. If there is none and it `needs_room`, the
+/// oldest but not the newest.
 fn expired(
     machine: &Metadata,
     volume: VolumeId,

@@ -1,7 +1,7 @@
 //! The state machine that starts and ends changes of mirrors.
 //!
-//! Its only state is timers. Everything else is in the metadata, so a new leader continues where the old one stopped,
-//! except that it times absences from the start.
+//! Its only state is timers. Everything else is in the metadata, so a new leader continues where
+//! the old one stopped, except that it times absences from the start.
 
 mod creation;
 
@@ -23,7 +23,8 @@ use uuid::Uuid;
 use self::creation::Creations;
 use super::upkeep::{Caretakers, schedule_scrubs};
 
-/// Most copies at once that read from or write to one node. Further changes wait, but never for one provisioner.
+/// Most copies at once that read from or write to one node. Further changes wait, but never for one
+/// provisioner.
 pub(super) const MAX_PER_NODE: usize = 4;
 /// The same for one pool.
 pub(super) const MAX_PER_POOL: usize = 2;
@@ -33,15 +34,16 @@ const LOOKAHEAD: usize = 32;
 const MIN_ARRIVAL_MS: u64 = 15_000;
 /// A pool in which a new replica failed gets no other for this long.
 const AVOID_MS: u64 = 60_000;
-/// A longer gap between two steps means that this process was paused, so it counts as no more absence than this.
+/// A longer gap between two steps means that this process was paused, so it counts as no more
+/// absence than this.
 const MAX_STEP_MS: u64 = 5_000;
 
 /// Decides what to rebuild, move and scrub. See the [module documentation](super).
 #[derive(Debug, Default)]
 pub struct Scheduler {
     stepped_at: Option<u64>,
-    /// How long each replica has been absent in total since it was last in sync. A failing disk that keeps starting a
-    /// resync is therefore replaced too.
+    /// How long each replica has been absent in total since it was last in sync. A failing disk
+    /// that keeps starting a resync is therefore replaced too.
     absent_ms: BTreeMap<ReplicaId, u64>,
     avoid_until: BTreeMap<Spot, u64>,
     caretakers: Caretakers,
@@ -49,7 +51,8 @@ pub struct Scheduler {
 }
 
 impl Scheduler {
-    /// Returns the commands to propose, in order. `now_ms` never goes back. A command may be refused or lost.
+    /// Returns the commands to propose, in order. `now_ms` never goes back. A command may be
+    /// refused or lost.
     pub fn step(&mut self, now_ms: u64, cluster: &ObservedCluster) -> Vec<HealingCommand> {
         let mut out = Vec::new();
         if cluster.view.feature_level < FeatureLevel::HEALING {
@@ -147,7 +150,8 @@ impl Scheduler {
         }
     }
 
-    /// Whether the replica's node was removed, or the replica is absent and has been for `limit_ms`.
+    /// Whether the replica's node was removed, or the replica is absent and has been for
+    /// `limit_ms`.
     fn is_lost(
         &self,
         cluster: &ObservedCluster,
@@ -214,7 +218,8 @@ impl Scheduler {
         }
     }
 
-    /// Plans the most urgent changes that the limits allow. Returns the volumes that need one, most urgent first.
+    /// Plans the most urgent changes that the limits allow. Returns the volumes that need one, most
+    /// urgent first.
     fn start_changes<'a>(
         &self,
         now_ms: u64,
@@ -226,8 +231,8 @@ impl Scheduler {
         let mut layout = Layout::new(cluster.view, |node, pool| {
             cluster.takes_replicas(node) && !is_avoided(node, pool)
         });
-        // A node that returns during its maintenance gets the replicas that no other node can take. Its operator may wait for
-        // a healthy cluster before ending the maintenance.
+        // A node that returns during its maintenance gets the replicas that no other node can take.
+        // Its operator may wait for a healthy cluster before ending the maintenance.
         let has_returned =
             |node: NodeId| cluster.up.contains(&node) && !cluster.takes_replicas(node);
         let mut returned = None;
@@ -261,7 +266,8 @@ impl Scheduler {
                 continue;
             }
             waiting.push(volume);
-            // A full definition makes room first, which it may do only with a replica that is out of sync.
+            // A full definition makes room first, which it may do only with a replica that is out
+            // of sync.
             let is_full = mirror.replicas.len() == MAX_REPLICAS && spot.take().is_some();
             let is_in_sync = remove.is_some_and(|leaving| mirror.is_in_sync(leaving.id));
             let is_needed = spot.is_none()
@@ -298,8 +304,8 @@ impl Scheduler {
         waiting
     }
 
-    /// The needs of all mirrors without a change. Degraded mirrors come first, and of those the ones with fewest copies.
-    /// The trash comes last.
+    /// The needs of all mirrors without a change. Degraded mirrors come first, and of those the
+    /// ones with fewest copies. The trash comes last.
     fn needs<'a>(
         &self,
         cluster: &ObservedCluster<'a>,
@@ -377,7 +383,8 @@ fn planned_replica(
     }
 }
 
-/// Ends the jobs that are complete, and forgets removed nodes. `is_balanced`: a rebalance has no move left to start.
+/// Ends the jobs that are complete, and forgets removed nodes. `is_balanced`: a rebalance has no
+/// move left to start.
 fn tidy(view: &ClusterView, is_balanced: bool, out: &mut Vec<HealingCommand>) {
     let mut changes = mirrors(view).filter_map(|(_, mirror)| mirror.healing.change);
     let is_balanced = is_balanced && changes.all(|change| change.cause != Cause::Rebalance);
@@ -420,7 +427,8 @@ fn tidy(view: &ClusterView, is_balanced: bool, out: &mut Vec<HealingCommand>) {
     out.extend(removed.map(|node| HealingCommand::ForgetNode { node }));
 }
 
-/// The pools that a copy to `target` keeps busy. Every in-sync replica hashes the regions that are copied (R7).
+/// The pools that a copy to `target` keeps busy. Every in-sync replica hashes the regions that are
+/// copied (R7).
 fn places(
     cluster: &ObservedCluster,
     volume: &VolumeInfo,

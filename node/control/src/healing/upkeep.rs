@@ -10,20 +10,22 @@ use proto_cluster::cluster::*;
 use proto_cluster::wall_clock;
 use proto_placement::observed::{ObservedCluster, Presence, volumes};
 
-/// Most maintenance sessions for repairs, moves and scrubs, and as many again for storing catalogues. Further volumes wait,
-/// but never for one provisioner: see [`has_free_slot`].
+/// Most maintenance sessions for repairs, moves and scrubs, and as many again for storing
+/// catalogues. Further volumes wait, but never for one provisioner: see [`has_free_slot`].
 const MAX_SESSIONS: usize = 16;
 /// Most maintenance sessions for flattening. Further clones wait.
 const MAX_FLATTENING: usize = 4;
 /// A volume that has had no live session for this long gets a new caretaker.
 const UNSERVED_MS: u64 = 2 * LEASE_MS;
-/// If more volumes are in pools with a problem than can have a session, they take turns of this length.
+/// If more volumes are in pools with a problem than can have a session, they take turns of this
+/// length.
 const TURN_MS: u64 = 30_000;
 
 /// Assigns the maintenance sessions.
 #[derive(Debug, Default)]
 pub(super) struct Caretakers {
-    /// Since when each volume that needs a session has had none, or had none since its last assignment.
+    /// Since when each volume that needs a session has had none, or had none since its last
+    /// assignment.
     unserved_since: BTreeMap<VolumeId, u64>,
 }
 
@@ -123,7 +125,8 @@ fn admit(view: &ClusterView, volumes: Vec<&VolumeInfo>, limit: usize) -> Vec<Vol
     admitted
 }
 
-/// The unexported volumes whose catalogues need an owner. A pending change never waits, because it would time out.
+/// The unexported volumes whose catalogues need an owner. A pending change never waits, because it
+/// would time out.
 fn catalogue_work(view: &ClusterView) -> impl Iterator<Item = VolumeId> {
     let idle = volumes(view)
         .filter(|it| it.snapshots.needs_owner() && it.export.is_none() && it.borrower().is_none());
@@ -152,7 +155,8 @@ fn is_sound(view: &ClusterView, replica: &ReplicaInfo) -> bool {
     })
 }
 
-/// The gateway after the volume's caretaker. The first choice depends on the volume, which spreads the sessions.
+/// The gateway after the volume's caretaker. The first choice depends on the volume, which spreads
+/// the sessions.
 fn next_gateway(cluster: &ObservedCluster, volume: &VolumeInfo) -> Option<String> {
     let able = cluster.caretakers(volume);
     let current = able

@@ -1,5 +1,6 @@
-//! The task that owns a member's [`ControlCore`], ticks it and carries out its outputs. A separate thread writes the
-//! log. It commits all pending writes in one transaction, and then sends the messages that depended on them.
+//! The task that owns a member's [`ControlCore`], ticks it and carries out its outputs. A separate
+//! thread writes the log. It commits all pending writes in one transaction, and then sends the
+//! messages that depended on them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,7 +33,8 @@ const QUEUE: usize = 1024;
 const MAX_GROUP: usize = 256;
 /// One raft tick.
 pub const TICK: Duration = Duration::from_millis(100);
-/// Ticks are delivered in batches of one heartbeat interval, so that an idle member wakes only for heartbeats.
+/// Ticks are delivered in batches of one heartbeat interval, so that an idle member wakes only for
+/// heartbeats.
 const TICKS_AT_ONCE: u32 = 2;
 const TURN: Duration = Duration::from_millis(TURN_MS);
 /// The longest that a leader delays its stop for a successor.
@@ -101,7 +103,8 @@ impl ControlHandle {
         answer.await.map_err(|_| down())?
     }
 
-    /// Applies a command through the current leader, retrying under one request id until there is a final reply.
+    /// Applies a command through the current leader, retrying under one request id until there is a
+    /// final reply.
     ///
     /// # Errors
     /// Only final refusals.
@@ -137,8 +140,8 @@ impl ControlHandle {
         }
     }
 
-    /// Delivers raft messages, with the sender's address if it reported one. Waits while the core is behind, and
-    /// returns whether the core is still running.
+    /// Delivers raft messages, with the sender's address if it reported one. Waits while the core
+    /// is behind, and returns whether the core is still running.
     pub async fn messages(&self, from: u64, control_addr: String, messages: Vec<Message>) -> bool {
         // The sender may have moved, and cannot inform the leader until it gets replies.
         if !control_addr.is_empty() {
@@ -151,7 +154,8 @@ impl ControlHandle {
         self.events.send(Event::Messages(messages)).await.is_ok()
     }
 
-    /// Records the software that a member reported. Call it before passing on that member's messages.
+    /// Records the software that a member reported. Call it before passing on that member's
+    /// messages.
     pub async fn peer_software(&self, from: u64, software: Software) {
         // It fails only once the driver has ended, which `messages` reports.
         let _ = self.events.send(Event::Software(from, software)).await;
@@ -177,7 +181,8 @@ impl ControlHandle {
             .map_err(|_| Refused::from(NotReady::ShuttingDown).stored())
     }
 
-    /// The cluster's events that this member has applied, and the revision up to which they cover the metadata.
+    /// The cluster's events that this member has applied, and the revision up to which they cover
+    /// the metadata.
     pub(crate) async fn events(
         &self,
         query: EventQuery,
@@ -232,8 +237,9 @@ pub fn now() -> Now {
     Now { boot_ms, unix_ms }
 }
 
-/// Starts the driver of `core`, with its log in `store`. `peers` has the other voters' addresses, and `own_addr` is
-/// announced to them unless it is empty. The task ends after [`ControlHandle::stop`], or with an error.
+/// Starts the driver of `core`, with its log in `store`. `peers` has the other voters' addresses,
+/// and `own_addr` is announced to them unless it is empty. The task ends after
+/// [`ControlHandle::stop`], or with an error.
 pub fn start(
     core: ControlCore,
     store: impl LogStore,
@@ -263,8 +269,9 @@ pub fn start_as(
     let transport = {
         let machine = core.definition();
         let own = core.id();
-        // A loss report is dropped if the queue is full, because raft's timeouts find the loss too. A snapshot report
-        // is not dropped, because raft sends that peer nothing else until it arrives.
+        // A loss report is dropped if the queue is full, because raft's timeouts find the loss too.
+        // A snapshot report is not dropped, because raft sends that peer nothing else until it
+        // arrives.
         Transport::start_as(tls, machine.id, own, own_addr, peers, move |delivery| {
             if let Err(TrySendError::Full(event)) = reports.try_send(Event::Delivery(delivery))
                 && matches!(delivery, Delivery::Snapshot(..))
@@ -299,7 +306,8 @@ pub fn start_as(
     };
     let task = tokio::spawn(async move {
         let ended = driver.run().await;
-        // With its queue closed, the writer ends once everything is written. Only then may the file be reopened.
+        // With its queue closed, the writer ends once everything is written. Only then may the file
+        // be reopened.
         let _ = tokio::task::spawn_blocking(move || writer.join()).await;
         ended
     });
@@ -345,8 +353,8 @@ fn write(
             .map(|persist| persist.number)
             .max()
             .unwrap_or(0);
-        // Report before sending, because a reply to these messages may depend on it. This fails only if the driver has
-        // ended.
+        // Report before sending, because a reply to these messages may depend on it. This fails
+        // only if the driver has ended.
         let _ = events.blocking_send(Event::Persisted(number));
         let messages: Vec<Message> = group
             .into_iter()
@@ -373,12 +381,13 @@ struct Driver {
     announcements: usize,
     receiver: mpsc::Receiver<Event>,
     transport: Transport,
-    /// The channel is unbounded, but raft limits a leader's uncommitted entries, and followers acknowledge only written
-    /// ones.
+    /// The channel is unbounded, but raft limits a leader's uncommitted entries, and followers
+    /// acknowledge only written ones.
     persists: Option<std::sync::mpsc::Sender<Persist>>,
     show: watch::Sender<Shown>,
     publication: Publication,
-    /// The answers that wait for the next view, because a requester expects to find its command there.
+    /// The answers that wait for the next view, because a requester expects to find its command
+    /// there.
     held: Vec<(Ticket, Result<Reply, Refusal>)>,
     answers: BTreeMap<Ticket, oneshot::Sender<Result<Reply, Refused>>>,
     last_ticket: Ticket,
@@ -559,7 +568,8 @@ impl Driver {
         Ok(stepped?)
     }
 
-    /// Whether the leader, the members, the revocations or the confirmation differ from the published ones.
+    /// Whether the leader, the members, the revocations or the confirmation differ from the
+    /// published ones.
     fn is_change_urgent(&self) -> bool {
         let shown = self.show.borrow();
         let current = self.core.machine().view_without_volumes();

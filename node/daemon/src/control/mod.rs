@@ -1,6 +1,7 @@
 //! Runs [`node_control::control`].
 //!
-//! - [`driver`]: the task that runs the core, with `ticker` and `publication` to time its ticks and views;
+//! - [`driver`]: the task that runs the core, with `ticker` and `publication` to time its ticks and
+//!   views;
 //! - [`service`]: the gRPC services, which use [`relay`] to forward requests to the leader;
 //! - [`resize`]: the sizes that a node's storage needs.
 

@@ -1,4 +1,5 @@
-//! Decides when a member publishes its view, without I/O. A view copies every volume, so a burst of changes shares one.
+//! Decides when a member publishes its view, without I/O. A view copies every volume, so a burst of
+//! changes shares one.
 
 use node_control::control::lease::BootMs;
 

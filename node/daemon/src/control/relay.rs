@@ -1,5 +1,5 @@
-//! Relays requests to the leader for clients that can reach this member but not the leader. Lease renewals and in-sync
-//! set changes therefore survive a partial network partition.
+//! Relays requests to the leader for clients that can reach this member but not the leader. Lease
+//! renewals and in-sync set changes therefore survive a partial network partition.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -41,7 +41,8 @@ impl Way {
         }
     }
 
-    /// Connects to the leader with this identity. The authorisation layer names the original caller in each request.
+    /// Connects to the leader with this identity. The authorisation layer names the original caller
+    /// in each request.
     #[must_use]
     pub fn with_tls(self, tls: Tls) -> Self {
         Self { tls, ..self }
@@ -66,8 +67,8 @@ impl Way {
     }
 }
 
-/// A service that relays requests with the relay header. It handles all other requests locally, and also relay requests
-/// while this member leads or knows no leader.
+/// A service that relays requests with the relay header. It handles all other requests locally, and
+/// also relay requests while this member leads or knows no leader.
 #[derive(Clone)]
 pub struct Relay<S> {
     own: S,

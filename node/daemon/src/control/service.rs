@@ -1,4 +1,5 @@
-//! The gRPC services. They validate messages, pass them to the core, and map refusals to gRPC statuses.
+//! The gRPC services. They validate messages, pass them to the core, and map refusals to gRPC
+//! statuses.
 
 mod access;
 mod api_tokens;
@@ -52,7 +53,8 @@ const MAX_RENEWALS: usize = node_metadata::state::MAX_VOLUMES;
 const MAX_ONLY_VOLUME_BYTES: usize = 255;
 /// Views queued for one watcher. A slow watcher then skips to the newest view.
 const WATCH_QUEUE: usize = 1;
-/// After each view, a watch pauses for a millisecond per this many volumes. A burst of changes then costs few large views.
+/// After each view, a watch pauses for a millisecond per this many volumes. A burst of changes then
+/// costs few large views.
 const WATCH_VOLUMES_PER_MS: usize = 20;
 
 type Answer<T> = Result<Response<T>, Status>;
@@ -78,7 +80,8 @@ pub struct Services {
 }
 
 impl Services {
-    /// Creates the services of a member that may have no cluster yet. Cluster definitions are sent to `init`.
+    /// Creates the services of a member that may have no cluster yet. Cluster definitions are sent
+    /// to `init`.
     pub fn new(config: Arc<NodeConfig>, init: mpsc::Sender<InitRequest>) -> Self {
         Self {
             config,
@@ -212,7 +215,8 @@ fn filled(text: String) -> Option<String> {
     (!text.is_empty()).then_some(text)
 }
 
-/// Validates the name before it is proposed, because the state machine stores refusals that quote it.
+/// Validates the name before it is proposed, because the state machine stores refusals that quote
+/// it.
 fn gateway_name(name: String) -> Result<Option<String>, Status> {
     if !name.is_empty() {
         convert::check_name("gateway", &name).map_err(bad)?;
@@ -283,7 +287,8 @@ impl Raft for Services {
 }
 
 impl Services {
-    /// Answers the open of a gateway that supports `level`. A gateway that has to wait repeats its request (R9).
+    /// Answers the open of a gateway that supports `level`. A gateway that has to wait repeats its
+    /// request (R9).
     async fn grant_session(
         &self,
         opened: OpenedSession,

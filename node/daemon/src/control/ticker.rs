@@ -1,7 +1,8 @@
 //! Decides when a member's ticks are delivered, without I/O.
 //!
-//! A follower that has just heard its leader cannot time out in the next period. It lets that tick wait for the next heartbeat,
-//! which saves a wake-up. The later ticks keep their times, so an election starts no later.
+//! A follower that has just heard its leader cannot time out in the next period. It lets that tick
+//! wait for the next heartbeat, which saves a wake-up. The later ticks keep their times, so an
+//! election starts no later.
 
 use std::time::Duration;
 
@@ -29,7 +30,8 @@ impl Ticker {
         }
     }
 
-    /// Returns whether a tick is due, and counts it as delivered. A tick that has waited precedes the next event.
+    /// Returns whether a tick is due, and counts it as delivered. A tick that has waited precedes
+    /// the next event.
     pub fn take(&mut self, now: Instant, may_wait: bool) -> bool {
         if now < self.due {
             return false;

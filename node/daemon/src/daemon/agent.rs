@@ -1,5 +1,5 @@
-//! A storage node's agent. It reports the node's addresses and pools, creates the replicas placed on the node, and
-//! deletes the replicas that have a tombstone. It never deletes anything else.
+//! A storage node's agent. It reports the node's addresses and pools, creates the replicas placed
+//! on the node, and deletes the replicas that have a tombstone. It never deletes anything else.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -29,11 +29,13 @@ use crate::control::driver::{ControlHandle, Shown};
 
 /// Interval for measuring pools and retrying failed work.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// Directories are measured this often while they hold snapshots, because the leader admits snapshots by their free space.
+/// Directories are measured this often while they hold snapshots, because the leader admits
+/// snapshots by their free space.
 const AREA_INTERVAL: Duration = Duration::from_secs(1);
 /// Space is reported when it has changed by 1/`FREE_STEPS` of the capacity.
 const FREE_STEPS: u64 = 50;
-/// Snapshots depend on the last of the free space, so a change by 1/`LOW_FREE_STEPS` of it is reported too.
+/// Snapshots depend on the last of the free space, so a change by 1/`LOW_FREE_STEPS` of it is
+/// reported too.
 const LOW_FREE_STEPS: u64 = 8;
 const MIN_FREE_STEP: u64 = 4 << 20;
 /// Most spare areas in one node's report. Further ones count as full.
@@ -101,14 +103,17 @@ pub struct PoolUsage {
     pub detail: PoolDetail,
 }
 
-/// Stores this node's replicas. Calls for different replicas may run concurrently, but calls for one replica do not.
+/// Stores this node's replicas. Calls for different replicas may run concurrently, but calls for
+/// one replica do not.
 pub trait ReplicaHost: Send + Sync + 'static {
-    /// Creates an empty replica, and returns once it is durable. The call is repeated after a crash: it must restart a
-    /// partial creation and leave a complete replica untouched.
+    /// Creates an empty replica, and returns once it is durable. The call is repeated after a
+    /// crash: it must restart a partial creation and leave a complete replica untouched.
     fn create(&self, assignment: ReplicaAssignment) -> HostFuture<()>;
-    /// Deletes a replica, and returns once the deletion is durable. Deleting a missing replica succeeds.
+    /// Deletes a replica, and returns once the deletion is durable. Deleting a missing replica
+    /// succeeds.
     fn delete(&self, assignment: ReplicaAssignment) -> HostFuture<()>;
-    /// Durably prepares a replica's storage for a mirror of `bytes`, without changing the replica. It may be repeated.
+    /// Durably prepares a replica's storage for a mirror of `bytes`, without changing the replica.
+    /// It may be repeated.
     fn extend(&self, _assignment: ReplicaAssignment, _bytes: u64) -> HostFuture<()> {
         Box::pin(async { Err("this node cannot extend replicas".to_owned()) })
     }
@@ -196,7 +201,8 @@ pub struct NodeAgent {
     host: Option<Arc<dyn ReplicaHost>>,
     /// The last failure of each replica, so that it is logged only once.
     failures: BTreeMap<ReplicaId, String>,
-    /// Replicas being created or deleted. Each has its own task, so that a hung disk blocks no other.
+    /// Replicas being created or deleted. Each has its own task, so that a hung disk blocks no
+    /// other.
     busy: BTreeSet<ReplicaId>,
     work: JoinSet<(ReplicaId, Result<(), String>)>,
     /// The task that measures the pools, if one is running.
@@ -221,7 +227,8 @@ impl NodeAgent {
         }
     }
 
-    /// Runs until dropped. It is safe to drop at any point, because a new agent starts again from the metadata.
+    /// Runs until dropped. It is safe to drop at any point, because a new agent starts again from
+    /// the metadata.
     pub async fn run(mut self) {
         let mut shown = self.handle.shown();
         let mut interval = tokio::time::interval(INTERVAL);
@@ -356,9 +363,9 @@ impl NodeAgent {
 
     /// Proposes this member's addresses if the configuration differs from the metadata.
     ///
-    /// With `confirm`, it proposes them regardless. Once that command is applied locally, the metadata is at least as
-    /// new as this process. Until then, an old snapshot may ask for a replica that has since been deleted, or created,
-    /// lost and replaced.
+    /// With `confirm`, it proposes them regardless. Once that command is applied locally, the
+    /// metadata is at least as new as this process. Until then, an old snapshot may ask for a
+    /// replica that has since been deleted, or created, lost and replaced.
     async fn addresses(&self, view: &ClusterView, confirm: bool) {
         let Some(member) = view.member(self.config.id) else {
             return;
@@ -461,7 +468,8 @@ impl NodeAgent {
     }
 }
 
-/// Whether the node holds snapshots, and has no LVM pool. LVM's commands are too slow to run every second.
+/// Whether the node holds snapshots, and has no LVM pool. LVM's commands are too slow to run every
+/// second.
 fn has_areas_in_directories(view: &ClusterView, node: NodeId) -> bool {
     let mirrors = view
         .volumes
@@ -558,7 +566,8 @@ async fn report_pools(
     }
 }
 
-/// A thick area keeps its extents when snapshots are deleted, so it may have room although its pool has none.
+/// A thick area keeps its extents when snapshots are deleted, so it may have room although its pool
+/// has none.
 fn list_spare_areas(pools: &mut [Pool], replicas: &[ReplicaSample]) {
     let mut left = MAX_SPARE_AREAS;
     for pool in pools.iter_mut().filter(|pool| is_thick(pool)) {
@@ -577,7 +586,8 @@ fn list_spare_areas(pools: &mut [Pool], replicas: &[ReplicaSample]) {
     }
 }
 
-/// The pools by name, within the limits of a raft command and with only the fields that `level` allows.
+/// The pools by name, within the limits of a raft command and with only the fields that `level`
+/// allows.
 fn for_raft(node: NodeId, mut usage: Vec<PoolUsage>, level: FeatureLevel) -> Vec<Pool> {
     if usage.len() > MAX_POOLS {
         let problem = format!(

@@ -65,8 +65,8 @@ pub struct NodeConfig {
     /// Where `cluster node` serves Prometheus metrics, over plain HTTP.
     #[serde(default, deserialize_with = "address::optional_listen")]
     pub metrics_listen: Option<SocketAddr>,
-    /// `host` or `host:port` where others reach `control_listen`, if NAT lies in between or the address may change. The
-    /// data port keeps its distance from the control port.
+    /// `host` or `host:port` where others reach `control_listen`, if NAT lies in between or the
+    /// address may change. The data port keeps its distance from the control port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advertise: Option<String>,
     /// Allows listening on non-loopback addresses, without transport security.
@@ -77,7 +77,8 @@ pub struct NodeConfig {
     /// The rack, room or site. A mirror's replicas are placed in as many zones as possible.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
-    /// Threads that serve volumes; by default one per CPU, up to four. If set above 1, large requests always go to workers.
+    /// Threads that serve volumes; by default one per CPU, up to four. If set above 1, large
+    /// requests always go to workers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub threads: Option<usize>,
     /// Storage nodes only.
@@ -98,8 +99,8 @@ pub struct PoolConfig {
     pub path: PathBuf,
     /// `VG` or `VG/THINPOOL`, instead of `path`.
     pub lvm: Option<String>,
-    /// How replicas in a directory are read and written. The default is direct I/O, except on tmpfs and on file systems that
-    /// lack it. LVM pools always use direct I/O.
+    /// How replicas in a directory are read and written. The default is direct I/O, except on tmpfs
+    /// and on file systems that lack it. LVM pools always use direct I/O.
     pub io: Option<PoolIo>,
     /// Total bytes available to replicas. The default is the size of the file system or thin pool.
     #[serde(default, deserialize_with = "proto_base::size::optional")]
@@ -243,7 +244,8 @@ impl PoolConfig {
 /// One finding of [`NodeConfig::problems`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigProblem {
-    /// The key's path, such as `id`, `pools[0].lvm` or `cluster.members`. The key may be absent from the file.
+    /// The key's path, such as `id`, `pools[0].lvm` or `cluster.members`. The key may be absent
+    /// from the file.
     pub key: String,
     pub message: String,
     /// Whether the daemon refuses to start.
@@ -409,7 +411,8 @@ impl NodeConfig {
         found
     }
 
-    /// The address at which others reach one of this member's listeners. `None` if the configuration does not say.
+    /// The address at which others reach one of this member's listeners. `None` if the
+    /// configuration does not say.
     pub fn address_of(&self, listen: SocketAddr) -> Option<String> {
         let Some(advertise) = &self.advertise else {
             return reached_at(listen);
@@ -489,8 +492,8 @@ impl NodeConfig {
     }
 }
 
-/// The address to advertise for a listen address. `None` for a wildcard address, and for port 0, which is only a
-/// placeholder.
+/// The address to advertise for a listen address. `None` for a wildcard address, and for port 0,
+/// which is only a placeholder.
 pub fn reached_at(listens: SocketAddr) -> Option<String> {
     (listens.port() != 0 && !listens.ip().is_unspecified()).then(|| listens.to_string())
 }

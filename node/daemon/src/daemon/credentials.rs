@@ -1,6 +1,7 @@
-//! Looks after a member's credentials while it runs: follows the membership, renews the certificate, and reports
-//! what would stop a renewal. A storage node also fetches the keys and commits the records that were made offline, and
-//! the leader revokes the tokens of a clock that was ahead.
+//! Looks after a member's credentials while it runs: follows the membership, renews the
+//! certificate, and reports what would stop a renewal. A storage node also fetches the keys and
+//! commits the records that were made offline, and the leader revokes the tokens of a clock that
+//! was ahead.
 
 use std::time::Duration;
 
@@ -20,7 +21,8 @@ const FETCH_RETRY: Duration = Duration::from_millis(200);
 /// Interval for looking for records that `create-admin` has left, and for future-dated tokens.
 const PENDING_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Opens the member's credentials, which must be its own. `cluster` is the member's cluster, if it has one yet.
+/// Opens the member's credentials, which must be its own. `cluster` is the member's cluster, if it
+/// has one yet.
 pub(super) fn open(
     config: &NodeConfig,
     cluster: Option<ClusterId>,
@@ -37,7 +39,8 @@ pub(super) fn open(
     }
 }
 
-/// Runs for as long as the member does. Returns only if the cluster requires TLS and this member has no certificate.
+/// Runs for as long as the member does. Returns only if the cluster requires TLS and this member
+/// has no certificate.
 pub(super) async fn keep(
     services: &Services,
     handle: &ControlHandle,
@@ -117,7 +120,8 @@ async fn commit(handle: &ControlHandle, command: SecurityCommand) -> bool {
         .is_ok()
 }
 
-/// Tells raft once TLS is required. `enable-tls` raises the first member to that mode only when all have certificates.
+/// Tells raft once TLS is required. `enable-tls` raises the first member to that mode only when all
+/// have certificates.
 async fn record_mode(tls: &Tls, handle: &ControlHandle) {
     tls.reached(TlsMode::Required).await;
     available(handle).await;
@@ -128,8 +132,8 @@ async fn record_mode(tls: &Tls, handle: &ControlHandle) {
     }
 }
 
-/// A future-dated token would become valid when its date comes. A leader whose own clock is behind must not revoke good
-/// tokens, so most members have to confirm its clock.
+/// A future-dated token would become valid when its date comes. A leader whose own clock is behind
+/// must not revoke good tokens, so most members have to confirm its clock.
 async fn revoke_future_dated_tokens(services: &Services, handle: &ControlHandle) {
     let is_suspect = |token: &TokenInfo| {
         !token.revoked && token.uses_left > 0 && token.is_future_dated(unix_ms())

@@ -1,7 +1,9 @@
-//! Detects a member that runs twice, as after its state directory or its virtual machine was copied.
+//! Detects a member that runs twice, as after its state directory or its virtual machine was
+//! copied.
 //!
-//! A process has one raft stream to each peer at a time. Two streams of one member that both keep delivering therefore
-//! come from two processes. A copy that the leader does not answer keeps calling all of its peers, so it is always heard.
+//! A process has one raft stream to each peer at a time. Two streams of one member that both keep
+//! delivering therefore come from two processes. A copy that the leader does not answer keeps
+//! calling all of its peers, so it is always heard.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -15,9 +17,11 @@ use proto_cluster::level::FeatureLevel;
 
 use crate::control::driver::{ControlHandle, now};
 
-/// Two streams must overlap for this long. The last batches of a broken stream may arrive after its successor's first.
+/// Two streams must overlap for this long. The last batches of a broken stream may arrive after its
+/// successor's first.
 const OVERLAP_MS: u64 = 5_000;
-/// A stream that is silent for this long no longer counts. A leaderless member of 80 calls each peer every 16 s.
+/// A stream that is silent for this long no longer counts. A leaderless member of 80 calls each
+/// peer every 16 s.
 const SILENT_MS: u64 = 20_000;
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -121,7 +125,8 @@ fn find<'a>(
     found.into_values().collect()
 }
 
-/// Logs the members that run twice, and keeps this member's report of them in the metadata. Runs until dropped.
+/// Logs the members that run twice, and keeps this member's report of them in the metadata. Runs
+/// until dropped.
 pub(super) async fn report(observer: NodeId, streams: InboundStreams, handle: ControlHandle) {
     let mut logged = Vec::new();
     loop {

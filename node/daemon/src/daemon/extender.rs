@@ -15,7 +15,8 @@ use crate::control::resize::extensions;
 /// Delay before a failed extension is tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Extends the storage of this node's replicas as the metadata asks, and reports the results. Runs until dropped.
+/// Extends the storage of this node's replicas as the metadata asks, and reports the results. Runs
+/// until dropped.
 pub(super) async fn extend_storage(
     node: NodeId,
     handle: ControlHandle,

@@ -35,7 +35,8 @@ pub struct Identity {
     pub member: NodeId,
     /// The cluster, with the members that it had when this member entered it.
     pub definition: ClusterDefinition,
-    /// The definition's members may not be the voters, so a member with an empty log must wait for a leader.
+    /// The definition's members may not be the voters, so a member with an empty log must wait for
+    /// a leader.
     pub voters_from_log: bool,
     /// The cluster has removed this member.
     pub removed: bool,
@@ -120,8 +121,8 @@ impl Identity {
         }
     }
 
-    /// Makes the identity durable. An up-to-date file is not rewritten, because a member must be able to start on a
-    /// full disk.
+    /// Makes the identity durable. An up-to-date file is not rewritten, because a member must be
+    /// able to start on a full disk.
     pub(super) fn store(&self, dir: &Path) -> Result<(), DaemonError> {
         let path = dir.join(FILE);
         let written = || {
@@ -156,7 +157,8 @@ pub fn read(dir: &Path) -> Result<Option<Identity>, DaemonError> {
     }
 }
 
-/// The directory's identity, which must be this member's in the `wanted` cluster, and must not have been removed.
+/// The directory's identity, which must be this member's in the `wanted` cluster, and must not have
+/// been removed.
 fn read_own(
     config: &NodeConfig,
     wanted: Option<&ClusterDefinition>,
@@ -239,8 +241,8 @@ pub(super) fn load(config: &NodeConfig) -> Result<Option<Identity>, DaemonError>
     }
 }
 
-/// Prepares the directory of a member that the cluster has added. `definition` lists the current members. Repeating the
-/// call changes nothing.
+/// Prepares the directory of a member that the cluster has added. `definition` lists the current
+/// members. Repeating the call changes nothing.
 ///
 /// # Errors
 /// The directory has another owner or cannot be written, or `definition` does not list this member.
@@ -253,8 +255,9 @@ pub fn join(config: &NodeConfig, definition: &ClusterDefinition) -> Result<(), D
     Identity::dynamic(config.id, definition.clone()).store(&config.dir)
 }
 
-/// Prepares the directory of the only member of a new cluster. The cluster starts at the highest feature level, with
-/// `commands` applied. `host` is the member's host label. Repeating the call changes nothing.
+/// Prepares the directory of the only member of a new cluster. The cluster starts at the highest
+/// feature level, with `commands` applied. `host` is the member's host label. Repeating the call
+/// changes nothing.
 ///
 /// # Errors
 /// As [`join`], or a command is refused.
@@ -337,10 +340,12 @@ pub fn seed(machine: &Metadata, term: u64) -> Persist {
     }
 }
 
-/// Replaces a stopped member's log by a snapshot of `machine` in `term`, and then writes its identity.
+/// Replaces a stopped member's log by a snapshot of `machine` in `term`, and then writes its
+/// identity.
 ///
 /// # Errors
-/// The member is running, the directory has another owner or cannot be written, or `machine` has no voters of its own.
+/// The member is running, the directory has another owner or cannot be written, or `machine` has no
+/// voters of its own.
 pub fn reseed(config: &NodeConfig, machine: &Metadata, term: u64) -> Result<(), DaemonError> {
     if !machine.membership().is_dynamic() {
         return Err(invalid(config, "the metadata does not name the voters"));
@@ -358,7 +363,8 @@ pub fn reseed(config: &NodeConfig, machine: &Metadata, term: u64) -> Result<(), 
     Identity::dynamic(config.id, definition).store(&config.dir)
 }
 
-/// Locks the directory while the returned file is open. The kernel releases the lock however the process ends.
+/// Locks the directory while the returned file is open. The kernel releases the lock however the
+/// process ends.
 pub(super) fn lock(config: &NodeConfig) -> Result<File, DaemonError> {
     let at = |path: &Path| {
         let path = path.to_owned();

@@ -11,7 +11,8 @@ use super::agent::PoolUsage;
 
 /// Most layers of partitions, device-mapper and md that are followed. A deeper stack gets no class.
 const MAX_LAYERS: usize = 16;
-/// Parts of the vendors and models, in upper case, of virtual disks and of RAID controllers' logical disks.
+/// Parts of the vendors and models, in upper case, of virtual disks and of RAID controllers'
+/// logical disks.
 const VIRTUAL_MODELS: [&str; 14] = [
     "QEMU",
     "VMWARE",
@@ -28,9 +29,11 @@ const VIRTUAL_MODELS: [&str; 14] = [
     "PERC",
     "RAID",
 ];
-/// Prefixes of the sysfs directories above a disk that is attached through virtio, iSCSI or Fibre Channel.
+/// Prefixes of the sysfs directories above a disk that is attached through virtio, iSCSI or Fibre
+/// Channel.
 const INDIRECT_BUSES: [&str; 3] = ["virtio", "session", "rport-"];
-/// The lowest rotation rate in the Block Device Characteristics VPD page that is a speed in rpm (SBC-4).
+/// The lowest rotation rate in the Block Device Characteristics VPD page that is a speed in rpm
+/// (SBC-4).
 const MIN_RPM: u16 = 0x401;
 
 /// The path of a pool whose device is to be examined.
@@ -39,7 +42,8 @@ enum Place {
     Directory(String),
 }
 
-/// Sets the detected class of each pool. A pool that cannot be examined keeps the class that it last reported.
+/// Sets the detected class of each pool. A pool that cannot be examined keeps the class that it
+/// last reported.
 pub(super) async fn classify(pools: &mut [PoolUsage], view: &ClusterView, node: NodeId) {
     // The file system of a closed directory pool may hang.
     let place = |pool: &PoolUsage| {
@@ -132,7 +136,8 @@ fn directory_device(sys: &Path, path: &str) -> Option<PathBuf> {
         .or_else(|| named_device(sys, source))
 }
 
-/// The device number and the source of the mount that holds `dir`. A later mount hides an earlier one.
+/// The device number and the source of the mount that holds `dir`. A later mount hides an earlier
+/// one.
 fn mount_of<'a>(mountinfo: &'a str, dir: &Path) -> Option<(&'a str, &'a str)> {
     let holders = mountinfo.lines().filter_map(|line| {
         let (mount, file_system) = line.split_once(" - ")?;
@@ -195,7 +200,8 @@ fn class_of_disk(disk: &Path) -> PoolClass {
             PoolClass::Auto
         };
     }
-    // The kernel calls a disk rotational unless the disk denies it, so the reported speed counts where there is one.
+    // The kernel calls a disk rotational unless the disk denies it, so the reported speed counts
+    // where there is one.
     let page = fs::read(device.join("vpd_pgb1")).ok();
     let rpm = page.and_then(|page| Some(u16::from_be_bytes([*page.get(4)?, *page.get(5)?])));
     let spins = rpm.map_or_else(|| !is_below("usb"), |rpm| rpm >= MIN_RPM);

@@ -1,6 +1,8 @@
-//! Runs a member: locks its directory, listens, forms or rejoins its cluster, and serves until shutdown.
+//! Runs a member: locks its directory, listens, forms or rejoins its cluster, and serves until
+//! shutdown.
 //!
-//! The daemon joins the control plane ([`crate::control`]) to the data plane ([`node_store::data`]).
+//! The daemon joins the control plane ([`crate::control`]) to the data plane
+//! ([`node_store::data`]).
 //!
 //! - [`config`]: the configuration file;
 //! - [`identity`]: the member's directory and its owner;
@@ -59,7 +61,8 @@ pub struct HostContext {
     pub tls: Tls,
 }
 
-/// Starts the replica server once the member has a cluster. This joins the data plane to the control plane.
+/// Starts the replica server once the member has a cluster. This joins the data plane to the
+/// control plane.
 pub type StartHost = Box<dyn FnOnce(HostContext) -> HostFuture<Arc<dyn ReplicaHost>> + Send>;
 
 /// A member's listening sockets.
@@ -90,7 +93,8 @@ impl Listeners {
     }
 }
 
-/// Runs a member until `shutdown` completes. A storage node needs `start_host`, and a witness has none.
+/// Runs a member until `shutdown` completes. A storage node needs `start_host`, and a witness has
+/// none.
 ///
 /// # Errors
 /// If the member fails to start or has to stop.
@@ -102,7 +106,8 @@ pub async fn run(
     run_observed(config, start_host, |_| shutdown).await
 }
 
-/// Like [`run`]. Once the member listens, it calls `shutdown` with its services, which can sample its statistics.
+/// Like [`run`]. Once the member listens, it calls `shutdown` with its services, which can sample
+/// its statistics.
 ///
 /// # Errors
 /// As [`run`].
@@ -150,7 +155,8 @@ pub async fn run_on(
 type Shutdown<'a> =
     Box<dyn FnOnce(Services) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> + Send + 'a>;
 
-/// The box makes this crate compile the daemon once. Otherwise each caller compiles it, with the caller's optimisation.
+/// The box makes this crate compile the daemon once. Otherwise each caller compiles it, with the
+/// caller's optimisation.
 fn run_boxed(
     config: NodeConfig,
     listeners: Listeners,
@@ -229,8 +235,8 @@ async fn run_locked(
             Ok(agent) => {
                 let is_listed = handle.shown().borrow().view.member(config.id).is_some();
                 if !is_listed {
-                    // The leader assumes that this member still has its log. Only a new entry reveals a lost log and
-                    // gets it resent.
+                    // The leader assumes that this member still has its log. Only a new entry
+                    // reveals a lost log and gets it resent.
                     let _ = handle
                         .carry_out(Command::Init {
                             definition: definition.clone(),
@@ -260,7 +266,8 @@ async fn run_locked(
                 ending = Err(DaemonError::Reseeded);
                 break;
             }
-            // The work ends when the driver does. The driver reports the cause once it has closed its log.
+            // The work ends when the driver does. The driver reports the cause once it has closed
+            // its log.
             worked = &mut work, if is_working => {
                 worked?;
                 is_working = false;
@@ -268,7 +275,8 @@ async fn run_locked(
             ended = &mut server.0 => return served(ended),
             error = &mut upkeep => return Err(error.into()),
             ended = &mut task => return stopped(&config, identity, joined(ended)),
-            // If this member loses its log from now on, it must not assume the voters of its definition.
+            // If this member loses its log from now on, it must not assume the voters of its
+            // definition.
             true = async { shown.wait_for(|shown| shown.view.membership.is_dynamic()).await.is_ok() }, if is_fixed => {
                 is_fixed = false;
                 if let Err(error) = (Identity { voters_from_log: true, ..identity.clone() }).store(&config.dir) {
@@ -297,7 +305,8 @@ async fn run_locked(
     ending
 }
 
-/// Handles the driver's end. A removal is recorded, so that the next start fails before it opens a pool.
+/// Handles the driver's end. A removal is recorded, so that the next start fails before it opens a
+/// pool.
 fn stopped(
     config: &NodeConfig,
     identity: Identity,

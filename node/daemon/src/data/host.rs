@@ -1,5 +1,5 @@
-//! Connects the data plane to the control plane. Creates and opens the replicas that the metadata places on this node,
-//! and deletes those that have a tombstone.
+//! Connects the data plane to the control plane. Creates and opens the replicas that the metadata
+//! places on this node, and deletes those that have a tombstone.
 
 mod disks;
 mod forecast;
@@ -39,7 +39,8 @@ use crate::daemon::{HostContext, StartHost};
 
 /// A failed open is retried after this time.
 const RETRY: Duration = Duration::from_secs(5);
-/// Open replicas are rechecked after this time, because a failed disk may have come back without a replica's metadata.
+/// Open replicas are rechecked after this time, because a failed disk may have come back without a
+/// replica's metadata.
 const RECHECK: Duration = Duration::from_secs(30);
 /// The shortest and longest pause between two rounds of LVM maintenance.
 const LVM_PAUSE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(20));
@@ -361,8 +362,9 @@ impl ReplicaHost for Host {
     }
 }
 
-/// Keeps an LVM pool's report current, its volumes active and its disks numbered, and closes replicas whose volume is
-/// damaged. Runs no LVM command until the cluster's feature level allows LVM pools.
+/// Keeps an LVM pool's report current, its volumes active and its disks numbered, and closes
+/// replicas whose volume is damaged. Runs no LVM command until the cluster's feature level allows
+/// LVM pools.
 async fn maintain(replicas: Arc<Replicas>, pool: Arc<LvmPool>) {
     let mut shown = replicas.shown.clone();
     if shown
@@ -407,8 +409,8 @@ async fn maintain(replicas: Arc<Replicas>, pool: Arc<LvmPool>) {
     }
 }
 
-/// Follows the metadata's pools, and runs [`open_placed`] and a guard for each pool that has replicas, open or not. A
-/// hung disk then holds up no other pool.
+/// Follows the metadata's pools, and runs [`open_placed`] and a guard for each pool that has
+/// replicas, open or not. A hung disk then holds up no other pool.
 async fn start_openers(replicas: Arc<Replicas>, mut follower: PoolFollower) {
     let mut shown = replicas.shown.clone();
     let mut openers = BTreeMap::<String, JoinSet<()>>::new();
@@ -435,8 +437,9 @@ async fn start_openers(replicas: Arc<Replicas>, mut follower: PoolFollower) {
     }
 }
 
-/// Opens the existing replicas of `pool` as soon as the metadata places them there. A lost replica is recreated only
-/// once the metadata is confirmed, because older metadata may name deleted volumes.
+/// Opens the existing replicas of `pool` as soon as the metadata places them there. A lost replica
+/// is recreated only once the metadata is confirmed, because older metadata may name deleted
+/// volumes.
 async fn open_placed(replicas: Arc<Replicas>, pool: String) {
     let plane = &replicas.plane;
     let node = replicas.node;
@@ -474,7 +477,8 @@ async fn open_placed(replicas: Arc<Replicas>, pool: String) {
             let mut name = names
                 .remove(&placed.replica)
                 .unwrap_or_else(|| placed.volume_name.clone());
-            // Only a recovery without the metadata needs the new name, so a failure is just retried.
+            // Only a recovery without the metadata needs the new name, so a failure is just
+            // retried.
             if name != placed.volume_name && plane.store_keys(&spec(&placed)).await.is_ok() {
                 name.clone_from(&placed.volume_name);
             }

@@ -21,7 +21,8 @@ pub(super) async fn run(handle: &ControlHandle, services: &Services) {
     }
     loop {
         tokio::time::sleep(INTERVAL).await;
-        // The view precedes the sample, so the sample includes every layer that the view shows as frozen.
+        // The view precedes the sample, so the sample includes every layer that the view shows as
+        // frozen.
         let view = handle.shown().borrow().view.clone();
         let has_tenants = view
             .security

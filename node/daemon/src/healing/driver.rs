@@ -14,7 +14,8 @@ use crate::control::driver::{ControlHandle, now};
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest time between two steps.
 const PAUSE: Duration = Duration::from_millis(100);
-/// A step reads every volume, so the pause after it is at least this long for each, up to [`INTERVAL`].
+/// A step reads every volume, so the pause after it is at least this long for each, up to
+/// [`INTERVAL`].
 const PAUSE_PER_VOLUME: Duration = Duration::from_micros(300);
 
 /// Runs until the member's control plane has stopped.

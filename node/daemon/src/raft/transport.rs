@@ -1,5 +1,5 @@
-//! Carries raft messages over one gRPC stream per peer, each with a bounded queue. It never blocks the core. Messages
-//! that do not fit are dropped and reported, and raft resends them.
+//! Carries raft messages over one gRPC stream per peer, each with a bounded queue. It never blocks
+//! the core. Messages that do not fit are dropped and reported, and raft resends them.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,11 +31,12 @@ const REMOVED_HEADER: &str = "md99-removed";
 const MAX_ADDRESSES: usize = 3;
 /// Delay between connection attempts.
 const RECONNECT_AFTER: Duration = Duration::from_millis(200);
-/// Timeouts for connecting and for name resolution. A resolver whose first server is dead tries the second after 5 s.
+/// Timeouts for connecting and for name resolution. A resolver whose first server is dead tries the
+/// second after 5 s.
 const CONNECT: Duration = Duration::from_secs(1);
 const LOOK_UP: Duration = Duration::from_secs(12);
-/// TCP user timeout and keepalive time. The kernel drops a dead connection without waking the process, and a new
-/// connection finds the peer as soon as it is back.
+/// TCP user timeout and keepalive time. The kernel drops a dead connection without waking the
+/// process, and a new connection finds the peer as soon as it is back.
 const UNHEARD: Duration = Duration::from_secs(3);
 
 /// A delivery report.
@@ -80,8 +81,8 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 type Addresses = Arc<Mutex<BTreeMap<u64, Vec<String>>>>;
 
 impl Transport {
-    /// Starts a task for each peer, given by id and address. The tasks announce `own_addr` as this member's address,
-    /// unless it is empty. `report` must not block.
+    /// Starts a task for each peer, given by id and address. The tasks announce `own_addr` as this
+    /// member's address, unless it is empty. `report` must not block.
     pub fn start(
         cluster: ClusterId,
         own: NodeId,
@@ -157,8 +158,8 @@ impl Transport {
         own_addr.clone_into(&mut locked(&self.own_addr));
     }
 
-    /// Sends an empty batch to one peer; successive `turn`s reach all peers. The peer learns this member's address, and
-    /// replies if this member has been removed.
+    /// Sends an empty batch to one peer; successive `turn`s reach all peers. The peer learns this
+    /// member's address, and replies if this member has been removed.
     pub fn greet(&self, turn: usize) {
         let queues = locked(&self.queues);
         if let Some(queue) = queues.values().nth(turn % queues.len().max(1)) {
@@ -167,7 +168,8 @@ impl Transport {
         }
     }
 
-    /// Adds addresses for the next connection attempts. `is_certain` means that they are current, and are tried first.
+    /// Adds addresses for the next connection attempts. `is_certain` means that they are current,
+    /// and are tried first.
     pub fn update<'a>(
         &self,
         addresses: impl IntoIterator<Item = (u64, &'a str)>,
@@ -339,8 +341,9 @@ impl<F: Fn(Delivery) + Clone + Send + Sync + 'static> Peer<F> {
     }
 }
 
-/// Stops or resumes new connections to peers in this process. A development node that a drill cuts off filters its
-/// open sockets, but a new connection could deliver a message before the filter reaches it.
+/// Stops or resumes new connections to peers in this process. A development node that a drill cuts
+/// off filters its open sockets, but a new connection could deliver a message before the filter
+/// reaches it.
 pub fn suspend_connecting(suspended: bool) {
     CONNECTING_SUSPENDED.store(suspended, Ordering::Relaxed);
 }

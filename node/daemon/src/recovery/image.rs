@@ -1,13 +1,17 @@
-//! Assembles a mirror's contents from closed replicas. Each block comes from the first of these that exists:
+//! Assembles a mirror's contents from closed replicas. Each block comes from the first of these
+//! that exists:
 //!
-//! 1. an in-sync replica whose block matches its checksum, preferring the checksum that most of them have;
+//! 1. an in-sync replica whose block matches its checksum, preferring the checksum that most of
+//!    them have;
 //! 2. a stale replica whose block matches an in-sync replica's checksum;
-//! 3. an in-sync replica whose mismatch a crash can explain, preferring the contents that most of them have (R7).
+//! 3. an in-sync replica whose mismatch a crash can explain, preferring the contents that most of
+//!    them have (R7).
 //!
-//! The allocation journal is not used, so writes that were never flushed may be missing, as after a power cut.
+//! The allocation journal is not used, so writes that were never flushed may be missing, as after a
+//! power cut.
 //!
-//! A replica in layout 6 is read in the view of one layer. Its index says whether a block is in the snapshot area or in the
-//! data extent.
+//! A replica in layout 6 is read in the view of one layer. Its index says whether a block is in the
+//! snapshot area or in the data extent.
 
 use std::cell::OnceCell;
 use std::cmp::Reverse;
@@ -49,7 +53,8 @@ pub enum Block<'a> {
 /// The replicas that a mirror is read from.
 #[derive(Debug)]
 pub struct Sources<'a> {
-    /// The replicas that decide each block's contents. They are stale if no in-sync replica was found.
+    /// The replicas that decide each block's contents. They are stale if no in-sync replica was
+    /// found.
     pub current: Vec<&'a OfflineReplica>,
     others: Vec<&'a OfflineReplica>,
     /// The generations of the layer that is read and of its ancestors, newest first.
@@ -96,7 +101,8 @@ impl<'a> Sources<'a> {
             .unwrap_or(0)
     }
 
-    /// Calls `found` with the number and contents of each allocated block under one map page, in ascending order.
+    /// Calls `found` with the number and contents of each allocated block under one map page, in
+    /// ascending order.
     ///
     /// # Errors
     /// The first error of `found`. A replica's read errors only make its blocks unusable.
@@ -120,8 +126,9 @@ impl<'a> Sources<'a> {
 
 #[doc(hidden)]
 impl<'a> Sources<'a> {
-    /// The sources of a layer of `catalogue`, which is the volume's newest. A frozen layer is read from the replicas whose
-    /// watermark covers it, in sync or not (S8). `None` if there is no source.
+    /// The sources of a layer of `catalogue`, which is the volume's newest. A frozen layer is read
+    /// from the replicas whose watermark covers it, in sync or not (S8). `None` if there is no
+    /// source.
     pub fn of_layer(
         standing: &Standing<'a, OfflineReplica>,
         catalogue: &Catalogue,
@@ -145,7 +152,8 @@ impl<'a> Sources<'a> {
         })
     }
 
-    /// Calls `found` for each of these blocks that is not absent, in ascending order. A block of zeroes has no contents.
+    /// Calls `found` for each of these blocks that is not absent, in ascending order. A block of
+    /// zeroes has no contents.
     pub fn read(&self, blocks: Range<u64>, mut found: impl FnMut(u64, Option<Block>)) {
         for page in split(blocks, MAP_BLOCKS) {
             let view =
@@ -189,8 +197,9 @@ fn lineage(catalogue: &Catalogue, layer: &Layer) -> Vec<(Generation, Generation)
         .collect()
 }
 
-/// The layer of a replica's own catalogue that has the contents of a lineage. That catalogue may be older than the volume's,
-/// and the replica then has no write of the generations that it does not know (S1).
+/// The layer of a replica's own catalogue that has the contents of a lineage. That catalogue may be
+/// older than the volume's, and the replica then has no write of the generations that it does not
+/// know (S1).
 fn own_layer(own: &Catalogue, lineage: &[(Generation, Generation)]) -> Option<Generation> {
     let known = own.head().id();
     let (_, last) = lineage.iter().find(|(first, _)| *first <= known)?;
@@ -279,7 +288,8 @@ impl<'a> View<'a> {
     }
 }
 
-/// One replica's data in a part of a region, read when it is first needed. An unreadable block is empty.
+/// One replica's data in a part of a region, read when it is first needed. An unreadable block is
+/// empty.
 struct RegionCopy<'a> {
     view: &'a View<'a>,
     blocks: Range<u64>,

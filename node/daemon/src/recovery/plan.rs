@@ -1,7 +1,9 @@
-//! Plans a recovery: a pure function from the survivors' reports to the metadata that replaces their logs.
+//! Plans a recovery: a pure function from the survivors' reports to the metadata that replaces
+//! their logs.
 //!
-//! The plan starts from the newest metadata that a survivor has applied, which may be none. Committed entries may be missing
-//! from it, so every volume is then corrected from its replicas (see [`super::volumes`]).
+//! The plan starts from the newest metadata that a survivor has applied, which may be none.
+//! Committed entries may be missing from it, so every volume is then corrected from its replicas
+//! (see [`super::volumes`]).
 
 use std::collections::BTreeMap;
 
@@ -15,8 +17,8 @@ use proto_cluster::cluster::{
 use super::report::Survivor;
 use super::volumes::{self, Origin, VolumePlan};
 
-/// How far terms, log indexes, epochs and set versions are raised above the highest value seen. No lost member or replica can
-/// be that far ahead.
+/// How far terms, log indexes, epochs and set versions are raised above the highest value seen. No
+/// lost member or replica can be that far ahead.
 pub(super) const MARGIN: u64 = 1_000_000;
 /// Member ids that are retired because lost entries may have assigned them.
 const RETIRED_IDS: u64 = 100;
@@ -38,7 +40,8 @@ pub struct Situation {
 /// A recovery.
 #[derive(Debug)]
 pub struct Plan {
-    /// The member whose metadata is the starting point, and its revision. `None` if no survivor has any.
+    /// The member whose metadata is the starting point, and its revision. `None` if no survivor has
+    /// any.
     pub source: Option<(String, u64)>,
     /// The members whose logs are replaced.
     pub survivors: Vec<Member>,
@@ -86,7 +89,8 @@ pub fn plan(situation: &Situation, reports: &[Survivor]) -> Result<Plan, Refusal
     if survivors.iter().all(|member| member.role != Role::Node) {
         return Err(Refused::from(MemberRefusal::NoNodeSurvives).stored());
     }
-    // Former voters could form a quorum of their own, so they are removed. Without metadata, any member may have voted.
+    // Former voters could form a quorum of their own, so they are removed. Without metadata, any
+    // member may have voted.
     let has_voted = |id: NodeId| {
         newest.is_none() || view.is_voter(id) || view.membership.outgoing.contains(&id)
     };
@@ -124,7 +128,8 @@ pub fn plan(situation: &Situation, reports: &[Survivor]) -> Result<Plan, Refusal
             .iter()
             .filter_map(|plan| Some((plan.volume.as_ref()?, plan)))
     };
-    // With a quorum, a snapshot may have completed after its replicas were inspected. The next session then finds any damage.
+    // With a quorum, a snapshot may have completed after its replicas were inspected. The next
+    // session then finds any damage.
     let inspected = defined().filter(|_| !situation.has_quorum);
     let watermarks = inspected
         .filter_map(|(volume, _)| Some((volume.id, volumes::watermark(volume, &replicas)?)));
@@ -146,7 +151,8 @@ pub fn plan(situation: &Situation, reports: &[Survivor]) -> Result<Plan, Refusal
             .collect(),
         watermarks: watermarks.collect(),
         iqn_prefix: situation.iqn_prefix.clone(),
-        // Gateways and certificates remember revisions of the lost log. No log grows by an entry every millisecond.
+        // Gateways and certificates remember revisions of the lost log. No log grows by an entry
+        // every millisecond.
         index: base.applied().saturating_add(MARGIN).max(situation.unix_ms),
     };
     Ok(Plan {

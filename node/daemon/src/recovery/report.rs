@@ -46,7 +46,8 @@ impl Labelled for FoundReplica {
 
 impl From<Survivor> for pb::InspectReply {
     fn from(mut survivor: Survivor) -> Self {
-        // A catalogue is large, and a node may have 32 replicas of one volume, so only the newest is sent.
+        // A catalogue is large, and a node may have 32 replicas of one volume, so only the newest
+        // is sent.
         survivor.replicas.sort_by_key(|it| {
             Reverse(
                 it.label

@@ -20,7 +20,8 @@ pub enum Place {
     Lvm(Target),
 }
 
-/// A node's pools by name: those in its configuration, as `add-pool` and `remove-pool` have changed them.
+/// A node's pools by name: those in its configuration, as `add-pool` and `remove-pool` have changed
+/// them.
 pub fn pools(config: &NodeConfig, metadata: &Metadata) -> BTreeMap<String, Place> {
     let mut pools = BTreeMap::new();
     for pool in &config.pools {
@@ -51,7 +52,8 @@ pub fn pools(config: &NodeConfig, metadata: &Metadata) -> BTreeMap<String, Place
     pools
 }
 
-/// The replicas of `owner` in these pools, and a sentence for each pool or replica that cannot be read.
+/// The replicas of `owner` in these pools, and a sentence for each pool or replica that cannot be
+/// read.
 pub async fn search(
     pools: &BTreeMap<String, Place>,
     owner: Owner,

@@ -1,8 +1,8 @@
 //! The recovered metadata on its way into a member's raft log.
 //!
-//! A running member stores it in `recovered.snapshot`, and stops. The next start replaces the log and then deletes the file,
-//! so a crash at any point leaves the old log or the new one. The file is the raft term (u64, little-endian), followed by a
-//! snapshot.
+//! A running member stores it in `recovered.snapshot`, and stops. The next start replaces the log
+//! and then deletes the file, so a crash at any point leaves the old log or the new one. The file
+//! is the raft term (u64, little-endian), followed by a snapshot.
 
 use std::io;
 use std::path::Path;

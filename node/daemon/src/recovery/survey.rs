@@ -1,7 +1,8 @@
 //! Derives volumes and in-sync sets from the labels of replicas.
 //!
-//! The survivors of an eviction store the new set before any write is acknowledged without the evicted replica (R2). The
-//! newest stored set is therefore current, unless a replica that is missing stored a newer one.
+//! The survivors of an eviction store the new set before any write is acknowledged without the
+//! evicted replica (R2). The newest stored set is therefore current, unless a replica that is
+//! missing stored a newer one.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -27,8 +28,9 @@ pub trait Labelled {
         self.superblock().ids.replica
     }
 
-    /// False for a replica that has lost its snapshot area or its catalogue, and for a recreated replica or a replacement
-    /// that is still being filled. These lack data that they do not know of.
+    /// False for a replica that has lost its snapshot area or its catalogue, and for a recreated
+    /// replica or a replacement that is still being filled. These lack data that they do not know
+    /// of.
     fn has_data(&self) -> bool {
         !self.superblock().rebuilt
     }
@@ -86,8 +88,9 @@ impl<'a, T: Labelled> FoundVolume<'a, T> {
         self.mirrors.get(&id).map_or(&[], Vec::as_slice)
     }
 
-    /// The volume's shape and logical block size, with the largest size and the newest keys that a descriptor has. The
-    /// descriptors do not record the other settings, so those have their defaults. `None` without a valid descriptor.
+    /// The volume's shape and logical block size, with the largest size and the newest keys that a
+    /// descriptor has. The descriptors do not record the other settings, so those have their
+    /// defaults. `None` without a valid descriptor.
     pub fn spec(&self) -> Option<VolumeSpec> {
         let encryption = self.keys();
         let specs = self
@@ -163,7 +166,8 @@ pub struct Standing<'a, T> {
     pub stale: Vec<&'a T>,
 }
 
-/// Judges a mirror's replicas, which are given newest first. `committed` is the set in the metadata, if there is any.
+/// Judges a mirror's replicas, which are given newest first. `committed` is the set in the
+/// metadata, if there is any.
 pub fn standing<'a, T: Labelled>(
     found: &[&'a T],
     committed: Option<&InSyncSet>,

@@ -1,7 +1,8 @@
-//! The volumes of a recovered cluster: those in the metadata, corrected by their replicas, and those that only replicas know.
+//! The volumes of a recovered cluster: those in the metadata, corrected by their replicas, and
+//! those that only replicas know.
 //!
-//! Every epoch and set version is raised above all that were seen. Sessions of the old cluster are thereby fenced (R1), and no
-//! replica finds the metadata older than itself (R8).
+//! Every epoch and set version is raised above all that were seen. Sessions of the old cluster are
+//! thereby fenced (R1), and no replica finds the metadata older than itself (R8).
 
 use node_metadata::Metadata;
 use proto_base::catalogue::Catalogue;
@@ -63,7 +64,8 @@ pub(super) fn plan(
             plans.push(correct(volume.clone(), Origin::Metadata, &replicas, &stays));
         }
     }
-    // A deleted volume that was kept for its clones may still carry a name that a newer volume has taken.
+    // A deleted volume that was kept for its clones may still carry a name that a newer volume has
+    // taken.
     let mut found: Vec<_> = found.into_iter().collect();
     found.sort_by_key(|(_, replicas)| replicas.catalogue().is_some_and(may_be_deleted));
     for (id, replicas) in found {
@@ -131,8 +133,8 @@ pub(super) fn plan(
     plans
 }
 
-/// Makes tombstones of the replicas that no session has used, and that are not in sync. The volume may have started without
-/// them, and then no dirty bit records what they lack (R6).
+/// Makes tombstones of the replicas that no session has used, and that are not in sync. The volume
+/// may have started without them, and then no dirty bit records what they lack (R6).
 fn retire_unused(mirror: &mut MirrorInfo, found: &[FoundReplica]) {
     let is_unused = |replica: &mut ReplicaInfo| {
         let stored = found.iter().find(|it| it.id() == replica.id);
@@ -157,7 +159,8 @@ fn may_be_deleted(catalogue: &Catalogue) -> bool {
     catalogue.snapshots().next().is_none() && catalogue.layers.iter().any(|layer| layer.clones > 0)
 }
 
-/// The watermark that some in-sync replica of every mirror has. `None` if the replicas that were found do not limit it.
+/// The watermark that some in-sync replica of every mirror has. `None` if the replicas that were
+/// found do not limit it.
 pub(super) fn watermark(volume: &VolumeInfo, replicas: &[FoundReplica]) -> Option<u64> {
     // A replica that was not found may return with every snapshot.
     let of = |id| {
@@ -312,7 +315,8 @@ fn correct(
         is_outdated = true;
     }
     if keys.is_encrypted() {
-        // An absent replica may have a later generation, which must not outrank the changes that follow.
+        // An absent replica may have a later generation, which must not outrank the changes that
+        // follow.
         keys.generation = keys.generation.saturating_add(MARGIN);
     }
 
@@ -357,7 +361,8 @@ fn correct(
     }
 }
 
-/// Gives a mirror the newest known in-sync set, less the replicas that are gone. Returns the risk to its data.
+/// Gives a mirror the newest known in-sync set, less the replicas that are gone. Returns the risk
+/// to its data.
 fn correct_mirror(
     mirror: &mut MirrorInfo,
     found: &[&FoundReplica],
@@ -366,7 +371,8 @@ fn correct_mirror(
 ) -> Option<String> {
     let standing = survey::standing(found, Some(&mirror.in_sync));
     let is_found = |id| found.iter().any(|replica| replica.id() == id);
-    // A replica on an absent node, or in a pool that is not mounted, may return. The usual rules then apply (R8).
+    // A replica on an absent node, or in a pool that is not mounted, may return. The usual rules
+    // then apply (R8).
     let may_return = |replica: &&ReplicaInfo| stays(replica.node) && !is_found(replica.id);
     let returning = mirror
         .replicas
@@ -438,7 +444,8 @@ fn correct_mirror(
         .copied()
         .filter(|id| is_defined(*id) && !members.contains(id))
         .collect();
-    // A change of replicas that was under way is planned again. Its replica is deleted unless it has joined.
+    // A change of replicas that was under way is planned again. Its replica is deleted unless it
+    // has joined.
     let healing = std::mem::take(&mut mirror.healing);
     let unused = healing.retired.into_iter().chain(healing.incoming);
     mirror.healing.retired = unused.filter(|replica| !is_defined(replica.id)).collect();

@@ -1,9 +1,9 @@
 //! Remembered answers, which make each request apply exactly once (R2).
 //!
-//! The answers to the last [`MAX_ANSWERS`] requests are kept by request id, and a repeated request gets its first
-//! answer. Beyond that limit the oldest answer is forgotten and its index recorded. A request that is based on an
-//! earlier revision might be the forgotten one, so it is refused with [`Refusal::Forgotten`]. [`Refusal::Rejudge`] is
-//! not a final answer and is not remembered.
+//! The answers to the last [`MAX_ANSWERS`] requests are kept by request id, and a repeated request
+//! gets its first answer. Beyond that limit the oldest answer is forgotten and its index recorded.
+//! A request that is based on an earlier revision might be the forgotten one, so it is refused with
+//! [`Refusal::Forgotten`]. [`Refusal::Rejudge`] is not a final answer and is not remembered.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,7 +12,8 @@ use proto_cluster::cluster::*;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-/// Most answers remembered. The oldest is then forgotten. In practice they take at most about 2 MiB.
+/// Most answers remembered. The oldest is then forgotten. In practice they take at most about 2
+/// MiB.
 pub const MAX_ANSWERS: usize = 8192;
 
 /// The result of applying a command.
@@ -87,7 +88,8 @@ impl Answers {
         self.by_request.get(&request.id)
     }
 
-    /// The answer to a request that has been applied, or may have been. `None` if the request is certainly new.
+    /// The answer to a request that has been applied, or may have been. `None` if the request is
+    /// certainly new.
     pub(crate) fn recall(&self, request: RequestId) -> Option<Answer> {
         if let Some(answer) = self.get(request) {
             return Some(answer.clone());

@@ -1,5 +1,5 @@
-//! Backup repositories, the record of each volume's backups, and standby groups. `jobs` has the queue of jobs, and
-//! `verification` what they find.
+//! Backup repositories, the record of each volume's backups, and standby groups. `jobs` has the
+//! queue of jobs, and `verification` what they find.
 
 mod jobs;
 mod verification;
@@ -69,7 +69,8 @@ impl BackupState {
         Ok(())
     }
 
-    /// Removes a repository that nothing but its verification schedule uses. Returns the snapshots that its records held.
+    /// Removes a repository that nothing but its verification schedule uses. Returns the snapshots
+    /// that its records held.
     pub(crate) fn remove_repository(
         &mut self,
         name: &str,
@@ -159,7 +160,8 @@ impl BackupState {
         }
     }
 
-    /// Ends the scheduled backups of volumes that take no more scheduled snapshots. Their last failure stays.
+    /// Ends the scheduled backups of volumes that take no more scheduled snapshots. Their last
+    /// failure stays.
     pub(crate) fn clear_schedules(&mut self, volumes: &[VolumeId], change: &mut Change) {
         for record in self
             .state
@@ -236,7 +238,8 @@ impl BackupState {
         self.state.lineages.insert(volume, lineage);
     }
 
-    /// Forgets the volumes that are gone, and the gateways that are no longer registered. Jobs stay.
+    /// Forgets the volumes that are gone, and the gateways that are no longer registered. Jobs
+    /// stay.
     pub(crate) fn forget(&mut self, is_gone: impl Fn(&VolumeId) -> bool, gateways: &Gateways) {
         self.state.records.retain(|record| !is_gone(&record.volume));
         self.state.lineages.retain(|volume, _| !is_gone(volume));

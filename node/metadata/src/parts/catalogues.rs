@@ -76,7 +76,8 @@ impl History {
 }
 
 impl Stamp {
-    /// What the cluster clock will show at a later wall-clock time, if neither clock stops or jumps.
+    /// What the cluster clock will show at a later wall-clock time, if neither clock stops or
+    /// jumps.
     fn on_cluster_clock(self, unix_ms: u64) -> u64 {
         self.clock_ms
             .saturating_add(unix_ms.saturating_sub(self.unix_ms))
@@ -97,7 +98,8 @@ impl Catalogues {
             .map(|(volume, history)| (*volume, history.catalogue.as_ref()))
     }
 
-    /// Replaces a volume's catalogue. Forgets the times of deleted snapshots, and the seal of a change that has ended.
+    /// Replaces a volume's catalogue. Forgets the times of deleted snapshots, and the seal of a
+    /// change that has ended.
     pub(crate) fn replace(&mut self, volume: VolumeId, catalogue: Catalogue) {
         let history = self.histories.entry(volume).or_default();
         let has_snapshot = |id: &Generation, _: &mut u64| {
@@ -113,7 +115,8 @@ impl Catalogues {
         self.histories.remove(&volume);
     }
 
-    /// Records that the owner has sealed the volume's pending change. Returns whether all of `group` are sealed now.
+    /// Records that the owner has sealed the volume's pending change. Returns whether all of
+    /// `group` are sealed now.
     pub(crate) fn seal(&mut self, volume: VolumeId, group: &[VolumeId]) -> bool {
         self.histories
             .entry(volume)
@@ -210,7 +213,8 @@ impl Catalogues {
         self.histories.values().any(has_running_lock)
     }
 
-    /// Takes the `found` catalogues that are newer than the known ones, and drops those whose volume is gone.
+    /// Takes the `found` catalogues that are newer than the known ones, and drops those whose
+    /// volume is gone.
     pub(crate) fn recover(
         &mut self,
         found: BTreeMap<VolumeId, Catalogue>,
@@ -227,7 +231,8 @@ impl Catalogues {
             let history = self.histories.entry(id).or_default();
             if history.catalogue.version < catalogue.version {
                 history.catalogue = Arc::new(catalogue);
-                // A lock may have been extended. The next leader puts all of them on the cluster clock again.
+                // A lock may have been extended. The next leader puts all of them on the cluster
+                // clock again.
                 history.locks.clear();
             }
         }

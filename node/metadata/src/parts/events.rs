@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::snapshot::BadSnapshot;
 
-/// Most commands in the list. A further one displaces an older one. No number of other events displaces a command.
+/// Most commands in the list. A further one displaces an older one. No number of other events
+/// displaces a command.
 pub const MAX_COMMANDS: usize = 500;
 /// Most other events in the list.
 pub const MAX_OBSERVATIONS: usize = 2_000;
@@ -47,8 +48,9 @@ impl EventLog {
         self.last_seq
     }
 
-    /// Numbers and appends events. With these, every change up to the revision `through` has been recorded. `owner_of` names
-    /// the provisioner that is charged for the observations about a volume.
+    /// Numbers and appends events. With these, every change up to the revision `through` has been
+    /// recorded. `owner_of` names the provisioner that is charged for the observations about a
+    /// volume.
     pub(crate) fn record(
         &mut self,
         events: Vec<ClusterEvent>,
@@ -129,8 +131,9 @@ fn holder<'a>(owners: &'a BTreeMap<u64, String>, event: &'a ClusterEvent) -> Opt
     }
 }
 
-/// The position of the event that a token's event displaces, so that a flood leaves the smaller holders alone. Returns `None`
-/// if no holder has an eighth of the list, because the events of former tokens must age out.
+/// The position of the event that a token's event displaces, so that a flood leaves the smaller
+/// holders alone. Returns `None` if no holder has an eighth of the list, because the events of
+/// former tokens must age out.
 fn oldest_of_largest_holder(
     owners: &BTreeMap<u64, String>,
     list: &VecDeque<ClusterEvent>,

@@ -1,4 +1,5 @@
-//! The members with their votes and enrolments, and the ids that former members had. No id is assigned twice.
+//! The members with their votes and enrolments, and the ids that former members had. No id is
+//! assigned twice.
 //!
 //! | Part | Job |
 //! |---|---|
@@ -23,7 +24,8 @@ use crate::snapshot::BadSnapshot;
 
 /// Most witnesses. A further join is refused.
 const MAX_WITNESSES: usize = 16;
-/// Most removed members whose names are kept. The oldest is then forgotten, and its id stays retired.
+/// Most removed members whose names are kept. The oldest is then forgotten, and its id stays
+/// retired.
 const MAX_REMOVED: usize = 256;
 /// Highest accepted id. It leaves room for increments.
 const MAX_ID: u64 = u64::MAX / 2;
@@ -123,7 +125,8 @@ impl Members {
         Ok(())
     }
 
-    /// Adds all of the applicant's members that the cluster needs, or none. A known key returns its earlier result.
+    /// Adds all of the applicant's members that the cluster needs, or none. A known key returns its
+    /// earlier result.
     pub(crate) fn add(
         &mut self,
         applicant: Applicant,
@@ -132,7 +135,8 @@ impl Members {
         self.add_with(applicant, false, change)
     }
 
-    /// Like [`Self::add`]. With `keep_witnesses`, it also adds witnesses that the number of hosts does not call for.
+    /// Like [`Self::add`]. With `keep_witnesses`, it also adds witnesses that the number of hosts
+    /// does not call for.
     pub(crate) fn add_with(
         &mut self,
         applicant: Applicant,
@@ -279,7 +283,8 @@ impl Members {
             .drain(..state.removed.len().saturating_sub(MAX_REMOVED));
     }
 
-    /// Checks that the members can form a raft configuration, and returns the highest id that was ever assigned.
+    /// Checks that the members can form a raft configuration, and returns the highest id that was
+    /// ever assigned.
     fn changeable(&self) -> Result<NodeId, Refused> {
         let retired = if mutant::is(Mutant::IdReused) {
             NodeId(0)

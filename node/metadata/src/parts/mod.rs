@@ -1,7 +1,8 @@
-//! The parts of the metadata. Each keeps its fields private, and owns the limits and invariants that concern it alone.
+//! The parts of the metadata. Each keeps its fields private, and owns the limits and invariants
+//! that concern it alone.
 //!
-//! No part knows [`Metadata`](super::Metadata). A method that depends on another part takes it as an argument. The
-//! commands in [`state`](super::state) combine the parts.
+//! No part knows [`Metadata`](super::Metadata). A method that depends on another part takes it as
+//! an argument. The commands in [`state`](super::state) combine the parts.
 
 pub(crate) mod answers;
 pub(crate) mod api_tokens;

@@ -1,7 +1,8 @@
 //! The volumes with their mirrors and replicas, tombstones included.
 //!
-//! A command gets one volume at a time to change, from the method that checks its right to: [`Volumes::owned`] for a
-//! session, for example. Only this part adds and removes volumes, or changes several at once.
+//! A command gets one volume at a time to change, from the method that checks its right to:
+//! [`Volumes::owned`] for a session, for example. Only this part adds and removes volumes, or
+//! changes several at once.
 
 mod replicas;
 
@@ -138,7 +139,8 @@ impl Volumes {
         Ok(volume)
     }
 
-    /// The mirror, if `epoch` is its volume's open session and its in-sync set has the `expected` version (R2).
+    /// The mirror, if `epoch` is its volume's open session and its in-sync set has the `expected`
+    /// version (R2).
     pub(crate) fn mirror_to_change(
         &mut self,
         volume: VolumeId,
@@ -233,7 +235,8 @@ impl Volumes {
         assert!(known.is_none(), "a new volume has the id of another");
     }
 
-    /// Undoes the [`Self::insert`] of a command that is refused after all. Any other volume goes with its last replica.
+    /// Undoes the [`Self::insert`] of a command that is refused after all. Any other volume goes
+    /// with its last replica.
     pub(crate) fn withdraw(&mut self, id: VolumeId) {
         self.by_id.remove(&id);
     }

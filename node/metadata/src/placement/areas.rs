@@ -1,4 +1,5 @@
-//! The space that snapshots and clones need. The leader checks it, so these figures may change between versions.
+//! The space that snapshots and clones need. The leader checks it, so these figures may change
+//! between versions.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,8 @@ use crate::Metadata;
 /// A pool is nearly full when less than 1/`NEARLY_FULL` of its capacity is free.
 const NEARLY_FULL: u64 = 50;
 
-/// Whether the pool is so full that the leader needs to know which of its areas have room of their own.
+/// Whether the pool is so full that the leader needs to know which of its areas have room of their
+/// own.
 pub fn is_nearly_full(pool: &Pool, replicas: usize) -> bool {
     pool.free
         < (pool.capacity / NEARLY_FULL).max(new_area_bytes(pool).saturating_mul(replicas as u64))
@@ -26,8 +28,8 @@ fn find_pool<'a>(view: &'a ClusterView, node: NodeId, name: &str) -> Option<&'a 
         .find(|pool| pool.node == node && pool.name == name)
 }
 
-/// The rooms in which to place a clone. It fits any open pool that is neither thick nor full, and prefers those that have the
-/// most free space for each clone.
+/// The rooms in which to place a clone. It fits any open pool that is neither thick nor full, and
+/// prefers those that have the most free space for each clone.
 pub fn rooms_for_clone(view: &ClusterView, spec: &VolumeSpec) -> Rooms {
     let mut clones: BTreeMap<(NodeId, &str), u64> = BTreeMap::new();
     let sparse = view
@@ -97,8 +99,9 @@ pub fn check_flatten(view: &ClusterView, volume: &VolumeInfo) -> Result<(), Refu
 
 #[doc(hidden)]
 impl Metadata {
-    /// Each pool in which the volumes' areas must grow, with the free space that a snapshot of them needs there. Replicas that
-    /// are out of sync or on nodes that are down do not count, because the snapshot does not wait for them.
+    /// Each pool in which the volumes' areas must grow, with the free space that a snapshot of them
+    /// needs there. Replicas that are out of sync or on nodes that are down do not count, because
+    /// the snapshot does not wait for them.
     fn area_needs(
         &self,
         volumes: &[VolumeId],

@@ -6,8 +6,8 @@ use proto_cluster::cluster::{ClusterView, PoolClass, PoolClasses, Refusal, Refus
 use super::{MirrorPlan, Rooms, check_spec, width};
 use crate::Metadata;
 
-/// The sets of classes to try, in order: the requested class alone; or else each class from the fastest, then all but hard
-/// disks, then all.
+/// The sets of classes to try, in order: the requested class alone; or else each class from the
+/// fastest, then all but hard disks, then all.
 fn candidates(wanted: PoolClass, classes: &PoolClasses) -> Vec<Vec<PoolClass>> {
     if wanted != PoolClass::Auto {
         return vec![vec![wanted]];
@@ -37,8 +37,8 @@ fn restricted(rooms: &Rooms, classes: &PoolClasses, set: &[PoolClass]) -> Rooms 
 }
 
 impl Metadata {
-    /// Places a volume in the first set of classes that has room. Nodes outside `up` are used only if the others are too
-    /// few or too full.
+    /// Places a volume in the first set of classes that has room. Nodes outside `up` are used only
+    /// if the others are too few or too full.
     #[doc(hidden)]
     pub fn place_by_class(
         &self,

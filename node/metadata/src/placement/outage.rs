@@ -7,8 +7,8 @@ use super::{MirrorPlan, Rooms, place_in_zones};
 use crate::Metadata;
 
 impl Metadata {
-    /// Places a volume that will fit once the nodes outside `up` have returned and deleted their tombstones. The plan leaves
-    /// those nodes out, and the scheduler adds their replicas later.
+    /// Places a volume that will fit once the nodes outside `up` have returned and deleted their
+    /// tombstones. The plan leaves those nodes out, and the scheduler adds their replicas later.
     #[doc(hidden)]
     pub fn place_without_absent(
         &self,

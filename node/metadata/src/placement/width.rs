@@ -1,6 +1,7 @@
 //! Chooses the number of mirrors of a volume whose request has [`VolumeSpec::AUTO`].
 //!
-//! One mirror for each pool of a node uses every disk. A further mirror only adds logs and flushes to the same disks.
+//! One mirror for each pool of a node uses every disk. A further mirror only adds logs and flushes
+//! to the same disks.
 
 use proto_base::limits::MAX_MIRRORS;
 use proto_cluster::cluster::{HealingView, Refused, VolumeSpec};
@@ -38,7 +39,8 @@ fn widest(spec: &VolumeSpec) -> u32 {
         .min(MAX_MIRRORS as u64) as u32
 }
 
-/// Places a volume. If the number of mirrors is open and the preferred number does not fit, it takes the next that does.
+/// Places a volume. If the number of mirrors is open and the preferred number does not fit, it
+/// takes the next that does.
 pub(super) fn place(
     spec: &VolumeSpec,
     rooms: &Rooms,
@@ -81,7 +83,8 @@ mod tests {
     use super::*;
     use crate::state::tests::spec;
 
-    /// The mirrors of a three-way volume, and the pools that it uses. Each node has pools of the given sizes.
+    /// The mirrors of a three-way volume, and the pools that it uses. Each node has pools of the
+    /// given sizes.
     fn placed(size_mib: u64, stripes: u32, nodes: &[&[u64]]) -> Option<(usize, usize)> {
         let pool = |(at, mib): (usize, &u64)| {
             (

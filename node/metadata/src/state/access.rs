@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use super::{Answer, Change, Metadata};
 use crate::snapshot::BadSnapshot;
 
-/// Most access entries over all volumes, which bounds views and snapshots. A further one is refused.
+/// Most access entries over all volumes, which bounds views and snapshots. A further one is
+/// refused.
 pub const MAX_ALL_ENTRIES: usize = 2 * super::MAX_VOLUMES;
 /// [`MAX_ALL_ENTRIES`] below [`FeatureLevel::MANY_VOLUMES`].
 const OLD_MAX_ALL_ENTRIES: usize = 4096;

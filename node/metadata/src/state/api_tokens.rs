@@ -1,7 +1,7 @@
 //! API tokens, and the commands of provisioners.
 //!
-//! A provisioner's command is checked in the entry that applies it. Concurrent requests therefore cannot exceed a quota
-//! together, and no command follows its token's revocation in the log.
+//! A provisioner's command is checked in the entry that applies it. Concurrent requests therefore
+//! cannot exceed a quota together, and no command follows its token's revocation in the log.
 
 mod accounts;
 mod limits;

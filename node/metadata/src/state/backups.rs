@@ -39,8 +39,8 @@ pub enum BackupCommand {
         report: JobReport,
         now: Stamp,
     },
-    /// Queues the round that follows [`VerificationState::slot_unix_ms`], if that is still `after_unix_ms`. Without such a
-    /// time, it only starts the first interval.
+    /// Queues the round that follows [`VerificationState::slot_unix_ms`], if that is still
+    /// `after_unix_ms`. Without such a time, it only starts the first interval.
     StartRound {
         repository: String,
         after_unix_ms: Option<u64>,
@@ -198,7 +198,8 @@ impl Metadata {
         Ok(())
     }
 
-    /// Deletes those of the snapshots that are temporary, and that nothing holds any more. A locked one stays.
+    /// Deletes those of the snapshots that are temporary, and that nothing holds any more. A locked
+    /// one stays.
     fn release_snapshots(
         &mut self,
         held: impl IntoIterator<Item = HeldSnapshot>,
@@ -223,7 +224,8 @@ impl Metadata {
         }
     }
 
-    /// Forgets the volumes and gateways that a command has removed, and cancels the jobs of those volumes.
+    /// Forgets the volumes and gateways that a command has removed, and cancels the jobs of those
+    /// volumes.
     pub(super) fn tidy_backups(&mut self, change: &mut Change) {
         let is_gone = |id: &VolumeId| self.volumes.get(id).is_none_or(VolumeInfo::is_deleted);
         let orphans = self
@@ -245,8 +247,8 @@ impl Metadata {
         }
     }
 
-    /// Cancels every job of a recovered cluster. Lost entries may have ended a restore or promoted a standby, so a job that
-    /// resumed could overwrite what hosts have written since.
+    /// Cancels every job of a recovered cluster. Lost entries may have ended a restore or promoted
+    /// a standby, so a job that resumed could overwrite what hosts have written since.
     pub(super) fn recover_backups(&mut self) {
         let mut change = Change::default();
         for (job, unix_ms) in self

@@ -1,4 +1,5 @@
-//! Encodes the state as a raft snapshot, and decodes and validates one. [`crate::snapshot`] describes the format.
+//! Encodes the state as a raft snapshot, and decodes and validates one. [`crate::snapshot`]
+//! describes the format.
 
 use std::collections::BTreeSet;
 
@@ -57,7 +58,8 @@ struct Everything {
     forgotten: u64,
 }
 
-/// Highest accepted index, epoch or version. It leaves room for increments, and no real cluster reaches it.
+/// Highest accepted index, epoch or version. It leaves room for increments, and no real cluster
+/// reaches it.
 const MAX_COUNTER: u64 = u64::MAX / 2;
 
 impl Metadata {
@@ -155,8 +157,8 @@ impl Metadata {
     }
 }
 
-/// Checks the invariants that the state machine asserts or relies on. A snapshot comes from a peer or from disk, so a
-/// bad one must be refused before a command can panic on it.
+/// Checks the invariants that the state machine asserts or relies on. A snapshot comes from a peer
+/// or from disk, so a bad one must be refused before a command can panic on it.
 fn check(all: &Everything, level: FeatureLevel) -> Result<(), BadSnapshot> {
     let limit = |what: &str, found: usize, most: usize| {
         if found <= most {
@@ -265,7 +267,8 @@ fn check_volume(volume: &VolumeInfo, level: FeatureLevel) -> Result<(), BadSnaps
                 mirror.size, set.version
             )));
         }
-        // From level 4, a replica may be recreated in its own pool, which gives it the current layout.
+        // From level 4, a replica may be recreated in its own pool, which gives it the current
+        // layout.
         if level < FeatureLevel::SNAPSHOTS {
             unique(
                 "replica pool",
@@ -309,7 +312,8 @@ mod tests {
     /// A defect's description, and a function that introduces it.
     type Spoiled = (&'static str, fn(&mut Everything));
 
-    /// A state with a partly deleted tombstone, a live volume of the same name, and the maximum number of pools.
+    /// A state with a partly deleted tombstone, a live volume of the same name, and the maximum
+    /// number of pools.
     fn machine() -> Metadata {
         let mut bench = Bench::ready();
         bench.ok(Command::DeleteVolume { volume: VOLUME });

@@ -1,4 +1,5 @@
-//! The list of events in the cluster, as raft stores it. It is not part of the view, and a new event makes no new revision.
+//! The list of events in the cluster, as raft stores it. It is not part of the view, and a new
+//! event makes no new revision.
 
 use proto_cluster::cluster::*;
 use proto_cluster::level::FeatureLevel;
@@ -14,7 +15,8 @@ pub enum EventsCommand {
     /// Numbers and appends events.
     Record {
         events: Vec<ClusterEvent>,
-        /// With these, every change of the metadata up to this revision has been recorded. 0 says nothing.
+        /// With these, every change of the metadata up to this revision has been recorded. 0 says
+        /// nothing.
         through: u64,
     },
 }
@@ -44,7 +46,8 @@ impl Metadata {
         let EventsCommand::Record { events, through } = command;
         let owner_of = |name: &str| {
             let named = self.volumes.iter().filter(|volume| volume.name == name);
-            // Volumes that are already gone share one unnamed owner, so that deleting a volume does not evade the charge.
+            // Volumes that are already gone share one unnamed owner, so that deleting a volume does
+            // not evade the charge.
             let Some(volume) = named.min_by_key(|volume| volume.is_deleted()) else {
                 return Some(String::new());
             };

@@ -1,5 +1,5 @@
-//! Commands of the scheduler, its settings and its jobs. `changes` has the commands that change a mirror's definition, and
-//! `creation` those that let a new volume start without a node.
+//! Commands of the scheduler, its settings and its jobs. `changes` has the commands that change a
+//! mirror's definition, and `creation` those that let a new volume start without a node.
 
 mod changes;
 pub(crate) mod creation;
@@ -34,11 +34,13 @@ pub enum HealingCommand {
         replicas: Option<u32>,
         min_in_sync: Option<u32>,
     },
-    /// Starts jobs. A job with the same goal continues, and one with another goal for the same subject is replaced.
+    /// Starts jobs. A job with the same goal continues, and one with another goal for the same
+    /// subject is replaced.
     StartJobs(Vec<Job>),
     /// Ends the jobs about these subjects.
     EndJobs(Vec<Goal>),
-    /// Plans a change of a mirror that has none, if its in-sync set still has the `expected` version.
+    /// Plans a change of a mirror that has none, if its in-sync set still has the `expected`
+    /// version.
     PlanChange {
         volume: VolumeId,
         mirror: MirrorId,
@@ -47,7 +49,8 @@ pub enum HealingCommand {
         remove: Option<ReplicaId>,
         cause: Cause,
     },
-    /// Ends a planned change where it stands. A replica that has entered the definition stays there.
+    /// Ends a planned change where it stands. A replica that has entered the definition stays
+    /// there.
     EndChange {
         volume: VolumeId,
         mirror: MirrorId,
@@ -148,7 +151,8 @@ impl Metadata {
             }
             SetCaretaker { volume, caretaker } => {
                 let volume = self.volumes.kept_mut(volume)?;
-                // A snapshot has begun since the scheduler decided, and closing its session would cancel it.
+                // A snapshot has begun since the scheduler decided, and closing its session would
+                // cancel it.
                 let is_needed = volume.snapshots.pending.is_some()
                     && volume.export.is_none()
                     && volume.borrower().is_none();
@@ -238,7 +242,8 @@ impl Metadata {
         Ok(())
     }
 
-    /// The assignment names the epoch that it replaces, so this never supersedes a session that opened since.
+    /// The assignment names the epoch that it replaces, so this never supersedes a session that
+    /// opened since.
     fn open_for_maintenance(
         &mut self,
         id: VolumeId,
@@ -252,7 +257,8 @@ impl Metadata {
                 VolumeIs::NotAssigned { gateway },
             ));
         }
-        // No lease is judged to have ended, so the new owner fences the old one or waits for it (R3).
+        // No lease is judged to have ended, so the new owner fences the old one or waits for it
+        // (R3).
         let verdict = LeaseVerdict {
             term: 0,
             epoch: volume.session.epoch,

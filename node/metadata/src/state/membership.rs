@@ -1,7 +1,9 @@
-//! Joins, removals and changes of voters. Raft's configuration is a function of this state ([`Metadata::roster`]).
+//! Joins, removals and changes of voters. Raft's configuration is a function of this state
+//! ([`Metadata::roster`]).
 //!
-//! A removal has three steps: the member is marked as leaving, it loses its vote, and it is deleted. The deletion is a
-//! separate entry, so a quorum of the new voters knows that the member has no vote before the member stops.
+//! A removal has three steps: the member is marked as leaving, it loses its vote, and it is
+//! deleted. The deletion is a separate entry, so a quorum of the new voters knows that the member
+//! has no vote before the member stops.
 
 mod adoption;
 mod pools;
@@ -181,8 +183,8 @@ impl Metadata {
         }
     }
 
-    /// Makes these members the voters without a quorum, and removes every other voter. The result must replace the log
-    /// of each remaining member (see `node_daemon::daemon::identity::reseed`).
+    /// Makes these members the voters without a quorum, and removes every other voter. The result
+    /// must replace the log of each remaining member (see `node_daemon::daemon::identity::reseed`).
     ///
     /// # Errors
     /// Unless `voters` are 1 to [`MAX_VOTERS`] members, sorted.

@@ -1,4 +1,5 @@
-//! The roles of a volume's two gateways, take-overs between them, and the replacement of a lost gateway.
+//! The roles of a volume's two gateways, take-overs between them, and the replacement of a lost
+//! gateway.
 
 use proto_base::id::{Epoch, VolumeId};
 use proto_cluster::cluster::*;
@@ -10,21 +11,24 @@ use super::{Answer, Change, Metadata};
 /// A change of this part of the metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PartnersCommand {
-    /// Swaps the roles, and lets the new owner replace one session without waiting for its lease (R1).
+    /// Swaps the roles, and lets the new owner replace one session without waiting for its lease
+    /// (R1).
     TakeOver {
         volume: VolumeId,
         /// The partner.
         gateway: String,
         /// The owner that was found gone. An operator may have replaced it meanwhile.
         from: String,
-        /// The session whose owner was found gone. A request that arrives after a newer session is refused.
+        /// The session whose owner was found gone. A request that arrives after a newer session is
+        /// refused.
         replaces: Epoch,
     },
     /// Gives the role of a lost gateway to another. A new owner waits for the old lease (R1).
     #[doc(hidden)]
     Replace {
         volume: VolumeId,
-        /// The owner and any partner, as the leader saw them. An operator or a take-over may have changed them meanwhile.
+        /// The owner and any partner, as the leader saw them. An operator or a take-over may have
+        /// changed them meanwhile.
         expected: Vec<String>,
         lost: String,
         successor: String,
@@ -40,7 +44,8 @@ impl PartnersCommand {
     }
 }
 
-/// The partner that a volume keeps when it is exported on `owner`. Naming the partner swaps the roles.
+/// The partner that a volume keeps when it is exported on `owner`. Naming the partner swaps the
+/// roles.
 pub(super) fn partner_of(volume: &VolumeInfo, owner: Option<&str>) -> Option<String> {
     let partner = volume.options.failover.partner.clone();
     if partner.is_some() && partner.as_deref() == owner {
@@ -50,7 +55,8 @@ pub(super) fn partner_of(volume: &VolumeInfo, owner: Option<&str>) -> Option<Str
     }
 }
 
-/// Sets a volume's gateways. A gateway that stays keeps its portal group tag, because registrations are keyed by it.
+/// Sets a volume's gateways. A gateway that stays keeps its portal group tag, because registrations
+/// are keyed by it.
 pub(super) fn assign(volume: &mut VolumeInfo, owner: Option<String>, partner: Option<String>) {
     let failover = &mut volume.options.failover;
     let is_promoted = owner.is_some() && owner == failover.partner;

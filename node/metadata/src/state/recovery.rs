@@ -1,4 +1,5 @@
-//! Builds the first state of a recovered cluster. This is no command: the result replaces every survivor's log.
+//! Builds the first state of a recovered cluster. This is no command: the result replaces every
+//! survivor's log.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +29,8 @@ pub struct Recovered {
     /// The newest catalogue that a replica of each volume has.
     #[doc(hidden)]
     pub catalogues: BTreeMap<VolumeId, Catalogue>,
-    /// The watermark that some in-sync replica of each mirror has, where that is known. Snapshots above it are damaged.
+    /// The watermark that some in-sync replica of each mirror has, where that is known. Snapshots
+    /// above it are damaged.
     #[doc(hidden)]
     pub watermarks: BTreeMap<VolumeId, u64>,
     /// The log index of the result.

@@ -10,7 +10,8 @@ use super::{Answer, Change, Metadata};
 /// A change of this part of the metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RemoteCommand {
-    /// Starts or ends a volume's export on a remote gateway. An export on another gateway is left alone.
+    /// Starts or ends a volume's export on a remote gateway. An export on another gateway is left
+    /// alone.
     SetExport {
         volume: VolumeId,
         gateway: String,

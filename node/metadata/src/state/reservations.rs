@@ -11,7 +11,8 @@ use super::{Answer, Change, Metadata};
 /// A change of this part of the metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReservationsCommand {
-    /// The owner of the session `epoch` replaces the volume's record with its next version. Repeating it is harmless.
+    /// The owner of the session `epoch` replaces the volume's record with its next version.
+    /// Repeating it is harmless.
     Store {
         volume: VolumeId,
         epoch: Epoch,

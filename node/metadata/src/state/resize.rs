@@ -1,4 +1,5 @@
-//! Commands that grow a volume. The size changes in one entry, once the in-sync replicas have the storage for it.
+//! Commands that grow a volume. The size changes in one entry, once the in-sync replicas have the
+//! storage for it.
 
 use proto_base::id::*;
 use proto_base::limits::{BLOCK_SIZE, MAX_MIRROR_SIZE};
@@ -12,13 +13,15 @@ use crate::snapshot::BadSnapshot;
 /// A step in the growth of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ResizeCommand {
-    /// Asks for a size in bytes. The current size withdraws an earlier request, and a repeat updates the `absent` nodes.
+    /// Asks for a size in bytes. The current size withdraws an earlier request, and a repeat
+    /// updates the `absent` nodes.
     Request {
         volume: VolumeId,
         size: u64,
         absent: Vec<NodeId>,
     },
-    /// A node has extended a replica's storage for a mirror of `bytes`, or reports why it could not.
+    /// A node has extended a replica's storage for a mirror of `bytes`, or reports why it could
+    /// not.
     Extended {
         volume: VolumeId,
         replica: ReplicaId,
@@ -128,7 +131,8 @@ fn request(volume: &mut VolumeInfo, size: u64, absent: Vec<NodeId>) -> Result<()
     }
     check_size(volume, size)?;
     if volume.resize.target != Some(size) && size != volume.size {
-        // Storage that was extended for an earlier request may have been recreated since, so its node confirms it again.
+        // Storage that was extended for an earlier request may have been recreated since, so its
+        // node confirms it again.
         record_storage(volume, |known, mirror| known.min(mirror));
     }
     let resize = &mut volume.resize;
@@ -149,8 +153,8 @@ fn record_storage(volume: &mut VolumeInfo, size: fn(u64, u64) -> u64) {
         .collect();
 }
 
-/// Commits the requested size once every in-sync replica has its storage. Those on absent nodes are extended when they
-/// return, but each mirror needs one replica that can grow now.
+/// Commits the requested size once every in-sync replica has its storage. Those on absent nodes are
+/// extended when they return, but each mirror needs one replica that can grow now.
 fn commit_if_ready(volume: &mut VolumeInfo) {
     let Some(size) = volume.resize.target else {
         return;

@@ -32,13 +32,15 @@ pub enum SecurityCommand {
     RevokeAdmin {
         name: String,
     },
-    /// Uses a token and adds a host's identities, all or nothing. Repeating it with the same key changes nothing.
+    /// Uses a token and adds a host's identities, all or nothing. Repeating it with the same key
+    /// changes nothing.
     Join {
         /// SHA-256 of the token's secret, in hexadecimal.
         hash: String,
         /// The clock of the node that took the call.
         unix_ms: u64,
-        /// Its key is a hash of the names and public keys of the daemons, or of the admin if there are none.
+        /// Its key is a hash of the names and public keys of the daemons, or of the admin if there
+        /// are none.
         applicant: Applicant,
         gateway: Option<String>,
         /// The name, and a hash of the name and public key. A repeated join may leave it out.

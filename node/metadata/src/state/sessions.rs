@@ -53,7 +53,8 @@ impl Metadata {
         }
         let is_promoted = volume.options.failover.replaces == Some(session.epoch)
             && volume.export.as_ref() == Some(&gateway);
-        // R3: a remote gateway answers reads from its cache, so attaching to the replicas would not fence it.
+        // R3: a remote gateway answers reads from its cache, so attaching to the replicas would not
+        // fence it.
         let must_wait = session.is_remote() && !mutant::is(Mutant::RemoteLeaseCutShort);
         let is_successor = if session.library_client().is_some() {
             // An export takes the volume from a client that has not claimed it.
@@ -87,7 +88,8 @@ impl Metadata {
             settled: verdict.ended,
             remote_lease_ms,
         };
-        // An earlier forced recovery did not accept the loss of data that the new session may wait for.
+        // An earlier forced recovery did not accept the loss of data that the new session may wait
+        // for.
         volume.recover_unix_ms = None;
         volume.options.failover.replaces = None;
         change.mark();
@@ -127,7 +129,8 @@ impl Metadata {
     ) -> Result<Answer, Refused> {
         let volume = self.volumes.kept(volume)?;
         let id = volume.id;
-        // A forced recovery applies to the regions that are waiting now, and only an open session knows them.
+        // A forced recovery applies to the regions that are waiting now, and only an open session
+        // knows them.
         if volume.session.owner().is_none() {
             return Err(Refused::volume(&volume.name, VolumeIs::NotOpen));
         }
@@ -152,7 +155,8 @@ impl Metadata {
     }
 }
 
-/// Installs a new in-sync set with the next version. It must be a non-empty subset of the mirror's replicas (R2).
+/// Installs a new in-sync set with the next version. It must be a non-empty subset of the mirror's
+/// replicas (R2).
 pub(super) fn change_set(
     mirror: &mut MirrorInfo,
     expected: SetVersion,

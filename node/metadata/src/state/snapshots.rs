@@ -1,4 +1,5 @@
-//! The volumes' catalogues, and the commands that change them. Each command checks everything before it changes anything.
+//! The volumes' catalogues, and the commands that change them. Each command checks everything
+//! before it changes anything.
 //!
 //! | Part | Job |
 //! |---|---|
@@ -39,8 +40,8 @@ use super::{Answer, Change, Metadata};
 use crate::command::PlannedMirror;
 pub use crate::parts::catalogues::Stamp;
 
-/// Bytes of a catalogue that are kept free for each layer, and once more for the whole. They hold what may grow without a
-/// check: marks of damage, counts of clones and longer numbers.
+/// Bytes of a catalogue that are kept free for each layer, and once more for the whole. They hold
+/// what may grow without a check: marks of damage, counts of clones and longer numbers.
 const RESERVE_PER_LAYER: usize = 32;
 const RESERVE: usize = 1024;
 
@@ -48,7 +49,8 @@ const RESERVE: usize = 1024;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(clippy::large_enum_variant, reason = "control requests are rare")]
 pub enum SnapshotCommand {
-    /// An administrative request other than a clone. `id` names the group or the schedule that it may create.
+    /// An administrative request other than a clone. `id` names the group or the schedule that it
+    /// may create.
     Change {
         request: SnapshotRequest,
         id: Uuid,
@@ -86,7 +88,8 @@ pub enum SnapshotCommand {
     Tick { now: Stamp },
 }
 
-/// An attempt to take the snapshot for a scheduled time. It is refused if that snapshot has been taken or begun.
+/// An attempt to take the snapshot for a scheduled time. It is refused if that snapshot has been
+/// taken or begun.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduledRun {
     pub schedule: Uuid,
@@ -326,7 +329,8 @@ impl Metadata {
     }
 }
 
-/// Checks that a catalogue that has grown still fits its replicas. The reserve makes every later deletion fit too.
+/// Checks that a catalogue that has grown still fits its replicas. The reserve makes every later
+/// deletion fit too.
 fn check_size(volume: &VolumeInfo, catalogue: &Catalogue) -> Result<(), Refused> {
     if catalogue.encode().len() + RESERVE + RESERVE_PER_LAYER * catalogue.layers.len()
         <= MAX_CATALOGUE_BYTES

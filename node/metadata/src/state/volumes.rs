@@ -13,8 +13,9 @@ use crate::command::PlannedMirror;
 use crate::placement::{Space, check_spec, mirror_size};
 
 impl Metadata {
-    /// Unallocated bytes per pool: the capacity minus the sizes of all replicas placed there, including replicas that
-    /// are not yet created or not yet deleted. An unflattened clone counts only in a thick pool.
+    /// Unallocated bytes per pool: the capacity minus the sizes of all replicas placed there,
+    /// including replicas that are not yet created or not yet deleted. An unflattened clone counts
+    /// only in a thick pool.
     pub fn space(&self) -> Space {
         self.pools.space(&self.volumes)
     }

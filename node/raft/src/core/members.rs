@@ -1,8 +1,9 @@
 //! Changes of the raft configuration.
 //!
-//! The state machine holds the configuration, and [`RaftCore::reconfigure`] makes raft-rs follow it as entries are
-//! applied. A command that changes the voters travels in the context of a configuration-change entry. raft-rs then
-//! allows one such entry in flight, and starts no campaign while a committed one is not applied.
+//! The state machine holds the configuration, and [`RaftCore::reconfigure`] makes raft-rs follow it
+//! as entries are applied. A command that changes the voters travels in the context of a
+//! configuration-change entry. raft-rs then allows one such entry in flight, and starts no campaign
+//! while a committed one is not applied.
 
 use proto_base::mutant::{self, Mutant};
 use raft::eraftpb::ConfChangeType::{self, AddLearnerNode, AddNode, RemoveNode};
@@ -11,7 +12,8 @@ use raft::prelude::{ConfChangeSingle, ConfChangeTransition, ConfChangeV2};
 use super::{NotProposed, RaftCore};
 use crate::roster::Roster;
 
-/// The [`super::BadMessage::why`] for a sender that this member does not know, or that has been removed.
+/// The [`super::BadMessage::why`] for a sender that this member does not know, or that has been
+/// removed.
 pub const NOT_A_MEMBER: &str = "sender is not a member";
 
 fn single(kind: ConfChangeType, id: u64) -> ConfChangeSingle {
@@ -33,7 +35,8 @@ impl RaftCore {
         self.leads() && !self.node.raft.has_pending_conf()
     }
 
-    /// Appends a command that changes the configuration. During joint consensus, it must be the one that ends it.
+    /// Appends a command that changes the configuration. During joint consensus, it must be the one
+    /// that ends it.
     ///
     /// # Errors
     /// The proposal was certainly dropped.
@@ -41,7 +44,8 @@ impl RaftCore {
         if !self.may_reconfigure() {
             return Err(NotProposed::Dropped);
         }
-        // raft-rs checks only that the change is empty exactly when it ends joint consensus. It ignores id 0.
+        // raft-rs checks only that the change is empty exactly when it ends joint consensus. It
+        // ignores id 0.
         let changes = self.roster.outgoing.is_empty().then(|| single(AddNode, 0));
         let change = ConfChangeV2 {
             changes: changes.into_iter().collect(),
@@ -52,12 +56,14 @@ impl RaftCore {
             .map_err(|_| NotProposed::Dropped)
     }
 
-    /// Switches to the configuration of the entry or snapshot that was just applied. Call it before the next input.
+    /// Switches to the configuration of the entry or snapshot that was just applied. Call it before
+    /// the next input.
     ///
     /// # Errors
     /// raft-rs refuses the configuration.
     pub fn reconfigure(&mut self, roster: Roster) -> raft::Result<()> {
-        // A leader applies one step at a time. Other members may skip steps, but they count no acknowledgements.
+        // A leader applies one step at a time. Other members may skip steps, but they count no
+        // acknowledgements.
         if !self.has_voters(&roster.voters, &roster.outgoing) {
             self.leave_joint()?;
             self.change_voters(if roster.outgoing.is_empty() {
@@ -71,7 +77,8 @@ impl RaftCore {
                 self.enter_joint(&roster.voters)?;
             }
         } else if roster.outgoing.is_empty() {
-            // raft-rs takes no learner during joint consensus, so a member that joins then waits for its end.
+            // raft-rs takes no learner during joint consensus, so a member that joins then waits
+            // for its end.
             self.change_learners(&roster)?;
         }
         let id = self.config.id;
@@ -166,15 +173,17 @@ impl RaftCore {
             .try_for_each(|change| self.apply(vec![change], ConfChangeTransition::Auto))
     }
 
-    /// Whether this member listens to `from`. A member that was away may not know the current leader or candidate, so
-    /// it also listens to ids that are newer than its configuration, unless it follows another leader.
+    /// Whether this member listens to `from`. A member that was away may not know the current
+    /// leader or candidate, so it also listens to ids that are newer than its configuration, unless
+    /// it follows another leader.
     pub(super) fn hears(&self, from: u64) -> bool {
         let is_newer = from > self.roster.last_id || mutant::is(Mutant::RemovedHeard);
         let may_be_new = is_newer && self.leader().is_none_or(|leader| leader == from);
         from != self.config.id && (may_be_new || self.roster.members.contains(&from))
     }
 
-    /// Whether a campaign must wait. A sole voter wins without a reply, so nothing else checks its log.
+    /// Whether a campaign must wait. A sole voter wins without a reply, so nothing else checks its
+    /// log.
     pub(super) fn must_not_campaign(&self) -> bool {
         let log = &self.node.raft.raft_log;
         let is_alone = self.roster.is_quorum(|id| id == self.config.id);

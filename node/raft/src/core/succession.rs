@@ -1,8 +1,10 @@
-//! Replaces a leader whose process has ended or is about to, without waiting for an election timeout.
+//! Replaces a leader whose process has ended or is about to, without waiting for an election
+//! timeout.
 //!
-//! A follower whose stream from the leader ends forgets that leader, and so grants pre-votes at once. The followers then
-//! campaign in turns, because two campaigns at once would split the votes. If the leader is alive, its other followers
-//! ignore the pre-vote, and its next heartbeat ends the turns. No lease depends on when an election starts.
+//! A follower whose stream from the leader ends forgets that leader, and so grants pre-votes at
+//! once. The followers then campaign in turns, because two campaigns at once would split the votes.
+//! If the leader is alive, its other followers ignore the pre-vote, and its next heartbeat ends the
+//! turns. No lease depends on when an election starts.
 
 use std::cmp::Reverse;
 
@@ -41,7 +43,8 @@ impl RaftCore {
         self.next_turn();
     }
 
-    /// Whether [`Self::next_turn`] is wanted. A higher term means that a candidate has won its pre-vote.
+    /// Whether [`Self::next_turn`] is wanted. A higher term means that a candidate has won its
+    /// pre-vote.
     pub fn has_turns(&self) -> bool {
         self.succession.is_some_and(|it| {
             it.turn < MAX_TURNS && it.term == self.term() && self.leader().is_none()
@@ -79,8 +82,8 @@ impl RaftCore {
         }
     }
 
-    /// Withdraws in favour of a voter whose turn comes earlier and whose log is as good. Pre-votes that take longer than a turn
-    /// would otherwise cross, and both would succeed.
+    /// Withdraws in favour of a voter whose turn comes earlier and whose log is as good. Pre-votes
+    /// that take longer than a turn would otherwise cross, and both would succeed.
     pub(super) fn yield_turns(&mut self, pre_vote: &Message) {
         let rank = |id: u64| (!self.roster.preferred.contains(&id), id);
         let term = self.term();
@@ -96,8 +99,8 @@ impl RaftCore {
         }
     }
 
-    /// Passes the leadership to a preferred voter, or else to the one with the longest log. Nothing happens unless this
-    /// member leads and hears a voter.
+    /// Passes the leadership to a preferred voter, or else to the one with the longest log. Nothing
+    /// happens unless this member leads and hears a voter.
     pub fn hand_over(&mut self, heard_lately: impl Fn(u64) -> bool) {
         let is_present = |id: &u64| {
             *id != self.config.id && heard_lately(*id) && !self.disconnected.contains(id)

@@ -761,8 +761,8 @@ fn number(most: u64) -> impl Strategy<Value = u64> {
     prop_oneof![40 => 0..most, 1 => u64::MAX / 2 - 2..u64::MAX / 2 + 3, 1 => Just(u64::MAX)]
 }
 
-/// Adds the newly committed entries to `known`, and checks the earlier ones against the log and the store. A snapshot may
-/// replace entries, but only together with all that precede them.
+/// Adds the newly committed entries to `known`, and checks the earlier ones against the log and the
+/// store. A snapshot may replace entries, but only together with all that precede them.
 fn check_committed(core: &RaftCore, store: &mut MemoryStore, known: &mut BTreeMap<u64, Entry>) {
     let log = core.log();
     let committed = core.node.raft.raft_log.committed;

@@ -23,12 +23,13 @@ use crate::replica::ConnId;
 
 /// Socket reads before the connection yields to other tasks.
 const READS_PER_TURN: usize = 4;
-/// The limit, in bytes, both for queued replies and for the payloads of requests in flight. At either limit, the
-/// connection stops reading requests.
+/// The limit, in bytes, both for queued replies and for the payloads of requests in flight. At
+/// either limit, the connection stops reading requests.
 const MAX_QUEUED: usize = 32 << 20;
 /// Smaller payloads are not counted. The 256 requests of an attach can hold 16 MiB of them.
 const MIN_COUNTED_BYTES: usize = 64 << 10;
-/// While the connection reads no requests it cannot see pings, so it sends a ping reply at this interval.
+/// While the connection reads no requests it cannot see pings, so it sends a ping reply at this
+/// interval.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 /// Attaches per connection. Further ones are answered `Busy`.
 pub(super) const MAX_CHANNELS: usize = 256;
@@ -152,7 +153,8 @@ impl Conn {
         self.wake_if(self.sender.is_stalled() || !might_read && self.may_read());
     }
 
-    /// Sends a gateway an unsolicited ping reply with one of the tags in [`proto_frame::flow`]. Nodes do not expect any.
+    /// Sends a gateway an unsolicited ping reply with one of the tags in [`proto_frame::flow`].
+    /// Nodes do not expect any.
     pub(super) fn signal(&self, tag: u64) {
         if self.role == PeerRole::Gateway && self.out.borrow().bytes() < MAX_QUEUED {
             self.out
@@ -172,7 +174,8 @@ impl Conn {
         self.sender.send(now_ms(), &mut self.out.borrow_mut())
     }
 
-    /// Whether relayed payloads, which bypass this connection's back-pressure, have taken it far beyond its limit.
+    /// Whether relayed payloads, which bypass this connection's back-pressure, have taken it far
+    /// beyond its limit.
     pub(super) fn is_overloaded(&self) -> bool {
         self.large_bytes.get() >= 2 * MAX_QUEUED
     }

@@ -1,7 +1,8 @@
 //! The copies in flight to one peer, and their timeouts, without I/O.
 //!
-//! A copy's timeout runs only once the peer's TCP has acknowledged all of it, or while TCP acknowledges nothing. So a
-//! slow network times no copy out, whereas a dead peer, a frozen one and a hung disk do.
+//! A copy's timeout runs only once the peer's TCP has acknowledged all of it, or while TCP
+//! acknowledges nothing. So a slow network times no copy out, whereas a dead peer, a frozen one and
+//! a hung disk do.
 
 use std::collections::BTreeMap;
 
@@ -85,7 +86,8 @@ impl<W> CopyWindow<W> {
         self.sent.into_values().map(|sent| sent.waiter)
     }
 
-    /// Checks the timeouts, given the bytes that the peer's TCP has acknowledged. Due a few times a second.
+    /// Checks the timeouts, given the bytes that the peer's TCP has acknowledged. Due a few times a
+    /// second.
     pub fn check(&mut self, now: u64, acknowledged: u64) -> Due {
         let before = std::mem::replace(&mut self.acknowledged, acknowledged);
         let mut due = Due::Nothing;
@@ -109,7 +111,8 @@ impl<W> CopyWindow<W> {
 mod tests {
     use super::*;
 
-    /// When a copy of 100 bytes times out, if the peer acknowledges `limit` bytes at one per 100 ms and never replies.
+    /// When a copy of 100 bytes times out, if the peer acknowledges `limit` bytes at one per 100 ms
+    /// and never replies.
     fn timed_out_at(limit: u64) -> Option<u64> {
         let mut window = CopyWindow::default();
         window.insert(0, ());

@@ -1,8 +1,9 @@
 //! Forwards relayed payloads to other nodes, over connections that are opened on demand.
 //!
-//! Nothing is answered or retried here: the gateway supplies a payload that does not arrive. These connections are not
-//! those of [`peer`](super::peer), so a lost relay fails no copy. Each connection of a gateway gets its own ones, which
-//! spreads a busy volume over several flows between the nodes too.
+//! Nothing is answered or retried here: the gateway supplies a payload that does not arrive. These
+//! connections are not those of [`peer`](super::peer), so a lost relay fails no copy. Each
+//! connection of a gateway gets its own ones, which spreads a busy volume over several flows
+//! between the nodes too.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -23,7 +24,8 @@ use crate::replica::ConnId;
 const MAX_QUEUED: usize = 32 << 20;
 /// Connections per data thread. Payloads that would need another one are dropped (R11).
 const MAX_CONNS: usize = 1024;
-/// A connection is checked at this interval, and is closed if it has sent nothing since the last check.
+/// A connection is checked at this interval, and is closed if it has sent nothing since the last
+/// check.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The gateway's connection, and the address of the other node.

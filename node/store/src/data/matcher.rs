@@ -1,4 +1,5 @@
-//! Joins write headers with their payloads, in front of the replicas. There is no I/O. See `docs/design/relay.md`.
+//! Joins write headers with their payloads, in front of the replicas. There is no I/O. See
+//! `docs/design/relay.md`.
 //!
 //! ```text
 //! header ──► waits for its payload ──┐
@@ -7,9 +8,10 @@
 //!              └─ buffer full, or expired: dropped; the header then asks the gateway for it
 //! ```
 //!
-//! The gateway's header alone says what is written where. The replica checks its attach (R1) and its checksums (R10) as for
-//! any write, so a late, repeated or corrupt payload changes nothing. The matcher never waits for room: three nodes that
-//! stopped reading each other's payloads would deadlock.
+//! The gateway's header alone says what is written where. The replica checks its attach (R1) and
+//! its checksums (R10) as for any write, so a late, repeated or corrupt payload changes nothing.
+//! The matcher never waits for room: three nodes that stopped reading each other's payloads would
+//! deadlock.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +23,8 @@ use proto_frame::frame::{Code, Kind, PeerRole, RelayTarget, Reply, Request, bloc
 
 use crate::replica::ConnId;
 
-/// The payloads that may wait for their headers on one data thread, in bytes. Further ones are dropped (R11).
+/// The payloads that may wait for their headers on one data thread, in bytes. Further ones are
+/// dropped (R11).
 pub const MAX_EARLY_BYTES: usize = 32 << 20;
 /// How long a payload waits. Its header may be queued behind megabytes on a slow uplink.
 const EXPIRY_MS: u64 = 60_000;
@@ -41,8 +44,9 @@ pub struct Origin {
 /// An action for the driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// Pass this write to the replica. `relayed`: the payload came from another node. A write without blocks stands for a
-    /// header whose attach has ended; the replica refuses it with the code that applies.
+    /// Pass this write to the replica. `relayed`: the payload came from another node. A write
+    /// without blocks stands for a header whose attach has ended; the replica refuses it with the
+    /// code that applies.
     Write {
         from: Origin,
         request: Request,
@@ -117,7 +121,8 @@ struct Early {
 #[derive(Debug, Default)]
 struct Unmatched {
     attach: AttachId,
-    /// Headers arrive in the order of their tags. A payload up to this tag that finds no header is therefore a second copy.
+    /// Headers arrive in the order of their tags. A payload up to this tag that finds no header is
+    /// therefore a second copy.
     last_tag: u64,
     headers: BTreeMap<u64, Header>,
     early: BTreeMap<u64, Early>,

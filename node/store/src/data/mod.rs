@@ -14,10 +14,12 @@
 //! - [`server`]: accepts connections and reads their handshake; `trust`: who may connect;
 //! - [`presence`]: when each gateway was last heard, and which replicas are intact;
 //! - [`peer`]: copies to other nodes; [`copy_window`]: their timeouts;
-//! - [`matcher`]: joins the headers and payloads of relayed writes; `forward`: sends payloads on to other nodes.
+//! - [`matcher`]: joins the headers and payloads of relayed writes; `forward`: sends payloads on to
+//!   other nodes.
 //!
-//! A volume's replicas and connections live on one thread. They need no locks, and a small request that the page cache
-//! can serve is answered in the wake-up that received it. Worker threads move the bytes of large requests.
+//! A volume's replicas and connections live on one thread. They need no locks, and a small request
+//! that the page cache can serve is answered in the wake-up that received it. Worker threads move
+//! the bytes of large requests.
 
 pub mod channel;
 pub mod copy_window;

@@ -26,13 +26,15 @@ use crate::replica::{CopyError, CopyToken, MAX_COPIES_IN_FLIGHT};
 
 /// The timeout for connecting to one address, including the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout for resolving the peer's name and trying all its addresses. After 8 s, the gateway would blame this node.
+/// The timeout for resolving the peer's name and trying all its addresses. After 8 s, the gateway
+/// would blame this node.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(7);
 /// The interval between checks of the copies in flight.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// An idle connection is closed after this time.
 const IDLE: Duration = Duration::from_secs(30);
-/// Copies queued or in flight to one peer, for all mirrors of a volume. Further ones fail as unreachable.
+/// Copies queued or in flight to one peer, for all mirrors of a volume. Further ones fail as
+/// unreachable.
 const MAX_COPIES: usize = MAX_MIRRORS * MAX_COPIES_IN_FLIGHT;
 /// Copies are batched into writes of up to this many bytes, because most are a single block.
 const BATCH_BYTES: usize = 64 << 10;

@@ -32,8 +32,9 @@ use crate::store::{
     self, EngineKind, FileProblem, Found, LayoutVersion, ReplicaFiles, StoreSpec, VolumeDescriptor,
 };
 
-/// The block-map caches of all replicas get the host's memory divided by this, within the byte limits that follow. One
-/// MiB of map describes 768 MiB of data, and random writes over a larger range must read a map page first.
+/// The block-map caches of all replicas get the host's memory divided by this, within the byte
+/// limits that follow. One MiB of map describes 768 MiB of data, and random writes over a larger
+/// range must read a map page first.
 const MAP_MEMORY_DIVISOR: u64 = 32;
 const MIN_MAP_BYTES: u64 = 32 << 20;
 const MAX_MAP_BYTES: u64 = 1 << 30;
@@ -175,7 +176,8 @@ pub enum ReplicaProblem {
     Stopping,
 }
 
-/// The data plane of a storage node. Dropping it stops it, as [`shutdown`](Self::shutdown) does, but blocks.
+/// The data plane of a storage node. Dropping it stops it, as [`shutdown`](Self::shutdown) does,
+/// but blocks.
 #[derive(Debug)]
 pub struct DataPlane {
     cluster: ClusterId,
@@ -184,18 +186,19 @@ pub struct DataPlane {
     threads: Vec<mpsc::Sender<Command>>,
     stop: watch::Sender<bool>,
     handles: Mutex<Vec<JoinHandle<()>>>,
-    /// Accepts connections. It is not on a data thread, so that a hung disk cannot keep connections from the other
-    /// threads.
+    /// Accepts connections. It is not on a data thread, so that a hung disk cannot keep connections
+    /// from the other threads.
     accepting: tokio::task::JoinHandle<()>,
-    /// A lock for each replica that is being created, opened or deleted. A hung disk holds up no other replica.
+    /// A lock for each replica that is being created, opened or deleted. A hung disk holds up no
+    /// other replica.
     locks: Mutex<BTreeMap<ReplicaId, Weak<tokio::sync::Mutex<()>>>>,
     /// The pool and the files of each replica that has been opened. The data threads own the files.
     opened: Mutex<BTreeMap<ReplicaId, (String, store::Watched)>>,
 }
 
 impl DataPlane {
-    /// Starts the data threads and listens. Replicas are opened by [`open_replica`](Self::open_replica); until then
-    /// they are unknown.
+    /// Starts the data threads and listens. Replicas are opened by
+    /// [`open_replica`](Self::open_replica); until then they are unknown.
     ///
     /// # Errors
     /// [`StartError`].
@@ -287,8 +290,8 @@ impl DataPlane {
         self.cluster
     }
 
-    /// Creates a replica durably and opens it. A complete existing replica is only opened, and an interrupted creation
-    /// is repeated.
+    /// Creates a replica durably and opens it. A complete existing replica is only opened, and an
+    /// interrupted creation is repeated.
     ///
     /// # Errors
     /// [`ReplicaProblem`]. Another replica's files are never modified.
@@ -301,7 +304,8 @@ impl DataPlane {
             None => {}
         }
         let (files, found) = self.pool(&spec.pool)?.files(&spec, Purpose::Create).await?;
-        // Until it has joined, an added replica must say that it holds nothing, or a forced recovery could choose it.
+        // Until it has joined, an added replica must say that it holds nothing, or a forced
+        // recovery could choose it.
         let new = if spec.all_dirty {
             Create::Lost
         } else {
@@ -321,9 +325,10 @@ impl DataPlane {
 
     /// Opens an existing replica. If that fails, the replica's requests are refused.
     ///
-    /// If its metadata or files are lost and `may_rebuild` returns true, the replica is recreated with every region
-    /// dirty, and reports that to each attach. `may_rebuild` must confirm that the cluster's current metadata places
-    /// the replica here. It is called with the replica's lock held, because the replica may be deleted until then.
+    /// If its metadata or files are lost and `may_rebuild` returns true, the replica is recreated
+    /// with every region dirty, and reports that to each attach. `may_rebuild` must confirm that
+    /// the cluster's current metadata places the replica here. It is called with the replica's lock
+    /// held, because the replica may be deleted until then.
     ///
     /// # Errors
     /// [`ReplicaProblem`].
@@ -362,7 +367,8 @@ impl DataPlane {
             .pool(&spec.pool)?
             .files(spec, Purpose::Open { may_rebuild })
             .await?;
-        // A recreated replica reports its loss at each attach until it has been resynchronised in full (R6).
+        // A recreated replica reports its loss at each attach until it has been resynchronised in
+        // full (R6).
         let create = creation_mode(found, Create::Lost);
         let error = if found.meta {
             match self
@@ -392,7 +398,8 @@ impl DataPlane {
         }
     }
 
-    /// Prepares the storage of a replica to grow to the size in `spec`. The replica itself does not change.
+    /// Prepares the storage of a replica to grow to the size in `spec`. The replica itself does not
+    /// change.
     ///
     /// # Errors
     /// [`ReplicaProblem`].
@@ -409,8 +416,8 @@ impl DataPlane {
         Ok(())
     }
 
-    /// Deletes a replica durably. Deleting it again succeeds. `created` means that the replica has existed, so its
-    /// absence may mean that the pool is not mounted.
+    /// Deletes a replica durably. Deleting it again succeeds. `created` means that the replica has
+    /// existed, so its absence may mean that the pool is not mounted.
     ///
     /// # Errors
     /// [`ReplicaProblem`].
@@ -559,8 +566,8 @@ impl DataPlane {
         }
     }
 
-    /// The directory entries become durable first, then the empty metadata, then the superblock. See
-    /// `docs/design/on-disk-format.md`.
+    /// The directory entries become durable first, then the empty metadata, then the superblock.
+    /// See `docs/design/on-disk-format.md`.
     async fn format_and_open(
         &self,
         spec: &ReplicaSpec,
@@ -640,7 +647,8 @@ impl DataPlane {
         blocking(move || files.store_keys(&spec)).await
     }
 
-    /// Closes a replica whose device is damaged or gone, and refuses its requests until it is opened again.
+    /// Closes a replica whose device is damaged or gone, and refuses its requests until it is
+    /// opened again.
     pub async fn evict_replica(
         &self,
         spec: ReplicaSpec,
@@ -648,7 +656,8 @@ impl DataPlane {
     ) -> Result<(), ReplicaProblem> {
         let replica = spec.replica;
         let _lock = self.lock_replica(replica).await;
-        // The disk may have lost its write cache, so the replica must not reopen with its cache counted as intact.
+        // The disk may have lost its write cache, so the replica must not reopen with its cache
+        // counted as intact.
         store::forget_device(replica);
         if self.current_state(&spec).await?.is_none() {
             return Ok(());
@@ -688,7 +697,8 @@ impl Drop for DataPlane {
     }
 }
 
-/// The files at the replica's own size, which is less than that in `spec` if the replica missed a resize.
+/// The files at the replica's own size, which is less than that in `spec` if the replica missed a
+/// resize.
 async fn at_stored_size(
     files: &ReplicaFiles,
     spec: &ReplicaSpec,
@@ -698,7 +708,8 @@ async fn at_stored_size(
     blocking(move || files.at_stored_size(most_blocks)).await
 }
 
-/// Frees the snapshot area of a replica whose container is lost. A failure only wastes space until the next snapshot.
+/// Frees the snapshot area of a replica whose container is lost. A failure only wastes space until
+/// the next snapshot.
 async fn remove_leftover_area(files: &ReplicaFiles) {
     let ReplicaFiles::File(files) = files.clone() else {
         return;

@@ -1,5 +1,6 @@
-//! What a partner asks before it takes over: when this process last heard the owner, and which replicas have lost no
-//! writes. The data threads publish both, so that an answer never waits for a disk.
+//! What a partner asks before it takes over: when this process last heard the owner, and which
+//! replicas have lost no writes. The data threads publish both, so that an answer never waits for a
+//! disk.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};

@@ -1,4 +1,5 @@
-//! Accepts connections, reads their handshake, and hands each one to the data thread of the volume that it names.
+//! Accepts connections, reads their handshake, and hands each one to the data thread of the volume
+//! that it names.
 
 use std::collections::VecDeque;
 use std::io;
@@ -21,12 +22,13 @@ use super::{Trust, thread_of};
 
 /// How long a connection may take to send its handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Connections that have not completed their handshake. The oldest is then dropped, so that silent peers cannot keep
-/// others out.
+/// Connections that have not completed their handshake. The oldest is then dropped, so that silent
+/// peers cannot keep others out.
 const MAX_HANDSHAKES: usize = 256;
 /// The largest valid handshake in bytes, including the header and names.
 const MAX_HANDSHAKE_BYTES: usize = 1024;
-/// How long a data thread may take to accept a connection. A thread with a hung disk must not block other connections.
+/// How long a data thread may take to accept a connection. A thread with a hung disk must not block
+/// other connections.
 const HANDOVER_TIMEOUT: Duration = Duration::from_millis(200);
 /// The pause after a failed `accept`, for example when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -53,8 +55,8 @@ enum HandshakeError {
     Hangs,
 }
 
-/// Accepts until the task is aborted. This function is not `async`, so that the task is compiled in this crate, with its
-/// optimisation, and not in the crate that starts the data plane.
+/// Accepts until the task is aborted. This function is not `async`, so that the task is compiled in
+/// this crate, with its optimisation, and not in the crate that starts the data plane.
 pub(super) fn start(
     listener: TcpListener,
     cluster: ClusterId,

@@ -11,7 +11,8 @@ use proto_tls::tls::{Denied, Expect, Peer, Tls};
 /// Finds the storage node that has a data address.
 type Directory = dyn Fn(&str) -> Option<NodeId> + Send + Sync;
 
-/// A node's identity and its knowledge of the cluster. The default speaks plaintext and sends copies to any address.
+/// A node's identity and its knowledge of the cluster. The default speaks plaintext and sends
+/// copies to any address.
 #[derive(Clone, Default)]
 pub struct Trust {
     pub(super) tls: Tls,
@@ -27,7 +28,8 @@ impl Trust {
         }
     }
 
-    /// Checks that `peer` is admitted, and that its certificate allows the role and the name in its handshake.
+    /// Checks that `peer` is admitted, and that its certificate allows the role and the name in its
+    /// handshake.
     pub(super) fn authorise(&self, peer: &Peer, role: PeerRole, name: &str) -> Result<(), Denied> {
         self.tls.admit(peer)?;
         let (allowed, action) = match (role, peer.principal()) {

@@ -1,4 +1,5 @@
-//! Decides when to create or extend the logical volume of a replica's snapshot area, and by how much.
+//! Decides when to create or extend the logical volume of a replica's snapshot area, and by how
+//! much.
 
 use proto_base::id::ReplicaId;
 use proto_base::pool::footprint::area_margin;
@@ -57,8 +58,8 @@ impl<'a> Facts<'a> {
         self.removable(self.area_of(replica)?)
     }
 
-    /// The command that makes an area's volume `needed` bytes long, and longer where the pool has room. `None` if it has
-    /// enough to spare, or if it is long enough and its disk is full.
+    /// The command that makes an area's volume `needed` bytes long, and longer where the pool has
+    /// room. `None` if it has enough to spare, or if it is long enough and its disk is full.
     pub(crate) fn area_change(
         self,
         placed: &Placed,

@@ -67,11 +67,13 @@ impl Device {
         scan::number_of(Path::new(path)).is_some_and(|number| number == self.number)
     }
 
-    /// Its size, if it is unused and has no partition and no signature of a file system, an array or a volume manager.
+    /// Its size, if it is unused and has no partition and no signature of a file system, an array
+    /// or a volume manager.
     pub async fn blank_bytes(&self) -> Result<u64, Unfit> {
         let Self { path, number } = self.clone();
         let bytes = blocking(move || {
-            // The kernel refuses an exclusive open of a device that is mounted, is swap, or is under another device.
+            // The kernel refuses an exclusive open of a device that is mounted, is swap, or is
+            // under another device.
             let mut device = OpenOptions::new()
                 .read(true)
                 .custom_flags(OFlags::EXCL.bits() as i32)

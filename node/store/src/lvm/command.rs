@@ -73,7 +73,8 @@ impl Lvm {
         }
     }
 
-    /// Reports the whole volume group. It reads only the group's own disks, unless it has to search for one of them.
+    /// Reports the whole volume group. It reads only the group's own disks, unless it has to search
+    /// for one of them.
     ///
     /// # Errors
     /// [`LvmError`].
@@ -117,7 +118,8 @@ impl Lvm {
             .disks
             .iter()
             .map(|disk| scan::number_of(Path::new(disk.device.as_deref()?)));
-        // LVM refuses to use a group with a duplicate disk, so later commands must see the duplicate too.
+        // LVM refuses to use a group with a duplicate disk, so later commands must see the
+        // duplicate too.
         let has_duplicate = String::from_utf8_lossy(&output.stderr).contains(DUPLICATE_WARNING);
         let numbers = numbers.collect::<Option<Numbers>>();
         *self.own() = if has_duplicate { None } else { numbers };
@@ -146,7 +148,8 @@ impl Lvm {
             .map_err(|error| failed("lvs", &format!("unexpected output: {error}")))
     }
 
-    /// Creates and activates a replica's logical volume. The tags are part of the same metadata update.
+    /// Creates and activates a replica's logical volume. The tags are part of the same metadata
+    /// update.
     ///
     /// # Errors
     /// [`LvmError`].
@@ -189,7 +192,8 @@ impl Lvm {
             Some(pool) => {
                 args.extend(["--type", "thin", "--thinpool", pool, "--virtualsize", &size])
             }
-            // Signatures left in the new extents would let udev assemble their former owner's arrays.
+            // Signatures left in the new extents would let udev assemble their former owner's
+            // arrays.
             None => args.extend([
                 "--type",
                 "linear",
@@ -218,7 +222,8 @@ impl Lvm {
         .await
     }
 
-    /// Removes a logical volume. Selecting it by UUID spares another one that has taken its name since the report.
+    /// Removes a logical volume. Selecting it by UUID spares another one that has taken its name
+    /// since the report.
     ///
     /// # Errors
     /// [`LvmError`].
@@ -276,8 +281,8 @@ impl Lvm {
         format!("{}/{name}", self.target.group())
     }
 
-    /// Runs a command that changes the metadata. It must see a disk that has just been added to the group, or it would
-    /// record that disk as missing.
+    /// Runs a command that changes the metadata. It must see a disk that has just been added to the
+    /// group, or it would record that disk as missing.
     async fn change(
         &self,
         name: &str,
@@ -299,8 +304,8 @@ impl Lvm {
         self.execute(name, args).await
     }
 
-    /// The value of `--config` for the command `name`. Until a report has found the whole group, its own devices are unknown,
-    /// and [`Scope::Own`] means all devices.
+    /// The value of `--config` for the command `name`. Until a report has found the whole group,
+    /// its own devices are unknown, and [`Scope::Own`] means all devices.
     async fn overrides(&self, scope: Scope, name: &str) -> Result<String, LvmError> {
         let read_settings = || async {
             let changed = self.execute("config", ["--typeconfig", "diff"]).await?;
@@ -375,7 +380,8 @@ impl Lvm {
             Ok(Ok(Err(error))) => Err(failed(name, &error.to_string())),
             Ok(Err(error)) => Err(failed(name, &error.to_string())),
             Err(_) => {
-                // Not SIGKILL: LVM defers SIGTERM during an update, whereas a kill could leave devices suspended.
+                // Not SIGKILL: LVM defers SIGTERM during an update, whereas a kill could leave
+                // devices suspended.
                 if let Some(group) = group {
                     let _ = rustix::process::kill_process_group(group, Signal::TERM);
                 }

@@ -13,8 +13,8 @@ const BLOCK_BYTES: usize = 4096;
 #[repr(align(4096))]
 struct Block([u8; BLOCK_BYTES]);
 
-/// Whether the disk under this device is gone: both its first and its last block fail to read. One bad sector is not
-/// enough, and neither is a device that cannot be opened.
+/// Whether the disk under this device is gone: both its first and its last block fail to read. One
+/// bad sector is not enough, and neither is a device that cannot be opened.
 pub fn is_unreadable(path: &Path) -> bool {
     let opened = OpenOptions::new()
         .read(true)
@@ -30,8 +30,8 @@ pub fn is_unreadable(path: &Path) -> bool {
         .all(|offset| device.read_exact_at(&mut block.0, offset).is_err())
 }
 
-/// Whether `path` is the device of another logical volume than the one with this device-mapper UUID. A report is some
-/// seconds old, and volumes may have been renamed since.
+/// Whether `path` is the device of another logical volume than the one with this device-mapper
+/// UUID. A report is some seconds old, and volumes may have been renamed since.
 ///
 /// # Errors
 /// The device does not exist, or does not belong to device-mapper.

@@ -1,7 +1,7 @@
 //! Numbers the disks of a thick pool.
 //!
-//! The cluster places replicas on `POOL.N`. A tag on the volume group ties N to a physical volume's UUID, so the name
-//! survives device renames, and a replacement disk can take it over.
+//! The cluster places replicas on `POOL.N`. A tag on the volume group ties N to a physical volume's
+//! UUID, so the name survives device renames, and a replacement disk can take it over.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -14,8 +14,9 @@ use super::tags;
 impl<'a> Facts<'a> {
     /// The tag changes that give every disk a number; `None` if there are none.
     ///
-    /// 1. A vacant number (one with replicas but no disk) goes to a disk that has room for those replicas and none of
-    ///    its own. A disk that already holds their volumes, after `pvmove`, is preferred, then a new disk.
+    /// 1. A vacant number (one with replicas but no disk) goes to a disk that has room for those
+    ///    replicas and none of its own. A disk that already holds their volumes, after `pvmove`, is
+    ///    preferred, then a new disk.
     /// 2. Every other new disk gets the lowest unused number.
     pub(super) fn number_disks(self) -> Option<Step> {
         // A new disk may be meant to replace the missing one, whose number is not vacant yet.

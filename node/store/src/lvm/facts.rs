@@ -66,7 +66,8 @@ impl<'a> Facts<'a> {
         })
     }
 
-    /// This node's logical volumes in the pool, each with the name under which the cluster knows its pool or disk.
+    /// This node's logical volumes in the pool, each with the name under which the cluster knows
+    /// its pool or disk.
     pub fn own_volumes(self) -> Vec<(String, &'a LogicalVolume)> {
         let name = &self.settings.name;
         let thin_pool = self.settings.target.thin_pool();

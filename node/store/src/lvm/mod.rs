@@ -1,10 +1,12 @@
 //! LVM as storage for replicas: one logical volume each, found by its tags.
 //!
-//! - [`command`] runs `lvm`, and [`report`] parses its JSON. `overrides` has the settings of each command, and `scan`
-//!   the devices that it may read;
-//! - [`Facts`] joins a report with the cluster's placement. The decisions are pure functions of it: [`plan`] (open,
-//!   create, remove, activate), `area` (snapshot areas), `disks` (disk numbers) and [`health`] (capacity and problems);
-//! - `replacement` plans the replacement of a disk, and `blank` checks that the new device holds nothing;
+//! - [`command`] runs `lvm`, and [`report`] parses its JSON. `overrides` has the settings of each
+//!   command, and `scan` the devices that it may read;
+//! - [`Facts`] joins a report with the cluster's placement. The decisions are pure functions of it:
+//!   [`plan`] (open, create, remove, activate), `area` (snapshot areas), `disks` (disk numbers) and
+//!   [`health`] (capacity and problems);
+//! - `replacement` plans the replacement of a disk, and `blank` checks that the new device holds
+//!   nothing;
 //! - [`tags`] has the names and tags, and [`device`] checks an active volume's block device.
 //!
 //! [`crate::data::pool::LvmPool`] carries the decisions out.

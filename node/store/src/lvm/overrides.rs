@@ -2,7 +2,8 @@
 
 /// Settings that md99 depends on, whatever the host's configuration and LVM's defaults are.
 const PINNED: &[&str] = &[
-    // LVM raises its own priority to -18 by default, and would take a busy processor from the data threads and raft.
+    // LVM raises its own priority to -18 by default, and would take a busy processor from the data
+    // threads and raft.
     "activation/process_priority=0",
     // `partial` would activate a volume with errors in place of its missing extents.
     "activation/activation_mode=\"degraded\"",
@@ -39,14 +40,15 @@ const PINNED: &[&str] = &[
 /// What the overrides need to know about the host's configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct HostSettings {
-    /// The key that takes md99's filter. A device must pass both of LVM's filters, so the host's stays in force. If the host
-    /// sets both, its `global_filter` stays.
+    /// The key that takes md99's filter. A device must pass both of LVM's filters, so the host's
+    /// stays in force. If the host sets both, its `global_filter` stays.
     filter_key: &'static str,
     pub(super) scans_logical_volumes: bool,
 }
 
 impl HostSettings {
-    /// Parses the output of `lvm config --typeconfig diff`: the settings that differ from LVM's defaults.
+    /// Parses the output of `lvm config --typeconfig diff`: the settings that differ from LVM's
+    /// defaults.
     pub(super) fn parse(changed: &str) -> Self {
         let settings = || {
             changed

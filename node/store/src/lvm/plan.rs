@@ -12,7 +12,8 @@ use super::tags;
 /// One LVM command that brings the volume group into the state that the replicas need.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Makes writes to the full thin pool of this name fail at once. By default they hang for a minute.
+    /// Makes writes to the full thin pool of this name fail at once. By default they hang for a
+    /// minute.
     ErrorWhenFull(String),
     ActivateThinPool(String),
     /// Changes the volume group's disk tags.
@@ -142,8 +143,8 @@ impl<'a> Facts<'a> {
         Ok(Location::Existing(volume))
     }
 
-    /// The command that extends a replica's logical volume to `placed.bytes`; `None` if it is long enough. The new
-    /// extents come from the replica's own disk.
+    /// The command that extends a replica's logical volume to `placed.bytes`; `None` if it is long
+    /// enough. The new extents come from the replica's own disk.
     ///
     /// # Errors
     /// [`Obstacle`].
@@ -186,8 +187,9 @@ impl<'a> Facts<'a> {
         }
     }
 
-    /// The commands to run now, in order. `unreadable` has the replicas whose active volume fails reads. Disk numbers
-    /// depend on the placement, so they change only if that is `confirmed` to be current.
+    /// The commands to run now, in order. `unreadable` has the replicas whose active volume fails
+    /// reads. Disk numbers depend on the placement, so they change only if that is `confirmed` to
+    /// be current.
     pub fn maintenance(self, unreadable: &BTreeSet<ReplicaId>, confirmed: bool) -> Vec<Step> {
         let mut steps = Vec::new();
         match self.thin_pool() {

@@ -1,10 +1,11 @@
 //! Plans the replacement of one disk of a volume group. There is no I/O.
 //!
-//! Each action follows from LVM's present state, so a replacement can be interrupted anywhere. The reports must include the
-//! hidden logical volumes.
+//! Each action follows from LVM's present state, so a replacement can be interrupted anywhere. The
+//! reports must include the hidden logical volumes.
 //!
 //! 1. The new disk joins the group.
-//! 2. A disk that still answers is copied. Otherwise its volumes are removed, if all of them are md99's.
+//! 2. A disk that still answers is copied. Otherwise its volumes are removed, if all of them are
+//!    md99's.
 //! 3. The old disk leaves the group, and removed thin pools are created again.
 
 use std::collections::BTreeSet;
@@ -110,7 +111,8 @@ impl Plan {
             (Some(from), Some(to)) if !report.is_partial() => Action::Copy { from, to },
             (Some(_), _) => Action::AwaitOtherDisk,
             (None, _) if is_copying => Action::AbortCopy,
-            // The copy may have failed because the new disk is gone, and nothing could be rebuilt now.
+            // The copy may have failed because the new disk is gone, and nothing could be rebuilt
+            // now.
             (None, _) if !old.missing && report.is_partial() => Action::AwaitOtherDisk,
             (None, _) => Action::Discard(Contents::of(report, old, owner, thin_pools)),
         }
@@ -181,7 +183,8 @@ impl Contents {
                 contents.add(volume, owner);
                 contents.volumes.push(name);
             } else if contents.thin_pools.is_empty() {
-                // LVM may remove its spare for thin metadata together with a pool, so the spare waits for a later round.
+                // LVM may remove its spare for thin metadata together with a pool, so the spare
+                // waits for a later round.
                 contents.volumes.push(name);
             }
         }

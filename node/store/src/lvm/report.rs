@@ -65,7 +65,8 @@ pub struct LogicalVolume {
     pub partial: bool,
     /// It has thick snapshots, which `lvremove` would remove with it.
     pub has_snapshots: bool,
-    /// The UUID of the physical volume and the size in bytes of each segment. Empty for thin volumes.
+    /// The UUID of the physical volume and the size in bytes of each segment. Empty for thin
+    /// volumes.
     pub segments: Vec<(String, u64)>,
     /// The thin pool that it is in.
     pub in_pool: Option<String>,
@@ -79,12 +80,14 @@ pub struct ThinPool {
     pub data_percent: f64,
     pub metadata_percent: f64,
     pub errors_when_full: bool,
-    /// `lv_health_status` of lvs(8): empty, `out_of_data`, `metadata_read_only`, `failed` and so on.
+    /// `lv_health_status` of lvs(8): empty, `out_of_data`, `metadata_read_only`, `failed` and so
+    /// on.
     pub health: String,
 }
 
 impl Report {
-    /// Parses the output of `lvm fullreport` for [`FIELDS`], with sizes in bytes and flags as 0 or 1.
+    /// Parses the output of `lvm fullreport` for [`FIELDS`], with sizes in bytes and flags as 0
+    /// or 1.
     ///
     /// # Errors
     /// The output is not a report of one volume group.
@@ -132,7 +135,8 @@ impl Report {
         )
     }
 
-    /// Updates the report for a logical volume that has been removed, which saves running another one.
+    /// Updates the report for a logical volume that has been removed, which saves running another
+    /// one.
     pub fn forget(&mut self, uuid: &str) {
         for volume in self.volumes.extract_if(.., |volume| volume.uuid == uuid) {
             for disk in &mut self.disks {

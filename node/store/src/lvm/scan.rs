@@ -1,8 +1,8 @@
 //! The block devices that LVM may read.
 //!
-//! By default LVM reads every device of the host. A read from an md99 volume can wait for a replica that waits for LVM,
-//! so each command gets a list of the devices that it may read. This module makes those lists from sysfs and udev's
-//! database, without I/O to any device.
+//! By default LVM reads every device of the host. A read from an md99 volume can wait for a replica
+//! that waits for LVM, so each command gets a list of the devices that it may read. This module
+//! makes those lists from sysfs and udev's database, without I/O to any device.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -53,8 +53,8 @@ pub(super) fn devices(root: &Path) -> io::Result<Vec<Device>> {
     Ok(devices)
 }
 
-/// Whether the block device with this number may become a physical volume: it is no logical volume, and depends on no md99
-/// volume. It blocks.
+/// Whether the block device with this number may become a physical volume: it is no logical volume,
+/// and depends on no md99 volume. It blocks.
 pub(super) fn may_join_a_group(number: &str) -> io::Result<bool> {
     Ok(devices(Path::new("/"))?
         .iter()
@@ -77,7 +77,8 @@ fn describe(root: &Path, dir: &Path) -> Option<Device> {
     })
 }
 
-/// Whether the device is an md99 volume, or lies on one: as a partition, a device-mapper or md device, or a loop device.
+/// Whether the device is an md99 volume, or lies on one: as a partition, a device-mapper or md
+/// device, or a loop device.
 fn may_wait_for_a_volume(root: &Path, dir: &Path, layers_left: usize) -> bool {
     if layers_left == 0 || attribute(dir, "device/vendor").is_some_and(|vendor| vendor == VENDOR) {
         return true;
@@ -123,8 +124,8 @@ pub(super) fn attribute(dir: &Path, name: &str) -> Option<String> {
         .map(|text| text.trim().to_owned())
 }
 
-/// An LVM filter that accepts exactly the devices in `scope`. `own` are the volume group's. Logical volumes, of which
-/// there may be thousands, are listed only if the host has LVM scan them.
+/// An LVM filter that accepts exactly the devices in `scope`. `own` are the volume group's. Logical
+/// volumes, of which there may be thousands, are listed only if the host has LVM scan them.
 pub(super) fn filter(
     devices: &[Device],
     scope: Scope,
@@ -138,7 +139,8 @@ pub(super) fn filter(
         Scope::Labelled => device.may_be_labelled,
         Scope::All => true,
     };
-    // A mapper name with other characters would need quoting. The kernel's name selects that device too.
+    // A mapper name with other characters would need quoting. The kernel's name selects that device
+    // too.
     let is_plain = |node: &&String| {
         node.chars()
             .all(|c| c.is_ascii_alphanumeric() || "/_-.:".contains(c))

@@ -1,4 +1,5 @@
-//! Fencing (R1). A replica has one attach at a time, and a newer attach ends and drains all older ones.
+//! Fencing (R1). A replica has one attach at a time, and a newer attach ends and drains all older
+//! ones.
 //!
 //! ```text
 //! none ──Attach──► pending: draining ─► storing the epoch ──► current ──► none
@@ -44,7 +45,8 @@ impl Refusal {
 /// The current and pending attach, and the history that an attach reply reports.
 #[derive(Debug, Default)]
 pub(super) struct Attaches {
-    /// The newest attach requested from this process, or the superblock's epoch before the first request.
+    /// The newest attach requested from this process, or the superblock's epoch before the first
+    /// request.
     newest: AttachId,
     /// The newest attach that became current in this process.
     held: AttachId,
@@ -54,8 +56,8 @@ pub(super) struct Attaches {
     set_stored: bool,
     /// See [`proto_frame::frame::AttachInfo::accounted`].
     accounted: bool,
-    /// Regions became suspect during an attach. That session may not know them, so its claim that all losses are
-    /// accounted for is ignored.
+    /// Regions became suspect during an attach. That session may not know them, so its claim that
+    /// all losses are accounted for is ignored.
     newly_suspect: bool,
     /// Damaged regions that the next flush reply must report to the current attach.
     found_bad: BTreeSet<u64>,
@@ -85,7 +87,8 @@ struct PendingAttach {
     from: Origin,
     lease_ms: u64,
     last_frame_ms: u64,
-    /// Set when draining is complete. Holds the previously stored epoch while the new one is written.
+    /// Set when draining is complete. Holds the previously stored epoch while the new one is
+    /// written.
     storing: Option<Epoch>,
 }
 
@@ -120,10 +123,12 @@ impl Attaches {
         self.pending.is_some()
     }
 
-    /// Makes a requested attach the pending one. Returns the request that it replaces. The caller ends the current attach.
+    /// Makes a requested attach the pending one. Returns the request that it replaces. The caller
+    /// ends the current attach.
     ///
-    /// The attach must be newer than every one requested so far, even one that never became current. A delayed request
-    /// of an older session therefore cannot displace a newer session (R1).
+    /// The attach must be newer than every one requested so far, even one that never became
+    /// current. A delayed request of an older session therefore cannot displace a newer session
+    /// (R1).
     pub(super) fn begin(
         &mut self,
         now: u64,
@@ -154,14 +159,16 @@ impl Attaches {
             .is_some_and(|pending| pending.storing.is_none())
     }
 
-    /// All older I/O has completed, and the superblock has epoch `stored`. Returns the pending attach.
+    /// All older I/O has completed, and the superblock has epoch `stored`. Returns the pending
+    /// attach.
     pub(super) fn drained(&mut self, stored: Epoch) -> AttachId {
         let pending = self.pending.as_mut().expect("an attach is draining");
         pending.storing = Some(stored);
         pending.from.attach
     }
 
-    /// Makes the pending attach current, if it is still `id`. Its epoch must be in both superblock copies.
+    /// Makes the pending attach current, if it is still `id`. Its epoch must be in both superblock
+    /// copies.
     pub(super) fn activate(&mut self, id: AttachId) -> Option<(Origin, History)> {
         let pending = self.pending.take_if(|pending| pending.from.attach == id)?;
         assert!(self.current.is_none(), "two attaches at a time");
@@ -215,7 +222,8 @@ impl Attaches {
         }
     }
 
-    /// Checks that a peer's copy belongs to the current attach. Copies arrive on the peer's own connection.
+    /// Checks that a peer's copy belongs to the current attach. Copies arrive on the peer's own
+    /// connection.
     fn check_copy(&self, from: Origin) -> Result<(), Refusal> {
         match &self.current {
             Some(_) if mutant::is(Mutant::SkipCopyCheck) => Ok(()),
@@ -258,7 +266,8 @@ impl Attaches {
         self.requests >= MAX_ATTACH_IN_FLIGHT
     }
 
-    /// Counts a request that has passed [`Self::check`]. A growth is not in flight, because it waits for the others.
+    /// Counts a request that has passed [`Self::check`]. A growth is not in flight, because it
+    /// waits for the others.
     pub(super) fn admit(&mut self, from: Origin, kind: Kind) {
         self.last_tag = self.last_tag.max(from.tag);
         self.requests += usize::from(kind != Kind::Grow);
@@ -338,8 +347,8 @@ impl Attaches {
         self.accounted = accounted && !unreported;
     }
 
-    /// A flush reply reports the first run of newly damaged regions. The gateway flushes again to learn of further
-    /// runs.
+    /// A flush reply reports the first run of newly damaged regions. The gateway flushes again to
+    /// learn of further runs.
     pub(super) fn flush_reply(&mut self) -> Reply {
         let found = &mut self.found_bad;
         let Some(&first) = found.first() else {

@@ -1,7 +1,7 @@
 //! A dense set of region or page numbers, stored in a [`FixedBitSet`].
 //!
-//! The wrapper adds a running count, because a set has up to 16 Mi bits, and access by the 64-bit words of the on-disk
-//! bitmaps: bit `n` is bit `n % 64` of word `n / 64`.
+//! The wrapper adds a running count, because a set has up to 16 Mi bits, and access by the 64-bit
+//! words of the on-disk bitmaps: bit `n` is bit `n % 64` of word `n / 64`.
 
 use fixedbitset::{Block, FixedBitSet};
 
@@ -94,7 +94,8 @@ impl BitSet {
         }
     }
 
-    /// Sets the bits that are in both `words`, which start at word `first`, and `other`, a set of the same length.
+    /// Sets the bits that are in both `words`, which start at word `first`, and `other`, a set of
+    /// the same length.
     pub(super) fn add_common(&mut self, first: usize, words: &[u64], other: &Self) {
         let pairs = self.bits.as_mut_slice()[first..]
             .iter_mut()

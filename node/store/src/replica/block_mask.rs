@@ -1,6 +1,7 @@
 //! A set of up to 256 blocks, which is the most that one request names.
 
-/// One bit for each block, by its offset from the request's first block. Bit `n` is bit `n % 64` of word `n / 64`.
+/// One bit for each block, by its offset from the request's first block. Bit `n` is bit `n % 64` of
+/// word `n / 64`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct BlockMask([u64; 4]);
 

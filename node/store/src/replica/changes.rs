@@ -5,7 +5,8 @@ use proto_base::mutant::{self, Mutant};
 
 use super::ById;
 
-/// Regions with completed or in-flight changes under the current attach, since their dirty bit was last cleared.
+/// Regions with completed or in-flight changes under the current attach, since their dirty bit was
+/// last cleared.
 #[derive(Debug, Default)]
 pub(super) struct Changes(ById<u32, Change>);
 
@@ -53,7 +54,8 @@ impl Changes {
             .is_some_and(|change| change.in_flight > 0)
     }
 
-    /// Whether the current attach has changed the region since its dirty bit was last cleared, or is about to.
+    /// Whether the current attach has changed the region since its dirty bit was last cleared, or
+    /// is about to.
     pub(super) fn has_changed(&self, region: u32) -> bool {
         self.0.contains_key(&region)
     }

@@ -1,4 +1,5 @@
-//! The coordinator: it owns the parts, passes each input to them, and carries their results from one to another.
+//! The coordinator: it owns the parts, passes each input to them, and carries their results from
+//! one to another.
 //!
 //! This file has the main loop and the life cycle. The inputs are handled by these modules:
 //!
@@ -74,8 +75,9 @@ pub struct ReplicaCore {
 }
 
 impl ReplicaCore {
-    /// Creates a layout 3 replica. The files must have the lengths that [`layout::Layout`] gives and read as zeroes,
-    /// except for the data file with [`Create::Rebuilt`]. Ends with [`Output::Opened`] or [`Output::OpenFailed`].
+    /// Creates a layout 3 replica. The files must have the lengths that [`layout::Layout`] gives
+    /// and read as zeroes, except for the data file with [`Create::Rebuilt`]. Ends with
+    /// [`Output::Opened`] or [`Output::OpenFailed`].
     pub fn create(config: Config, create: Create, out: &mut Vec<Output>) -> Self {
         Self::create_as(Format::V3, config, create, out)
     }
@@ -127,7 +129,8 @@ impl ReplicaCore {
         };
         let mut dirty = DirtyLog::new(&layout);
         if !format.has_old_contents() {
-            // After a restart, layout 3 would sweep every held region, and apply flushed journal records to it.
+            // After a restart, layout 3 would sweep every held region, and apply flushed journal
+            // records to it.
             dirty.set_extents(Extents::none());
         }
         Self {
@@ -170,7 +173,8 @@ impl ReplicaCore {
         self.disk.is_quiet()
     }
 
-    /// Whether an outstanding disk operation is a read for hashing, which the driver may run at lower priority.
+    /// Whether an outstanding disk operation is a read for hashing, which the driver may run at
+    /// lower priority.
     pub fn is_for_hashes(&self, op: OpId) -> bool {
         let Some(Io::Op { op: id, .. }) = self.disk.purpose(op) else {
             return false;
@@ -195,12 +199,14 @@ impl ReplicaCore {
         self.map.set_limit(pages);
     }
 
-    /// Uses only this many pages of the write log, so that a test reaches its end sooner. Call it before the first request.
+    /// Uses only this many pages of the write log, so that a test reaches its end sooner. Call it
+    /// before the first request.
     pub fn set_log_pages(&mut self, pages: u64) {
         self.log.old().set_pages(pages);
     }
 
-    /// Keeps hashed data after copies of as few as this many blocks, so that a test with small writes uses such data.
+    /// Keeps hashed data after copies of as few as this many blocks, so that a test with small
+    /// writes uses such data.
     pub fn set_bulk_copy_blocks(&mut self, blocks: u64) {
         self.repairs.hashed().set_bulk_blocks(blocks);
     }
@@ -210,13 +216,15 @@ impl ReplicaCore {
         &mut self.map
     }
 
-    /// Begins a batch of inputs, which [`Input::Unplug`] must end. Log records, journal writes and passes wait until then, so
-    /// that the whole batch shares them. Returns false if a batch had begun already.
+    /// Begins a batch of inputs, which [`Input::Unplug`] must end. Log records, journal writes and
+    /// passes wait until then, so that the whole batch shares them. Returns false if a batch had
+    /// begun already.
     pub fn plug(&mut self) -> bool {
         !std::mem::replace(&mut self.plugged, true)
     }
 
-    /// Handles one input and appends the resulting actions to `out`. `now_ms` comes from a monotonic clock.
+    /// Handles one input and appends the resulting actions to `out`. `now_ms` comes from a
+    /// monotonic clock.
     pub fn step(&mut self, now_ms: u64, input: Input, out: &mut Vec<Output>) {
         self.now = self.now.max(now_ms);
         if self.attaches.has_expired(self.now) {
@@ -276,10 +284,12 @@ impl ReplicaCore {
     ///
     /// Each round takes these steps:
     /// 1. The requests that have been woken run. While the core is plugged, the round ends here.
-    /// 2. The write log advances, and checksums are adopted. Both can wake more requests, which run before any pass
-    ///    starts.
-    /// 3. The map cache shrinks, and the journal, the flush pass and the history start their disk operations.
-    /// 4. The metadata pass starts. It comes late, because the steps before it queue bits and superblocks for it.
+    /// 2. The write log advances, and checksums are adopted. Both can wake more requests, which run
+    ///    before any pass starts.
+    /// 3. The map cache shrinks, and the journal, the flush pass and the history start their disk
+    ///    operations.
+    /// 4. The metadata pass starts. It comes late, because the steps before it queue bits and
+    ///    superblocks for it.
     /// 5. An attach, a detach or a growth goes on if the I/O that it waits for has drained.
     fn run_until_blocked(&mut self, out: &mut Vec<Output>) {
         loop {
@@ -354,7 +364,8 @@ impl ReplicaCore {
 
     /// Begins to adopt the checksums that a killed predecessor listed (R10).
     ///
-    /// No attach is answered until all adoptions have ended, so a gateway never sees a mismatch that the list explains.
+    /// No attach is answered until all adoptions have ended, so a gateway never sees a mismatch
+    /// that the list explains.
     fn adopt_checksums(&mut self, out: &mut Vec<Output>) {
         while let Some(mut adoption) = self.unflushed.next_adoption() {
             // The write log has newer data, with its checksums.
@@ -380,10 +391,11 @@ impl ReplicaCore {
         }
     }
 
-    /// Once the last flush has stored every checksum, tells the next process that any mismatch is damage (R10).
+    /// Once the last flush has stored every checksum, tells the next process that any mismatch is
+    /// damage (R10).
     ///
-    /// The record needs a drained and flushed replica without a current or pending attach. A write after the record
-    /// could leave a late checksum, which the next process would take for damage.
+    /// The record needs a drained and flushed replica without a current or pending attach. A write
+    /// after the record could leave a late checksum, which the next process would take for damage.
     fn record_clean_stop(&mut self) {
         let is_flushed = self.requests.has_only_readers()
             && !self.flush.is_due()
@@ -400,7 +412,8 @@ impl ReplicaCore {
         }
     }
 
-    /// Runs the updates of the catalogue, the sweep and the area. Returns true if the sweep can go on at once.
+    /// Runs the updates of the catalogue, the sweep and the area. Returns true if the sweep can go
+    /// on at once.
     fn advance_history(&mut self, out: &mut Vec<Output>) -> bool {
         loop {
             let Self {
@@ -425,8 +438,8 @@ impl ReplicaCore {
         let must_drain = self.attaches.is_pending()
             || self.attaches.detaching().is_some()
             || self.growth.is_some();
-        // A fold copies a version's checksum to the home, so the sweep also waits until the listed checksums are
-        // adopted.
+        // A fold copies a version's checksum to the home, so the sweep also waits until the listed
+        // checksums are adopted.
         if self.history.area.is_some()
             && !must_drain
             && !self.is_ending
@@ -533,11 +546,11 @@ impl ReplicaCore {
         }
     }
 
-    /// Refuses all current and future requests, because the disk's contents are no longer known. A failed sync is never
-    /// retried (R2).
+    /// Refuses all current and future requests, because the disk's contents are no longer known. A
+    /// failed sync is never retried (R2).
     ///
-    /// The requests are forgotten although their disk operations may still run. The driver waits for those operations
-    /// before it opens a new core, which decides from the disk alone.
+    /// The requests are forgotten although their disk operations may still run. The driver waits
+    /// for those operations before it opens a new core, which decides from the disk alone.
     fn fault(&mut self, reason: FaultReason, out: &mut Vec<Output>) {
         if !self.is_open() {
             return;
@@ -576,21 +589,22 @@ impl ReplicaCore {
 
 #[doc(hidden)]
 impl ReplicaCore {
-    /// Lists the checksums of unflushed writes in this memory. Call it before the first input. Without it, a kill loses those
-    /// checksums as a power cut does.
+    /// Lists the checksums of unflushed writes in this memory. Call it before the first input.
+    /// Without it, a kill loses those checksums as a power cut does.
     pub fn set_checksum_memory(&mut self, memory: ChecksumMemory) {
         self.unflushed.set_memory(memory);
     }
 
-    /// Converts a replica with a write log to layout 7 while it serves, unless it has that layout. [`Self::layout_version`] tells when that has happened.
+    /// Converts a replica with a write log to layout 7 while it serves, unless it has that layout.
+    /// [`Self::layout_version`] tells when that has happened.
     pub fn convert_to_layout_7(&mut self) {
         if self.disk.format().has_log() {
             self.log.want_conversion();
         }
     }
 
-    /// Holds extents of two regions from the first miss on, so that a test with a small replica uses them. Call it before the
-    /// first request.
+    /// Holds extents of two regions from the first miss on, so that a test with a small replica
+    /// uses them. Call it before the first request.
     pub fn use_small_extents(&mut self) {
         self.dirty.set_extents(Extents::new(2, 1));
     }
@@ -600,8 +614,8 @@ impl ReplicaCore {
         self.history.limits = limits;
     }
 
-    /// Sets how much of its pool the sweep may hold (S9), from the next step on. With `None` it folds nothing. A new core has no
-    /// limit.
+    /// Sets how much of its pool the sweep may hold (S9), from the next step on. With `None` it
+    /// folds nothing. A new core has no limit.
     pub fn set_pool_share(&mut self, share: Option<PoolShare>) {
         self.history.sweep.set_share(share);
     }

@@ -1,7 +1,8 @@
-//! The dirty bitmap (R5, R6), and the metadata pass that makes dirty bits, presence bits, initial map pages and
-//! superblocks durable.
+//! The dirty bitmap (R5, R6), and the metadata pass that makes dirty bits, presence bits, initial
+//! map pages and superblocks durable.
 //!
-//! One pass runs at a time and writes everything that is queued (group commit), so that many regions share one sync:
+//! One pass runs at a time and writes everything that is queued (group commit), so that many
+//! regions share one sync:
 //!
 //! ```text
 //! write dirty pages, presence pages, first map pages, superblock copy 0 ─► sync ─► wake
@@ -26,7 +27,8 @@ use super::superblock::Superblock;
 
 /// Regions marked dirty ahead of a sequential stream (R5). They share one sync.
 const MARK_AHEAD: u64 = 8;
-/// The next regions are marked when the stream is this close to a clean one, so that it need not wait for that sync.
+/// The next regions are marked when the stream is this close to a clean one, so that it need not
+/// wait for that sync.
 const MARK_EARLY: u64 = 3;
 /// The number of sequential streams that are tracked.
 const STREAMS: usize = 8;
@@ -76,7 +78,8 @@ struct Queued {
     dirty_pages: BTreeSet<u64>,
     presence_pages: BTreeSet<u64>,
     init_pages: BTreeSet<u64>,
-    /// The pass marks a new extent. It marks only one, which bounds the map pages that its waiters wait for.
+    /// The pass marks a new extent. It marks only one, which bounds the map pages that its waiters
+    /// wait for.
     has_extent: bool,
     /// Woken after the first sync.
     waiters: Vec<Waiter>,
@@ -257,10 +260,11 @@ impl DirtyLog {
         }
     }
 
-    /// Queues the clearing of a dirty bit (R6). Returns false if the region was clean, or must stay dirty.
+    /// Queues the clearing of a dirty bit (R6). Returns false if the region was clean, or must stay
+    /// dirty.
     pub(super) fn clear(&mut self, region: u64) -> bool {
-        // A region that is suspect here had its map page damaged after it was reconciled. The gateway does not know
-        // that yet, so the bit stays set (R10).
+        // A region that is suspect here had its map page damaged after it was reconciled. The
+        // gateway does not know that yet, so the bit stays set (R10).
         if self.regions.suspect.get(region) || !self.regions.dirty.clear(region) {
             return false;
         }
@@ -331,17 +335,18 @@ impl DirtyLog {
         self.regions.durable.get(region) && self.regions.present.get(region / MAP_REGIONS)
     }
 
-    /// Returns whether all these regions may change (R5). Otherwise `waiter` is woken when the pass that marks them has
-    /// succeeded or failed.
+    /// Returns whether all these regions may change (R5). Otherwise `waiter` is woken when the pass
+    /// that marks them has succeeded or failed.
     ///
-    /// 1. A region of a held extent becomes dirty in memory. It needs no write, because its bit on the disk is set with
-    ///    the extent's.
+    /// 1. A region of a held extent becomes dirty in memory. It needs no write, because its bit on
+    ///    the disk is set with the extent's.
     /// 2. A region with a durable bit and a map page is ready.
     /// 3. If the running pass covers all other regions, the waiter joins that pass.
-    /// 4. Otherwise those regions are queued for the next pass, which a sequential stream extends to the regions ahead.
+    /// 4. Otherwise those regions are queued for the next pass, which a sequential stream extends
+    ///    to the regions ahead.
     ///
-    /// The caller changes data only after this has returned true. Whatever part of the change a crash leaves is
-    /// therefore in a dirty region, which the next session compares.
+    /// The caller changes data only after this has returned true. Whatever part of the change a
+    /// crash leaves is therefore in a dirty region, which the next session compares.
     pub(super) fn may_change_or_wait(
         &mut self,
         regions: impl Iterator<Item = u64>,
@@ -450,14 +455,16 @@ impl DirtyLog {
             || self.running.as_ref().is_some_and(is_running)
     }
 
-    /// Queues superblocks that record a clean stop, once. The replica must not change a block afterwards.
+    /// Queues superblocks that record a clean stop, once. The replica must not change a block
+    /// afterwards.
     pub(super) fn store_clean_stop(&mut self) {
         if !std::mem::replace(&mut self.has_stopped, true) {
             self.store_superblock(Waiter::Background);
         }
     }
 
-    /// Returns whether any presence bits are not durable yet. If so, the running flush is woken when they are.
+    /// Returns whether any presence bits are not durable yet. If so, the running flush is woken
+    /// when they are.
     pub(super) fn store_presence(&mut self) -> bool {
         if !self.queued.presence_pages.is_empty() {
             self.queued.waiters.push(Waiter::Flush);
@@ -482,8 +489,8 @@ impl DirtyLog {
         self.extents = extents;
     }
 
-    /// Records a gateway's write to `region`. `is_miss`: it waits for a pass, and is not part of a stream. If that makes the
-    /// replica hold an extent, returns the extent's map pages.
+    /// Records a gateway's write to `region`. `is_miss`: it waits for a pass, and is not part of a
+    /// stream. If that makes the replica hold an extent, returns the extent's map pages.
     pub(super) fn on_write(&mut self, now: u64, region: u64, is_miss: bool) -> Option<Range<u64>> {
         self.extents.on_write(now, region);
         if !is_miss || self.regions.held.get(region) || self.queued.has_extent {
@@ -503,8 +510,8 @@ impl DirtyLog {
         Some(map_pages)
     }
 
-    /// Queues the clearing of the bits that only idle extents need. No other replica has to agree, because those regions
-    /// have not changed (R6).
+    /// Queues the clearing of the bits that only idle extents need. No other replica has to agree,
+    /// because those regions have not changed (R6).
     pub(super) fn release_idle_extents(&mut self, now: u64) {
         for extent in self.extents.take_idle(now, self.regions.count) {
             self.queued
@@ -535,8 +542,8 @@ impl DirtyLog {
         }
     }
 
-    /// Takes a page of a bitmap from the disk. A damaged page counts as all set (R5), and is queued to be rewritten.
-    /// Returns whether it was valid.
+    /// Takes a page of a bitmap from the disk. A damaged page counts as all set (R5), and is queued
+    /// to be rewritten. Returns whether it was valid.
     pub(super) fn load(
         &mut self,
         codec: &PageCodec,
@@ -610,13 +617,16 @@ impl DirtyLog {
             && !(self.queued.waiters.is_empty() && self.queued.superblock_waiters.is_empty())
     }
 
-    /// Starts a pass if one has waiters and none is running. The pass writes a snapshot of everything that is queued.
+    /// Starts a pass if one has waiters and none is running. The pass writes a snapshot of
+    /// everything that is queued.
     ///
     /// Its writes run concurrently, and a crash may leave any subset of them:
     ///
     /// - No request has changed a region whose dirty bit only this pass sets (R5).
-    /// - A presence bit is queued only once its map page is durable, so a bit without a page still means a loss.
-    /// - Only superblock copy 0 is written. Copy 1 follows after the sync, so one copy is always valid.
+    /// - A presence bit is queued only once its map page is durable, so a bit without a page still
+    ///   means a loss.
+    /// - Only superblock copy 0 is written. Copy 1 follows after the sync, so one copy is always
+    ///   valid.
     pub(super) fn start_pass(
         &mut self,
         superblock: &mut Superblock,
@@ -684,7 +694,8 @@ impl DirtyLog {
         }
     }
 
-    /// Handles the completion of a write, and syncs after the last. Returns whether the pass counts as synced without that.
+    /// Handles the completion of a write, and syncs after the last. Returns whether the pass counts
+    /// as synced without that.
     pub(super) fn written(
         &mut self,
         write: PassWrite,
@@ -697,8 +708,8 @@ impl DirtyLog {
         pass.shortage.any |= error == Some(DiskError::NoSpace);
         match (error, write) {
             (None, _) => {}
-            // After ENOSPC the page is either unchanged, or torn and therefore all dirty. Both states are safe, so the
-            // replica need not fault.
+            // After ENOSPC the page is either unchanged, or torn and therefore all dirty. Both
+            // states are safe, so the replica need not fault.
             (Some(DiskError::NoSpace), PassWrite::Dirty(page)) => {
                 pass.dirty.remove(&page);
                 pass.shortage.dirty_pages.insert(page);
@@ -743,8 +754,8 @@ impl DirtyLog {
 
     /// Handles a successful sync. Wake the waiters, and then call [`Self::write_second_copy`].
     ///
-    /// Only the bits that the pass has written count as durable. A region that was marked during the pass waits for the
-    /// next one.
+    /// Only the bits that the pass has written count as durable. A region that was marked during
+    /// the pass waits for the next one.
     pub(super) fn synced(&mut self) -> Synced {
         let mut pass = self.running.take().expect("the pass of this sync");
         if pass.stage == Stage::SecondCopySync {

@@ -1,4 +1,5 @@
-//! The replica's storage as the parts see it: its layout, its encoding, and the operations in flight.
+//! The replica's storage as the parts see it: its layout, its encoding, and the operations in
+//! flight.
 
 use bytes::Bytes;
 use proto_base::id::BlockIndex;

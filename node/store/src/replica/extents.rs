@@ -1,14 +1,16 @@
-//! Chooses the extents whose dirty bits stay set on the disk, so that scattered writes wait for no sync (R5).
+//! Chooses the extents whose dirty bits stay set on the disk, so that scattered writes wait for no
+//! sync (R5).
 //!
-//! Those bits are not dirty in memory until their regions change. A gateway therefore sees them only after the replica
-//! has restarted.
+//! Those bits are not dirty in memory until their regions change. A gateway therefore sees them
+//! only after the replica has restarted.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 /// Regions in one extent. Their block map is 1 MiB. A smaller replica holds no extent.
 const EXTENT_REGIONS: u64 = 768;
-/// The most extents that a replica holds (R11). At the limit, other regions are marked one at a time.
+/// The most extents that a replica holds (R11). At the limit, other regions are marked one at a
+/// time.
 const MAX_EXTENTS: usize = 128;
 /// Writes count as scattered once this many have needed a new dirty bit within [`MISS_WINDOW_MS`].
 const MIN_MISSES: u32 = 8;
@@ -59,7 +61,8 @@ impl Extents {
         }
     }
 
-    /// A write waits for the dirty bit of `region`, one of `count`. Returns the regions to hold from now on.
+    /// A write waits for the dirty bit of `region`, one of `count`. Returns the regions to hold
+    /// from now on.
     pub(super) fn on_miss(&mut self, now: u64, region: u64, count: u64) -> Option<Range<u64>> {
         if now >= self.window_ends_ms {
             self.misses = 0;
@@ -75,7 +78,8 @@ impl Extents {
         Some(first..count.min(first + self.extent_regions))
     }
 
-    /// Forgets the extents that are idle at `now`, and returns their regions, of which the replica has `count`.
+    /// Forgets the extents that are idle at `now`, and returns their regions, of which the replica
+    /// has `count`.
     pub(super) fn take_idle(&mut self, now: u64, count: u64) -> Vec<Range<u64>> {
         let extent_regions = self.extent_regions;
         let idle = self

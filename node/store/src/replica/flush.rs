@@ -1,5 +1,5 @@
-//! Flush passes, which make acknowledged writes durable (R9). One pass runs at a time, and requests that arrive
-//! meanwhile share the next.
+//! Flush passes, which make acknowledged writes durable (R9). One pass runs at a time, and requests
+//! that arrive meanwhile share the next.
 //!
 //! ```text
 //! sync data ──► write map pages ──► sync meta ──► answer
@@ -7,13 +7,15 @@
 //! the snapshot area's journal ──► sync the area ──┘
 //! ```
 //!
-//! A pass covers every write acknowledged before it starts: the data write has completed, and the pass takes a snapshot
-//! of the map pages with its checksums. Pages that allocate blocks are written only after the data is durable (R10). A
-//! crash could otherwise leave the allocation without the data, and expose the block's earlier contents. If nothing was
-//! allocated, layout 3 syncs the data while it writes the map pages. A container instead gets both syncs at once after those
-//! writes, and the store merges them into one.
+//! A pass covers every write acknowledged before it starts: the data write has completed, and the
+//! pass takes a snapshot of the map pages with its checksums. Pages that allocate blocks are
+//! written only after the data is durable (R10). A crash could otherwise leave the allocation
+//! without the data, and expose the block's earlier contents. If nothing was allocated, layout 3
+//! syncs the data while it writes the map pages. A container instead gets both syncs at once after
+//! those writes, and the store merges them into one.
 //!
-//! A pass may also run without a request, to free map cache or journal pages or to shut down. See `map` and `journal`.
+//! A pass may also run without a request, to free map cache or journal pages or to shut down. See
+//! `map` and `journal`.
 
 use std::collections::VecDeque;
 
@@ -28,7 +30,8 @@ use super::journal::Journal;
 use super::map::{MapCache, MapWrite, ModifiedPages, WriteReason};
 use super::unflushed::Unflushed;
 
-/// The most map writes that a pass has in flight (R11). Requests that arrive meanwhile queue behind no more than these.
+/// The most map writes that a pass has in flight (R11). Requests that arrive meanwhile queue behind
+/// no more than these.
 const MAX_MAP_WRITES: u32 = 32;
 
 /// The state of flushes and FUA writes.
@@ -41,7 +44,8 @@ pub(super) struct Flusher {
     /// The highest flush number that waits for the next pass, or 0.
     next: FlushNo,
     pending: Vec<u64>,
-    /// A pass is needed even without a request, for example because allocations fill the map cache or the journal.
+    /// A pass is needed even without a request, for example because allocations fill the map cache
+    /// or the journal.
     wanted: bool,
     /// Blocks were released since the last pass began; see `ops::release`.
     released: bool,
@@ -55,7 +59,8 @@ pub(super) struct Flusher {
 }
 
 impl Default for Flusher {
-    /// Both files start as unsynced, because an earlier process may have left writes in the page cache.
+    /// Both files start as unsynced, because an earlier process may have left writes in the page
+    /// cache.
     fn default() -> Self {
         Self {
             begun: FlushNo(0),
@@ -127,7 +132,8 @@ impl Flusher {
     pub(super) fn is_wanted(&self) -> bool {
         self.wanted
     }
-    /// Blocks were released. The pass must run even if the request's attach ends first: the next attach reads zeroes.
+    /// Blocks were released. The pass must run even if the request's attach ends first: the next
+    /// attach reads zeroes.
     pub(super) fn blocks_released(&mut self) {
         self.wanted = true;
         self.released = true;
@@ -147,8 +153,8 @@ impl Flusher {
     pub(super) fn is_due(&self) -> bool {
         self.running.is_some() || self.wanted || !self.pending.is_empty()
     }
-    /// Whether a pass is due and nothing holds it back. It waits for write-backs, or a page could have two concurrent writes.
-    /// No new write-back starts while a pass is due.
+    /// Whether a pass is due and nothing holds it back. It waits for write-backs, or a page could
+    /// have two concurrent writes. No new write-back starts while a pass is due.
     pub(super) fn can_start(&self, map: &MapCache) -> bool {
         self.running.is_none() && self.is_due() && map.may_flush()
     }
@@ -163,7 +169,8 @@ impl Flusher {
         self.has_unlogged = true;
     }
 
-    /// Completes a flush of layout 7 if the log alone has every change that is not durable in place. The log must be durable.
+    /// Completes a flush of layout 7 if the log alone has every change that is not durable in
+    /// place. The log must be durable.
     pub(super) fn complete_without_pass(&mut self, flush: FlushNo) -> bool {
         if self.has_unlogged || self.running.as_ref().is_some_and(|pass| pass.has_unlogged) {
             return false;
@@ -185,15 +192,18 @@ impl Flusher {
         self.next = FlushNo(0);
     }
 
-    /// Starts a pass if one is due. Like the completions below, it returns the pass if that has ended.
+    /// Starts a pass if one is due. Like the completions below, it returns the pass if that has
+    /// ended.
     ///
-    /// A flush covers the writes that were acknowledged before it began (R9), so the pass fixes its contents here:
+    /// A flush covers the writes that were acknowledged before it began (R9), so the pass fixes its
+    /// contents here:
     ///
-    /// 1. It takes the waiting requests and their highest number. A change that ends later keeps its dirty bit against
-    ///    a clear with this number (R6).
-    /// 2. It notes how far the journal and the list of unflushed checksums reach. They are trimmed to there only when
-    ///    the pass has ended, so a kill during the pass loses neither.
-    /// 3. It takes a snapshot of the modified map pages, and asks for the presence bits and the snapshot area's sync.
+    /// 1. It takes the waiting requests and their highest number. A change that ends later keeps
+    ///    its dirty bit against a clear with this number (R6).
+    /// 2. It notes how far the journal and the list of unflushed checksums reach. They are trimmed
+    ///    to there only when the pass has ended, so a kill during the pass loses neither.
+    /// 3. It takes a snapshot of the modified map pages, and asks for the presence bits and the
+    ///    snapshot area's sync.
     pub(super) fn start_pass(
         &mut self,
         map: &mut MapCache,
@@ -303,16 +313,21 @@ impl Flusher {
 
     /// Submits what the running pass may do next, and returns the pass if it has ended.
     ///
-    /// 1. The map pages are written. If any of them allocates blocks, they all wait for the data sync, so that a power
-    ///    cut cannot leave an allocated block with the medium's old contents (R10).
-    /// 2. The data is synced, unless that has begun already. Without allocations, a power cut may leave data or its
-    ///    checksum alone. That is a mismatch in a dirty region, which equalising resolves.
-    /// 3. The meta file is synced after the last map page, if this pass or a write-back has written any.
-    /// 4. The pass ends once the data, the map, the presence bits and the snapshot area are all durable.
+    /// 1. The map pages are written. If any of them allocates blocks, they all wait for the data
+    ///    sync, so that a power cut cannot leave an allocated block with the medium's old contents
+    ///    (R10).
+    /// 2. The data is synced, unless that has begun already. Without allocations, a power cut may
+    ///    leave data or its checksum alone. That is a mismatch in a dirty region, which equalising
+    ///    resolves.
+    /// 3. The meta file is synced after the last map page, if this pass or a write-back has written
+    ///    any.
+    /// 4. The pass ends once the data, the map, the presence bits and the snapshot area are all
+    ///    durable.
     fn advance(&mut self, disk: &mut Disk, out: &mut Vec<Output>) -> Option<Flushed> {
         let pass = self.running.as_mut()?;
-        // Layout 4 does not sweep. A page that allocates blocks without its presence bit would be ignored after a power
-        // cut, and would bring those blocks back if the presence page were lost later.
+        // Layout 4 does not sweep. A page that allocates blocks without its presence bit would be
+        // ignored after a power cut, and would bring those blocks back if the presence page were
+        // lost later.
         let may_allocate = pass.data_synced && (pass.presence_stored || !disk.has_old_contents());
         if !pass.data_first || may_allocate || mutant::is(Mutant::AllocatedAhead) {
             while pass.writing < MAX_MAP_WRITES

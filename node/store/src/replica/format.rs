@@ -1,11 +1,14 @@
 //! The on-disk formats, and how each encodes bitmap pages and map pages.
 //!
-//! Layout 3 lives in sparse files, where unwritten and punched space reads as zeroes. Layout 4 may live on a device, where
-//! such space holds arbitrary old data. A layout 4 replica may therefore recompute a block's checksum only if it knows that
-//! it wrote the block, and that knowledge has to survive a torn write (R10):
+//! Layout 3 lives in sparse files, where unwritten and punched space reads as zeroes. Layout 4 may
+//! live on a device, where such space holds arbitrary old data. A layout 4 replica may therefore
+//! recompute a block's checksum only if it knows that it wrote the block, and that knowledge has to
+//! survive a torn write (R10):
 //!
-//! - Each 512-byte sector of a bitmap page has its own checksum, so a torn page is a valid mix of old and new bits.
-//! - The first sector of a map page holds the state of every block, so a torn page loses only checksums.
+//! - Each 512-byte sector of a bitmap page has its own checksum, so a torn page is a valid mix of
+//!   old and new bits.
+//! - The first sector of a map page holds the state of every block, so a torn page loses only
+//!   checksums.
 //! - If the first sector is lost as well, the blocks are marked bad until they are written again.
 //!
 //! `docs/design/on-disk-format.md` gives the offsets.
@@ -39,8 +42,8 @@ const _: () = assert!(
 pub enum Format {
     /// A data file and a meta file.
     V3,
-    /// One container. The id is drawn at random whenever a container is formatted, so that pages left by an earlier
-    /// replica are invalid even if that replica had the same id.
+    /// One container. The id is drawn at random whenever a container is formatted, so that pages
+    /// left by an earlier replica are invalid even if that replica had the same id.
     V4(Uuid),
     /// Layout 4 with a write log.
     V5(Uuid),
@@ -204,7 +207,8 @@ impl PageCodec {
         (map, damaged)
     }
 
-    /// Like [`Self::decode_map`], but a damaged region keeps its blocks' checksums if a power cut `may_have_torn` it (R10).
+    /// Like [`Self::decode_map`], but a damaged region keeps its blocks' checksums if a power cut
+    /// `may_have_torn` it (R10).
     pub(super) fn decode_map_after_crash(
         self,
         page: &[u8],
@@ -224,7 +228,8 @@ impl PageCodec {
     }
 }
 
-/// The checksum also covers the sector's owner and position, so a stale or misplaced sector is invalid.
+/// The checksum also covers the sector's owner and position, so a stale or misplaced sector is
+/// invalid.
 fn sector_checksum(id: Uuid, kind: PageKind, index: u64, sector: usize, bits: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(id.as_bytes());

@@ -4,8 +4,9 @@
 //! hold new requests ─► drain ─► flush ─► the driver grows the storage ─► answer ─► resume the held requests
 //! ```
 //!
-//! The driver moves the block map as it is on the disk, so nothing may exist only in memory, and no disk operation may
-//! run meanwhile. Held requests resume in order, so a gateway may use the new blocks right after it has sent `Grow`.
+//! The driver moves the block map as it is on the disk, so nothing may exist only in memory, and no
+//! disk operation may run meanwhile. Held requests resume in order, so a gateway may use the new
+//! blocks right after it has sent `Grow`.
 
 use proto_base::limits::MAX_ATTACH_IN_FLIGHT;
 use proto_base::mutant::{self, Mutant};
@@ -55,7 +56,8 @@ impl Growth {
         request: Request,
         out: &mut Vec<Output>,
     ) -> Option<Request> {
-        // A peer that is draining too may need this copy to complete before it accepts this replica's.
+        // A peer that is draining too may need this copy to complete before it accepts this
+        // replica's.
         let is_awaited = request.kind() == Kind::CopyWrite && self.stage == Stage::Draining;
         if is_awaited || request.kind() == Kind::Ping {
             return Some(request);
@@ -78,7 +80,8 @@ impl Growth {
         self.stage == Stage::Storing
     }
 
-    /// Takes the next step if the replica is quiet. Returns whether that step is a flush, which the caller starts.
+    /// Takes the next step if the replica is quiet. Returns whether that step is a flush, which the
+    /// caller starts.
     pub(super) fn advance(
         &mut self,
         is_quiet: bool,

@@ -8,7 +8,8 @@ use proto_base::id::{
 };
 use proto_frame::frame::{Code, CopyTarget, Reply, Request};
 
-/// A connection of the replica protocol. The driver assigns the number, which is unique within the process.
+/// A connection of the replica protocol. The driver assigns the number, which is unique within the
+/// process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnId(pub u64);
 
@@ -20,7 +21,8 @@ pub struct OpId(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CopyToken(pub u64);
 
-/// A replica's identity. The superblock stores it, and opening refuses files with a different identity.
+/// A replica's identity. The superblock stores it, and opening refuses files with a different
+/// identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaIds {
     pub cluster: ClusterId,
@@ -49,16 +51,17 @@ impl fmt::Display for ReplicaIds {
 pub struct Config {
     /// The identity that the replica must have.
     pub ids: ReplicaIds,
-    /// Size in blocks: at least one block, and at most [`proto_base::limits::MAX_MIRROR_SIZE`] bytes.
+    /// Size in blocks: at least one block, and at most [`proto_base::limits::MAX_MIRROR_SIZE`]
+    /// bytes.
     pub blocks: u64,
     /// A random number that identifies this process (R1).
     pub incarnation: Incarnation,
-    /// The page-cache generation. While it is unchanged, the page cache holds everything that earlier processes wrote.
-    /// It changes after a boot, a fault, or an open that failed on the disk. All zeroes means unknown, and disables the
-    /// allocation journal.
+    /// The page-cache generation. While it is unchanged, the page cache holds everything that
+    /// earlier processes wrote. It changes after a boot, a fault, or an open that failed on the
+    /// disk. All zeroes means unknown, and disables the allocation journal.
     pub era: [u8; 16],
-    /// Limit on cached block-map pages. Modified and pinned pages may exceed it by what the requests in flight need.
-    /// See [`super::ReplicaCore::set_cache_limit`].
+    /// Limit on cached block-map pages. Modified and pinned pages may exceed it by what the
+    /// requests in flight need. See [`super::ReplicaCore::set_cache_limit`].
     pub map_cache_pages: usize,
 }
 
@@ -69,12 +72,12 @@ pub enum Create {
     Clean,
     /// A replica that is added later: every block unallocated, every region dirty (R7).
     AllDirty,
-    /// New metadata over a data file that has lost its own: every region dirty and suspect, every block unverified
-    /// and unreadable until it is equalised (R10). Layout 4 keeps its presence bitmap and block map instead, because
-    /// only they tell its data from old contents.
+    /// New metadata over a data file that has lost its own: every region dirty and suspect, every
+    /// block unverified and unreadable until it is equalised (R10). Layout 4 keeps its presence
+    /// bitmap and block map instead, because only they tell its data from old contents.
     Rebuilt,
-    /// New metadata for a replica that has also lost its data: every region dirty and suspect, every block unallocated.
-    /// As with `Rebuilt`, the attach reply reports the loss.
+    /// New metadata for a replica that has also lost its data: every region dirty and suspect,
+    /// every block unallocated. As with `Rebuilt`, the attach reply reports the loss.
     Lost,
 }
 
@@ -90,14 +93,17 @@ pub struct FileLengths {
 pub enum FileKind {
     /// Block *n* at *n* × 4096, nothing else.
     Data,
-    /// Superblocks, allocation journal, bitmaps and block map. A store may keep the block map elsewhere; see [`super`].
+    /// Superblocks, allocation journal, bitmaps and block map. A store may keep the block map
+    /// elsewhere; see [`super`].
     Meta,
     /// The write log, in layout 5 only. See [`super::log_record`].
     Log,
-    /// The two copies of the catalogue, each of [`CATALOGUE_COPY_BYTES`](super::history::CATALOGUE_COPY_BYTES). They lie in the
-    /// container, so any sync of this file syncs the container.
+    /// The two copies of the catalogue, each of
+    /// [`CATALOGUE_COPY_BYTES`](super::history::CATALOGUE_COPY_BYTES). They lie in the container,
+    /// so any sync of this file syncs the container.
     Catalogue,
-    /// The snapshot area: a file or logical volume of its own, which exists after a [`DiskIo::Provide`].
+    /// The snapshot area: a file or logical volume of its own, which exists after a
+    /// [`DiskIo::Provide`].
     Area,
 }
 
@@ -115,8 +121,9 @@ impl fmt::Display for FileKind {
 
 /// One disk operation. Offsets and lengths are multiples of 4096 and inside the file.
 ///
-/// Operations run concurrently and complete in any order, so the core enforces an order by waiting. A write or punch is
-/// durable only after a [`DiskIo::Sync`] of its file that was submitted after it completed.
+/// Operations run concurrently and complete in any order, so the core enforces an order by waiting.
+/// A write or punch is durable only after a [`DiskIo::Sync`] of its file that was submitted after
+/// it completed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DiskIo {
     /// Reads exactly `len` bytes and returns [`DiskData::Read`]. A short read is an error.
@@ -131,17 +138,21 @@ pub enum DiskIo {
         offset: u64,
         bytes: Bytes,
     },
-    /// Frees a range of the data file. In layout 3 it then reads as zeroes; in layout 4 it may hold anything.
+    /// Frees a range of the data file. In layout 3 it then reads as zeroes; in layout 4 it may hold
+    /// anything.
     Punch { offset: u64, len: u64 },
-    /// Makes all completed writes to the file durable. For the meta file, this includes the block map and the write
-    /// log only if `map` is set.
+    /// Makes all completed writes to the file durable. For the meta file, this includes the block
+    /// map and the write log only if `map` is set.
     Sync { file: FileKind, map: bool },
-    /// Writes to the write log. These bytes, and no others, are durable when the operation completes.
+    /// Writes to the write log. These bytes, and no others, are durable when the operation
+    /// completes.
     Commit { offset: u64, bytes: Bytes },
-    /// Makes a range of the snapshot area writable without a lack of space, and creates or extends the area if necessary. Its
-    /// existence and its length are durable afterwards. The range may hold anything, and the rest of the area is unchanged.
+    /// Makes a range of the snapshot area writable without a lack of space, and creates or extends
+    /// the area if necessary. Its existence and its length are durable afterwards. The range may
+    /// hold anything, and the rest of the area is unchanged.
     Provide { offset: u64, len: u64 },
-    /// Returns a range of the snapshot area to the pool, where the pool allows that. The range may hold anything afterwards.
+    /// Returns a range of the snapshot area to the pool, where the pool allows that. The range may
+    /// hold anything afterwards.
     Release { offset: u64, len: u64 },
     /// Deletes the snapshot area, if there is one. No other operation on it is in flight.
     RemoveArea,
@@ -197,7 +208,8 @@ pub enum Input {
         attach: AttachId,
         request: Request,
     },
-    /// A frame, such as a ping, arrived on this connection. This keeps the connection's attach alive.
+    /// A frame, such as a ping, arrived on this connection. This keeps the connection's attach
+    /// alive.
     Heard { conn: ConnId },
     /// The connection has closed. Later replies to it are dropped.
     ConnectionLost { conn: ConnId },
@@ -234,15 +246,16 @@ pub enum Output {
     },
     /// Submits a disk operation. The driver must report [`Input::DiskDone`], even after a fault.
     Disk { op: OpId, io: DiskIo },
-    /// Sends `request`, a [`Request::CopyWrite`], to the peer under `to.attach`. The driver reports the result as
-    /// [`Input::CopySent`].
+    /// Sends `request`, a [`Request::CopyWrite`], to the peer under `to.attach`. The driver reports
+    /// the result as [`Input::CopySent`].
     SendCopy {
         to: CopyTarget,
         token: CopyToken,
         request: Request,
     },
-    /// Grows the storage to `blocks`, and reports [`Input::Grown`]. A new size raises the superblock's generation by one. The core
-    /// has flushed everything, and submits no disk operation meanwhile.
+    /// Grows the storage to `blocks`, and reports [`Input::Grown`]. A new size raises the
+    /// superblock's generation by one. The core has flushed everything, and submits no disk
+    /// operation meanwhile.
     Grow { blocks: u64, volume_bytes: u64 },
     /// The peer exceeded a limit (R11). The driver closes the connection and reports it as lost.
     CloseConnection { conn: ConnId, reason: CloseReason },
@@ -250,10 +263,11 @@ pub enum Output {
     Opened(OpenReport),
     /// The replica could not be opened. The driver discards the core.
     OpenFailed(OpenError),
-    /// The disk's contents are no longer known, so the replica refuses all requests. Once every disk operation has
-    /// completed, the driver drops the page cache and opens a new core.
+    /// The disk's contents are no longer known, so the replica refuses all requests. Once every
+    /// disk operation has completed, the driver drops the page cache and opens a new core.
     Faulted(FaultReason),
-    /// A later process must not rely on the page cache. The driver starts a new generation ([`Config::era`]).
+    /// A later process must not rely on the page cache. The driver starts a new generation
+    /// ([`Config::era`]).
     EraOver,
     /// An event for the log and the counters.
     Notice(Notice),
@@ -279,11 +293,13 @@ pub struct OpenReport {
     pub dirty: u64,
     /// The metadata was recreated after a loss.
     pub rebuilt: bool,
-    /// The number of blocks that were recovered from the allocation journal after a kill. They are now unverified.
+    /// The number of blocks that were recovered from the allocation journal after a kill. They are
+    /// now unverified.
     pub journal_blocks: u64,
     /// Acknowledged records of the write log were corrupted, so the replica needs a full resync.
     pub lost_log_records: bool,
-    /// The catalogue or the snapshot area is missing, outdated or corrupted, so the replica needs a full resync.
+    /// The catalogue or the snapshot area is missing, outdated or corrupted, so the replica needs a
+    /// full resync.
     pub lost_history: bool,
 }
 
@@ -351,8 +367,8 @@ pub enum Notice {
     Attached(AttachId),
     /// An attach has ended. Its I/O may still be draining.
     AttachEnded { attach: AttachId, why: AttachEnd },
-    /// A region's part of the block map is missing or failed its checksum. The region is now dirty and suspect, and its
-    /// blocks are unverified (R10).
+    /// A region's part of the block map is missing or failed its checksum. The region is now dirty
+    /// and suspect, and its blocks are unverified (R10).
     BadMap { region: RegionIndex },
     /// A block does not match its checksum (R10).
     ChecksumMismatch { block: BlockIndex },

@@ -1,9 +1,10 @@
 //! The allocation journal, which lets unflushed allocations survive a killed process.
 //!
-//! Only a flush writes a map page that allocates blocks (R10). A killed process would therefore lose its allocations,
-//! although the page cache still holds the data. To prevent that, a write that allocates blocks is acknowledged only
-//! after a record (first block, count) has been written to the journal. The record follows the data and is not synced.
-//! Requests that arrive meanwhile share the next journal write. Writes that allocate nothing skip the journal.
+//! Only a flush writes a map page that allocates blocks (R10). A killed process would therefore
+//! lose its allocations, although the page cache still holds the data. To prevent that, a write
+//! that allocates blocks is acknowledged only after a record (first block, count) has been written
+//! to the journal. The record follows the data and is not synced. Requests that arrive meanwhile
+//! share the next journal write. Writes that allocate nothing skip the journal.
 //!
 //! ```text
 //! write data ──► update checksum ──► allocated blocks? ──► journal page ──► answer (FUA: flush pass)
@@ -12,30 +13,34 @@
 //!
 //! # Recovery
 //!
-//! Each page carries its page-cache generation, and is trusted only within that generation. After a power cut, the page
-//! may be on disk without its data. A fault, or a failed sync during opening, also drops the page cache.
+//! Each page carries its page-cache generation, and is trusted only within that generation. After a
+//! power cut, the page may be on disk without its data. A fault, or a failed sync during opening,
+//! also drops the page cache.
 //!
-//! Data is written before its record. Within one generation, the page cache therefore holds that data, a later write,
-//! or the zeroes of a later discard. Opening finds the journaled blocks of dirty regions that the map shows as
-//! unallocated. It syncs their data and then marks them unverified (R10), so that they are equalised instead of
-//! punched.
+//! Data is written before its record. Within one generation, the page cache therefore holds that
+//! data, a later write, or the zeroes of a later discard. Opening finds the journaled blocks of
+//! dirty regions that the map shows as unallocated. It syncs their data and then marks them
+//! unverified (R10), so that they are equalised instead of punched.
 //!
 //! # Space
 //!
-//! Records fill a ring of [`JOURNAL_PAGES`] pages with increasing page numbers. A flush pass starts a new page, and
-//! frees the older pages when it completes. Every page stores the number of the oldest live page. Successive versions
-//! of a page alternate between two slots, so a torn write loses no acknowledged record.
+//! Records fill a ring of [`JOURNAL_PAGES`] pages with increasing page numbers. A flush pass starts
+//! a new page, and frees the older pages when it completes. Every page stores the number of the
+//! oldest live page. Successive versions of a page alternate between two slots, so a torn write
+//! loses no acknowledged record.
 //!
-//! The replica starts a flush when half of the pages are full, and requests wait when none is free (R11). A record
-//! older than the last flush is harmless, because its blocks are allocated or hold zeroes.
+//! The replica starts a flush when half of the pages are full, and requests wait when none is free
+//! (R11). A record older than the last flush is harmless, because its blocks are allocated or hold
+//! zeroes.
 //!
 //! # The intact flag
 //!
-//! The journal and the page cache together preserve every acknowledged write across process restarts. A flag in each
-//! page ([`JournalPage::whole`]) tells the next process that nothing has been lost. Without the flag, a replica with
-//! dirty regions may have lost writes. It is intact again once its last suspect region is reconciled, because it then
-//! holds everything that the in-sync replicas hold. The next process of the same generation reports the flag to the
-//! gateway (`AttachInfo::kept`), which then treats the replica as not restarted (R8).
+//! The journal and the page cache together preserve every acknowledged write across process
+//! restarts. A flag in each page ([`JournalPage::whole`]) tells the next process that nothing has
+//! been lost. Without the flag, a replica with dirty regions may have lost writes. It is intact
+//! again once its last suspect region is reconciled, because it then holds everything that the
+//! in-sync replicas hold. The next process of the same generation reports the flag to the gateway
+//! (`AttachInfo::kept`), which then treats the replica as not restarted (R8).
 
 use std::collections::VecDeque;
 
@@ -69,7 +74,8 @@ pub(super) struct Journal {
     opened_intact: bool,
     /// A page must be written even without new records, to store `intact` or `oldest`.
     needs_write: bool,
-    /// Records on the disk may name released blocks, and no page that drops them is being written yet.
+    /// Records on the disk may name released blocks, and no page that drops them is being written
+    /// yet.
     names_released: bool,
 }
 
@@ -97,8 +103,8 @@ impl Journal {
         self.versions = 0;
     }
 
-    /// Called when a flush pass starts, which covers all records so far. Returns the first page that the pass does not
-    /// cover.
+    /// Called when a flush pass starts, which covers all records so far. Returns the first page
+    /// that the pass does not cover.
     pub(super) fn begin_pass(&mut self) -> u64 {
         if !self.records.is_empty() {
             self.begin_page();
@@ -132,7 +138,8 @@ impl Journal {
         self.records.push((block, count));
     }
 
-    /// Resumes from the pages that an earlier process of this generation left. Returns their live records.
+    /// Resumes from the pages that an earlier process of this generation left. Returns their live
+    /// records.
     pub(super) fn recover(&mut self, config: &Config, bytes: &[u8]) -> Vec<(u64, u32)> {
         let pages = decode(config, bytes);
         let Some(newest) = pages.iter().max_by_key(|p| p.number) else {
@@ -148,14 +155,16 @@ impl Journal {
             .max()
             .expect("pages is not empty");
         let live: Vec<&JournalPage> = pages.iter().filter(|p| p.number >= floor).collect();
-        // The pages stay live until a flush completes, because only then are all their blocks durable in the map.
+        // The pages stay live until a flush completes, because only then are all their blocks
+        // durable in the map.
         self.oldest = live.iter().map(|p| p.number).min().unwrap_or(self.current);
         live.into_iter()
             .flat_map(|p| p.records.iter().copied())
             .collect()
     }
 
-    /// Whether a page is due even without new records. After [`Self::recover`], it means that no page was found.
+    /// Whether a page is due even without new records. After [`Self::recover`], it means that no
+    /// page was found.
     pub(super) fn needs_write(&self) -> bool {
         self.needs_write
     }
@@ -179,10 +188,12 @@ impl Journal {
         self.pending.push_back((id, fresh));
     }
 
-    /// Writes the current page with as many queued records as fit, unless a journal write is in flight.
+    /// Writes the current page with as many queued records as fit, unless a journal write is in
+    /// flight.
     ///
-    /// The write goes to the slot that the page's previous version does not use, so a torn write loses no record of an
-    /// acknowledged request. Records wait while all pages are live, until a flush frees some (R11).
+    /// The write goes to the slot that the page's previous version does not use, so a torn write
+    /// loses no record of an acknowledged request. Records wait while all pages are live, until a
+    /// flush frees some (R11).
     pub(super) fn start_write(
         &mut self,
         config: &Config,

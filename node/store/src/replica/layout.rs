@@ -1,8 +1,9 @@
-//! Offsets in the meta file, and the page encodings of layout 3. `docs/design/on-disk-format.md` describes the fields.
+//! Offsets in the meta file, and the page encodings of layout 3. `docs/design/on-disk-format.md`
+//! describes the fields.
 //!
-//! A torn write of a map page leaves some 512-byte sectors unchanged. A write changes only the first sector, which is
-//! atomic, and the checksums of dirty regions. A clean, flushed region of the same page has the same bytes before and
-//! after, so it stays valid.
+//! A torn write of a map page leaves some 512-byte sectors unchanged. A write changes only the
+//! first sector, which is atomic, and the checksums of dirty regions. A clean, flushed region of
+//! the same page has the same bytes before and after, so it stays valid.
 
 use bytes::{BufMut, BytesMut};
 use proto_base::id::ReplicaId;
@@ -115,14 +116,15 @@ impl Layout {
 /// The state and checksum of each block of one map page.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MapPage {
-    /// The CRC-32 of each allocated, verified block. An unverified block that is marked bad has `u32::MAX`.
+    /// The CRC-32 of each allocated, verified block. An unverified block that is marked bad has
+    /// `u32::MAX`.
     pub sums: [u32; MAP_BLOCKS as usize],
     /// The block has data; otherwise it reads as zeroes.
     pub allocated: [u64; MAP_BLOCKS as usize / 64],
     /// The block's checksum is unknown, so reads fail until it is equalised (R10).
     pub unverified: [u64; MAP_BLOCKS as usize / 64],
-    /// The block is unallocated and was explicitly zeroed, as opposed to never written. Only a clone tells the two
-    /// apart, and layout 3 does not store it.
+    /// The block is unallocated and was explicitly zeroed, as opposed to never written. Only a
+    /// clone tells the two apart, and layout 3 does not store it.
     pub explicit_zero: [u64; MAP_BLOCKS as usize / 64],
 }
 
@@ -167,7 +169,8 @@ impl MapPage {
         self.allocated[i / 64] &= !(1 << (i % 64));
         self.unverified[i / 64] &= !(1 << (i % 64));
     }
-    /// Deallocates block `i` of a clone, so that it reads as zeroes rather than as the origin's block.
+    /// Deallocates block `i` of a clone, so that it reads as zeroes rather than as the origin's
+    /// block.
     pub fn set_zero(&mut self, i: usize) {
         self.clear(i);
         self.explicit_zero[i / 64] |= 1 << (i % 64);
@@ -184,16 +187,16 @@ impl MapPage {
         self.allocated[i / 64] |= 1 << (i % 64);
         self.unverified[i / 64] |= 1 << (i % 64);
     }
-    /// Marks block `i` as bad. It is unverified, and its contents must never be accepted, for example because they are
-    /// older than another replica's.
+    /// Marks block `i` as bad. It is unverified, and its contents must never be accepted, for
+    /// example because they are older than another replica's.
     pub(crate) fn mark_bad(&mut self, i: usize) {
         self.mark_unverified(i);
         self.sums[i] = BAD_CHECKSUM;
     }
     /// Whether block `i` was marked bad and has not been written since.
     ///
-    /// An older journal record may still name such a block, so the journal cannot show that it was rewritten. A write
-    /// to it is therefore flushed before it is acknowledged.
+    /// An older journal record may still name such a block, so the journal cannot show that it was
+    /// rewritten. A write to it is therefore flushed before it is acknowledged.
     pub(crate) fn is_marked_bad(&self, i: usize) -> bool {
         self.is_unverified(i) && self.sums[i] == BAD_CHECKSUM
     }
@@ -259,7 +262,8 @@ pub fn encode_map(out: &mut BytesMut, index: u64, replica: ReplicaId, map: &MapP
     sign(page, SECTOR);
 }
 
-/// Invalidates a region of an encoded map page, to preserve damage that was found when the page was read.
+/// Invalidates a region of an encoded map page, to preserve damage that was found when the page was
+/// read.
 pub(super) fn keep_bad(page: &mut [u8], region: usize) {
     let crc = !crc32fast::hash(&page[checksums_of(region)]);
     page[crc_of(region)].copy_from_slice(&crc.to_le_bytes());
@@ -316,7 +320,8 @@ pub(super) fn sign(page: &mut [u8], end: usize) {
     page[4..8].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// The checksum that a page stores. In a map page it depends on the state and the checksum of every block.
+/// The checksum that a page stores. In a map page it depends on the state and the checksum of every
+/// block.
 pub(super) fn header_checksum(page: &[u8]) -> Option<u32> {
     Some(u32::from_le_bytes(*page.get(4..)?.first_chunk()?))
 }
@@ -393,8 +398,9 @@ pub fn decode_map(
     (map, bad)
 }
 
-/// Decodes a region whose checksums fail their own checksum, because a write of the page was torn. Each sector is old or new,
-/// so every block that the write did not change keeps its checksum. The page's first sector must be intact.
+/// Decodes a region whose checksums fail their own checksum, because a write of the page was torn.
+/// Each sector is old or new, so every block that the write did not change keeps its checksum. The
+/// page's first sector must be intact.
 pub(super) fn salvage_region(page: &[u8], region: usize, map: &mut MapPage) {
     let words: Vec<u64> = page[bits_of(region)]
         .as_chunks::<8>()
@@ -419,7 +425,8 @@ pub(super) fn salvage_region(page: &[u8], region: usize, map: &mut MapPage) {
             continue;
         }
         map.set(at, checksum);
-        // With a checksum of 0, this sector is from a version of the page in which the block was unallocated.
+        // With a checksum of 0, this sector is from a version of the page in which the block was
+        // unallocated.
         if bit(unverified, i) || checksum == 0 {
             map.mark_unverified(at);
         }

@@ -9,8 +9,9 @@
 //! 24  lap                       3 × u64
 //! ```
 //!
-//! The log consists of the records that have the lap of page 0. Only one record is written at a time, so a crash can tear only
-//! the last one, which was not acknowledged. An invalid record that another one follows was corrupted later (R10).
+//! The log consists of the records that have the lap of page 0. Only one record is written at a
+//! time, so a crash can tear only the last one, which was not acknowledged. An invalid record that
+//! another one follows was corrupted later (R10).
 
 use std::collections::BTreeMap;
 
@@ -33,7 +34,8 @@ const PAGE_BYTES: usize = PAGE as usize;
 
 const _: () = assert!(ENTRIES + MAX_RECORD_BLOCKS as usize * ENTRY_BYTES <= PAGE_BYTES);
 
-/// Identifies one filling of the log: the attach's epoch and number, and a counter. An attach is never reused (R1).
+/// Identifies one filling of the log: the attach's epoch and number, and a counter. An attach is
+/// never reused (R1).
 pub(super) type Lap = [u64; 3];
 
 /// The contents of a block in the log.
@@ -44,7 +46,8 @@ pub struct LoggedBlock {
     pub data: Bytes,
 }
 
-/// Encodes the record that starts at `page`, and makes `blocks` refer to its bytes. These are aligned for direct I/O.
+/// Encodes the record that starts at `page`, and makes `blocks` refer to its bytes. These are
+/// aligned for direct I/O.
 pub(super) fn encode(
     format_id: Uuid,
     lap: Lap,
@@ -81,7 +84,8 @@ pub(super) fn encode(
 /// What a replay must do.
 #[derive(Debug, Default)]
 pub struct LogContents {
-    /// The newest contents of each block. A block that was corrupted in the log does not match its checksum.
+    /// The newest contents of each block. A block that was corrupted in the log does not match its
+    /// checksum.
     pub blocks: BTreeMap<u64, LoggedBlock>,
     /// The header of an acknowledged record is damaged, so unknown blocks have lost writes.
     pub has_lost_writes: bool,
@@ -211,8 +215,9 @@ impl LogReader {
         if page > 0 {
             return Some(Part::Rest);
         }
-        // Page 0 alternates between zeroes and a header, so a torn write leaves a sector of zeroes among the fields. The lap is
-        // unknown after any other damage, and no further record can be told from an outdated one.
+        // Page 0 alternates between zeroes and a header, so a torn write leaves a sector of zeroes
+        // among the fields. The lap is unknown after any other damage, and no further record can be
+        // told from an outdated one.
         if bytes.len() == PAGE_BYTES && bytes[8..24] == *self.format_id.as_bytes() {
             let count = u64::from((&bytes[52..]).get_u32_le()).min(MAX_RECORD_BLOCKS) as usize;
             let mut sectors = bytes[..ENTRIES + count * ENTRY_BYTES].chunks(SECTOR);

@@ -7,16 +7,19 @@
 //!               └─ damaged or unreadable ──► marking: its regions become durably dirty ──► ready
 //! ```
 //!
-//! Only a flush writes a page that allocates blocks, and only after their data is durable. When such pages fill the
-//! cache, the replica starts a flush itself. Once the cache exceeds its limit by [`SLACK`] pages, requests wait.
+//! Only a flush writes a page that allocates blocks, and only after their data is durable. When
+//! such pages fill the cache, the replica starts a flush itself. Once the cache exceeds its limit
+//! by [`SLACK`] pages, requests wait.
 //!
-//! A power cut can leave data in an unallocated block, by losing either the allocation or a punch. That data must never
-//! reappear (R10), even if the map page is lost later and only the block's bytes remain. Layout 3 therefore *sweeps*
-//! the regions that were dirty at start-up: it punches their unallocated blocks before it uses their map page. The
-//! flush that R8 requires before such a region is served makes the punches durable. A block that cannot be punched
-//! becomes unverified, never zero. The `journal` exempts blocks that a killed process had written.
+//! A power cut can leave data in an unallocated block, by losing either the allocation or a punch.
+//! That data must never reappear (R10), even if the map page is lost later and only the block's
+//! bytes remain. Layout 3 therefore *sweeps* the regions that were dirty at start-up: it punches
+//! their unallocated blocks before it uses their map page. The flush that R8 requires before such a
+//! region is served makes the punches durable. A block that cannot be punched becomes unverified,
+//! never zero. The `journal` exempts blocks that a killed process had written.
 //!
-//! Layout 4 does not sweep, because it never trusts a block whose allocation is unknown (see `format`).
+//! Layout 4 does not sweep, because it never trusts a block whose allocation is unknown (see
+//! `format`).
 
 mod entries;
 
@@ -48,8 +51,8 @@ const IDLE_MS: u64 = 10_000;
 const SLACK: usize = 1024;
 /// How long a failed page read is retried. Declaring the page lost discards its checksums.
 const READ_RETRY_MS: u64 = 2_000;
-/// For this long after retries have timed out, a page gets only one retry. A request that needs many pages would
-/// otherwise time out.
+/// For this long after retries have timed out, a page gets only one retry. A request that needs
+/// many pages would otherwise time out.
 const SINGLE_RETRY_MS: u64 = 60_000;
 /// Most map pages in one disk write, and in one buffer.
 const MAX_WRITE_PAGES: u64 = 64;
@@ -112,7 +115,8 @@ pub(super) struct MapCache {
     modified: BTreeSet<u64>,
     /// Single-page write-backs in flight, outside flushes.
     writing_back: u32,
-    /// Pages with a region that was dirty when the process started, and that have not been swept since.
+    /// Pages with a region that was dirty when the process started, and that have not been swept
+    /// since.
     unswept: BitSet,
     /// By page: the header checksum of the last version that this process wrote, or 0.
     written: Vec<u32>,
@@ -188,7 +192,8 @@ impl MapCache {
         !self.modified.is_empty()
     }
 
-    /// Whether a flush pass may begin. No page is being written outside a flush, and no page would get too far ahead of its stored version (W7).
+    /// Whether a flush pass may begin. No page is being written outside a flush, and no page would
+    /// get too far ahead of its stored version (W7).
     pub(super) fn may_flush(&self) -> bool {
         self.writing_back == 0 && self.versions.as_ref().is_none_or(PageVersions::has_room)
     }
@@ -303,8 +308,8 @@ impl MapCache {
         }
     }
 
-    /// Records the checksums of written blocks, and adds newly allocated blocks to `fresh`. Returns whether any of the
-    /// blocks was marked bad.
+    /// Records the checksums of written blocks, and adds newly allocated blocks to `fresh`. Returns
+    /// whether any of the blocks was marked bad.
     pub(super) fn set_checksums(
         &mut self,
         page: u64,
@@ -345,8 +350,8 @@ pub(super) fn locate(block: u64) -> (u64, usize) {
 
 /// Loading.
 impl MapCache {
-    /// Returns whether all existing map pages of these blocks are ready. Otherwise it loads them, and request `id`
-    /// resumes when the first missing page is ready.
+    /// Returns whether all existing map pages of these blocks are ready. Otherwise it loads them,
+    /// and request `id` resumes when the first missing page is ready.
     pub(super) fn ready_or_wait(
         &mut self,
         block: BlockIndex,
@@ -381,8 +386,8 @@ impl MapCache {
         !waiting
     }
 
-    /// Keeps a request's other pages cached while it waits for one. Two requests could otherwise evict each other's
-    /// pages forever.
+    /// Keeps a request's other pages cached while it waits for one. Two requests could otherwise
+    /// evict each other's pages forever.
     fn hold_neighbours(&mut self, first: u64, last: u64, id: u64, waiting: bool) {
         for page in first..=last {
             let Some(slot) = self
@@ -412,7 +417,8 @@ impl MapCache {
         true
     }
 
-    /// Starts loading those of these pages that exist, in as few reads as possible, if they fit without an eviction.
+    /// Starts loading those of these pages that exist, in as few reads as possible, if they fit
+    /// without an eviction.
     pub(super) fn read_ahead(
         &mut self,
         pages: Range<u64>,
@@ -459,8 +465,8 @@ impl MapCache {
         }
     }
 
-    /// Decides whether to retry a failed read. Returns the time of the first failure if so, and `None` if the page
-    /// counts as lost.
+    /// Decides whether to retry a failed read. Returns the time of the first failure if so, and
+    /// `None` if the page counts as lost.
     fn retry_since(&mut self, now: u64, since: Option<u64>) -> Option<u64> {
         let Some(since) = since else { return Some(now) };
         if self
@@ -506,14 +512,15 @@ impl MapCache {
         self.insert(page, SlotState::Ready(MapPage::empty()));
     }
 
-    /// Handles the read of a page, whose `data` is `None` if it failed. Returns the regions that were found damaged.
+    /// Handles the read of a page, whose `data` is `None` if it failed. Returns the regions that
+    /// were found damaged.
     ///
-    /// 1. A failed read is retried for a while, and then the page counts as lost. So does a version that is older than
-    ///    the last one that this process wrote.
+    /// 1. A failed read is retried for a while, and then the page counts as lost. So does a version
+    ///    that is older than the last one that this process wrote.
     /// 2. A page without damage is swept, and becomes ready.
-    /// 3. Otherwise its damaged regions become dirty and suspect. The page is neither used nor rewritten until those
-    ///    bits are durable. A crash therefore leaves either the damaged page or the dirty bits, and never a valid page
-    ///    that hides the damage in a clean region (R10).
+    /// 3. Otherwise its damaged regions become dirty and suspect. The page is neither used nor
+    ///    rewritten until those bits are durable. A crash therefore leaves either the damaged page
+    ///    or the dirty bits, and never a valid page that hides the damage in a clean region (R10).
     pub(super) fn loaded(
         &mut self,
         now: u64,
@@ -535,7 +542,8 @@ impl MapCache {
                 None => &[],
             },
         };
-        // If the disk has lost a write of the page, the older version would turn data into holes. It counts as lost (R10).
+        // If the disk has lost a write of the page, the older version would turn data into holes.
+        // It counts as lost (R10).
         let written = self.written[page as usize];
         let is_outdated = !self.load_version(page, bytes, disk.codec())
             || written != 0 && header_checksum(bytes) != Some(written);
@@ -550,7 +558,8 @@ impl MapCache {
         let (mut map, bad) = disk
             .codec()
             .decode_map_after_crash(bytes, page, may_have_torn);
-        // Blocks past the end must be unallocated when the replica grows. A lost page leaves them unverified.
+        // Blocks past the end must be unallocated when the replica grows. A lost page leaves them
+        // unverified.
         let past_end = (disk.layout().blocks - page * MAP_BLOCKS) as usize..MAP_BLOCKS as usize;
         if past_end.clone().any(|at| map.is_allocated(at)) {
             for at in past_end {
@@ -558,8 +567,8 @@ impl MapCache {
             }
             self.slot(page).expect("a loading page has a slot").modified |= !bad.contains(&true);
         }
-        // A damaged region stays damaged until its dirty bit is durable (R5), even if the page is readable again. This
-        // happens when the disk had no space for the bit.
+        // A damaged region stays damaged until its dirty bit is durable (R5), even if the page is
+        // readable again. This happens when the disk had no space for the bit.
         let unmarked = |r: u64| dirty.suspect().get(r) && !dirty.is_durable(r);
         let bad: Vec<u64> = (page * MAP_REGIONS..disk.layout().regions)
             .zip(bad)
@@ -569,16 +578,17 @@ impl MapCache {
             self.sweep(page, map, dirty, requests, disk, out);
             return bad;
         }
-        // The page is lost, torn or corrupt, so blocks may be unverified, but never zero. The regions must be durably
-        // dirty before the page is used or rewritten (R10).
+        // The page is lost, torn or corrupt, so blocks may be unverified, but never zero. The
+        // regions must be durably dirty before the page is used or rewritten (R10).
         for region in &bad {
             out.push(Output::Notice(Notice::BadMap {
                 region: RegionIndex(*region as u32),
             }));
         }
         if data.is_none() && disk.has_old_contents() {
-            // The page may be intact on a disk that is failing as a whole, and layout 4 cannot recover bad blocks from
-            // their data. Rewrite the dirty bits first, so that such a disk faults the replica and the page survives.
+            // The page may be intact on a disk that is failing as a whole, and layout 4 cannot
+            // recover bad blocks from their data. Rewrite the dirty bits first, so that such a disk
+            // faults the replica and the page survives.
             for region in &bad {
                 dirty.forget_durable(*region);
             }
@@ -592,7 +602,8 @@ impl MapCache {
         bad
     }
 
-    /// Sets the version of a page that has been read. Returns false if the page is older than one that was durable (W7).
+    /// Sets the version of a page that has been read. Returns false if the page is older than one
+    /// that was durable (W7).
     fn load_version(&mut self, page: u64, bytes: &[u8], codec: &PageCodec) -> bool {
         let found = codec.map_version(bytes, page);
         let mut version = found.unwrap_or(0);
@@ -687,8 +698,8 @@ impl MapCache {
         }
     }
 
-    /// Wakes the page's waiters. A page modified during loading joins the modified set only now, because a flush can
-    /// write only ready pages.
+    /// Wakes the page's waiters. A page modified during loading joins the modified set only now,
+    /// because a flush can write only ready pages.
     fn page_ready(&mut self, page: u64, requests: &mut Requests) {
         let slot = self.slot(page).expect("in memory");
         requests.wake(std::mem::take(&mut slot.waiters));
@@ -697,7 +708,8 @@ impl MapCache {
         }
     }
 
-    /// The pass that marks a damaged page's regions has ended. Returns the requests that fail for lack of space.
+    /// The pass that marks a damaged page's regions has ended. Returns the requests that fail for
+    /// lack of space.
     pub(super) fn marked(
         &mut self,
         page: u64,
@@ -721,16 +733,16 @@ impl MapCache {
             self.sweep(page, map, dirty, requests, disk, out);
             return Vec::new();
         }
-        // The disk has no space for the dirty bits. The page stays damaged on disk, and the next load detects that
-        // again.
+        // The disk has no space for the dirty bits. The page stays damaged on disk, and the next
+        // load detects that again.
         self.remove(page)
     }
 }
 
 /// Eviction and writing.
 impl MapCache {
-    /// Evicts pages, or starts writing them back, while the cache is over its limit. Call it only at the end of a step,
-    /// when every waiting request is in `requests`.
+    /// Evicts pages, or starts writing them back, while the cache is over its limit. Call it only
+    /// at the end of a step, when every waiting request is in `requests`.
     pub(super) fn make_room(
         &mut self,
         flush: &mut Flusher,
@@ -780,8 +792,8 @@ impl MapCache {
                 // Only a flush makes a page durable, and so can give it a version.
                 flush.want();
             } else {
-                // The page can be evicted once it is written. It may reach the disk before its data, in which case a
-                // crash leaves a checksum mismatch in a dirty region.
+                // The page can be evicted once it is written. It may reach the disk before its
+                // data, in which case a crash leaves a checksum mismatch in a dirty region.
                 self.writing_back += 1;
                 let pages = Run {
                     first: page,
@@ -817,7 +829,8 @@ impl MapCache {
         }
     }
 
-    /// Encodes all modified pages. A later change marks a page as modified again, and goes to the next pass.
+    /// Encodes all modified pages. A later change marks a page as modified again, and goes to the
+    /// next pass.
     pub(super) fn take_modified(&mut self, codec: &PageCodec) -> ModifiedPages {
         let mut writes = Vec::new();
         for Run { first, count } in runs(std::mem::take(&mut self.modified).into_iter()) {
@@ -830,7 +843,8 @@ impl MapCache {
         }
         let mut taken = Vec::with_capacity(writes.len());
         let mut any_allocates = false;
-        // Short writes share a buffer, because only large buffers are pooled and aligned for direct I/O.
+        // Short writes share a buffer, because only large buffers are pooled and aligned for direct
+        // I/O.
         while taken.len() < writes.len() {
             let batch = fitting_one_buffer(&writes[taken.len()..]);
             let EncodedPages {

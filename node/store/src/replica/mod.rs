@@ -1,7 +1,8 @@
-//! One replica as a state machine without I/O: its fencing, its dirty regions, and the state of each block.
+//! One replica as a state machine without I/O: its fencing, its dirty regions, and the state of
+//! each block.
 //!
-//! [`ReplicaCore`] takes [`Input`]s and produces [`Output`]s. It owns no clock, file, socket or random source.
-//! [`crate::data`] drives it, and the simulator runs the same code.
+//! [`ReplicaCore`] takes [`Input`]s and produces [`Output`]s. It owns no clock, file, socket or
+//! random source. [`crate::data`] drives it, and the simulator runs the same code.
 //!
 //! | Module | Job |
 //! |---|---|
@@ -28,29 +29,33 @@
 //!
 //! Each part has private fields, and names the other parts that it uses in its methods' parameters.
 //!
-//! `docs/design/replication.md` states the rules. `docs/design/on-disk-format.md` describes the layouts, and what a
-//! crash can leave.
+//! `docs/design/replication.md` states the rules. `docs/design/on-disk-format.md` describes the
+//! layouts, and what a crash can leave.
 //!
 //! # Metadata
 //!
-//! The core addresses a data file and a meta file in every layout. The store maps them to real storage: it puts the
-//! block map behind the data, and in layout 4 it puts everything in one container. Layout 5 is layout 4 with a write log, so
-//! whatever is said of layout 4 holds for it too.
+//! The core addresses a data file and a meta file in every layout. The store maps them to real
+//! storage: it puts the block map behind the data, and in layout 4 it puts everything in one
+//! container. Layout 5 is layout 4 with a write log, so whatever is said of layout 4 holds for it
+//! too.
 //!
-//! Loading a metadata page checks its checksum, kind, index and owner, so a misplaced or foreign page counts as
-//! damaged. A block's checksum and allocation bit share a page, so one write makes both durable and they cannot
-//! disagree. Allocation is a bit of its own, never a special checksum value (R10).
+//! Loading a metadata page checks its checksum, kind, index and owner, so a misplaced or foreign
+//! page counts as damaged. A block's checksum and allocation bit share a page, so one write makes
+//! both durable and they cannot disagree. Allocation is a bit of its own, never a special checksum
+//! value (R10).
 //!
-//! Creation leaves the block map unwritten, and writes only a few KiB of bitmaps for 200 GiB. The presence bitmap
-//! distinguishes a map page that was never written from one that was lost:
+//! Creation leaves the block map unwritten, and writes only a few KiB of bitmaps for 200 GiB. The
+//! presence bitmap distinguishes a map page that was never written from one that was lost:
 //!
-//! 1. A page's initial, empty version is written with the dirty bit of its first region that changes.
+//! 1. A page's initial, empty version is written with the dirty bit of its first region that
+//!    changes.
 //! 2. Its presence bit is written after that is durable, and before any flush is acknowledged.
 //!
-//! A presence bit without a page therefore means loss, and a page without a presence bit holds no flushed data.
+//! A presence bit without a page therefore means loss, and a page without a presence bit holds no
+//! flushed data.
 //!
-//! The regions of a damaged map page become dirty and suspect before the page is used. Reads of their unverified
-//! blocks fail with `Checksum` until the blocks are written or repaired.
+//! The regions of a damaged map page become dirty and suspect before the page is used. Reads of
+//! their unverified blocks fail with `Checksum` until the blocks are written or repaired.
 
 mod attach;
 mod bitset;
@@ -100,5 +105,6 @@ pub use interface::{
 pub(crate) use ops::MAX_COPIES_IN_FLIGHT;
 pub use ops::block_hash;
 
-/// A fast hash map for small integer keys. It does not resist chosen keys, and nothing may depend on its order.
+/// A fast hash map for small integer keys. It does not resist chosen keys, and nothing may depend
+/// on its order.
 type ById<K, V> = rustc_hash::FxHashMap<K, V>;

@@ -10,11 +10,11 @@
 //!         sync data ─► map pages in which they are unallocated: unverified ─► sync meta
 //! ```
 //!
-//! Opening starts with a sync, because a killed predecessor may have left dirty bits or an epoch only in the page
-//! cache. Reading them from there would make them look durable (R1, R5).
+//! Opening starts with a sync, because a killed predecessor may have left dirty bits or an epoch
+//! only in the page cache. Reading them from there would make them look durable (R1, R5).
 //!
-//! Creation writes the superblocks last, so an interrupted creation leaves no valid superblock and is repeated. See
-//! `docs/design/on-disk-format.md`.
+//! Creation writes the superblocks last, so an interrupted creation leaves no valid superblock and
+//! is repeated. See `docs/design/on-disk-format.md`.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -50,8 +50,8 @@ use super::unflushed::Unflushed;
 
 /// Most pages in one disk operation.
 const PIECE_PAGES: u64 = 256;
-/// Tags the retry of a single bitmap page. Pages are retried one by one, so that a bad page does not hide its
-/// neighbours.
+/// Tags the retry of a single bitmap page. Pages are retried one by one, so that a bad page does
+/// not hide its neighbours.
 const SINGLE_PAGE: u32 = 1 << 31;
 
 /// The progress of creating or opening a replica.
@@ -73,7 +73,8 @@ pub(super) struct Opening {
     named: Vec<(u64, Vec<Range<u64>>)>,
     /// The replica is being created.
     new: bool,
-    /// The replica is being recreated around its presence bitmap and block map, which have not been read yet.
+    /// The replica is being recreated around its presence bitmap and block map, which have not been
+    /// read yet.
     keeps_map: bool,
     log: Option<LogReader>,
     /// The pages of a log of layout 7 that have been read, and then its intents.
@@ -169,8 +170,9 @@ fn bitmap_page(layout: &Layout, page: u64) -> (PageKind, u64) {
 }
 
 impl Opener<'_> {
-    /// Begins to create the replica by writing its journal and its bitmaps. The superblocks follow after a sync, so a
-    /// valid superblock implies valid bitmaps, and an interrupted creation is repeated.
+    /// Begins to create the replica by writing its journal and its bitmaps. The superblocks follow
+    /// after a sync, so a valid superblock implies valid bitmaps, and an interrupted creation is
+    /// repeated.
     pub(super) fn create(&mut self, create: Create, out: &mut Vec<Output>) {
         let layout = *self.disk.layout();
         let is_recreated = matches!(create, Create::Rebuilt | Create::Lost);
@@ -215,7 +217,8 @@ impl Opener<'_> {
     }
 
     pub(super) fn open(&mut self, lengths: FileLengths, out: &mut Vec<Output>) {
-        // The other lengths are checked after the identity, but reading the identity needs both superblocks.
+        // The other lengths are checked after the identity, but reading the identity needs both
+        // superblocks.
         if lengths.meta < 2 * PAGE {
             let expected = self.disk.layout().meta_len();
             return self.fail(OpenError::Truncated {
@@ -236,8 +239,8 @@ impl Opener<'_> {
         );
     }
 
-    /// How many bitmap pages one disk operation covers from page `first`, counting dirty pages and then presence pages.
-    /// Layout 4 stores the two bitmaps apart, so that each can grow.
+    /// How many bitmap pages one disk operation covers from page `first`, counting dirty pages and
+    /// then presence pages. Layout 4 stores the two bitmaps apart, so that each can grow.
     fn bitmap_piece(&self, first: u64) -> u64 {
         let dirty_pages = self.disk.layout().dirty_pages;
         let dirty_only = self.disk.format() != Format::V3 && first < dirty_pages;
@@ -277,7 +280,8 @@ impl Opener<'_> {
             }
             Stage::Bitmaps => self.load_bitmaps(piece, result.ok(), out),
             Stage::LostPresence => self.probe_map_pages(result.ok()),
-            // The log may hold the only copy of acknowledged writes, so the replica stays closed while it is unreadable (R12).
+            // The log may hold the only copy of acknowledged writes, so the replica stays closed
+            // while it is unreadable (R12).
             Stage::Log => match result {
                 Ok(DiskData::Read(bytes)) if self.superblock.torn.is_some() => {
                     let bytes = Bytes::from(bytes);
@@ -321,8 +325,8 @@ impl Opener<'_> {
             }
             Stage::Journal => match result {
                 Ok(DiskData::Read(bytes)) => self.load_journal(&bytes),
-                // A later process might read the journal, take its pages for current, and wrongly report an intact
-                // cache.
+                // A later process might read the journal, take its pages for current, and wrongly
+                // report an intact cache.
                 _ => {
                     self.config.era = [0; 16];
                     out.push(Output::EraOver);
@@ -337,8 +341,8 @@ impl Opener<'_> {
                 }
             }
             Stage::Sweep if result.is_err() => self.keep_unswept(piece),
-            // Data that could not be made durable is not trusted, and the sync is never retried (R2). The next open
-            // uses a new page-cache generation.
+            // Data that could not be made durable is not trusted, and the sync is never retried
+            // (R2). The next open uses a new page-cache generation.
             stage => {
                 if let Err(error) = result {
                     let file = match stage {
@@ -442,8 +446,8 @@ impl Opener<'_> {
                 if self.state.named.is_empty() {
                     return self.sweep_unmapped(out);
                 }
-                // The journaled data may be only in the page cache. It becomes durable before a map page allocates it
-                // (R10).
+                // The journaled data may be only in the page cache. It becomes durable before a map
+                // page allocates it (R10).
                 self.state.stage = Stage::JournalData;
                 self.state.ios = 1;
                 self.disk.submit(
@@ -594,7 +598,8 @@ impl Opener<'_> {
         };
         let bytes = match data {
             Some(DiskData::Read(bytes)) => bytes,
-            // Layout 4 also retries a single page: without its presence page, all unwritten space becomes bad.
+            // Layout 4 also retries a single page: without its presence page, all unwritten space
+            // becomes bad.
             _ if count > 1 || piece & SINGLE_PAGE == 0 && self.disk.has_old_contents() => {
                 self.state.ios += count as u32;
                 for page in first..first + count {
@@ -623,8 +628,9 @@ impl Opener<'_> {
         }
     }
 
-    /// Checks map pages whose presence bits were lost. An invalid page may itself have been lost, so its regions become
-    /// dirty and suspect, and its blocks become unverified when it is loaded (R10).
+    /// Checks map pages whose presence bits were lost. An invalid page may itself have been lost,
+    /// so its regions become dirty and suspect, and its blocks become unverified when it is loaded
+    /// (R10).
     fn probe_map_pages(&mut self, data: Option<DiskData>) {
         let Run { first, count } = self.state.pieces.pop().expect("a run was being read");
         let bytes = match data {
@@ -640,7 +646,8 @@ impl Opener<'_> {
         }
     }
 
-    /// Reads the next part of the write log. Its blocks are applied once the replica is open, and before it is attached.
+    /// Reads the next part of the write log. Its blocks are applied once the replica is open, and
+    /// before it is attached.
     fn read_log(&mut self, out: &mut Vec<Output>) {
         let format = self.disk.format();
         let blocks = self.disk.layout().blocks;
@@ -680,7 +687,8 @@ impl Opener<'_> {
         );
     }
 
-    /// Reads the next part of a log of layout 7. After the last part, it takes the records and the page versions.
+    /// Reads the next part of a log of layout 7. After the last part, it takes the records and the
+    /// page versions.
     fn read_laps(&mut self, out: &mut Vec<Output>) {
         let read = self.state.lap_pages.len() as u64;
         if read < LOG_PAGES {
@@ -717,7 +725,8 @@ impl Opener<'_> {
         self.begin_history(out);
     }
 
-    /// A killed process may have left journal pages of the area only in the page cache, so the area is synced first.
+    /// A killed process may have left journal pages of the area only in the page cache, so the area
+    /// is synced first.
     fn begin_history(&mut self, out: &mut Vec<Output>) {
         match self.superblock.history {
             None => self.repair(out),
@@ -755,8 +764,8 @@ impl Opener<'_> {
                 for region in &loaded.dropped {
                     self.dirty.mark_dirty(*region);
                 }
-                // A killed process may have left a newer catalogue only in the page cache. A sweep must not follow it while a
-                // power cut could bring back the deleted snapshots (S9).
+                // A killed process may have left a newer catalogue only in the page cache. A sweep
+                // must not follow it while a power cut could bring back the deleted snapshots (S9).
                 let may_be_cached = loaded.catalogue.version > mark.catalogue;
                 self.history.opened(loaded, mark);
                 if may_be_cached && !mutant::is(Mutant::SweptByCachedCatalogue) {
@@ -802,8 +811,8 @@ impl Opener<'_> {
         self.repair(out);
     }
 
-    /// Unknown blocks are outdated although they match their checksums, so the replica counts as recreated (R10). `repair`
-    /// stores that before the log is erased.
+    /// Unknown blocks are outdated although they match their checksums, so the replica counts as
+    /// recreated (R10). `repair` stores that before the log is erased.
     fn report_loss(&mut self) {
         for region in 0..self.disk.layout().regions {
             self.dirty.mark_dirty(region);
@@ -814,9 +823,10 @@ impl Opener<'_> {
         self.state.report.repaired_superblock.get_or_insert(1);
     }
 
-    /// Rewrites a damaged superblock copy, and any dirty bits that are not on disk. A region must not be swept before
-    /// its dirty bit is durable (R5), either now or when its map page is loaded. A damaged presence page is left to the
-    /// next metadata pass, because its new contents are safe only together with these dirty bits.
+    /// Rewrites a damaged superblock copy, and any dirty bits that are not on disk. A region must
+    /// not be swept before its dirty bit is durable (R5), either now or when its map page is
+    /// loaded. A damaged presence page is left to the next metadata pass, because its new contents
+    /// are safe only together with these dirty bits.
     fn repair(&mut self, out: &mut Vec<Output>) {
         let copy = self.state.report.repaired_superblock;
         let dirty = self.dirty.take_dirty_pages(self.disk.codec());
@@ -861,8 +871,9 @@ impl Opener<'_> {
         self.disk.submit(Io::Open(0), read, out);
     }
 
-    /// Erases the journal. It will lack this process's writes, so a later process that knows the pages' generation must
-    /// not find them. No sync is needed, because losing the page cache ends that generation.
+    /// Erases the journal. It will lack this process's writes, so a later process that knows the
+    /// pages' generation must not find them. No sync is needed, because losing the page cache ends
+    /// that generation.
     fn erase_journal(&mut self, out: &mut Vec<Output>) {
         self.state.stage = Stage::JournalMeta;
         self.state.ios = 1;
@@ -878,8 +889,8 @@ impl Opener<'_> {
         );
     }
 
-    /// Collects the blocks that the journal names in dirty regions. Those in clean regions have been flushed since
-    /// (R6).
+    /// Collects the blocks that the journal names in dirty regions. Those in clean regions have
+    /// been flushed since (R6).
     fn load_journal(&mut self, bytes: &[u8]) {
         let mut named: BTreeMap<u64, Vec<Range<u64>>> = BTreeMap::new();
         for (first, count) in self.journal.recover(self.config, bytes) {
@@ -904,8 +915,8 @@ impl Opener<'_> {
             }
         }
         for page in named.keys() {
-            // The page's initial version was durable before any of its blocks changed, but its presence bit may not
-            // have been.
+            // The page's initial version was durable before any of its blocks changed, but its
+            // presence bit may not have been.
             if !self.dirty.has_map_page(*page) {
                 self.dirty.mark_present(*page);
             }
@@ -944,9 +955,9 @@ impl Opener<'_> {
         }
     }
 
-    /// Handles the read or rewrite of a map page with journaled blocks. Blocks that the page shows as unallocated
-    /// become unverified, and their data is already durable. Damaged regions stay damaged, so that loading the page
-    /// detects them.
+    /// Handles the read or rewrite of a map page with journaled blocks. Blocks that the page shows
+    /// as unallocated become unverified, and their data is already durable. Damaged regions stay
+    /// damaged, so that loading the page detects them.
     fn mark_journaled(
         &mut self,
         index: u32,
@@ -998,8 +1009,8 @@ impl Opener<'_> {
         Ok(())
     }
 
-    /// Punches the dirty regions that have no map page. They may hold unflushed writes whose map page was lost. Their
-    /// blocks read as zeroes and must never read as anything else (see `map`).
+    /// Punches the dirty regions that have no map page. They may hold unflushed writes whose map
+    /// page was lost. Their blocks read as zeroes and must never read as anything else (see `map`).
     fn sweep_unmapped(&mut self, out: &mut Vec<Output>) {
         if self.disk.has_old_contents() {
             return self.opened();
@@ -1030,8 +1041,8 @@ impl Opener<'_> {
         }
     }
 
-    /// Handles a failed punch by marking the map pages as present. A missing page then counts as lost, and an existing
-    /// page is swept when it is loaded.
+    /// Handles a failed punch by marking the map pages as present. A missing page then counts as
+    /// lost, and an existing page is swept when it is loaded.
     fn keep_unswept(&mut self, piece: u32) {
         let Run { first, count } = self.state.pieces[piece as usize];
         for page in first / MAP_REGIONS..=(first + count - 1) / MAP_REGIONS {
@@ -1061,7 +1072,8 @@ impl Opener<'_> {
             self.unflushed.set_torn(torn.clone());
         }
         if self.state.clean_stop.is_some() {
-            // No attach is answered before this pass has removed the record, so no write precedes it.
+            // No attach is answered before this pass has removed the record, so no write precedes
+            // it.
             self.dirty.store_superblock(Waiter::Background);
         }
         let Self {

@@ -132,7 +132,8 @@ impl PageVersions {
             .map_or(UNKNOWN, |earlier| (earlier % self.modulus() + 1) as u8)
     }
 
-    /// The version that follows this one. Every modulus divides `u32::MAX`, so the entries count on across the wrap.
+    /// The version that follows this one. Every modulus divides `u32::MAX`, so the entries count on
+    /// across the wrap.
     pub(super) fn after(version: u32) -> u32 {
         version.checked_add(1).unwrap_or(1)
     }

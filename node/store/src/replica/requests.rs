@@ -115,7 +115,8 @@ pub(super) struct OpState {
     pub(super) kind: Kind,
     /// Disk operations in flight.
     pub(super) ios: u32,
-    /// The request's attach has ended and the request has been refused. It remains until its disk operations complete.
+    /// The request's attach has ended and the request has been refused. It remains until its disk
+    /// operations complete.
     pub(super) ended: bool,
     pub(super) changing: Changing,
     /// The request has changed the disk or the block map.
@@ -128,7 +129,8 @@ pub(super) struct OpState {
     pub(super) repairing: bool,
     pub(super) owner: Owner,
     pub(super) generation: Generation,
-    /// The request reads or writes slots of the snapshot area, which must not be reused meanwhile (S12).
+    /// The request reads or writes slots of the snapshot area, which must not be reused meanwhile
+    /// (S12).
     pub(super) holds_slots: bool,
     /// The position of the request's checksums in the list of unflushed writes.
     pub(super) listed: Option<u64>,

@@ -1,7 +1,8 @@
-//! The superblock: a replica's identity, its highest epoch, and the last in-sync set that it stored.
+//! The superblock: a replica's identity, its highest epoch, and the last in-sync set that it
+//! stored.
 //!
-//! Opening validates both copies and uses the one with the higher generation. `docs/design/on-disk-format.md` gives the
-//! offsets.
+//! Opening validates both copies and uses the one with the higher generation.
+//! `docs/design/on-disk-format.md` gives the offsets.
 
 use proto_base::id::{CleanNo, ClusterId, Epoch, MirrorId, ReplicaId, SetVersion, VolumeId};
 use proto_base::limits::MAX_REPLICAS;
@@ -17,7 +18,8 @@ const MAGIC: [u8; 8] = *b"md99repl";
 const FLAG_REBUILT: u32 = 1;
 /// Layouts 6 and 7: the replica was converted from layout 5.
 const FLAG_LOG: u32 = 2;
-/// The last process has stored every checksum before it ended (R10). Releases up to 0.5.0 ignore the flag, and drop it.
+/// The last process has stored every checksum before it ended (R10). Releases up to 0.5.0 ignore
+/// the flag, and drop it.
 const FLAG_CLEAN_STOP: u32 = 4;
 /// Layout 7 only: the replica has a history.
 const FLAG_HISTORY: u32 = 8;
@@ -62,7 +64,8 @@ pub struct HistoryMark {
     pub area: u64,
     /// The area's index root has at least this number.
     pub sequence: u64,
-    /// The pages of the area's journal below this number are durable. No later page may exist to say so.
+    /// The pages of the area's journal below this number are durable. No later page may exist to
+    /// say so.
     pub journal: u64,
 }
 

@@ -1,8 +1,9 @@
 //! The checksums of unflushed writes, which let a replica tell a late checksum from damage (R10).
 //!
-//! Only a flush stores a block's checksum, so a killed process leaves new data under old checksums. Each write is therefore
-//! listed before it is submitted, in memory that outlives the process. The next process adopts a listed checksum if the data
-//! matches it. Its checksums are then *complete*: any other mismatch is damage.
+//! Only a flush stores a block's checksum, so a killed process leaves new data under old checksums.
+//! Each write is therefore listed before it is submitted, in memory that outlives the process. The
+//! next process adopts a listed checksum if the data matches it. Its checksums are then *complete*:
+//! any other mismatch is damage.
 //!
 //! | The previous process | Checksums |
 //! |---|---|
@@ -12,7 +13,8 @@
 //!
 //! In layout 7, a power cut lets only the checksums of the `torn` blocks lag.
 //!
-//! The list is a ring of 32-bit words after a header. Like the journal, it counts only within one page-cache generation.
+//! The list is a ring of 32-bit words after a header. Like the journal, it counts only within one
+//! page-cache generation.
 //!
 //! ```text
 //! header: page-cache generation (4 words), COMPLETE or 0, tail, head, the superblock's generation
@@ -33,12 +35,14 @@ use proto_frame::frame::{KnownSum, zero_block_sum};
 use super::lap_record::Intent;
 use super::torn::TornBlocks;
 
-/// Memory that keeps its contents when the process is killed. It has [`CHECKSUM_MEMORY_WORDS`] words, which begin as zeroes.
+/// Memory that keeps its contents when the process is killed. It has [`CHECKSUM_MEMORY_WORDS`]
+/// words, which begin as zeroes.
 pub type ChecksumMemory = Arc<dyn AsRef<[AtomicU32]> + Send + Sync>;
 
 pub const CHECKSUM_MEMORY_WORDS: usize = HEADER_WORDS + RING_WORDS as usize;
 
-/// The ring holds 8,192 small writes, or 126 MiB of large ones (R11). Beyond that, the list is void until a flush.
+/// The ring holds 8,192 small writes, or 126 MiB of large ones (R11). Beyond that, the list is void
+/// until a flush.
 const RING_WORDS: u64 = 1 << 15;
 const HEADER_WORDS: usize = 8;
 const STATE: usize = 4;
@@ -52,7 +56,8 @@ const RECORD_WORDS: u64 = 3;
 const ANSWERED: u32 = 1 << 31;
 const ZEROES: u32 = 1 << 30;
 
-/// The most blocks of failed writes whose checksums are kept (R11). Any further one is bad if its write has changed it.
+/// The most blocks of failed writes whose checksums are kept (R11). Any further one is bad if its
+/// write has changed it.
 const MAX_FAILED_BLOCKS: usize = 1 << 16;
 /// The most regions whose checksums are being adopted at once.
 const MAX_ADOPTIONS: usize = 32;
@@ -70,14 +75,16 @@ struct Record {
 /// The checksums that a block's data may have.
 #[derive(Debug, Default)]
 pub(super) struct Expected {
-    /// That of the newest answered write. The block is damaged if it matches neither this nor a later one.
+    /// That of the newest answered write. The block is damaged if it matches neither this nor a
+    /// later one.
     pub(super) answered: Option<u32>,
     /// Those of later writes, which may or may not have reached the disk.
     pub(super) unanswered: Vec<u32>,
 }
 
 impl Expected {
-    /// Whether a block may get this checksum. If the map has that of an unanswered write, that write has ended, and no older data counts.
+    /// Whether a block may get this checksum. If the map has that of an unanswered write, that
+    /// write has ended, and no older data counts.
     pub(super) fn allows(&self, checksum: u32, stored: KnownSum) -> bool {
         let last = |wanted| {
             self.unanswered
@@ -165,7 +172,8 @@ impl Unflushed {
         self.memory.as_deref().map(AsRef::as_ref)
     }
 
-    /// In layout 3, the journal names this unallocated block. It holds zeroes unless a listed write has changed it.
+    /// In layout 3, the journal names this unallocated block. It holds zeroes unless a listed write
+    /// has changed it.
     pub(super) fn expect_zeroes(&mut self, block: u64) {
         let record = Record {
             blocks: block..block + 1,
@@ -176,11 +184,12 @@ impl Unflushed {
         self.inherited.records.push(record);
     }
 
-    /// Takes over the list of this page-cache generation, or starts a new one. `superblock` is the superblock's generation.
+    /// Takes over the list of this page-cache generation, or starts a new one. `superblock` is the
+    /// superblock's generation.
     ///
-    /// The list counts only if it is of this page-cache generation, was complete, and knows the current superblock. A
-    /// new list is marked void before its header changes and is published last, so a kill in between leaves no list
-    /// that counts.
+    /// The list counts only if it is of this page-cache generation, was complete, and knows the
+    /// current superblock. A new list is marked void before its header changes and is published
+    /// last, so a kill in between leaves no list that counts.
     pub(super) fn open(
         &mut self,
         cache_generation: [u8; 16],
@@ -216,7 +225,8 @@ impl Unflushed {
         });
         self.is_complete = has_stopped_cleanly || list.is_some();
         if let Some((records, positions)) = list {
-            // The list stays until a flush has stored the adopted checksums, in case this process is killed too.
+            // The list stays until a flush has stored the adopted checksums, in case this process
+            // is killed too.
             self.tail = positions.start;
             self.head = positions.end;
             self.inherited.records.extend(records);
@@ -236,7 +246,8 @@ impl Unflushed {
         self.publish();
     }
 
-    /// Takes the overwrites that the log of layout 7 names as possibly unfinished (W5). A complete list knows more of them.
+    /// Takes the overwrites that the log of layout 7 names as possibly unfinished (W5). A complete
+    /// list knows more of them.
     pub(super) fn inherit_intents(&mut self, intents: &[Intent]) {
         if self.is_complete {
             return;
@@ -251,8 +262,8 @@ impl Unflushed {
         }
     }
 
-    /// Queues the adoption of the inherited checksums in the regions that `needs_adoption` selects. `layer_of` finds the
-    /// layer of a generation that is still in use.
+    /// Queues the adoption of the inherited checksums in the regions that `needs_adoption` selects.
+    /// `layer_of` finds the layer of a generation that is still in use.
     pub(super) fn plan_adoptions(
         &mut self,
         needs_adoption: impl Fn(u64) -> bool,
@@ -282,8 +293,8 @@ impl Unflushed {
 
     /// The next adoption to begin, if there is room for one.
     ///
-    /// The records are oldest first. An answered write therefore rules out all earlier checksums of its blocks, and an
-    /// unanswered one only adds a candidate.
+    /// The records are oldest first. An answered write therefore rules out all earlier checksums of
+    /// its blocks, and an unanswered one only adds a candidate.
     pub(super) fn next_adoption(&mut self) -> Option<Adoption> {
         let Inherited {
             records,
@@ -339,7 +350,8 @@ impl Unflushed {
 
 /// Listing writes.
 impl Unflushed {
-    /// Lists a write, which must not have been submitted yet. Returns the position for [`Self::end`].
+    /// Lists a write, which must not have been submitted yet. Returns the position for
+    /// [`Self::end`].
     pub(super) fn list(&mut self, first: u64, generation: Generation, checksums: &[u32]) -> u64 {
         self.forget_failed(first..first + checksums.len() as u64);
         self.append(first, generation, checksums.len() as u32, checksums)
@@ -432,7 +444,8 @@ impl Unflushed {
         self.is_complete
     }
 
-    /// Every block that a power cut may have left without its checksum has been reconciled or rewritten.
+    /// Every block that a power cut may have left without its checksum has been reconciled or
+    /// rewritten.
     pub(super) fn set_complete(&mut self) {
         if !std::mem::replace(&mut self.is_complete, true) {
             self.publish();
@@ -471,7 +484,8 @@ impl Unflushed {
         }
     }
 
-    /// Whether a block whose data has the checksum `actual`, and not the stored one, may hold a write rather than damage.
+    /// Whether a block whose data has the checksum `actual`, and not the stored one, may hold a
+    /// write rather than damage.
     pub(super) fn may_lag(&self, block: u64, actual: u32, is_suspect: bool) -> bool {
         let may_be_torn = self.torn.as_ref().is_none_or(|torn| torn.contains(block));
         let may_have_lost_checksums =

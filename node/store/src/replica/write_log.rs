@@ -5,16 +5,21 @@
 //! checkpoint: apply everything ─► flush pass ─► erase page 0 ─► the next lap starts at page 0
 //! ```
 //!
-//! Writes that arrive during a commit share the next record. A record holds data and checksums, and stands for its regions'
-//! dirty bits until they are durable (R5). Opening a replica applies all records again. Four rules make that safe:
+//! Writes that arrive during a commit share the next record. A record holds data and checksums, and
+//! stands for its regions' dirty bits until they are durable (R5). Opening a replica applies all
+//! records again. Four rules make that safe:
 //!
-//! 1. A pending block is newer than the disk. A read gets it from memory, and other readers wait until it is applied.
-//! 2. A change that bypasses the log waits for a checkpoint if a record names one of its blocks. A replay would undo it.
-//! 3. A flush waits until the pending blocks are applied, so that it can clear their dirty bits (R6).
+//! 1. A pending block is newer than the disk. A read gets it from memory, and other readers wait
+//!    until it is applied.
+//! 2. A change that bypasses the log waits for a checkpoint if a record names one of its blocks. A
+//!    replay would undo it.
+//! 3. A flush waits until the pending blocks are applied, so that it can clear their dirty bits
+//!    (R6).
 //! 4. An attach and a growth begin with an empty log.
 //!
-//! An acknowledged write cannot be refused later, so a failure to apply it faults the replica. The log therefore takes only
-//! overwrites, which need no new space, and its own pages are filled with zeroes before their first use.
+//! An acknowledged write cannot be refused later, so a failure to apply it faults the replica. The
+//! log therefore takes only overwrites, which need no new space, and its own pages are filled with
+//! zeroes before their first use.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -36,17 +41,21 @@ use super::log_record::{self, LOG_PAGES, LoggedBlock, MAX_RECORD_BLOCKS};
 use super::ops::{Body, WriteOp, ZEROES};
 use super::requests::{Changing, Op, OpState, Owner, Requests};
 
-/// The largest write that is logged, in blocks. For a larger one, writing the data twice costs more than a flush pass.
+/// The largest write that is logged, in blocks. For a larger one, writing the data twice costs more
+/// than a flush pass.
 pub(super) const MAX_WRITE_BLOCKS: u64 = 8;
-/// The same for a write over logged blocks, which would otherwise need a checkpoint. Database logs rewrite their last block.
+/// The same for a write over logged blocks, which would otherwise need a checkpoint. Database logs
+/// rewrite their last block.
 pub(super) const MAX_REWRITE_BLOCKS: u64 = 64;
-/// Pending blocks at which applying starts. The blocks of a batch share the sync of their dirty bits.
+/// Pending blocks at which applying starts. The blocks of a batch share the sync of their dirty
+/// bits.
 const APPLY_BLOCKS: usize = 32;
 /// Pending blocks at which commits wait (R11).
 const MAX_PENDING_BLOCKS: usize = 128;
 /// Most blocks that are applied at once. Only a replay has more.
 const MAX_BATCH_BLOCKS: usize = MAX_REQUEST_BLOCKS as usize;
-/// A lap ends after this time. It is shorter than the time until the gateway clears a dirty bit, which a replay would set again.
+/// A lap ends after this time. It is shorter than the time until the gateway clears a dirty bit,
+/// which a replay would set again.
 pub(super) const MAX_LAP_MS: u64 = 2_000;
 /// The pause after a failure to fill the log's pages. Writes bypass the log meanwhile.
 const FILL_RETRY_MS: u64 = 60_000;
@@ -185,7 +194,8 @@ impl WriteLog {
         Some(join(&logged))
     }
 
-    /// Returns whether none of the blocks is unapplied. Otherwise request `id` resumes when they are applied (rule 1).
+    /// Returns whether none of the blocks is unapplied. Otherwise request `id` resumes when they
+    /// are applied (rule 1).
     pub(super) fn applied_or_wait(&mut self, blocks: Range<u64>, id: u64) -> bool {
         let is_applied = !self.has_unapplied(&blocks) || mutant::is(Mutant::ReadPastLog);
         if !is_applied {
@@ -194,7 +204,8 @@ impl WriteLog {
         is_applied
     }
 
-    /// Returns whether no block is unapplied. Otherwise the flush begins when those blocks are applied (rule 3).
+    /// Returns whether no block is unapplied. Otherwise the flush begins when those blocks are
+    /// applied (rule 3).
     pub(super) fn may_flush_or_wait(&mut self, id: u64, flush: FlushNo) -> bool {
         let is_applied = !self.has_unapplied(&(0..u64::MAX)) || mutant::is(Mutant::FlushPastLog);
         if !is_applied {
@@ -213,7 +224,8 @@ impl WriteLog {
         }
     }
 
-    /// Returns whether the blocks may change without a record. Otherwise request `id` resumes after a checkpoint (rule 2).
+    /// Returns whether the blocks may change without a record. Otherwise request `id` resumes after
+    /// a checkpoint (rule 2).
     pub(super) fn may_bypass_or_wait(&mut self, blocks: Range<u64>, id: u64) -> bool {
         let may_bypass = !self.names(blocks) || mutant::is(Mutant::LogBypassed);
         if !may_bypass {
@@ -306,7 +318,8 @@ impl WriteLog {
         self.queue.push_back(id);
     }
 
-    /// Takes the blocks that opening has found in the log. Their regions become dirty, as if they had been written in place.
+    /// Takes the blocks that opening has found in the log. Their regions become dirty, as if they
+    /// had been written in place.
     pub(super) fn replay(
         &mut self,
         blocks: BTreeMap<u64, LoggedBlock>,
@@ -336,8 +349,9 @@ impl WriteLog {
         dirty.mark_dirty(region_of(block).into());
     }
 
-    /// Starts the commit, the batch and the step of a checkpoint that are due. `attach` is the newest attach that became
-    /// current, and `must_empty` says that an attach or a growth waits (rule 4).
+    /// Starts the commit, the batch and the step of a checkpoint that are due. `attach` is the
+    /// newest attach that became current, and `must_empty` says that an attach or a growth waits
+    /// (rule 4).
     ///
     /// A checkpoint has three steps, and no record is committed meanwhile:
     ///
@@ -345,8 +359,8 @@ impl WriteLog {
     /// 2. `Flushing`: a flush pass makes those blocks and their checksums durable.
     /// 3. `Erasing`: page 0 is zeroed durably, which empties the log.
     ///
-    /// A crash before the end of step 3 leaves the records, and the next process applies them again. That is harmless,
-    /// because no change of a logged block has bypassed the log (rule 2).
+    /// A crash before the end of step 3 leaves the records, and the next process applies them
+    /// again. That is harmless, because no change of a logged block has bypassed the log (rule 2).
     pub(super) fn advance(
         &mut self,
         now: u64,
@@ -395,8 +409,9 @@ impl WriteLog {
 
     /// Writes a record with as many queued writes as fit. Begins a checkpoint if none fits.
     ///
-    /// The writes are acknowledged only when the record is durable (R9), and one record is in flight at a time. A power
-    /// cut can therefore tear only a record whose writes were not acknowledged.
+    /// The writes are acknowledged only when the record is durable (R9), and one record is in
+    /// flight at a time. A power cut can therefore tear only a record whose writes were not
+    /// acknowledged.
     fn commit_record(
         &mut self,
         now: u64,
@@ -422,8 +437,8 @@ impl WriteLog {
                     break;
                 }
                 blocks.extend(write.take_blocks());
-                // The commit counts as the write's disk operation, so the write stays in the table even if its attach
-                // ends.
+                // The commit counts as the write's disk operation, so the write stays in the table
+                // even if its attach ends.
                 state.ios = 1;
                 writes.push(id);
             }
@@ -499,8 +514,8 @@ impl WriteLog {
             let (checksums, data) = join(&blocks);
             let mut state = OpState::internal(disk.number(), Owner::Log);
             state.begin_changes(Changing::span(BlockIndex(first), count), changes);
-            // The internal write has taken over from the pending blocks, so the region never looks idle to a clear
-            // (R6).
+            // The internal write has taken over from the pending blocks, so the region never looks
+            // idle to a clear (R6).
             for block in first..first + count {
                 changes.end(region_of(block), false, FlushNo(0));
             }
@@ -514,7 +529,8 @@ impl WriteLog {
         self.applying = batch;
     }
 
-    /// Makes the applied blocks and their checksums durable, so that the records are no longer needed.
+    /// Makes the applied blocks and their checksums durable, so that the records are no longer
+    /// needed.
     fn flush_applied(
         &mut self,
         flush: &mut Flusher,

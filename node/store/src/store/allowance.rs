@@ -4,12 +4,12 @@ use std::time::{Duration, Instant};
 
 /// Short waits earn credit for a long one, up to this multiple of the allowed mean.
 const MAX_CREDIT: u32 = 16;
-/// After a wait that exceeds the budget, waits are suspended for this multiple of its duration. If all waits are slow,
-/// the thread thus blocks for at most a twentieth of its time.
+/// After a wait that exceeds the budget, waits are suspended for this multiple of its duration. If
+/// all waits are slow, the thread thus blocks for at most a twentieth of its time.
 pub(super) const PAUSE: u32 = 20;
 
-/// Allows blocking waits while their average is short. Even a fast disk is slow occasionally, and one slow operation
-/// does not predict the next.
+/// Allows blocking waits while their average is short. Even a fast disk is slow occasionally, and
+/// one slow operation does not predict the next.
 #[derive(Debug)]
 pub(super) struct Allowance {
     mean: Duration,

@@ -1,6 +1,8 @@
-//! A replica's snapshot area: `<replica>.area` beside its container, or a logical volume. Everything here blocks.
+//! A replica's snapshot area: `<replica>.area` beside its container, or a logical volume.
+//! Everything here blocks.
 //!
-//! The open area is a [`FilePair`] of its own, so its reads, writes and syncs take the same paths as the container's.
+//! The open area is a [`FilePair`] of its own, so its reads, writes and syncs take the same paths
+//! as the container's.
 //!
 //! ```text
 //! file:    0  the area
@@ -29,7 +31,8 @@ use crate::replica::{DiskData, DiskIo, FileKind};
 /// Bytes per write where space is allocated by writing zeroes.
 const ZERO_BYTES: u64 = 1 << 20;
 
-/// Manages the logical volume for one replica's area. Every method but the first two may wait for LVM.
+/// Manages the logical volume for one replica's area. Every method but the first two may wait for
+/// LVM.
 pub(crate) trait AreaVolume: Debug + Send + Sync {
     /// Whether the volume takes space only as it is written.
     fn is_thin(&self) -> bool;
@@ -37,7 +40,8 @@ pub(crate) trait AreaVolume: Debug + Send + Sync {
     fn free_bytes(&self) -> u64;
     /// The device of the active volume. `None` only if the volume is known not to exist.
     fn find(&self) -> io::Result<Option<PathBuf>>;
-    /// Creates or extends the volume to at least `bytes`, with room to spare where the pool has it. Returns its device.
+    /// Creates or extends the volume to at least `bytes`, with room to spare where the pool has it.
+    /// Returns its device.
     fn reserve(&self, bytes: u64) -> io::Result<PathBuf>;
     /// Removes the volume, if it exists.
     fn remove(&self) -> io::Result<()>;
@@ -52,7 +56,8 @@ pub(super) struct Area {
     open: Mutex<Option<Arc<FilePair>>>,
     /// Held while the area is opened, extended or removed.
     changing: Mutex<()>,
-    /// The least length that the file must have, or the length at which the volume's guards were erased.
+    /// The least length that the file must have, or the length at which the volume's guards were
+    /// erased.
     known_len: AtomicU64,
     /// The length of the open volume, or 0.
     volume_len: AtomicU64,
@@ -60,7 +65,8 @@ pub(super) struct Area {
 }
 
 impl Area {
-    /// The area beside a container in a directory. An existing file is opened at once, so that it cannot be lost later.
+    /// The area beside a container in a directory. An existing file is opened at once, so that it
+    /// cannot be lost later.
     pub(super) fn in_directory(container: &FilePair) -> Result<Self, FileProblem> {
         let area = Self::default();
         match area.open_file(container, IfMissing::Fail) {
@@ -195,7 +201,8 @@ impl Area {
         let _alone = self.change();
         let area = match self.opened() {
             Some(area) => area,
-            // The pool may have been unmounted, and the area must not be created in its mount point.
+            // The pool may have been unmounted, and the area must not be created in its mount
+            // point.
             None if container.is_displaced() => {
                 return Err(io::Error::other("the replica's file has been displaced"));
             }
@@ -211,7 +218,8 @@ impl Area {
         };
         // A failed allocation may have taken all that the file system had left.
         allocated.inspect_err(|_| _ = self.release(&area, offset, len))?;
-        // The kernel reports a writeback error once per open file description, and the core's sync must get it (R9).
+        // The kernel reports a writeback error once per open file description, and the core's sync
+        // must get it (R9).
         area.part(Part::Meta).sync_all()?;
         self.known_len.fetch_max(offset + len, Ordering::AcqRel);
         // An open file without a directory is still usable, and is about to be restored.
@@ -270,7 +278,8 @@ impl Area {
         }
     }
 
-    /// Erases the signatures that new extents may have brought to the ends of the volume. Needs the `changing` lock.
+    /// Erases the signatures that new extents may have brought to the ends of the volume. Needs the
+    /// `changing` lock.
     fn erase_guards(&self, area: &FilePair) -> io::Result<()> {
         let device = area.part(Part::Meta);
         let len = area.container_len()?;
@@ -367,7 +376,8 @@ impl FilePair {
         )
     }
 
-    /// The bytes that an area in a thick logical volume can use without being extended; otherwise 0. Does not block.
+    /// The bytes that an area in a thick logical volume can use without being extended;
+    /// otherwise 0. Does not block.
     pub(crate) fn reserved_area_bytes(&self) -> u64 {
         let thick = self
             .area

@@ -10,7 +10,8 @@ use super::engine::{Finished, Queued};
 use super::{Description, FilePair, describe, outcome};
 use crate::replica::DiskIo;
 
-/// Threads per engine and device. Further operations wait in a queue, which the replicas' own limits bound.
+/// Threads per engine and device. Further operations wait in a queue, which the replicas' own
+/// limits bound.
 pub(super) const MAX_THREADS: usize = 8;
 /// An idle thread exits after this time.
 const IDLE: Duration = Duration::from_secs(10);
@@ -73,7 +74,8 @@ impl BlockingEngine {
                 .spawn(move || working.work())
             {
                 Ok(_) => state.threads += 1,
-                // An existing thread will take the operation. Without any thread, it could never run.
+                // An existing thread will take the operation. Without any thread, it could never
+                // run.
                 Err(error) => assert!(state.threads > 0, "no thread for disk I/O: {error}"),
             }
         }

@@ -1,5 +1,6 @@
-//! The file under `/run/md99` in which a replica lists the checksums of its unflushed writes. It is mapped, so listing a write
-//! costs no system call, and the kernel keeps the pages when the process is killed.
+//! The file under `/run/md99` in which a replica lists the checksums of its unflushed writes. It is
+//! mapped, so listing a write costs no system call, and the kernel keeps the pages when the process
+//! is killed.
 
 #![expect(unsafe_code, reason = "a shared mapping has no safe interface")]
 
@@ -28,7 +29,8 @@ unsafe impl Sync for Mapping {}
 
 impl AsRef<[AtomicU32]> for Mapping {
     fn as_ref(&self) -> &[AtomicU32] {
-        // SAFETY: `map` has mapped this many bytes at a page boundary, until `drop`. Any bits are a valid `AtomicU32`.
+        // SAFETY: `map` has mapped this many bytes at a page boundary, until `drop`. Any bits are a
+        // valid `AtomicU32`.
         unsafe { std::slice::from_raw_parts(self.0.as_ptr(), CHECKSUM_MEMORY_WORDS) }
     }
 }
@@ -49,7 +51,8 @@ fn map(path: &Path) -> io::Result<Mapping> {
         .mode(0o600)
         .open(path)?;
     let space = rustix::fs::fstatvfs(&file)?;
-    // The host's other services need `/run` too. A large file system is a disk, as in some containers.
+    // The host's other services need `/run` too. A large file system is a disk, as in some
+    // containers.
     let is_scarce =
         space.f_bavail < space.f_blocks / 4 && space.f_bavail * space.f_frsize < 1 << 30;
     if is_scarce && file.metadata()?.len() == 0 {

@@ -1,4 +1,5 @@
-//! Layouts 4 to 6: where the parts of a replica lie in its container, which is a block device or one file.
+//! Layouts 4 to 6: where the parts of a replica lie in its container, which is a block device or
+//! one file.
 //!
 //! ```text
 //!         0  descriptor, copy 0          1 MiB     dirty bitmap, with room for the largest replica
@@ -10,8 +11,8 @@
 //!   640 KiB  catalogue, copy 1
 //! ```
 //!
-//! The header and the guard keep user data away from both ends, where the host looks for signatures. Only the block map
-//! moves when a replica grows.
+//! The header and the guard keep user data away from both ends, where the host looks for
+//! signatures. Only the block map moves when a replica grows.
 
 use std::io;
 

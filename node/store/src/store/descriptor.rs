@@ -1,6 +1,7 @@
 //! The volume descriptor: what is needed to assemble a volume from its replicas alone.
 //!
-//! It is stored twice: in the header of a container, or in a side file of a layout 3 replica. Integers are little-endian.
+//! It is stored twice: in the header of a container, or in a side file of a layout 3 replica.
+//! Integers are little-endian.
 //!
 //! ```text
 //!   0  magic "md99desc"             104  volume size      u64, bytes
@@ -186,7 +187,8 @@ pub(super) fn read(medium: &impl Medium, offset: u64) -> io::Result<Option<Store
     ))
 }
 
-/// Keeps a growth and a change of keys from updating one descriptor at once. A hung disk holds up no other replica.
+/// Keeps a growth and a change of keys from updating one descriptor at once. A hung disk holds up
+/// no other replica.
 fn lock_of(replica: ReplicaId) -> Arc<Mutex<()>> {
     static LOCKS: Mutex<BTreeMap<ReplicaId, Weak<Mutex<()>>>> = Mutex::new(BTreeMap::new());
     let mut locks = LOCKS.lock().unwrap_or_else(PoisonError::into_inner);
@@ -199,8 +201,9 @@ fn lock_of(replica: ReplicaId) -> Arc<Mutex<()>> {
     lock
 }
 
-/// Makes both copies describe `volume`, durably. Writes nothing if they already do. One copy is valid at every moment.
-/// Fails if a copy cannot be read, because that copy may hold the only current key slots.
+/// Makes both copies describe `volume`, durably. Writes nothing if they already do. One copy is
+/// valid at every moment. Fails if a copy cannot be read, because that copy may hold the only
+/// current key slots.
 pub(super) fn store(
     medium: &impl Medium,
     offsets: [u64; 2],

@@ -15,7 +15,8 @@ use super::aligned::ALIGNMENT;
 use super::cache_generation;
 use super::file::{FileProblem, LOCK_WAIT};
 
-/// Opens a device with `O_EXCL`. The claim of a killed predecessor lasts until its last I/O has ended (R1).
+/// Opens a device with `O_EXCL`. The claim of a killed predecessor lasts until its last I/O has
+/// ended (R1).
 pub(super) fn open_exclusive(path: &Path) -> Result<File, FileProblem> {
     let until = Instant::now() + LOCK_WAIT;
     loop {
@@ -61,7 +62,8 @@ pub(super) fn discard(device: &File, offset: u64, len: u64) -> io::Result<()> {
     }
 }
 
-/// The unit in which a thin volume takes space. dm-thin reports it as the least I/O size, and it is never below 64 KiB.
+/// The unit in which a thin volume takes space. dm-thin reports it as the least I/O size, and it is
+/// never below 64 KiB.
 pub(super) fn thin_chunk_bytes(device: u64) -> u64 {
     let major = rustix::fs::major(device);
     let minor = rustix::fs::minor(device);
@@ -77,9 +79,10 @@ pub(super) fn thin_chunk_bytes(device: u64) -> u64 {
 
 /// Names one activation of a replica's device; see [`cache_generation`].
 ///
-/// Completed direct writes outlive a killed process, but may sit in a volatile disk cache that is lost while the device is
-/// inactive. Device-mapper reuses device numbers, so the key adds the kernel's disk sequence number (Linux 5.15) and the
-/// inode of the device node, both of which change with every activation.
+/// Completed direct writes outlive a killed process, but may sit in a volatile disk cache that is
+/// lost while the device is inactive. Device-mapper reuses device numbers, so the key adds the
+/// kernel's disk sequence number (Linux 5.15) and the inode of the device node, both of which
+/// change with every activation.
 pub(super) fn cache_key(replica: ReplicaId, node: &Metadata) -> String {
     let major = rustix::fs::major(node.rdev());
     let minor = rustix::fs::minor(node.rdev());

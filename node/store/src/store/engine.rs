@@ -14,8 +14,9 @@ use super::uring::{UringEngine, UringWaiter};
 use super::{Description, FilePair, ReplicaFiles, describe, outcome};
 use crate::replica::{DiskData, DiskError, DiskIo, FileKind};
 
-/// The largest write that is copied into the page cache inline. After a throttled write, the smaller limit applies
-/// until a write is fast again, because the kernel delays a throttled writer in proportion to the bytes written.
+/// The largest write that is copied into the page cache inline. After a throttled write, the
+/// smaller limit applies until a write is fast again, because the kernel delays a throttled writer
+/// in proportion to the bytes written.
 const MAX_INLINE_WRITE: usize = 1 << 20;
 const MAX_INLINE_PROBE: usize = 64 << 10;
 /// The largest read that is tried inline from the page cache.
@@ -86,8 +87,8 @@ pub struct Engine {
     /// Operations in flight in the backend.
     in_flight: usize,
     syncs: Vec<RunningSync>,
-    /// Syncs that wait for another sync of the same file. The kernel reports a writeback error to only one of several
-    /// concurrent syncs (R9).
+    /// Syncs that wait for another sync of the same file. The kernel reports a writeback error to
+    /// only one of several concurrent syncs (R9).
     queued_syncs: VecDeque<Queued>,
     /// A sync or commit that may run inline.
     held: Option<Queued>,
@@ -112,7 +113,8 @@ enum Backend {
     Uring(Box<UringEngine>),
 }
 
-/// Waits for completions. It is separate from the engine so that the engine is not borrowed meanwhile.
+/// Waits for completions. It is separate from the engine so that the engine is not borrowed
+/// meanwhile.
 #[derive(Clone, Debug)]
 pub enum EngineWaiter {
     Blocking(Arc<Sink>),
@@ -120,7 +122,8 @@ pub enum EngineWaiter {
 }
 
 impl EngineWaiter {
-    /// Returns when operations may have completed since the last [`Engine::reap`]. Cancellation-safe.
+    /// Returns when operations may have completed since the last [`Engine::reap`].
+    /// Cancellation-safe.
     ///
     /// # Errors
     /// If the runtime cannot watch the ring.
@@ -290,7 +293,8 @@ impl Engine {
                 .any(|sync| same(&sync.files, synced_by(&sync.files, &sync.io)))
     }
 
-    /// Starts all queued operations with one system call. One sync may be held back for [`sync_here`](Self::sync_here).
+    /// Starts all queued operations with one system call. One sync may be held back for
+    /// [`sync_here`](Self::sync_here).
     pub fn kick(&mut self) {
         if !self.may_sync_inline()
             && let Some(Queued { number, files, io }) = self.held.take()
@@ -302,9 +306,10 @@ impl Engine {
         }
     }
 
-    /// Whether the held sync should run inline, which saves two thread switches. It must cover only a few small writes,
-    /// the disk must be fast and otherwise idle, and no replica on another disk may be kept waiting. A logical volume can be
-    /// suspended for any time, and its commits need no second thread.
+    /// Whether the held sync should run inline, which saves two thread switches. It must cover only
+    /// a few small writes, the disk must be fast and otherwise idle, and no replica on another disk
+    /// may be kept waiting. A logical volume can be suspended for any time, and its commits need no
+    /// second thread.
     fn may_sync_inline(&self) -> bool {
         let Some(Queued { number, files, io }) = &self.held else {
             return false;
@@ -324,7 +329,8 @@ impl Engine {
             && self.inline_syncs.allows(Instant::now())
     }
 
-    /// Runs the held sync inline, if there is one. Call this only when the thread has no other work.
+    /// Runs the held sync inline, if there is one. Call this only when the thread has no other
+    /// work.
     pub fn sync_here(&mut self, into: &mut Vec<Finished>) {
         let Some(Queued { number, files, io }) = self.held.take() else {
             return;
@@ -388,7 +394,8 @@ pub(super) fn is_large(io: &DiskIo) -> bool {
 /// A mask of the files that an operation syncs: 1 for the data file, 2 for the meta file.
 fn synced_by(files: &FilePair, io: &DiskIo) -> u8 {
     match io {
-        // On a file, a commit ends with a sync of its range, which consumes the writeback errors of the whole file.
+        // On a file, a commit ends with a sync of its range, which consumes the writeback errors of
+        // the whole file.
         DiskIo::Commit { .. } => u8::from(!files.is_block_device()),
         DiskIo::Sync { .. } if files.container().is_some() => 1,
         DiskIo::Sync {

@@ -3,14 +3,15 @@
 //! Within one generation, a process sees everything that earlier
 //! processes wrote to a replica's files, whether it was synced or not.
 //!
-//! A generation ends with a reboot, and with any error after which the kernel may have dropped written data. The kernel
-//! reports such an error only once, to one process, and the record of it cannot be kept on the disk that failed. A
-//! generation is therefore a random number in a file under `/run`, which is in memory, and deleting that file ends it.
-//! The file is named after the meta file's device, inode and creation time, so files restored from a copy start a new
+//! A generation ends with a reboot, and with any error after which the kernel may have dropped
+//! written data. The kernel reports such an error only once, to one process, and the record of it
+//! cannot be kept on the disk that failed. A generation is therefore a random number in a file
+//! under `/run`, which is in memory, and deleting that file ends it. The file is named after the
+//! meta file's device, inode and creation time, so files restored from a copy start a new
 //! generation.
 //!
-//! With direct I/O the cache in question is the disk's own: it too outlives a killed process, but not a power cut. A block
-//! device is named by `device::cache_key`.
+//! With direct I/O the cache in question is the disk's own: it too outlives a killed process, but
+//! not a power cut. A block device is named by `device::cache_key`.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -62,8 +63,8 @@ pub(super) fn path(key: &str) -> Option<PathBuf> {
     DIR.as_ref().map(|dir| dir.join(key))
 }
 
-/// The current generation of the files that `key` identifies. Starts a new one if there is none. The caller must hold
-/// the files' lock.
+/// The current generation of the files that `key` identifies. Starts a new one if there is none.
+/// The caller must hold the files' lock.
 pub(super) fn current(key: &str) -> CacheGeneration {
     let path = path(key);
     if *BOOT_ID == UNKNOWN {
@@ -108,7 +109,8 @@ pub(super) fn end(key: &str) {
     }
 }
 
-/// Continues a generation in a copy of the files that has all of their writes. If that fails, the copy starts a new one.
+/// Continues a generation in a copy of the files that has all of their writes. If that fails, the
+/// copy starts a new one.
 pub(super) fn pass_on(key: &str, copy_key: &str) {
     for (from, to) in [
         (key, copy_key),
@@ -158,7 +160,8 @@ mod tests {
         end(&key);
     }
 
-    /// Where `/run` is on a disk, as in some containers, the number survives a reboot but the page cache does not.
+    /// Where `/run` is on a disk, as in some containers, the number survives a reboot but the page
+    /// cache does not.
     #[test]
     fn a_generation_depends_on_the_boot_id() {
         let key = format!("test-boot-{}", std::process::id());

@@ -1,15 +1,17 @@
 //! The open files of a replica, and the replica files in a pool's directory.
 //!
-//! The core addresses a data file and a meta file. Layout 3 stores them as `<replica>.data` and `<replica>.meta`,
-//! except that the block map, the last part of the core's meta file, follows the data in `<replica>.data`. One sync of
-//! one file then makes a write and its checksums durable, and that sync is most of the cost of a small durable write.
-//! Block *n* is still at *n* × 4096, and the superblocks are in `<replica>.meta`.
+//! The core addresses a data file and a meta file. Layout 3 stores them as `<replica>.data` and
+//! `<replica>.meta`, except that the block map, the last part of the core's meta file, follows the
+//! data in `<replica>.data`. One sync of one file then makes a write and its checksums durable, and
+//! that sync is most of the cost of a small durable write. Block *n* is still at *n* × 4096, and
+//! the superblocks are in `<replica>.meta`.
 //!
-//! Before anything is read, the files are locked with `flock` on the same open file descriptions that do the I/O. While
-//! a killed predecessor has I/O in flight, its description and therefore its lock still exist (R1).
+//! Before anything is read, the files are locked with `flock` on the same open file descriptions
+//! that do the I/O. While a killed predecessor has I/O in flight, its description and therefore its
+//! lock still exist (R1).
 //!
-//! A layout 4 replica has a single container instead, `<replica>.replica` or a block device, which holds both of the core's
-//! files; see [`container`]. Snapshots add `<replica>.area`; see `area`.
+//! A layout 4 replica has a single container instead, `<replica>.replica` or a block device, which
+//! holds both of the core's files; see [`container`]. Snapshots add `<replica>.area`; see `area`.
 
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -40,7 +42,8 @@ pub(super) const LOCK_WAIT: Duration = Duration::from_secs(2);
 /// The `statfs` type of tmpfs.
 const TMPFS: u64 = 0x0102_1994;
 
-/// Extensions of a layout 4 container, of its snapshot area, and of the descriptor of a layout 3 replica.
+/// Extensions of a layout 4 container, of its snapshot area, and of the descriptor of a layout 3
+/// replica.
 const CONTAINER: &str = "replica";
 const AREA: &str = "area";
 const SIDE_FILE: &str = "volume";
@@ -88,7 +91,8 @@ pub(crate) enum Part {
     Meta,
 }
 
-/// Counts completed writes, and how many of them a sync has covered. All writes of earlier processes count as one.
+/// Counts completed writes, and how many of them a sync has covered. All writes of earlier
+/// processes count as one.
 #[derive(Debug)]
 struct Writes {
     ended: AtomicU64,
@@ -281,8 +285,8 @@ impl FilePair {
         Ok(files)
     }
 
-    /// Takes the snapshot area of this container, which is open and locked. `second` becomes its [`Part::Meta`], which no
-    /// operation of the core uses.
+    /// Takes the snapshot area of this container, which is open and locked. `second` becomes its
+    /// [`Part::Meta`], which no operation of the core uses.
     pub(super) fn open_area(
         &self,
         file: File,
@@ -396,7 +400,8 @@ impl FilePair {
         Ok(())
     }
 
-    /// Whether I/O bypasses the page cache. It then needs aligned buffers, and always waits for the disk.
+    /// Whether I/O bypasses the page cache. It then needs aligned buffers, and always waits for the
+    /// disk.
     pub(crate) fn is_direct(&self) -> bool {
         self.direct
     }
@@ -442,8 +447,8 @@ impl FilePair {
         &self.dir
     }
 
-    /// Extends the files sparsely to the layout's lengths, and makes their directory entries durable. All metadata
-    /// reads as zeroes afterwards, and the data is preserved. Blocks.
+    /// Extends the files sparsely to the layout's lengths, and makes their directory entries
+    /// durable. All metadata reads as zeroes afterwards, and the data is preserved. Blocks.
     ///
     /// # Errors
     /// [`FileProblem`], which names the file.
@@ -555,7 +560,8 @@ impl FilePair {
         }
     }
 
-    /// Records a completed write, even a failed one. Call this before the core receives the completion.
+    /// Records a completed write, even a failed one. Call this before the core receives the
+    /// completion.
     pub(crate) fn wrote(&self, file: FileKind, offset: u64, len: usize) {
         match file {
             FileKind::Data | FileKind::Log | FileKind::Catalogue | FileKind::Area => {
@@ -581,15 +587,16 @@ impl FilePair {
         self.container.is_some() || self.meta_writes.are_synced()
     }
 
-    /// Whether a sync of dirty bits or superblocks is limited to the container's header. Otherwise the first write to a clean
-    /// region would wait for the writeback of all dirty data.
+    /// Whether a sync of dirty bits or superblocks is limited to the container's header. Otherwise
+    /// the first write to a clean region would wait for the writeback of all dirty data.
     fn syncs_header_alone(&self) -> bool {
         self.container.is_some() && !self.direct
     }
 
-    /// How many bytes from the start of its file a step must make durable; `None` for the whole file. Only io_uring can sync a
-    /// range. Such a sync still reports, and so consumes, a writeback error anywhere in the file, and therefore must not run
-    /// beside another sync of the container (R9).
+    /// How many bytes from the start of its file a step must make durable; `None` for the whole
+    /// file. Only io_uring can sync a range. Such a sync still reports, and so consumes, a
+    /// writeback error anywhere in the file, and therefore must not run beside another sync of the
+    /// container (R9).
     pub(crate) fn sync_range_bytes(&self, step: SyncStep) -> Option<u32> {
         (self.syncs_header_alone() && step.part == Part::Meta).then_some(container::HEADER_BYTES)
     }
@@ -641,15 +648,15 @@ impl FilePair {
         })
     }
 
-    /// Identifies the files on this host for as long as they exist; see [`super::cache_generation`]. The key is computed at
-    /// open, because `fstat` fails once a file system has shut down after an error, which is when the generation must
-    /// end.
+    /// Identifies the files on this host for as long as they exist; see
+    /// [`super::cache_generation`]. The key is computed at open, because `fstat` fails once a file
+    /// system has shut down after an error, which is when the generation must end.
     pub(crate) fn cache_key(&self) -> &str {
         &self.cache_key
     }
 
-    /// Drops the files' clean pages from the page cache. That includes pages whose writeback failed, so the next read
-    /// returns what the disk holds.
+    /// Drops the files' clean pages from the page cache. That includes pages whose writeback
+    /// failed, so the next read returns what the disk holds.
     pub fn drop_cache(&self) {
         for file in [&self.data, &self.meta] {
             if let Err(error) = rustix::fs::fadvise(file.as_fd(), 0, None, Advice::DontNeed) {
@@ -742,7 +749,8 @@ impl FilePair {
         }
     }
 
-    /// Whether the files are on tmpfs, where I/O never waits for a disk and `RWF_NOWAIT` is not supported.
+    /// Whether the files are on tmpfs, where I/O never waits for a disk and `RWF_NOWAIT` is not
+    /// supported.
     pub(crate) fn in_memory(&self) -> bool {
         self.in_memory
     }
@@ -823,8 +831,9 @@ pub(super) fn sync_dir(dir: &Path) -> Result<(), FileProblem> {
     })
 }
 
-/// The marker file in every pool that has been used. It distinguishes a pool that has lost its replicas from the mount
-/// point of an unmounted pool. If replicas were recreated in a mount point, mounting the pool would roll them back.
+/// The marker file in every pool that has been used. It distinguishes a pool that has lost its
+/// replicas from the mount point of an unmounted pool. If replicas were recreated in a mount point,
+/// mounting the pool would roll them back.
 const MARKER: &str = "md99-pool";
 
 /// Whether a marker's contents belong to this pool. An empty marker declares a new disk.
@@ -853,7 +862,8 @@ pub fn mark(dir: &Path, owner: &str) -> Result<(), FileProblem> {
 /// Checks the marker of a pool in which a replica is missing. Blocks.
 ///
 /// # Errors
-/// [`FileProblem::Unmounted`] if the marker is missing, and [`FileProblem::OtherPool`] if it belongs to another pool.
+/// [`FileProblem::Unmounted`] if the marker is missing, and [`FileProblem::OtherPool`] if it
+/// belongs to another pool.
 pub fn must_be_marked(dir: &Path, owner: &str) -> Result<(), FileProblem> {
     let path = dir.join(MARKER);
     match proto_base::file::read_text(&path) {

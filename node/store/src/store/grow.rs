@@ -1,12 +1,13 @@
-//! Grows a replica whose core is closed or paused. A crash at any point leaves the old size or the new one. `grow3` has the
-//! steps of layout 3, and these are the steps of layout 4:
+//! Grows a replica whose core is closed or paused. A crash at any point leaves the old size or the
+//! new one. `grow3` has the steps of layout 3, and these are the steps of layout 4:
 //!
 //! ```text
 //! copy the block map, add bitmap pages ─► sync ─► one superblock ─► sync ─► the other ─► sync ─► descriptor
 //! ```
 //!
-//! The first step writes only to space that the old size does not use. The first superblock is the commit point, because its
-//! block count decides where the map is. The new blocks are unallocated and their regions are clean.
+//! The first step writes only to space that the old size does not use. The first superblock is the
+//! commit point, because its block count decides where the map is. The new blocks are unallocated
+//! and their regions are clean.
 
 use std::fs::File;
 use std::io;
@@ -35,7 +36,8 @@ const COPY_PAGES: u64 = 64;
 /// Free space that a growth needs for the guard and the bitmaps.
 const SPARE_BYTES: u64 = 4 << 20;
 
-/// Checks, without changing anything, that a replica in a pool's directory could grow to `blocks`. Blocks.
+/// Checks, without changing anything, that a replica in a pool's directory could grow to `blocks`.
+/// Blocks.
 ///
 /// # Errors
 /// The replica is missing, or its file system is full or does not allow a file of that length.
@@ -51,7 +53,8 @@ pub fn check_room(dir: &Path, replica: ReplicaId, blocks: u64) -> Result<(), Fil
             );
             return Err(io::Error::other(why));
         }
-        // Up to two copies of the block map, which takes a 768th of the file. Each page is copied with its whole run.
+        // Up to two copies of the block map, which takes a 768th of the file. Each page is copied
+        // with its whole run.
         let stat = file.metadata()?;
         let map_bytes = (stat.len() / 768).min(stat.blocks() * 512 * COPY_PAGES);
         let needed = SPARE_BYTES + 2 * map_bytes;
@@ -68,8 +71,9 @@ pub fn check_room(dir: &Path, replica: ReplicaId, blocks: u64) -> Result<(), Fil
 }
 
 impl FilePair {
-    /// Grows the replica to `spec.blocks`, the size that these files were opened with. No core may have them open. A device
-    /// must have been extended first. After a crash, calling this again completes the growth. Blocks.
+    /// Grows the replica to `spec.blocks`, the size that these files were opened with. No core may
+    /// have them open. A device must have been extended first. After a crash, calling this again
+    /// completes the growth. Blocks.
     ///
     /// # Errors
     /// [`FileProblem`]. Layout 3 and shrinking are refused.
@@ -80,15 +84,15 @@ impl FilePair {
             )));
         };
         let len = self.extend(spec)?;
-        // The journal must not count afterwards: map pages that only it names are not copied, and a failed sync may drop
-        // writes that it names.
+        // The journal must not count afterwards: map pages that only it names are not copied, and a
+        // failed sync may drop writes that it names.
         cache_generation::end(self.cache_key());
         grow(self.part(Part::Data), len, container.format, spec)
             .map_err(|source| self.problem(source))
     }
 
-    /// Carries out a core's [`Output::Grow`](crate::replica::Output::Grow) in either layout, and returns the files to use
-    /// from then on. Blocks.
+    /// Carries out a core's [`Output::Grow`](crate::replica::Output::Grow) in either layout, and
+    /// returns the files to use from then on. Blocks.
     ///
     /// # Errors
     /// The error to report to the core, and its cause.
@@ -97,7 +101,8 @@ impl FilePair {
             .with_blocks(spec.blocks)
             .map_err(|source| (GrowError::NoRoom, self.problem(source)))?;
         let no_room = |problem| (GrowError::NoRoom, problem);
-        // The descriptor goes first. The size is committed, and whatever reads the replica alone must know of the new blocks.
+        // The descriptor goes first. The size is committed, and whatever reads the replica alone
+        // must know of the new blocks.
         let stored = if let Some(Container { format, .. }) = self.container() {
             let file = self.part(Part::Data);
             let len = self.extend(spec).map_err(no_room)?;
@@ -117,8 +122,9 @@ impl FilePair {
             .map_err(|source| (GrowError::Interrupted, self.problem(source)))
     }
 
-    /// Completes an interrupted growth. If the replica then has another size than these files address, and at most
-    /// `most_blocks`, returns the files for that size. No core may have them open. Blocks.
+    /// Completes an interrupted growth. If the replica then has another size than these files
+    /// address, and at most `most_blocks`, returns the files for that size. No core may have them
+    /// open. Blocks.
     ///
     /// # Errors
     /// [`FileProblem`].
@@ -144,7 +150,8 @@ impl FilePair {
             .map_err(|source| self.problem(source))
     }
 
-    /// Lengthens a container in a directory, and returns the container's length if it is enough for `spec`.
+    /// Lengthens a container in a directory, and returns the container's length if it is enough for
+    /// `spec`.
     fn extend(&self, spec: &StoreSpec) -> Result<u64, FileProblem> {
         let needed = container_bytes(spec.blocks);
         let problem = |source| self.problem(source);
@@ -166,8 +173,8 @@ impl FilePair {
 
 /// Grows the replica in a container of `len` bytes.
 ///
-/// 1. The block map is copied to its new offset, and the bitmaps get their new pages. The old size uses none of that
-///    space, so a crash leaves the old replica intact.
+/// 1. The block map is copied to its new offset, and the bitmaps get their new pages. The old size
+///    uses none of that space, so a crash leaves the old replica intact.
 /// 2. After a sync, the older superblock gets the new size. This is the commit point (R13).
 /// 3. After another sync, so does the other superblock. A torn write thus leaves one valid copy.
 pub(super) fn grow(
@@ -234,8 +241,8 @@ fn copy_map(medium: &impl Medium, codec: PageCodec, from: &Layout, to: &Layout) 
     Ok(())
 }
 
-/// The runs of map pages that include every existing page, as first page and length in bytes. The presence bitmap is at
-/// the offset `presence`.
+/// The runs of map pages that include every existing page, as first page and length in bytes. The
+/// presence bitmap is at the offset `presence`.
 pub(super) fn present_runs(
     medium: &impl Medium,
     codec: PageCodec,

@@ -1,14 +1,15 @@
 //! Grows a layout 3 replica. A crash at any point leaves the old size or the new one.
 //!
-//! The block map follows the data and the presence bitmap follows the dirty bitmap, so the new metadata overwrites the old.
-//! It is therefore written to a redo file first:
+//! The block map follows the data and the presence bitmap follows the dirty bitmap, so the new
+//! metadata overwrites the old. It is therefore written to a redo file first:
 //!
 //! ```text
 //! write ID.grow.new ─► sync ─► rename to ID.grow ─► sync ─► copy into place ─► sync ─► delete ID.grow ─► sync
 //! ```
 //!
-//! The rename is the commit point, and opening the replica repeats the steps after it. The redo file is a sparse image of
-//! the core's meta file at the new size, followed by one page that begins with the old size in blocks (u64, little-endian).
+//! The rename is the commit point, and opening the replica repeats the steps after it. The redo
+//! file is a sparse image of the core's meta file at the new size, followed by one page that begins
+//! with the old size in blocks (u64, little-endian).
 
 use std::fs::File;
 use std::io;
@@ -100,8 +101,8 @@ pub(super) fn commit(files: &FilePair, blocks: u64) -> io::Result<()> {
 
 /// Completes a committed growth, if there is one.
 ///
-/// Every step can be repeated, because the redo file is its only source. The directory is synced first, so that a power
-/// cut cannot undo the rename after the old metadata has been overwritten.
+/// Every step can be repeated, because the redo file is its only source. The directory is synced
+/// first, so that a power cut cannot undo the rename after the old metadata has been overwritten.
 pub(super) fn redo(files: &FilePair, replica: ReplicaId) -> io::Result<()> {
     let [committed, unfinished] = redo_paths(files.dir(), replica);
     // It holds nothing of value, so a failure to remove it only wastes space.

@@ -1,7 +1,7 @@
 //! Gives a directory to one pool among all nodes of this host, whichever path leads to it.
 //!
-//! The lock is a file in the runtime directory, named after the directory's device, inode and creation time. A lock on the
-//! directory itself would keep its file system from being unmounted.
+//! The lock is a file in the runtime directory, named after the directory's device, inode and
+//! creation time. A lock on the directory itself would keep its file system from being unmounted.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -20,8 +20,9 @@ pub(crate) struct DirectoryLock {
 }
 
 impl DirectoryLock {
-    /// Locks the directory that is at `dir` now, for the pool `owner`. `held` is reused if it is for the same directory.
-    /// Returns `None` if the directory is missing, or if the runtime directory is unusable. Blocks.
+    /// Locks the directory that is at `dir` now, for the pool `owner`. `held` is reused if it is
+    /// for the same directory. Returns `None` if the directory is missing, or if the runtime
+    /// directory is unusable. Blocks.
     pub(crate) fn acquire(
         dir: &Path,
         owner: &str,

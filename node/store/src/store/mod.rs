@@ -13,12 +13,13 @@
 //! - `lock`: gives a directory to one pool of this host;
 //! - `tamper`: detects and undoes what other programs do to open replicas' files;
 //! - [`mem`]: replica files in memory with fault injection, for tests;
-//! - [`engine`]: executes [`DiskIo`](crate::replica::DiskIo) for one data thread, through blocking threads
-//!   ([`blocking`]) or io_uring ([`uring`]).
+//! - [`engine`]: executes [`DiskIo`](crate::replica::DiskIo) for one data thread, through blocking
+//!   threads ([`blocking`]) or io_uring ([`uring`]).
 //!
-//! The data thread runs an operation inline if the page cache can serve it at once: a small buffered write is a memory
-//! copy, and a read with `RWF_NOWAIT` never waits for a disk. After the kernel has throttled a write, writes go to the
-//! backend for a while. With direct I/O, only a lone sync or commit runs inline.
+//! The data thread runs an operation inline if the page cache can serve it at once: a small
+//! buffered write is a memory copy, and a read with `RWF_NOWAIT` never waits for a disk. After the
+//! kernel has throttled a write, writes go to the backend for a while. With direct I/O, only a lone
+//! sync or commit runs inline.
 
 mod aligned;
 mod allowance;
@@ -62,7 +63,8 @@ use std::sync::Arc;
 
 use crate::replica::{DiskData, DiskError, DiskIo, FileKind, FileLengths, Format};
 
-/// Where a snapshot area begins in its logical volume. As many bytes at the volume's end are unused.
+/// Where a snapshot area begins in its logical volume. As many bytes at the volume's end are
+/// unused.
 #[doc(hidden)]
 pub const AREA_GUARD: u64 = proto_base::pool::footprint::GUARD;
 

@@ -1,5 +1,5 @@
-//! Reads a replica in any layout without a core, and never writes to it. The write log is applied in memory.
-//! Everything here blocks.
+//! Reads a replica in any layout without a core, and never writes to it. The write log is applied
+//! in memory. Everything here blocks.
 
 mod layers;
 
@@ -78,7 +78,8 @@ pub struct OfflineReplica {
     history: History,
 }
 
-/// The path by which a file in a pool's directory is opened, if it belongs to a replica. Layout 3 has several files.
+/// The path by which a file in a pool's directory is opened, if it belongs to a replica. Layout 3
+/// has several files.
 pub fn replica_path(file: &Path) -> Option<PathBuf> {
     match file.extension()?.to_str()? {
         "replica" => Some(file.to_owned()),
@@ -115,8 +116,8 @@ fn open(path: &Path, exclusive: bool) -> Result<File, FileProblem> {
 }
 
 impl OfflineReplica {
-    /// Opens a container and the snapshot area beside it, or the data file of a layout 3 replica. With `exclusive`, no node
-    /// may have it open.
+    /// Opens a container and the snapshot area beside it, or the data file of a layout 3 replica.
+    /// With `exclusive`, no node may have it open.
     ///
     /// # Errors
     /// [`FileProblem`], also if there is no valid superblock.
@@ -263,8 +264,8 @@ impl OfflineReplica {
         Medium::read(file, offset, len as usize)
     }
 
-    /// Reads blocks as they are in the data extent or in the log, whether or not they are allocated. Stops at the replica's
-    /// end. In layout 6 these are the blocks of the root layer.
+    /// Reads blocks as they are in the data extent or in the log, whether or not they are
+    /// allocated. Stops at the replica's end. In layout 6 these are the blocks of the root layer.
     ///
     /// # Errors
     /// The disk fails, or the first block is beyond the end.
@@ -289,7 +290,8 @@ impl OfflineReplica {
         region < self.layout.regions && (is_set(&self.dirty, region) || logged.next().is_some())
     }
 
-    /// A page of the block map; `None` if all its blocks are unallocated. The blocks of a damaged page are unverified.
+    /// A page of the block map; `None` if all its blocks are unallocated. The blocks of a damaged
+    /// page are unverified.
     pub fn map_page(&self, index: u64) -> Option<Box<MapPage>> {
         if index >= self.layout.map_pages {
             return None;

@@ -1,6 +1,7 @@
 //! Opens and formats a replica's storage in either layout. Everything here blocks.
 //!
-//! The caller opens the storage, formats it if [`Found::meta`] is false, and then hands it to a data thread.
+//! The caller opens the storage, formats it if [`Found::meta`] is false, and then hands it to a
+//! data thread.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -62,7 +63,8 @@ pub struct StoreSpec {
 /// What the caller knows about a device's contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeviceState {
-    /// The device was allocated just now. Its contents are ignored, even if they look like this replica.
+    /// The device was allocated just now. Its contents are ignored, even if they look like this
+    /// replica.
     New,
     /// Creating the replica may have been interrupted. Anything but this replica counts as blank.
     Unfinished,
@@ -70,8 +72,9 @@ pub enum DeviceState {
     Made,
 }
 
-/// Opens and locks a replica in a pool's directory, in the layout that it has there. If it has no files, `create` gives the
-/// layout of the empty files to create. Brings the descriptor of an existing replica up to date.
+/// Opens and locks a replica in a pool's directory, in the layout that it has there. If it has no
+/// files, `create` gives the layout of the empty files to create. Brings the descriptor of an
+/// existing replica up to date.
 ///
 /// # Errors
 /// [`FileProblem`], which names the file.
@@ -114,8 +117,9 @@ pub fn open_in_directory(
     Ok((files, found))
 }
 
-/// Opens a block device exclusively for direct I/O. A regular file may stand in for the device. `layout` applies if the
-/// device has to be formatted. Brings the descriptor of an existing replica up to date.
+/// Opens a block device exclusively for direct I/O. A regular file may stand in for the device.
+/// `layout` applies if the device has to be formatted. Brings the descriptor of an existing replica
+/// up to date.
 ///
 /// # Errors
 /// [`FileProblem`], which names the device.
@@ -190,7 +194,8 @@ fn open_container(
 }
 
 impl FilePair {
-    /// Reads a container's header. Adopts its format id if it holds something of this replica that is worth keeping.
+    /// Reads a container's header. Adopts its format id if it holds something of this replica that
+    /// is worth keeping.
     fn identify(&mut self, spec: &StoreSpec, state: DeviceState) -> Result<Found, FileProblem> {
         let path = self.path(FileKind::Meta);
         let replica = spec.ids.replica;
@@ -256,7 +261,8 @@ impl FilePair {
             )
         {
             tracing::warn!(path = %path.display(), %error, "cannot store the volume descriptor");
-            // The failed sync may have dropped a predecessor's writes, and the kernel reports that only once.
+            // The failed sync may have dropped a predecessor's writes, and the kernel reports that
+            // only once.
             cache_generation::end(self.cache_key());
             self.drop_cache();
         }
@@ -291,8 +297,9 @@ impl FilePair {
         }
     }
 
-    /// Prepares the storage for [`ReplicaCore::create_as`](crate::replica::ReplicaCore::create_as) and stores the descriptor,
-    /// durably. The data extent is left as it is. Writes about 2 MiB at most, whatever the replica's size.
+    /// Prepares the storage for [`ReplicaCore::create_as`](crate::replica::ReplicaCore::create_as)
+    /// and stores the descriptor, durably. The data extent is left as it is. Writes about 2 MiB at
+    /// most, whatever the replica's size.
     ///
     /// # Errors
     /// [`FileProblem`], which names the file.
@@ -313,7 +320,8 @@ impl FilePair {
         };
         let len = old_len.max(container_bytes(spec.blocks));
         let prepare = || {
-            // The superblocks go first: they must not vouch for a truncated file that has been extended again.
+            // The superblocks go first: they must not vouch for a truncated file that has been
+            // extended again.
             if old_len > 0 {
                 SUPERBLOCKS
                     .iter()
@@ -338,9 +346,11 @@ impl FilePair {
     }
 }
 
-/// Refuses a container without a superblock of this replica if it belongs to another replica or a newer version.
+/// Refuses a container without a superblock of this replica if it belongs to another replica or a
+/// newer version.
 ///
-/// On a device, only the first descriptor shows another owner: `lvcreate` erases that copy, but leaves the rest of an old header.
+/// On a device, only the first descriptor shows another owner: `lvcreate` erases that copy, but
+/// leaves the rest of an old header.
 fn refuse_foreign(
     header: &Header,
     spec: &StoreSpec,

@@ -1,5 +1,5 @@
-//! Detects that another program has removed, replaced or overwritten an open replica's files, and puts removed files
-//! back. Everything here blocks.
+//! Detects that another program has removed, replaced or overwritten an open replica's files, and
+//! puts removed files back. Everything here blocks.
 
 use std::fs::{File, Metadata};
 use std::io;
@@ -25,7 +25,8 @@ const PARTIAL: &str = "restoring";
 const SET_ASIDE: &str = "displaced";
 /// Bytes per read of a copy.
 const COPY_BYTES: u64 = 1 << 20;
-/// A read that overlaps the replica's own write of a superblock may be torn, so a bad result is repeated after this pause.
+/// A read that overlaps the replica's own write of a superblock may be torn, so a bad result is
+/// repeated after this pause.
 const REREAD_PAUSE: Duration = Duration::from_millis(50);
 
 /// What another program did to a replica's files.
@@ -172,8 +173,9 @@ impl FilePair {
             .then_some(found)
     }
 
-    /// Checks the files of an open replica in a directory. Unchanged files cost one `stat` each. An error, such as a
-    /// directory that may not be searched, proves nothing and counts as no finding.
+    /// Checks the files of an open replica in a directory. Unchanged files cost one `stat` each. An
+    /// error, such as a directory that may not be searched, proves nothing and counts as no
+    /// finding.
     pub fn inspect(&self) -> Option<Tampering> {
         match (self.inspect_own_files(), self.inspect_area()) {
             // A displaced file must be restored before anything closes it.
@@ -241,8 +243,8 @@ impl FilePair {
         own.max(self.opened_area().and_then(|area| area.changed_at()))
     }
 
-    /// Whether a file was deleted from the file system that holds the pool's path. If so, the pool is not merely
-    /// unmounted or moved.
+    /// Whether a file was deleted from the file system that holds the pool's path. If so, the pool
+    /// is not merely unmounted or moved.
     pub fn was_deleted_here(&self) -> bool {
         let here = self.dir().ancestors().find_map(|dir| dir.metadata().ok());
         let is_deleted = |file: &File| file.metadata().is_ok_and(|stat| stat.nlink() == 0);
@@ -292,8 +294,9 @@ impl FilePair {
         })
     }
 
-    /// Durably copies the displaced files of a closed replica back to their paths, once. The copy has every write that
-    /// the open files had, so it inherits their page-cache generation, and reopening it is like restarting a process.
+    /// Durably copies the displaced files of a closed replica back to their paths, once. The copy
+    /// has every write that the open files had, so it inherits their page-cache generation, and
+    /// reopening it is like restarting a process.
     ///
     /// # Errors
     /// [`FileProblem`]. The open files are unchanged.

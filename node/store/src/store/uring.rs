@@ -1,9 +1,10 @@
 //! Disk operations through the data thread's own io_uring.
 //!
-//! Operations collect in the submission queue and are submitted with one `io_uring_enter` per wake-up. Completions are
-//! signalled through an eventfd that the thread's runtime watches.
+//! Operations collect in the submission queue and are submitted with one `io_uring_enter` per
+//! wake-up. Completions are signalled through an eventfd that the thread's runtime watches.
 //!
-//! All replicas of the thread share the ring's slots. [`route`] keeps a hung disk from blocking the other disks.
+//! All replicas of the thread share the ring's slots. [`route`] keeps a hung disk from blocking the
+//! other disks.
 #![expect(
     unsafe_code,
     reason = "the ring takes raw pointers; each block says why they stay valid"
@@ -31,10 +32,12 @@ use super::file::SyncStep;
 use super::{Description, FilePair, describe, outcome};
 use crate::replica::{DiskData, DiskIo, FileKind};
 
-/// Operations in flight in the ring. Further ones wait, and the replicas' own limits bound their number.
+/// Operations in flight in the ring. Further ones wait, and the replicas' own limits bound their
+/// number.
 const ENTRIES: u32 = 256;
 
-/// A replica that cannot get this many slots uses blocking threads, which give it the same queue depth.
+/// A replica that cannot get this many slots uses blocking threads, which give it the same queue
+/// depth.
 const MIN_DEPTH: usize = super::blocking::MAX_THREADS;
 
 /// How long dropping the engine waits for operations in flight.
@@ -52,8 +55,8 @@ pub struct UringEngine {
     waiter: Rc<UringWaiter>,
     /// The submission queue has entries that have not been submitted.
     unsubmitted: bool,
-    /// Threads for discards on block devices, which io_uring offers only from Linux 6.12, for opening and sizing snapshot
-    /// areas, and for [`Route::Threads`].
+    /// Threads for discards on block devices, which io_uring offers only from Linux 6.12, for
+    /// opening and sizing snapshot areas, and for [`Route::Threads`].
     threads: BlockingEngine,
 }
 
@@ -75,9 +78,10 @@ enum Route {
 
 /// Routes an operation of a replica that holds `held` slots while `free` slots are unused.
 ///
-/// A replica takes a slot only while more are free than it holds, so each busy replica leaves room for the next. Many hung
-/// replicas can still fill the ring, so an operation never waits for another replica's slot. The share is per replica because
-/// logical volumes on one disk have different device numbers.
+/// A replica takes a slot only while more are free than it holds, so each busy replica leaves room
+/// for the next. Many hung replicas can still fill the ring, so an operation never waits for
+/// another replica's slot. The share is per replica because logical volumes on one disk have
+/// different device numbers.
 fn route(held: usize, free: usize) -> Route {
     if held < free {
         Route::Ring
@@ -125,7 +129,8 @@ impl UringWaiter {
             ready = self.event.readable() => ready?,
             () = self.threads.wait() => return Ok(()),
         };
-        // The eventfd is watched edge-triggered, and every completion is a new edge, so its count need not be read.
+        // The eventfd is watched edge-triggered, and every completion is a new edge, so its count
+        // need not be read.
         ready.clear_ready();
         Ok(())
     }
@@ -151,11 +156,13 @@ impl UringEngine {
         }
         let event = rustix::event::eventfd(0, EventfdFlags::NONBLOCK | EventfdFlags::CLOEXEC)?;
         ring.submitter().register_eventfd(event.as_raw_fd())?;
-        // SAFETY: an `OwnedFd` is its descriptor for as long as it lives, and the `AsyncFd` owns it.
+        // SAFETY: an `OwnedFd` is its descriptor for as long as it lives, and the `AsyncFd` owns
+        // it.
         let event =
             unsafe { AsyncFd::register_with_interest(event, tokio::io::Interest::READABLE) }?;
-        // Syncs and other blocking operations run on kernel workers, by default only four per CPU, and a hung disk could occupy
-        // them all. The kernel starts workers on demand. It has this setting from Linux 5.15.
+        // Syncs and other blocking operations run on kernel workers, by default only four per CPU,
+        // and a hung disk could occupy them all. The kernel starts workers on demand. It has this
+        // setting from Linux 5.15.
         if let Err(error) = ring
             .submitter()
             .register_iowq_max_workers(&mut [ENTRIES, 0])
@@ -256,7 +263,8 @@ impl UringEngine {
         self.push(slot);
     }
 
-    /// Queues the remainder of a slot's operation. The queue has an entry for each slot, so it cannot be full.
+    /// Queues the remainder of a slot's operation. The queue has an entry for each slot, so it
+    /// cannot be full.
     fn push(&mut self, slot: u32) {
         let running = self.slots[slot as usize]
             .as_mut()
@@ -266,9 +274,10 @@ impl UringEngine {
             // The kernel would otherwise copy the data on this thread.
             entry = entry.flags(squeue::Flags::ASYNC);
         }
-        // SAFETY: the entry points into a buffer that the slot owns (`aligned` or a read's `bytes`, which are neither
-        // moved nor accessed, or a write's `Bytes`), and the slot keeps the file open. The slot is emptied only after
-        // its completion has been reaped, and `drop` waits for all completions or leaks the slots.
+        // SAFETY: the entry points into a buffer that the slot owns (`aligned` or a read's `bytes`,
+        // which are neither moved nor accessed, or a write's `Bytes`), and the slot keeps the file
+        // open. The slot is emptied only after its completion has been reaped, and `drop` waits for
+        // all completions or leaks the slots.
         unsafe { self.ring.submission().push(&entry) }.expect("as many entries as slots");
         self.unsubmitted = true;
     }
@@ -287,7 +296,8 @@ impl UringEngine {
                 Err(error) if error.raw_os_error() == Some(Errno::INTR.raw_os_error()) => {
                     self.unsubmitted = true
                 }
-                // The kernel is short of memory, or completions must be reaped first. The next kick retries.
+                // The kernel is short of memory, or completions must be reaped first. The next kick
+                // retries.
                 Err(error) => {
                     tracing::warn!(%error, "io_uring_enter failed");
                     self.unsubmitted = true;
@@ -314,8 +324,9 @@ impl UringEngine {
             }
         }
         self.fill();
-        // Resubmitted and previously queued operations start now. New operations wait for the end of their batch, so
-        // that they share one system call with the commit that the engine holds back.
+        // Resubmitted and previously queued operations start now. New operations wait for the end
+        // of their batch, so that they share one system call with the commit that the engine holds
+        // back.
         if self.ring.submission().len() > queued {
             self.kick();
         }
@@ -344,8 +355,9 @@ impl UringEngine {
 }
 
 impl Drop for UringEngine {
-    /// The buffers must outlive the kernel's use of them. Those of a hung disk are leaked together with the file locks,
-    /// because no other process may use the files while a write can still land (R1).
+    /// The buffers must outlive the kernel's use of them. Those of a hung disk are leaked together
+    /// with the file locks, because no other process may use the files while a write can still land
+    /// (R1).
     fn drop(&mut self) {
         self.waiting.clear();
         let mut ended = Vec::new();
@@ -469,7 +481,8 @@ impl Running {
                     self.done == *len as usize && self.bytes.capacity() >= self.done,
                     "read past the buffer"
                 );
-                // SAFETY: the kernel has written the first `done` bytes of the buffer, which is large enough.
+                // SAFETY: the kernel has written the first `done` bytes of the buffer, which is
+                // large enough.
                 unsafe { self.bytes.set_len(self.done) };
                 Ok(DiskData::Read(std::mem::take(&mut self.bytes)))
             }

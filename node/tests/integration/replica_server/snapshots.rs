@@ -1,4 +1,5 @@
-//! Snapshots on real files: the catalogue, writes in a layer, readers, and the life of the area file.
+//! Snapshots on real files: the catalogue, writes in a layer, readers, and the life of the area
+//! file.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
@@ -54,7 +55,8 @@ impl Client {
         );
     }
 
-    /// Freezes the root layer as a session does (S3), and returns the catalogue. It uses flush number 1.
+    /// Freezes the root layer as a session does (S3), and returns the catalogue. It uses flush
+    /// number 1.
     fn take_snapshot(&mut self) -> Catalogue {
         let mut catalogue = Catalogue::default();
         catalogue.begin_snapshot(
@@ -92,7 +94,8 @@ impl Client {
     }
 }
 
-/// Creates replica 10 with pattern 1 in its snapshot and pattern 2 in its head, both in blocks 8 to 71.
+/// Creates replica 10 with pattern 1 in its snapshot and pattern 2 in its head, both in blocks 8
+/// to 71.
 async fn with_snapshot(plane: &DataPlane) -> (Client, Catalogue) {
     plane.create_replica(container(10)).await.unwrap();
     let (mut owner, _) = Client::attached(plane, 10, attach_id(1, 1));

@@ -1,4 +1,5 @@
-//! The changes of a catalogue. Each raises its version. The caller checks names, locks and limits first.
+//! The changes of a catalogue. Each raises its version. The caller checks names, locks and limits
+//! first.
 
 use super::{BackupOrigin, Catalogue, Group, Layer, Origin, Pending, Snapshot, Work};
 use crate::id::{Epoch, Generation, VolumeId};
@@ -45,7 +46,8 @@ impl Catalogue {
         );
     }
 
-    /// Freezes the head of a closed volume as the snapshot `kept`, and starts a new head on `target` (S10).
+    /// Freezes the head of a closed volume as the snapshot `kept`, and starts a new head on
+    /// `target` (S10).
     ///
     /// # Panics
     /// If a change is pending.
@@ -88,7 +90,8 @@ impl Catalogue {
         self.layers.push(head);
     }
 
-    /// Completes the pending change, which its owner has sealed. Returns the origin if it was dropped.
+    /// Completes the pending change, which its owner has sealed. Returns the origin if it was
+    /// dropped.
     pub fn complete(&mut self) -> Option<Origin> {
         let pending = self.pending.take()?;
         self.version += 1;
@@ -111,12 +114,14 @@ impl Catalogue {
         }
     }
 
-    /// Deletes a snapshot that is not pending. Its layer stays for as long as clones or several children need it (S9).
+    /// Deletes a snapshot that is not pending. Its layer stays for as long as clones or several
+    /// children need it (S9).
     pub fn delete(&mut self, id: Generation) {
         self.change(id, |layer| layer.snapshot = None);
     }
 
-    /// Changes a layer's snapshot or its number of clones, and then removes the layers that are no longer needed.
+    /// Changes a layer's snapshot or its number of clones, and then removes the layers that are no
+    /// longer needed.
     pub fn change(&mut self, id: Generation, change: impl FnOnce(&mut Layer)) {
         let Some(at) = self.position(id) else { return };
         change(&mut self.layers[at]);
@@ -132,7 +137,8 @@ impl Catalogue {
         }
     }
 
-    /// The generations of a childless layer belong to no layer afterwards, and are never used again.
+    /// The generations of a childless layer belong to no layer afterwards, and are never used
+    /// again.
     fn merge_into_child(&mut self, at: usize) {
         let mut layer = self.layers.remove(at);
         let id = layer.id();
@@ -150,7 +156,8 @@ impl Catalogue {
         child.parent = layer.parent;
     }
 
-    /// Marks the complete layers that a watermark does not cover as damaged. Returns whether that changed anything.
+    /// Marks the complete layers that a watermark does not cover as damaged. Returns whether that
+    /// changed anything.
     pub fn damage_above(&mut self, watermark: u64) -> bool {
         if self.sealed() <= watermark {
             return false;

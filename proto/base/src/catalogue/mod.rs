@@ -1,8 +1,10 @@
-//! A volume's catalogue: the tree of its layers, its snapshots and its origin. Raft, the session's owner and every replica
-//! hold the same catalogue. `docs/design/snapshots.md` states the rules S1 to S12.
+//! A volume's catalogue: the tree of its layers, its snapshots and its origin. Raft, the session's
+//! owner and every replica hold the same catalogue. `docs/design/snapshots.md` states the rules S1
+//! to S12.
 //!
-//! Every write carries a *generation*. A *layer* holds the generations between two neighbouring snapshots, and is named by the
-//! highest of them. The *head* takes writes, and all other layers are frozen. The *root* holds generation 0.
+//! Every write carries a *generation*. A *layer* holds the generations between two neighbouring
+//! snapshots, and is named by the highest of them. The *head* takes writes, and all other layers
+//! are frozen. The *root* holds generation 0.
 
 mod edit;
 #[cfg(test)]
@@ -21,7 +23,8 @@ pub const MAX_SNAPSHOTS: usize = 1024;
 /// The longest chain of clones of clones.
 pub const MAX_ORIGINS: usize = 8;
 
-/// The layers of a volume. The default is that of a volume that has never had a snapshot or an origin.
+/// The layers of a volume. The default is that of a volume that has never had a snapshot or an
+/// origin.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Catalogue {
     /// Rises with every change. Version 0 is never sent to a replica.
@@ -54,7 +57,8 @@ pub struct Layer {
     /// A forced recovery has lost some of its blocks.
     #[serde(default, skip_serializing_if = "is_default")]
     pub damaged: bool,
-    /// `None` for the head, and for a deleted snapshot that clones or several children still need (S9).
+    /// `None` for the head, and for a deleted snapshot that clones or several children still need
+    /// (S9).
     #[serde(default, skip_serializing_if = "is_default")]
     pub snapshot: Option<Snapshot>,
     /// The number of volumes whose origin it is.
@@ -135,7 +139,8 @@ pub enum Work {
         epoch: Epoch,
         group: Option<Group>,
     },
-    /// A rollback has frozen `layer` while the volume was closed. Any session may complete it (S10).
+    /// A rollback has frozen `layer` while the volume was closed. Any session may complete it
+    /// (S10).
     Rollback { layer: Generation },
     /// The session `epoch` has copied all of the origin's blocks (S11).
     Flatten { epoch: Epoch },
@@ -149,7 +154,8 @@ pub struct Group {
     pub hold_ms: u32,
 }
 
-/// What a session's owner tells the cluster. `version` is that of the [`Pending`] change, except in `Stored`.
+/// What a session's owner tells the cluster. `version` is that of the [`Pending`] change, except in
+/// `Stored`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Report {
     /// Every live replica has stored this catalogue version.
@@ -164,7 +170,8 @@ pub enum Report {
     Failed {
         version: u64,
         cause: Failure,
-        /// A disk error is the true cause, and `cause` is for older programs. Raft stores it from feature level 5.
+        /// A disk error is the true cause, and `cause` is for older programs. Raft stores it from
+        /// feature level 5.
         #[serde(default, skip_serializing_if = "is_default")]
         is_disk_error: bool,
     },
@@ -313,7 +320,8 @@ impl Catalogue {
             .is_some_and(|pending| pending.layer() == Some(id))
     }
 
-    /// The generation that a session writes first. A pending snapshot of another session was cancelled when this one opened.
+    /// The generation that a session writes first. A pending snapshot of another session was
+    /// cancelled when this one opened.
     pub fn first_generation(&self) -> Generation {
         match self.pending.map(|pending| pending.work) {
             Some(Work::Snapshot { layer, .. }) => layer,
@@ -321,7 +329,8 @@ impl Catalogue {
         }
     }
 
-    /// Whether a replica with this watermark holds all of a layer. The root changes until a flattening has ended.
+    /// Whether a replica with this watermark holds all of a layer. The root changes until a
+    /// flattening has ended.
     pub fn is_covered(&self, layer: &Layer, watermark: u64) -> bool {
         layer.frozen.is_some_and(|frozen| frozen <= watermark) && self.flattened <= watermark
     }

@@ -17,16 +17,17 @@ pub fn container_bytes(blocks: u64) -> u64 {
     (map_offset(blocks) + map_pages * BLOCK_SIZE).next_multiple_of(MIB) + GUARD
 }
 
-/// The thick logical volume of a snapshot area that needs `bytes` is extended once it has less than this to spare. Each
-/// extension adds twice as much.
+/// The thick logical volume of a snapshot area that needs `bytes` is extended once it has less than
+/// this to spare. Each extension adds twice as much.
 pub fn area_margin(bytes: u64) -> u64 {
     (bytes / 8).max(128 * MIB)
 }
 
 /// Where the block map begins.
 ///
-/// The data is padded to a multiple of a power of two that exceeds the map's length. A larger replica therefore has its map
-/// either in the same place or entirely behind the old one, so growing never overwrites the map that is in use.
+/// The data is padded to a multiple of a power of two that exceeds the map's length. A larger
+/// replica therefore has its map either in the same place or entirely behind the old one, so
+/// growing never overwrites the map that is in use.
 pub fn map_offset(blocks: u64) -> u64 {
     let data_bytes = blocks * BLOCK_SIZE;
     let step = (data_bytes.next_power_of_two() / 512).max(MIB);

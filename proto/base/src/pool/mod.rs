@@ -11,7 +11,8 @@ pub const FILE_KIND: &str = "file";
 /// The `kind` that a node reports for a thin pool, or for a disk of a volume group.
 pub const LVM_KIND: &str = "lvm";
 
-/// The number of the disk that `name` stands for, if it names a disk of the thick pool `pool`: `pool.3` is disk 3.
+/// The number of the disk that `name` stands for, if it names a disk of the thick pool `pool`:
+/// `pool.3` is disk 3.
 pub fn disk_number(pool: &str, name: &str) -> Option<u32> {
     name.strip_prefix(pool)?.strip_prefix('.')?.parse().ok()
 }

@@ -6,7 +6,8 @@ use std::str::FromStr;
 /// LVM's limit for the name of a volume group or logical volume.
 const MAX_NAME_BYTES: usize = 127;
 
-/// A volume group (`VG`) or a thin pool in one (`VG/THINPOOL`). Both names are safe as arguments of LVM commands.
+/// A volume group (`VG`) or a thin pool in one (`VG/THINPOOL`). Both names are safe as arguments of
+/// LVM commands.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
     group: String,

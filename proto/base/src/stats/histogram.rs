@@ -2,7 +2,8 @@
 
 use serde::Serialize;
 
-/// Enough for 2^32 µs, which is over an hour, and for 4 GiB. The last bucket also takes all larger values.
+/// Enough for 2^32 µs, which is over an hour, and for 4 GiB. The last bucket also takes all larger
+/// values.
 const BUCKETS: usize = 34;
 
 /// A histogram as one thread fills it.
@@ -48,7 +49,8 @@ impl Buckets {
 /// A sample of [`Buckets`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Histogram {
-    /// Entry `i` counts the values above 2^(i-1) and up to 2^i. Entries that are missing at the end are zero.
+    /// Entry `i` counts the values above 2^(i-1) and up to 2^i. Entries that are missing at the end
+    /// are zero.
     pub counts: Vec<u64>,
     pub sum: u64,
 }

@@ -194,7 +194,8 @@ impl fmt::Debug for ChapSecret {
     }
 }
 
-/// Checks an entry's initiator name, and returns it in lower case, the form in which names are compared.
+/// Checks an entry's initiator name, and returns it in lower case, the form in which names are
+/// compared.
 ///
 /// # Errors
 /// What is wrong.

@@ -48,7 +48,8 @@ words! {
 pub struct ApiToken {
     pub name: String,
     pub role: ApiRole,
-    /// [`ApiCredential::hash`](crate::tls::ApiCredential::hash). It is empty in the views that members send.
+    /// [`ApiCredential::hash`](crate::tls::ApiCredential::hash). It is empty in the views that
+    /// members send.
     pub hash: String,
     /// Limits the sum of the sizes of a provisioner's volumes.
     pub quota_bytes: Option<u64>,
@@ -212,8 +213,8 @@ impl ApiTokenRequest {
 }
 
 impl VolumeInfo {
-    /// What the volume takes of its owner's quota. A requested size counts at once, and a deleted volume counts while it
-    /// stays for its clones.
+    /// What the volume takes of its owner's quota. A requested size counts at once, and a deleted
+    /// volume counts while it stays for its clones.
     #[doc(hidden)]
     pub fn quota_bytes(&self) -> u64 {
         let is_free = self.state == VolumeState::Deleting || self.lifecycle.reclaimable;

@@ -1,7 +1,7 @@
 //! Backup repositories, the jobs that gateways run on them, and each volume's last good backup.
 //!
-//! The cluster knows where a repository is, but has neither its key nor its credentials (B7). The repository's markers are the
-//! list of backups.
+//! The cluster knows where a repository is, but has neither its key nor its credentials (B7). The
+//! repository's markers are the list of backups.
 
 mod jobs;
 mod requests;
@@ -30,7 +30,8 @@ pub const MAX_REPOSITORIES: usize = 16;
 pub const MAX_ACTIVE_JOBS: usize = 256;
 /// Ended jobs that the cluster remembers. The oldest is forgotten.
 pub const MAX_ENDED_JOBS: usize = 32;
-/// Most bytes of a location, a checkpoint or a message. A longer message is cut, and the others are refused.
+/// Most bytes of a location, a checkpoint or a message. A longer message is cut, and the others are
+/// refused.
 pub const MAX_BACKUP_TEXT: usize = 1024;
 /// The lowest bandwidth limit, in bytes per second.
 pub const MIN_JOB_LIMIT: u64 = 64 << 10;
@@ -77,8 +78,8 @@ pub struct BackupRecord {
     pub last: Option<LastBackup>,
     /// Why the last attempt failed, if none has succeeded since.
     pub failure: Option<JobFailure>,
-    /// The rules at the time of the last scheduled backup. They apply while the volume has no backup schedule. Needs feature
-    /// level 5, like the next fields.
+    /// The rules at the time of the last scheduled backup. They apply while the volume has no
+    /// backup schedule. Needs feature level 5, like the next fields.
     #[serde(default, skip_serializing_if = "is_default")]
     pub rules: Option<Schedule>,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -110,7 +111,8 @@ pub struct BackupSchedule {
     pub limit: Option<u64>,
 }
 
-/// A volume's newest published backup. Its snapshot is kept, so that the next backup reads only the changes.
+/// A volume's newest published backup. Its snapshot is kept, so that the next backup reads only the
+/// changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastBackup {
     pub id: Uuid,
@@ -293,8 +295,8 @@ impl Backups {
         applied.is_some_and(|applied| applied.snapshot.layer == layer)
     }
 
-    /// The earlier job that must end before `job` starts. A repository has one pruning job at a time (B3), and a volume's
-    /// backups to it are made in order.
+    /// The earlier job that must end before `job` starts. A repository has one pruning job at a
+    /// time (B3), and a volume's backups to it are made in order.
     pub fn predecessor(&self, job: &BackupJob) -> Option<&BackupJob> {
         let conflicts = |other: &&BackupJob| match (&other.work, &job.work) {
             _ if other.repository != job.repository => false,

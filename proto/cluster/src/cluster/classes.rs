@@ -16,7 +16,8 @@ use super::{ClusterView, Conflict, Pool, Refused, ReplicaInfo, VolumeInfo};
 pub enum PoolClass {
     Nvme,
     Ssd,
-    /// No class. As a setting, it leaves the choice to the cluster. As a pool's class, it means an unknown kind of disk.
+    /// No class. As a setting, it leaves the choice to the cluster. As a pool's class, it means an
+    /// unknown kind of disk.
     #[default]
     Auto,
     Hdd,
@@ -33,7 +34,8 @@ impl PoolClass {
         }
     }
 
-    /// The words that restrict a pool or a size to this class, with a leading space. Empty for [`Self::Auto`].
+    /// The words that restrict a pool or a size to this class, with a leading space. Empty for
+    /// [`Self::Auto`].
     pub fn qualifier(self) -> String {
         self.name()
             .map(|name| format!(" of class {name}"))
@@ -83,7 +85,8 @@ impl Pool {
 
 #[doc(hidden)]
 impl ClusterView {
-    /// The class that was set for the pool, or else for its volume group, or else the detected class.
+    /// The class that was set for the pool, or else for its volume group, or else the detected
+    /// class.
     pub fn pool_class(&self, pool: &Pool) -> PoolClass {
         let assigned = |name: &str| {
             self.membership
@@ -153,7 +156,8 @@ impl PoolClasses<'_> {
                 .is_some_and(|class| class != wanted)
     }
 
-    /// Describes a volume whose replicas are in several classes, as in `2 replicas on ssd, 1 on hdd`.
+    /// Describes a volume whose replicas are in several classes, as in
+    /// `2 replicas on ssd, 1 on hdd`.
     pub fn mixture(&self, volume: &VolumeInfo) -> Option<String> {
         let counts = self.counts(volume);
         let parts = counts.iter().enumerate().map(|(index, (class, count))| {

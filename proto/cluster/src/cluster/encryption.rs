@@ -1,4 +1,5 @@
-//! A volume's encryption and its wrapped keys. Nothing here reveals a key without one of the user's secrets.
+//! A volume's encryption and its wrapped keys. Nothing here reveals a key without one of the user's
+//! secrets.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -53,7 +54,8 @@ impl EncryptionOptions {
     }
 }
 
-/// Where the secret of a slot came from. A file's path or a command is never stored, because the servers could change it.
+/// Where the secret of a slot came from. A file's path or a command is never stored, because the
+/// servers could change it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SecretKind {
@@ -105,7 +107,8 @@ pub struct KeySlot {
 /// A change of [`EncryptionOptions`]. The default changes nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EncryptionChange {
-    /// The generation that the caller has seen. The change is refused if the slots have changed since.
+    /// The generation that the caller has seen. The change is refused if the slots have changed
+    /// since.
     pub generation: u64,
     pub add: Option<KeySlot>,
     /// The number of a slot to remove, which happens first.

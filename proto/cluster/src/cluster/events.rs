@@ -67,7 +67,8 @@ words! {
         /// A rebuild, a move, a scrub or a damaged block.
         Repair = "repair",
         Pool = "pool",
-        /// A snapshot failed or was damaged, a schedule missed one, or a clone was flattened. Needs feature level 4.
+        /// A snapshot failed or was damaged, a schedule missed one, or a clone was flattened. Needs
+        /// feature level 4.
         Snapshot = "snapshot",
         /// A job on a backup repository ended or is being retried. Needs feature level 4.
         Backup = "backup",
@@ -91,7 +92,8 @@ pub struct ClusterEvent {
     /// The identity that gave a command.
     pub caller: Option<String>,
     pub message: String,
-    /// The cause of a problem. Recorded only from [`FeatureLevel::REASON_CODES`](crate::level::FeatureLevel).
+    /// The cause of a problem. Recorded only from
+    /// [`FeatureLevel::REASON_CODES`](crate::level::FeatureLevel).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<ReasonCode>,
 }
@@ -137,13 +139,14 @@ impl ClusterEvent {
         }
     }
 
-    /// Whether the event happened between these two times. A clock that was ahead does not make it recent.
+    /// Whether the event happened between these two times. A clock that was ahead does not make it
+    /// recent.
     pub fn is_between(&self, since_unix_ms: u64, now_unix_ms: u64) -> bool {
         self.unix_ms >= since_unix_ms && wall_clock::age_ms(now_unix_ms, self.unix_ms).is_some()
     }
 
-    /// Puts events in the order in which they happened. Some are recorded a few seconds late, so their times decide,
-    /// except across a clock that was set back.
+    /// Puts events in the order in which they happened. Some are recorded a few seconds late, so
+    /// their times decide, except across a clock that was set back.
     pub fn sort(events: &mut [Self]) {
         events.sort_by_key(|event| event.seq);
         let runs = events.chunk_by_mut(|earlier, later| {
@@ -164,7 +167,8 @@ impl ClusterEvent {
     }
 }
 
-/// Makes a text fit an event: one line of at most [`MAX_EVENT_TEXT`] bytes that cannot control a terminal.
+/// Makes a text fit an event: one line of at most [`MAX_EVENT_TEXT`] bytes that cannot control a
+/// terminal.
 pub fn event_text(text: &str) -> String {
     let fitting = text
         .char_indices()

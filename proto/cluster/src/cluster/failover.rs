@@ -27,7 +27,8 @@ pub struct FailoverOptions {
     /// The owner has portal group tag 2 and the partner has tag 1, instead of the reverse.
     #[serde(default, skip_serializing_if = "is_default")]
     pub swapped: bool,
-    /// The epoch that a take-over has named. The new owner may replace that session while its lease is valid.
+    /// The epoch that a take-over has named. The new owner may replace that session while its lease
+    /// is valid.
     #[serde(default, skip_serializing_if = "is_default")]
     pub replaces: Option<Epoch>,
     /// See [`Self::initiator_timeout`].
@@ -49,8 +50,8 @@ impl FailoverOptions {
         2 - u16::from(self.swapped)
     }
 
-    /// No command of an initiator starts once the initiator has been silent for this long. The initiator must take
-    /// longer to give up a path.
+    /// No command of an initiator starts once the initiator has been silent for this long. The
+    /// initiator must take longer to give up a path.
     pub fn initiator_timeout(&self) -> Duration {
         Duration::from_secs(
             self.initiator_timeout_secs
@@ -122,7 +123,8 @@ pub struct VolumePortal {
     pub gateway: String,
     /// `host:port`.
     pub address: String,
-    /// The portal group tag, which is also the relative target port id and the target port group id.
+    /// The portal group tag, which is also the relative target port id and the target port group
+    /// id.
     pub tag: u16,
     pub role: PortalRole,
 }
@@ -147,7 +149,8 @@ impl VolumeInfo {
         self.gateways().any(|name| name == gateway)
     }
 
-    /// The portal group tag of the owner or the partner. It stays the same for as long as the gateway is either.
+    /// The portal group tag of the owner or the partner. It stays the same for as long as the
+    /// gateway is either.
     pub fn tag_of(&self, gateway: &str) -> Option<u16> {
         let tags = [
             self.options.failover.owner_tag(),
@@ -175,8 +178,8 @@ impl VolumeInfo {
 }
 
 impl ClusterView {
-    /// The portals of a volume's protocol: the owner's, the partner's, then the floating one. Empty if the volume is not
-    /// exported.
+    /// The portals of a volume's protocol: the owner's, the partner's, then the floating one. Empty
+    /// if the volume is not exported.
     pub fn portals(&self, volume: &VolumeInfo) -> Vec<VolumePortal> {
         let failover = &volume.options.failover;
         let portal = |name: Option<&str>, tag, role| {

@@ -1,17 +1,19 @@
-//! The clones that the leader flattens without a request. It does so only for provisioners, which cannot ask for it
-//! through Kubernetes or Proxmox VE, and whose clones are charged in full from the start.
+//! The clones that the leader flattens without a request. It does so only for provisioners, which
+//! cannot ask for it through Kubernetes or Proxmox VE, and whose clones are charged in full from
+//! the start.
 
 use proto_base::catalogue::MAX_ORIGINS;
 use proto_base::id::VolumeId;
 
 use super::{VolumeInfo, VolumeState};
 
-/// The nested origins at which a clone with snapshots is flattened. The rest of the limit gives that time to finish.
+/// The nested origins at which a clone with snapshots is flattened. The rest of the limit gives
+/// that time to finish.
 const DEEP_ORIGINS: usize = MAX_ORIGINS / 2;
 
 impl VolumeInfo {
-    /// Whether flattening this clone would free a deleted volume, or shorten a long chain that may grow further.
-    /// `trashed` has the volumes that only the trash holds.
+    /// Whether flattening this clone would free a deleted volume, or shorten a long chain that may
+    /// grow further. `trashed` has the volumes that only the trash holds.
     #[doc(hidden)]
     pub fn is_due_for_flattening<'a>(
         &self,
@@ -30,7 +32,8 @@ impl VolumeInfo {
         let Some(origin) = origin_of(self) else {
             return false;
         };
-        // Several clones of a deleted template take less space if they go on sharing it. Clones in the trash do not count.
+        // Several clones of a deleted template take less space if they go on sharing it. Clones in
+        // the trash do not count.
         let trashed_clones = || {
             trashed
                 .iter()

@@ -134,7 +134,8 @@ pub enum Goal {
 }
 
 impl Goal {
-    /// Whether both goals are about the same place or replica, so that one replaces or cancels the other.
+    /// Whether both goals are about the same place or replica, so that one replaces or cancels the
+    /// other.
     pub fn same_subject(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Drain { from: a, .. }, Self::Drain { from: b, .. }) => a == b,

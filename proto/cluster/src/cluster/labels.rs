@@ -13,7 +13,8 @@ use crate::check::BadMessage;
 pub const MAX_LABELS: usize = 32;
 pub const MAX_LABEL_KEY_BYTES: usize = 128;
 pub const MAX_LABEL_VALUE_BYTES: usize = 255;
-/// Most bytes in the keys and values of one object. Every status answer holds the labels of all volumes.
+/// Most bytes in the keys and values of one object. Every status answer holds the labels of all
+/// volumes.
 pub const MAX_LABEL_BYTES: usize = 1024;
 /// Most bytes in the keys and values of all snapshots. A further snapshot with labels is refused.
 pub const MAX_CLUSTER_SNAPSHOT_LABEL_BYTES: usize = 2 << 20;
@@ -136,7 +137,8 @@ fn check_label(key: &str, value: &str) -> Result<(), String> {
     }
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '/');
     if !key.starts_with(|c: char| c.is_ascii_alphanumeric()) || !key.chars().all(is_allowed) {
-        // Raft stores this refusal, and the escapes of `{:?}` depend on the compiler's Unicode version.
+        // Raft stores this refusal, and the escapes of `{:?}` depend on the compiler's Unicode
+        // version.
         return Err(format!(
             "key \"{}\" must begin with a letter or digit, and may have only those, '.', '_', '-' and '/'",
             key.escape_default()

@@ -2,14 +2,17 @@
 
 use super::TrashEntry;
 
-/// Whether a volume is protected, deleted, borrowed or partly imported. The default is none of these.
+/// Whether a volume is protected, deleted, borrowed or partly imported. The default is none of
+/// these.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lifecycle {
-    /// Its user has deleted the volume, and it stays in the trash or for its clones (S9). It was renamed, which freed its name.
+    /// Its user has deleted the volume, and it stays in the trash or for its clones (S9). It was
+    /// renamed, which freed its name.
     pub hidden: bool,
     /// Set while the hidden volume is in the trash.
     pub trash: Option<Box<TrashEntry>>,
-    /// The volume would be gone without the trash, so it counts against no pool and no quota. Its tombstone keeps the mark.
+    /// The volume would be gone without the trash, so it counts against no pool and no quota. Its
+    /// tombstone keeps the mark.
     pub reclaimable: bool,
     /// It was purged from the trash early, to make room.
     pub evicted: bool,

@@ -1,4 +1,5 @@
-//! How a volume's owner uses its links to the nodes. Any value other than the default needs feature level 4.
+//! How a volume's owner uses its links to the nodes. Any value other than the default needs feature
+//! level 4.
 
 use std::fmt;
 use std::ops::RangeInclusive;

@@ -18,7 +18,8 @@ pub const MAX_NODES: usize = 64;
 /// Most witnesses that one host offers or carries.
 pub const MAX_HOST_WITNESSES: usize = 2;
 
-/// Voters, failure domains and changes of membership. It is empty until the membership first changes.
+/// Voters, failure domains and changes of membership. It is empty until the membership first
+/// changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MembershipView {
     /// Sorted. While it is empty, every member votes.
@@ -85,7 +86,8 @@ pub struct Enrolment {
     pub key: String,
     /// Its [`Applicant::host`].
     pub host: Option<String>,
-    /// The revision at which a reinstalled host took the member's place. Certificates from before it are invalid.
+    /// The revision at which a reinstalled host took the member's place. Certificates from before
+    /// it are invalid.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adopted_at: Option<u64>,
 }
@@ -99,7 +101,8 @@ pub struct RemovedMember {
     pub name: String,
 }
 
-/// A pool that `add-pool` added or `remove-pool` removed. It overrides a configured pool of the same name.
+/// A pool that `add-pool` added or `remove-pool` removed. It overrides a configured pool of the
+/// same name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PoolChange {
     /// The pool's node.
@@ -132,7 +135,8 @@ pub struct Applicant {
     pub key: String,
     /// The failure domain. The default is the host part of the control address.
     pub host: Option<String>,
-    /// One storage node, or the witnesses that a gateway host offers. The cluster takes only the witnesses it needs.
+    /// One storage node, or the witnesses that a gateway host offers. The cluster takes only the
+    /// witnesses it needs.
     pub members: Vec<NewMember>,
 }
 
@@ -152,9 +156,10 @@ pub fn address_host(addr: &str) -> &str {
         .trim_matches(['[', ']'])
 }
 
-/// How many hosts may fail at once, in the worst case, while `needed` items remain. `items` names the host of each
-/// working item, such as a vote or a replica. Only hosts that satisfy `may_fail` fail, and the result is `usize::MAX` if
-/// all of those may. `None` means that too few items work now.
+/// How many hosts may fail at once, in the worst case, while `needed` items remain. `items` names
+/// the host of each working item, such as a vote or a replica. Only hosts that satisfy `may_fail`
+/// fail, and the result is `usize::MAX` if all of those may. `None` means that too few items work
+/// now.
 pub fn failures_survived<'a>(
     items: impl IntoIterator<Item = &'a str>,
     needed: usize,
@@ -218,7 +223,8 @@ impl MembershipView {
         let hosts: BTreeSet<&str> = members.iter().map(|member| self.host_of(member)).collect();
         let votes = match (hosts.contains(host), hosts.len()) {
             (false, hosts) => hosts,
-            // A cluster on one host can survive only the failure of processes, so each member counts.
+            // A cluster on one host can survive only the failure of processes, so each member
+            // counts.
             (true, 1) => members.len(),
             (true, _) => return 0,
         };
@@ -271,7 +277,8 @@ impl ClusterView {
         self.membership.witnesses_wanted(&self.members, host)
     }
 
-    /// The volumes that may lose acknowledged writes without the replicas of `node`, which may have been removed.
+    /// The volumes that may lose acknowledged writes without the replicas of `node`, which may have
+    /// been removed.
     #[doc(hidden)]
     pub fn volumes_needing(&self, node: NodeId) -> Vec<&VolumeInfo> {
         let needs = |mirror: &MirrorInfo| mirror.depends_on(node, |id| self.member(id).is_some());
@@ -286,7 +293,8 @@ impl ClusterView {
 }
 
 impl MirrorInfo {
-    /// Whether a replica on `node` is awaited (R8), or is in sync while no replica on another member is.
+    /// Whether a replica on `node` is awaited (R8), or is in sync while no replica on another
+    /// member is.
     fn depends_on(&self, node: NodeId, is_member: impl Fn(NodeId) -> bool) -> bool {
         let has_other = self
             .replicas
@@ -302,7 +310,8 @@ impl MirrorInfo {
 }
 
 impl ClusterStatus {
-    /// One report for each member that runs twice. An observer that is down cannot withdraw its report, so it is ignored.
+    /// One report for each member that runs twice. An observer that is down cannot withdraw its
+    /// report, so it is ignored.
     #[doc(hidden)]
     pub fn duplicate_members(&self) -> Vec<&DuplicateMember> {
         let is_up = |id: NodeId| {
@@ -325,7 +334,8 @@ impl ClusterStatus {
 }
 
 impl Pool {
-    /// The pool's name in its node's configuration. A volume group `NAME` is reported as one pool `NAME.N` per disk.
+    /// The pool's name in its node's configuration. A volume group `NAME` is reported as one pool
+    /// `NAME.N` per disk.
     pub fn configured_name(&self) -> &str {
         let is_disk = self.kind == LVM_KIND && self.path.contains(':');
         match self.name.rsplit_once('.') {

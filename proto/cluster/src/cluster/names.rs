@@ -1,4 +1,5 @@
-//! Puts members' names into sentences of the data path and of raft, which know members only by their numbers.
+//! Puts members' names into sentences of the data path and of raft, which know members only by
+//! their numbers.
 
 use proto_base::id::NodeId;
 

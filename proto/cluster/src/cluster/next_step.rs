@@ -1,10 +1,11 @@
-//! What the sender of a failed request should do, as data. The CLI, the REST API and the CSI driver each word it.
+//! What the sender of a failed request should do, as data. The CLI, the REST API and the CSI driver
+//! each word it.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-/// The next step after a failed request. Its JSON form is part of the wire protocol and of the REST API, so a released
-/// step keeps its name and its fields.
+/// The next step after a failed request. Its JSON form is part of the wire protocol and of the REST
+/// API, so a released step keeps its name and its fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "action", rename_all = "kebab-case")]
 #[rustfmt::skip]
@@ -159,7 +160,8 @@ pub enum RequestSetting {
 }
 
 impl RequestSetting {
-    /// The setting's name in a refusal's sentence, which raft stores, and its name for every reader.
+    /// The setting's name in a refusal's sentence, which raft stores, and its name for every
+    /// reader.
     pub(super) fn names(self) -> (&'static str, &'static str) {
         match self {
             Self::LockEnd => ("--keep-until", "the lock's end"),

@@ -42,7 +42,8 @@ words! {
     }
 }
 
-/// A webhook's URL. Everything but its scheme, host and port is secret, and appears in no error and in no `Debug` output.
+/// A webhook's URL. Everything but its scheme, host and port is secret, and appears in no error and
+/// in no `Debug` output.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct WebhookUrl(String);
@@ -179,7 +180,8 @@ impl Alert {
     /// The key and the code of [`Self::no_quorum`].
     pub const NO_QUORUM: &str = "no-quorum";
 
-    /// Raft stores this text when it applies [`NotifierReport::Outage`], so a new wording needs a new feature level.
+    /// Raft stores this text when it applies [`NotifierReport::Outage`], so a new wording needs a
+    /// new feature level.
     pub fn no_quorum() -> Self {
         Self {
             key: Self::NO_QUORUM.into(),
@@ -294,7 +296,8 @@ pub enum NotifierReport {
         raised: Vec<Alert>,
         resolved: Vec<String>,
     },
-    /// This loss of the quorum was reported to the receiver. Several members may report the same one.
+    /// This loss of the quorum was reported to the receiver. Several members may report the same
+    /// one.
     Outage(Uuid),
     /// The outcome of another attempt. It answers every test up to this number.
     Attempted { failure: Option<String>, test: u64 },

@@ -1,4 +1,5 @@
-//! The protocol of a volume's export, and the names and keys of NVMe/TCP. They need feature level 4.
+//! The protocol of a volume's export, and the names and keys of NVMe/TCP. They need feature
+//! level 4.
 
 use std::fmt;
 use std::str::FromStr;
@@ -17,7 +18,8 @@ const KEY_BYTES: [usize; 3] = [32, 48, 64];
 /// Separates the host NQN from the host identifier in a registrant's name.
 const HOST_ID_SEPARATOR: &str = ",h,";
 
-/// How hosts reach a volume. A volume has one protocol at a time, so that no host can bypass a reservation.
+/// How hosts reach a volume. A volume has one protocol at a time, so that no host can bypass a
+/// reservation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Protocol {
@@ -148,7 +150,8 @@ impl ChapSecret {
             .expect("one line of 59 bytes")
     }
 
-    /// Decodes `DHHC-1:HASH:BASE64:`, which holds the key and then its CRC-32 in little-endian order.
+    /// Decodes `DHHC-1:HASH:BASE64:`, which holds the key and then its CRC-32 in little-endian
+    /// order.
     ///
     /// # Errors
     /// What is wrong, without quoting the secret.
@@ -189,7 +192,8 @@ impl ChapSecret {
 }
 
 impl Chap {
-    /// The credentials of an NVMe host. With a controller key, the host can also authenticate the gateway.
+    /// The credentials of an NVMe host. With a controller key, the host can also authenticate the
+    /// gateway.
     ///
     /// # Errors
     /// A key is malformed, or both keys are the same.

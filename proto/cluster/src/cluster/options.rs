@@ -1,7 +1,7 @@
 //! The options of a volume. Any value other than the default needs feature level 3.
 //!
-//! Each rule about the options is stated here once. It names every field, so a new option does not compile until each
-//! rule has decided on it.
+//! Each rule about the options is stated here once. It names every field, so a new option does not
+//! compile until each rule has decided on it.
 
 use serde::{Deserialize, Serialize};
 
@@ -28,8 +28,8 @@ pub struct VolumeOptions {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "is_default")]
     pub protocol: Protocol,
-    /// Only in a [`VolumeSpec`]: the volume starts with an empty access list, even on a cluster without TLS. Needs
-    /// feature level 4.
+    /// Only in a [`VolumeSpec`]: the volume starts with an empty access list, even on a cluster
+    /// without TLS. Needs feature level 4.
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "is_default")]
     pub restricted: bool,
@@ -43,7 +43,8 @@ pub struct VolumeOptions {
     pub class: PoolClass,
 }
 
-/// Changes of a volume's options, which are applied together or not at all. The default changes nothing.
+/// Changes of a volume's options, which are applied together or not at all. The default changes
+/// nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OptionsChange {
     #[serde(default, skip_serializing_if = "is_default")]
@@ -82,8 +83,9 @@ pub struct OptionsChange {
 impl VolumeOptions {
     /// The options of a clone or a restored backup.
     ///
-    /// A copy inherits what its contents depend on, its protocol and the settings for performance. It inherits no labels,
-    /// and nothing about hosts: no access list, reservation, write protection or second gateway.
+    /// A copy inherits what its contents depend on, its protocol and the settings for performance.
+    /// It inherits no labels, and nothing about hosts: no access list, reservation, write
+    /// protection or second gateway.
     #[must_use]
     pub fn inherited(&self) -> Self {
         let Self {
@@ -114,8 +116,8 @@ impl VolumeOptions {
 
     /// The options after `change`, not yet validated.
     ///
-    /// The gateways, the key slots and the access list stay as they are. Their changes depend on the cluster's state, so
-    /// only the metadata applies them.
+    /// The gateways, the key slots and the access list stay as they are. Their changes depend on
+    /// the cluster's state, so only the metadata applies them.
     #[must_use]
     pub fn changed(&self, change: &OptionsChange) -> Self {
         let OptionsChange {
@@ -148,8 +150,8 @@ impl VolumeOptions {
 
     /// How these options differ from `wanted`, in one clause for each setting.
     ///
-    /// It ignores the state that hosts and take-overs set. It also ignores the gateways, the keys and the access list,
-    /// which a request gives apart from its options.
+    /// It ignores the state that hosts and take-overs set. It also ignores the gateways, the keys
+    /// and the access list, which a request gives apart from its options.
     pub fn differences(&self, wanted: &Self) -> Vec<String> {
         let mut all = Vec::new();
         if self.qos != wanted.qos {
@@ -275,8 +277,9 @@ impl VolumeOptions {
         ])
     }
 
-    /// The lowest feature level that a gateway must support. An older gateway would ignore an option: it would serve an
-    /// NVMe volume over iSCSI, or write plaintext to an encrypted volume. Only labels and the class mean nothing to it.
+    /// The lowest feature level that a gateway must support. An older gateway would ignore an
+    /// option: it would serve an NVMe volume over iSCSI, or write plaintext to an encrypted volume.
+    /// Only labels and the class mean nothing to it.
     pub(crate) fn gateway_level(&self) -> FeatureLevel {
         Self {
             labels: Labels::new(),

@@ -1,7 +1,8 @@
 //! Which initiators can reach a gateway's portal, and the choice of gateways that follows from it.
 //!
-//! A loopback portal serves only its gateway's host, and the host part of a gateway's control address identifies that host.
-//! Any other portal counts as reachable from every host: the metadata knows nothing of routes and firewalls.
+//! A loopback portal serves only its gateway's host, and the host part of a gateway's control
+//! address identifies that host. Any other portal counts as reachable from every host: the metadata
+//! knows nothing of routes and firewalls.
 
 use std::net::IpAddr;
 
@@ -86,7 +87,8 @@ impl GatewayInfo {
         }
     }
 
-    /// A gateway with a loopback control address can share a volume only within its host, so that host is assumed.
+    /// A gateway with a loopback control address can share a volume only within its host, so that
+    /// host is assumed.
     fn shares_host_with(&self, other: &Self) -> bool {
         let hosts = self.host().zip(other.host());
         hosts.is_some_and(|(a, b)| a.eq_ignore_ascii_case(b) || is_loopback(a) || is_loopback(b))
@@ -94,7 +96,8 @@ impl GatewayInfo {
 }
 
 impl<'a> Reach<'a> {
-    /// The initiators that can log in at every portal of a volume with these gateways and this floating address.
+    /// The initiators that can log in at every portal of a volume with these gateways and this
+    /// floating address.
     ///
     /// # Errors
     /// If there are none.
@@ -129,7 +132,8 @@ impl<'a> Reach<'a> {
         }
     }
 
-    /// Whether an initiator on the caller's host can log in. `is_here` says whether a gateway runs on that host.
+    /// Whether an initiator on the caller's host can log in. `is_here` says whether a gateway runs
+    /// on that host.
     pub fn includes(self, is_here: impl Fn(&GatewayInfo) -> bool) -> bool {
         match self {
             Self::Network => true,
@@ -152,8 +156,9 @@ pub struct GatewayChoice<'a> {
 }
 
 impl<'a> GatewayChoice<'a> {
-    /// The best owner: a gateway that the caller's host can reach, and then the one with the fewest exports. `None` if no
-    /// gateway is up. If no gateway is usable with the floating address, [`Reach::of`] refuses the result.
+    /// The best owner: a gateway that the caller's host can reach, and then the one with the fewest
+    /// exports. `None` if no gateway is up. If no gateway is usable with the floating address,
+    /// [`Reach::of`] refuses the result.
     pub fn owner(self) -> Option<&'a GatewayInfo> {
         let exports = |name: &str| {
             self.view
@@ -166,8 +171,8 @@ impl<'a> GatewayChoice<'a> {
             .min_by_key(|it| (self.distance(it, None), exports(&it.name), &it.name))
     }
 
-    /// The best second gateway for `owner`. `None` if no other gateway is up. If no pair is usable, [`Reach::of`] refuses
-    /// the result. In order of importance:
+    /// The best second gateway for `owner`. `None` if no other gateway is up. If no pair is usable,
+    /// [`Reach::of`] refuses the result. In order of importance:
     ///
     /// 1. The caller's host can reach both portals, or at least some host can.
     /// 2. The partner shuts out no initiator that can reach the owner.

@@ -1,7 +1,7 @@
 //! Why something is wrong: a code that programs decide by, beside the text that people read.
 //!
-//! Reports keep the sentences of earlier releases, which older daemons and commands read. `legacy` finds the code of a
-//! sentence that arrives without one.
+//! Reports keep the sentences of earlier releases, which older daemons and commands read. `legacy`
+//! finds the code of a sentence that arrives without one.
 
 mod legacy;
 
@@ -20,7 +20,8 @@ use crate::level::FeatureLevel;
 const NEXT: &str = "; next: ";
 
 words! {
-    /// The kind of a problem. A released code keeps its name and meaning. `docs/reasons.md` describes each.
+    /// The kind of a problem. A released code keeps its name and meaning. `docs/reasons.md`
+    /// describes each.
     #[non_exhaustive]
     ReasonCode {
         // The cluster and its daemons.
@@ -185,7 +186,8 @@ impl Reason {
         }
     }
 
-    /// The reason in `reasons` that reads as `sentence`. An older daemon sends none, so its sentence is recognised.
+    /// The reason in `reasons` that reads as `sentence`. An older daemon sends none, so its
+    /// sentence is recognised.
     pub(super) fn find(sentence: &str, reasons: &[Self]) -> Self {
         let sent = reasons.iter().find(|reason| reason.to_string() == sentence);
         sent.cloned().unwrap_or_else(|| sentence.to_owned().into())
@@ -244,7 +246,8 @@ impl PoolDetail {
             .map(|sentence| Reason::find(sentence, &self.reasons))
     }
 
-    /// Drops the fields that a cluster at `level` cannot store, and the reasons whose sentences have been dropped.
+    /// Drops the fields that a cluster at `level` cannot store, and the reasons whose sentences
+    /// have been dropped.
     #[doc(hidden)]
     pub fn restrict_to(&mut self, level: FeatureLevel) {
         if level < FeatureLevel::POOL_CLASSES {

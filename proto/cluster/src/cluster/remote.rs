@@ -8,7 +8,8 @@ use super::{ClusterView, GatewayInfo, VolumeSession};
 pub const REMOTE_LEASE_MS: u64 = 15_000;
 
 impl GatewayInfo {
-    /// The control address of a remote gateway that listens for calls at a member: `GATEWAY@HOST:PORT`.
+    /// The control address of a remote gateway that listens for calls at a member:
+    /// `GATEWAY@HOST:PORT`.
     pub fn address_via(gateway: &str, member: &str) -> String {
         format!("{gateway}@{member}")
     }
@@ -27,13 +28,15 @@ impl ClusterView {
 }
 
 impl VolumeSession {
-    /// The length of each lease of this session, for the leader, the gateway and the replicas alike (R3).
+    /// The length of each lease of this session, for the leader, the gateway and the replicas alike
+    /// (R3).
     pub fn lease_ms(&self) -> u64 {
         self.remote_lease_ms.map_or(LEASE_MS, u64::from)
     }
 
-    /// Whether a remote gateway opened it. Such a gateway answers reads from its cache, where no replica can fence it.
-    /// The next session therefore opens only after this one is closed or its lease has expired (R3).
+    /// Whether a remote gateway opened it. Such a gateway answers reads from its cache, where no
+    /// replica can fence it. The next session therefore opens only after this one is closed or its
+    /// lease has expired (R3).
     pub fn is_remote(&self) -> bool {
         self.remote_lease_ms.is_some()
     }

@@ -118,7 +118,8 @@ pub struct SessionReport {
     /// Why all of the volume's I/O waits, whatever the mirrors do.
     #[serde(default)]
     pub blocked: Option<String>,
-    /// Conditions that degrade the cluster's health, each as `CAUSE; next: STEP`. At most [`MAX_WARNINGS`].
+    /// Conditions that degrade the cluster's health, each as `CAUSE; next: STEP`. At most
+    /// [`MAX_WARNINGS`].
     #[serde(default)]
     pub warnings: Vec<String>,
     /// When the report was sent, on the clock of its other times; 0 if unknown.
@@ -234,7 +235,8 @@ pub struct HostStatus {
 }
 
 impl HostStatus {
-    /// Whether its clock is so far from the leader's that joins and certificate renewals between them are refused.
+    /// Whether its clock is so far from the leader's that joins and certificate renewals between
+    /// them are refused.
     pub fn has_clock_skew(&self) -> bool {
         self.clock_ahead_ms.unsigned_abs() > crate::wall_clock::MAX_CLOCK_SKEW_MS
     }
@@ -270,7 +272,8 @@ pub struct ClusterStatus {
 }
 
 impl ClusterStatus {
-    /// The last report about this volume's *current* session, if its owner was heard by this leader.
+    /// The last report about this volume's *current* session, if its owner was heard by this
+    /// leader.
     pub fn session(&self, volume: &VolumeInfo) -> Option<&SessionStatus> {
         let key = |session: &SessionStatus| (session.volume, session.epoch);
         let wanted = (volume.id, volume.session.epoch);
@@ -283,7 +286,8 @@ impl ClusterStatus {
         sorted.or_else(|| self.sessions.iter().find(|session| key(session) == wanted))
     }
 
-    /// Whether the leader is so new that it may count a running member as down, because that member has not answered yet.
+    /// Whether the leader is so new that it may count a running member as down, because that member
+    /// has not answered yet.
     pub fn is_leader_new(&self) -> bool {
         const ROLL_CALL_MS: u64 = 1_500;
         self.leader_since_unix_ms

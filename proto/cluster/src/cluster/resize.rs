@@ -1,7 +1,8 @@
 //! The growth of a volume.
 //!
-//! Nodes first extend their replicas' storage, which changes no replica and may fail. Only then does raft commit the new
-//! size. The session's owner grows each replica into its storage when it next uses the replica.
+//! Nodes first extend their replicas' storage, which changes no replica and may fail. Only then
+//! does raft commit the new size. The session's owner grows each replica into its storage when it
+//! next uses the replica.
 
 use std::collections::BTreeMap;
 
@@ -19,14 +20,16 @@ pub struct VolumeResize {
     pub absent: Vec<NodeId>,
     /// Why the last request failed.
     pub failure: Option<String>,
-    /// The size has changed since the volume was created, so a replica may be smaller than its mirror.
+    /// The size has changed since the volume was created, so a replica may be smaller than its
+    /// mirror.
     pub grown: bool,
-    /// The mirror size, in bytes, that each replica's storage is known to hold. Other replicas were created at the current
-    /// size.
+    /// The mirror size, in bytes, that each replica's storage is known to hold. Other replicas were
+    /// created at the current size.
     pub storage: BTreeMap<ReplicaId, u64>,
 }
 
-/// The size of mirror `index` in a volume of `size` bytes: its share of the stripe in whole chunks, and at least one.
+/// The size of mirror `index` in a volume of `size` bytes: its share of the stripe in whole chunks,
+/// and at least one.
 pub fn mirror_share(size: u64, chunk_size: u32, stripes: u32, index: u32) -> u64 {
     let chunk = u64::from(chunk_size);
     let width = u64::from(stripes);
@@ -53,7 +56,8 @@ impl VolumeInfo {
             .unwrap_or(mirror.size)
     }
 
-    /// The replicas whose storage is too small for the requested or the committed size, each with the size that it needs.
+    /// The replicas whose storage is too small for the requested or the committed size, each with
+    /// the size that it needs.
     pub fn extensions(&self) -> BTreeMap<ReplicaId, u64> {
         let mirrors = self.mirrors_at(self.resize.target.unwrap_or(self.size));
         let all = mirrors.flat_map(|(mirror, size)| {

@@ -8,7 +8,8 @@ use super::Schedule;
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 const WEEK_MS: u64 = 7 * DAY_MS;
-/// 1 January 1970 was a Thursday, so this shifts the weeks to begin on Monday. It leaves hours and days as they are.
+/// 1 January 1970 was a Thursday, so this shifts the weeks to begin on Monday. It leaves hours and
+/// days as they are.
 const TO_MONDAY_MS: u64 = 3 * DAY_MS;
 
 /// A scheduled snapshot.
@@ -19,10 +20,12 @@ pub struct Dated {
     pub age_ms: u64,
 }
 
-/// Whether each snapshot is kept. `snapshots` is ordered newest first, and the newest is always kept.
+/// Whether each snapshot is kept. `snapshots` is ordered newest first, and the newest is always
+/// kept.
 ///
-/// A rule with count N keeps the newest snapshot of each of the last N periods that have one. A wall clock that jumps ahead
-/// begins a new period early, so the rule also keeps a period's snapshot that is too young to be the oldest of N + 1.
+/// A rule with count N keeps the newest snapshot of each of the last N periods that have one. A
+/// wall clock that jumps ahead begins a new period early, so the rule also keeps a period's
+/// snapshot that is too young to be the oldest of N + 1.
 pub fn kept(plan: &Schedule, snapshots: &[Dated]) -> Vec<bool> {
     let mut kept: Vec<bool> = (0..snapshots.len()).map(|at| at == 0).collect();
     for (count, period_ms) in rules(plan) {
@@ -68,7 +71,8 @@ mod tests {
     /// A Monday, at midnight.
     const START: u64 = 2_900 * WEEK_MS - TO_MONDAY_MS;
 
-    /// Takes a snapshot every hour, deleting after each. Returns the hours of those that are left, newest first.
+    /// Takes a snapshot every hour, deleting after each. Returns the hours of those that are left,
+    /// newest first.
     fn left_after(hours: u64, plan: Schedule, wall: impl Fn(u64) -> u64) -> Vec<u64> {
         let plan = Schedule {
             every_ms: HOUR_MS,

@@ -6,9 +6,11 @@ use serde::{Deserialize, Serialize};
 
 use super::is_default;
 
-/// Most registrations of one volume. A further one is refused with INSUFFICIENT REGISTRATION RESOURCES.
+/// Most registrations of one volume. A further one is refused with INSUFFICIENT REGISTRATION
+/// RESOURCES.
 pub const MAX_REGISTRATIONS: usize = 256;
-/// The longest initiator name in bytes. A login allows 223, and conversion to lower case can lengthen a name by half.
+/// The longest initiator name in bytes. A login allows 223, and conversion to lower case can
+/// lengthen a name by half.
 const MAX_INITIATOR_NAME: usize = 335;
 
 /// How a volume appears as a SCSI logical unit.

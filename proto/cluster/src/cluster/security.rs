@@ -112,7 +112,8 @@ pub struct Revocation {
     pub revision: u64,
 }
 
-/// How one process uses TLS. The mode only rises, and `enable-tls` takes each daemon through all four.
+/// How one process uses TLS. The mode only rises, and `enable-tls` takes each daemon through all
+/// four.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TlsMode {
     /// Plaintext only.
@@ -216,8 +217,8 @@ pub struct TokenInfo {
 }
 
 impl TokenInfo {
-    /// Whether the token was created by a clock that was ahead of this time. A token without a recorded creation is
-    /// taken to have the longest lifetime.
+    /// Whether the token was created by a clock that was ahead of this time. A token without a
+    /// recorded creation is taken to have the longest lifetime.
     pub fn is_future_dated(&self, unix_ms: u64) -> bool {
         let earliest = self
             .expires_unix_ms
@@ -225,13 +226,15 @@ impl TokenInfo {
         wall_clock::age_ms(unix_ms, self.created_unix_ms.unwrap_or(earliest)).is_none()
     }
 
-    /// Why the token cannot be used at this time: `revoked`, `used up`, `expired` or `future-dated`.
+    /// Why the token cannot be used at this time: `revoked`, `used up`, `expired` or
+    /// `future-dated`.
     pub fn obstacle(&self, unix_ms: u64) -> Option<&'static str> {
         let obstacles = [
             (self.revoked, "revoked"),
             (self.uses_left == 0, "used up"),
             (unix_ms >= self.expires_unix_ms, "expired"),
-            // Joins decide by this in raft, so an undated token must be judged as older members judge it.
+            // Joins decide by this in raft, so an undated token must be judged as older members
+            // judge it.
             (
                 self.created_unix_ms.is_some() && self.is_future_dated(unix_ms),
                 "future-dated",

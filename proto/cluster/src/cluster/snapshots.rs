@@ -1,6 +1,8 @@
-//! Snapshots, clones and schedules: the summary that a view has of each volume, and the administrative requests.
+//! Snapshots, clones and schedules: the summary that a view has of each volume, and the
+//! administrative requests.
 //!
-//! A volume's [`Catalogue`](proto_base::catalogue::Catalogue) stays out of the view, which is sent whole on every change.
+//! A volume's [`Catalogue`](proto_base::catalogue::Catalogue) stays out of the view, which is sent
+//! whole on every change.
 
 use std::fmt;
 
@@ -15,14 +17,16 @@ use super::{BadValue, Labels, OptionsChange, Refused, is_default};
 pub const MAX_CLUSTER_SNAPSHOTS: usize = 32_768;
 /// Most volumes that are snapshotted at one moment.
 pub const MAX_GROUP_VOLUMES: usize = 32;
-/// How long an owner holds replies for the rest of its group, unless the request says otherwise (S4).
+/// How long an owner holds replies for the rest of its group, unless the request says otherwise
+/// (S4).
 pub const DEFAULT_HOLD_MS: u32 = 40;
 /// The longest hold that a request may ask for.
 pub const MAX_HOLD_MS: u32 = 5_000;
 /// The leader cancels a snapshot that has been pending for this long.
 pub const PENDING_TIMEOUT_MS: u64 = 30_000;
 
-/// A summary of a volume's catalogue, and its schedule. The default is that of a volume that has never had either.
+/// A summary of a volume's catalogue, and its schedule. The default is that of a volume that has
+/// never had either.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VolumeSnapshots {
     /// The catalogue's version.
@@ -33,8 +37,8 @@ pub struct VolumeSnapshots {
     pub count: u32,
     /// Those of them that a forced recovery has damaged.
     pub damaged: u32,
-    /// Frozen layers, including a pending one and those of deleted snapshots that are still needed. While there is one,
-    /// the replicas have snapshot areas.
+    /// Frozen layers, including a pending one and those of deleted snapshots that are still needed.
+    /// While there is one, the replicas have snapshot areas.
     pub layers: u32,
     /// The volumes whose origin is one of its layers.
     pub clones: u32,
@@ -59,7 +63,8 @@ impl VolumeSnapshots {
         self.origin.is_some_and(|origin| origin.flatten)
     }
 
-    /// Whether the volume is a clone that holds only its own writes. Only a thick pool charges its full size.
+    /// Whether the volume is a clone that holds only its own writes. Only a thick pool charges its
+    /// full size.
     pub fn is_sparse(&self) -> bool {
         self.origin.is_some_and(|origin| !origin.flatten)
     }
@@ -97,7 +102,8 @@ impl fmt::Display for CancelledChange {
     }
 }
 
-/// When snapshots are taken, and which of them are kept. A snapshot stays if any of the `keep_` rules keeps it.
+/// When snapshots are taken, and which of them are kept. A snapshot stays if any of the `keep_`
+/// rules keeps it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schedule {
     pub every_ms: u64,
@@ -136,7 +142,8 @@ impl Schedule {
     pub const MIN_EVERY_MS: u64 = 10_000;
     /// The longest interval: 366 days.
     pub const MAX_EVERY_MS: u64 = 366 * 24 * 3_600_000;
-    /// Most snapshots that the rules may keep together. The rest of a volume's limit is for the next one and for others.
+    /// Most snapshots that the rules may keep together. The rest of a volume's limit is for the
+    /// next one and for others.
     pub const MAX_KEPT: u64 = 1_000;
 
     /// # Errors
@@ -267,7 +274,8 @@ pub enum SnapshotRequest {
         snapshot: SnapshotRef,
         keep_until_unix_ms: u64,
     },
-    /// Returns a closed volume to `target`, and keeps its current state as the snapshot `keep_as` (S10).
+    /// Returns a closed volume to `target`, and keeps its current state as the snapshot `keep_as`
+    /// (S10).
     Rollback {
         target: SnapshotRef,
         keep_as: String,

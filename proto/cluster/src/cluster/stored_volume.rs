@@ -1,6 +1,8 @@
 //! The JSON form of a [`VolumeInfo`], which raft stores and commands print.
 //!
-//! Its keys and their order are released. The [`Lifecycle`] is therefore spread over `healing` and `snapshots`. Each conversion names every field, so the compiler asks where a new field is stored.
+//! Its keys and their order are released. The [`Lifecycle`] is therefore spread over `healing` and
+//! `snapshots`. Each conversion names every field, so the compiler asks where a new field is
+//! stored.
 
 use proto_base::catalogue::{Origin, Pending};
 use proto_base::id::{Epoch, VolumeId};

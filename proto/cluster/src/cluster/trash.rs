@@ -1,4 +1,5 @@
-//! The trash, which keeps deleted volumes for a time, and the protection of volumes. Both need feature level 5.
+//! The trash, which keeps deleted volumes for a time, and the protection of volumes. Both need
+//! feature level 5.
 
 use proto_base::id::VolumeId;
 use serde::{Deserialize, Serialize};
@@ -12,10 +13,12 @@ pub const TRASH_SETTING: &str = "trash-ms";
 pub const DEFAULT_TRASH_MS: u64 = 24 * 3_600_000;
 /// The longest time in the trash: 366 days.
 pub const MAX_TRASH_MS: u64 = 366 * DEFAULT_TRASH_MS;
-/// Most volumes in one [`TrashRequest::Purge`], which keeps it within a log entry. Senders split a longer list.
+/// Most volumes in one [`TrashRequest::Purge`], which keeps it within a log entry. Senders split a
+/// longer list.
 pub const MAX_PURGED: usize = 1024;
 
-/// The CSI driver's mark on a volume that Kubernetes has deleted, and that remains for its snapshots.
+/// The CSI driver's mark on a volume that Kubernetes has deleted, and that remains for its
+/// snapshots.
 pub const CSI_DELETED_LABEL: &str = "csi/deleted";
 /// The labels by which the Proxmox plugin finds a disk. Together they must be unique.
 pub const PROXMOX_STORAGE_LABEL: &str = "proxmox/storage";
@@ -38,7 +41,8 @@ pub struct TrashEntry {
 }
 
 impl TrashEntry {
-    /// When the entry expires, if the wall clock was right and the cluster has had a leader since the deletion.
+    /// When the entry expires, if the wall clock was right and the cluster has had a leader since
+    /// the deletion.
     pub fn until_unix_ms(&self) -> u64 {
         self.deleted_unix_ms.saturating_add(self.keep_ms)
     }
@@ -53,11 +57,14 @@ pub enum TrashRequest {
         volume: VolumeId,
         with_snapshots: bool,
     },
-    /// Takes a volume out of the trash, and gives it this name. A volume that CSI keeps for its snapshots keeps its name.
+    /// Takes a volume out of the trash, and gives it this name. A volume that CSI keeps for its
+    /// snapshots keeps its name.
     Undelete { volume: VolumeId, name: String },
-    /// Deletes those of the volumes that are in the trash for good. `needs_room` is the cause, for the event.
+    /// Deletes those of the volumes that are in the trash for good. `needs_room` is the cause, for
+    /// the event.
     ///
-    /// It spares an entry whose sequence is above `through`: that volume was undeleted and deleted again meanwhile.
+    /// It spares an entry whose sequence is above `through`: that volume was undeleted and deleted
+    /// again meanwhile.
     Purge {
         volumes: Vec<VolumeId>,
         through: u64,
@@ -85,8 +92,9 @@ pub fn trash_among<'a>(
 impl ClusterView {
     /// How long the trash would keep the volume if it were deleted now.
     ///
-    /// The trash takes no volume whose contents are unfinished. It takes no live restore either, which would lock its backup,
-    /// and no view of Proxmox, which would only hold the space of its snapshot.
+    /// The trash takes no volume whose contents are unfinished. It takes no live restore either,
+    /// which would lock its backup, and no view of Proxmox, which would only hold the space of its
+    /// snapshot.
     pub fn trash_ms_of(&self, volume: &VolumeInfo) -> u64 {
         let is_unfinished = volume.state != VolumeState::Ready
             || volume.is_incomplete()
@@ -107,7 +115,8 @@ impl ClusterView {
 
 #[doc(hidden)]
 impl VolumeInfo {
-    /// The name that Proxmox or Kubernetes users know the volume by: its disk, or its claim as `NAMESPACE/NAME`.
+    /// The name that Proxmox or Kubernetes users know the volume by: its disk, or its claim as
+    /// `NAMESPACE/NAME`.
     pub fn alias(&self) -> Option<String> {
         let labels = self.labels();
         if let Some(disk) = labels.get(PROXMOX_DISK_LABEL) {
@@ -125,7 +134,8 @@ impl VolumeInfo {
         self.state == VolumeState::Ready && !self.lifecycle.reclaimable
     }
 
-    /// Whether Kubernetes has deleted the volume, which goes to the trash only with its last snapshot.
+    /// Whether Kubernetes has deleted the volume, which goes to the trash only with its last
+    /// snapshot.
     pub fn is_kept_by_csi(&self) -> bool {
         !self.is_deleted() && self.labels().contains_key(CSI_DELETED_LABEL)
     }

@@ -1,7 +1,9 @@
-//! The parts of a volume in which a checksum was recomputed, so that nothing proves the data to be what was written.
+//! The parts of a volume in which a checksum was recomputed, so that nothing proves the data to be
+//! what was written.
 //!
-//! The leader stores them in a label of the volume, which every release from feature level 4 keeps. The operator removes
-//! the label after checking the data. A scrub cannot do that, because the new checksums match.
+//! The leader stores them in a label of the volume, which every release from feature level 4 keeps.
+//! The operator removes the label after checking the data. A scrub cannot do that, because the new
+//! checksums match.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -11,10 +13,12 @@ use super::{Reason, ReasonCode, VolumeInfo};
 
 /// The key of the label whose value is an [`UnverifiedBytes`].
 pub const UNVERIFIED_LABEL: &str = "md99/unverified";
-/// Most ranges in an [`UnverifiedBytes`]. A further range joins the two nearest ones. This many always fit in a label.
+/// Most ranges in an [`UnverifiedBytes`]. A further range joins the two nearest ones. This many
+/// always fit in a label.
 const MAX_RANGES: usize = 6;
 
-/// Ranges of a volume's bytes that contain every block with a recomputed checksum, and possibly other blocks.
+/// Ranges of a volume's bytes that contain every block with a recomputed checksum, and possibly
+/// other blocks.
 ///
 /// It is written `FIRST-LAST,FIRST-LAST`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -105,7 +109,8 @@ fn parse_range(text: &str) -> Option<RangeInclusive<u64>> {
 }
 
 impl VolumeInfo {
-    /// The bytes that the operator has yet to check. A label that was edited and cannot be read covers the whole volume.
+    /// The bytes that the operator has yet to check. A label that was edited and cannot be read
+    /// covers the whole volume.
     #[doc(hidden)]
     pub fn unverified(&self) -> Option<UnverifiedBytes> {
         let label = self.labels().get(UNVERIFIED_LABEL)?;

@@ -30,8 +30,8 @@ pub struct InSyncSet {
     pub version: SetVersion,
     /// Sorted, without duplicates.
     pub members: Vec<ReplicaId>,
-    /// Replicas that left the set and may hold the only good copy of blocked regions (R8). Sorted, and disjoint from
-    /// `members`.
+    /// Replicas that left the set and may hold the only good copy of blocked regions (R8). Sorted,
+    /// and disjoint from `members`.
     #[serde(default)]
     pub awaited: Vec<ReplicaId>,
 }
@@ -43,7 +43,8 @@ pub struct MirrorInfo {
     pub id: MirrorId,
     /// Size in bytes, rounded up to whole chunks.
     pub size: u64,
-    /// The definition, in the order of creation. Two share a node only while one replaces the other.
+    /// The definition, in the order of creation. Two share a node only while one replaces the
+    /// other.
     pub replicas: Vec<ReplicaInfo>,
     /// The replicas that hold every acknowledged write.
     pub in_sync: InSyncSet,
@@ -230,7 +231,8 @@ pub struct VolumeSpec {
 #[doc(hidden)]
 impl VolumeSpec {
     pub const DEFAULT_REPLICAS: u32 = 3;
-    /// In a request for a new volume, `stripes` or `chunk_size` is left open. The leader chooses the number of mirrors.
+    /// In a request for a new volume, `stripes` or `chunk_size` is left open. The leader chooses
+    /// the number of mirrors.
     pub const AUTO: u32 = 0;
     /// The most mirrors that a volume gets unless it asks for more or its size needs them.
     pub const DEFAULT_STRIPES: u32 = 5;
@@ -238,7 +240,8 @@ impl VolumeSpec {
     pub const DEFAULT_MIN_IN_SYNC: u32 = 1;
     pub const DEFAULT_WRITE_CACHE: bool = true;
 
-    /// The parameters of a copy that may ask for another number of replicas. `min_in_sync` is lowered to fit.
+    /// The parameters of a copy that may ask for another number of replicas. `min_in_sync` is
+    /// lowered to fit.
     #[must_use]
     pub fn with_replicas(self, replicas: Option<u32>) -> Self {
         let replicas = replicas.unwrap_or(self.replicas);

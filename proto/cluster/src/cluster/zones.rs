@@ -7,7 +7,8 @@ use proto_base::id::NodeId;
 use super::{Member, MembershipView};
 
 impl MembershipView {
-    /// The zone of each member that has one: the zone that it has `declared`, or else that of a member on its host.
+    /// The zone of each member that has one: the zone that it has `declared`, or else that of a
+    /// member on its host.
     #[doc(hidden)]
     pub fn zones_of<'a>(
         &'a self,

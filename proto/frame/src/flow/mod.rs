@@ -1,4 +1,5 @@
-//! What keeps a data connection alive on a slow network, without I/O. See "Slow networks" in `docs/design/io-path.md`.
+//! What keeps a data connection alive on a slow network, without I/O. See "Slow networks" in
+//! `docs/design/io-path.md`.
 //!
 //! - [`Pacer`]: limits the bytes that a sender has in the network, so that queues stay short;
 //! - [`Heartbeat`]: makes a node show that it is reading while a long request arrives.
@@ -9,16 +10,18 @@ pub use pacer::Pacer;
 
 /// The tag of an unsolicited ping reply that only shows that the node is running.
 pub const KEEPALIVE_TAG: u64 = 0;
-/// The tag of an unsolicited ping reply that says that the volume's copies to other nodes are slow, but advancing.
+/// The tag of an unsolicited ping reply that says that the volume's copies to other nodes are slow,
+/// but advancing.
 pub const COPYING_TAG: u64 = u64::MAX;
 
 /// How long a node receives without replying before it sends a keepalive.
 const HEARTBEAT_MS: u64 = 250;
 
-/// Decides when a node sends a keepalive, because the gateway's pings wait behind the data that is arriving.
+/// Decides when a node sends a keepalive, because the gateway's pings wait behind the data that is
+/// arriving.
 ///
-/// The node's process sends it, and only after reading. So it ends when the process freezes, although the kernel still
-/// acknowledges data, and when the network fails in either direction.
+/// The node's process sends it, and only after reading. So it ends when the process freezes,
+/// although the kernel still acknowledges data, and when the network fails in either direction.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Heartbeat {
     unanswered_since: Option<u64>,

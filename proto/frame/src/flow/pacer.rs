@@ -1,14 +1,17 @@
 //! A send window above TCP's own, which keeps the queue at the network's bottleneck short.
 //!
-//! CUBIC fills a bottleneck's buffer until it overflows. On a slow link, that delays or drops everything else that the
-//! host sends, such as lease renewals and raft heartbeats. The pacer therefore limits a connection's unacknowledged
-//! bytes to what the connection delivers in a target time. Connections that share a bottleneck need not know of each
-//! other: their windows add up to what the bottleneck carries in that time. A smaller window gets a longer target, so
-//! that their shares converge. On a fast network the window soon exceeds the socket's buffer, and has no effect.
+//! CUBIC fills a bottleneck's buffer until it overflows. On a slow link, that delays or drops
+//! everything else that the host sends, such as lease renewals and raft heartbeats. The pacer
+//! therefore limits a connection's unacknowledged bytes to what the connection delivers in a target
+//! time. Connections that share a bottleneck need not know of each other: their windows add up to
+//! what the bottleneck carries in that time. A smaller window gets a longer target, so that their
+//! shares converge. On a fast network the window soon exceeds the socket's buffer, and has no
+//! effect.
 
 use crate::runtime::socket::TcpStats;
 
-/// The queueing delay to aim for with windows of [`LARGE_BYTES`] or more. Each halving of them adds the second value.
+/// The queueing delay to aim for with windows of [`LARGE_BYTES`] or more. Each halving of them adds
+/// the second value.
 const QUEUE_MS: u64 = 80;
 const QUEUE_MS_PER_HALVING: f64 = 16.0;
 const LARGE_BYTES: f64 = 1_048_576.0;
@@ -20,17 +23,20 @@ const INITIAL_SEGMENTS: u64 = 10;
 const MIN_INITIAL_SEGMENTS: u64 = 3;
 /// The most that the window grows in one round.
 const MAX_GROWTH: u64 = 4;
-/// The window shrinks to what was sent in this time, because the network may have become slower during a pause.
+/// The window shrinks to what was sent in this time, because the network may have become slower
+/// during a pause.
 const USAGE_MS: u64 = 1_000;
 /// If windows this small miss the target for this many rounds, other traffic is filling the queue.
 const STARVED_BYTES: u64 = 4_096;
 const STARVED_ROUNDS: u32 = 4;
-/// The target then rises above that delay, by at most this much. The connection would starve otherwise.
+/// The target then rises above that delay, by at most this much. The connection would starve
+/// otherwise.
 const MAX_FOREIGN_MS: u64 = 700;
-/// Raised targets end at multiples of this on the wall clock. If md99's connections did not lower them together, they
-/// would take each other for other traffic forever.
+/// Raised targets end at multiples of this on the wall clock. If md99's connections did not lower
+/// them together, they would take each other for other traffic forever.
 const COMPETE_MS: u64 = 30_000;
-/// Rounds up to this long are awaited without a timer, whose resolution would slow a fast network down.
+/// Rounds up to this long are awaited without a timer, whose resolution would slow a fast network
+/// down.
 const FAST_ROUND_MS: u64 = 2;
 const MAX_RETRY_MS: u64 = 20;
 
@@ -64,13 +70,15 @@ struct Round {
     acknowledged_before: u64,
     /// The stream offset that ends the round.
     end: u64,
-    /// How long the round is known to have lasted. Its end may be noticed much later than it happened.
+    /// How long the round is known to have lasted. Its end may be noticed much later than it
+    /// happened.
     lasted_ms: u64,
 }
 
 /// The send window of one connection. Times are in milliseconds.
 ///
-/// `sharers` is the number of the process's connections that are waiting for their windows, counting this one.
+/// `sharers` is the number of the process's connections that are waiting for their windows,
+/// counting this one.
 #[derive(Debug)]
 pub struct Pacer {
     window: u64,
@@ -127,7 +135,8 @@ impl Pacer {
         self.acknowledged
     }
 
-    /// Whether [`observe`](Self::observe) is due before the next write. On a fast network, it rarely is.
+    /// Whether [`observe`](Self::observe) is due before the next write. On a fast network, it
+    /// rarely is.
     pub fn needs_stats(&self, now: u64) -> bool {
         self.room() == 0
             || self.sent - self.acknowledged > self.segment_bytes
@@ -166,7 +175,8 @@ impl Pacer {
         });
     }
 
-    /// How long to wait before observing again, when there is no allowance. The kernel signals no acknowledgements.
+    /// How long to wait before observing again, when there is no allowance. The kernel signals no
+    /// acknowledgements.
     pub fn retry_ms(&self, now: u64) -> u64 {
         let expected = self.last_round_ms.max(now.saturating_sub(self.sent_at));
         if expected <= FAST_ROUND_MS {
@@ -199,7 +209,8 @@ impl Pacer {
                     ..round
                 });
                 if elapsed > 2 * target {
-                    // The network has become slower, and a round with the old window may last for minutes.
+                    // The network has become slower, and a round with the old window may last for
+                    // minutes.
                     self.window = self
                         .window
                         .min(fitting(elapsed).max(self.initial_window(sharers)));

@@ -27,7 +27,8 @@ pub(super) fn assemble_in(
     body_hint: usize,
     fill: impl FnOnce(&mut BytesMut),
 ) -> Encoded {
-    // The capacity is exact for reads, writes and their replies, so freezing the buffer does not allocate.
+    // The capacity is exact for reads, writes and their replies, so freezing the buffer does not
+    // allocate.
     let crc = if body_hint > 0 { 4 } else { 0 };
     let len = HEADER_LEN + body_hint + crc;
     let head = if let Some(shared) = shared {

@@ -1,8 +1,9 @@
 //! Capability negotiation in the handshake.
 //!
-//! Both the `Hello` request and its reply carry their sender's offer in two header fields: `count` holds the feature
-//! level and `block` the capability bits. md99 0.1.0 sends zeroes in these fields and ignores them, whereas it closes
-//! the connection on another header version or a longer body. Each side uses only what both have offered.
+//! Both the `Hello` request and its reply carry their sender's offer in two header fields: `count`
+//! holds the feature level and `block` the capability bits. md99 0.1.0 sends zeroes in these fields
+//! and ignores them, whereas it closes the connection on another header version or a longer body.
+//! Each side uses only what both have offered.
 
 use proto_cluster::level::FeatureLevel;
 
@@ -32,7 +33,8 @@ impl Capabilities {
         bits: Self::ALLOCATION | Self::RELAY | Self::LANES | Self::LAYERS,
     };
 
-    /// What this build has in common with the sender of this `Hello` request or successful `Hello` reply.
+    /// What this build has in common with the sender of this `Hello` request or successful `Hello`
+    /// reply.
     pub fn negotiate(hello: &Header) -> Self {
         Self::OURS.common(Self {
             level: FeatureLevel::from_wire(hello.count),

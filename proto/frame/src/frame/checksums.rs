@@ -1,8 +1,8 @@
 //! Block checksums (R10), which a worker may compute before a state machine asks for them.
 //!
-//! Checksums that were computed ahead are found by the address of their bytes, so they also serve every slice that a stripe
-//! or a relay makes of a payload. They are forgotten before the bytes can change or be freed. The functions here therefore
-//! depend only on the contents of their arguments.
+//! Checksums that were computed ahead are found by the address of their bytes, so they also serve
+//! every slice that a stripe or a relay makes of a payload. They are forgotten before the bytes can
+//! change or be freed. The functions here therefore depend only on the contents of their arguments.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -99,8 +99,8 @@ pub fn zero_block_sum() -> u32 {
     *CHECKSUM
 }
 
-/// Computes the checksums of `data` on this thread, and returns the same bytes. The checksums are kept while the result or
-/// a slice of it lives.
+/// Computes the checksums of `data` on this thread, and returns the same bytes. The checksums are
+/// kept while the result or a slice of it lives.
 pub fn checksum_ahead(data: Bytes) -> Bytes {
     if data.len() < MIN_LOOKUP_BYTES {
         return data;
@@ -129,7 +129,8 @@ fn look_up(data: &[u8]) -> Option<Vec<u32>> {
         .map(<[u32]>::to_vec)
 }
 
-/// Keeps bytes immutable while their checksums are listed. If two have the same address, dropping either ends the listing.
+/// Keeps bytes immutable while their checksums are listed. If two have the same address, dropping
+/// either ends the listing.
 struct Checksummed(Bytes);
 
 impl AsRef<[u8]> for Checksummed {

@@ -66,7 +66,8 @@ impl Header {
         b
     }
 
-    /// Decodes and validates a header. The caller may then safely allocate `body_len + payload_len` bytes.
+    /// Decodes and validates a header. The caller may then safely allocate `body_len + payload_len`
+    /// bytes.
     ///
     /// # Errors
     /// The first check that failed.

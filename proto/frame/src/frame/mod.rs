@@ -1,8 +1,10 @@
-//! The replica protocol, which gateways use to reach replicas and nodes use to copy data to each other.
+//! The replica protocol, which gateways use to reach replicas and nodes use to copy data to each
+//! other.
 //!
-//! A connection carries frames in both directions. Replies may come in any order, and are matched by `tag`. The first
-//! frame is [`Request::Hello`], which also negotiates [`Capabilities`]. A gateway then attaches to replicas, each on a
-//! channel number of its choice. Every later request names its channel and repeats its [`AttachId`] (R1).
+//! A connection carries frames in both directions. Replies may come in any order, and are matched
+//! by `tag`. The first frame is [`Request::Hello`], which also negotiates [`Capabilities`]. A
+//! gateway then attaches to replicas, each on a channel number of its choice. Every later request
+//! names its channel and repeats its [`AttachId`] (R1).
 //!
 //! ```text
 //!  0  magic "md99"                 24  epoch        u64
@@ -15,10 +17,11 @@
 //! 64  body, then payload
 //! ```
 //!
-//! All fields are little-endian. A reply has its request's tag, channel and attach, and its kind with the top bit set.
-//! The receiver checks the magic, version, header CRC, lengths (before it allocates) and body CRC, and closes the
-//! connection if one is wrong. The body holds one CRC-32 per block of the payload, which the process that stores or
-//! uses the block verifies (R10). See `docs/design/wire-protocol.md`.
+//! All fields are little-endian. A reply has its request's tag, channel and attach, and its kind
+//! with the top bit set. The receiver checks the magic, version, header CRC, lengths (before it
+//! allocates) and body CRC, and closes the connection if one is wrong. The body holds one CRC-32
+//! per block of the payload, which the process that stores or uses the block verifies (R10). See
+//! `docs/design/wire-protocol.md`.
 
 mod body;
 mod capabilities;

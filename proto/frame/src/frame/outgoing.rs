@@ -49,7 +49,8 @@ impl Outgoing {
                 .any(|chunk| chunk.len() >= LARGE_BYTES)
     }
 
-    /// Moves the first headers and payloads of `other` to this queue, until it holds at least `bytes`.
+    /// Moves the first headers and payloads of `other` to this queue, until it holds at least
+    /// `bytes`.
     pub(crate) fn fill_from(&mut self, other: &mut Self, bytes: usize) {
         if self.is_empty() && other.bytes <= bytes {
             return std::mem::swap(self, other);

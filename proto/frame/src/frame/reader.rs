@@ -8,14 +8,16 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use super::{FrameError, HEADER_LEN, Header, Reply, Request, checksum_ahead};
 use crate::runtime::{buffer, workers};
 
-/// Read size for the shared buffer after a small frame, so that one system call fetches many frames.
+/// Read size for the shared buffer after a small frame, so that one system call fetches many
+/// frames.
 const READ_ROOM: usize = 128 << 10;
 /// Payloads of at least this size are read directly into a buffer of their own.
 const LARGE: usize = 16 << 10;
-/// Read size for the shared buffer at the start and after a large payload. Another large payload is then likely, and
-/// any part of it that arrives with its header has to be copied.
+/// Read size for the shared buffer at the start and after a large payload. Another large payload is
+/// then likely, and any part of it that arrives with its header has to be copied.
 const PEEK: usize = 4 << 10;
-/// After a payload that is large enough for a worker, more of them are expected for this many frames.
+/// After a payload that is large enough for a worker, more of them are expected for this many
+/// frames.
 const BULK_FRAMES: u8 = 16;
 /// A reply's body of at most this size is copied, which costs less than sharing the buffer.
 const SHORT_BODY: usize = 32;
@@ -126,7 +128,8 @@ impl FrameReader {
         Ok(Some((header, Reply::decode(&header, &body, payload)?)))
     }
 
-    /// Whether the frame that begins with `header` is complete, and has a short body and a small payload.
+    /// Whether the frame that begins with `header` is complete, and has a short body and a small
+    /// payload.
     fn has_small_frame(&self, header: &Header) -> bool {
         let body = header.body_len as usize;
         let payload = header.payload_len as usize;
@@ -157,7 +160,8 @@ impl FrameReader {
         self.bulk_frames > 0
     }
 
-    /// Queues the complete frames, and checksums their payloads while those are in this CPU's cache.
+    /// Queues the complete frames, and checksums their payloads while those are in this CPU's
+    /// cache.
     pub(crate) fn split_ahead(&mut self) -> Result<(), FrameError> {
         while let Some(frame) = self.split()? {
             self.ahead.push_back(RawFrame {

@@ -29,7 +29,8 @@ pub enum Code {
     WriteFailed = 7,
     /// The pool is full.
     NoSpace = 8,
-    /// A flush failed. The replica's contents are unknown, and it refuses all requests until it is reopened.
+    /// A flush failed. The replica's contents are unknown, and it refuses all requests until it is
+    /// reopened.
     FlushFailed = 9,
     /// An earlier failure faulted the replica. The node's log has the cause.
     Faulted = 10,
@@ -110,17 +111,20 @@ pub struct AttachInfo {
     pub incarnation: Incarnation,
     /// The newest attach that this *process* held before this one; zero if it has had none.
     pub held: AttachId,
-    /// The highest request tag that it accepted under that attach. A lower tag than expected reveals a rollback.
+    /// The highest request tag that it accepted under that attach. A lower tag than expected
+    /// reveals a rollback.
     pub asked: u64,
     /// The epoch that was in the superblock before this attach.
     pub stored_epoch: Epoch,
-    /// The epoch of the last session that stored an in-sync set here, and so retained or added this replica. Unlike
-    /// [`Self::stored_epoch`], it does not rise for a session that attached and then died before deciding.
+    /// The epoch of the last session that stored an in-sync set here, and so retained or added this
+    /// replica. Unlike [`Self::stored_epoch`], it does not rise for a session that attached and
+    /// then died before deciding.
     pub kept_epoch: Epoch,
-    /// This process has stored an in-sync set, so it has not restarted since a session last relied on it (R6, R8).
+    /// This process has stored an in-sync set, so it has not restarted since a session last relied
+    /// on it (R6, R8).
     pub told: bool,
-    /// That session also knew which regions were dirty when this process started. Awaited replicas have then missed no
-    /// write to a region that is suspect here (R8).
+    /// That session also knew which regions were dirty when this process started. Awaited replicas
+    /// have then missed no write to a region that is suspect here (R8).
     pub accounted: bool,
     /// The in-sync set that it stored last.
     pub set: SetView,
@@ -128,10 +132,11 @@ pub struct AttachInfo {
     pub blocks: u64,
     /// Number of dirty regions.
     pub dirty: u32,
-    /// Number of regions that were dirty at process start, or were damaged, and are not yet reconciled.
+    /// Number of regions that were dirty at process start, or were damaged, and are not yet
+    /// reconciled.
     pub suspect: u32,
-    /// The cache is intact: every write that it answered is still there (R9). Its processes were at most killed, and
-    /// the page cache survived.
+    /// The cache is intact: every write that it answered is still there (R9). Its processes were at
+    /// most killed, and the page cache survived.
     pub kept: bool,
     /// Its metadata was unreadable and has been recreated. Every region is dirty.
     pub rebuilt: bool,
@@ -155,7 +160,8 @@ pub struct RegionWindow {
 pub struct BlockHash {
     /// Keyed 128-bit hash of the bytes on the disk; an unallocated block hashes as zeroes.
     pub hash: [u8; 16],
-    /// The data matches the stored checksum. False if the data is unreadable or the checksum is unknown.
+    /// The data matches the stored checksum. False if the data is unreadable or the checksum is
+    /// unknown.
     pub intact: bool,
     /// The data is readable and not marked bad, so it may be accepted if no better copy exists.
     pub readable: bool,
@@ -163,7 +169,8 @@ pub struct BlockHash {
     pub allocated: bool,
     /// The block's stored checksum.
     pub sum: KnownSum,
-    /// The layer does not decide what the block reads as (S6). Never set in the root of a volume without an origin.
+    /// The layer does not decide what the block reads as (S6). Never set in the root of a volume
+    /// without an origin.
     pub absent: bool,
 }
 
@@ -192,7 +199,8 @@ pub enum Room {
 
 /// In a reply to a read: the body ends with the mask of absent blocks.
 const FLAG_PARTIAL: u16 = 2;
-/// Turns [`Room::NoSpace`] into [`Room::DiskError`]. An older gateway ignores the flag, but would refuse another number.
+/// Turns [`Room::NoSpace`] into [`Room::DiskError`]. An older gateway ignores the flag, but would
+/// refuse another number.
 const FLAG_DISK_ERROR: u16 = 2;
 
 /// A request's result or error.
@@ -200,8 +208,8 @@ const FLAG_DISK_ERROR: u16 = 2;
 pub enum Reply {
     /// Success, for a request that returns no data.
     Done(Kind),
-    /// A flush succeeded, and a bad block-map page was found since the previous one (R10). The `count` regions from
-    /// `first` are now dirty and suspect.
+    /// A flush succeeded, and a bad block-map page was found since the previous one (R10). The
+    /// `count` regions from `first` are now dirty and suspect.
     FlushedFoundBad {
         first: RegionIndex,
         count: u32,
@@ -221,13 +229,14 @@ pub enum Reply {
     },
     Regions(RegionWindow),
     Hashes(Vec<BlockHash>),
-    /// The lengths in blocks of alternating runs from `block`. The first run is allocated, and may be empty. The runs
-    /// cover at least one block, and may end before the requested range does.
+    /// The lengths in blocks of alternating runs from `block`. The first run is allocated, and may
+    /// be empty. The runs cover at least one block, and may end before the requested range does.
     Allocation {
         block: BlockIndex,
         runs: Vec<u32>,
     },
-    /// A read of a volume with an origin. The blocks named by the bits of `absent` hold zeroes here (S11).
+    /// A read of a volume with an origin. The blocks named by the bits of `absent` hold zeroes here
+    /// (S11).
     Partial {
         block: BlockIndex,
         /// The CRC-32 of each block.
@@ -242,8 +251,8 @@ pub enum Reply {
     },
     /// In ascending order.
     Layers(Vec<Generation>),
-    /// For each layer, the number of blocks that deleting its snapshot would free. Only blocks below `next` are counted, and
-    /// `next` is `None` at the replica's end.
+    /// For each layer, the number of blocks that deleting its snapshot would free. Only blocks
+    /// below `next` are counted, and `next` is `None` at the replica's end.
     Usage {
         next: Option<BlockIndex>,
         layers: Vec<(Generation, u32)>,
@@ -251,8 +260,8 @@ pub enum Reply {
 }
 
 impl Reply {
-    /// A replica's request for the payload of a [`WriteHeader`](super::Request::WriteHeader). It has the header's tag, and
-    /// the write's own reply is still to come.
+    /// A replica's request for the payload of a [`WriteHeader`](super::Request::WriteHeader). It
+    /// has the header's tag, and the write's own reply is still to come.
     pub fn payload_missing() -> Self {
         Self::Failed {
             kind: Kind::Payload,
@@ -278,7 +287,8 @@ impl Reply {
         }
     }
 
-    /// Encodes the reply for the request with this channel, attach and tag. The payload is shared, not copied.
+    /// Encodes the reply for the request with this channel, attach and tag. The payload is shared,
+    /// not copied.
     pub fn encode(&self, channel: u32, attach: AttachId, tag: u64) -> Encoded {
         let mut header = Header {
             kind: self.kind(),

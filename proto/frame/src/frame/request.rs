@@ -68,7 +68,8 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Whether a request of this kind gets a reply of its own. The others belong to a [`Request::WriteHeader`].
+    /// Whether a request of this kind gets a reply of its own. The others belong to a
+    /// [`Request::WriteHeader`].
     pub fn is_answered(self) -> bool {
         !matches!(self, Self::Payload | Self::PayloadCheck)
     }
@@ -132,7 +133,8 @@ pub enum PeerRole {
     Node,
 }
 
-/// A mirror's committed in-sync set and the number of its last dirty-bitmap clear, as a replica stores them (R2, R6).
+/// A mirror's committed in-sync set and the number of its last dirty-bitmap clear, as a replica
+/// stores them (R2, R6).
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct SetView {
     /// The committed version.
@@ -143,7 +145,8 @@ pub struct SetView {
     pub clean: CleanNo,
 }
 
-/// A region whose dirty bit may be cleared, unless it has changed since this attach's flush number `flush` began.
+/// A region whose dirty bit may be cleared, unless it has changed since this attach's flush number
+/// `flush` began.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CleanEntry {
     pub region: RegionIndex,
@@ -180,8 +183,8 @@ pub enum ReaderQuery {
         block: BlockIndex,
         count: u32,
     },
-    /// Answered like a [`Request::Allocation`]. The blocks that may differ between the two snapshots count as allocated.
-    /// Without `since`, the blocks that hold data do.
+    /// Answered like a [`Request::Allocation`]. The blocks that may differ between the two
+    /// snapshots count as allocated. Without `since`, the blocks that hold data do.
     Changes {
         layer: Generation,
         since: Option<Generation>,
@@ -190,8 +193,8 @@ pub enum ReaderQuery {
     },
     /// Answered with [`Reply::Usage`](super::Reply::Usage) for some blocks from `block`.
     Measure { block: BlockIndex },
-    /// Like `Changes` without `since`, for a volume without an origin. A replica that still needs one has missed a flattening,
-    /// and refuses (S8). An older node takes it for `Changes`.
+    /// Like `Changes` without `since`, for a volume without an origin. A replica that still needs
+    /// one has missed a flattening, and refuses (S8). An older node takes it for `Changes`.
     Mapped {
         layer: Generation,
         block: BlockIndex,
@@ -199,17 +202,20 @@ pub enum ReaderQuery {
     },
 }
 
-/// A request. Block data comes with one checksum per block, and ranges are whole blocks within the replica.
+/// A request. Block data comes with one checksum per block, and ranges are whole blocks within the
+/// replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// The handshake, which is the first frame of a connection. One node thread serves all connections of a volume.
+    /// The handshake, which is the first frame of a connection. One node thread serves all
+    /// connections of a volume.
     Hello {
         role: PeerRole,
         cluster: ClusterId,
         volume: VolumeId,
         name: String,
     },
-    /// Claims the replica for the attach in the header (R1). `set` is the in-sync set as raft has it.
+    /// Claims the replica for the attach in the header (R1). `set` is the in-sync set as raft has
+    /// it.
     Attach {
         replica: ReplicaId,
         mirror: MirrorId,
@@ -243,12 +249,13 @@ pub enum Request {
         clean: CleanNo,
         entries: Vec<CleanEntry>,
     },
-    /// Clears the in-memory suspect mark of equalised and flushed regions, under the same condition as `Clean`.
+    /// Clears the in-memory suspect mark of equalised and flushed regions, under the same condition
+    /// as `Clean`.
     Settle { entries: Vec<CleanEntry> },
     /// Durably marks every region dirty, because the replica is new or stale.
     MarkAllDirty,
-    /// Durably stores the committed in-sync set. `accounted` sets [`AttachInfo::accounted`](super::AttachInfo) in
-    /// memory.
+    /// Durably stores the committed in-sync set. `accounted` sets
+    /// [`AttachInfo::accounted`](super::AttachInfo) in memory.
     StoreSet { set: SetView, accounted: bool },
     /// Hashes each block as it is on disk, with this key (R7). The range must lie in one region.
     Hashes {
@@ -256,13 +263,15 @@ pub enum Request {
         count: u32,
         key: [u8; 32],
     },
-    /// Copies the blocks named by the bits of `blocks` (bit i: block + i) to another node's replica.
+    /// Copies the blocks named by the bits of `blocks` (bit i: block + i) to another node's
+    /// replica.
     CopyTo {
         block: BlockIndex,
         blocks: [u64; 4],
         target: CopyTarget,
     },
-    /// A copied run of blocks, from node to node. `unallocated`: no payload, the blocks become unallocated.
+    /// A copied run of blocks, from node to node. `unallocated`: no payload, the blocks become
+    /// unallocated.
     CopyWrite {
         replica: ReplicaId,
         block: BlockIndex,
@@ -275,46 +284,54 @@ pub enum Request {
     Ping,
     /// Ends the attach: the session is over.
     Detach,
-    /// Recomputes the checksums of the named blocks from their data, when no replica has a matching copy (R7).
+    /// Recomputes the checksums of the named blocks from their data, when no replica has a matching
+    /// copy (R7).
     Restamp { block: BlockIndex, blocks: [u64; 4] },
-    /// Marks the named blocks bad, because no replica has a good copy (R10). Reads fail with `Checksum` until they are
-    /// rewritten, and they are never a repair source.
+    /// Marks the named blocks bad, because no replica has a good copy (R10). Reads fail with
+    /// `Checksum` until they are rewritten, and they are never a repair source.
     Distrust { block: BlockIndex, blocks: [u64; 4] },
-    /// Asks which of `count` blocks are allocated. It needs [`Capabilities::ALLOCATION`]; see [`Request::for_peer`].
+    /// Asks which of `count` blocks are allocated. It needs [`Capabilities::ALLOCATION`]; see
+    /// [`Request::for_peer`].
     Allocation { block: BlockIndex, count: u32 },
-    /// Durably grows the replica to `blocks`, and records the volume's size in its descriptor. Later requests wait for it.
-    /// Only a resize causes it, so every node that receives it has feature level 3.
+    /// Durably grows the replica to `blocks`, and records the volume's size in its descriptor.
+    /// Later requests wait for it. Only a resize causes it, so every node that receives it has
+    /// feature level 3.
     Grow { blocks: u64, volume_bytes: u64 },
-    /// A `Write` whose data follows in a `Payload`, from the gateway or from another node. It is answered like a `Write`.
-    /// This and the next two requests need [`Capabilities::RELAY`].
+    /// A `Write` whose data follows in a `Payload`, from the gateway or from another node. It is
+    /// answered like a `Write`. This and the next two requests need [`Capabilities::RELAY`].
     WriteHeader {
         block: BlockIndex,
         fua: bool,
         /// The CRC-32 of each block.
         sums: Vec<u32>,
     },
-    /// The data for the `WriteHeader` with the same attach and tag. The node also sends it on to `forward`.
+    /// The data for the `WriteHeader` with the same attach and tag. The node also sends it on to
+    /// `forward`.
     Payload {
         replica: ReplicaId,
         data: Bytes,
         forward: Vec<RelayTarget>,
     },
-    /// Gets [`Reply::payload_missing`](super::Reply::payload_missing) if the `WriteHeader` with this tag still waits.
+    /// Gets [`Reply::payload_missing`](super::Reply::payload_missing) if the `WriteHeader` with
+    /// this tag still waits.
     PayloadCheck,
-    /// Makes the connection this lane of the gateway's link `link`. Lane 0 comes first. It needs [`Capabilities::LANES`].
+    /// Makes the connection this lane of the gateway's link `link`. Lane 0 comes first. It needs
+    /// [`Capabilities::LANES`].
     Lane { link: u64, lane: u32 },
-    /// A request about blocks in a generation above 0, which travels in the header's `code`; see [`Request::in_layer`]. This
-    /// and the following requests need [`Capabilities::LAYERS`].
+    /// A request about blocks in a generation above 0, which travels in the header's `code`; see
+    /// [`Request::in_layer`]. This and the following requests need [`Capabilities::LAYERS`].
     InLayer {
         generation: Generation,
         request: Box<Request>,
     },
-    /// Durably stores the catalogue unless the replica has a newer one, and sets the watermark (S1, S7).
+    /// Durably stores the catalogue unless the replica has a newer one, and sets the watermark (S1,
+    /// S7).
     StoreCatalogue {
         catalogue: Arc<Catalogue>,
         watermark: Option<u64>,
     },
-    /// Asks for the layers that have blocks in a region, except intact layers that `watermark` covers (S7).
+    /// Asks for the layers that have blocks in a region, except intact layers that `watermark`
+    /// covers (S7).
     ListLayers { region: RegionIndex, watermark: u64 },
     /// Makes the named blocks of a layer zero, or else absent (S6).
     Erase {
@@ -329,14 +346,14 @@ pub enum Request {
         sums: Vec<u32>,
         data: Bytes,
     },
-    /// A snapshot reader's request, which needs no attach (S8). `NotAttached` means that this replica does not hold all of
-    /// the snapshot, and `Invalid` that the snapshot has been deleted.
+    /// A snapshot reader's request, which needs no attach (S8). `NotAttached` means that this
+    /// replica does not hold all of the snapshot, and `Invalid` that the snapshot has been deleted.
     Reader {
         replica: ReplicaId,
         query: ReaderQuery,
     },
-    /// Like `Allocation`, but a block that the reply leaves out need only be absent or zero (S11). An older node takes it for
-    /// an `Allocation`, whose reply is valid too.
+    /// Like `Allocation`, but a block that the reply leaves out need only be absent or zero (S11).
+    /// An older node takes it for an `Allocation`, whose reply is valid too.
     #[doc(hidden)]
     Written { block: BlockIndex, count: u32 },
 }
@@ -428,7 +445,8 @@ impl Request {
         }
     }
 
-    /// The form of this request that a peer understands. An older node knows allocation only by region.
+    /// The form of this request that a peer understands. An older node knows allocation only by
+    /// region.
     #[inline]
     pub fn for_peer(self, peer: Capabilities) -> Self {
         match self {
@@ -449,8 +467,9 @@ impl Request {
         self.encode_with(None, channel, attach, tag)
     }
 
-    /// Like [`Self::encode`], but the head of a read or a write is a slice of `heads`, which must be empty and stays so.
-    /// Use one buffer per peer, because each head keeps the memory of its neighbours.
+    /// Like [`Self::encode`], but the head of a read or a write is a slice of `heads`, which must
+    /// be empty and stays so. Use one buffer per peer, because each head keeps the memory of its
+    /// neighbours.
     #[doc(hidden)]
     #[inline]
     pub fn encode_in(
@@ -732,8 +751,8 @@ impl Request {
         }
     }
 
-    /// Decodes the body and payload that follow `header`. Ranges are checked against the limits, not the replica's
-    /// size.
+    /// Decodes the body and payload that follow `header`. Ranges are checked against the limits,
+    /// not the replica's size.
     ///
     /// # Errors
     /// The frame is invalid, and the connection must be closed.

@@ -1,8 +1,9 @@
 //! The process's pool of buffers for block data.
 //!
-//! The allocator returns large buffers to the kernel as soon as they are freed. Faulting in and clearing the
-//! pages of the next one costs more than copying its data. A buffer passed to [`freeze`] returns to the pool when its
-//! last handle is dropped. All threads share the pool, because workers fill buffers that data threads drop.
+//! The allocator returns large buffers to the kernel as soon as they are freed. Faulting in and
+//! clearing the pages of the next one costs more than copying its data. A buffer passed to
+//! [`freeze`] returns to the pool when its last handle is dropped. All threads share the pool,
+//! because workers fill buffers that data threads drop.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -29,8 +30,8 @@ fn with_pool<T>(f: impl FnOnce(&mut Pool) -> T) -> T {
     f(&mut POOL.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
-/// Runs `f` for a buffer of this capacity. A single block goes to the allocator while another thread holds the pool, so
-/// that data threads never wait for each other on small requests.
+/// Runs `f` for a buffer of this capacity. A single block goes to the allocator while another
+/// thread holds the pool, so that data threads never wait for each other on small requests.
 fn with_pool_for<T>(capacity: usize, f: impl FnOnce(&mut Pool) -> T) -> Option<T> {
     if capacity != BLOCK {
         return Some(with_pool(f));
@@ -111,7 +112,8 @@ pub fn take(len: usize) -> Vec<u8> {
     buffer
 }
 
-/// A buffer of exactly `len` bytes with arbitrary contents, for a caller that overwrites all of them.
+/// A buffer of exactly `len` bytes with arbitrary contents, for a caller that overwrites all of
+/// them.
 pub fn take_filled(len: usize) -> Vec<u8> {
     let mut buffer = take_any(len);
     buffer.resize(len, 0);
@@ -142,7 +144,8 @@ fn take_any(len: usize) -> Vec<u8> {
         .unwrap_or_else(|| Vec::with_capacity(capacity))
 }
 
-/// Converts the buffer to shared bytes. Its memory returns to the pool when the last handle is dropped.
+/// Converts the buffer to shared bytes. Its memory returns to the pool when the last handle is
+/// dropped.
 pub fn freeze(buffer: Vec<u8>) -> Bytes {
     let capacity = buffer.capacity();
     if capacity == BLOCK || is_pooled(capacity) {

@@ -1,10 +1,11 @@
 //! Busy polling: a data thread polls briefly for more work before it sleeps.
 //!
-//! At low queue depth, each request waits for threads to wake up, four times for a write. Waking an idle CPU takes
-//! longer than the work itself. The thread yields the CPU between polls.
+//! At low queue depth, each request waits for threads to wake up, four times for a write. Waking an
+//! idle CPU takes longer than the work itself. The thread yields the CPU between polls.
 //!
-//! Polling gains nothing when the CPUs or disks are the bottleneck, and loses next to a CPU-bound process. Each thread
-//! therefore measures both modes periodically, and polls only while that raises its throughput.
+//! Polling gains nothing when the CPUs or disks are the bottleneck, and loses next to a CPU-bound
+//! process. Each thread therefore measures both modes periodically, and polls only while that
+//! raises its throughput.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -13,7 +14,8 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
-/// How long a thread polls after an arrival: about the response time of an SSD or a nearby initiator.
+/// How long a thread polls after an arrival: about the response time of an SSD or a nearby
+/// initiator.
 const POLL_TIME: Duration = Duration::from_millis(1);
 /// Above this average time between requests, wake-ups matter too little for polling to pay.
 const SLOW: Duration = Duration::from_millis(2);
@@ -85,7 +87,8 @@ impl Trials {
                 self.left = (spent / SPENT).clamp(MIN_TRIALS, MAX_TRIALS) as u32;
             }
             Some(_) => self.left -= 1,
-            // A slow trial does not poll in either mode, so it cannot be the baseline for the next one.
+            // A slow trial does not poll in either mode, so it cannot be the baseline for the next
+            // one.
             None => self.left = self.left.max(1),
         }
         self.before = Some(each).filter(|each| *each < SLOW && !each.is_zero());
@@ -166,7 +169,8 @@ pub fn asked(requests: u32) {
     });
 }
 
-/// Keeps this thread awake while more work is likely to arrive. One task per thread is enough, and more do no harm.
+/// Keeps this thread awake while more work is likely to arrive. One task per thread is enough, and
+/// more do no harm.
 pub async fn run() {
     let polling = POLLING.with(Rc::clone);
     while !FORBIDDEN.load(Ordering::Relaxed) {
@@ -203,8 +207,8 @@ mod tests {
             }
         }
 
-        /// Simulates batches of `together` requests, at the interval that the thread's current mode gives. Returns the
-        /// percentage that arrived while it was polling.
+        /// Simulates batches of `together` requests, at the interval that the thread's current mode
+        /// gives. Returns the percentage that arrived while it was polling.
         fn run(&mut self, seconds: u64, together: u32, polling_us: u64, sleeping_us: u64) -> u32 {
             let until = self.now + Duration::from_secs(seconds);
             let mut polled = 0;

@@ -1,5 +1,5 @@
-//! Whether workers would speed up this data thread. They do only while it is saturated and a core is free. Otherwise
-//! their wake-ups take CPU time from the work itself.
+//! Whether workers would speed up this data thread. They do only while it is saturated and a core
+//! is free. Otherwise their wake-ups take CPU time from the work itself.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -86,7 +86,8 @@ pub(super) fn worker() -> Option<Meter> {
     })
 }
 
-/// How long the host's cores have been idle or waiting for I/O. It is zero if the kernel does not say.
+/// How long the host's cores have been idle or waiting for I/O. It is zero if the kernel does not
+/// say.
 fn idle_s() -> f64 {
     let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
     let ticks = stat

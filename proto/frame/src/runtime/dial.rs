@@ -1,7 +1,8 @@
 //! Opens data connections to a `host:port`.
 //!
-//! Names are resolved in the background, outside the timeout of a connection attempt: a resolver whose first server is
-//! dead needs 5 s for every lookup. Attempts use the last good addresses meanwhile, and also after a failed lookup.
+//! Names are resolved in the background, outside the timeout of a connection attempt: a resolver
+//! whose first server is dead needs 5 s for every lookup. Attempts use the last good addresses
+//! meanwhile, and also after a failed lookup.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,7 +23,8 @@ const HANDSHAKE_ROUND_TRIPS: u32 = 4;
 
 static NAMES: Names = Names::new(|name| Ok(name.to_socket_addrs()?.collect()));
 
-/// Connects to each address of `addr` in turn, until `handshake` succeeds on one. Each address gets `limit` for both.
+/// Connects to each address of `addr` in turn, until `handshake` succeeds on one. Each address gets
+/// `limit` for both.
 ///
 /// # Errors
 /// The name cannot be resolved, or the error of the last address.

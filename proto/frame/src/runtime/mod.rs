@@ -1,5 +1,5 @@
-//! Operating-system support that the node and the client share on the data path. Unlike the rest of this crate, it
-//! makes system calls, reads clocks and keeps per-thread state.
+//! Operating-system support that the node and the client share on the data path. Unlike the rest of
+//! this crate, it makes system calls, reads clocks and keeps per-thread state.
 
 pub mod allocator;
 pub mod buffer;

@@ -1,5 +1,5 @@
-//! Substitutes for servers' addresses, for a host that reaches them elsewhere than the metadata says. They apply to
-//! all of this process's connections. TLS still checks which server answers.
+//! Substitutes for servers' addresses, for a host that reaches them elsewhere than the metadata
+//! says. They apply to all of this process's connections. TLS still checks which server answers.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -33,8 +33,8 @@ pub fn set(substitutes: impl IntoIterator<Item = (String, String)>) {
         .collect();
 }
 
-/// Runs `connect` with the address to use for `addr`. After a failure the next call uses the other of the two
-/// addresses, because the server may have returned to its old one.
+/// Runs `connect` with the address to use for `addr`. After a failure the next call uses the other
+/// of the two addresses, because the server may have returned to its old one.
 ///
 /// # Errors
 /// Those of `connect`.

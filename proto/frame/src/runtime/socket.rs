@@ -8,12 +8,13 @@ use std::time::Duration;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::net::{RecvFlags, sockopt};
 
-/// The congestion control algorithm. Some systems default to BBR, whose pacing timers cost a fifth of a transfer's CPU
-/// time on a fast network.
+/// The congestion control algorithm. Some systems default to BBR, whose pacing timers cost a fifth
+/// of a transfer's CPU time on a fast network.
 const CONGESTION: &str = "cubic";
 
-/// Selects [`CONGESTION`], and logs the process's first refusal. Call it on a listener, or before connecting: BBR turns
-/// pacing on when a connection is established, and pacing stays on if the algorithm changes later.
+/// Selects [`CONGESTION`], and logs the process's first refusal. Call it on a listener, or before
+/// connecting: BBR turns pacing on when a connection is established, and pacing stays on if the
+/// algorithm changes later.
 pub fn select_congestion_control(socket: impl AsFd) {
     static REFUSED: Once = Once::new();
     if let Err(error) = sockopt::set_tcp_congestion(&socket, CONGESTION) {
@@ -25,8 +26,8 @@ pub fn select_congestion_control(socket: impl AsFd) {
     }
 }
 
-/// Disables Nagle's algorithm, selects [`CONGESTION`] and enables keepalives. Without keepalives, a side that only
-/// listens would never notice a vanished peer. With them it takes half a minute.
+/// Disables Nagle's algorithm, selects [`CONGESTION`] and enables keepalives. Without keepalives, a
+/// side that only listens would never notice a vanished peer. With them it takes half a minute.
 ///
 /// # Errors
 /// A system error. It is not an error if the kernel lacks or restricts the algorithm.
@@ -40,7 +41,8 @@ pub fn tune(socket: impl AsFd) -> io::Result<()> {
     Ok(())
 }
 
-/// The bytes that were written to a TCP socket, sent or not, and that the peer's TCP has not acknowledged.
+/// The bytes that were written to a TCP socket, sent or not, and that the peer's TCP has not
+/// acknowledged.
 ///
 /// # Errors
 /// A system error.
@@ -60,7 +62,8 @@ pub fn unread(socket: impl AsFd) -> usize {
     rustix::io::ioctl_fionread(socket).map_or(0, |bytes| bytes as usize)
 }
 
-/// Fails with `WouldBlock` if the socket's buffer is full. The kernel then signals when it has room.
+/// Fails with `WouldBlock` if the socket's buffer is full. The kernel then signals when it has
+/// room.
 #[doc(hidden)]
 pub fn check_room(socket: impl AsFd) -> io::Result<()> {
     match rustix::event::poll(
@@ -72,7 +75,8 @@ pub fn check_room(socket: impl AsFd) -> io::Result<()> {
     }
 }
 
-/// Appends at most `limit` bytes from the socket to `buffer`, without waiting, and returns their number.
+/// Appends at most `limit` bytes from the socket to `buffer`, without waiting, and returns their
+/// number.
 #[doc(hidden)]
 #[expect(
     unsafe_code,
@@ -98,13 +102,15 @@ pub struct TcpStats {
     pub unacknowledged: u64,
     /// Some of these bytes are in the network.
     pub in_transit: bool,
-    /// None is, although the peer has room: this host's own queue has dropped them. TCP retries only every 500 ms.
+    /// None is, although the peer has room: this host's own queue has dropped them. TCP retries
+    /// only every 500 ms.
     pub held_back: bool,
     pub segment_bytes: u64,
     /// The smoothed round-trip time plus twice its deviation.
     pub rtt_ms: u64,
     pub min_rtt_ms: u64,
-    /// Segments that had to be retransmitted or were received out of order. It rises with losses in either direction.
+    /// Segments that had to be retransmitted or were received out of order. It rises with losses in
+    /// either direction.
     pub losses: u64,
 }
 
@@ -114,7 +120,8 @@ pub struct TcpStats {
 /// A system error.
 #[expect(unsafe_code, reason = "neither rustix nor socket2 wraps TCP_INFO")]
 pub fn stats(socket: impl AsFd) -> io::Result<TcpStats> {
-    // The C libraries' versions of `struct tcp_info` end early, so these are byte offsets in the kernel's.
+    // The C libraries' versions of `struct tcp_info` end early, so these are byte offsets in the
+    // kernel's.
     const SND_MSS: usize = 16;
     const UNACKED: usize = 24;
     const RTT: usize = 68;

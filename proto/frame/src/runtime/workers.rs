@@ -1,11 +1,12 @@
-//! The process's worker threads, which do the work per byte of large requests: socket copies, TLS, checksums, digests
-//! and XTS.
+//! The process's worker threads, which do the work per byte of large requests: socket copies, TLS,
+//! checksums, digests and XTS.
 //!
-//! A data thread gives a job everything that it needs, and serves other requests until it gets the result. A job decides
-//! nothing, and never waits for a peer or a disk. Each connection has at most one job per direction, and each request
-//! at most one, which bounds the queue (R11).
+//! A data thread gives a job everything that it needs, and serves other requests until it gets the
+//! result. A job decides nothing, and never waits for a peer or a disk. Each connection has at most
+//! one job per direction, and each request at most one, which bounds the queue (R11).
 //!
-//! Unless `threads` is set, a data thread runs its jobs itself while [workers would not help](super::demand).
+//! Unless `threads` is set, a data thread runs its jobs itself while
+//! [workers would not help](super::demand).
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,7 +19,8 @@ use tokio::task::JoinHandle;
 
 use super::demand::{self, Meter};
 
-/// The smallest payload that goes to a worker. For a smaller one, the two wake-ups would cost more than the work.
+/// The smallest payload that goes to a worker. For a smaller one, the two wake-ups would cost more
+/// than the work.
 pub const LARGE_BYTES: usize = 128 << 10;
 /// The fewest bytes of large payloads that a worker reads from a socket or writes to it.
 pub const MIN_JOB_BYTES: usize = 32 << 10;
@@ -32,8 +34,8 @@ static POOL: OnceLock<Option<Runtime>> = OnceLock::new();
 /// Every job goes to a worker.
 static IS_FIXED: AtomicBool = AtomicBool::new(false);
 
-/// Returns the number of data threads for a daemon's `threads` setting, and gives the process as many workers, or none
-/// for a single thread. The first call in a process sizes the pool.
+/// Returns the number of data threads for a daemon's `threads` setting, and gives the process as
+/// many workers, or none for a single thread. The first call in a process sizes the pool.
 pub fn configure(threads: Option<usize>) -> usize {
     IS_FIXED.fetch_or(threads.is_some(), Ordering::Relaxed);
     let threads = threads.unwrap_or_else(default_threads).max(1);
@@ -47,8 +49,8 @@ fn default_threads() -> usize {
         .min(MAX_DEFAULT_THREADS)
 }
 
-/// Starts all workers now, and keeps them. A worker that started on demand would inherit the low priority of a backup's
-/// thread, or fail to start when a gateway must write to free memory.
+/// Starts all workers now, and keeps them. A worker that started on demand would inherit the low
+/// priority of a backup's thread, or fail to start when a gateway must write to free memory.
 fn start(threads: usize) -> Option<Runtime> {
     if threads == 1 {
         return None;
@@ -61,7 +63,8 @@ fn start(threads: usize) -> Option<Runtime> {
     let pool = builder
         .build()
         .expect("a runtime without drivers needs only memory");
-    // Each job occupies its thread until all are spawned, so that the next job needs another thread.
+    // Each job occupies its thread until all are spawned, so that the next job needs another
+    // thread.
     let spawned = Arc::new(OnceLock::<()>::new());
     for spawned in std::iter::repeat_n(spawned.clone(), threads) {
         pool.spawn_blocking(move || *spawned.wait());

@@ -34,7 +34,8 @@ impl Handshake {
         }
     }
 
-    /// Completes the handshake. It reads one record at a time, so that whatever follows stays in the socket.
+    /// Completes the handshake. It reads one record at a time, so that whatever follows stays in
+    /// the socket.
     ///
     /// # Errors
     /// As for tokio-rustls. There is no timeout.

@@ -8,7 +8,8 @@ pub(super) const TAG_BYTES: usize = 16;
 /// The number of the next record, and the key with its IV.
 pub(super) type Secrets = (u64, ConnectionTrafficSecrets);
 
-/// AES-GCM from the library that is faster on this processor. AWS-LC uses VAES only together with AVX-512.
+/// AES-GCM from the library that is faster on this processor. AWS-LC uses VAES only together with
+/// AVX-512.
 enum Cipher {
     Ring(Box<ring::aead::LessSafeKey>),
     AwsLc(aws_lc_rs::aead::LessSafeKey),

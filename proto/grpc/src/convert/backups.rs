@@ -1,5 +1,5 @@
-//! The backups in a view. md99 0.4.0 ignores unknown fields there, but refuses a view with an unknown kind of job. Such jobs
-//! therefore travel in a document of their own.
+//! The backups in a view. md99 0.4.0 ignores unknown fields there, but refuses a view with an
+//! unknown kind of job. Such jobs therefore travel in a document of their own.
 
 use super::*;
 

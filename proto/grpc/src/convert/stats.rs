@@ -1,4 +1,5 @@
-//! Conversion of the messages in `stats.proto`, whose fields have the names of those in [`proto_cluster::stats`].
+//! Conversion of the messages in `stats.proto`, whose fields have the names of those in
+//! [`proto_cluster::stats`].
 
 use proto_cluster::stats::*;
 

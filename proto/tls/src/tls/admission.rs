@@ -97,13 +97,14 @@ impl Roster {
         std::mem::replace(self, newer) != *self
     }
 
-    /// Whether the identity is a member's that the roster lacks. Only then does its admission depend on the revision.
+    /// Whether the identity is a member's that the roster lacks. Only then does its admission
+    /// depend on the revision.
     pub fn is_unlisted(&self, identity: &Identity) -> bool {
         identity.principal.member_id().is_some() && !self.members.contains(&identity.principal)
     }
 
-    /// A member that joined after this revision is not listed yet. It is admitted, because it may be the leader that
-    /// brings this process up to date.
+    /// A member that joined after this revision is not listed yet. It is admitted, because it may
+    /// be the leader that brings this process up to date.
     fn has_removed(&self, identity: &Identity) -> bool {
         self.is_unlisted(identity) && self.revision >= identity.since
             || self
@@ -112,7 +113,8 @@ impl Roster {
                 .any(|r| r.principal == identity.principal && identity.since <= r.revision)
     }
 
-    /// The start of a certificate's validity is not checked, so a host whose clock was reset keeps serving.
+    /// The start of a certificate's validity is not checked, so a host whose clock was reset keeps
+    /// serving.
     pub fn admit(&self, mode: TlsMode, peer: &Peer, now_unix_ms: u64) -> Result<(), Denied> {
         match peer {
             // A member that has lost its credentials must not fall back to plaintext.

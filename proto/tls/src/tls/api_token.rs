@@ -17,7 +17,8 @@ const PREFIX: &str = "md99api-";
 /// The request header with the credential.
 pub(super) const HEADER: &str = "md99-api-token-bin";
 
-/// What a request carries in place of the secret. Every text has one, so malformed secrets need no special case.
+/// What a request carries in place of the secret. Every text has one, so malformed secrets need no
+/// special case.
 #[derive(Clone, Copy)]
 pub struct ApiCredential(Hash);
 

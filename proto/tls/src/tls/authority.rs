@@ -156,7 +156,8 @@ impl Authority {
         SubjectPublicKeyInfo::from_der(public_key).is_ok()
     }
 
-    /// Signs a certificate that is valid from `unix_ms`. `since` is described at [`Identity::since`].
+    /// Signs a certificate that is valid from `unix_ms`. `since` is described at
+    /// [`Identity::since`].
     ///
     /// # Errors
     /// If `public_key` is not a DER SubjectPublicKeyInfo.
@@ -197,8 +198,8 @@ impl Authority {
             .to_vec())
     }
 
-    /// Makes `dir` the credential directory of `principal` without a join. A member must be in the cluster's definition.
-    /// Repeating the call changes nothing.
+    /// Makes `dir` the credential directory of `principal` without a join. A member must be in the
+    /// cluster's definition. Repeating the call changes nothing.
     ///
     /// # Errors
     /// If `dir` cannot be written or holds another identity.
@@ -218,7 +219,8 @@ impl Authority {
         dir.install(&self.certificate, &certificate).map(drop)
     }
 
-    /// Creates a token while the node in `node_dir` may not be running. `addrs` are storage nodes' control addresses.
+    /// Creates a token while the node in `node_dir` may not be running. `addrs` are storage nodes'
+    /// control addresses.
     ///
     /// # Errors
     /// If `spec` is invalid or the directory cannot be written.
@@ -256,7 +258,8 @@ fn write_pending(node_dir: &Path, pending: &Pending) -> Result<()> {
 }
 
 impl Pending {
-    /// The readable records in a node's credential directory, each with its file. Delete the file after the commit.
+    /// The readable records in a node's credential directory, each with its file. Delete the file
+    /// after the commit.
     pub fn list(node_dir: &Path) -> Vec<(PathBuf, Self)> {
         let files = std::fs::read_dir(node_dir.join(PENDING))
             .into_iter()

@@ -90,7 +90,8 @@ impl CredentialDir {
         &self.0
     }
 
-    /// The identity's public key as DER SubjectPublicKeyInfo. Creates the directory and the key if necessary.
+    /// The identity's public key as DER SubjectPublicKeyInfo. Creates the directory and the key if
+    /// necessary.
     ///
     /// # Errors
     /// If the key cannot be read or written.
@@ -101,7 +102,8 @@ impl CredentialDir {
     /// Stores a certificate for the directory's key.
     ///
     /// # Errors
-    /// If the certificate does not fit the key or the CA, or the directory holds another identity. Nothing changes then.
+    /// If the certificate does not fit the key or the CA, or the directory holds another identity.
+    /// Nothing changes then.
     pub fn install(&self, ca: &[u8], certificate: &[u8]) -> Result<Identity> {
         self.install_in_mode(ca, certificate, None)
     }

@@ -1,7 +1,8 @@
 //! Successive CAs: their generations, and the old CA's signature on the new one.
 //!
-//! A CA's name has the unit `generation N`, except the first one's. An endorsement is a certificate from the old CA that
-//! names the new CA's hash. It is no identity, and counts only while the old CA is trusted.
+//! A CA's name has the unit `generation N`, except the first one's. An endorsement is a certificate
+//! from the old CA that names the new CA's hash. It is no identity, and counts only while the old
+//! CA is trusted.
 
 use proto_base::id::NodeId;
 use proto_cluster::cluster::Successor;
@@ -30,7 +31,8 @@ pub(super) fn generation_of(ca: &[u8]) -> u32 {
     x509_parser::parse_x509_certificate(ca).map_or(0, |(_, parsed)| generation_in(parsed.subject()))
 }
 
-/// The hash of the CA that a certificate endorses, and the certificate's expiry. The signature is not verified.
+/// The hash of the CA that a certificate endorses, and the certificate's expiry. The signature is
+/// not verified.
 pub(super) fn endorsed_by(der: &[u8]) -> Option<(Hash, u64)> {
     let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
     let expires_s = u64::try_from(certificate.validity().not_after.timestamp()).ok()?;
@@ -55,7 +57,8 @@ impl Authority {
         generation_of(self.certificate())
     }
 
-    /// Creates and endorses a CA. Its key is stored, and is used once [`Self::adopt_own_successor`] finds it trusted.
+    /// Creates and endorses a CA. Its key is stored, and is used once [`Self::adopt_own_successor`]
+    /// finds it trusted.
     ///
     /// # Errors
     /// If the directory cannot be written.

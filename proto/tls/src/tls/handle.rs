@@ -18,14 +18,16 @@ use super::{
 
 /// How often the certificate of an idle connection is checked for expiry.
 const EXPIRY_CHECK: Duration = Duration::from_secs(3600);
-/// Interval between checks of a member that the roster does not list yet. A newer revision may show that it was removed.
+/// Interval between checks of a member that the roster does not list yet. A newer revision may show
+/// that it was removed.
 const UNLISTED_CHECK: Duration = Duration::from_millis(200);
 
 type Result<T, E = CredentialError> = std::result::Result<T, E>;
 
 /// A cheap handle to one identity. The default is plaintext.
 ///
-/// The mode and the certificate change while the process runs, so ask the handle again for each connection.
+/// The mode and the certificate change while the process runs, so ask the handle again for each
+/// connection.
 #[derive(Clone, Default)]
 pub struct Tls(Arc<Inner>);
 
@@ -94,8 +96,8 @@ impl Tls {
         ))
     }
 
-    /// Opens the directory that a configuration's `tls` key names. Without the key, this opens `default` in the mode in
-    /// which `enable-tls` left it, or in plaintext if that has not run.
+    /// Opens the directory that a configuration's `tls` key names. Without the key, this opens
+    /// `default` in the mode in which `enable-tls` left it, or in plaintext if that has not run.
     ///
     /// # Errors
     /// As [`Self::open`].
@@ -116,8 +118,8 @@ impl Tls {
         Ok(Self::new(Some(dir), state))
     }
 
-    /// [`Self::configured`] for the configuration file `file`. A relative `key` starts at the file's directory, and the
-    /// default is the file's path with the extension `tls`.
+    /// [`Self::configured`] for the configuration file `file`. A relative `key` starts at the
+    /// file's directory, and the default is the file's path with the extension `tls`.
     ///
     /// # Errors
     /// As [`Self::open`].
@@ -189,8 +191,8 @@ impl Tls {
             .map(|credentials| sha256(&credentials.ca))
     }
 
-    /// The configuration for a new outgoing connection; `None` means plaintext. After the handshake, the caller must
-    /// call [`Self::check_server`].
+    /// The configuration for a new outgoing connection; `None` means plaintext. After the
+    /// handshake, the caller must call [`Self::check_server`].
     pub fn client_config(&self) -> Option<Arc<ClientConfig>> {
         let state = self.state();
         let config = state
@@ -205,8 +207,8 @@ impl Tls {
         }
     }
 
-    /// The configuration for an incoming handshake; `None` in mode [`TlsMode::Off`]. After the handshake, the caller must
-    /// call [`Self::admit`].
+    /// The configuration for an incoming handshake; `None` in mode [`TlsMode::Off`]. After the
+    /// handshake, the caller must call [`Self::admit`].
     pub fn server_config(&self) -> Option<Arc<ServerConfig>> {
         self.state()
             .credentials
@@ -231,7 +233,8 @@ impl Tls {
     /// Checks that a peer may be served at all. Its role is a separate question.
     ///
     /// # Errors
-    /// For plaintext where TLS is required, a missing or expired certificate, and a removed identity.
+    /// For plaintext where TLS is required, a missing or expired certificate, and a removed
+    /// identity.
     pub fn admit(&self, peer: &Peer) -> Result<(), Denied> {
         let state = self.state();
         state.roster.admit(state.mode, peer, unix_ms())
@@ -304,7 +307,8 @@ impl Tls {
         self.state().roster.rotation.clone()
     }
 
-    /// Stores the CAs that the newest known rotation accepts, and reads the directory again. It blocks.
+    /// Stores the CAs that the newest known rotation accepts, and reads the directory again. It
+    /// blocks.
     pub(super) fn follow_rotation(&self) -> Result<()> {
         let is_outdated = self.state().trust_is_outdated();
         if is_outdated {
@@ -333,7 +337,8 @@ impl Tls {
         Ok(())
     }
 
-    /// Gives exclusive use of the directory within this process. The methods below take the lock themselves.
+    /// Gives exclusive use of the directory within this process. The methods below take the lock
+    /// themselves.
     ///
     /// # Errors
     /// If this handle has no directory.
@@ -353,8 +358,8 @@ impl Tls {
         ))
     }
 
-    /// Stores a first or a renewed certificate, and uses it for new connections. The mode becomes at least
-    /// [`TlsMode::Accept`].
+    /// Stores a first or a renewed certificate, and uses it for new connections. The mode becomes
+    /// at least [`TlsMode::Accept`].
     ///
     /// # Errors
     /// See [`CredentialDir::install`].
@@ -386,7 +391,8 @@ impl Tls {
 
 #[doc(hidden)]
 impl Tls {
-    /// Whether a rotation of the CA needs something from this identity. [`Self::renew_if_due`] does it.
+    /// Whether a rotation of the CA needs something from this identity. [`Self::renew_if_due`] does
+    /// it.
     pub fn is_behind_rotation(&self) -> bool {
         self.dir().is_some() && self.state().is_behind_rotation()
     }

@@ -6,7 +6,8 @@ use proto_base::id::{ClusterId, NodeId};
 use proto_cluster::cluster::Principal;
 use x509_parser::extensions::GeneralName;
 
-/// The contents of a certificate. Its subject alternative name is the URI `md99://CLUSTER/ROLE/ID/SINCE`.
+/// The contents of a certificate. Its subject alternative name is the URI
+/// `md99://CLUSTER/ROLE/ID/SINCE`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     pub cluster: ClusterId,
@@ -94,7 +95,8 @@ impl Peer {
         }
     }
 
-    /// An admin may use any gateway's name, as the client library does. A gateway may also use the names of its jobs.
+    /// An admin may use any gateway's name, as the client library does. A gateway may also use the
+    /// names of its jobs.
     pub fn may_act_as_gateway(&self, name: &str) -> bool {
         match self.principal() {
             Some(Principal::Gateway(own)) => {

@@ -9,7 +9,8 @@
 //! - `authority`: the CA, which only storage nodes hold;
 //! - `endorsement`, `rotation`: a CA's successor, and moving a credential directory to it;
 //! - `token`: the text form of a join token;
-//! - `api_token`, `token_policy`: the secret of an API token, and the methods that each role may call;
+//! - `api_token`, `token_policy`: the secret of an API token, and the methods that each role may
+//!   call;
 //! - `seal`: encrypts secrets that raft stores;
 //! - `stream`: handshakes on TCP connections;
 //! - `dial`: the timeouts of a channel;

@@ -25,7 +25,8 @@ type Result<T = ()> = std::result::Result<T, CredentialError>;
 
 #[doc(hidden)]
 impl CredentialDir {
-    /// Excludes other writers, in any process, until the file is dropped. Completes an interrupted step 4.
+    /// Excludes other writers, in any process, until the file is dropped. Completes an interrupted
+    /// step 4.
     pub(super) fn lock(&self) -> Result<File> {
         let failed = |error: io::Error| self.error("", format!("cannot lock: {error}"));
         let lock = File::open(self.path()).map_err(failed)?;
@@ -61,7 +62,8 @@ impl CredentialDir {
         }
     }
 
-    /// The public key for a certificate from the next CA. It stays the same until [`Self::switch`] has succeeded.
+    /// The public key for a certificate from the next CA. It stays the same until [`Self::switch`]
+    /// has succeeded.
     ///
     /// # Errors
     /// If the key cannot be read or written.
@@ -70,8 +72,8 @@ impl CredentialDir {
         Ok(self.key_or_new(NEXT_KEY)?.subject_public_key_info())
     }
 
-    /// Stores a newer CA's certificate for [`Self::next_public_key`]. Older CAs stay trusted. Nothing changes if another
-    /// process has already made the switch.
+    /// Stores a newer CA's certificate for [`Self::next_public_key`]. Older CAs stay trusted.
+    /// Nothing changes if another process has already made the switch.
     pub(super) fn switch(&self, ca: &[u8], certificate: &[u8]) -> Result<Identity> {
         let _lock = self.lock()?;
         let old = self.load()?.ok_or_else(|| self.incomplete())?.identity;
@@ -152,8 +154,8 @@ impl CredentialDir {
 }
 
 impl Authority {
-    /// Returns true if `dir` has the key of its newest CA. It first takes that key from [`Self::create_successor`], if
-    /// this node made it.
+    /// Returns true if `dir` has the key of its newest CA. It first takes that key from
+    /// [`Self::create_successor`], if this node made it.
     ///
     /// # Errors
     /// If the directory cannot be read or written.

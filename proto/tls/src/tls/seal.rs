@@ -5,7 +5,8 @@
 //! version (1)  nonce      ciphertext  AES-256-GCM tag
 //! ```
 //!
-//! The key is derived from the CA's key. A plaintext cluster has no CA, so its nodes make random keys and exchange them.
+//! The key is derived from the CA's key. A plaintext cluster has no CA, so its nodes make random
+//! keys and exchange them.
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::hmac;
@@ -15,7 +16,8 @@ use super::{Authority, CredentialDir, CredentialError, random};
 
 const VERSION: u8 = 1;
 const FILE: &str = "sealing.keys";
-/// Most random keys. Each node and each rotation of the CA adds at most one, and keys beyond the limit are not stored.
+/// Most random keys. Each node and each rotation of the CA adds at most one, and keys beyond the
+/// limit are not stored.
 const MAX_KEYS: usize = 256;
 
 type Key = [u8; 32];
@@ -59,7 +61,8 @@ impl Keyring {
         self.random.iter().map(|key| key.to_vec()).collect()
     }
 
-    /// Stores the key that is derived from the CA's, so that its secrets still open after the CA's key is replaced.
+    /// Stores the key that is derived from the CA's, so that its secrets still open after the CA's
+    /// key is replaced.
     pub(super) fn keep_derived_key(&mut self) -> Result<(), CredentialError> {
         let derived = Zeroizing::new(Vec::from_iter(
             self.derived.as_ref().map(|key| key.to_vec()),
@@ -89,7 +92,8 @@ impl Keyring {
         self.dir.write(FILE, &Zeroizing::new(text), 0o600)
     }
 
-    /// Encrypts `secret`, which then opens only with the same `context`. Makes a random key if there is no key.
+    /// Encrypts `secret`, which then opens only with the same `context`. Makes a random key if
+    /// there is no key.
     ///
     /// # Errors
     /// If a new key cannot be stored.

@@ -1,4 +1,5 @@
-//! Certificates for the dashboard's HTTPS server. They name hosts and no identity, so no daemon accepts one from a peer.
+//! Certificates for the dashboard's HTTPS server. They name hosts and no identity, so no daemon
+//! accepts one from a peer.
 
 use proto_cluster::check::BadMessage;
 use proto_cluster::cluster::{BadValue, Malformed, Refused};
@@ -13,7 +14,8 @@ const LIFETIME_MS: u64 = 30 * 86_400_000;
 const MAX_NAMES: usize = 64;
 
 impl Authority {
-    /// Signs a server certificate for these host names and IP addresses, which is valid from `unix_ms`.
+    /// Signs a server certificate for these host names and IP addresses, which is valid from
+    /// `unix_ms`.
     ///
     /// # Errors
     /// What is wrong with the names or the key.

@@ -77,7 +77,8 @@ async fn greet(
 }
 
 impl Tls {
-    /// Secures an outgoing connection if the mode says so. It never falls back to plaintext. The caller sets a timeout.
+    /// Secures an outgoing connection if the mode says so. It never falls back to plaintext. The
+    /// caller sets a timeout.
     ///
     /// # Errors
     /// If the handshake fails or the server is not the expected one.
@@ -100,8 +101,8 @@ impl Tls {
         Ok((stream, peer))
     }
 
-    /// Completes the handshake of an incoming connection, if the client begins one. The caller sets a timeout, and must
-    /// then call [`Self::admit`].
+    /// Completes the handshake of an incoming connection, if the client begins one. The caller sets
+    /// a timeout, and must then call [`Self::admit`].
     ///
     /// # Errors
     /// If the handshake fails, which includes a certificate from another CA.

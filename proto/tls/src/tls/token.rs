@@ -5,8 +5,8 @@
 //! version  flags  cluster id  CA hash  secret   addresses, comma-joined  checksum
 //! ```
 //!
-//! The version is 1. Flag 1 marks a client token and flag 2 admin rights; the cluster's own record decides both. The
-//! checksum is the start of the SHA-256 of the bytes before it.
+//! The version is 1. Flag 1 marks a client token and flag 2 admin rights; the cluster's own record
+//! decides both. The checksum is the start of the SHA-256 of the bytes before it.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,6 +1,7 @@
 //! Which API token may call which gRPC method of a member, and the layer that enforces it.
 //!
-//! A token only narrows the rights of the identity that presents it. A method that is not listed needs an admin token.
+//! A token only narrows the rights of the identity that presents it. A method that is not listed
+//! needs an admin token.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -23,7 +24,8 @@ const READS: &[&str] = &[
     "Snapshots/GetCatalogue",
 ];
 
-/// A provisioner may also call these. The metadata checks the owner and the quota when it applies the command.
+/// A provisioner may also call these. The metadata checks the owner and the quota when it applies
+/// the command.
 const VOLUME_CHANGES: &[&str] = &[
     "Access/AllowInitiator",
     "Access/RevokeInitiator",

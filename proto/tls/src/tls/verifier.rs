@@ -1,8 +1,9 @@
-//! Checks a peer's certificate against the CA's hash. Every peer sends the CA's certificate after its own, so a joiner
-//! that has only a token verifies in the same way as a member. During a rotation the peer also sends the old CA's
-//! endorsement of the new one.
+//! Checks a peer's certificate against the CA's hash. Every peer sends the CA's certificate after
+//! its own, so a joiner that has only a token verifies in the same way as a member. During a
+//! rotation the peer also sends the old CA's endorsement of the new one.
 //!
-//! The role, the membership and the expiry are checked after the handshake, where the peer can be given the reason.
+//! The role, the membership and the expiry are checked after the handshake, where the peer can be
+//! given the reason.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -73,8 +74,8 @@ pub(super) fn server_config(
     Ok(Arc::new(config))
 }
 
-/// Checks that a CA among `others` has signed `certificate`, and that it has one of these hashes or is endorsed by a CA
-/// that has.
+/// Checks that a CA among `others` has signed `certificate`, and that it has one of these hashes or
+/// is endorsed by a CA that has.
 pub(super) fn verify(
     cas: &[Hash],
     certificate: &CertificateDer,

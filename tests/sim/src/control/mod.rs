@@ -1,5 +1,5 @@
-//! The simulated control plane: the driver of each member's control core, with its log writer and its raft messages.
-//! `rpc` has the requests of its clients.
+//! The simulated control plane: the driver of each member's control core, with its log writer and
+//! its raft messages. `rpc` has the requests of its clients.
 
 mod rpc;
 mod succession;
@@ -180,7 +180,8 @@ impl ControlPlane {
         self.members[member].image = Some(self.members[member].store.clone());
     }
 
-    /// The voters and preferred leaders that a member starts with. The first start of a sole founder seeds its log.
+    /// The voters and preferred leaders that a member starts with. The first start of a sole
+    /// founder seeds its log.
     fn first_voters(&mut self, setup: &Setup, member: usize) -> (Vec<u64>, Vec<u64>) {
         let founders = setup.founders;
         if founders == 1 && member == 0 && self.members[0].life == 0 {
@@ -382,7 +383,8 @@ impl World {
         let definition = self.control.definition.clone();
         let (ids, preferred) = self.control.first_voters(&self.setup, member);
         let mut config = CoreConfig::new(member as u64 + 1, ids.clone(), preferred);
-        // raft-rs draws its jitter from the thread's random source: a range of one tick leaves it no choice.
+        // raft-rs draws its jitter from the thread's random source: a range of one tick leaves it
+        // no choice.
         config.min_election_tick = self.env.rng.between(5, 9) as usize;
         config.max_election_tick = config.min_election_tick + 1;
         config.snapshot_entries = SNAPSHOT_ENTRIES;
@@ -407,7 +409,8 @@ impl World {
         self.report_software(member);
     }
 
-    /// Kills the process, which loses everything that is not durable. The current log transaction is all or nothing.
+    /// Kills the process, which loses everything that is not durable. The current log transaction
+    /// is all or nothing.
     pub fn kill_member(&mut self, member: usize) {
         self.end_streams(member);
         let durable = self.env.rng.chance(500);
@@ -609,7 +612,8 @@ impl World {
         }
     }
 
-    /// Tells a member the founders' software, so that a fixed cluster reaches the newest feature level.
+    /// Tells a member the founders' software, so that a fixed cluster reaches the newest feature
+    /// level.
     pub(crate) fn report_software(&mut self, member: usize) {
         let Setup {
             resizes,
@@ -637,7 +641,8 @@ impl World {
         }
     }
 
-    /// Delivers a message, and checks that it is refused if the receiver knows that its sender has been removed.
+    /// Delivers a message, and checks that it is refused if the receiver knows that its sender has
+    /// been removed.
     fn deliver_raft(&mut self, to: usize, message: raft::prelude::Message) {
         let from = NodeId(message.from);
         let refused = self.control.refused;

@@ -1,5 +1,5 @@
-//! Control requests. The client finds the leader by asking, and retries an unanswered attempt at another member under
-//! the same request id.
+//! Control requests. The client finds the leader by asking, and retries an unanswered attempt at
+//! another member under the same request id.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

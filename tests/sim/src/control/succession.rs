@@ -18,7 +18,8 @@ pub(super) fn end_stream(env: &mut Env, from: usize, to: usize) {
 }
 
 impl World {
-    /// Ends the streams of a member that is about to be killed. After a power cut, that is one of the wrong reports.
+    /// Ends the streams of a member that is about to be killed. After a power cut, that is one of
+    /// the wrong reports.
     pub(super) fn end_streams(&mut self, member: usize) {
         if !self.setup.tuning.quick_elections || self.control.members[member].is_down() {
             return;

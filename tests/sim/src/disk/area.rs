@@ -1,5 +1,5 @@
-//! A simulated snapshot area. It recognises the pages that hold a volume's data by their contents, so that they get the
-//! faults of data, and the index and the journal get those of metadata.
+//! A simulated snapshot area. It recognises the pages that hold a volume's data by their contents,
+//! so that they get the faults of data, and the index and the journal get those of metadata.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -38,7 +38,8 @@ impl Default for Area {
     }
 }
 
-/// A hash of the third word of each sector, which depends on the write and on the sector. It is 0 for zeroes.
+/// A hash of the third word of each sector, which depends on the write and on the sector. It is 0
+/// for zeroes.
 fn fingerprint(page: &[u8]) -> u64 {
     let words = page.as_chunks::<8>().0;
     let mut hash = 0u64;
@@ -136,7 +137,8 @@ impl Area {
             .collect()
     }
 
-    /// Changes the area's extent. Some ranges keep their contents, and others get those of an earlier user of the disk.
+    /// Changes the area's extent. Some ranges keep their contents, and others get those of an
+    /// earlier user of the disk.
     pub fn perform(&mut self, io: &DiskIo) {
         self.file.changes += 1;
         let (offset, len, is_provided) = match *io {

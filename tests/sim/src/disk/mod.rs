@@ -23,7 +23,8 @@ pub const SECTOR: usize = 512;
 /// Pages of the write log. It is short, so that it often fills up.
 pub const LOG_PAGES: u64 = 66;
 
-/// A page's bytes; `None`: unwritten or punched. That reads as zeroes in layout 3, and as old contents in layout 4.
+/// A page's bytes; `None`: unwritten or punched. That reads as zeroes in layout 3, and as old
+/// contents in layout 4.
 pub type Content = Option<Bytes>;
 
 /// The byte with which an earlier user filled the disk.
@@ -41,7 +42,8 @@ pub fn has_old_contents(content: &Content) -> bool {
 #[derive(Clone, Debug, Default)]
 struct Page {
     durable: Content,
-    /// Contents that a failed sync left in the page cache. Reads return them, but no later sync writes them.
+    /// Contents that a failed sync left in the page cache. Reads return them, but no later sync
+    /// writes them.
     stranded: Option<Content>,
     /// Unsynced versions, oldest first. Reads return the last one.
     volatile: Vec<(u64, Content)>,
@@ -178,8 +180,8 @@ impl SimFile {
         out
     }
 
-    /// Makes all writes up to sequence number `mark` durable, except for pages that `silent_fault` silently drops or
-    /// misdirects. Returns the pages that this corrupted.
+    /// Makes all writes up to sequence number `mark` durable, except for pages that `silent_fault`
+    /// silently drops or misdirects. Returns the pages that this corrupted.
     fn sync(
         &mut self,
         mark: u64,
@@ -258,7 +260,8 @@ impl SimFile {
         }
     }
 
-    /// Loses the cache. Each page ends up as any version written since the last sync, or as a mix of their sectors.
+    /// Loses the cache. Each page ends up as any version written since the last sync, or as a mix
+    /// of their sectors.
     fn lose(&mut self, rng: &mut Rng) {
         self.drop_clean();
         let mode = rng.below(4);
@@ -298,7 +301,8 @@ impl SimFile {
         self.pages[page as usize].durable = content;
     }
 
-    /// Flips a stored bit within the first `bytes` of a page. Returns false if the page holds no data.
+    /// Flips a stored bit within the first `bytes` of a page. Returns false if the page holds no
+    /// data.
     pub fn flip(&mut self, page: u64, bytes: usize, rng: &mut Rng) -> bool {
         self.changes += 1;
         let page = &mut self.pages[page as usize];
@@ -451,7 +455,8 @@ impl Disk {
         Self::of_bytes(0, 0, 0)
     }
 
-    /// Replaces the files. The disk still counts as rotten, because what it corrupted may have been copied to other replicas.
+    /// Replaces the files. The disk still counts as rotten, because what it corrupted may have been
+    /// copied to other replicas.
     pub fn replace(&mut self, new: Self) {
         let old = std::mem::replace(self, new);
         self.rotten = old.rotten;
@@ -577,7 +582,8 @@ impl Disk {
         .with_format(self.format)
     }
 
-    /// Whether data writes are in flight. Punches do not count, because a replica sweeps unallocated blocks on its own.
+    /// Whether data writes are in flight. Punches do not count, because a replica sweeps
+    /// unallocated blocks on its own.
     pub fn writes_in_flight(&self) -> bool {
         self.in_flight.values().any(|f| {
             matches!(
@@ -799,7 +805,8 @@ impl Disk {
         matches!(self.in_flight[&op].io, DiskIo::Sync { .. })
     }
 
-    /// The data pages that syncs have repaired, and those that they have corrupted, since the last call.
+    /// The data pages that syncs have repaired, and those that they have corrupted, since the last
+    /// call.
     pub fn take_synced(&mut self) -> (Vec<u64>, Vec<u64>) {
         (
             std::mem::take(&mut self.healed),
@@ -993,8 +1000,8 @@ impl Disk {
         Some((*file, first..first + bytes.len() as u64 / PAGE))
     }
 
-    /// Handles the death of the process. Each operation in flight takes effect or is dropped before another process
-    /// gets the locks (R1).
+    /// Handles the death of the process. Each operation in flight takes effect or is dropped before
+    /// another process gets the locks (R1).
     pub fn process_gone(&mut self, rng: &mut Rng) -> Vec<Changed> {
         let in_flight = std::mem::take(&mut self.in_flight);
         let mut changed = Vec::new();

@@ -1,4 +1,5 @@
-//! What every part of a run uses: virtual time, the random stream, the processes' clocks, the trace and the verdict.
+//! What every part of a run uses: virtual time, the random stream, the processes' clocks, the trace
+//! and the verdict.
 
 mod processes;
 mod timeline;

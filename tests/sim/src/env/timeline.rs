@@ -15,7 +15,8 @@ pub struct Timeline {
     digest: u64,
 }
 
-/// FNV-1a over words. Unlike a library's hasher, it is guaranteed to stay the same, so recorded digests hold.
+/// FNV-1a over words. Unlike a library's hasher, it is guaranteed to stay the same, so recorded
+/// digests hold.
 struct Fnv(u64);
 
 impl Hasher for Fnv {

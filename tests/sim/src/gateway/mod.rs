@@ -1,6 +1,6 @@
-//! A simulated gateway: the driver of its volume sessions, with their links, leases and control requests. Like the real
-//! one, it interprets replies with `client::gateway::decide`. `owner` opens and closes its sessions,
-//! and `links` connects them to the nodes.
+//! A simulated gateway: the driver of its volume sessions, with their links, leases and control
+//! requests. Like the real one, it interprets replies with `client::gateway::decide`. `owner` opens
+//! and closes its sessions, and `links` connects them to the nodes.
 
 mod links;
 mod owner;
@@ -87,7 +87,8 @@ pub struct Session {
     /// The forced recovery that was passed on.
     recovery: decide::Recovery,
     recovery_at: Option<u64>,
-    /// By mirror: whether this session has finished reconciling it, so that its replay buffer is complete (R9).
+    /// By mirror: whether this session has finished reconciling it, so that its replay buffer is
+    /// complete (R9).
     settled: Vec<bool>,
     /// What the mirrors were last asked to do.
     desired: Vec<Desired>,
@@ -311,15 +312,16 @@ impl World {
         g.alive = false;
     }
 
-    /// Whether the ordinary clients find the volume here. Unlike real initiators, they stay with a gateway that is cut
-    /// off, which tests its lease harder.
+    /// Whether the ordinary clients find the volume here. Unlike real initiators, they stay with a
+    /// gateway that is cut off, which tests its lease harder.
     pub fn takes_requests(&self, gateway: usize) -> bool {
         let is_maintained = |volume| self.gateways[gateway].owners[&volume].want == Want::Maintain;
         self.session(gateway)
             .is_some_and(|s| !s.closing && !is_maintained(s.volume))
     }
 
-    /// Whether the gateway accepts logins and links. It stops once it has had no lease for a whole lease period.
+    /// Whether the gateway accepts logins and links. It stops once it has had no lease for a whole
+    /// lease period.
     pub(crate) fn is_offered(&self, gateway: usize) -> bool {
         self.session(gateway).is_some_and(Session::is_offered)
     }
@@ -336,7 +338,8 @@ impl World {
         self.gateways[gateway].session(self.current().id)
     }
 
-    // ---- what it should serve -------------------------------------------------------------------------------
+    // ---- what it should
+    // serve -------------------------------------------------------------------------------
 
     /// Polls a member for its view, which may be stale and may arrive late.
     pub(crate) fn follow(&mut self, gateway: usize, boot: u32) {
@@ -439,7 +442,8 @@ impl World {
     }
 
     fn recover_here(&mut self, gateway: usize, volume: VolumeId) {
-        // Data that only a lost cache held is abandoned, so the history may roll back to the flushed state.
+        // Data that only a lost cache held is abandoned, so the history may roll back to the
+        // flushed state.
         self.env
             .log(|| format!("an operator recovers the volume on gateway {gateway}"));
         let width = self.gateways[gateway]
@@ -589,7 +593,8 @@ impl World {
         );
     }
 
-    // ---- the session ----------------------------------------------------------------------------------------
+    // ---- the
+    // session ----------------------------------------------------------------------------------------
 
     pub(crate) fn session_step(&mut self, gateway: usize, volume: VolumeId, input: SessionInput) {
         let now = self.env.clock(Party::Gateway(gateway));
@@ -654,7 +659,8 @@ impl World {
                 request,
             } => {
                 let node = node.0 as usize - 1;
-                // A link lost in this same step accepts nothing. The session learns of the loss next.
+                // A link lost in this same step accepts nothing. The session learns of the loss
+                // next.
                 if let Some(Link::Up { conn, live, .. }) = session.links.get_mut(&node) {
                     let conn = *conn;
                     if let Some(timeout_ms) = self.setup.tuning.node_timeout_ms {
@@ -799,8 +805,8 @@ impl World {
                 let open = session.ops.len();
                 self.env
                     .log(|| format!("gateway {gateway} closed, clean: {clean}"));
-                // An unclean close ends the session like a kill. A clean close answers every request, possibly later if
-                // the lease has expired.
+                // An unclean close ends the session like a kill. A clean close answers every
+                // request, possibly later if the lease has expired.
                 if open > 0 && clean && self.lease_lives(gateway, volume) {
                     return self.env.fail(
                         Checker::Answered,
@@ -887,7 +893,8 @@ impl World {
         );
     }
 
-    // ---- answers --------------------------------------------------------------------------------------------
+    // ----
+    // answers --------------------------------------------------------------------------------------------
 
     pub(crate) fn renewal_failed(&mut self, rpc: Rpc) {
         let Party::Gateway(gateway) = rpc.from else {

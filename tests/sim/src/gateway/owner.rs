@@ -1,5 +1,5 @@
-//! Drives the production `SessionSequence` and `SessionSupervisor`, which decide when a gateway opens, offers and closes
-//! a volume.
+//! Drives the production `SessionSequence` and `SessionSupervisor`, which decide when a gateway
+//! opens, offers and closes a volume.
 
 use std::sync::Arc;
 
@@ -236,7 +236,8 @@ impl World {
     fn owner_faulted(&mut self, gateway: usize, fault: &OwnerFault) {
         self.env
             .log(|| format!("gateway {gateway} does not serve the volume: {fault}"));
-        // An open that the gateway has given up may still commit, and then looks like a second gateway of its name.
+        // An open that the gateway has given up may still commit, and then looks like a second
+        // gateway of its name.
         if matches!(fault, OwnerFault::DuplicateName) {
             return;
         }

@@ -68,7 +68,8 @@ impl Acknowledged {
 }
 
 impl Model {
-    /// Tracks the first blocks of a write that was submitted at `moment`. `data` is what the replicas store.
+    /// Tracks the first blocks of a write that was submitted at `moment`. `data` is what the
+    /// replicas store.
     pub(crate) fn track_write(
         &mut self,
         volume: VolumeId,
@@ -134,7 +135,8 @@ impl Model {
             moment,
             ..
         } = covered;
-        // A superseded owner can complete a flush without a replica. It must cover the new owner's writes too.
+        // A superseded owner can complete a flush without a replica. It must cover the new owner's
+        // writes too.
         let epoch = epoch.max(covered.epoch);
         self.check_acknowledged(
             env, replicas, volume, epoch, number, block, data, moment, true,

@@ -1,5 +1,5 @@
-//! The newest committed metadata, and the checks of each change. All members apply the same state, and epochs and set
-//! versions only rise (R1, R2).
+//! The newest committed metadata, and the checks of each change. All members apply the same state,
+//! and epochs and set versions only rise (R1, R2).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -52,7 +52,8 @@ pub struct Commit {
 }
 
 impl Model {
-    /// Compares the state that a member has applied with the other members' states, and adopts it if it is the newest.
+    /// Compares the state that a member has applied with the other members' states, and adopts it
+    /// if it is the newest.
     pub(crate) fn commit(
         &mut self,
         env: &mut Env,
@@ -121,7 +122,8 @@ impl Model {
         Some(Commit { before, displaced })
     }
 
-    /// Follows a commit, and checks the replicas that it concerns. Returns the volumes that it has rolled back.
+    /// Follows a commit, and checks the replicas that it concerns. Returns the volumes that it has
+    /// rolled back.
     pub(crate) fn follow_commit(
         &mut self,
         env: &mut Env,
@@ -135,7 +137,8 @@ impl Model {
         if let Some(volume) = displaced
             && self.has_multipath_hosts
         {
-            // The history does not have the writes of the pair's hosts, which will not return to erase them.
+            // The history does not have the writes of the pair's hosts, which will not return to
+            // erase them.
             for block in 0..HOST_BLOCKS {
                 self.history_of(volume).give_up_block(block);
             }
@@ -156,8 +159,8 @@ impl Model {
         rolled_back
     }
 
-    /// R2: a planned move evicts the old replica only once its replacement is in the committed set, and never
-    /// stops writes.
+    /// R2: a planned move evicts the old replica only once its replacement is in the committed set,
+    /// and never stops writes.
     pub(crate) fn check_retiring(
         &self,
         env: &mut Env,
@@ -402,7 +405,8 @@ fn shrunk(before: &Committed, after: &Committed) -> Vec<(VolumeId, usize)> {
         .collect()
 }
 
-/// R1: epochs rise. R2: a set changes one version at a time, is never empty, and never leaves its definition.
+/// R1: epochs rise. R2: a set changes one version at a time, is never empty, and never leaves its
+/// definition.
 fn check_progress(before: &Committed, after: &Committed) -> Result<(), (Checker, String)> {
     for (id, new) in &after.volumes {
         for mirror in &new.mirrors {

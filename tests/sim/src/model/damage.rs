@@ -1,7 +1,8 @@
 //! What the injected faults may have done to a block, and the losses that they make unavoidable.
 //!
-//! Each excuse follows from injected faults, covers only the blocks concerned, and has a row under "When data can be lost" in
-//! `docs/failures.md`. A request of the gateway only says *when* to look. A request that no fault justifies fails the run.
+//! Each excuse follows from injected faults, covers only the blocks concerned, and has a row under
+//! "When data can be lost" in `docs/failures.md`. A request of the gateway only says *when* to
+//! look. A request that no fault justifies fails the run.
 //!
 //! | Injected faults | Excuse | Function |
 //! |---|---|---|
@@ -41,7 +42,8 @@ pub(crate) struct Damage {
     irreparable: BTreeSet<Copy>,
     /// Copies that a disk corrupted silently and that were not rewritten since.
     rot: BTreeSet<Copy>,
-    /// Those of them that were rewritten while the replica had layers. An older version may still be corrupt.
+    /// Those of them that were rewritten while the replica had layers. An older version may still
+    /// be corrupt.
     rewritten: BTreeSet<Copy>,
     /// Corrupt copies that looked like valid earlier contents when their replica opened.
     reverted: BTreeSet<Copy>,
@@ -55,7 +57,8 @@ impl Damage {
         self.unreadable.contains(&replica) || self.failed.contains(&(replica, at))
     }
 
-    /// Whether a replica may lack a block, through a fault of its own disk or of the disks that should have supplied it.
+    /// Whether a replica may lack a block, through a fault of its own disk or of the disks that
+    /// should have supplied it.
     pub(super) fn may_lack(&self, replica: usize, at: u64) -> bool {
         self.has_failed(replica, at) || self.irreparable.contains(&(replica, at))
     }
@@ -88,7 +91,8 @@ impl Damage {
     }
 }
 
-/// A replica has lost its cache without a clean stop, and has not been repaired since. Its checksums may lag behind its data.
+/// A replica has lost its cache without a clean stop, and has not been repaired since. Its
+/// checksums may lag behind its data.
 #[derive(Clone, Debug)]
 pub(crate) struct CacheLoss {
     /// An operator has abandoned the absent replicas since.
@@ -147,7 +151,8 @@ impl Model {
         }
     }
 
-    /// A replica has failed to read a page of its presence bitmap or of its snapshot area that may concern any block.
+    /// A replica has failed to read a page of its presence bitmap or of its snapshot area that may
+    /// concern any block.
     pub(crate) fn mark_unreadable(&mut self, replicas: &Replicas, replica: usize) {
         let Some(volume) = self
             .volumes
@@ -160,8 +165,9 @@ impl Model {
         volume.damage.unreadable.insert(replica);
     }
 
-    /// A cache loss was reported to the initiators. A replica that kept its cache may have had the only copy of an unflushed
-    /// write, which is lost if that copy is damaged and every other replica has lost its cache.
+    /// A cache loss was reported to the initiators. A replica that kept its cache may have had the
+    /// only copy of an unflushed write, which is lost if that copy is damaged and every other
+    /// replica has lost its cache.
     pub(super) fn lose_damaged_cached_blocks(
         &mut self,
         replicas: &Replicas,
@@ -180,7 +186,8 @@ impl Model {
         }
     }
 
-    /// A disk corrupted a block silently. Its checksum reveals that, and another replica has a good copy (R10).
+    /// A disk corrupted a block silently. Its checksum reveals that, and another replica has a good
+    /// copy (R10).
     pub(crate) fn on_corrupted(
         &mut self,
         env: &Env,
@@ -206,7 +213,8 @@ impl Model {
         }
     }
 
-    /// Another replica's copy is corrupt. If a power cut has torn this one, it is no good copy either.
+    /// Another replica's copy is corrupt. If a power cut has torn this one, it is no good copy
+    /// either.
     fn note_torn_copy(&mut self, replicas: &Replicas, replica: usize, at: u64) {
         let r = &replicas[replica];
         if r.observed.cache_loss.is_some()
@@ -233,8 +241,8 @@ impl Model {
         }
     }
 
-    /// A replica was opened. If its disk dropped a version that no later journal page calls durable, the replica forgets that
-    /// version (S12).
+    /// A replica was opened. If its disk dropped a version that no later journal page calls
+    /// durable, the replica forgets that version (S12).
     pub(crate) fn replica_opened(&mut self, replicas: &Replicas, replica: usize) {
         let r = &replicas[replica];
         let Some(volume) = self.volumes.iter_mut().find(|v| v.id == r.volume) else {
@@ -310,7 +318,8 @@ impl Model {
         }
     }
 
-    /// R10: a damaged block gets no new checksum, unless the faults have made it look like a torn write.
+    /// R10: a damaged block gets no new checksum, unless the faults have made it look like a torn
+    /// write.
     fn check_recomputed(
         &mut self,
         env: &mut Env,
@@ -373,7 +382,8 @@ impl Model {
         }
     }
 
-    /// R10: a copy is marked bad only if no in-sync replica can supply the block, and their checksums do not prove the copy.
+    /// R10: a copy is marked bad only if no in-sync replica can supply the block, and their
+    /// checksums do not prove the copy.
     fn check_marked_bad(
         &mut self,
         env: &mut Env,
@@ -413,8 +423,8 @@ impl Model {
             .insert((replica, at));
     }
 
-    /// A session compares blocks. A copy that a crash has made look valid loses against a replica that kept running, and
-    /// against two that kept their caches.
+    /// A session compares blocks. A copy that a crash has made look valid loses against a replica
+    /// that kept running, and against two that kept their caches.
     fn note_compared(
         &mut self,
         replicas: &Replicas,
@@ -456,8 +466,9 @@ impl Model {
         }
     }
 
-    /// Whether the block may be damaged or unreadable on every replica that the session could read at `asked_ms`. A
-    /// replica that joined later may not have been tried, because the reply waits for other mirrors and for a lease.
+    /// Whether the block may be damaged or unreadable on every replica that the session could read
+    /// at `asked_ms`. A replica that joined later may not have been tried, because the reply waits
+    /// for other mirrors and for a lease.
     pub(crate) fn may_be_bad(
         &self,
         replicas: &Replicas,
@@ -486,7 +497,8 @@ impl Model {
             || self.may_inherit_damage(replicas, volume, block)
     }
 
-    /// Whether disk faults may have cost the volume, or its origin, every in-sync copy of a block at some time.
+    /// Whether disk faults may have cost the volume, or its origin, every in-sync copy of a block
+    /// at some time.
     pub(crate) fn may_lack_block(&self, replicas: &Replicas, id: VolumeId, block: u64) -> bool {
         let volume = self.volume(id);
         let is_lost_here = block < volume.blocks && volume.suspect[block as usize] && {
@@ -513,7 +525,8 @@ impl Model {
         (0..volume.blocks).filter(is_damaged).collect()
     }
 
-    /// Whether a block of a mirror may hold a certified corruption, in any of the volume's histories.
+    /// Whether a block of a mirror may hold a certified corruption, in any of the volume's
+    /// histories.
     pub(crate) fn may_be_certified(&self, id: VolumeId, mirror: usize, at: u64) -> bool {
         let Some(volume) = self.volumes.iter().find(|v| v.id == id) else {
             return false;

@@ -1,4 +1,5 @@
-//! Encrypted volumes. The history checks their plaintext, and the checks of the disks expect ciphertext.
+//! Encrypted volumes. The history checks their plaintext, and the checks of the disks expect
+//! ciphertext.
 
 use bytes::Bytes;
 use client::crypt::{Cipher, Encryption, KEY_BYTES, VolumeKey, Xts};

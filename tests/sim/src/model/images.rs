@@ -1,5 +1,5 @@
-//! The checker's image of each completed snapshot. The first bytes seen of a block fix it, whether they come from a disk or
-//! from a reply. At the end of the run, the images enter the histories.
+//! The checker's image of each completed snapshot. The first bytes seen of a block fix it, whether
+//! they come from a disk or from a reply. At the end of the run, the images enter the histories.
 
 use std::collections::BTreeMap;
 
@@ -87,7 +87,8 @@ pub(crate) struct Images {
     requested_at: BTreeMap<String, u64>,
     /// By the name of the snapshot that a rollback keeps: its target.
     targets: BTreeMap<String, SnapshotRef>,
-    /// By volume and by the number of earlier rollbacks: the image that a history begins with, and how many of its blocks.
+    /// By volume and by the number of earlier rollbacks: the image that a history begins with, and
+    /// how many of its blocks.
     starts: BTreeMap<(VolumeId, usize), (usize, u64)>,
 }
 
@@ -175,7 +176,8 @@ impl Model {
         }
     }
 
-    /// Follows the catalogues that have changed since `before`. Returns the volumes that were rolled back.
+    /// Follows the catalogues that have changed since `before`. Returns the volumes that were
+    /// rolled back.
     pub(super) fn follow_catalogues(
         &mut self,
         env: &mut Env,
@@ -383,7 +385,8 @@ impl Model {
         !self.volume(image.volume).deleted && catalogue.layer(image.layer).is_some()
     }
 
-    /// Compares a block of a snapshot with what was seen before. `None` is a block that is absent in every layer.
+    /// Compares a block of a snapshot with what was seen before. `None` is a block that is absent
+    /// in every layer.
     pub(crate) fn observe_block(
         &mut self,
         env: &mut Env,
@@ -443,7 +446,8 @@ impl Model {
         *self.images.inherited(clone, block) == Content::Unchecked
     }
 
-    /// The values of a block's sectors. They are missing if the block is unknown, or if the history does not cover it.
+    /// The values of a block's sectors. They are missing if the block is unknown, or if the history
+    /// does not cover it.
     pub(super) fn values_in(
         &self,
         volume: VolumeId,
@@ -492,8 +496,8 @@ impl Model {
         self.images.all.iter().map(decode).collect()
     }
 
-    /// Gives the histories of clones and rollbacks their initial values. Returns every history that has snapshots, with each
-    /// snapshot as one read.
+    /// Gives the histories of clones and rollbacks their initial values. Returns every history that
+    /// has snapshots, with each snapshot as one read.
     pub(crate) fn histories_with_snapshots(
         &mut self,
     ) -> Result<BTreeMap<(VolumeId, usize), History>, String> {
@@ -521,7 +525,8 @@ impl Model {
                 .nth(image.history)
                 .expect("it is kept")
         };
-        // S2, S4: a snapshot that has a write was taken after that write began, in every mirror and in the whole group.
+        // S2, S4: a snapshot that has a write was taken after that write began, in every mirror and
+        // in the whole group.
         let mut taken_after = images.requested_at.clone();
         for (image, values) in images.all.iter().zip(&values) {
             let history = history_of(image);

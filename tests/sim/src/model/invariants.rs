@@ -1,4 +1,5 @@
-//! Checks the rules of `docs/design/replication.md` at every step, using only the simulated disks and messages.
+//! Checks the rules of `docs/design/replication.md` at every step, using only the simulated disks
+//! and messages.
 //!
 //! | rule | checked |
 //! |---|---|
@@ -38,7 +39,8 @@ use crate::env::Env;
 use crate::gateway::Gateway;
 use crate::node::{Replica, Replicas};
 
-/// Only one in this many acknowledged writes is looked up in a snapshot area, because that takes a replay of its journal.
+/// Only one in this many acknowledged writes is looked up in a snapshot area, because that takes a
+/// replay of its journal.
 const CHECK_VERSIONS_EVERY: u32 = 4;
 
 /// The checkers' state for one replica.
@@ -48,7 +50,8 @@ pub struct Observed {
     page: Content,
     pub(super) dirty: Vec<bool>,
     dirty_page: u64,
-    /// The replica was rolled back to old files and has not been marked all dirty yet, so its dirty bits are outdated.
+    /// The replica was rolled back to old files and has not been marked all dirty yet, so its dirty
+    /// bits are outdated.
     pub(super) old: bool,
     /// Logical time of the last cache loss.
     pub(super) lost_at: u64,
@@ -218,7 +221,8 @@ fn durable_block(r: &Replica, block: u64) -> Result<Option<&[u8]>, Unreadable> {
     Ok(durable_blocks(r, block..block + 1)[0]?.filter(|bytes| bytes.iter().any(|b| *b != 0)))
 }
 
-/// Whether a block on the medium matches its stored checksum. `None` if it is unallocated or has no checksum.
+/// Whether a block on the medium matches its stored checksum. `None` if it is unallocated or has no
+/// checksum.
 fn matches_checksum(r: &Replica, block: u64) -> Option<bool> {
     let Version::Data(bytes, checksum) = head_versions(r, block..block + 1)[0] else {
         return None;
@@ -226,7 +230,8 @@ fn matches_checksum(r: &Replica, block: u64) -> Option<bool> {
     Some(bytes.is_some_and(|bytes| block_sum(bytes) == checksum))
 }
 
-/// A map page on the medium, if its presence bit is set. A power cut may leave a page without its bit.
+/// A map page on the medium, if its presence bit is set. A power cut may leave a page without its
+/// bit.
 fn map_page(r: &Replica, index: u64) -> &Content {
     let at = index / BITMAP_BITS;
     let bit = (index % BITMAP_BITS) as usize;
@@ -371,7 +376,8 @@ impl Model {
                 let is = map.is_allocated(at) && !map.is_unverified(at);
                 let block = index * MAP_BLOCKS + at as u64;
                 if is && !*was && block < r.blocks && r.disk.data.durable(block).is_none() {
-                    // A flush writes a snapshot of the page, so the block may have been punched since.
+                    // A flush writes a snapshot of the page, so the block may have been punched
+                    // since.
                     if !r.disk.data.is_freed(block) {
                         ahead.get_or_insert(block);
                     }
@@ -395,8 +401,8 @@ impl Model {
         }
     }
 
-    /// R10: in layout 4, a block that holds old contents is unallocated or marked bad on the medium. Otherwise a power cut
-    /// at this moment could lead to its checksum being recomputed.
+    /// R10: in layout 4, a block that holds old contents is unallocated or marked bad on the
+    /// medium. Otherwise a power cut at this moment could lead to its checksum being recomputed.
     pub(crate) fn check_old_contents(&self, env: &mut Env, replicas: &Replicas, replica: usize) {
         let r = &replicas[replica];
         if !r.disk.format.has_old_contents() {
@@ -425,8 +431,9 @@ impl Model {
         }
     }
 
-    /// Whether this disk has silently dropped or misplaced a write of the block, which leaves old contents under a valid
-    /// allocation. Another replica, or a clone, gets those contents only once they may have been certified.
+    /// Whether this disk has silently dropped or misplaced a write of the block, which leaves old
+    /// contents under a valid allocation. Another replica, or a clone, gets those contents only
+    /// once they may have been certified.
     fn was_spoiled(&self, r: &Replica, replica: usize, at: u64) -> bool {
         let Some(volume) = self.volumes.iter().find(|v| v.id == r.volume) else {
             return true;
@@ -454,7 +461,8 @@ impl Model {
         self.sets.proposed.insert((volume, mirror), attaches);
     }
 
-    /// R7: a replica that joins the in-sync set holds every acknowledged write, and holds flushed writes durably.
+    /// R7: a replica that joins the in-sync set holds every acknowledged write, and holds flushed
+    /// writes durably.
     pub(super) fn check_entered(
         &mut self,
         env: &mut Env,
@@ -503,8 +511,8 @@ impl Model {
         }
     }
 
-    /// R2: after an eviction, the remaining replicas hold every acknowledged write durably. The evicted replica may
-    /// have had the only durable copy, and is no longer consulted.
+    /// R2: after an eviction, the remaining replicas hold every acknowledged write durably. The
+    /// evicted replica may have had the only durable copy, and is no longer consulted.
     pub(super) fn check_stayed(
         &self,
         env: &mut Env,
@@ -521,8 +529,8 @@ impl Model {
         let known = self.volume(volume);
         for replica in self.members_of(replicas, volume, mirror) {
             let r = &replicas[replica];
-            // A replica that was lost meanwhile is evicted too, or has its cache loss repaired. A stale replica that
-            // cannot be detected is equalised while it is in the set.
+            // A replica that was lost meanwhile is evicted too, or has its cache loss repaired. A
+            // stale replica that cannot be detected is equalised while it is in the set.
             let attach = r
                 .core
                 .as_ref()
@@ -569,8 +577,8 @@ impl Model {
             .collect()
     }
 
-    /// R2: writes wait while the mirror is below min-in-sync. An earlier write may have completed in time, with its
-    /// reply delayed by the lease or by another mirror.
+    /// R2: writes wait while the mirror is below min-in-sync. An earlier write may have completed
+    /// in time, with its reply delayed by the lease or by another mirror.
     pub(crate) fn check_enough(
         &self,
         env: &mut Env,
@@ -602,8 +610,9 @@ impl Model {
         }
     }
 
-    /// R2: a write that an evicted replica missed is acknowledged only after the remaining replicas have stored the new
-    /// set. Otherwise the evicted replica would be trusted after a total power loss and a rollback of the voters.
+    /// R2: a write that an evicted replica missed is acknowledged only after the remaining replicas
+    /// have stored the new set. Otherwise the evicted replica would be trusted after a total power
+    /// loss and a rollback of the voters.
     pub(crate) fn check_set_stored(
         &self,
         env: &mut Env,
@@ -652,8 +661,8 @@ impl Model {
         }
     }
 
-    /// R2: an acknowledged write is on every replica of the committed set, except those that have lost their cache
-    /// since. With `durable`, it must be on their media (R9).
+    /// R2: an acknowledged write is on every replica of the committed set, except those that have
+    /// lost their cache since. With `durable`, it must be on their media (R9).
     pub(crate) fn check_acknowledged(
         &self,
         env: &mut Env,
@@ -782,8 +791,9 @@ impl Model {
             }
             let of_a = durable_blocks(a, first..last);
             let of_b = durable_blocks(b, first..last);
-            // Silent corruption shows in checksums, not in dirty bits. After a disk failure, other copies may have been
-            // marked bad on purpose. All copies are bad if every replica refused a write.
+            // Silent corruption shows in checksums, not in dirty bits. After a disk failure, other
+            // copies may have been marked bad on purpose. All copies are bad if every replica
+            // refused a write.
             let excused = |block: u64| {
                 let unverified = [a, b]
                     .iter()
@@ -793,7 +803,8 @@ impl Model {
                         .iter()
                         .all(|r| matches_checksum(r, block) == Some(false))
                 };
-                // A flush of layout 7 may leave a block only in the log, and a replay makes its region dirty (W3).
+                // A flush of layout 7 may leave a block only in the log, and a replay makes its
+                // region dirty (W3).
                 let is_replayed =
                     |r: &&Replica| r.disk.may_have_laps() && r.disk.logged(block).is_some();
                 [a, b].iter().any(is_replayed)
@@ -862,9 +873,9 @@ impl Model {
                     .any(|b| !matches!((b, all[0]), (Ok(b), Ok(first)) if same(*b, first)))
                 {
                     let known = self.current();
-                    // Blocks past the volume's end are never read or rewritten, so damage to them persists. A disk
-                    // failure makes such a block bad on every replica. This also checks that no block is bad without a
-                    // cause.
+                    // Blocks past the volume's end are never read or rewritten, so damage to them
+                    // persists. A disk failure makes such a block bad on every replica. This also
+                    // checks that no block is bad without a cause.
                     let spoiled = copies.iter().any(|r| known.damage.is_corrupt(*r, block));
                     let failed = copies.iter().any(|r| known.damage.has_failed(*r, block));
                     let bad = all.iter().all(|b| *b == Err(Unreadable::Block));

@@ -1,4 +1,5 @@
-//! The checks that no two sessions of a volume share an epoch (R1) or rely on overlapping leases (R3).
+//! The checks that no two sessions of a volume share an epoch (R1) or rely on overlapping leases
+//! (R3).
 
 use std::collections::BTreeMap;
 
@@ -19,7 +20,8 @@ pub(super) struct Leases {
 }
 
 impl Model {
-    /// A session opens, and assumes that no older lease is valid after the given time on its own clock.
+    /// A session opens, and assumes that no older lease is valid after the given time on its own
+    /// clock.
     pub(crate) fn check_opening(
         &mut self,
         env: &mut Env,

@@ -51,7 +51,8 @@ impl<'a> Version<'a> {
         matches!(self, Self::Data(Some(bytes), _) if Content::of(bytes) != Content::Zero)
     }
 
-    /// Whether two replicas are known to differ. Only in a clone is an absent block different from zeroes.
+    /// Whether two replicas are known to differ. Only in a clone is an absent block different from
+    /// zeroes.
     fn differs(self, other: Self, in_clone: bool) -> bool {
         match (self, other) {
             (Self::Unknown, _)
@@ -174,7 +175,8 @@ impl Replica {
         }
     }
 
-    /// The blocks of a layer, or else of the head, on the medium. With `own`, the layer's parents do not count.
+    /// The blocks of a layer, or else of the head, on the medium. With `own`, the layer's parents
+    /// do not count.
     pub fn versions(
         &self,
         blocks: Range<u64>,
@@ -201,8 +203,9 @@ impl Replica {
             .collect()
     }
 
-    /// Whether nothing that happens to these blocks of the data extent can change a layer. A replica moves versions
-    /// there, and discards what they hide, without marking the region dirty (S9).
+    /// Whether nothing that happens to these blocks of the data extent can change a layer. A
+    /// replica moves versions there, and discards what they hide, without marking the region dirty
+    /// (S9).
     pub fn is_home_unused(&self, blocks: Range<u64>) -> bool {
         let Ok((catalogue, _)) = self.stored_catalogue() else {
             return false;
@@ -222,8 +225,8 @@ impl Replica {
             .all(is_unused)
     }
 
-    /// Whether a power cut during a fold (S9) or a flattening (S11) may have torn a block's map page, and the region still
-    /// awaits its repair.
+    /// Whether a power cut during a fold (S9) or a flattening (S11) may have torn a block's map
+    /// page, and the region still awaits its repair.
     pub(crate) fn may_have_torn_map(&self, block: u64) -> bool {
         let changes_root = |catalogue: &Catalogue| {
             catalogue.root().id() > Generation(0) || catalogue.origin.is_some()
@@ -271,7 +274,8 @@ impl Model {
         self.note_dirty_bitmap(replicas, replica);
         let r = &replicas[replica];
         let is_clean = |block: &u64| !r.observed.dirty[(block / REGION_BLOCKS) as usize];
-        // A block is recognised by its contents. A sweep moves those that a fault has put into another block's slot (S9).
+        // A block is recognised by its contents. A sweep moves those that a fault has put into
+        // another block's slot (S9).
         let blocks = r.disk.area.blocks_of(io).into_iter();
         if let Some(block) = blocks
             .filter(|block| !r.disk.area.has_misplaced(*block))
@@ -298,8 +302,8 @@ impl Model {
             || block.is_some_and(|block| self.may_lack_block(replicas, r.volume, block))
     }
 
-    /// R6: compares a region of two replicas in every layer that both know. Returns the block and the layer
-    /// of a difference.
+    /// R6: compares a region of two replicas in every layer that both know. Returns the block and
+    /// the layer of a difference.
     pub(super) fn layers_differ(
         &self,
         replicas: &Replicas,
@@ -316,7 +320,8 @@ impl Model {
         };
         let in_clone = older.origin.is_some() && newer.origin.is_some();
         let volume = self.volume(replicas[*a].volume);
-        // The older head may have been merged into a later layer. In a clean region that layer has no further writes.
+        // The older head may have been merged into a later layer. In a clean region that layer has
+        // no further writes.
         let counterpart = |id| {
             if id == older.head().id() {
                 newer.layer_of(id)
@@ -404,7 +409,8 @@ impl Model {
         }
     }
 
-    /// Whether a block that a clone needs is bad on every replica of its origin. It then cannot be flattened (S11).
+    /// Whether a block that a clone needs is bad on every replica of its origin. It then cannot be
+    /// flattened (S11).
     pub(crate) fn lacks_origin_block(&self, replicas: &Replicas, clone: VolumeId) -> bool {
         let summary = self
             .committed
@@ -543,7 +549,8 @@ impl Model {
     }
 }
 
-/// Whether the replica may lack its history, because a fault has taken files from it and it is not repaired yet.
+/// Whether the replica may lack its history, because a fault has taken files from it and it is not
+/// repaired yet.
 fn may_lack_history(replicas: &Replicas, replica: usize) -> bool {
     let r = &replicas[replica];
     r.gone || r.observed.old || r.was_replaced && r.observed.lacks

@@ -1,10 +1,11 @@
-//! What the cluster must hold, and the checks against it. The drivers report what happens. The model sends no message,
-//! schedules no event and draws no random number.
+//! What the cluster must hold, and the checks against it. The drivers report what happens. The
+//! model sends no message, schedules no event and draws no random number.
 //!
 //! - `committed`: the newest committed metadata;
 //! - `volume`: each volume's history, and the losses of unflushed writes;
 //! - `damage`: the disk faults, and every excuse that follows from them;
-//! - `acknowledged`: recent acknowledged writes; `leases`: each session's lease; `encryption`: the keys;
+//! - `acknowledged`: recent acknowledged writes; `leases`: each session's lease; `encryption`: the
+//!   keys;
 //! - `invariants`: the rules in `docs/design/replication.md`;
 //! - `images`: the contents of each snapshot; `medium`: the layers on a replica's disk.
 
@@ -33,7 +34,8 @@ pub(crate) use self::medium::{HistoryCache, Version};
 pub(crate) use self::volume::Volume;
 use crate::setup::Setup;
 
-/// The checkers' state. Other parts read it through shared references, and change it only through its methods.
+/// The checkers' state. Other parts read it through shared references, and change it only through
+/// its methods.
 pub struct Model {
     committed: Committed,
     /// Hashes of the applied state at some log indices.

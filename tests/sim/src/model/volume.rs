@@ -1,5 +1,5 @@
-//! The checker's view of each volume: its history, the location of its blocks, and the writes that a cache loss
-//! may have taken.
+//! The checker's view of each volume: its history, the location of its blocks, and the writes that
+//! a cache loss may have taken.
 
 use std::ops::Range;
 
@@ -46,7 +46,8 @@ pub struct Volume {
     pub(super) leases: Leases,
     /// By block: when the last write to it ended.
     ended_at: Vec<u64>,
-    /// By mirror: it reported POWER ON although a relevant replica was intact, and has not been reconciled since.
+    /// By mirror: it reported POWER ON although a relevant replica was intact, and has not been
+    /// reconciled since.
     reported_early: Vec<bool>,
     /// By mirror: how often the loss of unflushed writes was allowed.
     pub losses: Vec<u64>,
@@ -86,7 +87,8 @@ impl Volume {
         }
     }
 
-    /// Adopts a larger size. What a disk did to the padding of the mirrors now concerns blocks of the volume.
+    /// Adopts a larger size. What a disk did to the padding of the mirrors now concerns blocks of
+    /// the volume.
     pub(super) fn grow(&mut self, info: &VolumeInfo, mirror_of: &[usize]) {
         let old = std::mem::replace(&mut self.blocks, info.size / BLOCK_SIZE);
         for (known, mirror) in self.mirrors.iter_mut().zip(&info.mirrors) {
@@ -129,7 +131,8 @@ impl Volume {
         }
     }
 
-    /// The histories that a loss can affect. The snapshot that a rollback keeps is complete only in the next session.
+    /// The histories that a loss can affect. The snapshot that a rollback keeps is complete only in
+    /// the next session.
     fn exposed_histories(&mut self) -> impl Iterator<Item = &mut History> {
         self.past.last_mut().into_iter().chain([&mut self.history])
     }
@@ -186,7 +189,8 @@ impl Model {
         self.volume_mut(volume).ended_at[blocks.start as usize..blocks.end as usize].fill(moment);
     }
 
-    /// An operator has abandoned the data that only a lost cache held, in each of the volume's `mirrors`.
+    /// An operator has abandoned the data that only a lost cache held, in each of the volume's
+    /// `mirrors`.
     pub(crate) fn on_forced_recovery(&mut self, volume: VolumeId, mirrors: usize) {
         for mirror in 0..mirrors {
             self.volume_mut(volume).lose_cache(mirror);
@@ -279,7 +283,8 @@ impl Model {
             } else if let Some(origin) = info.snapshots.origin {
                 self.note_clone(env, counters, info.id, origin);
             }
-            // A frozen gateway may have acknowledged a write to the previous volume after its deletion.
+            // A frozen gateway may have acknowledged a write to the previous volume after its
+            // deletion.
             self.acknowledged.forget(false);
         }
         let resized: Vec<VolumeInfo> = self
@@ -317,8 +322,8 @@ impl Model {
         }
     }
 
-    /// From now on disks may lose unflushed writes. An earlier POWER ON of a mirror that is not reconciled yet now
-    /// permits a loss.
+    /// From now on disks may lose unflushed writes. An earlier POWER ON of a mirror that is not
+    /// reconciled yet now permits a loss.
     pub(crate) fn allow_losses(&mut self, gateways: &[Gateway]) {
         if std::mem::replace(&mut self.may_lose_writes, true) {
             return;
@@ -336,9 +341,9 @@ impl Model {
         }
     }
 
-    /// Whether every in-sync or awaited replica of a mirror has lost its cache and has not been repaired. A replica
-    /// does not count if it is judged stale, because it was killed before storing an epoch that another one stored
-    /// (R6).
+    /// Whether every in-sync or awaited replica of a mirror has lost its cache and has not been
+    /// repaired. A replica does not count if it is judged stale, because it was killed before
+    /// storing an epoch that another one stored (R6).
     fn all_lost_caches(&self, replicas: &Replicas, volume: VolumeId, mirror: usize) -> bool {
         let Some(info) = self
             .committed
@@ -363,7 +368,8 @@ impl Model {
             .all(|r| replicas[*r].observed.lacks)
     }
 
-    /// Whether a gateway's session `epoch` has acknowledged writes in its replay buffer that all replicas may have lost.
+    /// Whether a gateway's session `epoch` has acknowledged writes in its replay buffer that all
+    /// replicas may have lost.
     pub(crate) fn has_only_copy(
         &self,
         replicas: &Replicas,
@@ -384,7 +390,8 @@ impl Model {
             .into_iter()
             .flat_map(|session| session.core.mirrors())
             .enumerate();
-        // The last member has every acknowledged write durably (R2, R9), although the buffer may not be trimmed yet.
+        // The last member has every acknowledged write durably (R2, R9), although the buffer may
+        // not be trimmed yet.
         let is_volatile = |index: usize| {
             self.committed.volumes[&volume].mirrors[index]
                 .in_sync
@@ -419,14 +426,15 @@ impl Model {
         self.acknowledged.forget_unflushed_block(block);
     }
 
-    /// A session reports a total cache loss. That permits data loss only once it is true. Until then the blocks must
-    /// wait for the replica that has them (R8).
+    /// A session reports a total cache loss. That permits data loss only once it is true. Until
+    /// then the blocks must wait for the replica that has them (R8).
     pub(crate) fn on_power_on(&mut self, replicas: &Replicas, volume: VolumeId, mirror: usize) {
         self.history_of(volume).announce(mirror);
         if self.is_lossless() {
             return;
         }
-        // A member that has lost its cache stays in the set without the unflushed writes, while their regions wait.
+        // A member that has lost its cache stays in the set without the unflushed writes, while
+        // their regions wait.
         if self
             .members_of(replicas, volume, mirror)
             .iter()
@@ -457,7 +465,8 @@ impl Model {
         }
     }
 
-    /// Once a session has reconciled a mirror, its in-sync replicas no longer count as having lost data.
+    /// Once a session has reconciled a mirror, its in-sync replicas no longer count as having lost
+    /// data.
     pub(crate) fn note_reconciled(
         &mut self,
         replicas: &mut Replicas,
@@ -528,8 +537,8 @@ impl Model {
     }
 }
 
-/// Whether a member has stayed attached since the session's take-over or replay. It then has every write of the
-/// session, whatever it lost before.
+/// Whether a member has stayed attached since the session's take-over or replay. It then has every
+/// write of the session, whatever it lost before.
 fn has_live_member(replicas: &Replicas, status: &MirrorStatus, epoch: Epoch) -> bool {
     let members = status
         .replicas

@@ -29,7 +29,8 @@ use crate::world::{MS, World};
 const AGENT_RETRY: u64 = 200 * MS;
 
 impl Replicas {
-    /// Returns the simulator's index for a replica placed on this node, registering it if necessary.
+    /// Returns the simulator's index for a replica placed on this node, registering it if
+    /// necessary.
     pub(crate) fn register(
         &mut self,
         setup: &Setup,
@@ -217,8 +218,9 @@ impl World {
         );
     }
 
-    /// Mirrors the real data plane. A new replica is created and an existing one is opened. A replica is recreated only
-    /// if its files are lost and the metadata is no older than this process.
+    /// Mirrors the real data plane. A new replica is created and an existing one is opened. A
+    /// replica is recreated only if its files are lost and the metadata is no older than this
+    /// process.
     fn open_files(&mut self, replica: usize, created: bool, confirmed: bool) {
         let r = &mut self.replicas[replica];
         if r.gone {
@@ -253,8 +255,8 @@ impl World {
         match (found.meta, r.creation_mode) {
             (true, _) => self.open_core(replica, None),
             (false, Some(create)) => self.make_files(replica, create),
-            // The files are gone, and the replica may no longer belong here. It is unavailable until the metadata is
-            // confirmed.
+            // The files are gone, and the replica may no longer belong here. It is unavailable
+            // until the metadata is confirmed.
             (false, None) => r.retry_at = self.env.now() + REOPEN,
         }
     }

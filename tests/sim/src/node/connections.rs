@@ -446,8 +446,8 @@ impl World {
         );
     }
 
-    /// Handles a copy timeout by abandoning the connection. The copies sent on it are no longer awaited, but may still
-    /// be applied.
+    /// Handles a copy timeout by abandoning the connection. The copies sent on it are no longer
+    /// awaited, but may still be applied.
     pub(crate) fn copy_late(&mut self, node: usize, process: u32, tag: u64) {
         if self.nodes[node].process != process {
             return;

@@ -1,7 +1,7 @@
 //! The growth of a replica: its node extends the storage, and its core then has the disk grow.
 //!
-//! A disk grows in one step, which a crash may or may not have reached. The tests of `node::store` cut the real procedures
-//! at every write.
+//! A disk grows in one step, which a crash may or may not have reached. The tests of `node::store`
+//! cut the real procedures at every write.
 
 use node::control::resize::extensions;
 use node::metadata::Command;
@@ -33,7 +33,8 @@ pub(super) struct Growth {
     extend_at: u64,
     /// The size that its disk is growing to.
     running: Option<u64>,
-    /// It was recreated or rolled back to less than its mirror's size, so the regions that it gains are outdated.
+    /// It was recreated or rolled back to less than its mirror's size, so the regions that it gains
+    /// are outdated.
     is_behind: bool,
 }
 

@@ -178,7 +178,8 @@ impl Replica {
         self.boot
     }
 
-    /// The core has received `Ending`, and has become idle. One that could not finish its work has not stopped cleanly.
+    /// The core has received `Ending`, and has become idle. One that could not finish its work has
+    /// not stopped cleanly.
     pub(crate) fn note_clean_stop(&mut self) {
         self.has_stopped_cleanly = self.is_open && !self.is_faulted && !self.has_unread_map;
     }
@@ -237,7 +238,8 @@ impl Replicas {
             .collect()
     }
 
-    /// Drops the core. Each of its disk operations takes effect or is dropped before another core opens the files (R1).
+    /// Drops the core. Each of its disk operations takes effect or is dropped before another core
+    /// opens the files (R1).
     fn end_core(&mut self, env: &mut Env, model: &mut Model, replica: usize) {
         self.interrupt_growth(env, model, replica);
         let r = &mut self.all[replica];
@@ -382,7 +384,8 @@ pub(crate) fn node_of(addr: &str) -> usize {
 }
 
 impl World {
-    /// Starts a node's process: first its raft member, then its replicas as the metadata becomes known.
+    /// Starts a node's process: first its raft member, then its replicas as the metadata becomes
+    /// known.
     pub fn start_node(&mut self, node: usize) {
         for (conn, direction, at) in
             self.net
@@ -401,7 +404,8 @@ impl World {
             .log(|| format!("node {node} starts, incarnation {incarnation:x}"));
         self.start_member(node);
         self.env.after(TICK, Event::NodeTick { node, process });
-        // Like the real node, it opens the replicas in its raft snapshot without waiting for a quorum.
+        // Like the real node, it opens the replicas in its raft snapshot without waiting for a
+        // quorum.
         self.env.after(MS, Event::Agent { node, process });
     }
 
@@ -411,7 +415,8 @@ impl World {
         }
     }
 
-    /// Kills the node's process. With `power`, the host also loses its disk caches, and peers are not notified.
+    /// Kills the node's process. With `power`, the host also loses its disk caches, and peers are
+    /// not notified.
     pub fn kill_node(&mut self, node: usize, power: bool) {
         if self.nodes[node].is_down() {
             return;
@@ -511,7 +516,8 @@ impl World {
         self.replica_outputs(replica, out);
     }
 
-    /// Reopens a replica. After a fault this drops the cache, which loses what the failed sync did not write.
+    /// Reopens a replica. After a fault this drops the cache, which loses what the failed sync did
+    /// not write.
     pub(crate) fn replica_opens(&mut self, replica: usize, boot: u32) {
         if self.replicas[replica].boot != boot {
             return;

@@ -1,6 +1,7 @@
 //! The operator's changes of the classes of pools and of the volume.
 //!
-//! The classes decide where new volumes and clones are placed. With [`Setup::moves`] they also steer the scheduler.
+//! The classes decide where new volumes and clones are placed. With [`Setup::moves`] they also
+//! steer the scheduler.
 
 use node::control::core::Request;
 use node::metadata::Command;
@@ -59,7 +60,8 @@ impl World {
         ))
     }
 
-    /// Gives a class to one pool on most nodes, and then asks for it. The last command is sent first.
+    /// Gives a class to one pool on most nodes, and then asks for it. The last command is sent
+    /// first.
     fn class_orders(&mut self, volume: &VolumeInfo) -> Vec<Command> {
         let class = self.env.rng.pick(&CLASSES);
         let mut orders = Vec::new();
@@ -91,8 +93,8 @@ impl World {
     }
 }
 
-/// Checks that only a rebuild takes a replica out of the class that its volume asks for, and that a rebalance changes no
-/// replica's class.
+/// Checks that only a rebuild takes a replica out of the class that its volume asks for, and that a
+/// rebalance changes no replica's class.
 pub(super) fn check_plan(view: &ClusterView, command: &HealingCommand) {
     let HealingCommand::PlanChange {
         volume,

@@ -1,7 +1,8 @@
 //! Rebuilds, moves, drains and changes of the replica count.
 //!
-//! With [`Setup::moves`], the operator gives and cancels random orders while the faults last, and rebuilds start after a
-//! few seconds. The real scheduler plans the changes, from the state of any member that believes it leads.
+//! With [`Setup::moves`], the operator gives and cancels random orders while the faults last, and
+//! rebuilds start after a few seconds. The real scheduler plans the changes, from the state of any
+//! member that believes it leads.
 
 use std::collections::VecDeque;
 
@@ -59,7 +60,8 @@ impl Setup {
         }
     }
 
-    /// The names of a node's pools. The faulty node has one, so that it never corrupts two copies of a block.
+    /// The names of a node's pools. The faulty node has one, so that it never corrupts two copies
+    /// of a block.
     pub(crate) fn pools_of(&self, node: usize) -> &'static [&'static str] {
         if self.moves && node != self.bad_node {
             &["p", "q"]
@@ -87,7 +89,8 @@ fn condition(standing: &Standing) -> ReplicaCondition {
 }
 
 impl Operator {
-    /// Whether every mirror has its number of replicas, on distinct nodes, and every old replica is deleted.
+    /// Whether every mirror has its number of replicas, on distinct nodes, and every old replica is
+    /// deleted.
     pub(crate) fn replicas_are_in_place(&self, setup: &Setup, model: &Model) -> bool {
         let is_in_place = |volume: &VolumeInfo, mirror: &MirrorInfo| {
             let count = volume.replicas as usize;
@@ -219,7 +222,8 @@ impl World {
         for command in commands.iter() {
             super::classes::check_plan(view, command);
         }
-        // Without moves, the scheduler only has the volumes opened that are closed and need an owner.
+        // Without moves, the scheduler only has the volumes opened that are closed and need an
+        // owner.
         let is_wanted = |command: &HealingCommand| {
             self.setup.moves || matches!(command, HealingCommand::SetCaretaker { .. })
         };
@@ -285,7 +289,8 @@ impl World {
             5 => start(Goal::Rebalance),
             6 | 7 => HealingCommand::EndJobs(goals),
             8 | 9 => {
-                // Some faults are injected only if the volume was created with more than one replica.
+                // Some faults are injected only if the volume was created with more than one
+                // replica.
                 let fewest = self.setup.min_in_sync.max(self.setup.replicas.min(2));
                 let replicas =
                     Some(self.env.rng.between(fewest as u64, self.setup.nodes as u64) as u32);
@@ -309,7 +314,8 @@ impl World {
         })
     }
 
-    /// The removal of a replica is planned while a blocked region waits for it. It must stay, and then return.
+    /// The removal of a replica is planned while a blocked region waits for it. It must stay, and
+    /// then return.
     ///
     /// # Panics
     /// The scenario does not unfold as scripted.

@@ -1,10 +1,12 @@
 //! Joins, removals and changes of voters.
 //!
-//! With [`Setup::founders`], only the first members form the cluster, and the operator adds the others in order, so
-//! that slot `m` gets id `m + 1`. A slot after the nodes runs only a control core. It joins as a witness or as a storage
-//! node without pools, on one of a few shared hosts. A removed member keeps running and restarting.
+//! With [`Setup::founders`], only the first members form the cluster, and the operator adds the
+//! others in order, so that slot `m` gets id `m + 1`. A slot after the nodes runs only a control
+//! core. It joins as a witness or as a storage node without pools, on one of a few shared hosts. A
+//! removed member keeps running and restarting.
 //!
-//! If replicas move too, a spare storage node joins late, and storage nodes are drained and removed.
+//! If replicas move too, a spare storage node joins late, and storage nodes are drained and
+//! removed.
 
 use std::collections::BTreeSet;
 
@@ -110,7 +112,8 @@ impl Setup {
         }
     }
 
-    /// Makes the cluster start from one node, or from a fixed definition of its nodes, and change from there.
+    /// Makes the cluster start from one node, or from a fixed definition of its nodes, and change
+    /// from there.
     #[must_use]
     pub fn with_changing_members(self) -> Self {
         let founders = if Rng::new(self.seed ^ 0x29u64 << 32).chance(600) {
@@ -128,8 +131,8 @@ impl Setup {
 }
 
 impl Operator {
-    /// Removes a member without pools, or a spare storage node once it is drained. Without moves, a node with pools is
-    /// tried only while the cluster must refuse.
+    /// Removes a member without pools, or a spare storage node once it is drained. Without moves, a
+    /// node with pools is tried only while the cluster must refuse.
     fn removal(&mut self, setup: &Setup, model: &Model, slot: usize) -> Option<MembershipCommand> {
         let node = NodeId(slot as u64 + 1);
         if setup.moves && slot < setup.nodes {

@@ -1,7 +1,8 @@
-//! The simulated operator creates, exports, deletes, recreates and recovers the volume. It reads the committed state
-//! directly, but changes it only through ordinary requests.
+//! The simulated operator creates, exports, deletes, recreates and recovers the volume. It reads
+//! the committed state directly, but changes it only through ordinary requests.
 //!
-//! `healing` moves replicas, `membership` changes the members, `resize` grows the volume, and `trash` undeletes it.
+//! `healing` moves replicas, `membership` changes the members, `resize` grows the volume, and
+//! `trash` undeletes it.
 
 mod classes;
 mod healing;
@@ -97,8 +98,8 @@ impl Operator {
         )
     }
 
-    /// The gateway that should open the volume only to close it. If a gateway dies with a session open, raft still
-    /// shows the session, and the volume cannot be deleted.
+    /// The gateway that should open the volume only to close it. If a gateway dies with a session
+    /// open, raft still shows the session, and the volume cannot be deleted.
     fn closer(&mut self, env: &Env, setup: &Setup, open: bool) -> Option<usize> {
         if !open {
             self.open_since = None;
@@ -127,7 +128,8 @@ impl Operator {
                 counters.recreated += 1;
             }
             Ok(_) => {}
-            // Retry later: the volume is still open, its space is not free yet, or the gateway has not registered.
+            // Retry later: the volume is still open, its space is not free yet, or the gateway has
+            // not registered.
             Err(_) => {
                 self.deleting = false;
                 self.not_before = env.now() + AGAIN;

@@ -29,7 +29,8 @@ impl Setup {
 }
 
 impl World {
-    /// The operator's next request for a size, if one is due. Some ask for less than the volume has.
+    /// The operator's next request for a size, if one is due. Some ask for less than the volume
+    /// has.
     pub(super) fn size_change(&mut self, volume: &VolumeInfo) -> Option<Request> {
         if !self.setup.resizes || self.env.now() < self.operator.resize_at {
             return None;

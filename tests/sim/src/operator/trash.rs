@@ -1,5 +1,5 @@
-//! The operator deletes the volume into the trash, and undeletes about half of the entries. The others expire, or make
-//! room for the next volume.
+//! The operator deletes the volume into the trash, and undeletes about half of the entries. The
+//! others expire, or make room for the next volume.
 
 use node::control::core::Request;
 use proto::cluster::{SnapshotRequest, TrashRequest, trash_among};
@@ -34,7 +34,8 @@ impl World {
         }))
     }
 
-    /// The request that brings the last volume back in place of a new one, if the operator wants that.
+    /// The request that brings the last volume back in place of a new one, if the operator wants
+    /// that.
     pub(super) fn undeletion(&mut self) -> Option<Request> {
         let current = self.model.volumes().last()?.id;
         let (volume, entry) = trash_among(self.model.committed().volumes.values()).pop()?;

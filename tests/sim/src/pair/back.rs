@@ -1,4 +1,5 @@
-//! The owner's side of a pair: its links, the nexuses on them, and the logical unit above its volume session.
+//! The owner's side of a pair: its links, the nexuses on them, and the logical unit above its
+//! volume session.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Instant;

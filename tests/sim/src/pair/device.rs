@@ -75,8 +75,8 @@ impl Device {
         world.session_step(self.gateway, self.volume, input);
     }
 
-    /// Checks the refusal of a command that arrived at `arrived_at`, on the gateway's clock. The session must have had a
-    /// lease at some time since then.
+    /// Checks the refusal of a command that arrived at `arrived_at`, on the gateway's clock. The
+    /// session must have had a lease at some time since then.
     pub(super) fn check_refusal(&self, world: &mut World, arrived_at: u64) {
         let session = world.gateways[self.gateway]
             .session(self.volume)

@@ -28,11 +28,13 @@ const REDIAL_MS: u64 = 100;
 const REFUSAL_MS: u64 = 1_000;
 /// Interval between two rounds of questions to the nodes.
 const ROUND_MS: u64 = 50;
-/// After this long with a working connection, a partner must know that the owner is alive. In microseconds.
+/// After this long with a working connection, a partner must know that the owner is alive. In
+/// microseconds.
 const CONTACT_WITHIN: u64 = 2 * SECOND;
 /// Interval between requests to take over. Earlier ones may still arrive later.
 const TAKE_OVER_MS: u64 = 2_000;
-/// A process that wakes from a freeze runs its timers in any order, so an expired session may last this much longer.
+/// A process that wakes from a freeze runs its timers in any order, so an expired session may last
+/// this much longer.
 const LATE_TIMER_MS: u64 = 1_000;
 
 struct Session {
@@ -315,7 +317,8 @@ impl Front {
             .map(|node| world.observe(node, volume.id, owner))
             .collect();
         let mut verdict = self.standby.on_observations(now, volume, &observations);
-        // Under faults, the leader is assumed to find the owner unheard, whether that is true or not.
+        // Under faults, the leader is assumed to find the owner unheard, whether that is true or
+        // not.
         if verdict == TakeOver::NotNeeded
             && world.injector.is_injecting()
             && self.standby.suspect_ms(now) > LEASE_MS

@@ -1,11 +1,12 @@
-//! Three hosts with a path to each gateway, or with two if they are NVMe hosts with two network cards. They repeat a command
-//! whose path has failed. Each block has one writer, which writes rising numbers to it.
+//! Three hosts with a path to each gateway, or with two if they are NVMe hosts with two network
+//! cards. They repeat a command whose path has failed. Each block has one writer, which writes
+//! rising numbers to it.
 //!
-//! In a run with reservations, host 0 holds a Write Exclusive Registrants Only reservation, and fences host 1 from time
-//! to time. Host 2 writes with COMPARE AND WRITE.
+//! In a run with reservations, host 0 holds a Write Exclusive Registrants Only reservation, and
+//! fences host 1 from time to time. Host 2 writes with COMPARE AND WRITE.
 //!
-//! The hosts never flush, so a block may return to any earlier number when the checker allows a loss (R9). The ordinary
-//! clients check flushes and allocation, on the rest of the volume.
+//! The hosts never flush, so a block may return to any earlier number when the checker allows a
+//! loss (R9). The ordinary clients check flushes and allocation, on the rest of the volume.
 
 use std::collections::VecDeque;
 
@@ -144,7 +145,8 @@ impl MultipathHosts {
             .all(|paths| paths.iter().any(Path::takes_commands))
     }
 
-    /// The NVMe hosts reset the controllers of their first cards at this gateway; see [`nvme::Path::reset`].
+    /// The NVMe hosts reset the controllers of their first cards at this gateway; see
+    /// [`nvme::Path::reset`].
     pub(super) fn reset_controllers(&mut self, gateway: usize, reset_at: u64, delayed_until: u64) {
         for paths in &mut self.paths {
             if let Path::Nvme(path) = &mut paths[gateway] {
@@ -406,7 +408,8 @@ impl MultipathHosts {
         if status == Status::Retry {
             return;
         }
-        // Whether the lane's host was fenced for the whole attempt. `None` if that may have changed.
+        // Whether the lane's host was fenced for the whole attempt. `None` if that may have
+        // changed.
         let is_settled = lane.changes == self.changes && self.changes.is_multiple_of(2);
         let is_fenced = if index % HOSTS == VICTIM {
             is_settled.then_some(self.is_fenced)

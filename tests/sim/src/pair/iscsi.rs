@@ -1,4 +1,5 @@
-//! A host's iSCSI session. It times out like open-iscsi, and fails its commands over like dm-multipath.
+//! A host's iSCSI session. It times out like open-iscsi, and fails its commands over like
+//! dm-multipath.
 
 use bytes::Bytes;
 use client::forward::{self, WholeCommand};
@@ -9,7 +10,8 @@ use super::front::Front;
 use super::path::{Answer, Command, Report, ReserveAction, Status};
 use crate::world::{SECOND, World};
 
-/// A host closes a silent connection after this long, and repeats its commands on the other path this much later.
+/// A host closes a silent connection after this long, and repeats its commands on the other path
+/// this much later.
 const SILENT: u64 = 10 * SECOND;
 const REPLACEMENT: u64 = 5 * SECOND;
 

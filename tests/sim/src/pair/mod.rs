@@ -1,18 +1,23 @@
-//! A volume with two gateways, on top of the simulated cluster. Multipath initiators send SCSI commands to both, the
-//! gateways forward them and take over from each other, and one initiator fences another with reservations.
+//! A volume with two gateways, on top of the simulated cluster. Multipath initiators send SCSI
+//! commands to both, the gateways forward them and take over from each other, and one initiator
+//! fences another with reservations.
 //!
-//! The production `Forwarder`, `LinkLease` and `Standby`, the back halves of the iSCSI sessions and the logical unit run
-//! here. The initiators' connections carry whole commands instead of PDUs.
+//! The production `Forwarder`, `LinkLease` and `Standby`, the back halves of the iSCSI sessions and
+//! the logical unit run here. The initiators' connections carry whole commands instead of PDUs.
 //!
-//! An NVMe volume has the same hosts and checks. Its link carries only beats, and it may lack the partner.
+//! An NVMe volume has the same hosts and checks. Its link carries only beats, and it may lack the
+//! partner.
 //!
 //! - `initiator`: the hosts' load, and the checks on what they are told;
-//! - `path`: a host's path in either protocol; `iscsi`: its session; `nvme`: its controller, on both sides;
-//! - `front`: a gateway's sessions, its link and its take-overs; `back`: the owner's nexuses and logical unit;
+//! - `path`: a host's path in either protocol; `iscsi`: its session; `nvme`: its controller, on
+//!   both sides;
+//! - `front`: a gateway's sessions, its link and its take-overs; `back`: the owner's nexuses and
+//!   logical unit;
 //! - `device`: the volume session below an arbiter;
 //! - `faults`: the faults that only a pair can have; `scenarios`: scripted failures.
 //!
-//! The ordinary clients keep sending their requests straight to the owner's session, on the rest of the volume.
+//! The ordinary clients keep sending their requests straight to the owner's session, on the rest of
+//! the volume.
 
 mod back;
 mod device;
@@ -45,7 +50,8 @@ use super::net::Party;
 use super::run::{OPERATOR_AFTER, OPERATOR_CALLS};
 use super::world::{MS, SECOND, World};
 
-/// Stands for a client in a session's table of requests, if the request comes from the logical unit.
+/// Stands for a client in a session's table of requests, if the request comes from the logical
+/// unit.
 pub(super) const UNIT: usize = usize::MAX;
 /// The gateways and hosts take a step at this interval, in microseconds.
 const STEP: u64 = 5 * MS;
@@ -58,7 +64,8 @@ fn timeouts() -> Timeouts {
     Timeouts::of(FailoverOptions::default().initiator_timeout())
 }
 
-/// One direction of a connection. `None` is its end. What was sent arrives even after the sender has given up.
+/// One direction of a connection. `None` is its end. What was sent arrives even after the sender
+/// has given up.
 type Pipe<T> = Rc<RefCell<VecDeque<Option<T>>>>;
 
 /// One end of a connection. Dropping it closes the connection.
@@ -179,7 +186,8 @@ impl Pair {
             world.gateways[*gateway].is_alive() && !world.env.is_frozen(Party::Gateway(*gateway))
         };
         let running: Vec<usize> = (0..2).filter(runs).collect();
-        // The owner goes first, so that what has stalled on an old link arrives before a new link replaces it.
+        // The owner goes first, so that what has stalled on an old link arrives before a new link
+        // replaces it.
         for &gateway in &running {
             if world.setup.nvme {
                 self.targets[gateway].step(world, volume, &self.hosts);
@@ -229,7 +237,8 @@ impl Pair {
         }
     }
 
-    /// Heals everything, lets each host finish and read its data, and zeroes that for the checks that follow.
+    /// Heals everything, lets each host finish and read its data, and zeroes that for the checks
+    /// that follow.
     fn finish(mut self, world: &mut World) {
         self.cuts.clear();
         world.heal();
@@ -294,7 +303,8 @@ impl Pair {
 }
 
 impl World {
-    /// Runs a pair of gateways under random faults until the load is finished, for at most `micros`.
+    /// Runs a pair of gateways under random faults until the load is finished, for at most
+    /// `micros`.
     pub(super) fn run_pair(&mut self, micros: u64) {
         let has_two_cards = self.setup.nvme && self.setup.seed.is_multiple_of(TWO_CARDS_EVERY);
         let mut pair = Pair::new(self, if has_two_cards { 2 } else { 1 });

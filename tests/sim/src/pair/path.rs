@@ -1,4 +1,5 @@
-//! A host's path to one gateway, in either protocol, and the commands and reports that both protocols share.
+//! A host's path to one gateway, in either protocol, and the commands and reports that both
+//! protocols share.
 
 use super::{iscsi, nvme};
 
@@ -56,7 +57,8 @@ pub(super) struct Answer {
 /// What has happened on a path, in order.
 pub(super) enum Report {
     Answer(Answer),
-    /// The commands in flight have an unknown outcome. The host repeats them after this many microseconds.
+    /// The commands in flight have an unknown outcome. The host repeats them after this many
+    /// microseconds.
     Lost {
         retry_after: u64,
         is_closed_by_gateway: bool,

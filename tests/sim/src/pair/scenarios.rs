@@ -18,8 +18,8 @@ pub enum Outage {
     OwnerReconnectsLate,
     /// The same, and the leader finds the owner unheard.
     LeaderMissesOwner,
-    /// The gateways cannot reach each other either, as if their switch had lost power, and the leader finds the owner
-    /// unheard.
+    /// The gateways cannot reach each other either, as if their switch had lost power, and the
+    /// leader finds the owner unheard.
     NetworkDown,
     /// The owner reaches only its partner, until long after the nodes are back.
     OwnerCutOff,
@@ -28,7 +28,8 @@ pub enum Outage {
 }
 
 impl World {
-    /// Gives the volume a partner, and waits until the hosts have registered. Each host has `cards` network cards.
+    /// Gives the volume a partner, and waits until the hosts have registered. Each host has `cards`
+    /// network cards.
     pub(super) fn start_pair(&mut self, cards: usize) -> Pair {
         self.setup.pair = true;
         self.setup.reservations = true;
@@ -46,8 +47,8 @@ impl World {
         pair
     }
 
-    /// All nodes lose power while the owner has acknowledged writes that no replica has flushed. Unless the owner dies,
-    /// it must get to replay them (R9).
+    /// All nodes lose power while the owner has acknowledged writes that no replica has flushed.
+    /// Unless the owner dies, it must get to replay them (R9).
     pub fn cut_power_under_two_gateways(&mut self, outage: Outage) {
         let mut pair = self.start_pair(1);
         let owner = pair.owner;
@@ -104,7 +105,8 @@ impl World {
         pair.finish(self);
     }
 
-    /// The owner's lease expires while a fenced host keeps writing. The owner must stop refusing it (R3).
+    /// The owner's lease expires while a fenced host keeps writing. The owner must stop refusing it
+    /// (R3).
     pub fn expire_the_lease_under_a_fenced_host(&mut self, is_nvme: bool) {
         self.setup.nvme = is_nvme;
         let mut pair = self.start_pair(1);
@@ -121,7 +123,8 @@ impl World {
         pair.finish(self);
     }
 
-    /// Takes a pair of gateways through each failure that the forwarding rules exist for, with all hosts on the partner.
+    /// Takes a pair of gateways through each failure that the forwarding rules exist for, with all
+    /// hosts on the partner.
     pub fn fail_each_gateway(&mut self) {
         let mut pair = self.start_pair(1);
         let settle = |pair: &mut Pair, world: &mut World| {
@@ -178,7 +181,8 @@ impl World {
             pair.run_for(self, micros + SECOND);
         }
 
-        // The partner wakes with commands that the hosts have repeated elsewhere, and finds a new epoch.
+        // The partner wakes with commands that the hosts have repeated elsewhere, and finds a new
+        // epoch.
         let (owner, partner) = settle(&mut pair, self);
         lose_answers(&mut pair, self, SECOND);
         pair.freeze(self, partner, 25 * SECOND);

@@ -1,7 +1,9 @@
-//! Backup jobs, one at a time. Raft records each job and holds its snapshot (B2). The production reader copies the blocks that
-//! have changed since the volume's last backup, and the result must equal the snapshot.
+//! Backup jobs, one at a time. Raft records each job and holds its snapshot (B2). The production
+//! reader copies the blocks that have changed since the volume's last backup, and the result must
+//! equal the snapshot.
 //!
-//! The operator sends the gateways' reports. A backup is a list of blocks: `client_backup` simulates the repository itself.
+//! The operator sends the gateways' reports. A backup is a list of blocks: `client_backup`
+//! simulates the repository itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,7 +44,8 @@ struct Attempt {
     backup: Backup,
     /// The image of the backup that this one builds on.
     base: Option<usize>,
-    /// A read has the id `2 * first`, and a changed-block list `2 * first + 1`, where `first` is its first block.
+    /// A read has the id `2 * first`, and a changed-block list `2 * first + 1`, where `first` is
+    /// its first block.
     reader: Reader,
     /// Of the view that the reader's sources come from.
     revision: u64,
@@ -163,7 +166,8 @@ impl World {
             .extend(self.model.images().named(&snapshot));
         let task = JobTask::Backup {
             snapshots: vec![snapshot],
-            // The cluster deletes a temporary snapshot once the next backup has replaced it as the base.
+            // The cluster deletes a temporary snapshot once the next backup has replaced it as the
+            // base.
             is_temporary: backups.rng.chance(300),
             is_final: false,
             keep_until_unix_ms: None,
@@ -412,7 +416,8 @@ impl World {
         self.snapshots.backups.result = Some((job, epoch, step));
     }
 
-    /// Compares a backup with its snapshot. A block that the checker no longer tracks stays untracked until a later backup reads it.
+    /// Compares a backup with its snapshot. A block that the checker no longer tracks stays
+    /// untracked until a later backup reads it.
     fn check_backup(&mut self, backup: &mut Backup, base: Option<usize>) {
         let place = format!(
             "in a backup that builds on {:?}",

@@ -8,7 +8,8 @@ use crate::world::World;
 /// The probability of a preview of a power cut, per thousand disk operations.
 const PREVIEWS: u64 = 2;
 
-/// A fault that may cost a replica its history. It is injected under the same conditions as the loss of a disk.
+/// A fault that may cost a replica its history. It is injected under the same conditions as the
+/// loss of a disk.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum HistoryFault {
     RemoveArea,
@@ -107,7 +108,8 @@ impl World {
         self.model.cache_lost(&mut self.replicas, replica);
     }
 
-    /// Runs `check` on one of the states that a power cut could leave a disk in now. The replica keeps running.
+    /// Runs `check` on one of the states that a power cut could leave a disk in now. The replica
+    /// keeps running.
     pub(super) fn after_power_cut(&mut self, replica: usize, check: impl FnOnce(&mut Self)) {
         let mut cut = self.replicas[replica].disk.clone();
         cut.lose_cache(&mut self.snapshots.rng);

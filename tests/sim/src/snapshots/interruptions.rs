@@ -1,4 +1,5 @@
-//! Scripted scenarios in which a failure meets a rollback, a deletion or a flattening. See `scenarios` for what they need.
+//! Scripted scenarios in which a failure meets a rollback, a deletion or a flattening. See
+//! `scenarios` for what they need.
 
 use proto::cluster::SnapshotRequest;
 
@@ -12,7 +13,8 @@ use crate::world::{SECOND, World};
 const TEAR_ATTEMPTS: usize = 200;
 
 impl World {
-    /// Gateway 1 takes over and closes at once for a rollback. Gateway 0 does not learn of it, and keeps its lease.
+    /// Gateway 1 takes over and closes at once for a rollback. Gateway 0 does not learn of it, and
+    /// keeps its lease.
     pub fn roll_back_after_a_take_over(&mut self) {
         self.open();
         self.write_blocks(0, 8);
@@ -51,7 +53,8 @@ impl World {
         self.read_blocks(0, 8);
     }
 
-    /// A node is killed between writing and syncing a deletion. It restarts without its gateway, and sweeps.
+    /// A node is killed between writing and syncing a deletion. It restarts without its gateway,
+    /// and sweeps.
     pub fn kill_a_node_while_it_stores_a_deletion(&mut self) {
         self.open();
         self.write_blocks(0, 16);
@@ -74,7 +77,8 @@ impl World {
         self.reconnect(Party::Gateway(0), Party::Node(2));
     }
 
-    /// All nodes lose power while a flattening fills the root under a snapshot. That tears the map page of every replica.
+    /// All nodes lose power while a flattening fills the root under a snapshot. That tears the map
+    /// page of every replica.
     pub fn tear_map_pages_during_a_flattening(&mut self) {
         self.open();
         self.write_blocks(0, 200);

@@ -1,4 +1,5 @@
-//! The connections of snapshot readers. They need no attach and send no pings, because a reader times its requests out.
+//! The connections of snapshot readers. They need no attach and send no pings, because a reader
+//! times its requests out.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,9 @@
 //! Snapshots, clones and rollback. `docs/design/snapshots.md` states the rules S1 to S12.
 //!
-//! The initiators always use the newest volume, so a clone gets every feature and fault that a plain volume gets. The
-//! volume before it is *set aside*. It stays open as the *companion*, with a few initiators of its own, so that there are
-//! groups and origins that change. Older volumes are closed, and get maintenance sessions.
+//! The initiators always use the newest volume, so a clone gets every feature and fault that a
+//! plain volume gets. The volume before it is *set aside*. It stays open as the *companion*, with a
+//! few initiators of its own, so that there are groups and origins that change. Older volumes are
+//! closed, and get maintenance sessions.
 //!
 //! | check | where |
 //! |---|---|
@@ -16,7 +17,8 @@
 //! | A live restore never overwrites a host's write, and misses no block | `restores` serves an image, and the volume's history begins with it |
 //! | Each rule has a planted fault that these checks catch | `mutants` |
 //!
-//! `orders` is the operator, `links` has the readers' connections, and `faults` damages snapshot areas.
+//! `orders` is the operator, `links` has the readers' connections, and `faults` damages snapshot
+//! areas.
 
 mod backups;
 mod faults;
@@ -61,7 +63,8 @@ pub struct SnapshotSetup {
     pub branches: bool,
     /// The operator backs up the snapshots.
     pub backups: bool,
-    /// The operator begins a live restore as soon as it can, and most later clones are live restores too.
+    /// The operator begins a live restore as soon as it can, and most later clones are live
+    /// restores too.
     pub restores: bool,
     /// The replicas use `AreaLimits::SMALL`.
     pub small_areas: bool,
@@ -69,7 +72,8 @@ pub struct SnapshotSetup {
     pub layout_3: bool,
     /// The last snapshots are deleted while every pool is full.
     pub ends_full: bool,
-    /// The free space that the sweeps see until the faults heal, in blocks. `None` sets them no limit.
+    /// The free space that the sweeps see until the faults heal, in blocks. `None` sets them no
+    /// limit.
     pub free_blocks: Option<u64>,
 }
 
@@ -113,7 +117,8 @@ impl Setup {
         }
     }
 
-    /// Adds backups, and the snapshots that they need. Their choices come from a separate random stream.
+    /// Adds backups, and the snapshots that they need. Their choices come from a separate random
+    /// stream.
     #[must_use]
     pub fn with_backups(self) -> Self {
         self.with_changed_snapshots(|it| SnapshotSetup {
@@ -122,8 +127,9 @@ impl Setup {
         })
     }
 
-    /// Adds live restores, and the snapshots that they need. Their choices come from a separate random stream. A host's
-    /// read waits while the repository is unreachable, so the deadlines of `liveness` do not hold.
+    /// Adds live restores, and the snapshots that they need. Their choices come from a separate
+    /// random stream. A host's read waits while the repository is unreachable, so the deadlines of
+    /// `liveness` do not hold.
     #[must_use]
     pub fn with_restores(self) -> Self {
         let add = |it| SnapshotSetup {
@@ -226,7 +232,8 @@ impl Snapshots {
     }
 }
 
-/// The program never creates a replica of layout 3, so a run with snapshots has them only from its start.
+/// The program never creates a replica of layout 3, so a run with snapshots has them only from its
+/// start.
 pub(crate) fn may_have_layout_3(setup: &Setup, model: &Model, placed: &ReplicaAssignment) -> bool {
     let is_original = !placed.is_added
         && model

@@ -69,8 +69,8 @@ impl Snapshots {
             )
     }
 
-    /// Takes the answer to the operator's request, if that was an order from here. Only a rollback of a volume that is
-    /// still in use is repeated.
+    /// Takes the answer to the operator's request, if that was an order from here. Only a rollback
+    /// of a volume that is still in use is repeated.
     pub(crate) fn take_answer(&mut self, refusal: Option<&Refusal>) -> bool {
         if !std::mem::take(&mut self.orders.is_sent) {
             return false;
@@ -165,8 +165,8 @@ impl Snapshots {
 }
 
 impl World {
-    /// The operator's next request about snapshots, backups or the volumes that are set aside. `is_open`: a gateway
-    /// serves `current`.
+    /// The operator's next request about snapshots, backups or the volumes that are set aside.
+    /// `is_open`: a gateway serves `current`.
     pub(crate) fn snapshot_order(
         &mut self,
         current: &VolumeInfo,
@@ -243,7 +243,8 @@ impl World {
             .copied()
             .filter(|volume| *volume != current)
             .collect();
-        // A lost replica must return before its volume closes. Runs with single faults branch between their faults.
+        // A lost replica must return before its volume closes. Runs with single faults branch
+        // between their faults.
         let may_interrupt = !self.injector.needs_all_replicas() && !self.setup.single_faults;
         if may_interrupt
             && self.counters.restores == 0

@@ -1,4 +1,5 @@
-//! The creation of volumes while nodes are down. The scenario needs [`Setup::for_snapshots`](crate::Setup::for_snapshots).
+//! The creation of volumes while nodes are down. The scenario needs
+//! [`Setup::for_snapshots`](crate::Setup::for_snapshots).
 
 use proto::cluster::VolumeState;
 use proto::level::FeatureLevel;
@@ -8,8 +9,8 @@ use crate::checker::Checker;
 use crate::world::{SECOND, World};
 
 impl World {
-    /// Whether a new volume must wait for the space of deleted ones. The leader could otherwise leave out a node that is down,
-    /// and a run without moves would never add the missing replicas.
+    /// Whether a new volume must wait for the space of deleted ones. The leader could otherwise
+    /// leave out a node that is down, and a run without moves would never add the missing replicas.
     pub(crate) fn awaits_deleted_replicas(&self) -> bool {
         let deleted = self
             .model
@@ -29,7 +30,8 @@ impl World {
             && members.any(|core| core.machine().feature_level() >= FeatureLevel::DEGRADED_CREATION)
     }
 
-    /// A new volume waits on one node and starts on two. It is snapshotted and cloned, and the third node then fills both.
+    /// A new volume waits on one node and starts on two. It is snapshotted and cloned, and the
+    /// third node then fills both.
     ///
     /// # Panics
     /// The scenario does not unfold as scripted.
@@ -59,7 +61,8 @@ impl World {
         self.take_snapshot();
         self.write_blocks(24, 8);
         self.discard_blocks(2, 4);
-        // The dirty bits are cleared meanwhile, so they cannot tell the third replicas what to copy.
+        // The dirty bits are cleared meanwhile, so they cannot tell the third replicas what to
+        // copy.
         self.run_for(15 * SECOND);
         self.start_node(2);
         self.await_that(

@@ -1,5 +1,5 @@
-//! Reads snapshots over the network: from single replicas, whether they are in sync or not, and through the production
-//! reader, as an export does.
+//! Reads snapshots over the network: from single replicas, whether they are in sync or not, and
+//! through the production reader, as an export does.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -256,7 +256,8 @@ impl World {
         }
     }
 
-    // ---- single replicas ------------------------------------------------------------------------------------
+    // ---- single
+    // replicas ------------------------------------------------------------------------------------
 
     fn send_random_probe(&mut self, image: usize, kept: &[usize]) {
         let images = &self.model.images().all;
@@ -376,7 +377,8 @@ impl World {
         }
     }
 
-    /// Reads all of a snapshot from a replica that must serve it, and its changes against another snapshot.
+    /// Reads all of a snapshot from a replica that must serve it, and its changes against another
+    /// snapshot.
     pub(super) fn probe_all(
         &mut self,
         replica: usize,
@@ -410,7 +412,8 @@ impl World {
         }
     }
 
-    // ---- the production reader ------------------------------------------------------------------------------
+    // ---- the production
+    // reader ------------------------------------------------------------------------------
 
     fn start_export(&mut self, image: usize, blocks: Range<u64>) {
         if self.snapshots.readers.export.is_some() {
@@ -440,7 +443,8 @@ impl World {
         }
     }
 
-    /// Passes on the newest view that a gateway has, and ends an export that has nothing left to read.
+    /// Passes on the newest view that a gateway has, and ends an export that has nothing left to
+    /// read.
     fn tend_export(&mut self) {
         let Some(export) = &self.snapshots.readers.export else {
             return;

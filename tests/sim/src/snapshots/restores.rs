@@ -1,5 +1,5 @@
-//! Live restores (B8). A backup is the image of a snapshot, and outlives that snapshot. Its store answers in any order, and is
-//! sometimes unreachable.
+//! Live restores (B8). A backup is the image of a snapshot, and outlives that snapshot. Its store
+//! answers in any order, and is sometimes unreachable.
 
 use std::collections::BTreeMap;
 
@@ -55,7 +55,8 @@ impl Restores {
 }
 
 impl Snapshots {
-    /// Usually a live restore of `snapshot`, if the run has any and every block of the snapshot is known.
+    /// Usually a live restore of `snapshot`, if the run has any and every block of the snapshot is
+    /// known.
     pub(super) fn maybe_restore(
         &mut self,
         setup: &Setup,
@@ -244,7 +245,8 @@ impl World {
         });
     }
 
-    /// Writes to a live restore in every way while it is being filled, and kills its owner before the end.
+    /// Writes to a live restore in every way while it is being filled, and kills its owner before
+    /// the end.
     pub fn write_during_a_live_restore(&mut self) {
         let origin = self.begin_live_restore();
         self.write_blocks(0, 4);

@@ -1,5 +1,6 @@
 //! Scripted scenarios with snapshots, which both the tests and the planted faults use. They need
-//! [`Setup::for_snapshots`](crate::Setup::for_snapshots), and panic if they do not unfold as scripted.
+//! [`Setup::for_snapshots`](crate::Setup::for_snapshots), and panic if they do not unfold as
+//! scripted.
 
 use proto::cluster::{CloneSpec, MAX_HOLD_MS, SnapshotRef, SnapshotRequest, SnapshotSpec};
 use proto::id::VolumeId;
@@ -118,7 +119,8 @@ impl World {
         [self.current().id, first]
     }
 
-    /// Keeps four clients writing single blocks of each volume until the snapshot is complete. Returns the longest wait.
+    /// Keeps four clients writing single blocks of each volume until the snapshot is complete.
+    /// Returns the longest wait.
     fn write_until_complete(&mut self, snapshot: &SnapshotRef, volumes: &[VolumeId]) -> u64 {
         let mut longest = 0;
         let mut writes = 0;
@@ -150,7 +152,8 @@ impl World {
         longest
     }
 
-    /// Takes snapshots under continuous writes, while one node is slow to store the catalogue. No write may wait for that node.
+    /// Takes snapshots under continuous writes, while one node is slow to store the catalogue. No
+    /// write may wait for that node.
     pub fn take_snapshots_under_writes(&mut self) {
         self.open();
         for slow_catalogue in [2 * DELAYED_AFTER, 0, 0] {
@@ -177,7 +180,8 @@ impl World {
         }
     }
 
-    /// Takes snapshots of two volumes under writes. The second gateway hears from the leader much later than the first.
+    /// Takes snapshots of two volumes under writes. The second gateway hears from the leader much
+    /// later than the first.
     pub fn take_group_snapshots(&mut self) {
         let volumes = self.open_two_volumes();
         self.net.set_slow(Party::Gateway(1), true);
@@ -187,8 +191,9 @@ impl World {
         }
     }
 
-    /// A volume grows while its snapshot waits for the rest of its group, so the snapshot's layer gets a write beyond the
-    /// snapshot's size. The next incremental backup must have that write. It needs backups and resizes.
+    /// A volume grows while its snapshot waits for the rest of its group, so the snapshot's layer
+    /// gets a write beyond the snapshot's size. The next incremental backup must have that write.
+    /// It needs backups and resizes.
     pub fn grow_during_a_snapshot(&mut self) {
         let volumes = self.open_two_volumes();
         // The operator grows a volume only after the first random request.
@@ -238,7 +243,8 @@ impl World {
         self.delete_snapshot(&second);
     }
 
-    /// Writes to a clone in every way, clones it again, deletes the origins' snapshots, and flattens under them.
+    /// Writes to a clone in every way, clones it again, deletes the origins' snapshots, and
+    /// flattens under them.
     pub fn write_to_clones(&mut self) {
         self.open();
         self.write_blocks(0, 64);
@@ -267,8 +273,8 @@ impl World {
         self.reconnect(Party::Gateway(0), Party::Node(2));
     }
 
-    /// A node misses writes, discards and snapshots. While it joins slowly, it is asked for one of them, and stores
-    /// that snapshot's deletion long before the other nodes do.
+    /// A node misses writes, discards and snapshots. While it joins slowly, it is asked for one of
+    /// them, and stores that snapshot's deletion long before the other nodes do.
     pub fn take_snapshots_without_a_node(&mut self) {
         self.open();
         self.write_blocks(0, 40);
@@ -303,8 +309,8 @@ impl World {
         }
     }
 
-    /// A node returns with a stale replica that has the snapshot, and the next owner finds that it needs a full resync. It keeps
-    /// its watermark for as long as raft counts it as in sync.
+    /// A node returns with a stale replica that has the snapshot, and the next owner finds that it
+    /// needs a full resync. It keeps its watermark for as long as raft counts it as in sync.
     pub fn take_over_with_a_stale_node(&mut self) {
         self.open();
         self.write_blocks(0, 40);
@@ -340,7 +346,8 @@ impl World {
         self.until("node 2 is back", |w| w.in_sync() == [0, 1, 2]);
     }
 
-    /// The owner dies with a write that one node lacks. A snapshot is requested long before the next owner reaches that region.
+    /// The owner dies with a write that one node lacks. A snapshot is requested long before the
+    /// next owner reaches that region.
     pub fn take_a_snapshot_during_reconciliation(&mut self) {
         self.open();
         self.write_blocks(0, 8);
@@ -361,7 +368,8 @@ impl World {
         self.await_snapshot(&snapshot);
     }
 
-    /// Unflushed blocks are overwritten and zeroed after the switch, and every node loses power before the seal's flush.
+    /// Unflushed blocks are overwritten and zeroed after the switch, and every node loses power
+    /// before the seal's flush.
     pub fn lose_every_cache_during_a_snapshot(&mut self) {
         self.open();
         self.take_snapshot();
@@ -408,7 +416,8 @@ impl World {
         self.read_blocks(0, 8);
     }
 
-    /// Two partial writes leave a clone's block full of zeroes, and every process is killed before its checksum is stored.
+    /// Two partial writes leave a clone's block full of zeroes, and every process is killed before
+    /// its checksum is stored.
     pub fn kill_a_clone_after_zeroing_sectors(&mut self) {
         self.open();
         self.write_blocks(0, 8);
@@ -429,7 +438,8 @@ impl World {
         self.read_blocks(0, 2);
     }
 
-    /// Checks that a power cut after first overwrites leaves each block old or new, and never with its slot's earlier contents.
+    /// Checks that a power cut after first overwrites leaves each block old or new, and never with
+    /// its slot's earlier contents.
     pub fn preview_power_cuts_before_a_flush(&mut self) {
         self.open();
         self.take_snapshot();
@@ -451,7 +461,8 @@ impl World {
         }
     }
 
-    /// Checks what a power cut could leave after each write to one disk, during checkpoints and while a layer is folded.
+    /// Checks what a power cut could leave after each write to one disk, during checkpoints and
+    /// while a layer is folded.
     pub fn preview_power_cuts(&mut self) {
         self.open();
         self.write_blocks(0, 16);

@@ -1,4 +1,5 @@
-//! What saves a pool's space: the sweep's share of it (S9), and a clone's discards of empty ranges (S11).
+//! What saves a pool's space: the sweep's share of it (S9), and a clone's discards of empty ranges
+//! (S11).
 
 use node::replica::history::PoolShare;
 use proto::limits::BLOCK_SIZE;
@@ -7,7 +8,8 @@ use crate::checker::Checker;
 use crate::world::World;
 
 impl World {
-    /// What a node's sweeps may borrow. A tight pool has no limit once the faults have healed, except while it is full.
+    /// What a node's sweeps may borrow. A tight pool has no limit once the faults have healed,
+    /// except while it is full.
     pub(crate) fn pool_share(&self, node: usize) -> PoolShare {
         match self
             .setup
@@ -22,7 +24,8 @@ impl World {
         }
     }
 
-    /// In a clone, some discards are long enough to span written blocks, the origin's blocks and empty space.
+    /// In a clone, some discards are long enough to span written blocks, the origin's blocks and
+    /// empty space.
     pub(crate) fn discard_length(&self, count: u64) -> u64 {
         let volume = self.model.committed().volumes.get(&self.current().id);
         let is_clone = volume.is_some_and(|volume| volume.snapshots.origin.is_some());
@@ -33,7 +36,8 @@ impl World {
         }
     }
 
-    /// Discards empty space in a clone with a snapshot, and then a range with blocks of the origin and of the clone.
+    /// Discards empty space in a clone with a snapshot, and then a range with blocks of the origin
+    /// and of the clone.
     pub fn discard_in_a_clone(&mut self) {
         self.open();
         self.write_blocks(0, 64);

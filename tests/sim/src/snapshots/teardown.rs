@@ -1,4 +1,5 @@
-//! The end of a run with snapshots. Each volume in turn, the newest first, is verified, flattened and loses its snapshots.
+//! The end of a run with snapshots. Each volume in turn, the newest first, is verified, flattened
+//! and loses its snapshots.
 
 use proto::cluster::SnapshotRequest;
 use proto::id::VolumeId;
@@ -121,7 +122,8 @@ impl World {
         self.check_areas();
     }
 
-    /// Once the replicas have nothing left to do, no slot is leaked, and all of them share the same versions.
+    /// Once the replicas have nothing left to do, no slot is leaked, and all of them share the same
+    /// versions.
     fn check_areas(&mut self) {
         let is_settled = |r: &Replica| {
             r.core

@@ -1,5 +1,5 @@
-//! Simulated initiators. Each client has one request in flight, on whichever gateway serves the volume. `scsi` adds
-//! clustered hosts.
+//! Simulated initiators. Each client has one request in flight, on whichever gateway serves the
+//! volume. `scsi` adds clustered hosts.
 
 mod scsi;
 
@@ -155,7 +155,8 @@ impl Work {
         ages.max_by_key(|(_, age)| *age)
     }
 
-    /// Checks that the write is on every in-sync replica, unless another write overlaps it (R2, R9).
+    /// Checks that the write is on every in-sync replica, unless another write overlaps it (R2,
+    /// R9).
     fn check_done(
         &self,
         env: &mut Env,
@@ -305,7 +306,8 @@ fn unmapped_values(
     Ok(vec![0; sectors as usize])
 }
 
-/// Decodes a read's data. The result is empty if it covers an untracked block with invalid contents.
+/// Decodes a read's data. The result is empty if it covers an untracked block with invalid
+/// contents.
 fn read_values(
     model: &mut Model,
     volume: VolumeId,
@@ -342,8 +344,8 @@ fn has_ended(env: &mut Env, model: &mut Model, out: &Pending) {
     }
 }
 
-/// Whether the request may fail: a write only if every in-sync disk refused it (R2), a flush only if data that it
-/// covers was lost (R9), and a read never.
+/// Whether the request may fail: a write only if every in-sync disk refused it (R2), a flush only
+/// if data that it covers was lost (R9), and a read never.
 fn may_have_failed(
     replicas: &Replicas,
     gateways: &[Gateway],
@@ -532,7 +534,8 @@ impl World {
         }
     }
 
-    /// The next blocks of a sequential reader, which the clients take turns to be. It competes with their writes.
+    /// The next blocks of a sequential reader, which the clients take turns to be. It competes with
+    /// their writes.
     fn read_sequentially(&mut self, client: usize, gateway: usize) {
         let blocks = self.blocks_at(gateway);
         let block = if self.work.next_read < blocks {
@@ -754,7 +757,8 @@ impl World {
     }
 
     fn flush_as(&mut self, client: usize, gateway: usize, input: fn(u64) -> SessionInput) {
-        // The flush covers writes from before a POWER ON only if the mirror has been reconciled since.
+        // The flush covers writes from before a POWER ON only if the mirror has been reconciled
+        // since.
         self.model.note_reconciled(
             &mut self.replicas,
             &self.gateways,
@@ -803,7 +807,8 @@ impl World {
         let volume = out.volume;
         let id = out.id;
         self.env.log(|| format!("client {client} aborts {number}"));
-        // The abort goes to the session that got the request. If that session is gone, so is the request.
+        // The abort goes to the session that got the request. If that session is gone, so is the
+        // request.
         if self.gateways[gateway]
             .session(volume)
             .is_some_and(|s| s.has_request(id, client))

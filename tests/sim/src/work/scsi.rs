@@ -1,8 +1,9 @@
 //! Clustered hosts that use COMPARE AND WRITE and persistent reservations on a few shared sectors.
 //!
-//! Their commands run through the production command set and arbiter, one logical unit for each session. A host keeps its
-//! nexus at any gateway, as forwarding allows. The arbiter's device requests are sent as those of ordinary clients, so the
-//! history checks them too, and chooses the data of each write.
+//! Their commands run through the production command set and arbiter, one logical unit for each
+//! session. A host keeps its nexus at any gateway, as forwarding allows. The arbiter's device
+//! requests are sent as those of ordinary clients, so the history checks them too, and chooses the
+//! data of each write.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -34,7 +35,8 @@ use crate::world::{MS, World};
 
 /// Each two hosts share a reservation key, like the two paths of one machine.
 const HOSTS: usize = 6;
-/// Client numbers, above those of any burst: the event that delivers completions, then the hosts, then device requests.
+/// Client numbers, above those of any burst: the event that delivers completions, then the hosts,
+/// then device requests.
 pub(super) const DELIVERY: usize = 500;
 const FIRST_HOST: usize = DELIVERY + 1;
 const FIRST_SLOT: usize = FIRST_HOST + HOSTS;
@@ -80,7 +82,8 @@ struct Slot {
     id: u64,
     number: Value,
     host: usize,
-    /// For a write: the version of its unit's record, and [`Known::version`], when it was submitted.
+    /// For a write: the version of its unit's record, and [`Known::version`], when it was
+    /// submitted.
     write: Option<(u64, u64)>,
 }
 
@@ -101,7 +104,8 @@ struct Unit {
 /// What the hosts have learnt of one volume.
 #[derive(Default)]
 struct Known {
-    /// The newest record behind any answer to PERSISTENT RESERVE OUT, and the highest generation seen.
+    /// The newest record behind any answer to PERSISTENT RESERVE OUT, and the highest generation
+    /// seen.
     version: u64,
     generation: u32,
     /// The successful commands that must have raised the generation.
@@ -119,7 +123,8 @@ struct Known {
 pub(super) struct Hosts {
     commands: [Option<Command>; HOSTS],
     units: BTreeMap<SessionId, Unit>,
-    /// The sessions that have stopped serving. One may stay open for maintenance, but never serves again.
+    /// The sessions that have stopped serving. One may stay open for maintenance, but never serves
+    /// again.
     ended: BTreeSet<SessionId>,
     slots: BTreeMap<usize, Slot>,
     completions: VecDeque<(Slot, BlockOutcome)>,
@@ -574,7 +579,8 @@ impl World {
         }
     }
 
-    // ---- the device -----------------------------------------------------------------------------------------
+    // ---- the
+    // device -----------------------------------------------------------------------------------------
 
     fn submit_for(&mut self, host: usize, id: u64, request: &BlockRequest) {
         let session = self.work.hosts.commands[host]
@@ -691,7 +697,8 @@ impl World {
         self.step_unit(session, Input::Completed { id, outcome });
     }
 
-    // ---- raft -----------------------------------------------------------------------------------------------
+    // ----
+    // raft -----------------------------------------------------------------------------------------------
 
     fn begin_store(&mut self, session: SessionId, record: UnitRecord) {
         let unit = self

@@ -37,7 +37,8 @@ fn a_damaged_node_that_boots_first_is_repaired_from_the_others() {
                         [first, Stop::PowerCut, Stop::PowerCut],
                         gateway,
                     );
-                    // Otherwise the absent replicas may hold unflushed writes to every dirty region (R8).
+                    // Otherwise the absent replicas may hold unflushed writes to every dirty region
+                    // (R8).
                     assert_eq!(
                         was_served,
                         !write_cache || gateway == GatewayFate::Survives,

@@ -1,5 +1,5 @@
-//! Limits on IOPS and bandwidth in the simulator, whose clock makes rates exact. Each run ends with the usual checks of
-//! the replicas and the history.
+//! Limits on IOPS and bandwidth in the simulator, whose clock makes rates exact. Each run ends with
+//! the usual checks of the replicas and the history.
 
 use proto::cluster::LimitKind::{Bandwidth, Iops, WriteIops};
 use sim::{MS, SECOND, Setup, World, run_scenario};

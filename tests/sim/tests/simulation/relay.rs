@@ -1,4 +1,5 @@
-//! Relayed writes in the simulator. Each run ends with the usual checks of the replicas and the history.
+//! Relayed writes in the simulator. Each run ends with the usual checks of the replicas and the
+//! history.
 
 use client::mirror::Reach;
 use proto::cluster::WritePath;

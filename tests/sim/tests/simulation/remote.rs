@@ -1,4 +1,5 @@
-//! A remote gateway in the simulator. Each run ends with the usual checks of the replicas and the history.
+//! A remote gateway in the simulator. Each run ends with the usual checks of the replicas and the
+//! history.
 
 use proto::cluster::REMOTE_LEASE_MS;
 use sim::{MS, Party, SECOND, Setup, World, run_scenario, run_seed};

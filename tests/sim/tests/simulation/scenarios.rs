@@ -1,5 +1,6 @@
-//! Named sequences of events that would break a weaker design. Each ends like a random run: all faults heal, every
-//! request is answered, the replicas become identical and clean, and the history is checked.
+//! Named sequences of events that would break a weaker design. Each ends like a random run: all
+//! faults heal, every request is answered, the replicas become identical and clean, and the history
+//! is checked.
 
 use sim::{Fault, MS, Outcome, Party, SECOND, Setup, World, run_scenario, run_story};
 
@@ -296,7 +297,8 @@ fn regions_under_a_bad_map_page_become_clean_in_the_same_session() {
 
 #[test]
 fn old_contents_stay_hidden_when_the_last_replica_loses_a_map_page() {
-    // The lost page must lie inside the volume: no client can rewrite a bad block in the padding behind its end.
+    // The lost page must lie inside the volume: no client can rewrite a bad block in the padding
+    // behind its end.
     let setup = Setup {
         blocks: 1600,
         ..Setup::quiet(99)
@@ -402,7 +404,8 @@ fn two_consecutive_losses_lose_no_acknowledged_write() {
             start(w, 2);
             w.read(0, 0, 10, 8);
             w.await_replies();
-            // A POWER ON would permit the loss, but the survivors' flush before each eviction prevents it.
+            // A POWER ON would permit the loss, but the survivors' flush before each eviction
+            // prevents it.
             assert!(
                 w.history().last_read().iter().all(|v| *v == written),
                 "{written} became {:?}",
@@ -902,7 +905,8 @@ fn an_attach_waits_for_the_writes_that_the_disk_has() {
             w.nodes[1].faults.slow = 200;
             w.write(0, 0, 0, 16, false);
             w.run_for(2 * MS);
-            // The node has submitted the write. The gateway attaches again and rewrites the same blocks.
+            // The node has submitted the write. The gateway attaches again and rewrites the same
+            // blocks.
             w.reset_link(0, 1);
             w.run_for(round * 20 * MS);
             w.write(1, 0, 4, 16, false);
@@ -1039,7 +1043,8 @@ fn voters_restored_from_a_backup_stop_the_volume() {
             w.open();
             fill(w, 64);
             let n2 = Party::Node(2);
-            // Node 2 stops voting but keeps its replica. Like the two witnesses, it learns nothing of what follows.
+            // Node 2 stops voting but keeps its replica. Like the two witnesses, it learns nothing
+            // of what follows.
             for member in [0, 1, 3, 4] {
                 let other = w.member_party(member);
                 w.cut(n2, other);

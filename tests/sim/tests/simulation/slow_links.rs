@@ -1,5 +1,5 @@
-//! Links of limited bandwidth in the simulator, whose clock makes durations exact. Each run ends with the usual checks
-//! of the replicas and the history.
+//! Links of limited bandwidth in the simulator, whose clock makes durations exact. Each run ends
+//! with the usual checks of the replicas and the history.
 
 use sim::{MS, Party, SECOND, Setup, Traffic, World, run_scenario};
 

@@ -13,7 +13,8 @@ use super::source::Seen;
 const SUBSYSTEM: &str = "nqn.2026-11.io.md99:tank";
 const HOST: &str = "nqn.2026-01.example:host";
 
-/// Checks the whole PDUs at the start of a target's output, and returns the number of bytes after them.
+/// Checks the whole PDUs at the start of a target's output, and returns the number of bytes after
+/// them.
 fn check_pdus(mut output: &[u8], seen: &mut Seen) -> usize {
     while let Some(len) = pdu::length(output).filter(|len| *len <= output.len()) {
         assert!(len >= 24, "a PDU has {len} bytes");

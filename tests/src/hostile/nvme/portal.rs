@@ -1,4 +1,5 @@
-//! A portal with one subsystem behind a real socket. An input is one connection, so it reaches no I/O queue.
+//! A portal with one subsystem behind a real socket. An input is one connection, so it reaches no
+//! I/O queue.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! An admin queue and an I/O queue, through the controller and the arbiter to a device whose completions the input controls.
+//! An admin queue and an I/O queue, through the controller and the arbiter to a device whose
+//! completions the input controls.
 
 use std::io::IoSlice;
 use std::rc::Rc;
@@ -212,7 +213,8 @@ impl Target {
     }
 }
 
-/// Input format: a seed, whose low bits also select the digests. Then records of flags and a length-prefixed PDU.
+/// Input format: a seed, whose low bits also select the digests. Then records of flags and a
+/// length-prefixed PDU.
 pub fn run(input: &[u8], seen: &mut Seen) {
     let mut source = Source::new(input);
     let seed = source.u8();

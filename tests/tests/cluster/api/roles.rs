@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use super::*;
 
-/// What a provisioner gets from a route. A viewer may use every GET and nothing else, and an admin everything.
+/// What a provisioner gets from a route. A viewer may use every GET and nothing else, and an admin
+/// everything.
 #[derive(Clone, Copy, PartialEq)]
 enum Provisioner {
     Allowed,
@@ -14,8 +15,8 @@ enum Provisioner {
 }
 use Provisioner::*;
 
-/// The method, the path, the body, the status for an allowed caller, and the provisioner's rights. `VOLUME` stands for the
-/// caller's volume. Each request builds on the earlier ones.
+/// The method, the path, the body, the status for an allowed caller, and the provisioner's rights.
+/// `VOLUME` stands for the caller's volume. Each request builds on the earlier ones.
 const ROUTES: &[(&str, &str, &str, u16, Provisioner)] = &[
     ("GET", "/whoami", "", 200, Allowed),
     ("GET", "/status", "", 200, Allowed),

@@ -1,4 +1,5 @@
-//! Backups as users meet them. The crate `client_backup` tests the format, the stores and the races between jobs.
+//! Backups as users meet them. The crate `client_backup` tests the format, the stores and the races
+//! between jobs.
 
 mod disaster;
 mod identity;

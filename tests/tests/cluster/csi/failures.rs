@@ -1,4 +1,5 @@
-//! Twelve ways in which other CSI drivers have failed. Each test names one, and cites a report of it.
+//! Twelve ways in which other CSI drivers have failed. Each test names one, and cites a report of
+//! it.
 
 use std::time::Duration;
 
@@ -92,7 +93,8 @@ fn lost_worker_cannot_keep_writing() {
     let next = storage.disk(&claim, "next");
     assert_eq!(next.read(), 1);
 
-    // A frozen owner cannot enforce the change. The call succeeds only once its partner has fenced it.
+    // A frozen owner cannot enforce the change. The call succeeds only once its partner has fenced
+    // it.
     let owner = storage.cluster.volume("db")["export"]
         .as_str()
         .unwrap()
@@ -249,7 +251,8 @@ fn wrong_device_is_never_used() {
         assert_eq!(storage.disk(&new, NODE).identified().read(), 7);
         worker.stop_pod(&new);
 
-        // Without the API, only the disk's serial number shows that the old attachment leads to the new volume.
+        // Without the API, only the disk's serial number shows that the old attachment leads to the
+        // new volume.
         storage.stop_api();
         refused(
             worker.stage(&old),
@@ -333,7 +336,8 @@ fn host_tools_are_used_and_duplicate_initiator_names_refused() {
         assert!(!worker.sh("cat $IMAGE/calls").contains("iscsiadm"));
         says(&worker.sh("cat $STATE/calls"), &["--login", "--logout"]);
 
-        // A worker that was cloned from the same image could use this one's volumes, and end its sessions.
+        // A worker that was cloned from the same image could use this one's volumes, and end its
+        // sessions.
         let twin = format!("twin,{}", initiator_name(NODE));
         for claim in [claim, driver.create(ext4("other")).unwrap()] {
             refused(

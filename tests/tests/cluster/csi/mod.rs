@@ -1,7 +1,8 @@
 //! The CSI driver, called as the sidecars and the kubelet call it.
 //!
-//! `controller` and `node` test the services, and `failures` the ways in which other drivers have lost data. The tests of
-//! the node service need root. `tests/vm/csi` repeats their main path with the kernel's initiators.
+//! `controller` and `node` test the services, and `failures` the ways in which other drivers have
+//! lost data. The tests of the node service need root. `tests/vm/csi` repeats their main path with
+//! the kernel's initiators.
 
 /// Calls a method of a driver's service, and waits for the result.
 macro_rules! call {
@@ -161,7 +162,8 @@ impl Storage {
         Self::with_api(cluster, &token, &address, Some(dashboard))
     }
 
-    /// Only a directory for the driver's files. No cluster runs, and nothing listens at the API's address.
+    /// Only a directory for the driver's files. No cluster runs, and nothing listens at the API's
+    /// address.
     fn unreachable() -> Self {
         let cluster = TestCluster::empty();
         std::fs::create_dir(cluster.dir()).unwrap();

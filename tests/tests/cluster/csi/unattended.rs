@@ -1,4 +1,5 @@
-//! What the controller does by itself through Kubernetes' API: it unlocks encrypted claims, and fences lost nodes.
+//! What the controller does by itself through Kubernetes' API: it unlocks encrypted claims, and
+//! fences lost nodes.
 
 use super::kubernetes::Kubernetes;
 use super::*;
@@ -72,7 +73,8 @@ fn encrypted(name: &str, key: &str) -> pb::CreateVolumeRequest {
     }
 }
 
-/// Creates the claim `db` with its PersistentVolume and its Secret, and attaches it to the node that will be lost.
+/// Creates the claim `db` with its PersistentVolume and its Secret, and attaches it to the node
+/// that will be lost.
 fn encrypted_claim_needs_its_secret(kubernetes: &Kubernetes, driver: &Driver) -> Claim {
     let without_secret = pb::CreateVolumeRequest {
         secrets: Map::new(),

@@ -116,7 +116,8 @@ impl Host {
 }
 
 impl Drop for Host {
-    // `unshare` must outlive the other processes. Otherwise a dying FUSE server would unmount the file system that it serves.
+    // `unshare` must outlive the other processes. Otherwise a dying FUSE server would unmount the
+    // file system that it serves.
     fn drop(&mut self) {
         drop(self.unshare.stdin.take());
         _ = self.unshare.wait();
@@ -140,8 +141,8 @@ impl Worker {
         worker
     }
 
-    /// Runs a script that must succeed in the kubelet's directory, and returns its trimmed output. `$IMAGE` holds the
-    /// container's programs, and `$STATE` the state of the stand-ins.
+    /// Runs a script that must succeed in the kubelet's directory, and returns its trimmed output.
+    /// `$IMAGE` holds the container's programs, and `$STATE` the state of the stand-ins.
     #[track_caller]
     pub fn sh(&self, script: &str) -> String {
         let output = self.host.run(script, &[]);

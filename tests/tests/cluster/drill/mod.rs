@@ -77,7 +77,8 @@ impl Drop for Running {
     }
 }
 
-/// A cluster that every scenario applies to. A witness leads it, so the scenarios choose the same victims in every run.
+/// A cluster that every scenario applies to. A witness leads it, so the scenarios choose the same
+/// victims in every run.
 fn healthy_cluster() -> TestCluster {
     let cluster = TestCluster::up(&["--pools", "1"]);
     cluster.wait_status("a healthy cluster that a witness leads", |status| {
@@ -155,7 +156,8 @@ async fn a_full_drill_passes_and_leaves_another_volume_intact() {
         if name.ends_with("-node") || name.starts_with("two-") {
             assert!(figure("resync_bytes") > 0.0, "{name}");
         }
-        // A silent node is found only by a timeout. This is a lower bound, which a busy machine cannot break.
+        // A silent node is found only by a timeout. This is a lower bound, which a busy machine
+        // cannot break.
         if matches!(name, "freeze-node" | "cut-node") {
             assert!(
                 figure("longest_stall_ms") > 500.0,

@@ -1,5 +1,5 @@
-//! Hosts made of namespaces. Each has its own name, address, processes, `/etc`, `/var/lib` and `/run`, and a stand-in for
-//! systemd, so commands run on it exactly as a user types them.
+//! Hosts made of namespaces. Each has its own name, address, processes, `/etc`, `/var/lib` and
+//! `/run`, and a stand-in for systemd, so commands run on it exactly as a user types them.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
@@ -12,7 +12,8 @@ use crate::support::*;
 
 const TESTS: &str = env!("CARGO_MANIFEST_DIR");
 
-/// The first process of a host, with its name, the program and the stand-in as arguments. It ends when its input closes.
+/// The first process of a host, with its name, the program and the stand-in as arguments. It ends
+/// when its input closes.
 const BOOT: &str = r#"
     echo "$1" >/proc/sys/kernel/hostname
     mount -t tmpfs tmpfs /run
@@ -39,8 +40,8 @@ pub struct Hosts {
 }
 
 impl Hosts {
-    /// Boots `client` at 10.0.0.100 and `serverN` at 10.0.0.N, and moves the calling thread to the client's network. Returns
-    /// `None` without root.
+    /// Boots `client` at 10.0.0.100 and `serverN` at 10.0.0.N, and moves the calling thread to the
+    /// client's network. Returns `None` without root.
     pub fn boot(servers: u8) -> Option<Self> {
         let mut probe = Command::new("unshare");
         probe.args([

@@ -87,7 +87,8 @@ impl Browser {
         self.post("/url", json!({ "url": url })).unwrap();
     }
 
-    /// The value of a JavaScript expression, in which `all(selector)` lists elements and `text(selector)` joins their text.
+    /// The value of a JavaScript expression, in which `all(selector)` lists elements and
+    /// `text(selector)` joins their text.
     pub fn evaluate(&self, expression: &str) -> Result<Value, String> {
         let script = format!(
             "const all = (selector) => [...document.querySelectorAll(selector)];

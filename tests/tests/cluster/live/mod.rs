@@ -18,7 +18,8 @@ use crate::support::WAIT_TIMEOUT;
 pub struct Running(Child);
 
 impl Running {
-    /// Starts a server, and returns what follows `prefix` in the first line of its output that has it.
+    /// Starts a server, and returns what follows `prefix` in the first line of its output that has
+    /// it.
     fn server(mut command: Command, prefix: &'static str) -> (Self, String) {
         let mut running = Self(
             command

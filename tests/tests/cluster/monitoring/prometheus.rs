@@ -229,7 +229,8 @@ async fn alerts_fire_and_the_dashboard_has_data_when_a_node_dies_and_a_pool_fill
     for query in queries.iter() {
         prometheus.await_series(query);
     }
-    // No host has a fault here. A unit test of the metrics covers that series, and those of backups.
+    // No host has a fault here. A unit test of the metrics covers that series, and those of
+    // backups.
     let is_absent = |name: &str| {
         [
             "host_problem",

@@ -1,4 +1,5 @@
-//! Access lists in a secure cluster, at the owner and at the partner. `in_memory` tests DH-HMAC-CHAP itself.
+//! Access lists in a secure cluster, at the owner and at the partner. `in_memory` tests
+//! DH-HMAC-CHAP itself.
 
 use super::pair::*;
 use super::*;

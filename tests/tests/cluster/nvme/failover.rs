@@ -134,7 +134,8 @@ async fn load_survives_moves_a_lost_node_and_a_killed_owner() {
     cluster.verify(VOLUME);
 }
 
-/// The host repeats a write on the other path at once, as Linux does, while the first copy waits in the owner's socket.
+/// The host repeats a write on the other path at once, as Linux does, while the first copy waits in
+/// the owner's socket.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn frozen_owner_lands_no_late_write() {
     let cluster = &TestCluster::three_nodes(&SECURE_PAIR);

@@ -1,4 +1,5 @@
-//! The wiring between a gateway's target and its volumes. `in_memory` tests the commands themselves.
+//! The wiring between a gateway's target and its volumes. `in_memory` tests the commands
+//! themselves.
 
 use client::nvme::limits::MAX_TRANSFER;
 

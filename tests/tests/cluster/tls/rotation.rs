@@ -125,7 +125,8 @@ async fn ca_is_replaced_under_load_with_a_node_down_and_old_identities_are_refus
     }
     cluster.wait_status_says("the CA was replaced without node-3");
 
-    // The node that was down returns with a token, and an admin on a storage node's host needs none.
+    // The node that was down returns with a token, and an admin on a storage node's host needs
+    // none.
     let renew = |dir: &Path, flag: &str, value: &str| {
         program(&["renew-identity", dir.to_str().unwrap(), flag, value])
     };

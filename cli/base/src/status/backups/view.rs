@@ -1,4 +1,5 @@
-//! Repositories, backups and standbys, as `status`, the commands, the metrics and the API describe them.
+//! Repositories, backups and standbys, as `status`, the commands, the metrics and the API describe
+//! them.
 
 use std::collections::BTreeSet;
 

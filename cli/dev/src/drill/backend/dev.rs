@@ -22,7 +22,8 @@ use crate::failure::{Failure, Outcome};
 /// How long a killed process may take to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A development cluster. Its directory is locked only during an operation, so `cluster dev` works beside a drill.
+/// A development cluster. Its directory is locked only during an operation, so `cluster dev` works
+/// beside a drill.
 pub struct DevCluster {
     dir: PathBuf,
     undo_after: Duration,
@@ -163,7 +164,8 @@ fn start_watchdog(pid_file: &Path, limit: Duration) -> std::io::Result<Child> {
     Ok(child)
 }
 
-/// Resumes the process in `pid_file` after `limit`, or when standard input closes because the drill died.
+/// Resumes the process in `pid_file` after `limit`, or when standard input closes because the drill
+/// died.
 ///
 /// # Errors
 /// When the pid file cannot be read, or the process cannot be signalled.

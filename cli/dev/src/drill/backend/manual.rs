@@ -11,7 +11,8 @@ use crate::failure::{Failure, Outcome};
 /// The person at standard input.
 #[derive(Default)]
 pub struct Operator {
-    /// One message per line. Reading starts at the first prompt, after the drill's own confirmation.
+    /// One message per line. Reading starts at the first prompt, after the drill's own
+    /// confirmation.
     lines: Option<mpsc::Receiver<()>>,
 }
 

@@ -1,8 +1,9 @@
 //! The four ways to inject and remove a fault.
 //!
-//! A fault goes through [`Backend::arm`], [`Backend::inject`], [`Backend::mend`] and [`Backend::disarm`]. Arming does
-//! the slow preparation and starts the undo timer, so that injecting is quick and never unprotected. Mending and
-//! disarming are safe to repeat, and safe after an earlier step failed halfway.
+//! A fault goes through [`Backend::arm`], [`Backend::inject`], [`Backend::mend`] and
+//! [`Backend::disarm`]. Arming does the slow preparation and starts the undo timer, so that
+//! injecting is quick and never unprotected. Mending and disarming are safe to repeat, and safe
+//! after an earlier step failed halfway.
 
 pub mod command;
 pub mod dev;

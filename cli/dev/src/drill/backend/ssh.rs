@@ -196,7 +196,8 @@ fn check_script(daemon: &Daemon, cuts: bool) -> String {
 
 fn arm_script(daemon: &Daemon, fault: Fault, undo_after: Duration) -> String {
     let timer = undo_unit(daemon, fault);
-    // A sleeping service rather than a timer unit, whose countdown `systemctl daemon-reload` can restart.
+    // A sleeping service rather than a timer unit, whose countdown `systemctl daemon-reload` can
+    // restart.
     let undo = format!(
         "sleep {}; {}; {}",
         undo_after.as_secs(),
@@ -208,7 +209,8 @@ fn arm_script(daemon: &Daemon, fault: Fault, undo_after: Duration) -> String {
         quote(&undo)
     );
     if fault == Fault::Kill {
-        // `systemctl stop` would also keep the unit down, but it stops dependent units, such as a user's mount.
+        // `systemctl stop` would also keep the unit down, but it stops dependent units, such as a
+        // user's mount.
         let DropIn { dir, file } = drop_in(daemon);
         script += &format!(
             "\nmkdir -p {dir}\nprintf '[Service]\\nRestart=no\\n' >{file}\nsystemctl daemon-reload"

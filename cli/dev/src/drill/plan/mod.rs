@@ -213,8 +213,8 @@ pub fn plan(scenario: Scenario, method: Method, facts: &Facts) -> Result<Plan, R
     Err(first_refusal.unwrap_or(Refusal::TooFewNodes(wanted)))
 }
 
-/// The storage nodes, starting with a different one for each scenario. The leader comes last, because losing it is a
-/// scenario of its own.
+/// The storage nodes, starting with a different one for each scenario. The leader comes last,
+/// because losing it is a scenario of its own.
 fn preferred_nodes(scenario: Scenario, facts: &Facts) -> Vec<&Daemon> {
     let mut nodes: Vec<&Daemon> = facts
         .daemons
@@ -320,8 +320,8 @@ fn survives(scenario: Scenario, victims: &[Victim], facts: &Facts) -> Result<(),
     Ok(())
 }
 
-/// Everything stops, so votes and replicas do not matter. Where hosts are the unit of failure, the drill's own host
-/// stays up.
+/// Everything stops, so votes and replicas do not matter. Where hosts are the unit of failure, the
+/// drill's own host stays up.
 fn restart_everything(method: Method, facts: &Facts) -> Result<Plan, Refusal> {
     let by_host = method.may_cut_power();
     if let Some(volume) = facts.volumes.iter().find(|volume| by_host && volume.in_use) {

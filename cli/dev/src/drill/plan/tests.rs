@@ -6,8 +6,8 @@ use Scenario::*;
 /// Three servers, and a client with two witnesses and the gateway.
 const USUAL: &str = "n1 | n2 | n3 | w1 w2 g1 drill";
 
-/// Builds a cluster from hosts separated by `|`. A name's first letter is its role; `drill` marks the drill's host.
-/// The first witness leads, or else the first node.
+/// Builds a cluster from hosts separated by `|`. A name's first letter is its role; `drill` marks
+/// the drill's host. The first witness leads, or else the first node.
 fn cluster(hosts: &str) -> Facts {
     let mut daemons = Vec::new();
     for (number, names) in hosts.split('|').enumerate() {

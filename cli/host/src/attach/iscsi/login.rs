@@ -28,7 +28,8 @@ struct Path {
 }
 
 impl IscsiTarget {
-    /// Leaves exactly one node record for each portal and its group tag, with md99's settings and these credentials.
+    /// Leaves exactly one node record for each portal and its group tag, with md99's settings and
+    /// these credentials.
     ///
     /// `is_multipath` says that the volume has two gateways, even if `portals` names only one.
     pub async fn record(
@@ -56,8 +57,8 @@ impl IscsiTarget {
 
     /// Logs in at `portals`, which must have node records. Existing sessions are kept.
     ///
-    /// With `volume`, a disk of another volume is refused. A failure leaves the sessions to the caller, because they
-    /// may be in use.
+    /// With `volume`, a disk of another volume is refused. A failure leaves the sessions to the
+    /// caller, because they may be in use.
     pub async fn attach(
         &self,
         portals: &[String],

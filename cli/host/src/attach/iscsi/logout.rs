@@ -9,12 +9,14 @@ use crate::disk::{Disk, KernelSession};
 use crate::failure::{Failure, Outcome};
 use crate::udev;
 
-/// udev reads a map after its last writer has closed it. A map that is still open after these attempts is in use.
+/// udev reads a map after its last writer has closed it. A map that is still open after these
+/// attempts is in use.
 const REMOVE_ATTEMPTS: u32 = 5;
 const REMOVE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl IscsiTarget {
-    /// Ends every session, and keeps the node records. It refuses while the device or one of its paths is in use.
+    /// Ends every session, and keeps the node records. It refuses while the device or one of its
+    /// paths is in use.
     pub async fn detach(&self, intent: Intent) -> Outcome {
         let mut logout = Logout::of(self);
         for step in plan::detach_steps(!logout.maps.is_empty(), intent) {
@@ -45,7 +47,8 @@ impl IscsiTarget {
         logout.run(step).await
     }
 
-    /// The plain disk through which the volume is in use, if any, and its uses. dm-multipath cannot take over such a disk.
+    /// The plain disk through which the volume is in use, if any, and its uses. dm-multipath cannot
+    /// take over such a disk.
     pub async fn busy_plain_disk(&self) -> Option<(Disk, Failure)> {
         for disk in self.disks().into_iter().filter(|disk| disk.map().is_none()) {
             if let Err(uses) = disk.claim().await {
@@ -63,7 +66,8 @@ struct MapWithPath {
     path: Option<Disk>,
 }
 
-/// The sessions and devices that one logout checks and removes. A session that appears later is left alone.
+/// The sessions and devices that one logout checks and removes. A session that appears later is
+/// left alone.
 struct Logout<'a> {
     target: &'a IscsiTarget,
     sessions: Vec<KernelSession>,

@@ -11,7 +11,8 @@ use crate::commands::connect::portals::{Probe, Refusal};
 const INVALID_PARAMETERS: u16 = 0x182;
 const INVALID_HOST: u16 = 0x184;
 
-/// The options must have a host id of their own, or the test would end the kernel's controller at that gateway.
+/// The options must have a host id of their own, or the test would end the kernel's controller at
+/// that gateway.
 impl Probe for Options {
     async fn serves(&self, volume: &VolumeInfo, portal: SocketAddr) -> Result<bool, Refusal> {
         let controller = Controller::connect(portal, self)

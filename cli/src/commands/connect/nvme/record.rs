@@ -1,4 +1,5 @@
-//! What a host needs to reconnect an NVMe volume without the cluster: the counterpart of open-iscsi's node records.
+//! What a host needs to reconnect an NVMe volume without the cluster: the counterpart of
+//! open-iscsi's node records.
 
 use std::fs::DirBuilder;
 use std::io::ErrorKind;

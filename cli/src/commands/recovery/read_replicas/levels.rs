@@ -1,4 +1,5 @@
-//! Chooses the replicas that an image is read from: those of the volume, and those of each of its origins (S11).
+//! Chooses the replicas that an image is read from: those of the volume, and those of each of its
+//! origins (S11).
 
 use std::borrow::Cow;
 

@@ -12,7 +12,8 @@ use crate::keys::{self, CostArgs, SecretArgs};
 #[derive(Debug, Args)]
 #[group(skip)]
 pub struct Create {
-    /// Encrypt the volume in its gateway, under a passphrase unless a flag gives another secret; those flags imply this one
+    /// Encrypt the volume in its gateway, under a passphrase unless a flag gives another secret;
+    /// those flags imply this one
     #[arg(long)]
     encrypt: bool,
     #[command(flatten)]

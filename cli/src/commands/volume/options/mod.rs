@@ -65,7 +65,8 @@ impl Create {
 #[derive(Debug, Args)]
 #[group(skip)]
 pub struct Set {
-    /// The class of its pools: nvme, ssd or hdd, or auto for no requirement; existing replicas move while it serves
+    /// The class of its pools: nvme, ssd or hdd, or auto for no requirement; existing replicas move
+    /// while it serves
     #[arg(long, group = "setting")]
     class: Option<PoolClass>,
     #[command(flatten)]
@@ -101,8 +102,8 @@ impl Set {
 
 type Describe = fn(&VolumeInfo) -> Vec<String>;
 
-/// The groups of options in the order of their display, each with whether `change` leaves it alone. The protocol and the
-/// access list are shown with the volume's target.
+/// The groups of options in the order of their display, each with whether `change` leaves it alone.
+/// The protocol and the access list are shown with the volume's target.
 fn groups(change: &OptionsChange) -> [(bool, Describe); 8] {
     let OptionsChange {
         qos,

@@ -9,8 +9,8 @@ use proto_cluster::cluster::*;
 use crate::failure::{Failure, Outcome};
 use crate::{render, size};
 
-/// Declares the flags. As in a [`QosChange`], 0 stands for `none`. Hyphens are allowed so that a negative value gets
-/// the same advice as any other bad one.
+/// Declares the flags. As in a [`QosChange`], 0 stands for `none`. Hyphens are allowed so that a
+/// negative value gets the same advice as any other bad one.
 macro_rules! flags {
     ($name:ident $(, $group:literal)?) => {
         #[derive(Debug, Args)]
@@ -25,7 +25,8 @@ macro_rules! flags {
             /// Most writes per second, or `none`
             #[arg(long, value_name = "N", value_parser = iops, allow_hyphen_values = true $(, group = $group)?)]
             write_iops_limit: Option<u64>,
-            /// Most bytes read and written per second, such as 100MiB, or `none`; a request counts as at least 4KiB
+            /// Most bytes read and written per second, such as 100MiB, or `none`; a request counts
+            /// as at least 4KiB
             #[arg(long, value_name = "SIZE", value_parser = bandwidth, allow_hyphen_values = true $(, group = $group)?)]
             bandwidth_limit: Option<u64>,
             /// Most bytes read per second, or `none`

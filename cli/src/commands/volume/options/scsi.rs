@@ -8,7 +8,8 @@ use crate::size;
 #[derive(Debug, Args)]
 #[group(skip)]
 pub struct Create {
-    /// Logical block size that initiators see: 512 or 4096. It cannot be changed later, and ESXi needs 512
+    /// Logical block size that initiators see: 512 or 4096. It cannot be changed later, and ESXi
+    /// needs 512
     #[arg(long, visible_alias = "logical-block-size", value_name = "BYTES", default_value_t = ScsiOptions::DEFAULT_BLOCK_BYTES, value_parser = block_size)]
     block_size: u32,
     /// Refuse writes from every initiator

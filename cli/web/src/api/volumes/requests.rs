@@ -1,6 +1,7 @@
 //! Converts the bodies that create and change volumes into the operations' requests.
 //!
-//! Each conversion names every field on both sides, so a new setting does not compile until the API offers or declines it.
+//! Each conversion names every field on both sides, so a new setting does not compile until the API
+//! offers or declines it.
 
 use cli_api::values::{InitiatorTimeoutSecs, Labels, NodeTimeoutMs, narrow};
 use cli_api::volumes::{LimitsChange, NewClone, NewVolume, ReadFrom, VolumeChange, WritePath};

@@ -20,7 +20,8 @@ pub struct DashboardArgs {
     /// IP address and port to listen on; any but loopback is served only with HTTPS and a token
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:8099", value_parser = parse_listen)]
     listen: SocketAddr,
-    /// Serve HTTPS with a certificate from the cluster's CA [default: off loopback, without --tls-cert]
+    /// Serve HTTPS with a certificate from the cluster's CA
+    /// [default: off loopback, without --tls-cert]
     #[arg(long, conflicts_with = "tls_cert")]
     tls: bool,
     /// Serve HTTPS with this PEM certificate chain
@@ -29,13 +30,16 @@ pub struct DashboardArgs {
     /// The certificate's PEM private key
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
-    /// Require the read-only login token in this file, or an API token; a missing file is created with a random token
+    /// Require the read-only login token in this file, or an API token; a missing file is created
+    /// with a random token
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
-    /// Accept this name in the Host header, and add it to a certificate from the cluster's CA; may be repeated
+    /// Accept this name in the Host header, and add it to a certificate from the cluster's CA; may
+    /// be repeated
     #[arg(long, value_name = "NAME", value_parser = Hosts::parse_name)]
     allow_host: Vec<String>,
-    /// While no browser is open, poll the cluster only every 10 s [default: with more than 100 volumes]
+    /// While no browser is open, poll the cluster only every 10 s
+    /// [default: with more than 100 volumes]
     #[arg(long)]
     poll_sparingly: bool,
 }

@@ -6,7 +6,8 @@ macro_rules! files {
     };
 }
 
-/// The path, media type and contents of each file. They hold no data about the cluster, so they need no login.
+/// The path, media type and contents of each file. They hold no data about the cluster, so they
+/// need no login.
 pub(super) const FILES: &[(&str, &str, &str)] = files! {
     "image/svg+xml": "icon.svg";
     "text/html; charset=utf-8": "index.html";

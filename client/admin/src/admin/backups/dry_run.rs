@@ -1,4 +1,5 @@
-//! Says what a request would delete. No job is submitted, so an older gateway cannot take a dry run for the request itself.
+//! Says what a request would delete. No job is submitted, so an older gateway cannot take a dry run
+//! for the request itself.
 
 use std::collections::BTreeSet;
 
@@ -55,8 +56,8 @@ impl Admin {
         Box::pin(self.ask_prune_plan(repository, query))
     }
 
-    /// The scheduled snapshots, and the scheduled backups, that `plan` does not keep beside its next snapshot. A backup outside
-    /// `to` is named with its repository.
+    /// The scheduled snapshots, and the scheduled backups, that `plan` does not keep beside its
+    /// next snapshot. A backup outside `to` is named with its repository.
     pub fn plan_retention<'a>(
         &'a self,
         names: &'a [String],
@@ -153,8 +154,8 @@ fn unkept_backups(
         .collect()
 }
 
-/// The items that the rules do not keep once a snapshot is taken now. `items` has their times, oldest first. An item that is
-/// only too young to be deleted counts too, because it goes later.
+/// The items that the rules do not keep once a snapshot is taken now. `items` has their times,
+/// oldest first. An item that is only too young to be deleted counts too, because it goes later.
 fn unkept<T>(plan: &Schedule, now_unix_ms: u64, items: Vec<(T, u64)>) -> Vec<T> {
     let times = std::iter::once(now_unix_ms).chain(items.iter().rev().map(|item| item.1));
     let dated: Vec<Dated> = times

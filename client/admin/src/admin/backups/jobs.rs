@@ -1,4 +1,5 @@
-//! Starts, awaits and cancels jobs, and schedules backups. A job runs on a gateway, and does not depend on its caller.
+//! Starts, awaits and cancels jobs, and schedules backups. A job runs on a gateway, and does not
+//! depend on its caller.
 
 use proto_base::id::{ClusterId, VolumeId};
 use proto_base::text::printable;
@@ -19,7 +20,8 @@ const MIN_ID_DIGITS: usize = 4;
 pub struct BackupVolumes {
     pub volumes: Vec<String>,
     pub repository: String,
-    /// A snapshot that all of the volumes have. `None` takes one, which stays until the next backup.
+    /// A snapshot that all of the volumes have. `None` takes one, which stays until the next
+    /// backup.
     pub snapshot: Option<String>,
     /// Bytes per second.
     pub limit: Option<u64>,
@@ -131,7 +133,8 @@ impl Admin {
         Ok(job)
     }
 
-    /// Snapshots the volumes, and starts their backup. Returns the job's id, which is also the backup's.
+    /// Snapshots the volumes, and starts their backup. Returns the job's id, which is also the
+    /// backup's.
     pub fn backup_volumes(&self, request: BackupVolumes) -> Operation<'_, Uuid> {
         self.backup_and_lock(request, None)
     }
@@ -238,7 +241,8 @@ impl Admin {
         })
     }
 
-    /// Starts to delete a backup with all its volumes, and to free its space. `force` also frees what readers still hold.
+    /// Starts to delete a backup with all its volumes, and to free its space. `force` also frees
+    /// what readers still hold.
     pub fn delete_backup<'a>(&'a self, name: &'a BackupName, force: bool) -> Operation<'a, Uuid> {
         Box::pin(async move {
             let delete = Some(self.find_deletable(name).await?);
@@ -255,8 +259,8 @@ impl Admin {
         })
     }
 
-    /// Starts to delete expired backups, and to free the space of deleted ones: this cluster's, or those of a `cluster` that
-    /// no longer exists (B1).
+    /// Starts to delete expired backups, and to free the space of deleted ones: this cluster's, or
+    /// those of a `cluster` that no longer exists (B1).
     pub fn prune_repository<'a>(
         &'a self,
         name: &'a str,
@@ -280,8 +284,8 @@ impl Admin {
         })
     }
 
-    /// Waits until a job has ended, and fails unless it is done. The wait has no time limit, and abandoning it does not stop
-    /// the job.
+    /// Waits until a job has ended, and fails unless it is done. The wait has no time limit, and
+    /// abandoning it does not stop the job.
     pub fn wait_job(&self, id: Uuid) -> Operation<'_, BackupJob> {
         Box::pin(async move {
             let mut poller = self.poller();
@@ -303,7 +307,8 @@ impl Admin {
         })
     }
 
-    /// Ends a job. A cancelled restore leaves its volume incomplete, and a standby is no longer updated.
+    /// Ends a job. A cancelled restore leaves its volume incomplete, and a standby is no longer
+    /// updated.
     pub fn cancel_job<'a>(&'a self, id: &'a str) -> Operation<'a, BackupJob> {
         Box::pin(async move {
             let job = find_job(&self.backup_status().await?.view, id)?.clone();
@@ -316,8 +321,8 @@ impl Admin {
         })
     }
 
-    /// Like [`Self::set_schedule`], and backs up each scheduled snapshot to the repository `to`. The schedule's rules also say
-    /// which of those backups are kept.
+    /// Like [`Self::set_schedule`], and backs up each scheduled snapshot to the repository `to`.
+    /// The schedule's rules also say which of those backups are kept.
     pub fn set_backup_schedule<'a>(
         &'a self,
         names: &'a [String],

@@ -1,4 +1,5 @@
-//! Locks backups against deletion (B13). The repository has the locks, so that every cluster sees them.
+//! Locks backups against deletion (B13). The repository has the locks, so that every cluster sees
+//! them.
 
 use proto_cluster::cluster::*;
 use proto_cluster::level::FeatureLevel;
@@ -9,7 +10,8 @@ use super::{BackupName, repository};
 use crate::admin::error::require_level;
 use crate::admin::{Admin, Error, ErrorKind, Operation, Result};
 
-/// Refuses a lock before anything has been done for it. An older gateway could no longer open the repository.
+/// Refuses a lock before anything has been done for it. An older gateway could no longer open the
+/// repository.
 pub(super) fn check_lock(status: &ClusterStatus, name: &str, until_unix_ms: u64) -> Result {
     let needed = FeatureLevel::BACKUP_VERIFICATION;
     require_level(&status.view, needed, "locking a backup")?;

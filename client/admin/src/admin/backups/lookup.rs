@@ -1,4 +1,5 @@
-//! Finds the backup that a name stands for. A gateway judges by the repository alone, so the cluster's own volumes count here.
+//! Finds the backup that a name stands for. A gateway judges by the repository alone, so the
+//! cluster's own volumes count here.
 
 use client_backup::abbreviates;
 use proto_base::id::ClusterId;
@@ -10,7 +11,8 @@ use super::repositories::Question;
 use crate::admin::{Admin, Error, ErrorKind, Operation, Result};
 
 impl Admin {
-    /// The backup of this name. `@latest` is refused if the name fits several volumes, even if one is this cluster's.
+    /// The backup of this name. `@latest` is refused if the name fits several volumes, even if one
+    /// is this cluster's.
     pub fn find_backup<'a>(&'a self, name: &'a BackupName) -> Operation<'a, ListedBackup> {
         Box::pin(async move {
             let status = self.backup_status().await?;
@@ -27,7 +29,8 @@ impl Admin {
         readable(self.look_up(&status, name).await?, name)
     }
 
-    /// The backup to delete, which may be unreadable. `NAME@latest` never stands for another volume's backup.
+    /// The backup to delete, which may be unreadable. `NAME@latest` never stands for another
+    /// volume's backup.
     pub(super) async fn find_deletable(&self, name: &BackupName) -> Result<BackupRef> {
         let status = self.backup_status().await?;
         let BackupList {

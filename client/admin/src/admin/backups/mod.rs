@@ -1,4 +1,5 @@
-//! Backups, restores and standbys. Gateways do the work, because only they have the repositories' keys (B7).
+//! Backups, restores and standbys. Gateways do the work, because only they have the repositories'
+//! keys (B7).
 //!
 //! | Part | Job |
 //! |---|---|

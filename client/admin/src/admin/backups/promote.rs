@@ -1,7 +1,8 @@
 //! Makes a standby group the primary (B10).
 //!
-//! A gateway first checks and records the promotion in the repository. One raft entry then stops the updates, rolls the group
-//! back to its applied backup, and ends its role. Both steps may be repeated.
+//! A gateway first checks and records the promotion in the repository. One raft entry then stops
+//! the updates, rolls the group back to its applied backup, and ends its role. Both steps may be
+//! repeated.
 
 use std::time::Duration;
 
@@ -42,8 +43,8 @@ pub struct PromoteVolume {
 #[derive(Clone, Debug)]
 pub struct Promoted {
     pub volumes: Vec<String>,
-    /// What the named volume holds. `None` if it keeps its own contents, after an unfinished demotion or as a superseded
-    /// primary.
+    /// What the named volume holds. `None` if it keeps its own contents, after an unfinished
+    /// demotion or as a superseded primary.
     pub backup: Option<AppliedBackup>,
     pub promotion: u64,
     /// The first backup of the new primary.
@@ -89,7 +90,8 @@ fn superseded_group<'a>(view: &'a ClusterView, record: &BackupRecord) -> Vec<&'a
         .collect()
 }
 
-/// Asks for a claim for former primaries. Each is described as a standby that holds its own contents.
+/// Asks for a claim for former primaries. Each is described as a standby that holds its own
+/// contents.
 fn claim_query(
     view: &ClusterView,
     repository: &str,
@@ -172,8 +174,8 @@ struct CommittedPromotion {
 }
 
 impl Admin {
-    /// Makes a superseded group the primary again, while it stays in use. Only the repository records that, and each backup
-    /// job finds the new counter there.
+    /// Makes a superseded group the primary again, while it stays in use. Only the repository
+    /// records that, and each backup job finds the new counter there.
     async fn reinstate(
         &self,
         status: &ClusterStatus,
@@ -214,8 +216,8 @@ impl Admin {
         })
     }
 
-    /// Waits for the newest backup, promotes the volume's group, and exports it. A superseded primary keeps its contents and
-    /// its export.
+    /// Waits for the newest backup, promotes the volume's group, and exports it. A superseded
+    /// primary keeps its contents and its export.
     pub fn promote_volume(&self, request: PromoteVolume) -> Operation<'_, Promoted> {
         Box::pin(async move {
             let attempt = format!("promoting {}", request.volume);
@@ -252,7 +254,8 @@ impl Admin {
         })
     }
 
-    /// Refuses what can be foreseen, because the claim in the repository stops the primary's backups for good.
+    /// Refuses what can be foreseen, because the claim in the repository stops the primary's
+    /// backups for good.
     async fn check_promotion(&self, status: &ClusterStatus, request: &PromoteVolume) -> Result {
         let id = state::volume(status, &request.volume)?.id;
         let backups = &status.view.backups;
@@ -406,7 +409,8 @@ impl Admin {
         Ok(Ok(promotion))
     }
 
-    /// Says why the standby holds old data. The follower's report may be one poll old, so the repository is asked first.
+    /// Says why the standby holds old data. The follower's report may be one poll old, so the
+    /// repository is asked first.
     async fn newer_data(&self, status: &ClusterStatus, query: &PromotionQuery) -> Option<String> {
         let standby = &query.standby;
         let listed =
@@ -433,7 +437,8 @@ impl Admin {
         }));
     }
 
-    /// Waits until the standby has applied another backup than `known`. Fails if its follower cannot.
+    /// Waits until the standby has applied another backup than `known`. Fails if its follower
+    /// cannot.
     async fn catch_up(&self, volume: VolumeId, known: Option<&AppliedBackup>) -> Result {
         let mut poller = self.poller();
         let mut last_healthy = Duration::ZERO;
@@ -513,7 +518,8 @@ impl Admin {
         }
         let mut job = Some(job);
         if backup.is_none() {
-            // The final backup may have been published. A newer one keeps a standby from taking it for the last.
+            // The final backup may have been published. A newer one keeps a standby from taking it
+            // for the last.
             let request = BackupVolumes {
                 volumes: volumes.clone(),
                 repository: standby.repository.clone(),

@@ -52,7 +52,8 @@ impl Admin {
         })
     }
 
-    /// Forgets a repository that nothing uses. Its backups stay in the store, and the gateways delete its key.
+    /// Forgets a repository that nothing uses. Its backups stay in the store, and the gateways
+    /// delete its key.
     pub fn remove_repository<'a>(&'a self, name: &'a str) -> Operation<'a> {
         Box::pin(async move {
             repository(&self.backup_status().await?, name)?;

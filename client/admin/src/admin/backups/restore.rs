@@ -1,4 +1,5 @@
-//! Creates a volume from a backup. Hosts get it when it is complete, or at once in a live restore (B8).
+//! Creates a volume from a backup. Hosts get it when it is complete, or at once in a live restore
+//! (B8).
 
 use proto_base::catalogue::BackupOrigin;
 use proto_cluster::cluster::*;
@@ -166,7 +167,8 @@ impl Admin {
         })
     }
 
-    /// Waits until the volume no longer needs its backup, and any export is served. The wait has no time limit.
+    /// Waits until the volume no longer needs its backup, and any export is served. The wait has no
+    /// time limit.
     pub fn wait_restored<'a>(&'a self, restoring: &'a Restoring) -> Operation<'a> {
         Box::pin(async move {
             let name = &restoring.volume.name;

@@ -19,7 +19,8 @@ use crate::admin::{
 /// A request to keep volumes equal to the newest backup of their primaries.
 #[derive(Clone, Debug)]
 pub struct FollowVolumes {
-    /// Each primary, and its standby's name. Several are one group, which applies only backups that have all of them.
+    /// Each primary, and its standby's name. Several are one group, which applies only backups that
+    /// have all of them.
     pub volumes: Vec<(BackupName, String)>,
     /// For new volumes. `None` takes the primary's value.
     pub replicas: Option<u32>,
@@ -38,7 +39,8 @@ pub struct Following {
     pub saved_as: Option<String>,
 }
 
-/// Checks that an existing volume may follow `primary`. Returns whether it may hold data that no backup has.
+/// Checks that an existing volume may follow `primary`. Returns whether it may hold data that no
+/// backup has.
 fn check_follower(
     backups: &Backups,
     volume: &VolumeInfo,
@@ -110,7 +112,8 @@ fn usual_repository(backups: &Backups, volume: &VolumeInfo) -> Result<String> {
     }
 }
 
-/// Checks what the members would refuse once the volumes are closed. They are to be in a group of `count`.
+/// Checks what the members would refuse once the volumes are closed. They are to be in a group of
+/// `count`.
 fn check_grouping(
     view: &ClusterView,
     volumes: &[&VolumeInfo],
@@ -175,7 +178,8 @@ fn check_primary(view: &ClusterView, volume: &VolumeInfo, listed: &[ListedBackup
     Err(error.next("follow that copy; if it is gone, force this volume's promotion first"))
 }
 
-/// The primary of the existing standby `name` by its id, if `source` has the name under which it was followed.
+/// The primary of the existing standby `name` by its id, if `source` has the name under which it
+/// was followed.
 fn by_lineage(view: &ClusterView, source: &BackupName, name: &str) -> Option<BackupName> {
     let id = view.volume_named(name)?.id;
     let standby = view
@@ -192,7 +196,8 @@ fn by_lineage(view: &ClusterView, source: &BackupName, name: &str) -> Option<Bac
 }
 
 impl Admin {
-    /// Creates or converts the standbys, and starts their updates. It succeeds if they are being updated already.
+    /// Creates or converts the standbys, and starts their updates. It succeeds if they are being
+    /// updated already.
     pub fn follow_volumes(&self, request: FollowVolumes) -> Operation<'_, Following> {
         Box::pin(async move {
             check_limit(request.limit)?;
@@ -263,7 +268,8 @@ impl Admin {
         })
     }
 
-    /// Creates the missing volumes before it closes the existing ones, and adds their ids to `created`.
+    /// Creates the missing volumes before it closes the existing ones, and adds their ids to
+    /// `created`.
     async fn start_following(
         &self,
         status: &ClusterStatus,
@@ -359,7 +365,8 @@ impl Admin {
         Ok(primaries)
     }
 
-    /// Checks that the volumes can be closed, and that those of `to_snapshot` can then get a snapshot.
+    /// Checks that the volumes can be closed, and that those of `to_snapshot` can then get a
+    /// snapshot.
     async fn check_closable(&self, volumes: &[&VolumeInfo], to_snapshot: &[String]) -> Result {
         self.check_logged_out(volumes).await?;
         if !to_snapshot.is_empty() {
@@ -404,7 +411,8 @@ impl Admin {
         Ok(())
     }
 
-    /// Exports the volumes as they were before a refused request. An unexported volume keeps its partner and its address.
+    /// Exports the volumes as they were before a refused request. An unexported volume keeps its
+    /// partner and its address.
     async fn resume_service(&self, volumes: &[&VolumeInfo]) {
         for volume in volumes {
             let Some(gateway) = volume.export.as_deref() else {
@@ -432,7 +440,8 @@ impl Admin {
         }
     }
 
-    /// Sets the highest acceptable lag of a standby and its group. `None` derives it from the primary's backups again.
+    /// Sets the highest acceptable lag of a standby and its group. `None` derives it from the
+    /// primary's backups again.
     pub fn set_max_lag<'a>(&'a self, name: &'a str, max_lag_ms: Option<u64>) -> Operation<'a> {
         Box::pin(async move {
             check_interval("the lag threshold", max_lag_ms).map_err(Error::usage)?;
@@ -476,8 +485,8 @@ impl Admin {
         })
     }
 
-    /// Closes the volumes for good, and starts their final backup, whose job is returned. They then follow the repository as
-    /// one standby group. After a failure, the call may be repeated.
+    /// Closes the volumes for good, and starts their final backup, whose job is returned. They then
+    /// follow the repository as one standby group. After a failure, the call may be repeated.
     pub fn demote_volumes<'a>(
         &'a self,
         names: &'a [String],

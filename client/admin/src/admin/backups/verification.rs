@@ -10,8 +10,8 @@ use super::{able_gateways, repository};
 use crate::admin::{Admin, Error, Operation};
 
 impl Admin {
-    /// Starts to check the structure of all of this cluster's backups in a repository, and with `reads_data` to read them.
-    /// The job fails if it finds damage.
+    /// Starts to check the structure of all of this cluster's backups in a repository, and with
+    /// `reads_data` to read them. The job fails if it finds damage.
     pub fn verify_repository<'a>(
         &'a self,
         name: &'a str,
@@ -50,7 +50,8 @@ impl Admin {
         })
     }
 
-    /// Records that a drill has found this backup equal to its snapshot, if the cluster's level can store that.
+    /// Records that a drill has found this backup equal to its snapshot, if the cluster's level can
+    /// store that.
     pub fn record_drill<'a>(
         &'a self,
         volume: VolumeId,

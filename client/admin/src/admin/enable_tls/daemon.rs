@@ -169,7 +169,8 @@ pub(super) fn daemons(status: &ClusterStatus) -> Vec<Daemon> {
         .collect()
 }
 
-/// Whether a daemon that answers still accepts plaintext, as after a run that was interrupted on another host.
+/// Whether a daemon that answers still accepts plaintext, as after a run that was interrupted on
+/// another host.
 pub(super) async fn is_unfinished(tls: &Tls, daemons: &mut [Daemon]) -> bool {
     let mut asked = Vec::new();
     for daemon in daemons {

@@ -1,5 +1,6 @@
-//! Moves a plaintext cluster to mutual TLS. Every daemon goes through one [`TlsMode`] before any daemon enters the next, so
-//! any two can talk at all times. Each daemon stores its mode, so repeating the operation continues an interrupted run.
+//! Moves a plaintext cluster to mutual TLS. Every daemon goes through one [`TlsMode`] before any
+//! daemon enters the next, so any two can talk at all times. Each daemon stores its mode, so
+//! repeating the operation continues an interrupted run.
 
 mod daemon;
 
@@ -22,7 +23,8 @@ use super::{Admin, Error, ErrorKind, Event, Notice, Operation, Result, Step};
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long the volumes may take to recover after one node has closed its plaintext connections.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(300);
-/// A session's report shows the replicas' state from at most this long before the leader received it.
+/// A session's report shows the replicas' state from at most this long before the leader received
+/// it.
 const REPORT_LAG: Duration = Duration::from_millis(600);
 /// A shorter wait prints no progress.
 const QUIET: Duration = Duration::from_secs(5);
@@ -49,8 +51,9 @@ pub enum TlsEnabled {
 impl Admin {
     /// Makes every daemon require TLS while the cluster serves. This cannot be undone.
     ///
-    /// `record_identity` stores the absolute path of the caller's credential directory in the caller's configuration. It
-    /// runs before that identity requires TLS, so that a repeated run does not skip it.
+    /// `record_identity` stores the absolute path of the caller's credential directory in the
+    /// caller's configuration. It runs before that identity requires TLS, so that a repeated run
+    /// does not skip it.
     ///
     /// # Errors
     /// If a daemon is down or too old, a step times out, or `record_identity` fails.
@@ -97,7 +100,8 @@ impl Admin {
                 .iter()
                 .any(|daemon| daemon.mode() == TlsMode::Required)
             {
-                // The interrupted run may have just closed a node's connections. Replicas that stay away do not hold this up.
+                // The interrupted run may have just closed a node's connections. Replicas that stay
+                // away do not hold this up.
                 let _ = self
                     .wait_reconnected(&all_replicas(&status), CALL_TIMEOUT)
                     .await;
@@ -111,7 +115,8 @@ impl Admin {
         })
     }
 
-    /// Gives the caller and every daemon a certificate. Only public keys and certificates cross the network.
+    /// Gives the caller and every daemon a certificate. Only public keys and certificates cross the
+    /// network.
     async fn issue_certificates(&self, admin_name: String, daemons: &mut [Daemon]) -> Result {
         let tls = self.control.tls();
         let issuer = choose_issuer(daemons)?;
@@ -148,7 +153,8 @@ impl Admin {
         Ok(())
     }
 
-    /// A node closes its plaintext connections, so its replicas must be in sync again before the next node does.
+    /// A node closes its plaintext connections, so its replicas must be in sync again before the
+    /// next node does.
     async fn require_tls(&self, daemon: &mut Daemon) -> Result {
         let before = in_sync(&self.status().await?);
         let mut wanted = BTreeMap::new();
@@ -238,8 +244,8 @@ fn check_ready(status: &ClusterStatus) -> Result {
     }
 }
 
-/// The position of the storage node that signs the certificates. Every clock and every earlier certificate must agree
-/// with that node's.
+/// The position of the storage node that signs the certificates. Every clock and every earlier
+/// certificate must agree with that node's.
 fn choose_issuer(daemons: &[Daemon]) -> Result<usize> {
     let issuer = daemons
         .iter()
@@ -312,7 +318,8 @@ fn in_sync(status: &ClusterStatus) -> BTreeMap<VolumeId, InSync> {
     counts.collect()
 }
 
-/// The first exported volume that has fewer in-sync replicas than `wanted`, or no report from after `since`.
+/// The first exported volume that has fewer in-sync replicas than `wanted`, or no report from after
+/// `since`.
 fn lagging(
     status: &ClusterStatus,
     wanted: &BTreeMap<VolumeId, usize>,

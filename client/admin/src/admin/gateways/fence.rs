@@ -1,7 +1,7 @@
 //! Fences a gateway that has lost its lease.
 //!
-//! A lease withholds only replies (R3). A gateway that is frozen or cut off from the leader still passes writes to the replicas,
-//! until a newer session has attached to them (R1).
+//! A lease withholds only replies (R3). A gateway that is frozen or cut off from the leader still
+//! passes writes to the replicas, until a newer session has attached to them (R1).
 
 use std::time::Duration;
 
@@ -28,8 +28,8 @@ fn is_fenced(status: &ClusterStatus, volume: &VolumeInfo, gateway: &str) -> bool
 }
 
 impl Admin {
-    /// Succeeds once a gateway that [is gone](super::is_gone) cannot write for the hosts of an earlier access list. It adopts
-    /// the current list with its next session.
+    /// Succeeds once a gateway that [is gone](super::is_gone) cannot write for the hosts of an
+    /// earlier access list. It adopts the current list with its next session.
     pub(in crate::admin) fn fence_gateway<'a>(
         &'a self,
         status: &'a ClusterStatus,
@@ -52,7 +52,8 @@ impl Admin {
             ) {
                 return Ok(());
             }
-            // Borrowing the volume would disconnect the hosts of that gateway, whose own session fences as well.
+            // Borrowing the volume would disconnect the hosts of that gateway, whose own session
+            // fences as well.
             if let Some(other) = volume
                 .gateways()
                 .find(|other| state::may_be_up(status, other))
@@ -72,7 +73,8 @@ impl Admin {
 
     /// Opens a session that needs no key, and returns it once it has fenced `gateway`.
     async fn attach_replicas(&self, volume: &VolumeInfo, gateway: &str) -> Result<VolumeHandle> {
-        // The session belongs to the identity. It only enforces a change that the members have accepted.
+        // The session belongs to the identity. It only enforces a change that the members have
+        // accepted.
         let control = self.control.with_token(None);
         let open = async {
             Client::from_control(&control)

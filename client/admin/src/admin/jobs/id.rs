@@ -181,7 +181,8 @@ fn is_changing_count(volume: &VolumeInfo, mirror: &MirrorInfo) -> bool {
     }
 }
 
-/// A restore and a standby's update also mark their volume as incomplete, but they have jobs of their own.
+/// A restore and a standby's update also mark their volume as incomplete, but they have jobs of
+/// their own.
 pub(super) fn has_import(view: &ClusterView, volume: &VolumeInfo) -> bool {
     let backups = &view.backups;
     if !volume.is_incomplete()
@@ -199,8 +200,8 @@ pub(super) fn has_import(view: &ClusterView, volume: &VolumeInfo) -> bool {
     }
 }
 
-/// The first step of a switch records an admin identity. Raft records the end once the first member requires TLS, and
-/// does not know the modes of the other daemons.
+/// The first step of a switch records an admin identity. Raft records the end once the first member
+/// requires TLS, and does not know the modes of the other daemons.
 pub(super) fn is_enabling_tls(view: &ClusterView) -> bool {
     !view.security.secure && !view.security.admins.is_empty()
 }

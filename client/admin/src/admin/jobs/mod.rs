@@ -30,8 +30,8 @@ pub enum IfEnded {
 }
 
 impl Admin {
-    /// Cancels a job of any kind. Replicas that have moved stay where they are. Returns the record of a job on a repository
-    /// that this call has ended.
+    /// Cancels a job of any kind. Replicas that have moved stay where they are. Returns the record
+    /// of a job on a repository that this call has ended.
     pub fn cancel_listed_job<'a>(
         &'a self,
         id: &'a JobId,

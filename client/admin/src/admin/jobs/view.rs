@@ -18,7 +18,8 @@ pub struct ListedJob {
     /// Without an article, as in "drain of node-4".
     pub title: String,
     pub volume: Option<String>,
-    /// `Waiting`: something is in the way, and `summary` says what. Only a job on a repository can fail or be cancelled.
+    /// `Waiting`: something is in the way, and `summary` says what. Only a job on a repository can
+    /// fail or be cancelled.
     pub state: JobState,
     /// The completed part from 0 to 1, if it is known.
     pub progress: Option<f64>,
@@ -35,7 +36,8 @@ pub struct ListedJob {
 }
 
 impl ListedJob {
-    /// The running and recent jobs on repositories in the order of their submission, then every other job.
+    /// The running and recent jobs on repositories in the order of their submission, then every
+    /// other job.
     pub fn with_history(status: &ClusterStatus, estimator: &dyn Estimator) -> Vec<Self> {
         let records = status.view.backups.jobs.iter();
         let records = records
@@ -48,8 +50,8 @@ impl ListedJob {
             .collect()
     }
 
-    /// A job that has no work left is `Done`. `None` if the job's volume does not exist, or for a drain, a flattening or a
-    /// switch to TLS that was never started.
+    /// A job that has no work left is `Done`. `None` if the job's volume does not exist, or for a
+    /// drain, a flattening or a switch to TLS that was never started.
     pub fn of(status: &ClusterStatus, id: &JobId, estimator: &dyn Estimator) -> Option<Self> {
         let view = &status.view;
         let done = Self::done(id);

@@ -16,8 +16,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Admin {
-    /// Sets the class of a pool, of a volume group or of one of its disks. [`PoolClass::Auto`] restores the detected class.
-    /// The node may be down.
+    /// Sets the class of a pool, of a volume group or of one of its disks. [`PoolClass::Auto`]
+    /// restores the detected class. The node may be down.
     pub fn set_pool_class<'a>(
         &'a self,
         node: &'a str,
@@ -35,7 +35,8 @@ impl Admin {
         })
     }
 
-    /// Waits until the volume's replicas are in its class, or until none of the rest can move. Returns what is left.
+    /// Waits until the volume's replicas are in its class, or until none of the rest can move.
+    /// Returns what is left.
     pub fn wait_class<'a>(
         &'a self,
         volume: &'a VolumeInfo,

@@ -1,7 +1,7 @@
 //! Waits for the part of a change that only a session's owner can do.
 //!
-//! The leader has a gateway open a closed volume for that. If no gateway can, this process opens a library session, which
-//! needs no key.
+//! The leader has a gateway open a closed volume for that. If no gateway can, this process opens a
+//! library session, which needs no key.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -75,7 +75,8 @@ impl<'a> Caretakers<'a> {
         .await
     }
 
-    /// Waits until the replicas have the newest catalogue. The change stands without that, so a failure is a warning.
+    /// Waits until the replicas have the newest catalogue. The change stands without that, so a
+    /// failure is a warning.
     pub(super) async fn wait_informed(&mut self, name: &str) {
         let is_stored = |volume: &VolumeInfo| volume.snapshots.stored >= volume.snapshots.catalogue;
         if self
@@ -138,7 +139,8 @@ impl<'a> Caretakers<'a> {
         if self.sessions.contains_key(&volume.id) {
             return Ok(());
         }
-        // The session belongs to the identity. It only completes a change that the members have accepted.
+        // The session belongs to the identity. It only completes a change that the members have
+        // accepted.
         let control = self.admin.control.with_token(None);
         let open = async {
             Client::from_control(&control)

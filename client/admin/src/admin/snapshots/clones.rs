@@ -36,8 +36,8 @@ pub struct PlannedClone {
 }
 
 impl Admin {
-    /// Chooses a clone's gateways, and refuses what can be foreseen. It changes nothing, so a caller can ask for a
-    /// passphrase before it passes the result to [`Self::clone_volume`].
+    /// Chooses a clone's gateways, and refuses what can be foreseen. It changes nothing, so a
+    /// caller can ask for a passphrase before it passes the result to [`Self::clone_volume`].
     pub fn plan_clone(&self, request: CloneVolume) -> Operation<'_, PlannedClone> {
         Box::pin(async move {
             let CloneVolume {
@@ -96,8 +96,8 @@ impl Admin {
         })
     }
 
-    /// Creates a clone, and waits until its replicas exist and any export is served. Failures and `interrupt` are handled as
-    /// in [`Self::create_volume`].
+    /// Creates a clone, and waits until its replicas exist and any export is served. Failures and
+    /// `interrupt` are handled as in [`Self::create_volume`].
     pub fn clone_volume<'a>(
         &'a self,
         plan: PlannedClone,
@@ -136,8 +136,8 @@ impl Admin {
         })
     }
 
-    /// Starts to copy the origin's blocks into a clone, unless that has begun. The clone is independent after
-    /// [`Change::Flattened`].
+    /// Starts to copy the origin's blocks into a clone, unless that has begun. The clone is
+    /// independent after [`Change::Flattened`].
     pub fn flatten_volume<'a>(&'a self, name: &'a str) -> Operation<'a, VolumeInfo> {
         Box::pin(async move {
             let status = self.snapshot_status().await?;

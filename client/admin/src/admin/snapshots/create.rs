@@ -35,8 +35,8 @@ pub struct PlannedSnapshot {
 }
 
 impl Admin {
-    /// Refuses what can be foreseen. It changes nothing, so a caller can freeze file systems before it passes the result
-    /// to [`Self::create_snapshot`].
+    /// Refuses what can be foreseen. It changes nothing, so a caller can freeze file systems before
+    /// it passes the result to [`Self::create_snapshot`].
     pub fn plan_snapshot(&self, request: CreateSnapshot) -> Operation<'_, PlannedSnapshot> {
         Box::pin(async move {
             let status = self.snapshot_status().await?;
@@ -59,7 +59,8 @@ impl Admin {
         })
     }
 
-    /// Takes the snapshot, and waits until it is durable on every in-sync replica. Returns that of the first volume.
+    /// Takes the snapshot, and waits until it is durable on every in-sync replica. Returns that of
+    /// the first volume.
     pub fn create_snapshot<'a>(&'a self, plan: &'a PlannedSnapshot) -> Operation<'a, Snapshot> {
         Box::pin(async move {
             let mut caretakers =

@@ -13,7 +13,8 @@ use crate::admin::{Admin, Operation};
 const LOCK_TOLERANCE_MS: u64 = 60_000;
 
 impl Admin {
-    /// The clone that `request` describes, once it is ready and served, or `None` if its name is free.
+    /// The clone that `request` describes, once it is ready and served, or `None` if its name is
+    /// free.
     pub fn existing_clone<'a>(
         &'a self,
         request: &'a CloneVolume,
@@ -38,7 +39,8 @@ impl Admin {
         })
     }
 
-    /// The complete snapshot that `request` describes, or `None` if no volume has its name, or the name is only suggested.
+    /// The complete snapshot that `request` describes, or `None` if no volume has its name, or the
+    /// name is only suggested.
     pub fn existing_snapshot<'a>(
         &'a self,
         request: &'a CreateSnapshot,

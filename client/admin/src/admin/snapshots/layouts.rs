@@ -1,4 +1,5 @@
-//! Replicas of layout 3 have no room for a catalogue, and must be recreated before their volume's first snapshot.
+//! Replicas of layout 3 have no room for a catalogue, and must be recreated before their volume's
+//! first snapshot.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,8 +19,9 @@ const OLD_LAYOUT: u64 = 3;
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Admin {
-    /// Starts to recreate each replica that has an old layout, in its own pool. The volume stays in service. The jobs have no
-    /// goals if no replica is old, and are complete after [`Change::Jobs`](crate::admin::Change::Jobs).
+    /// Starts to recreate each replica that has an old layout, in its own pool. The volume stays in
+    /// service. The jobs have no goals if no replica is old, and are complete after
+    /// [`Change::Jobs`](crate::admin::Change::Jobs).
     pub fn upgrade_volume<'a>(&'a self, name: &'a str) -> Operation<'a, Jobs> {
         Box::pin(async move {
             let status = self.snapshot_status().await?;
@@ -63,7 +65,8 @@ impl Admin {
         })
     }
 
-    /// Refuses if a node reports an old layout. If a node does not answer this host, the volume's owner finds out later.
+    /// Refuses if a node reports an old layout. If a node does not answer this host, the volume's
+    /// owner finds out later.
     pub(in crate::admin) async fn check_layouts(
         &self,
         status: &ClusterStatus,

@@ -23,7 +23,8 @@ pub struct ListedSnapshot {
     pub unix_ms: u64,
     /// The volume's size at that time, in bytes.
     pub size: u64,
-    /// The space that deleting only this snapshot would free, in all replicas together. `None` if it was not measured.
+    /// The space that deleting only this snapshot would free, in all replicas together. `None` if
+    /// it was not measured.
     pub frees_bytes: Option<u64>,
     /// The volumes whose origin it is.
     pub clones: Vec<String>,
@@ -38,8 +39,8 @@ pub struct ListedSnapshot {
 }
 
 impl Admin {
-    /// The snapshots of these volumes, or of all if none is named, oldest first. `measure` asks the replicas for
-    /// [`ListedSnapshot::frees_bytes`], and a failure of that is only a warning.
+    /// The snapshots of these volumes, or of all if none is named, oldest first. `measure` asks the
+    /// replicas for [`ListedSnapshot::frees_bytes`], and a failure of that is only a warning.
     pub fn list_snapshots<'a>(
         &'a self,
         names: &'a [String],
@@ -89,7 +90,8 @@ impl Admin {
         })
     }
 
-    /// The snapshot that a clone reads from, as `VOLUME@NAME`. A deleted snapshot has no name, and is described instead.
+    /// The snapshot that a clone reads from, as `VOLUME@NAME`. A deleted snapshot has no name, and
+    /// is described instead.
     pub fn origin_words<'a>(
         &'a self,
         view: &'a ClusterView,

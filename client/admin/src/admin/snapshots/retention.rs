@@ -10,7 +10,8 @@ use super::{SnapshotName, group};
 use crate::admin::{Admin, Error, ErrorKind, Event, Operation, Result, Warning};
 
 impl Admin {
-    /// Deletes a snapshot. Returns its clones, which keep its blocks. The replicas free the space in the background.
+    /// Deletes a snapshot. Returns its clones, which keep its blocks. The replicas free the space
+    /// in the background.
     pub fn delete_snapshot<'a>(&'a self, name: &'a SnapshotName) -> Operation<'a, Vec<String>> {
         Box::pin(async move {
             let found = self.locate(name).await?;
@@ -54,7 +55,8 @@ impl Admin {
         })
     }
 
-    /// Makes the volumes one group with this schedule. `None` removes their schedules, and leaves their snapshots.
+    /// Makes the volumes one group with this schedule. `None` removes their schedules, and leaves
+    /// their snapshots.
     pub fn set_schedule<'a>(
         &'a self,
         names: &'a [String],
@@ -115,7 +117,8 @@ impl Admin {
         })
     }
 
-    /// Like [`Self::delete_volume`], and deletes the volume's snapshots too. Its clones keep the blocks that they need.
+    /// Like [`Self::delete_volume`], and deletes the volume's snapshots too. Its clones keep the
+    /// blocks that they need.
     pub fn delete_volume_and_snapshots<'a>(&'a self, volume: &'a VolumeInfo) -> Operation<'a> {
         Box::pin(async move {
             if volume.snapshots.catalogue == 0 && volume.snapshots.schedule.is_none() {
@@ -123,7 +126,8 @@ impl Admin {
             }
             self.check_snapshots_deletable(volume, true).await?;
             self.check_deletable(volume).await?;
-            // The leader checks the locks first, so a lock that has outlasted its time leaves the volume exported.
+            // The leader checks the locks first, so a lock that has outlasted its time leaves the
+            // volume exported.
             let mut deleted = self.control.delete_volume_and_snapshots(volume.id).await;
             if deleted
                 .as_ref()

@@ -1,7 +1,8 @@
 //! Returns a volume to a snapshot (S10).
 //!
-//! The volume must be closed for that, and for renaming. A claim makes its gateways close it, and leaves the export in place. The leader drops
-//! the claim of a silent client, so the gateways get the volume back even if this process dies.
+//! The volume must be closed for that, and for renaming. A claim makes its gateways close it, and
+//! leaves the export in place. The leader drops the claim of a silent client, so the gateways get
+//! the volume back even if this process dies.
 
 use std::time::Duration;
 
@@ -27,8 +28,8 @@ type ClosedRequest<'a> =
     dyn Fn() -> BoxFuture<'a, std::result::Result<VolumeInfo, ControlError>> + Sync + 'a;
 
 impl Admin {
-    /// Returns a volume that no initiator uses to a snapshot. Its current state becomes the snapshot `save_as`, whose name is
-    /// returned. Newer snapshots remain.
+    /// Returns a volume that no initiator uses to a snapshot. Its current state becomes the
+    /// snapshot `save_as`, whose name is returned. Newer snapshots remain.
     pub fn rollback_volume<'a>(
         &'a self,
         target: &'a SnapshotName,
@@ -86,7 +87,8 @@ impl Admin {
         Ok(())
     }
 
-    /// Has the gateways close a volume that no initiator uses, sends `request`, and returns the volume to them.
+    /// Has the gateways close a volume that no initiator uses, sends `request`, and returns the
+    /// volume to them.
     pub(in crate::admin) async fn while_closed(
         &self,
         status: &ClusterStatus,
@@ -152,7 +154,8 @@ impl Admin {
                 if poller.waited() > GONE_AFTER
                     && matches!(state::owner(&status, volume), Owner::Silent(_))
                 {
-                    // This also ends the claim. The next iteration renews it, and retries a failure.
+                    // This also ends the claim. The next iteration renews it, and retries a
+                    // failure.
                     let _ = self.end_session(volume, client).await;
                 }
                 poller.progress.report_volume(
@@ -165,7 +168,8 @@ impl Admin {
             }
             match request().await {
                 Ok(_) => return Ok(()),
-                // A gateway opened the volume just before the claim, or a superseded one may still have its lease (S10).
+                // A gateway opened the volume just before the claim, or a superseded one may still
+                // have its lease (S10).
                 Err(error) if matches!(error.refusal(), Some(Refusal::InUse { .. })) => {}
                 Err(error) => return Err(Error::of_snapshots(&error)),
             }

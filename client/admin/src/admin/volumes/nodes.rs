@@ -8,7 +8,8 @@ use crate::admin::state::is_member_up;
 use crate::admin::{Admin, Error, ErrorKind, Result, Warning};
 
 impl Admin {
-    /// If `required` is set, a new volume, clone or restore fails instead of starting without some of its replicas.
+    /// If `required` is set, a new volume, clone or restore fails instead of starting without some
+    /// of its replicas.
     #[must_use]
     pub fn requiring_all_replicas(self, required: bool) -> Self {
         Self {
@@ -17,7 +18,8 @@ impl Admin {
         }
     }
 
-    /// Refuses the new volume `name` if too few nodes are up, after a short wait for nodes that are starting.
+    /// Refuses the new volume `name` if too few nodes are up, after a short wait for nodes that are
+    /// starting.
     pub(in crate::admin) async fn check_nodes_up(
         &self,
         name: &str,
@@ -39,7 +41,8 @@ impl Admin {
     }
 }
 
-/// Refuses if the nodes that are down leave too few. The leader refuses a cluster that is too small even with them.
+/// Refuses if the nodes that are down leave too few. The leader refuses a cluster that is too small
+/// even with them.
 pub(super) fn check_up(
     status: &ClusterStatus,
     replicas: u32,

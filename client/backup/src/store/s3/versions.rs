@@ -1,4 +1,5 @@
-//! A versioned bucket as it was at an earlier time. `object_store` reads a version, but cannot list them.
+//! A versioned bucket as it was at an earlier time. `object_store` reads a version, but cannot list
+//! them.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -16,7 +17,8 @@ use crate::store::past::read_only;
 use crate::store::{Object, Store};
 use crate::{Error, Reply};
 
-/// The versions of this many objects are remembered, so that further reads of a pack need no listing.
+/// The versions of this many objects are remembered, so that further reads of a pack need no
+/// listing.
 const CACHED_VERSIONS: usize = 256;
 /// A listing with more pages of 1,000 versions fails.
 const MAX_PAGES: usize = 100_000;
@@ -135,7 +137,8 @@ impl Versions {
     }
 }
 
-/// Keeps the newest version of each key up to `time`. Of two with one date, a store lists the newer first.
+/// Keeps the newest version of each key up to `time`. Of two with one date, a store lists the newer
+/// first.
 fn add_versions(xml: &str, time: &str, versions: &mut BTreeMap<String, Version>) {
     let mut starts: Vec<(usize, &str)> = xml.match_indices("<Version>").collect();
     starts.extend(xml.match_indices("<DeleteMarker>"));

@@ -39,17 +39,18 @@ impl ControlClient {
         })
     }
 
-    /// Adds an entry to a volume's access list, or replaces the entry of its name. From then on, only listed initiators
-    /// may log in. Returns the revision, which the gateway has yet to apply.
+    /// Adds an entry to a volume's access list, or replaces the entry of its name. From then on,
+    /// only listed initiators may log in. Returns the revision, which the gateway has yet to apply.
     ///
     /// # Errors
-    /// [`Refusal::Invalid`] if the list is full, or if the cluster or the volume's gateway is too old; otherwise see
-    /// [`ControlError`].
+    /// [`Refusal::Invalid`] if the list is full, or if the cluster or the volume's gateway is too
+    /// old; otherwise see [`ControlError`].
     pub fn allow_initiator(&self, volume: VolumeId, entry: AccessEntry) -> Reply<'_, u64> {
         Box::pin(async move { self.grant(volume, entry, false).await })
     }
 
-    /// Removes an entry from a volume's access list. Returns the revision, which the gateway has yet to apply.
+    /// Removes an entry from a volume's access list. Returns the revision, which the gateway has
+    /// yet to apply.
     ///
     /// # Errors
     /// [`Refusal::Invalid`] if there is no such entry; otherwise see [`ControlError`].
@@ -84,7 +85,8 @@ impl ControlClient {
         })
     }
 
-    /// The secrets of the volumes that `gateway` exports at `revision` or later, by [`StoredChap::sealed`].
+    /// The secrets of the volumes that `gateway` exports at `revision` or later, by
+    /// [`StoredChap::sealed`].
     pub fn chap_secrets<'a>(
         &'a self,
         gateway: &'a str,

@@ -19,7 +19,8 @@ fn refuse_if_unimplemented(status: tonic::Status) -> tonic::Status {
 
 #[doc(hidden)]
 impl ControlClient {
-    /// A client with the same connections, whose requests carry this token or none. [`Self::watch`] never carries one.
+    /// A client with the same connections, whose requests carry this token or none. [`Self::watch`]
+    /// never carries one.
     pub fn with_token(&self, token: Option<ApiCredential>) -> Self {
         Self {
             token,

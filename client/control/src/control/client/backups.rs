@@ -1,4 +1,5 @@
-//! Requests to the `Backups` service. Each returns the revision, or fails as described at [`ControlError`].
+//! Requests to the `Backups` service. Each returns the revision, or fails as described at
+//! [`ControlError`].
 
 use proto_cluster::json::to_document;
 use proto_grpc::pb::backups_client::BackupsClient;

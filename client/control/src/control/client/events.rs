@@ -11,7 +11,8 @@ use super::*;
 /// How long to look for a leader before a stale list will do.
 pub(super) const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// `USER@HOST` of this process. It is the only identity that a cluster without TLS can list with a command.
+/// `USER@HOST` of this process. It is the only identity that a cluster without TLS can list with a
+/// command.
 pub(super) static USER: LazyLock<Option<MetadataValue<Ascii>>> = LazyLock::new(|| {
     let user = ["SUDO_USER", "USER"]
         .into_iter()
@@ -34,7 +35,8 @@ fn refuse_if_unknown(status: tonic::Status) -> tonic::Status {
 }
 
 impl ControlClient {
-    /// Lists events. Without a quorum, the list is that of the member with the newest event, and is marked stale.
+    /// Lists events. Without a quorum, the list is that of the member with the newest event, and is
+    /// marked stale.
     ///
     /// # Errors
     /// The cluster's feature level is too low, or no member answers.

@@ -55,7 +55,8 @@ impl ControlClient {
         })
     }
 
-    /// Changes the given settings of a volume. Replicas are added or removed in the background. Returns the revision.
+    /// Changes the given settings of a volume. Replicas are added or removed in the background.
+    /// Returns the revision.
     ///
     /// # Errors
     /// A refusal if the replicas have no room or writes would stop; otherwise see [`ControlError`].
@@ -105,10 +106,12 @@ impl ControlClient {
         })
     }
 
-    /// Carries out a step of a mirror's planned change (R2). Retry it as [`Self::change_set`] describes.
+    /// Carries out a step of a mirror's planned change (R2). Retry it as [`Self::change_set`]
+    /// describes.
     ///
     /// # Errors
-    /// As [`Self::change_set`]. [`Refusal::SetChanged`] also means that the plan does not allow the step.
+    /// As [`Self::change_set`]. [`Refusal::SetChanged`] also means that the plan does not allow the
+    /// step.
     pub fn redefine(
         &self,
         request: RequestId,
@@ -142,7 +145,8 @@ impl ControlClient {
     /// Opens the session of a volume's caretaker.
     ///
     /// # Errors
-    /// [`Refusal::WrongState`] if `gateway` is no longer the caretaker; otherwise see [`ControlError`].
+    /// [`Refusal::WrongState`] if `gateway` is no longer the caretaker; otherwise see
+    /// [`ControlError`].
     pub fn open_for_maintenance<'a>(
         &'a self,
         volume: VolumeId,
@@ -162,7 +166,8 @@ impl ControlClient {
     /// Records a scrub's progress or result. Returns the revision.
     ///
     /// # Errors
-    /// [`Refusal::Superseded`] when `epoch` is not the open session's; otherwise see [`ControlError`].
+    /// [`Refusal::Superseded`] when `epoch` is not the open session's; otherwise see
+    /// [`ControlError`].
     pub fn record_scrub(&self, volume: VolumeId, epoch: Epoch, scrub: Scrub) -> Reply<'_, u64> {
         Box::pin(async move {
             let request = Some(self.new_request().await?.into());
@@ -177,8 +182,8 @@ impl ControlClient {
         })
     }
 
-    /// Records that checksums were recomputed within `bytes`. Returns false if the leader recorded an event, but could not
-    /// label the volume.
+    /// Records that checksums were recomputed within `bytes`. Returns false if the leader recorded
+    /// an event, but could not label the volume.
     ///
     /// # Errors
     /// See [`ControlError`]. The request may be repeated.

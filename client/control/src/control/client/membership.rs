@@ -20,7 +20,8 @@ impl ControlClient {
         Ok(self.done(done.await?))
     }
 
-    /// Adds a host's members as learners, and returns a view that includes them (see [`ClusterView::joined`]).
+    /// Adds a host's members as learners, and returns a view that includes them (see
+    /// [`ClusterView::joined`]).
     ///
     /// # Errors
     /// [`Refusal::AlreadyExists`] for a name that is taken; otherwise see [`ControlError`].
@@ -38,10 +39,12 @@ impl ControlClient {
         })
     }
 
-    /// Starts to remove a member, and returns the revision. The member leaves the view once it has no vote.
+    /// Starts to remove a member, and returns the revision. The member leaves the view once it has
+    /// no vote.
     ///
     /// # Errors
-    /// [`Refusal::Invalid`] for the last storage node, and without `force`, for a node that holds replicas.
+    /// [`Refusal::Invalid`] for the last storage node, and without `force`, for a node that holds
+    /// replicas.
     pub fn remove_member(&self, node: NodeId, force: bool) -> Reply<'_, u64> {
         Box::pin(async move {
             self.change_membership(|mut client, request| async move {
@@ -57,10 +60,12 @@ impl ControlClient {
         })
     }
 
-    /// Makes a node open a pool, and returns the revision. The pool appears in the view when the node reports it.
+    /// Makes a node open a pool, and returns the revision. The pool appears in the view when the
+    /// node reports it.
     ///
     /// # Errors
-    /// [`Refusal::Invalid`] if the name or location is invalid or in use; otherwise see [`ControlError`].
+    /// [`Refusal::Invalid`] if the name or location is invalid or in use; otherwise see
+    /// [`ControlError`].
     pub fn add_pool<'a>(
         &'a self,
         node: NodeId,

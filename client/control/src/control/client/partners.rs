@@ -8,8 +8,8 @@ use proto_grpc::pb::partners_client::PartnersClient;
 use super::*;
 
 impl ControlClient {
-    /// Makes the partner `gateway` the owner instead of `from`, and lets it replace the session `replaces`. Returns
-    /// the revision.
+    /// Makes the partner `gateway` the owner instead of `from`, and lets it replace the session
+    /// `replaces`. Returns the revision.
     ///
     /// # Errors
     /// [`Refusal::Superseded`] if there is a newer session; otherwise see [`ControlError`].
@@ -35,8 +35,8 @@ impl ControlClient {
         })
     }
 
-    /// Asks the node at `addr` how long `gateway` has been silent on the volume's data connection. `Ok(None)` means
-    /// that the gateway has no connection. There is no timeout.
+    /// Asks the node at `addr` how long `gateway` has been silent on the volume's data connection.
+    /// `Ok(None)` means that the gateway has no connection. There is no timeout.
     ///
     /// # Errors
     /// Why the node did not answer.

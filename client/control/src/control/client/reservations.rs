@@ -6,10 +6,12 @@ use proto_grpc::pb::reservations_client::ReservationsClient;
 use super::*;
 
 impl ControlClient {
-    /// Replaces a volume's record with its next version. The call may be repeated while its result is in doubt.
+    /// Replaces a volume's record with its next version. The call may be repeated while its result
+    /// is in doubt.
     ///
     /// # Errors
-    /// [`Refusal::Superseded`] when `epoch` is not the open session's; otherwise see [`ControlError`].
+    /// [`Refusal::Superseded`] when `epoch` is not the open session's; otherwise see
+    /// [`ControlError`].
     pub fn store_record(
         &self,
         volume: VolumeId,

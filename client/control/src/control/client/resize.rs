@@ -3,8 +3,9 @@
 use super::*;
 
 impl ControlClient {
-    /// Asks for a volume to have `size` bytes. The size changes once the nodes have extended their storage; until then
-    /// the volume's `resize` shows the request. Repeating the call stops the wait for nodes that have gone down since.
+    /// Asks for a volume to have `size` bytes. The size changes once the nodes have extended their
+    /// storage; until then the volume's `resize` shows the request. Repeating the call stops the
+    /// wait for nodes that have gone down since.
     ///
     /// # Errors
     /// The size is smaller than the volume, a pool lacks room, or no member answers.

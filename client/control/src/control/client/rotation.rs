@@ -6,7 +6,8 @@ use super::*;
 
 #[doc(hidden)]
 impl ControlClient {
-    /// Moves this identity to the new CA, if the last view showed a rotation. Commands have no background task for that.
+    /// Moves this identity to the new CA, if the last view showed a rotation. Commands have no
+    /// background task for that.
     pub(super) async fn follow_rotation(&self) {
         if self.tls().is_behind_rotation() {
             Box::pin(self.tls().renew_if_due(&self.members())).await;

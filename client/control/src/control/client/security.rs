@@ -11,7 +11,8 @@ impl ControlClient {
         &self.inner.config.tls
     }
 
-    /// Renews the certificate if it is due. Each client tries once; [`Self::watch`] keeps trying in the background.
+    /// Renews the certificate if it is due. Each client tries once; [`Self::watch`] keeps trying in
+    /// the background.
     pub(super) async fn renew_once(&self) {
         if self.tls().is_due_for_renewal()
             && !self.inner.tried_renewal.swap(true, Ordering::Relaxed)
@@ -20,8 +21,9 @@ impl ControlClient {
         }
     }
 
-    /// Sends `ask` to each member in turn, without relaying, until one gives a definite answer or the deadline passes.
-    /// It is for requests that need a storage node's keys, to which a witness answers [`Refusal::Unavailable`].
+    /// Sends `ask` to each member in turn, without relaying, until one gives a definite answer or
+    /// the deadline passes. It is for requests that need a storage node's keys, to which a witness
+    /// answers [`Refusal::Unavailable`].
     ///
     /// # Errors
     /// See [`ControlError`].
@@ -84,7 +86,8 @@ impl ControlClient {
     /// Creates a join token. Only its hash is sent to the cluster.
     ///
     /// # Errors
-    /// [`Refusal::Invalid`] on a plaintext cluster or for an invalid `spec`; otherwise see [`ControlError`].
+    /// [`Refusal::Invalid`] on a plaintext cluster or for an invalid `spec`; otherwise see
+    /// [`ControlError`].
     pub fn create_token<'a>(&'a self, spec: &'a TokenSpec) -> Reply<'a, Token> {
         Box::pin(async move {
             let status = self.status(false).await?;
@@ -144,7 +147,8 @@ impl ControlClient {
     /// Revokes an admin identity and closes its connections. Returns the revision.
     ///
     /// # Errors
-    /// [`Refusal::Invalid`] for an unknown name or the last identity; otherwise see [`ControlError`].
+    /// [`Refusal::Invalid`] for an unknown name or the last identity; otherwise see
+    /// [`ControlError`].
     pub fn revoke_admin<'a>(&'a self, name: &'a str) -> Reply<'a, u64> {
         Box::pin(async move {
             let message = pb::RevokeAdminRequest {

@@ -5,10 +5,12 @@ use proto_grpc::pb::credentials_client::CredentialsClient;
 use super::*;
 
 impl ControlClient {
-    /// Has a storage node sign a server certificate for these names. Returns it and the CA's certificate, as DER.
+    /// Has a storage node sign a server certificate for these names. Returns it and the CA's
+    /// certificate, as DER.
     ///
     /// # Errors
-    /// [`Refusal::Invalid`] for a bad name, or if the node is too old; otherwise see [`ControlError`].
+    /// [`Refusal::Invalid`] for a bad name, or if the node is too old; otherwise see
+    /// [`ControlError`].
     #[doc(hidden)]
     pub fn certify_server<'a>(
         &'a self,

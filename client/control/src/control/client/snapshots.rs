@@ -14,8 +14,9 @@ impl ControlClient {
         Box::pin(async move { self.get_catalogue(volume, None).await })
     }
 
-    /// The catalogue for the owner of the session `epoch`. It is refused with [`Refusal::Superseded`] once that session has
-    /// ended, because its owner must not seal a change that is pending for a later one (S3).
+    /// The catalogue for the owner of the session `epoch`. It is refused with
+    /// [`Refusal::Superseded`] once that session has ended, because its owner must not seal a
+    /// change that is pending for a later one (S3).
     pub fn session_catalogue(&self, volume: VolumeId, epoch: Epoch) -> Reply<'_, Catalogue> {
         Box::pin(async move { self.get_catalogue(volume, Some(epoch)).await })
     }
@@ -45,8 +46,9 @@ impl ControlClient {
         })
     }
 
-    /// Delivers a report of the session `epoch`. Every report may be repeated. `Ready` and `Switched` return when the whole
-    /// group has got that far, and are refused once the change is no longer pending.
+    /// Delivers a report of the session `epoch`. Every report may be repeated. `Ready` and
+    /// `Switched` return when the whole group has got that far, and are refused once the change is
+    /// no longer pending.
     pub fn report_snapshot(&self, volume: VolumeId, epoch: Epoch, report: Report) -> Reply<'_, ()> {
         Box::pin(async move {
             let request = Some(self.new_request().await?.into());
@@ -72,8 +74,9 @@ impl ControlClient {
         })
     }
 
-    /// Begins a snapshot, and returns the revision. The snapshot is complete once the catalogue has it and it is not
-    /// pending. If it has gone from the catalogue, [`VolumeSnapshots::failure`] has the cause.
+    /// Begins a snapshot, and returns the revision. The snapshot is complete once the catalogue has
+    /// it and it is not pending. If it has gone from the catalogue, [`VolumeSnapshots::failure`]
+    /// has the cause.
     pub fn create_snapshot(&self, spec: SnapshotSpec) -> Reply<'_, u64> {
         Box::pin(async move {
             Ok(self
@@ -106,8 +109,8 @@ impl ControlClient {
         })
     }
 
-    /// Rolls back a volume that is closed, or open only for maintenance. The snapshot `keep_as` is pending until the next
-    /// session has sealed it.
+    /// Rolls back a volume that is closed, or open only for maintenance. The snapshot `keep_as` is
+    /// pending until the next session has sealed it.
     pub fn rollback_volume(&self, target: SnapshotRef, keep_as: String) -> Reply<'_, VolumeInfo> {
         Box::pin(async move {
             self.change_volume(SnapshotRequest::Rollback { target, keep_as })
@@ -134,7 +137,8 @@ impl ControlClient {
         })
     }
 
-    /// Begins to flatten a clone, unless that has begun. It has ended when [`VolumeSnapshots::origin`] is `None`.
+    /// Begins to flatten a clone, unless that has begun. It has ended when
+    /// [`VolumeSnapshots::origin`] is `None`.
     pub fn flatten_volume(&self, volume: VolumeId) -> Reply<'_, VolumeInfo> {
         Box::pin(async move {
             self.change_volume(SnapshotRequest::Flatten { volume })
@@ -142,7 +146,8 @@ impl ControlClient {
         })
     }
 
-    /// Deletes a volume and its snapshots. A volume with clones stays as [`Lifecycle::hidden`]. Returns the revision.
+    /// Deletes a volume and its snapshots. A volume with clones stays as [`Lifecycle::hidden`].
+    /// Returns the revision.
     pub fn delete_volume_and_snapshots(&self, volume: VolumeId) -> Reply<'_, u64> {
         Box::pin(async move {
             Ok(self
@@ -162,7 +167,8 @@ impl ControlClient {
         })
     }
 
-    /// Makes the volumes one group with this schedule, or removes their schedules. Returns the revision.
+    /// Makes the volumes one group with this schedule, or removes their schedules. Returns the
+    /// revision.
     pub fn set_schedule(
         &self,
         volumes: Vec<VolumeId>,
@@ -205,7 +211,8 @@ impl ControlClient {
     }
 }
 
-/// A member without this service is below level 4, and so is its cluster. Retrying would only delay the error.
+/// A member without this service is below level 4, and so is its cluster. Retrying would only delay
+/// the error.
 fn refuse_if_unimplemented(status: tonic::Status) -> tonic::Status {
     if status.code() != tonic::Code::Unimplemented {
         return status;

@@ -1,7 +1,8 @@
-//! The queue of requests that wait for room, or for the mirror's state, before they take their locks.
+//! The queue of requests that wait for room, or for the mirror's state, before they take their
+//! locks.
 //!
-//! Requests are admitted in arrival order. A request that cannot start takes no room, so reads and flushes pass writes
-//! that are waiting for members.
+//! Requests are admitted in arrival order. A request that cannot start takes no room, so reads and
+//! flushes pass writes that are waiting for members.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -26,8 +27,9 @@ pub struct Admission {
 pub struct Pass {
     next: Option<u64>,
     writes_wait: bool,
-    /// The blocks of writes that restarted after every member was lost, and are still waiting. Parts of them are on
-    /// disk and may have been read. A newer write must not go first, or the restarted write would undo it.
+    /// The blocks of writes that restarted after every member was lost, and are still waiting.
+    /// Parts of them are on disk and may have been read. A newer write must not go first, or the
+    /// restarted write would undo it.
     restarted_writes: Vec<Range<u64>>,
     /// A discard found no room. Smaller discards do not pass it.
     zeroing_full: bool,
@@ -111,7 +113,8 @@ impl Admission {
     }
 }
 
-/// Whether the mirror's state lets `command` start. Moves the regions that it waits for to the front of reconciliation.
+/// Whether the mirror's state lets `command` start. Moves the regions that it waits for to the
+/// front of reconciliation.
 pub fn may_start(command: &Command, cx: &mut Context) -> bool {
     if !cx.phase.runs_requests() || command.waits_with_writes() && writes_wait(cx) {
         return false;
@@ -133,7 +136,8 @@ fn writes_wait(cx: &Context) -> bool {
     !cx.set.meets_minimum() || cx.replay.is_full()
 }
 
-/// Discards are limited because a disk frees fragmented space piece by piece, and all other I/O waits meanwhile.
+/// Discards are limited because a disk frees fragmented space piece by piece, and all other I/O
+/// waits meanwhile.
 fn has_room_to_zero(ops: &Ops, blocks: u32) -> bool {
     let zeroing = ops
         .values()

@@ -1,10 +1,12 @@
 //! Choosing the member that serves a read, so that a slow member does not slow the volume.
 //!
-//! Reads are spread over the members by chunk, so that each member caches its own share. A member is passed over if its
-//! latency and queue depth predict a much slower reply than another's: it may be busy, have the only rotating disk, or
-//! be in another data centre. It is still probed now and then, to see whether it has recovered.
+//! Reads are spread over the members by chunk, so that each member caches its own share. A member
+//! is passed over if its latency and queue depth predict a much slower reply than another's: it may
+//! be busy, have the only rotating disk, or be in another data centre. It is still probed now and
+//! then, to see whether it has recovered.
 //!
-//! If some members are nearer than others, the reads are spread over the nearest ones until those are busy.
+//! If some members are nearer than others, the reads are spread over the nearest ones until those
+//! are busy.
 
 use proto_base::id::BlockIndex;
 use proto_base::limits::MAX_REPLICAS;
@@ -18,8 +20,8 @@ const SLOW_MS: u64 = 2_000;
 const SLOW_NETWORK_MS: u64 = 5_000;
 /// How long a prompt reply shows that a replica's own link is fast.
 const PROMPT_MS: u64 = 1_000;
-/// Latencies are counted in this many units per millisecond. The clock has whole milliseconds only, but a read that
-/// takes a tenth of one sees it advance once in ten times, so the mean is right.
+/// Latencies are counted in this many units per millisecond. The clock has whole milliseconds only,
+/// but a read that takes a tenth of one sees it advance once in ten times, so the mean is right.
 const UNITS_PER_MS: u32 = 256;
 /// The approximate number of reads in the moving average.
 const AVERAGE_OVER: u32 = 16;
@@ -28,15 +30,17 @@ const MAX_SAMPLE_MS: u64 = 64;
 /// A replica lags if a read would take this factor longer than on the best one, plus this margin.
 const LAG_FACTOR: u32 = 2;
 const LAG_MARGIN: u32 = UNITS_PER_MS / 4;
-/// A lagging replica is probed after this multiple of the probe's extra cost, and after [`SLOW_MS`] at the latest.
+/// A lagging replica is probed after this multiple of the probe's extra cost, and after [`SLOW_MS`]
+/// at the latest.
 const PROBE_FACTOR: u64 = 400;
 
 /// One replica's read latency.
 #[derive(Debug, Default, Clone, Copy)]
 struct Latency {
     average: u32,
-    /// The estimate for the next read: at most the last sample, if the last read has been answered. A replica that has
-    /// become fast again therefore keeps getting reads until its average catches up.
+    /// The estimate for the next read: at most the last sample, if the last read has been answered.
+    /// A replica that has become fast again therefore keeps getting reads until its average catches
+    /// up.
     expected: u32,
     last_sent_at: u64,
 }
@@ -108,7 +112,8 @@ impl ReadBalancer {
         }
     }
 
-    /// The replica to read `block` from, given each slot's `reads` in flight. `None` only if there is no candidate.
+    /// The replica to read `block` from, given each slot's `reads` in flight. `None` only if there
+    /// is no candidate.
     pub fn pick(
         &self,
         now: u64,
@@ -215,7 +220,8 @@ impl ReadBalancer {
         self.slow_network_until = now + SLOW_NETWORK_MS;
     }
 
-    /// Whether a second read from `slot` may be faster. If the replicas share a slow link, it would only delay the first.
+    /// Whether a second read from `slot` may be faster. If the replicas share a slow link, it would
+    /// only delay the first.
     pub fn may_hedge_with(&self, now: u64, slot: usize) -> bool {
         !self.is_slow(now, slot)
             && (now >= self.slow_network_until || now < self.prompt_until[slot])

@@ -19,7 +19,8 @@ pub enum Kind {
         data: Bytes,
         checksums: Vec<u32>,
     },
-    /// A sub-block write. `merged` is the whole block with its checksum, once the block has been read under the lock.
+    /// A sub-block write. `merged` is the whole block with its checksum, once the block has been
+    /// read under the lock.
     Merge {
         offset: u32,
         data: Bytes,
@@ -168,8 +169,8 @@ impl Command {
         matches!(self.kind, Kind::Zero { .. })
     }
 
-    /// If this is a sub-block write, patches it into the block's `current` contents and returns true. For an absent block it
-    /// needs the origin's contents (S11).
+    /// If this is a sub-block write, patches it into the block's `current` contents and returns
+    /// true. For an absent block it needs the origin's contents (S11).
     pub fn merge_into(&mut self, current: &[u8], is_absent: bool) -> bool {
         let Kind::Merge {
             offset,
@@ -194,7 +195,8 @@ impl Command {
         true
     }
 
-    /// Forgets the merged block. Other requests may change the rest of it before this one has its lock again.
+    /// Forgets the merged block. Other requests may change the rest of it before this one has its
+    /// lock again.
     pub fn forget_merge(&mut self) {
         if let Kind::Merge { merged, .. } = &mut self.kind {
             *merged = None;

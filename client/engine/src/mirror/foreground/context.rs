@@ -39,8 +39,8 @@ impl Context<'_> {
         }
     }
 
-    /// The replicas that must have completed a write or flush for it to be acknowledged now. `None` while nothing may
-    /// be acknowledged (R2).
+    /// The replicas that must have completed a write or flush for it to be acknowledged now. `None`
+    /// while nothing may be acknowledged (R2).
     pub(super) fn required_for_ack(&self) -> Option<Mask> {
         if self.is_healthy || mutant::is(Mutant::AckBeforeCommit) {
             return Some(self.live_members());

@@ -1,8 +1,9 @@
 //! Confirming with a second member that blocks which read as zeroes are unallocated (R10).
 //!
-//! A hole has no checksum. If a disk loses the write of a block-map page, its replica takes flushed data for a hole. The
-//! first read of zeroes from a replica in a region therefore compares its allocation with that of another member. If they
-//! differ within the read, the region is equalised, and the read starts again.
+//! A hole has no checksum. If a disk loses the write of a block-map page, its replica takes flushed
+//! data for a hole. The first read of zeroes from a replica in a region therefore compares its
+//! allocation with that of another member. If they differ within the read, the region is equalised,
+//! and the read starts again.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -22,7 +23,8 @@ use crate::mirror::region_set::RegionSet;
 use crate::mirror::replicas::Purpose;
 use crate::mirror::step::Step;
 
-/// By slot: the regions whose allocation another member has confirmed under the replica's current attach.
+/// By slot: the regions whose allocation another member has confirmed under the replica's current
+/// attach.
 #[derive(Debug, Default)]
 pub struct Confirmed([RegionSet; MAX_REPLICAS]);
 
@@ -78,7 +80,8 @@ pub struct Confirmation {
 }
 
 impl Confirmation {
-    /// Asks the `sources` of the zeroes, and a second member if there was only one, about the whole of the read's regions.
+    /// Asks the `sources` of the zeroes, and a second member if there was only one, about the whole
+    /// of the read's regions.
     pub fn start(
         step: &mut Step,
         cx: &mut Context,
@@ -144,7 +147,8 @@ impl Confirmation {
             (1..=self.blocks.end - from).contains(&runs.iter().copied().map(u64::from).sum())
         };
         match reply {
-            // The runs alternate, and begin with mapped blocks. In a fragmented region they end early.
+            // The runs alternate, and begin with mapped blocks. In a fragmented region they end
+            // early.
             Reply::Allocation { block, runs } if block.0 == from && is_in_range(runs) => {
                 map.extend(
                     runs.iter()
@@ -156,7 +160,8 @@ impl Confirmation {
                     return self.ask(step, cx, slot, next);
                 }
             }
-            // An old node cannot tell, and neither can one without space for the dirty bits of a damaged map page.
+            // An old node cannot tell, and neither can one without space for the dirty bits of a
+            // damaged map page.
             Reply::Regions(_)
             | Reply::Failed {
                 code: Code::Busy | Code::NoSpace,
@@ -177,10 +182,10 @@ impl Confirmation {
     /// Decides once every replica has answered.
     ///
     /// 1. If one of those replicas was lost, the read starts again.
-    /// 2. If their allocations differ within the read, one of them may have lost a map page (R10). The regions are
-    ///    equalised, and the read starts again.
-    /// 3. Otherwise the data stands. If the allocations agree throughout, later reads of these regions need no
-    ///    confirmation.
+    /// 2. If their allocations differ within the read, one of them may have lost a map page (R10).
+    ///    The regions are equalised, and the read starts again.
+    /// 3. Otherwise the data stands. If the allocations agree throughout, later reads of these
+    ///    regions need no confirmation.
     pub fn verdict(
         &mut self,
         cx: &mut Context,
@@ -200,7 +205,8 @@ impl Confirmation {
             .windows(2)
             .any(|pair| pair[0][read.clone()] != pair[1][read.clone()])
         {
-            // The regions are not served until the members are equal. They may then still store zeroes in different forms.
+            // The regions are not served until the members are equal. They may then still store
+            // zeroes in different forms.
             for region in command.regions() {
                 cx.reconciler.on_members_differ(region);
                 cx.equaliser.queue_repair(region);

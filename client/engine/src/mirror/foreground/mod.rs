@@ -8,8 +8,8 @@
 //!         └─► Comparing
 //! ```
 //!
-//! A request is queued until the mirror serves and its regions are reconciled. It then takes its range lock (R4) and is
-//! sent.
+//! A request is queued until the mirror serves and its regions are reconciled. It then takes its
+//! range lock (R4) and is sent.
 //!
 //! - `requests`: [`Foreground`], the table of open requests, which moves each through its stages;
 //! - `command`: what a request asks for;

@@ -34,11 +34,13 @@ pub enum Stage {
 pub struct Op {
     pub command: Command,
     pub stage: Stage,
-    /// The write has been sent, perhaps under attaches that have ended, so parts of it may be on disk.
+    /// The write has been sent, perhaps under attaches that have ended, so parts of it may be on
+    /// disk.
     pub had_effect: bool,
     /// An abort arrived after the request had been sent.
     pub aborted: bool,
-    /// What the write had sent when the last member was lost, until its regions are reconciled (R10).
+    /// What the write had sent when the last member was lost, until its regions are reconciled
+    /// (R10).
     pub interrupted: Option<Box<replay::Write>>,
 }
 

@@ -1,7 +1,7 @@
 //! One allocation query under its shared lock.
 //!
-//! An unmapped block is a promise that it reads as zeroes, so the query follows the rules of a read (R3, R4). Wherever
-//! the answer is in doubt, the blocks are reported as mapped.
+//! An unmapped block is a promise that it reads as zeroes, so the query follows the rules of a read
+//! (R3, R4). Wherever the answer is in doubt, the blocks are reported as mapped.
 
 use proto_base::id::BlockIndex;
 use proto_base::limits::{BLOCK_SIZE, REGION_BLOCKS, REGION_SIZE};
@@ -27,7 +27,8 @@ pub struct Query {
 }
 
 impl Query {
-    /// The query ends at the first region that is not reconciled, because the members may differ there (R8).
+    /// The query ends at the first region that is not reconciled, because the members may differ
+    /// there (R8).
     pub fn new(id: u64, command: &Command, cx: &mut Context) -> Self {
         let unserved = command
             .regions()
@@ -116,7 +117,8 @@ impl Query {
     }
 }
 
-/// The runs in an older node's reply, which tells only the regions that may have an allocated block.
+/// The runs in an older node's reply, which tells only the regions that may have an allocated
+/// block.
 fn run_ends(window: &RegionWindow) -> Vec<u64> {
     let offset = |i: u32| (u64::from(window.first.0) + u64::from(i)) * REGION_SIZE;
     let mapped = |i: u32| {

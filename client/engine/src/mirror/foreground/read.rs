@@ -1,11 +1,13 @@
 //! One read under its lock.
 //!
-//! The read goes to one member. If that member's data is bad, the next member is tried and the region is queued for
-//! repair (R10). If every member has a bad block somewhere in the range, the range is read block by block.
+//! The read goes to one member. If that member's data is bad, the next member is tried and the
+//! region is queued for repair (R10). If every member has a bad block somewhere in the range, the
+//! range is read block by block.
 //!
-//! A late read is *hedged*: it is also sent to a second member, and the first good reply counts. Otherwise one slow
-//! disk or busy node would delay every third read. Any member may serve a read (R3), so this is safe. The lock does not
-//! wait for the second reply, because a read changes nothing and that reply's data is not used (R4).
+//! A late read is *hedged*: it is also sent to a second member, and the first good reply counts.
+//! Otherwise one slow disk or busy node would delay every third read. Any member may serve a read
+//! (R3), so this is safe. The lock does not wait for the second reply, because a read changes
+//! nothing and that reply's data is not used (R4).
 
 use bytes::{Bytes, BytesMut};
 use proto_base::id::BlockIndex;
@@ -136,9 +138,11 @@ impl Read {
                 }
                 self.send_to(step, cx, slot);
             }
-            // No member is attached. The read waits for the in-sync set to change or the mirror to reopen (R12).
+            // No member is attached. The read waits for the in-sync set to change or the mirror to
+            // reopen (R12).
             None if whole_range && self.bad.is_empty() => {}
-            // Every member has a bad block somewhere in the range, so each block is read from wherever it is good.
+            // Every member has a bad block somewhere in the range, so each block is read from
+            // wherever it is good.
             None if whole_range => {
                 self.bad = Mask::EMPTY;
                 self.collected = Some(BytesMut::new());
@@ -148,7 +152,8 @@ impl Read {
             None if cx.set.members().within(self.bad) => {
                 return Progress::Unreadable(self.extent().0);
             }
-            // A member that is not attached may have the block. The read waits for the in-sync set to change.
+            // A member that is not attached may have the block. The read waits for the in-sync set
+            // to change.
             None => {}
         }
         Progress::Pending
@@ -208,7 +213,8 @@ impl Read {
                 data,
                 ..
             } if block == first && checksums.len() as u32 == count => {
-                // Corruption in the network or in a node's memory is treated like corruption on disk (R10).
+                // Corruption in the network or in a node's memory is treated like corruption on
+                // disk (R10).
                 let mismatch = first_mismatch(&data, &checksums);
                 if mismatch.is_none() && checksums.contains(&zero_block_sum()) {
                     self.zeroes_from.insert(slot);
@@ -298,14 +304,15 @@ impl Read {
         self.leave_to_other_replica(slot);
     }
 
-    // ---- hedging --------------------------------------------------------------------------------------------
+    // ----
+    // hedging --------------------------------------------------------------------------------------------
 
     pub fn is_hedged(&self) -> bool {
         self.hedge.is_some()
     }
 
-    /// The read is late on `slot`: marks that replica as slow, and returns a member to hedge with, if there is a fast
-    /// one.
+    /// The read is late on `slot`: marks that replica as slow, and returns a member to hedge with,
+    /// if there is a fast one.
     pub fn on_late(
         &self,
         now: u64,
@@ -326,7 +333,8 @@ impl Read {
         self.send_to(step, cx, slot);
     }
 
-    /// No good reply will come from `slot`. Returns whether the read is hedged and another replica can still answer it.
+    /// No good reply will come from `slot`. Returns whether the read is hedged and another replica
+    /// can still answer it.
     fn leave_to_other_replica(&mut self, slot: usize) -> bool {
         let was_source = self.source == Some(slot);
         let whole_range = self.collected.is_none();

@@ -39,7 +39,8 @@ pub struct Foreground {
     ops: Ops,
     last_id: u64,
     admission: Admission,
-    /// Completed writes whose acknowledgement is withheld because the set is below its minimum size.
+    /// Completed writes whose acknowledgement is withheld because the set is below its minimum
+    /// size.
     withheld: BTreeSet<u64>,
     balancer: ReadBalancer,
     confirmed: Confirmed,
@@ -100,7 +101,8 @@ impl Foreground {
             .flat_map(|op| op.command.regions())
     }
 
-    /// The writes that were in flight when the last member was lost, and whose regions are not reconciled yet.
+    /// The writes that were in flight when the last member was lost, and whose regions are not
+    /// reconciled yet.
     pub fn interrupted_writes(&self) -> impl Iterator<Item = &replay::Write> {
         self.ops.values().filter_map(|op| op.interrupted.as_deref())
     }
@@ -112,7 +114,8 @@ impl Foreground {
         }
     }
 
-    // ---- from the volume ------------------------------------------------------------------------------------
+    // ---- from the
+    // volume ------------------------------------------------------------------------------------
 
     /// Queues a request. A mirror that is `closing` aborts it instead.
     pub fn submit(&mut self, step: &mut Step, id: u64, op: MirrorOp, closing: bool) {
@@ -133,10 +136,12 @@ impl Foreground {
     /// Drops a request that has not been sent. Any other request runs to its end (R4).
     pub fn abort(&mut self, step: &mut Step, locks: &mut Locks, id: u64) {
         if self.withheld.remove(&id) {
-            // The write is on every member. The volume does not acknowledge an aborted request to its initiator.
+            // The write is on every member. The volume does not acknowledge an aborted request to
+            // its initiator.
             step.complete(id, OpOutcome::Done);
         }
-        // A write that restarted after every member was lost may be partly on disk, although it is queued.
+        // A write that restarted after every member was lost may be partly on disk, although it is
+        // queued.
         let Some(op) = self.ops.get_mut(&id).filter(|op| !op.had_effect) else {
             return;
         };
@@ -151,7 +156,8 @@ impl Foreground {
         self.end_unlocked(step, id, OpOutcome::Aborted);
     }
 
-    // ---- progress -------------------------------------------------------------------------------------------
+    // ----
+    // progress -------------------------------------------------------------------------------------------
 
     /// Whether [`Self::advance`] may have something to do.
     pub fn needs_advance(&self, step: &Step) -> bool {
@@ -210,7 +216,8 @@ impl Foreground {
         if op.had_effect || admission::may_start(&op.command, cx) {
             return self.start(step, cx, id);
         }
-        // During the wait, members were lost or a write failed everywhere and left these blocks different.
+        // During the wait, members were lost or a write failed everywhere and left these blocks
+        // different.
         cx.locks.release(LockOwner::Op(id));
         op.stage = Stage::Queued;
         self.admission.push(id);
@@ -390,9 +397,9 @@ impl Foreground {
             Stage::Writing(write) => {
                 write.resolve_refusals(step, cx, command);
                 if write.try_acknowledge(step.now, cx, command) {
-                    // If the set fell below its minimum while the write was in flight, the initiator gets its reply
-                    // when the set has grown again (R2). The write still counts as acknowledged, and blocks no read or
-                    // join.
+                    // If the set fell below its minimum while the write was in flight, the
+                    // initiator gets its reply when the set has grown again (R2). The write still
+                    // counts as acknowledged, and blocks no read or join.
                     if cx.set.meets_minimum() {
                         step.complete(id, OpOutcome::Done);
                     } else if cx.phase.is_closing() {
@@ -401,8 +408,8 @@ impl Foreground {
                         self.withheld.insert(id);
                     }
                 }
-                // The lock outlasts the acknowledgement while a joining replica has not answered. A newer write could
-                // otherwise pass this one there (R4).
+                // The lock outlasts the acknowledgement while a joining replica has not answered. A
+                // newer write could otherwise pass this one there (R4).
                 if write.may_unlock() {
                     for region in command.regions() {
                         cx.dirty.end_change(step.now, region, cx.flusher.next());
@@ -417,8 +424,8 @@ impl Foreground {
                 self.on_query_progress(step, cx, id, result);
             }
             Stage::Flushing(flush) => {
-                // The flush must complete on every replica that a write needs at this moment, under its current attach
-                // (R9).
+                // The flush must complete on every replica that a write needs at this moment, under
+                // its current attach (R9).
                 let Some(required) = cx.required_for_ack() else {
                     return;
                 };
@@ -448,7 +455,8 @@ impl Foreground {
         step.complete(id, outcome);
     }
 
-    // ---- slow replicas --------------------------------------------------------------------------------------
+    // ---- slow
+    // replicas --------------------------------------------------------------------------------------
 
     pub fn record_read_latency(&mut self, now: u64, slot: usize, took_ms: u64) {
         self.balancer.on_reply(slot, took_ms);
@@ -512,8 +520,8 @@ impl Foreground {
                 .count()
     }
 
-    /// A bad block is repaired even if the reply is no longer needed. If a concurrent write only made the block look
-    /// bad, the repair finds that out under its lock.
+    /// A bad block is repaired even if the reply is no longer needed. If a concurrent write only
+    /// made the block look bad, the repair finds that out under its lock.
     pub fn on_abandoned_reply(&self, cx: &mut Context, reply: &Reply) {
         if let Reply::Failed {
             code: Code::Checksum | Code::ReadFailed,
@@ -526,7 +534,8 @@ impl Foreground {
         }
     }
 
-    // ---- lost replicas, and closing -------------------------------------------------------------------------
+    // ---- lost replicas, and
+    // closing -------------------------------------------------------------------------
 
     pub fn on_evicted(&mut self, slot: usize) {
         for op in self.ops.values_mut() {
@@ -535,7 +544,8 @@ impl Foreground {
         self.confirmed.on_evicted(slot);
     }
 
-    /// Every attach and every lock is gone. Open requests start again after the reopening, as if they had just arrived.
+    /// Every attach and every lock is gone. Open requests start again after the reopening, as if
+    /// they had just arrived.
     pub fn reset(&mut self, step: &mut Step) {
         // A decided write was only waiting for replies that can no longer come.
         self.ops
@@ -551,8 +561,8 @@ impl Foreground {
         });
     }
 
-    /// Acknowledged writes may be lost. Flushes that were requested before the loss fail, because the data that they
-    /// should have made durable may be gone (R9).
+    /// Acknowledged writes may be lost. Flushes that were requested before the loss fail, because
+    /// the data that they should have made durable may be gone (R9).
     pub fn on_data_loss(&mut self, step: &mut Step) {
         self.end_where(step, |op| {
             matches!(op.command.kind, Kind::Flush).then_some(OpOutcome::WriteFailed)
@@ -560,7 +570,8 @@ impl Foreground {
         self.fail_withheld(step);
     }
 
-    /// Fails the writes whose acknowledgement was withheld. The replicas that held them may be gone for good.
+    /// Fails the writes whose acknowledgement was withheld. The replicas that held them may be gone
+    /// for good.
     pub fn fail_withheld(&mut self, step: &mut Step) {
         for id in std::mem::take(&mut self.withheld) {
             step.complete(id, OpOutcome::WriteFailed);

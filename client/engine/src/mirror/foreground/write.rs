@@ -1,8 +1,8 @@
 //! One write under its lock, and the rule for acknowledging it (R2, R9).
 //!
-//! The write is sent to every live replica. It keeps its lock until each of them has answered or has been evicted,
-//! *and* it has been acknowledged. If it were readable before every committed member had it, a failover could bring the
-//! old value back after the new one had been read (R3).
+//! The write is sent to every live replica. It keeps its lock until each of them has answered or
+//! has been evicted, *and* it has been acknowledged. If it were readable before every committed
+//! member had it, a failover could bring the old value back after the new one had been read (R3).
 
 use proto_base::id::FlushNo;
 use proto_base::limits::{BLOCK_SIZE, MAX_REPLICAS};
@@ -33,20 +33,24 @@ pub struct Write {
     refused: Mask,
     refusals: [Code; MAX_REPLICAS],
     resends: u8,
-    /// If the set shrank to one member after the write was sent: the flush that makes it durable there (R9).
+    /// If the set shrank to one member after the write was sent: the flush that makes it durable
+    /// there (R9).
     durable_by: Option<FlushNo>,
-    /// The first flush to begin after the write was sent. It may pass a relayed payload, so it covers nothing (R9).
+    /// The first flush to begin after the write was sent. It may pass a relayed payload, so it
+    /// covers nothing (R9).
     next_flush: FlushNo,
     /// Its outcome has been decided.
     decided: bool,
 }
 
 impl Write {
-    /// Sends the write to every live replica. `resends`: the retries that the request has already used.
+    /// Sends the write to every live replica. `resends`: the retries that the request has already
+    /// used.
     ///
-    /// The write holds its range lock, so all replicas apply overlapping writes in the same order (R4). It gets its
-    /// generation here, and is therefore on the same side of a snapshot on all of them (S2). Its blocks are recorded
-    /// first, so that a replica that does not get the write is compared there when it joins (R7).
+    /// The write holds its range lock, so all replicas apply overlapping writes in the same order
+    /// (R4). It gets its generation here, and is therefore on the same side of a snapshot on all of
+    /// them (S2). Its blocks are recorded first, so that a replica that does not get the write is
+    /// compared there when it joins (R7).
     pub fn send(
         step: &mut Step,
         cx: &mut Context,
@@ -94,7 +98,8 @@ impl Write {
         self.decided && (self.pending.is_empty() || mutant::is(Mutant::UnlockEarly))
     }
 
-    /// Returns whether the reply was the replica's final result, rather than a reason to resend or to fault it.
+    /// Returns whether the reply was the replica's final result, rather than a reason to resend or
+    /// to fault it.
     pub fn on_reply(
         &mut self,
         step: &mut Step,
@@ -112,7 +117,8 @@ impl Write {
                 replicas.send(step, slot, Purpose::Op(self.id), command.write_request());
                 return false;
             }
-            // `BadData` is included because data that every member finds corrupt was corrupted in the gateway.
+            // `BadData` is included because data that every member finds corrupt was corrupted in
+            // the gateway.
             Reply::Failed {
                 code: code @ (Code::WriteFailed | Code::NoSpace | Code::BadData),
                 ..
@@ -147,9 +153,9 @@ impl Write {
 
     /// Handles disk errors, once every member has answered.
     ///
-    /// If another member completed the write, the members that refused it are faulted. If none did, the write fails,
-    /// because the last member is never removed (R2). Its blocks may then differ between members, and are reconciled
-    /// before they are read.
+    /// If another member completed the write, the members that refused it are faulted. If none did,
+    /// the write fails, because the last member is never removed (R2). Its blocks may then differ
+    /// between members, and are reconciled before they are read.
     pub fn resolve_refusals(&mut self, step: &mut Step, cx: &mut Context, command: &Command) {
         if self.refused.is_empty() {
             return;
@@ -164,9 +170,10 @@ impl Write {
             }
             return;
         }
-        // The write keeps its lock while another replica may already be a member. That replica may lack what these
-        // members now hold, so a read here could be contradicted by a later read there (R3). And if a replica that
-        // completed the write is about to become a member, the write will succeed.
+        // The write keeps its lock while another replica may already be a member. That replica may
+        // lack what these members now hold, so a read here could be contradicted by a later read
+        // there (R3). And if a replica that completed the write is about to become a member, the
+        // write will succeed.
         let entering = if cx.phase.is_serving() {
             cx.replicas.required_joiners()
         } else {
@@ -190,18 +197,22 @@ impl Write {
                 },
             );
         }
-        // A joining replica may have completed the write. It takes part in the reconciliation, or its backlog records
-        // it.
+        // A joining replica may have completed the write. It takes part in the reconciliation, or
+        // its backlog records it.
         cx.reconciler.on_failed_write(command.block, command.count);
     }
 
-    /// Returns true, once, when the write counts as acknowledged. It is then in the replay buffer if it needs to be.
+    /// Returns true, once, when the write counts as acknowledged. It is then in the replay buffer
+    /// if it needs to be.
     ///
-    /// 1. Every required replica must have completed it, and no removal from the set may be in progress (R2). Any set
-    ///    that a later session can find then has the write on all of its members.
-    /// 2. If only one member is left and the write was sent without FUA, it waits for a flush there (R9).
-    /// 3. A volatile write enters the replay buffer, so that it survives the loss of every cache (R9). A durable write
-    ///    enters it too while older writes are buffered, because their replay would otherwise undo it.
+    /// 1. Every required replica must have completed it, and no removal from the set may be in
+    ///    progress (R2). Any set that a later session can find then has the write on all of its
+    ///    members.
+    /// 2. If only one member is left and the write was sent without FUA, it waits for a flush there
+    ///    (R9).
+    /// 3. A volatile write enters the replay buffer, so that it survives the loss of every cache
+    ///    (R9). A durable write enters it too while older writes are buffered, because their replay
+    ///    would otherwise undo it.
     #[must_use]
     pub fn try_acknowledge(&mut self, now: u64, cx: &mut Context, command: &Command) -> bool {
         if self.decided {
@@ -233,7 +244,8 @@ impl Write {
         if (!durable || !cx.replay.is_empty())
             && let Some(payload) = command.payload()
         {
-            // Only a flush frees the buffer entry, and an initiator that writes with FUA may never send one.
+            // Only a flush frees the buffer entry, and an initiator that writes with FUA may never
+            // send one.
             cx.flusher.add_unflushed(
                 now,
                 if durable {
@@ -242,7 +254,8 @@ impl Write {
                     u64::from(command.count) * BLOCK_SIZE
                 },
             );
-            // A durable write must not keep the buffer in use, because an empty one saves the initiator's next flush.
+            // A durable write must not keep the buffer in use, because an empty one saves the
+            // initiator's next flush.
             if !durable && cx.dirty.is_scattered() {
                 cx.flusher.postpone(now);
             }

@@ -1,9 +1,9 @@
-//! Carries out a region's plan: updates checksums, then copies blocks from node to node, or through the gateway where
-//! two nodes cannot reach each other.
+//! Carries out a region's plan: updates checksums, then copies blocks from node to node, or through
+//! the gateway where two nodes cannot reach each other.
 //!
-//! A copy in flight belongs to the *target's* attach. If the source is lost before it answers, or cannot confirm that
-//! every part was delivered, the target is evicted before the region's lock is released. Otherwise the copy could land
-//! on top of a newer write.
+//! A copy in flight belongs to the *target's* attach. If the source is lost before it answers, or
+//! cannot confirm that every part was delivered, the target is evicted before the region's lock is
+//! released. Otherwise the copy could land on top of a newer write.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -33,8 +33,8 @@ pub struct CopyLog {
 }
 
 impl CopyLog {
-    /// Allows direct copies to `target` again where the failure is old. This happens only when a join starts, because
-    /// another failure would end the join.
+    /// Allows direct copies to `target` again where the failure is old. This happens only when a
+    /// join starts, because another failure would end the join.
     pub fn retry_routes_to(&mut self, now: u64, target: usize) {
         self.unroutable
             .retain(|route, found_at| route.target != target || now < *found_at + RELAY_MS);
@@ -147,15 +147,17 @@ impl Copier {
         self.skipped_copies
     }
 
-    /// Starts the next stage that has work. If nothing is in flight afterwards, the plan is complete or has failed.
+    /// Starts the next stage that has work. If nothing is in flight afterwards, the plan is
+    /// complete or has failed.
     ///
-    /// 1. Checksums are recomputed and blocks are marked. This comes first, because a source copies only blocks that
-    ///    match their checksums (R10).
+    /// 1. Checksums are recomputed and blocks are marked. This comes first, because a source copies
+    ///    only blocks that match their checksums (R10).
     /// 2. The sources copy directly to their targets.
-    /// 3. The copies between nodes that cannot reach each other go through the gateway, one extent at a time.
+    /// 3. The copies between nodes that cannot reach each other go through the gateway, one extent
+    ///    at a time.
     ///
-    /// Each replica marks the region dirty before it changes a block (R5), so after a crash the region is compared
-    /// again.
+    /// Each replica marks the region dirty before it changes a block (R5), so after a crash the
+    /// region is compared again.
     pub fn advance(&mut self, step: &mut Step, replicas: &mut Replicas, log: &CopyLog) {
         while !self.is_waiting() && !self.failed {
             if !self.recompute.is_empty() || !self.mark_bad.is_empty() || !self.erase.is_empty() {
@@ -190,7 +192,8 @@ impl Copier {
         self.participants.contains(slot) && replicas[slot].is_live()
     }
 
-    /// Sends a request and returns true. If the replica no longer takes part, the plan fails instead.
+    /// Sends a request and returns true. If the replica no longer takes part, the plan fails
+    /// instead.
     fn send(
         &mut self,
         step: &mut Step,
@@ -338,7 +341,8 @@ impl Copier {
                     log.unroutable
                         .insert(CopyRoute { source, target }, step.now);
                 }
-                // Part of the copy may still be in transit, and would overwrite whatever is written after the unlock.
+                // Part of the copy may still be in transit, and would overwrite whatever is written
+                // after the unlock.
                 if !mutant::is(Mutant::KeepTargetOfLateCopy) {
                     replicas.fault(
                         target,
@@ -350,8 +354,8 @@ impl Copier {
                     );
                 }
             }
-            // The source's data has changed since it was hashed. Nothing is in transit, and the next run hashes it
-            // again.
+            // The source's data has changed since it was hashed. Nothing is in transit, and the
+            // next run hashes it again.
             (
                 Task::Copy { .. } | Task::RelayRead(_),
                 Reply::Failed {
@@ -383,7 +387,8 @@ impl Copier {
                 }
             }
             (task, reply) => {
-                // A source that has faulted or lost its attach does not wait for the parts that it has already sent.
+                // A source that has faulted or lost its attach does not wait for the parts that it
+                // has already sent.
                 self.abandon(replicas, &task);
                 replicas.fault_for_reply(slot, &reply);
             }
@@ -406,7 +411,8 @@ impl Copier {
 
     pub fn on_evicted(&mut self, replicas: &mut Replicas, slot: usize) {
         self.participants.remove(slot);
-        // Copies to the replica ended with its attach, although their sources may wait for it much longer.
+        // Copies to the replica ended with its attach, although their sources may wait for it much
+        // longer.
         let is_to_slot = |task: &Task| matches!(task, Task::Copy { target, .. } if *target == slot);
         for (tag, _) in self.in_flight.extract_if(.., |_, task| is_to_slot(task)) {
             replicas.cancel(tag);

@@ -1,4 +1,5 @@
-//! Starts runs as the scheduler and the throttle allow, and passes their results to the other parts.
+//! Starts runs as the scheduler and the throttle allow, and passes their results to the other
+//! parts.
 
 use std::collections::BTreeMap;
 
@@ -107,7 +108,8 @@ impl Equaliser {
         self.jobs.is_empty()
     }
 
-    /// Whether no run is in progress, queued or delayed. Reconciliation and joins queue their regions elsewhere.
+    /// Whether no run is in progress, queued or delayed. Reconciliation and joins queue their
+    /// regions elsewhere.
     pub fn has_nothing_to_do(&self) -> bool {
         self.is_idle() && !self.needs_poll && self.scheduler.is_empty()
     }
@@ -142,7 +144,8 @@ impl Equaliser {
         &mut self.throttle
     }
 
-    // ---- new work -------------------------------------------------------------------------------------------
+    // ---- new
+    // work -------------------------------------------------------------------------------------------
 
     /// A read found a bad block in `region`.
     pub fn queue_repair(&mut self, region: RegionIndex) {
@@ -155,8 +158,8 @@ impl Equaliser {
             .queue_compare(CompareRequest { id, region, repair });
     }
 
-    /// A replica reported a damaged block-map page over `region`. Its data and checksums there are restored from the
-    /// other replicas (R10).
+    /// A replica reported a damaged block-map page over `region`. Its data and checksums there are
+    /// restored from the other replicas (R10).
     pub fn on_bad_map(&mut self, region: RegionIndex) {
         // A run in progress may have hashed the region before the damage was found.
         if let Some(job) = self.jobs.get_mut(&region) {
@@ -173,11 +176,14 @@ impl Equaliser {
         self.scheduler.on_new_member();
     }
 
-    // ---- starting runs --------------------------------------------------------------------------------------
+    // ---- starting
+    // runs --------------------------------------------------------------------------------------
 
-    /// Starts the runs that are due: urgent regions at once, and background regions as the volume's load allows.
+    /// Starts the runs that are due: urgent regions at once, and background regions as the volume's
+    /// load allows.
     pub fn schedule(&mut self, step: &mut Step, cx: &mut Context, load: Load) {
-        // Without a member every run would fail at once, and all regions would be tried in a single step.
+        // Without a member every run would fail at once, and all regions would be tried in a single
+        // step.
         if cx.set.live_members(cx.replicas).is_empty() || !cx.layers.allows_runs(cx.replicas) {
             return;
         }
@@ -235,7 +241,8 @@ impl Equaliser {
         } else {
             MAX_BACKGROUND_REGIONS
         };
-        // Requested comparisons are not counted, because a continuous scrub would starve the background work.
+        // Requested comparisons are not counted, because a continuous scrub would starve the
+        // background work.
         while self
             .jobs
             .values()
@@ -300,9 +307,9 @@ impl Equaliser {
         }
     }
 
-    /// Starts a run that has got its region's lock (R7). The run hashes under a key that no earlier run has used.
-    /// Unless it only compares, it counts as a change of the region, so no clear removes the dirty bits before its
-    /// copies are flushed (R6).
+    /// Starts a run that has got its region's lock (R7). The run hashes under a key that no earlier
+    /// run has used. Unless it only compares, it counts as a change of the region, so no clear
+    /// removes the dirty bits before its copies are flushed (R6).
     pub fn on_locked(&mut self, step: &mut Step, cx: &mut Context, region: RegionIndex) {
         self.hash_rounds += 1;
         let mut key = self.hash_seed;
@@ -344,7 +351,8 @@ impl Equaliser {
         );
     }
 
-    // ---- progress -------------------------------------------------------------------------------------------
+    // ----
+    // progress -------------------------------------------------------------------------------------------
 
     /// Takes the reply to a run's request. Returns what [`Self::poll`] returns.
     #[must_use]
@@ -402,8 +410,8 @@ impl Equaliser {
         }
     }
 
-    /// Advances the region's run if it is not waiting. If that completes a comparison for a volume request, returns the
-    /// request's id and the result.
+    /// Advances the region's run if it is not waiting. If that completes a comparison for a volume
+    /// request, returns the request's id and the result.
     #[must_use]
     pub fn poll(
         &mut self,
@@ -415,7 +423,8 @@ impl Equaliser {
             .jobs
             .get_mut(&region)
             .filter(|job| !job.run.is_waiting())?;
-        // A faulted target can still receive a copy until it has been evicted, so the lock must be held until then.
+        // A faulted target can still receive a copy until it has been evicted, so the lock must be
+        // held until then.
         if cx.replicas.has_faults() {
             self.needs_poll = true;
             return None;
@@ -505,7 +514,8 @@ impl Equaliser {
         outcome: &Outcome,
     ) {
         let participants = run.participants();
-        // An awaited replica may have arrived, or returned, since the run began. The region then needs another run.
+        // An awaited replica may have arrived, or returned, since the run began. The region then
+        // needs another run.
         if !(cx.set.live_members(cx.replicas) | cx.reconciler.extra_sources(region))
             .within(participants)
         {

@@ -1,15 +1,15 @@
 //! Equalising: making a region the same on all attached replicas (R7).
 //!
-//! One operation serves resync, reconciliation, the repair of bad blocks, `scrub-volume` and `verify-volume` (which
-//! only compares).
+//! One operation serves resync, reconciliation, the repair of bad blocks, `scrub-volume` and
+//! `verify-volume` (which only compares).
 //!
 //! ```text
 //! lock ─► hash ─► plan ─► recompute checksums, mark bad ─► copy ─► relay ─► unlock
 //! ```
 //!
-//! Under the region's exclusive lock, every replica hashes what is on its disk. A repair source is chosen per block,
-//! and only the blocks that differ are copied. A *partial* run serves only a join, and hashes only
-//! the blocks that the joining replicas have missed.
+//! Under the region's exclusive lock, every replica hashes what is on its disk. A repair source is
+//! chosen per block, and only the blocks that differ are copied. A *partial* run serves only a
+//! join, and hashes only the blocks that the joining replicas have missed.
 //!
 //! - `scheduler`: which region comes next;
 //! - `throttle`: how fast background work may go;

@@ -1,4 +1,5 @@
-//! Choosing a repair source for each block of a region, as a pure function from hashes to a plan (R7, R10).
+//! Choosing a repair source for each block of a region, as a pure function from hashes to a plan
+//! (R7, R10).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -34,9 +35,11 @@ pub struct Candidate<'a> {
     pub rank: Rank,
     /// A member. Otherwise the replica is joining.
     pub member: bool,
-    /// An awaited replica that is back, and is a repair source for this region although it is not a member (R8).
+    /// An awaited replica that is back, and is a repair source for this region although it is not a
+    /// member (R8).
     pub extra_source: bool,
-    /// A non-member that is asked, but may have missed writes. It supplies only what the sources' checksums prove.
+    /// A non-member that is asked, but may have missed writes. It supplies only what the sources'
+    /// checksums prove.
     pub witness: bool,
     /// A joining replica that missed a write to the region.
     pub stale: bool,
@@ -89,13 +92,15 @@ pub struct Erasure {
 pub struct Plan {
     /// `absent` is left for the caller to fill in.
     pub comparison: Comparison,
-    /// By slot: source blocks that match no checksum, and whose checksum is recomputed before they are copied.
+    /// By slot: source blocks that match no checksum, and whose checksum is recomputed before they
+    /// are copied.
     pub recompute: BTreeMap<usize, BlockMask>,
     /// The blocks to copy.
     pub copies: BTreeMap<CopyRoute, BlockMask>,
     /// The blocks to erase, because the source has no data for them.
     pub erase: BTreeMap<Erasure, BlockMask>,
-    /// By slot: stale blocks on joining replicas for which no member has a good copy. They must never be served.
+    /// By slot: stale blocks on joining replicas for which no member has a good copy. They must
+    /// never be served.
     pub mark_bad: BTreeMap<usize, BlockMask>,
     /// The replicas that had bad blocks. All of those are replaced, unless `leaves_bad` is set.
     pub repaired: Mask,
@@ -109,7 +114,8 @@ pub struct Plan {
     pub needs_witness: bool,
 }
 
-/// Plans the region. `candidates` are in slot order. `None`: a repair was wanted, but no candidate may be a source.
+/// Plans the region. `candidates` are in slot order. `None`: a repair was wanted, but no candidate
+/// may be a source.
 pub fn plan(region: &Region, candidates: &[Candidate]) -> Option<Plan> {
     let sources = Sources::rank(region, candidates);
     if sources.preferred.is_empty() && !region.compare_only {
@@ -185,8 +191,9 @@ impl Plan {
             .iter()
             .filter(|target| target.slot != source.slot)
         {
-            // A target with the right bytes under a wrong checksum gets a copy too. Recomputing its checksum would
-            // certify whatever its disk holds by then, which may have changed since it was hashed.
+            // A target with the right bytes under a wrong checksum gets a copy too. Recomputing its
+            // checksum would certify whatever its disk holds by then, which may have changed since
+            // it was hashed.
             if !is_stored_differently(target, source, i) && target.hashes[i].intact {
                 continue;
             }
@@ -211,9 +218,9 @@ impl Plan {
         }
     }
 
-    /// Block `i` is bad on every source, but a joining replica may have the last good copy. That replica keeps it, and
-    /// repairs the others only once it is a member: a failed copy evicts its target, which might now be the only
-    /// member.
+    /// Block `i` is bad on every source, but a joining replica may have the last good copy. That
+    /// replica keeps it, and repairs the others only once it is a member: a failed copy evicts its
+    /// target, which might now be the only member.
     fn leave_block_bad(&mut self, sources: &[&Candidate], candidates: &[Candidate], i: usize) {
         for joiner in candidates.iter().filter(|candidate| !candidate.member) {
             let block = &joiner.hashes[i];
@@ -231,7 +238,8 @@ impl Plan {
 /// The candidates that may be repair sources, best first.
 struct Sources<'a> {
     preferred: Vec<&'a Candidate<'a>>,
-    /// Members that lost their cache. They are used only for blocks that every preferred source knows to be bad.
+    /// Members that lost their cache. They are used only for blocks that every preferred source
+    /// knows to be bad.
     fallback: Vec<&'a Candidate<'a>>,
 }
 
@@ -241,11 +249,11 @@ impl<'a> Sources<'a> {
             .iter()
             .filter(|c| c.member || c.extra_source)
             .collect();
-        // At equal rank a member comes first: an awaited replica may be rolled back in a way that cannot be detected
-        // (R6).
+        // At equal rank a member comes first: an awaited replica may be rolled back in a way that
+        // cannot be detected (R6).
         ranked.sort_unstable_by_key(|c| (c.rank, c.extra_source, c.slot));
-        // During reconciliation, a replica that holds every write it answered excludes those that lost their cache,
-        // however well their older blocks match their checksums.
+        // During reconciliation, a replica that holds every write it answered excludes those that
+        // lost their cache, however well their older blocks match their checksums.
         let holds_every_write = |c: &&Candidate| c.rank == Rank::Intact || c.cache_intact;
         if !(region.reconciling && ranked.iter().any(holds_every_write)) {
             return Self {
@@ -281,7 +289,8 @@ fn differs(a: &Candidate, b: &Candidate, i: usize) -> bool {
     is_stored_differently(a, b, i) && !(a.zeroes.contains(i) && b.zeroes.contains(i))
 }
 
-/// A repair gives equal contents the same form too, because a gateway of an older release compares only the hashes.
+/// A repair gives equal contents the same form too, because a gateway of an older release compares
+/// only the hashes.
 fn is_stored_differently(a: &Candidate, b: &Candidate, i: usize) -> bool {
     let a = &a.hashes[i];
     let b = &b.hashes[i];
@@ -296,14 +305,15 @@ fn votes(source: &Candidate, sources: &[&Candidate], i: usize) -> usize {
         .count()
 }
 
-/// Whether block `i` of `source` is known to be something that was written. Two disks do not damage a block in the same way,
-/// except by zeroing it.
+/// Whether block `i` of `source` is known to be something that was written. Two disks do not damage
+/// a block in the same way, except by zeroing it.
 fn is_confirmed(region: &Region, source: &Candidate, sources: &[&Candidate], i: usize) -> bool {
     let block = &source.hashes[i];
     block.intact || votes(source, sources, i) > 1 && block.hash != region.hash_of_zeroes
 }
 
-/// The source for block `i`, or `None` if the block is bad on all of them (R7). It is the first of these that exists:
+/// The source for block `i`, or `None` if the block is bad on all of them (R7). It is the first of
+/// these that exists:
 ///
 /// 1. A source whose copy matches its checksum.
 /// 2. An awaited replica or a witness whose copy matches the checksum that the sources store.
@@ -315,9 +325,10 @@ fn choose_source<'a>(
     i: usize,
 ) -> Option<&'a Candidate<'a>> {
     let votes = |source: &Candidate| votes(source, sources, i);
-    // Outside reconciliation every member has received every write, so the majority decides: a lone dissenter has gone
-    // back to older data, checksum included. During reconciliation that holds only among sources of the best rank. In a
-    // tie, data wins against a hole, which is what an outdated map page makes of data. Then the joining replicas vote too.
+    // Outside reconciliation every member has received every write, so the majority decides: a lone
+    // dissenter has gone back to older data, checksum included. During reconciliation that holds
+    // only among sources of the best rank. In a tie, data wins against a hole, which is what an
+    // outdated map page makes of data. Then the joining replicas vote too.
     let all_votes = |source: &Candidate| {
         candidates
             .iter()
@@ -342,21 +353,23 @@ fn choose_source<'a>(
             matches_members(&c.hashes[i], sources, i) && !sources.iter().any(may_hide_write)
         })
     };
-    // A block that matches no checksum is acceptable only as the remains of a restart, or of a write that failed
-    // everywhere. Otherwise it is bad (R10), however dirty its region is.
+    // A block that matches no checksum is acceptable only as the remains of a restart, or of a
+    // write that failed everywhere. Otherwise it is bad (R10), however dirty its region is.
     let acceptable = |c: &&Candidate| {
         let may_lag = region.checksums_may_lag || c.hashes[i].sum == KnownSum::Lost;
         let explained = c.rank != Rank::Intact && may_lag || region.undefined.contains(i);
         region.reconciling && region.was_dirty && explained && c.hashes[i].readable
     };
-    // The majority decides here too, because a disk that silently dropped a write is alone with its contents.
+    // The majority decides here too, because a disk that silently dropped a write is alone with its
+    // contents.
     let unverified = sources
         .iter()
         .copied()
         .filter(acceptable)
         .min_by_key(|c| (Reverse(votes(c)), c.rank));
     match (verified, unverified) {
-        // If killed nodes list no checksums, an older block can match its checksum while newer ones do not.
+        // If killed nodes list no checksums, an older block can match its checksum while newer ones
+        // do not.
         (Some(verified), Some(majority))
             if verified.rank != Rank::Intact
                 && votes(majority) > votes(verified)
@@ -370,8 +383,8 @@ fn choose_source<'a>(
 
 /// Whether `block` is intact, and is what the sources last held, although their own copies are bad.
 ///
-/// A source confirms it if it stores the same checksum, or has lost the checksum but holds the same bytes. No source may
-/// store another checksum.
+/// A source confirms it if it stores the same checksum, or has lost the checksum but holds the same
+/// bytes. No source may store another checksum.
 fn matches_members(block: &BlockHash, sources: &[&Candidate], i: usize) -> bool {
     let confirms = |theirs: &BlockHash| match theirs.sum {
         KnownSum::Is(_) => true,
@@ -390,7 +403,8 @@ mod tests {
 
     const ZEROES: [u8; 16] = [0; 16];
 
-    /// Two restarted members hold the same bytes under a wrong checksum, and a third replica is away.
+    /// Two restarted members hold the same bytes under a wrong checksum, and a third replica is
+    /// away.
     fn plan_for_equal_copies(hash: [u8; 16]) -> Plan {
         let hashes = [BlockHash {
             hash,

@@ -1,4 +1,5 @@
-//! One run over one region: hashing, planning and copying under the region's lock, one layer after the other (S6).
+//! One run over one region: hashing, planning and copying under the region's lock, one layer after
+//! the other (S6).
 
 use std::collections::BTreeSet;
 
@@ -26,7 +27,8 @@ pub struct Outcome {
     pub comparison: Comparison,
     /// The replicas whose bad blocks were all replaced.
     pub repaired: Mask,
-    /// A joining replica has a stale block for which no member has a good copy. It was left for another attempt.
+    /// A joining replica has a stale block for which no member has a good copy. It was left for
+    /// another attempt.
     pub join_stalled: bool,
     /// Such a block was marked bad on the joining replica.
     pub marked_bad: bool,
@@ -160,7 +162,8 @@ impl Run {
         self.failed = true;
     }
 
-    /// The lock was granted: chooses the participants and asks them for their layers or for hashes under `key`.
+    /// The lock was granted: chooses the participants and asks them for their layers or for hashes
+    /// under `key`.
     pub fn start(
         &mut self,
         step: &mut Step,
@@ -171,11 +174,12 @@ impl Run {
         was_dirty: bool,
         key: [u8; 32],
     ) {
-        // A blocked region is left as it is, because an awaited replica may hold better data than the members (R8).
+        // A blocked region is left as it is, because an awaited replica may hold better data than
+        // the members (R8).
         self.compare_only |= reconciler.blocked().contains(self.region);
         let extra_sources = reconciler.extra_sources(self.region);
-        // A joining replica takes part only after its listing. Otherwise one with a full disk would keep the members
-        // from reconciling and repairing among themselves.
+        // A joining replica takes part only after its listing. Otherwise one with a full disk would
+        // keep the members from reconciling and repairing among themselves.
         let others = extra_sources | replicas.joining(JoinStage::has_listed);
         self.participants = if self.compare_only {
             members
@@ -248,7 +252,8 @@ impl Run {
         }
     }
 
-    /// Returns false if no layer is left. Parents come first, because what a replica stores in a layer depends on them.
+    /// Returns false if no layer is left. Parents come first, because what a replica stores in a
+    /// layer depends on them.
     fn hash_next_layer(&mut self, step: &mut Step, replicas: &mut Replicas) -> bool {
         let Some(layer) = self.layers.pop_first() else {
             return false;
@@ -383,8 +388,8 @@ impl Run {
             .any(|slot| self.blocks.iter().any(|i| !hashing.of(slot)[i].intact))
     }
 
-    /// Gathers the facts and plans. `None` if the last member was lost meanwhile, or if an awaited replica that may
-    /// hold better data has arrived or left since the lock was granted (R8).
+    /// Gathers the facts and plans. `None` if the last member was lost meanwhile, or if an awaited
+    /// replica that may hold better data has arrived or left since the lock was granted (R8).
     fn plan(
         &self,
         hashing: &Hashing,
@@ -459,8 +464,9 @@ impl Run {
         may_stall_join: bool,
     ) {
         let region = self.region;
-        // A joining replica's stale block cannot be made equal to one that is bad on every member, and must not be
-        // served as if it were. The join waits for a few attempts, and then marks the block bad on that replica too.
+        // A joining replica's stale block cannot be made equal to one that is bad on every member,
+        // and must not be served as if it were. The join waits for a few attempts, and then marks
+        // the block bad on that replica too.
         let join_stalled = may_stall_join && !plan.mark_bad.is_empty();
         if join_stalled {
             plan.mark_bad.clear();

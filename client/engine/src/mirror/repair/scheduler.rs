@@ -16,8 +16,8 @@ use crate::mirror::replicas::{JoinStage, Replicas};
 
 /// Delay before a region that could not be equalised is retried.
 const RETRY_MS: u64 = 2_000;
-/// How many attempts a block that is bad on every member delays a join. It is then marked bad on the joining replica
-/// too.
+/// How many attempts a block that is bad on every member delays a join. It is then marked bad on
+/// the joining replica too.
 const MAX_JOIN_STALLS: u32 = 10;
 /// Delay before one more attempt at such a region, in case an unreadable block has become readable.
 const LAST_RETRY_MS: u64 = 60_000;
@@ -33,13 +33,15 @@ pub struct CompareRequest {
 
 #[derive(Debug, Default)]
 pub struct Scheduler {
-    /// Regions with a bad block. They stay queued until a run succeeds, because nothing would report them again.
+    /// Regions with a bad block. They stay queued until a run succeeds, because nothing would
+    /// report them again.
     repairs: BTreeSet<RegionIndex>,
     /// Regions in which a joining replica has a good copy of a block that is bad on every member.
     last_copies: BTreeSet<RegionIndex>,
     compares: VecDeque<CompareRequest>,
     retry_at: BTreeMap<RegionIndex, u64>,
-    /// Regions in which a join is delayed by a block that is bad on every member, with the number of attempts.
+    /// Regions in which a join is delayed by a block that is bad on every member, with the number
+    /// of attempts.
     join_stalls: BTreeMap<RegionIndex, u32>,
 }
 
@@ -71,13 +73,15 @@ impl Scheduler {
         self.compares.clear();
     }
 
-    // ---- choosing -------------------------------------------------------------------------------------------
+    // ----
+    // choosing -------------------------------------------------------------------------------------------
 
     pub fn expire_delays(&mut self, now: u64) {
         self.retry_at.retain(|_, at| now < *at);
     }
 
-    /// Whether `region` failed recently. The long delay before a last retry does not hold up other work on the region.
+    /// Whether `region` failed recently. The long delay before a last retry does not hold up other
+    /// work on the region.
     pub fn is_backing_off(&self, now: u64, region: RegionIndex) -> bool {
         self.retry_at
             .get(&region)
@@ -101,7 +105,8 @@ impl Scheduler {
         self.compares.pop_front()
     }
 
-    // ---- results --------------------------------------------------------------------------------------------
+    // ----
+    // results --------------------------------------------------------------------------------------------
 
     pub fn on_failed(&mut self, now: u64, region: RegionIndex) {
         self.retry_at.insert(region, now + RETRY_MS);
@@ -123,8 +128,8 @@ impl Scheduler {
         self.retry_at.insert(region, now + RETRY_MS);
     }
 
-    /// The joining replicas are done with `region`. `has_last_copy`: one of them has a block that the members lack.
-    /// `marked_bad`: blocks were marked bad on one of them.
+    /// The joining replicas are done with `region`. `has_last_copy`: one of them has a block that
+    /// the members lack. `marked_bad`: blocks were marked bad on one of them.
     pub fn on_joined(
         &mut self,
         now: u64,

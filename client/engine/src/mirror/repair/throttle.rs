@@ -1,19 +1,21 @@
-//! Pacing of background equalising, so that it leaves room for the volume's requests and obeys the operator's limit.
+//! Pacing of background equalising, so that it leaves room for the volume's requests and obeys the
+//! operator's limit.
 
-/// Under load, the mirrors of a volume together start one region per interval. These bounds give 100 MiB/s and 25
-/// MiB/s.
+/// Under load, the mirrors of a volume together start one region per interval. These bounds give
+/// 100 MiB/s and 25 MiB/s.
 const MIN_INTERVAL_MS: u64 = 10;
 const MAX_INTERVAL_MS: u64 = 40;
 /// A region that takes longer than this is competing for a disk or a link.
 const UNCONTENDED_MS: u64 = 15;
 /// Each further millisecond lengthens the interval by this many milliseconds.
 const BACK_OFF_FACTOR: u64 = 5;
-/// The most that one region can move the duration estimate. A single sample says little: the region may have been
-/// cached, or have let requests go first.
+/// The most that one region can move the duration estimate. A single sample says little: the region
+/// may have been cached, or have let requests go first.
 const MAX_ESTIMATE_STEP_MS: u64 = 2;
 /// The shortest pause between two regions under load.
 const MIN_PAUSE_MS: u64 = 4;
-/// The clock ticks coarsely, so up to this much unused allowance under the rate limit is carried over.
+/// The clock ticks coarsely, so up to this much unused allowance under the rate limit is carried
+/// over.
 const CATCH_UP_MS: u64 = 100;
 
 #[derive(Debug, Default)]

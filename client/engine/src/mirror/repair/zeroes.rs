@@ -1,6 +1,7 @@
-//! Finds the blocks that read as zeroes in a layer (S6). A replica may hold such a block as data, as a zero version, or not at
-//! all if the parent layer reads as zeroes. Each form has its own hash, and nodes of all releases must agree on those hashes, so
-//! the gateway recognises the three as equal.
+//! Finds the blocks that read as zeroes in a layer (S6). A replica may hold such a block as data,
+//! as a zero version, or not at all if the parent layer reads as zeroes. Each form has its own
+//! hash, and nodes of all releases must agree on those hashes, so the gateway recognises the three
+//! as equal.
 
 use std::collections::BTreeMap;
 
@@ -21,8 +22,9 @@ impl Zeroes {
         self.0.insert(layer, blocks);
     }
 
-    /// The blocks that are known to read as zeroes in the parent of `layer`. A thorough run skips only layers without versions
-    /// in its region. Any other run also skips layers whose contents it does not know.
+    /// The blocks that are known to read as zeroes in the parent of `layer`. A thorough run skips
+    /// only layers without versions in its region. Any other run also skips layers whose contents
+    /// it does not know.
     pub fn below(&self, catalogue: &Catalogue, layer: Generation, is_thorough: bool) -> BlockMask {
         let parent = |id: &Generation| catalogue.layer(*id)?.parent;
         let ancestors = std::iter::successors(parent(&layer), parent);
@@ -37,7 +39,8 @@ impl Zeroes {
     }
 }
 
-/// The blocks that read as zeroes on one replica, from its hashes under `key` and from [`Zeroes::below`].
+/// The blocks that read as zeroes on one replica, from its hashes under `key` and from
+/// [`Zeroes::below`].
 pub fn find(hashes: &[BlockHash], key: &[u8; 32], below: BlockMask) -> BlockMask {
     let of_zeroes = hash_of_zeroes(key);
     let mut zeroes = BlockMask::default();
@@ -58,7 +61,8 @@ pub fn find(hashes: &[BlockHash], key: &[u8; 32], below: BlockMask) -> BlockMask
     zeroes
 }
 
-/// A replica's hash of a block of zeroes. The checksum is too short to prove that a block holds them (R7).
+/// A replica's hash of a block of zeroes. The checksum is too short to prove that a block holds
+/// them (R7).
 pub fn hash_of_zeroes(key: &[u8; 32]) -> [u8; 16] {
     let key = Key(std::array::from_fn(|i| {
         u64::from_le_bytes(key.as_chunks().0[i])

@@ -1,4 +1,5 @@
-//! One attach to a replica (R1). Eviction drops it, and with it everything that the replica reported under it.
+//! One attach to a replica (R1). Eviction drops it, and with it everything that the replica
+//! reported under it.
 
 use proto_base::id::{AttachId, FlushNo, RegionIndex};
 use proto_base::mutant::{self, Mutant};
@@ -43,7 +44,8 @@ pub struct Attach {
     listing: Option<Listing>,
     /// Suspect regions that the replica has not yet been told to clear (R1).
     suspect: RegionSet,
-    /// Regions under a block-map page that the replica found damaged after the listing, until they are equalised (R10).
+    /// Regions under a block-map page that the replica found damaged after the listing, until they
+    /// are equalised (R10).
     bad_map: RegionSet,
     /// The replica's process has restarted since a session last stored the in-sync set on it.
     restarted: bool,
@@ -79,7 +81,8 @@ impl Attach {
         self.info.as_ref().expect("the attach was answered")
     }
 
-    // ---- role -----------------------------------------------------------------------------------------------
+    // ----
+    // role -----------------------------------------------------------------------------------------------
 
     pub fn is_answered(&self) -> bool {
         !matches!(self.role, Role::Attaching)
@@ -117,8 +120,8 @@ impl Attach {
         self.info = Some(info);
     }
 
-    /// Take-over keeps the replica as a member. Its listing stays until reconciliation ends, because it ranks the
-    /// replica as a repair source.
+    /// Take-over keeps the replica as a member. Its listing stays until reconciliation ends,
+    /// because it ranks the replica as a repair source.
     pub(super) fn keep(&mut self) {
         self.role = Role::Member;
         self.load_suspects();
@@ -137,13 +140,15 @@ impl Attach {
         self.listing = None;
     }
 
-    /// The join is complete. It has replaced whatever a restart lost, so the replica is as good a source as any.
+    /// The join is complete. It has replaced whatever a restart lost, so the replica is as good a
+    /// source as any.
     pub(super) fn promote(&mut self) {
         self.role = Role::Member;
         self.restarted = false;
     }
 
-    /// The record to keep about the replica when this attach ends, given the record from before the attach.
+    /// The record to keep about the replica when this attach ends, given the record from before the
+    /// attach.
     pub(super) fn absence(&self, serving: bool, earlier: Option<Absence>) -> Option<Absence> {
         let record = |backlog| {
             Some(Absence::new(
@@ -156,7 +161,8 @@ impl Attach {
         match &self.role {
             // Its next attach reply will show whether it received this attach.
             Role::Attaching => earlier,
-            // Regions that are still to be reconciled will be added as they are equalised without it.
+            // Regions that are still to be reconciled will be added as they are equalised without
+            // it.
             Role::Member if serving => record(Backlog::default()),
             Role::Joining(join) if join.stage().has_listed() => record(join.backlog().clone()),
             Role::Joining(_) => {
@@ -166,7 +172,8 @@ impl Attach {
         }
     }
 
-    // ---- how far the replica's data can be trusted ------------------------------------------------------------
+    // ---- how far the replica's data can be
+    // trusted ------------------------------------------------------------
 
     pub fn restarted(&self) -> bool {
         self.restarted
@@ -205,7 +212,8 @@ impl Attach {
             .clone();
     }
 
-    /// Removes the suspect regions in `group`, or all of them, and returns them with the flush that covers them.
+    /// Removes the suspect regions in `group`, or all of them, and returns them with the flush that
+    /// covers them.
     pub(super) fn take_suspects(&mut self, group: Option<&RegionSet>) -> Vec<CleanEntry> {
         let regions = self
             .suspect
@@ -230,19 +238,22 @@ impl Attach {
     /// The replica reported a damaged block-map page over `region` (R10).
     pub fn on_bad_map(&mut self, region: RegionIndex) {
         self.bad_map.insert(region);
-        // A join's listing may predate the damage, or the join may already have equalised the region.
+        // A join's listing may predate the damage, or the join may already have equalised the
+        // region.
         if let Some(join) = self.join_mut() {
             join.add_to_backlog(region, BlockMask::ALL, Divergence::MayDiffer);
         }
     }
 
-    /// The region's bad blocks were replaced. It counts as suspect until the replica is told to clear it.
+    /// The region's bad blocks were replaced. It counts as suspect until the replica is told to
+    /// clear it.
     pub fn on_repaired(&mut self, region: RegionIndex) {
         self.suspect.insert(region);
         self.bad_map.remove(region);
     }
 
-    // ---- listing --------------------------------------------------------------------------------------------
+    // ----
+    // listing --------------------------------------------------------------------------------------------
 
     /// The regions listed so far. `None` if no listing has been started, or it was dropped.
     pub fn lists(&self) -> Option<&RegionLists> {
@@ -265,7 +276,8 @@ impl Attach {
         self.listing = None;
     }
 
-    // ---- replies --------------------------------------------------------------------------------------------
+    // ----
+    // replies --------------------------------------------------------------------------------------------
 
     pub fn flushed(&self) -> FlushNo {
         self.flushed
@@ -285,7 +297,8 @@ impl Attach {
         self.answered_up_to = self.answered_up_to.max(answered.at);
     }
 
-    /// Whether `sent` may only be queued on a slow link: replies keep arriving, and none is for a later request.
+    /// Whether `sent` may only be queued on a slow link: replies keep arriving, and none is for a
+    /// later request.
     pub(super) fn is_queued(&self, now: u64, sent: &Sent) -> bool {
         self.answered_up_to <= sent.at
             && now.saturating_sub(self.last_reply_at) <= SLOW_LINK_REPLY_MS

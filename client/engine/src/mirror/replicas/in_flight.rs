@@ -47,7 +47,8 @@ pub struct Sent {
     kind: Kind,
     /// The last time at which it may still have been on its way to the replica.
     arrived_at: u64,
-    /// How long the request or its reply may have waited for the network, or for its replica to grow.
+    /// How long the request or its reply may have waited for the network, or for its replica to
+    /// grow.
     waited_ms: u64,
     /// Its payload is with a relay, so the delay is not this replica's.
     suspended: bool,
@@ -82,8 +83,8 @@ impl Sent {
 
     /// How long the replica may take to answer.
     ///
-    /// `attach_optional`: the mirror can open without the replicas that are still attaching. `is_sole_write`: whether a
-    /// volume request is a write, and the slot is the only member.
+    /// `attach_optional`: the mirror can open without the replicas that are still attaching.
+    /// `is_sole_write`: whether a volume request is a write, and the slot is the only member.
     pub fn timeout_ms(
         &self,
         attach_optional: bool,
@@ -98,7 +99,8 @@ impl Sent {
             | Purpose::StoreCatalogue { .. }
             | Purpose::Grow
             | Purpose::MarkAllDirty => FLUSH_TIMEOUT_MS,
-            // Such a write is FUA. Faulting the last member would only make the mirror reopen and send it again.
+            // Such a write is FUA. Faulting the last member would only make the mirror reopen and
+            // send it again.
             Purpose::Op(id) if is_sole_write(id, self.slot) => FLUSH_TIMEOUT_MS,
             _ => REQUEST_TIMEOUT_MS,
         }
@@ -188,7 +190,8 @@ impl InFlight {
         self.reads = [0; MAX_REPLICAS];
     }
 
-    /// Marks the remaining reads of volume request `id` as unneeded. Their replicas must still answer in time.
+    /// Marks the remaining reads of volume request `id` as unneeded. Their replicas must still
+    /// answer in time.
     pub fn abandon_reads(&mut self, id: u64) {
         for sent in self
             .sent
@@ -231,7 +234,8 @@ impl InFlight {
         sorted.into_iter()
     }
 
-    /// The slot that has left a request unanswered the longest, unless another one is about as late.
+    /// The slot that has left a request unanswered the longest, unless another one is about as
+    /// late.
     pub fn straggler(&self) -> Option<usize> {
         let timed = || self.iter().filter(|sent| !sent.suspended);
         let oldest = timed().next()?;

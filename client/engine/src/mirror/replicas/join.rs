@@ -16,7 +16,8 @@ use crate::mirror::types::Standing;
 /// The stages of a join, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JoinStage {
-    /// The replica needs a full resync, which resets its watermark, but raft may still count it as in sync (S7).
+    /// The replica needs a full resync, which resets its watermark, but raft may still count it as
+    /// in sync (S7).
     Leaving,
     /// The replica is new or rolled back, and is marking every region dirty.
     Marking,
@@ -28,7 +29,8 @@ pub enum JoinStage {
     Equalising,
     /// The replica is flushing the copied data, before initiators' flushes have to wait for it.
     Syncing(FlushNo),
-    /// Acknowledgements now require the replica. It has yet to answer earlier writes, up to this request id.
+    /// Acknowledgements now require the replica. It has yet to answer earlier writes, up to this
+    /// request id.
     Draining(u64),
     /// The replica is flushing those writes.
     Flushing(FlushNo),
@@ -77,8 +79,9 @@ impl Divergence {
 #[derive(Clone, Debug, Default)]
 pub struct Backlog {
     regions: RegionSet,
-    /// The subset in which the replica missed a write, so that its data is stale. The other regions were only equalised
-    /// without it, and it may hold a good copy of a block that is bad on every member.
+    /// The subset in which the replica missed a write, so that its data is stale. The other regions
+    /// were only equalised without it, and it may hold a good copy of a block that is bad on every
+    /// member.
     stale: RegionSet,
     /// The regions in which only these blocks may differ. In the others, any block may.
     partial: BTreeMap<RegionIndex, BlockMask>,
@@ -190,7 +193,8 @@ impl Join {
     }
 }
 
-/// What an evicted replica has missed. If it returns without having lost data, only these regions are equalised.
+/// What an evicted replica has missed. If it returns without having lost data, only these regions
+/// are equalised.
 #[derive(Debug)]
 pub struct Absence {
     /// The replica's last attach, and the highest tag that it answered under that attach.
@@ -202,7 +206,8 @@ pub struct Absence {
     /// The session's dirty regions at eviction. Only there can a crash or an undetected rollback
     /// undo a change that the replica has answered.
     dirty: RegionSet,
-    /// Its process has restarted, so every region that has changed since its last clear must be compared.
+    /// Its process has restarted, so every region that has changed since its last clear must be
+    /// compared.
     process_restarted: bool,
     /// It has also lost its page cache, so the backlog no longer tells where it is stale.
     lost_cache: bool,
@@ -246,16 +251,19 @@ impl Absence {
         }
     }
 
-    /// Checks the record against what the returning replica reports. `None`: the replica may have been rolled back.
+    /// Checks the record against what the returning replica reports. `None`: the replica may have
+    /// been rolled back.
     pub fn validate(self, info: &AttachInfo) -> Option<Self> {
-        // No other session has attached since, and the process remembers every request that it answered. The second
-        // test detects a virtual machine that was restored from a snapshot with its memory.
+        // No other session has attached since, and the process remembers every request that it
+        // answered. The second test detects a virtual machine that was restored from a snapshot
+        // with its memory.
         if info.held == self.last_attach && info.asked >= self.last_answered
             || mutant::is(Mutant::LossUnseen)
         {
             return Some(self);
         }
-        // A new process with the cache intact has its predecessor's data, but not all of the checksums.
+        // A new process with the cache intact has its predecessor's data, but not all of the
+        // checksums.
         let lost_cache = self.lost_cache || !info.kept;
         (info.held == AttachId::default()).then_some(Self {
             process_restarted: true,
@@ -272,7 +280,8 @@ impl Absence {
         self.process_restarted
     }
 
-    /// Whether the replica may differ in a dirty region, given the regions that it now lists as suspect.
+    /// Whether the replica may differ in a dirty region, given the regions that it now lists as
+    /// suspect.
     pub fn may_differ(&self, region: RegionIndex, suspect_now: &RegionSet) -> bool {
         let damaged = suspect_now.contains(region) && !self.suspect.contains(region);
         self.process_restarted || self.backlog.regions.contains(region) || damaged

@@ -6,7 +6,8 @@
 //! - `join`: the progress of a joining replica, and what an absent replica has missed;
 //! - `listing`: a replica's region bitmaps, fetched in windows;
 //! - `in_flight`: unanswered requests and their timeouts;
-//! - `writer`: sends writes, directly or through a relay; `routing` chooses, and `relayed` tracks the forwarded payloads.
+//! - `writer`: sends writes, directly or through a relay; `routing` chooses, and `relayed` tracks
+//!   the forwarded payloads.
 
 mod attach;
 mod in_flight;

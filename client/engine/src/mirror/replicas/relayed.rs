@@ -1,12 +1,13 @@
-//! The writes whose payload another replica is to forward, and when the gateway steps in. See `docs/design/relay.md`.
+//! The writes whose payload another replica is to forward, and when the gateway steps in. See
+//! `docs/design/relay.md`.
 //!
 //! ```text
 //! Sent ──the relay has answered──► Due ──late──► Checked
 //!   └───────────────────────────────┴───────────────┴──the replica asks, or the relay is evicted──► Supplied
 //! ```
 //!
-//! A late answer may be the disk's fault rather than the relay's, so the gateway checks before it sends the payload again.
-//! The replica's timeout runs only in the last two stages.
+//! A late answer may be the disk's fault rather than the relay's, so the gateway checks before it
+//! sends the payload again. The replica's timeout runs only in the last two stages.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +18,8 @@ use proto_frame::frame::Request;
 
 use super::in_flight::Purpose;
 
-/// How long after the relay's answer a write is late: twice what the relay took, within these bounds.
+/// How long after the relay's answer a write is late: twice what the relay took, within these
+/// bounds.
 const LATE_MS: u64 = 250;
 const MAX_LATE_MS: u64 = 2_000;
 /// The lower bound where a second copy is costly.

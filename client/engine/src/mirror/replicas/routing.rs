@@ -1,4 +1,5 @@
-//! Chooses how a write's payload travels: to each replica directly, or through one of them. See `docs/design/relay.md`.
+//! Chooses how a write's payload travels: to each replica directly, or through one of them. See
+//! `docs/design/relay.md`.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +11,14 @@ use crate::mirror::types::Reach;
 
 /// On a LAN, `auto` relays a write of this size, or one of as many smaller writes as add up to it.
 const BULK_BYTES: usize = 32 << 10;
-/// Below this size, a LAN is limited by packets rather than by bytes, and a relay only adds packets.
+/// Below this size, a LAN is limited by packets rather than by bytes, and a relay only adds
+/// packets.
 const SMALL_BYTES: usize = 8 << 10;
-/// If every replica is on the gateway's host, `auto` relays a write of this size. That saves no network traffic, but the
-/// gateway encrypts and sends one copy, and the nodes share the others.
+/// If every replica is on the gateway's host, `auto` relays a write of this size. That saves no
+/// network traffic, but the gateway encrypts and sends one copy, and the nodes share the others.
 const LOCAL_BYTES: usize = 128 << 10;
-/// After a failure, a replica does not relay to that target for this long. The pause doubles while the failures go on.
+/// After a failure, a replica does not relay to that target for this long. The pause doubles while
+/// the failures go on.
 const PAUSE_MS: u64 = 2_000;
 const MAX_PAUSE_MS: u64 = 64_000;
 
@@ -32,7 +35,8 @@ pub struct Write {
     pub members: Mask,
 }
 
-/// The replica that gets the payload, and the replicas that it forwards to. Other targets are written directly.
+/// The replica that gets the payload, and the replicas that it forwards to. Other targets are
+/// written directly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Route {
     pub relay: usize,
@@ -142,7 +146,8 @@ impl Router {
         best.filter(|route| !route.others.is_empty())
     }
 
-    /// A payload from `relay` has not reached `target` intact. Returns the length of the pause if this starts one.
+    /// A payload from `relay` has not reached `target` intact. Returns the length of the pause if
+    /// this starts one.
     pub fn on_failure(&mut self, now: u64, relay: usize, target: usize) -> Option<u64> {
         let length_ms = match self.pauses.get(&Hop { relay, target }) {
             Some(last) if now < last.until => return None,

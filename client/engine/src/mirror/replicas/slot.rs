@@ -1,5 +1,5 @@
-//! One replica of the mirror's definition: its link, its current attach, and what the session remembers between
-//! attaches.
+//! One replica of the mirror's definition: its link, its current attach, and what the session
+//! remembers between attaches.
 
 use proto_base::id::{AttachId, CleanNo, Epoch, RegionIndex, SetVersion};
 use proto_base::mutant::{self, Mutant};
@@ -120,7 +120,8 @@ impl Slot {
         self.is_member() || self.join().is_some()
     }
 
-    // ---- link -----------------------------------------------------------------------------------------------
+    // ----
+    // link -----------------------------------------------------------------------------------------------
 
     pub fn is_linked(&self) -> bool {
         self.link_up
@@ -133,7 +134,8 @@ impl Slot {
     /// `urgent`: requests may be waiting for a replica.
     pub fn on_link_up(&mut self, now: u64, urgent: bool) {
         self.link_up = true;
-        // A link that dropped with hung requests keeps its back-off: it may pass small packets but not large ones.
+        // A link that dropped with hung requests keeps its back-off: it may pass small packets but
+        // not large ones.
         if urgent || !(self.fault == FaultReason::LinkLost && self.failures > 0) {
             self.retry_at = now;
         }
@@ -148,8 +150,9 @@ impl Slot {
         self.def.data_addr = data_addr;
     }
 
-    /// Whether take-over should wait for the attach or listing in flight, which ends by a reply or by its own timeout.
-    /// A replica whose attach has timed out once is retried, but not waited for again.
+    /// Whether take-over should wait for the attach or listing in flight, which ends by a reply or
+    /// by its own timeout. A replica whose attach has timed out once is retried, but not waited for
+    /// again.
     pub fn may_still_answer(&self) -> bool {
         let hangs = self.unreachable && self.fault == FaultReason::TimedOut;
         self.attach
@@ -157,7 +160,8 @@ impl Slot {
             .is_some_and(|attach| attach.is_answered() || !hangs)
     }
 
-    // ---- attaching ------------------------------------------------------------------------------------------
+    // ----
+    // attaching ------------------------------------------------------------------------------------------
 
     /// Starts attach `id` if one is due, and returns whether it did.
     pub(super) fn attach_if_due(&mut self, now: u64, urgent: bool, id: AttachId) -> bool {
@@ -175,17 +179,19 @@ impl Slot {
     /// Checks the reply to an attach request. `version` is that of the committed in-sync set.
     ///
     /// 1. A replica that knows more than raft does stops the session (R8).
-    /// 2. A replica that has forgotten an epoch, a set or a clear that it stored in this session was rolled back. It
-    ///    needs a full resync (R6).
-    /// 3. The record of what the replica has missed is kept only if the reply shows that it still applies.
+    /// 2. A replica that has forgotten an epoch, a set or a clear that it stored in this session
+    ///    was rolled back. It needs a full resync (R6).
+    /// 3. The record of what the replica has missed is kept only if the reply shows that it still
+    ///    applies.
     pub fn on_attached(
         &mut self,
         info: AttachInfo,
         cfg: &MirrorConfig,
         version: SetVersion,
     ) -> Result<(), Rejection> {
-        // A replica can know a newer set version or epoch, or know this epoch before the first attach, only if raft's
-        // history was rolled back (R8). That holds while a change is in doubt too, because no replica stores it yet.
+        // A replica can know a newer set version or epoch, or know this epoch before the first
+        // attach, only if raft's history was rolled back (R8). That holds while a change is in
+        // doubt too, because no replica stores it yet.
         let epoch_reused = self.history.attaches_sent == 1 && info.stored_epoch == cfg.epoch;
         if info.set.version > version || info.stored_epoch > cfg.epoch || epoch_reused {
             let replica = self.def.replica;
@@ -228,7 +234,8 @@ impl Slot {
         }
     }
 
-    /// Why the session must end, after the replica refused a request because it is attached in `their_epoch`.
+    /// Why the session must end, after the replica refused a request because it is attached in
+    /// `their_epoch`.
     pub fn fenced_by(
         &self,
         their_epoch: Epoch,
@@ -237,8 +244,9 @@ impl Slot {
     ) -> StopReason {
         let replica = self.def.replica;
         let epoch = their_epoch;
-        // This session never supersedes an attach that it still uses. So raft has issued the epoch twice (R8), unless
-        // the gateway has forgotten a newer attach of its own, as a restored virtual machine would.
+        // This session never supersedes an attach that it still uses. So raft has issued the epoch
+        // twice (R8), unless the gateway has forgotten a newer attach of its own, as a restored
+        // virtual machine would.
         if their_epoch == our_epoch && !self.history.stored_epoch {
             StopReason::MetadataIsOld {
                 replica,
@@ -258,7 +266,8 @@ impl Slot {
         self.history.last_clear = clear;
     }
 
-    // ---- entering and leaving the in-sync set -----------------------------------------------------------------
+    // ---- entering and leaving the in-sync
+    // set -----------------------------------------------------------------
 
     /// Take-over keeps this member.
     pub fn keep(&mut self, now: u64) {
@@ -323,14 +332,15 @@ impl Slot {
         {
             absence.add(region, blocks, divergence);
         }
-        // A join takes no part in equalising until its listing is complete, and that listing may omit the region.
+        // A join takes no part in equalising until its listing is complete, and that listing may
+        // omit the region.
         if let Some(join) = self.join_mut() {
             join.add_to_backlog(region, blocks, divergence);
         }
     }
 
-    /// Ends the current attach and schedules the next. Returns whether the fault is new, and so worth logging.
-    /// See [`super::Replicas::evict`] for `serving`, `in_doubt` and `dirty`.
+    /// Ends the current attach and schedules the next. Returns whether the fault is new, and so
+    /// worth logging. See [`super::Replicas::evict`] for `serving`, `in_doubt` and `dirty`.
     pub(super) fn evict(
         &mut self,
         now: u64,
@@ -364,8 +374,9 @@ impl Slot {
         let repeated = was_attaching && self.fault == reason;
         self.fault = reason;
         self.unreachable = true;
-        // A replica that keeps failing, as on a full disk, is retried less and less often. A replica that its node is
-        // about to open or reopen, or has yet to learn of from the leader, is not: it may be the only one.
+        // A replica that keeps failing, as on a full disk, is retried less and less often. A
+        // replica that its node is about to open or reopen, or has yet to learn of from the leader,
+        // is not: it may be the only one.
         let unopened = was_attaching
             && matches!(
                 reason,
@@ -404,7 +415,8 @@ impl Slot {
         self.attach.take().map(|attach| attach.id())
     }
 
-    // ---- status ---------------------------------------------------------------------------------------------
+    // ----
+    // status ---------------------------------------------------------------------------------------------
 
     pub fn status(&self, in_set: bool) -> ReplicaStatus {
         let standing = match self.join() {

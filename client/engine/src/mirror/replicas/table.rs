@@ -36,7 +36,8 @@ pub struct Replicas {
     next_attach: AttachId,
     in_flight: InFlight,
     writer: Writer,
-    /// Replicas to evict before the step ends. Eviction concerns every part, so a part only queues it.
+    /// Replicas to evict before the step ends. Eviction concerns every part, so a part only queues
+    /// it.
     faults: VecDeque<(usize, FaultReason)>,
     /// When the attaches of the last reopening were due.
     reopened_at: Option<u64>,
@@ -98,7 +99,8 @@ impl Replicas {
             .expect("the replica is attached")
     }
 
-    // ---- sets of replicas -----------------------------------------------------------------------------------
+    // ---- sets of
+    // replicas -----------------------------------------------------------------------------------
 
     /// The mirror's definition.
     pub fn all(&self) -> Mask {
@@ -178,7 +180,8 @@ impl Replicas {
         })
     }
 
-    // ---- requests and replies -------------------------------------------------------------------------------
+    // ---- requests and
+    // replies -------------------------------------------------------------------------------
 
     /// Sends a request under the slot's current attach and returns its tag.
     pub fn send(
@@ -259,8 +262,9 @@ impl Replicas {
         self.in_flight.on_congestion(now, slot, congestion);
     }
 
-    /// Faults every replica with a request older than `timeout_ms` allows. A request that is only queued behind others,
-    /// or held by a replica that grows, gets up to [`limits::FLUSH_TIMEOUT_MS`].
+    /// Faults every replica with a request older than `timeout_ms` allows. A request that is only
+    /// queued behind others, or held by a replica that grows, gets up to
+    /// [`limits::FLUSH_TIMEOUT_MS`].
     pub fn check_timeouts(&mut self, now: u64, timeout_ms: impl Fn(&Sent) -> u64) {
         let growing: Mask = self
             .in_flight
@@ -284,7 +288,8 @@ impl Replicas {
         }
     }
 
-    // ---- relays ---------------------------------------------------------------------------------------------
+    // ----
+    // relays ---------------------------------------------------------------------------------------------
 
     fn writer(&mut self) -> (&mut Writer, Table<'_>) {
         (
@@ -318,9 +323,11 @@ impl Replicas {
         writer.supply_stranded(step, table);
     }
 
-    // ---- attaching and evicting -----------------------------------------------------------------------------
+    // ---- attaching and
+    // evicting -----------------------------------------------------------------------------
 
-    /// Attaches to every linked replica whose back-off has expired. `urgent`: requests may be waiting for a replica.
+    /// Attaches to every linked replica whose back-off has expired. `urgent`: requests may be
+    /// waiting for a replica.
     pub fn attach_where_due(
         &mut self,
         step: &mut Step,
@@ -383,12 +390,12 @@ impl Replicas {
         self.faults.pop_front()
     }
 
-    /// Ends the slot's attach: nothing more is sent or accepted under it (R2, R4). Returns the requests that it leaves
-    /// unanswered, or `None` if the slot was not attached.
+    /// Ends the slot's attach: nothing more is sent or accepted under it (R2, R4). Returns the
+    /// requests that it leaves unanswered, or `None` if the slot was not attached.
     ///
-    /// `serving`: the mirror is in its serving phase. `in_doubt`: the regions with a change in flight, which may or may
-    /// not have reached the replica, and whether missing that change leaves it stale.
-    /// `dirty`: the session's dirty regions.
+    /// `serving`: the mirror is in its serving phase. `in_doubt`: the regions with a change in
+    /// flight, which may or may not have reached the replica, and whether missing that change
+    /// leaves it stale. `dirty`: the session's dirty regions.
     pub fn evict(
         &mut self,
         step: &mut Step,
@@ -417,7 +424,8 @@ impl Replicas {
 
     /// Ends every attach, for a new take-over.
     pub fn reset(&mut self, step: &mut Step) {
-        // Reopenings are spaced out because their cause may persist: if every disk is full, all refuse to be equalised.
+        // Reopenings are spaced out because their cause may persist: if every disk is full, all
+        // refuse to be equalised.
         let now = step.now;
         let attach_at = self.reopened_at.map_or(now, |last| {
             (last + REATTACH_MS).clamp(now, now + REATTACH_MS)
@@ -433,8 +441,8 @@ impl Replicas {
         self.faults.clear();
     }
 
-    /// Brings the replicas' roles in line with a newly committed set. Returns whether a joining replica became a
-    /// member.
+    /// Brings the replicas' roles in line with a newly committed set. Returns whether a joining
+    /// replica became a member.
     pub fn apply_set(&mut self, now: u64, members: Mask) -> bool {
         let mut promoted = false;
         for slot in 0..self.slots.len() {
@@ -448,7 +456,8 @@ impl Replicas {
         promoted
     }
 
-    // ---- changing the definition ----------------------------------------------------------------------------
+    // ---- changing the
+    // definition ----------------------------------------------------------------------------
 
     /// Raft has added a replica to the definition.
     pub fn add(&mut self, step: &mut Step, def: ReplicaDef) {
@@ -491,7 +500,8 @@ impl Replicas {
         });
     }
 
-    // ---- regions --------------------------------------------------------------------------------------------
+    // ----
+    // regions --------------------------------------------------------------------------------------------
 
     /// Starts, or restarts, listing the replica's regions.
     pub fn request_listing(&mut self, step: &mut Step, slot: usize) {
@@ -542,7 +552,8 @@ impl Replicas {
         }
     }
 
-    /// Tells a replica that its suspect regions in `group`, or all of them, are equalised and flushed (R7).
+    /// Tells a replica that its suspect regions in `group`, or all of them, are equalised and
+    /// flushed (R7).
     pub fn clear_suspects(&mut self, step: &mut Step, slot: usize, group: Option<&RegionSet>) {
         for entries in self
             .attach_mut(slot)

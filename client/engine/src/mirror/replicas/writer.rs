@@ -1,4 +1,5 @@
-//! Sends data writes, directly or through a relay, and supplies the payloads that a relay does not deliver.
+//! Sends data writes, directly or through a relay, and supplies the payloads that a relay does not
+//! deliver.
 
 use proto_base::id::{AttachId, BlockIndex};
 use proto_frame::frame::{RelayTarget, Reply, Request, WhatNext, copy_checksums};
@@ -64,7 +65,8 @@ fn copy_of(request: &Request) -> Request {
 #[derive(Debug)]
 pub struct Writer {
     chunk_blocks: u64,
-    /// The mirror's position in the stripe. It shifts the rotation, so that neighbouring chunks have different relays.
+    /// The mirror's position in the stripe. It shifts the rotation, so that neighbouring chunks
+    /// have different relays.
     pub position: u64,
     pub router: Router,
     relayed: Relayed,
@@ -173,7 +175,8 @@ impl Writer {
             .route(now, write, |slot| table.slots[slot].def().node)
     }
 
-    /// Sees the reply to any request. Returns false if it has sent the write again, so that the reply does not count.
+    /// Sees the reply to any request. Returns false if it has sent the write again, so that the
+    /// reply does not count.
     pub fn on_reply(
         &mut self,
         step: &mut Step,

@@ -57,7 +57,8 @@ pub struct Facts<'a> {
     pub member_ready_ms: u64,
     /// An operator has requested a forced recovery.
     pub forced: bool,
-    /// Losing every cache loses no acknowledged write: the write cache is off, or the replay buffer is complete (R9).
+    /// Losing every cache loses no acknowledged write: the write cache is off, or the replay buffer
+    /// is complete (R9).
     pub writes_recoverable: bool,
     /// The session knows every write whose checksum a member may have lost (R10).
     pub replay_complete: bool,
@@ -97,7 +98,8 @@ pub struct Plan {
 pub struct RegionPlan {
     /// To be equalised, then flushed.
     pub to_equalise: RegionSet,
-    /// Unallocated on every kept member, or known to be unchanged. They are equal, but that may not be durable yet.
+    /// Unallocated on every kept member, or known to be unchanged. They are equal, but that may not
+    /// be durable yet.
     pub to_flush: RegionSet,
     /// Suspect on the kept members, while a replica in `wait_for` may hold better data.
     pub blocked: RegionSet,
@@ -114,7 +116,8 @@ pub struct RegionPlan {
     pub unreached: Mask,
     /// The newest epoch in which a kept member stored the in-sync set (R6).
     pub set_epoch: Epoch,
-    /// A replica that is left out could still be a later session's repair source, so reads must wait (R3).
+    /// A replica that is left out could still be a later session's repair source, so reads must
+    /// wait (R3).
     pub hold_reads: bool,
 }
 
@@ -154,13 +157,13 @@ impl<'a> Facts<'a> {
 
 /// The reached members that a comparison with the others shows to be rolled back (R6).
 ///
-/// Such a member has restarted, and is either more than one dirty-bitmap clear behind or was not kept by the session
-/// that kept the others. A member that has not restarted has missed nothing: the owner may have died before it reached
-/// them all.
+/// Such a member has restarted, and is either more than one dirty-bitmap clear behind or was not
+/// kept by the session that kept the others. A member that has not restarted has missed nothing:
+/// the owner may have died before it reached them all.
 ///
-/// The test uses the epoch in which a member last stored the set, not the epoch of its last attach. A session that dies
-/// while opening attaches to some replicas and decides nothing; its epoch would make good members look old, or a
-/// rolled-back one look newest.
+/// The test uses the epoch in which a member last stored the set, not the epoch of its last attach.
+/// A session that dies while opening attaches to some replicas and decides nothing; its epoch would
+/// make good members look old, or a rolled-back one look newest.
 pub fn rolled_back(facts: &Facts) -> Mask {
     let infos = || facts.reports(facts.usable()).map(|report| report.info);
     let last_clear = infos().map(|info| info.set.clean).max().unwrap_or_default();
@@ -173,7 +176,8 @@ pub fn rolled_back(facts: &Facts) -> Mask {
         |Report {
              info, restarted, ..
          }| {
-            // An intact cache dates from this boot, so the last owner merely had no time to store the set there.
+            // An intact cache dates from this boot, so the last owner merely had no time to store
+            // the set there.
             restarted
                 && (info.set.clean.0 + 1 < last_clear.0
                     || !info.kept && info.kept_epoch < set_epoch)
@@ -181,7 +185,8 @@ pub fn rolled_back(facts: &Facts) -> Mask {
     )
 }
 
-/// Decides which members to keep and which regions must wait. The facts must already reflect [`rolled_back`].
+/// Decides which members to keep and which regions must wait. The facts must already reflect
+/// [`rolled_back`].
 pub fn decide(facts: &Facts) -> Decision {
     let usable = facts.usable();
     if usable.is_empty() {
@@ -195,15 +200,17 @@ pub fn decide(facts: &Facts) -> Decision {
     // After a process kill a member still has all of its data, but not all of the checksums.
     let cache_intact = facts.select(usable, |report| report.info.kept);
     let lossless = intact | cache_intact;
-    // Keep every equally good member, not just the best one: another may have the good copy of a bad block.
+    // Keep every equally good member, not just the best one: another may have the good copy of a
+    // bad block.
     let keep = if lossless.is_empty() {
         usable
     } else {
         lossless
     };
 
-    // An awaited replica lacks the writes made after it left. If a member has restarted since, those regions are
-    // suspect too, and cannot be told apart from the regions that were waiting for the replica.
+    // An awaited replica lacks the writes made after it left. If a member has restarted since,
+    // those regions are suspect too, and cannot be told apart from the regions that were waiting
+    // for the replica.
     let absent = facts.missing | facts.awaited;
     // A forced recovery writes off unreachable replicas only.
     let written_off = facts.forced && !absent.iter().any(|slot| facts.replicas[slot].linked);
@@ -211,8 +218,8 @@ pub fn decide(facts: &Facts) -> Decision {
         && !absent.is_empty()
         && !written_off
         && !mutant::is(Mutant::GoOnWithRestarted);
-    // Hosts that lost power together do not boot at the same moment. The more replicas take part, the fewer blocks are
-    // accepted without a matching checksum.
+    // Hosts that lost power together do not boot at the same moment. The more replicas take part,
+    // the fewer blocks are accepted without a matching checksum.
     if needs_absent && facts.member_ready_ms < RESTARTED_WAIT_MS && !facts.forced {
         return Decision::Wait;
     }
@@ -228,10 +235,11 @@ pub fn decide(facts: &Facts) -> Decision {
             keep.len() > 1 && mutant::is(Mutant::OneLeftOut),
         ))
         .collect();
-    // Only the kept members' lists matter. They hold what the dropped members lost, and an awaited replica may lack it.
+    // Only the kept members' lists matter. They hold what the dropped members lost, and an awaited
+    // replica may lack it.
     let lists = RegionLists::union(keep.iter().map(|slot| facts.lists(slot)));
-    // A member that has not restarted since an earlier session confirmed it has lost no data since then, and that
-    // session already reported any earlier loss.
+    // A member that has not restarted since an earlier session confirmed it has lost no data since
+    // then, and that session already reported any earlier loss.
     let already_reported = facts.reports(keep).any(|report| !report.restarted);
     // A mirror with a single replica writes through (R9).
     let writes_through = facts.replicas.len() == 1;
@@ -303,9 +311,11 @@ fn accounts_for_awaited(facts: &Facts, slot: usize) -> bool {
     let Report {
         info, restarted, ..
     } = facts.report(slot);
-    // Without a restart no region has become suspect, unless a damaged block-map page was found after the attach.
+    // Without a restart no region has become suspect, unless a damaged block-map page was found
+    // after the attach.
     let no_new_suspects = facts.lists(slot).suspect.len() <= info.suspect as usize;
-    // The session that removed the awaited replicas ended before it stored the new set, so it acknowledged nothing.
+    // The session that removed the awaited replicas ended before it stored the new set, so it
+    // acknowledged nothing.
     let removal_not_stored = info.set.version.next() == facts.version
         && facts
             .awaited
@@ -317,8 +327,8 @@ fn accounts_for_awaited(facts: &Facts, slot: usize) -> bool {
         || mutant::is(Mutant::ReleaseToOlder) && !restarted
 }
 
-/// Of the replicas that answered, the one that was in the set most recently. A recreated replica has nothing to
-/// recover.
+/// Of the replicas that answered, the one that was in the set most recently. A recreated replica
+/// has nothing to recover.
 fn most_recent_replica(facts: &Facts) -> Option<usize> {
     let answered = facts
         .replicas

@@ -1,10 +1,11 @@
 //! An operator's `recover-volume --force` (R8).
 //!
-//! The command applies only to what is waiting when it arrives. If it stayed in force, it would accept a later loss
-//! that the operator never saw. It also writes off only unreachable replicas: a replica that is back is still used.
+//! The command applies only to what is waiting when it arrives. If it stayed in force, it would
+//! accept a later loss that the operator never saw. It also writes off only unreachable replicas: a
+//! replica that is back is still used.
 
-/// How long a forced recovery still waits for a member before another replica becomes the set, and for an awaited
-/// replica that is connected but does not answer.
+/// How long a forced recovery still waits for a member before another replica becomes the set, and
+/// for an awaited replica that is connected but does not answer.
 const GRACE_MS: u64 = 10_000;
 
 #[derive(Debug, Default)]
@@ -26,8 +27,8 @@ impl ForcedRecovery {
         self.requested
     }
 
-    /// Whether recovery was requested and its grace period has passed. The first call after the request starts the
-    /// period.
+    /// Whether recovery was requested and its grace period has passed. The first call after the
+    /// request starts the period.
     pub fn grace_expired(&mut self, now: u64) -> bool {
         self.requested && now >= *self.grace_since.get_or_insert(now) + GRACE_MS
     }

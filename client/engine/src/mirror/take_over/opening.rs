@@ -44,7 +44,8 @@ impl Opening {
 
     /// Called on every tick. Returns whether the remaining attaches get the short timeout.
     ///
-    /// A member that has not restarted lacks nothing, so a replica whose disk hangs is not needed for the decision.
+    /// A member that has not restarted lacks nothing, so a replica whose disk hangs is not needed
+    /// for the decision.
     pub fn on_tick(&mut self, now: u64, replicas: &Replicas, set: &InSyncSet) -> bool {
         let mut attaches = set
             .members()
@@ -58,7 +59,8 @@ impl Opening {
             .is_some_and(|since| now - since > limits::REQUEST_TIMEOUT_MS)
     }
 
-    /// Decides the take-over once the wait for the replicas is over. Marks the members that prove to be rolled back.
+    /// Decides the take-over once the wait for the replicas is over. Marks the members that prove
+    /// to be rolled back.
     pub fn poll(
         &mut self,
         now: u64,
@@ -70,15 +72,16 @@ impl Opening {
         let Some(missing) = self.missing_after_wait(now, cfg, replicas, set) else {
             return Decision::Wait;
         };
-        // The mark lasts as long as the attach, even if the member that revealed the rollback is lost again.
+        // The mark lasts as long as the attach, even if the member that revealed the rollback is
+        // lost again.
         for slot in
             decide::rolled_back(&self.facts(now, cfg, replicas, set, session, missing)).iter()
         {
             replicas.attach_mut(slot).mark_rolled_back();
         }
         let decision = decide::decide(&self.facts(now, cfg, replicas, set, session, missing));
-        // Until its lease ends, even a fenced owner can acknowledge a write that the replicas completed and then lost.
-        // The report of the loss must follow that acknowledgement (R3).
+        // Until its lease ends, even a fenced owner can acknowledge a write that the replicas
+        // completed and then lost. The report of the loss must follow that acknowledgement (R3).
         let reports_loss = matches!(&decision, Decision::Open(plan) if plan.report_loss);
         if reports_loss && now < cfg.old_lease_until && !mutant::is(Mutant::LossReportedInLease) {
             return Decision::Wait;
@@ -86,7 +89,8 @@ impl Opening {
         decision
     }
 
-    /// The members and awaited replicas that were not reached, or `None` while the wait for them continues.
+    /// The members and awaited replicas that were not reached, or `None` while the wait for them
+    /// continues.
     fn missing_after_wait(
         &mut self,
         now: u64,
@@ -109,7 +113,8 @@ impl Opening {
         if silent || missing.iter().any(|slot| replicas[slot].may_still_answer()) {
             return None;
         }
-        // An attach fences the previous owner. It can still read a missing member until its lease ends (R3).
+        // An attach fences the previous owner. It can still read a missing member until its lease
+        // ends (R3).
         let unfenced = !(set.members() & missing).is_empty();
         if unfenced && now < cfg.old_lease_until && !mutant::is(Mutant::TakeOverInLease) {
             return None;

@@ -1,10 +1,10 @@
-//! Saves a remote gateway round trips and bytes. It sits between the throttle and the stripe, above the cipher, and
-//! turns each request into requests of its own:
+//! Saves a remote gateway round trips and bytes. It sits between the throttle and the stripe, above
+//! the cipher, and turns each request into requests of its own:
 //!
 //! - Sequential reads are served from data that was fetched early (`read_ahead`).
 //! - A write's blocks of zeroes become requests to write zeroes, which carry no data.
-//! - A large discard first asks what is mapped, and skips the rest. Discarding a region dirties it (R5), and clearing
-//!   the dirty bits of a whole volume would send more bytes than `mkfs` does.
+//! - A large discard first asks what is mapped, and skips the rest. Discarding a region dirties it
+//!   (R5), and clearing the dirty bits of a whole volume would send more bytes than `mkfs` does.
 
 mod read_ahead;
 #[cfg(test)]
@@ -177,7 +177,8 @@ impl Distance {
             };
         }
         change.parts.retain(|part| *part != own);
-        // As in the stripe, the first failure counts, except that any other failure replaces an abort.
+        // As in the stripe, the first failure counts, except that any other failure replaces an
+        // abort.
         if !matches!(outcome, BlockOutcome::Done(_))
             && matches!(change.failure, None | Some(BlockOutcome::Aborted))
         {
@@ -209,7 +210,8 @@ impl Distance {
         self.actions.push(Action::End(id, outcome));
     }
 
-    /// Starts the discards that overlap `bytes` without waiting for their probes, whose results are then ignored.
+    /// Starts the discards that overlap `bytes` without waiting for their probes, whose results are
+    /// then ignored.
     fn stop_probing(&mut self, bytes: &Range<u64>) {
         let overlapping = self
             .changes

@@ -1,8 +1,8 @@
 //! Fetches data ahead of sequential readers.
 //!
-//! A cached segment is current for two reasons. Within the session, a segment is not fetched while a write to it is in
-//! flight, and a later write drops it. And no other session opens while this one's lease is live, which every reply
-//! needs (R3).
+//! A cached segment is current for two reasons. Within the session, a segment is not fetched while
+//! a write to it is in flight, and a later write drops it. And no other session opens while this
+//! one's lease is live, which every reply needs (R3).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -14,7 +14,8 @@ use super::{Action, Actions};
 use crate::block::{BlockOutcome, BlockRequest};
 use crate::volume::throttle::overlap;
 
-/// The unit of fetching, unless the chunk is smaller. A segment lies in one mirror, so it waits for no other (R11).
+/// The unit of fetching, unless the chunk is smaller. A segment lies in one mirror, so it waits for
+/// no other (R11).
 const SEGMENT_BYTES: u64 = 128 << 10;
 /// Segments that are cached or in flight. At the limit, nothing is fetched early.
 const MAX_SEGMENTS: usize = 256;
@@ -25,7 +26,8 @@ const MIN_RUN_BYTES: u64 = 32 << 10;
 /// The bounds of the distance that is read ahead.
 const MIN_WINDOW_BYTES: u64 = 256 << 10;
 const MAX_WINDOW_BYTES: u64 = 16 << 20;
-/// The window shrinks while fetches queue for longer than this, because other requests wait behind them.
+/// The window shrinks while fetches queue for longer than this, because other requests wait behind
+/// them.
 const MAX_QUEUE_MS: u64 = 300;
 /// How long an unused segment is kept.
 const KEEP_MS: u64 = 10_000;
@@ -118,7 +120,8 @@ impl ReadAhead {
         });
     }
 
-    /// A write to `bytes` begins. Reads that already wait are concurrent with it, so they may still get the old data.
+    /// A write to `bytes` begins. Reads that already wait are concurrent with it, so they may still
+    /// get the old data.
     pub(super) fn invalidate(&mut self, bytes: &Range<u64>) {
         if !mutant::is(Mutant::ReadAheadKeepsOldData) {
             self.segments
@@ -191,7 +194,8 @@ impl ReadAhead {
         let awaits =
             |piece: &Piece| matches!(piece, Piece::Awaited(awaited, _) if *awaited == fetch);
         let BlockOutcome::Done(mut parts) = outcome else {
-            // The failure may concern bytes that a reader does not want, so each reader asks for its own.
+            // The failure may concern bytes that a reader does not want, so each reader asks for
+            // its own.
             for (id, (bytes, _)) in self
                 .readers
                 .extract_if(.., |_, (_, pieces)| pieces.iter().any(awaits))
@@ -318,7 +322,8 @@ impl ReadAhead {
             });
     }
 
-    /// Doubles the window in each round trip until fetches queue, which shows that the link is full.
+    /// Doubles the window in each round trip until fetches queue, which shows that the link is
+    /// full.
     fn adjust_window(&mut self, took_ms: u64) {
         self.fastest_fetch_ms = self.fastest_fetch_ms.min(took_ms);
         let window = if took_ms <= self.fastest_fetch_ms + MAX_QUEUE_MS {

@@ -16,8 +16,8 @@ use crate::origin;
 use crate::volume::nearby::Surroundings;
 use crate::volume::offload::Work;
 
-/// An input to an open volume. The caller chooses each request's `id`, which must be unique among those in flight
-/// and below 2^63.
+/// An input to an open volume. The caller chooses each request's `id`, which must be unique among
+/// those in flight and below 2^63.
 #[derive(Clone, Debug)]
 pub enum SessionInput {
     Submit {
@@ -35,7 +35,8 @@ pub enum SessionInput {
     Confirm {
         id: u64,
     },
-    /// Every later owner will write through during this session's lease, so flushes may leave out mirrors (R9).
+    /// Every later owner will write through during this session's lease, so flushes may leave out
+    /// mirrors (R9).
     #[doc(hidden)]
     SkipIdleFlushes,
     /// Replaces the limits on IOPS and bandwidth.
@@ -69,7 +70,8 @@ pub enum SessionInput {
         node: NodeId,
         congestion: Congestion,
     },
-    /// What the link to this node is like. Until the first such input, writes to the node are not relayed.
+    /// What the link to this node is like. Until the first such input, writes to the node are not
+    /// relayed.
     Reach {
         node: NodeId,
         reach: Reach,
@@ -174,8 +176,8 @@ pub enum SessionOutput {
     Disconnect {
         node: NodeId,
     },
-    /// The caches of all of a mirror's replicas were lost, along with acknowledged writes (R8). `own` is set if this
-    /// session acknowledged some of them, and not only earlier sessions.
+    /// The caches of all of a mirror's replicas were lost, along with acknowledged writes (R8).
+    /// `own` is set if this session acknowledged some of them, and not only earlier sessions.
     PowerOn {
         mirror: usize,
         own: bool,

@@ -1,5 +1,6 @@
-//! What a session does beyond its mirrors when its volume has a catalogue: it carries out the decisions of `snapshot` and
-//! `flatten`, and completes a clone's reads and partial writes with the blocks of its origin (S11).
+//! What a session does beyond its mirrors when its volume has a catalogue: it carries out the
+//! decisions of `snapshot` and `flatten`, and completes a clone's reads and partial writes with the
+//! blocks of its origin (S11).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -146,7 +147,8 @@ fn missing_runs(range: Range<u64>, outcome: OpOutcome) -> Vec<Range<u64>> {
 }
 
 impl VolumeSession {
-    /// Sets the catalogue of a new session. It must have been read from the leader after the session opened.
+    /// Sets the catalogue of a new session. It must have been read from the leader after the
+    /// session opened.
     #[doc(hidden)]
     #[must_use]
     pub fn with_catalogue(mut self, catalogue: Arc<Catalogue>) -> Self {
@@ -216,8 +218,9 @@ impl VolumeSession {
 
     /// Handles the end of any operation of a mirror.
     ///
-    /// A read or a partial write of a clone may end with absent blocks. It then waits for the origin (S11). A partial
-    /// write has had no effect yet, and is submitted again with the origin's block.
+    /// A read or a partial write of a clone may end with absent blocks. It then waits for the
+    /// origin (S11). A partial write has had no effect yet, and is submitted again with the
+    /// origin's block.
     pub(super) fn op_ended(
         &mut self,
         now: u64,
@@ -262,7 +265,8 @@ impl VolumeSession {
             {
                 block
             }
-            // The replica does not know yet that the flattening has ended. What is still absent is zero.
+            // The replica does not know yet that the flattening has ended. What is still absent is
+            // zero.
             _ => return self.completed(op, data),
         };
         let offset = self.stripe.volume_offset(mirror, block.0 * BLOCK_SIZE);
@@ -292,7 +296,8 @@ impl VolumeSession {
         self.origin.waiting.insert(op, incomplete);
     }
 
-    /// `data` is what the blocks of a read or of a partial write hold, as far as the origin is concerned.
+    /// `data` is what the blocks of a read or of a partial write hold, as far as the origin is
+    /// concerned.
     fn completed(&mut self, op: u64, data: Bytes) {
         match self.parts[&op].op.clone() {
             Some(MirrorOp::Merge {
@@ -335,7 +340,8 @@ impl VolumeSession {
         }
     }
 
-    /// Runs the pending change, the flattening, the discards and the origin's reader until all of them wait.
+    /// Runs the pending change, the flattening, the discards and the origin's reader until all of
+    /// them wait.
     pub(super) fn run_layers(&mut self, now: u64, out: &mut Vec<SessionOutput>) {
         while !self.stopped && self.snapshots.catalogue().version > 0 {
             let has_submitted = self.advance_flatten(now, out) | self.advance_zeroings(now, out);
@@ -517,7 +523,8 @@ impl VolumeSession {
         };
 
         let ReadError::Medium { offset } = error else {
-            // An origin is deleted only after a flattening, so a newer catalogue or chain is on its way (R12).
+            // An origin is deleted only after a flattening, so a newer catalogue or chain is on its
+            // way (R12).
             self.origin.stalled.push(op);
             self.origin.waiting.insert(op, incomplete);
             return;

@@ -1,4 +1,5 @@
-//! A session's work per byte, before a request is split and after its parts are merged. It runs inline, or on a worker.
+//! A session's work per byte, before a request is split and after its parts are merged. It runs
+//! inline, or on a worker.
 
 use std::ops::Range;
 
@@ -10,8 +11,8 @@ use crate::crypt::Layer;
 use crate::volume::offload::Offload;
 
 impl VolumeSession {
-    /// Gives requests of at least `min_bytes` to workers. The driver must not reuse the ids of requests. A remote gateway's
-    /// session uses no workers, because its link is the limit.
+    /// Gives requests of at least `min_bytes` to workers. The driver must not reuse the ids of
+    /// requests. A remote gateway's session uses no workers, because its link is the limit.
     #[doc(hidden)]
     #[must_use]
     pub fn with_workers(self, min_bytes: Option<usize>) -> Self {

@@ -1,4 +1,5 @@
-//! A session's discards and writes of zeroes. In a clone, it carries out the decisions of `zeroing` (S11).
+//! A session's discards and writes of zeroes. In a clone, it carries out the decisions of `zeroing`
+//! (S11).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -15,7 +16,8 @@ use crate::volume::stripe::Piece;
 use crate::volume::throttle::overlap;
 use crate::volume::zeroing::{Step, Zeroing};
 
-/// The origin's answer only saves space, so a request waits no longer for it, and then zeroes all of its blocks.
+/// The origin's answer only saves space, so a request waits no longer for it, and then zeroes all
+/// of its blocks.
 const ORIGIN_TIMEOUT_MS: u64 = 5_000;
 /// After such a timeout, requests ask no questions for this long.
 const PAUSE_MS: u64 = 30_000;
@@ -35,7 +37,8 @@ pub(super) struct ZeroRequest {
 pub(super) struct Zeroings {
     /// By a number that is never reused. It is also the id of the questions to the origin.
     open: BTreeMap<u64, (ZeroRequest, Zeroing)>,
-    /// Allocation queries in flight to the mirrors, by operation id. A query may outlast the request that sent it.
+    /// Allocation queries in flight to the mirrors, by operation id. A query may outlast the
+    /// request that sent it.
     queries: BTreeMap<u64, Query>,
     paused_until: u64,
 }
@@ -80,7 +83,8 @@ impl VolumeSession {
         bytes: Range<u64>,
         out: &mut Vec<SessionOutput>,
     ) {
-        // An older node's answer leaves out zeroes that are not durable yet, and FUA must make them so (R9).
+        // An older node's answer leaves out zeroes that are not durable yet, and FUA must make them
+        // so (R9).
         let may_ask = !request.fua && !bytes.is_empty() && now >= self.zeroings.paused_until;
         let origin = if may_ask {
             self.snapshots.catalogue().origin
@@ -207,7 +211,8 @@ impl VolumeSession {
         }
     }
 
-    /// Withdraws a request's questions. Returns the request, and the bytes that it has not examined.
+    /// Withdraws a request's questions. Returns the request, and the bytes that it has not
+    /// examined.
     fn stop_asking(
         &mut self,
         now: u64,
@@ -273,8 +278,8 @@ impl VolumeSession {
         true
     }
 
-    /// The requests that have not examined all of `bytes` submit their remaining bytes now. A later write would otherwise pass
-    /// them, and then be zeroed (R4).
+    /// The requests that have not examined all of `bytes` submit their remaining bytes now. A later
+    /// write would otherwise pass them, and then be zeroed (R4).
     pub(super) fn submit_zeroings(
         &mut self,
         now: u64,

@@ -1,8 +1,8 @@
 //! The token bucket of one limit.
 //!
-//! Tokens are kept as time: a request costs the time that the limit needs to earn it, and the bucket records up to when
-//! its earnings are spent. A request passes unless that moment is in the future. It may therefore overdraw the bucket,
-//! so no request is too large for a limit.
+//! Tokens are kept as time: a request costs the time that the limit needs to earn it, and the
+//! bucket records up to when its earnings are spent. A request passes unless that moment is in the
+//! future. It may therefore overdraw the bucket, so no request is too large for a limit.
 
 use proto_base::limits::BLOCK_SIZE;
 use proto_cluster::cluster::{BURST_FACTOR, LimitKind, MAX_BURST_MS};
@@ -13,7 +13,8 @@ pub(super) type Nanos = i64;
 
 pub(super) const MS: Nanos = 1_000_000;
 const SECOND: Nanos = 1_000 * MS;
-/// Unused tokens last this long even without burst credit, so that a late timer costs no throughput.
+/// Unused tokens last this long even without burst credit, so that a late timer costs no
+/// throughput.
 const SLACK: Nanos = 50 * MS;
 
 #[derive(Debug)]

@@ -1,10 +1,11 @@
 //! Holds a volume's requests to its limits, and shares the limits fairly between requesters.
 //!
-//! A request waits here before it is split. It holds no range lock and no place in a mirror's window, so it can always
-//! be aborted, and `status` does not take it for a stall. The requesters' own windows bound the queues (R11).
+//! A request waits here before it is split. It holds no range lock and no place in a mirror's
+//! window, so it can always be aborted, and `status` does not take it for a stall. The requesters'
+//! own windows bound the queues (R11).
 //!
-//! Fairness is start-time fair queueing: each requester has a clock that advances by the cost of its requests, and the
-//! requester with the earliest clock goes next.
+//! Fairness is start-time fair queueing: each requester has a clock that advances by the cost of
+//! its requests, and the requester with the earliest clock goes next.
 
 mod bucket;
 #[cfg(test)]
@@ -51,7 +52,8 @@ struct Requester {
 }
 
 impl Requester {
-    /// The next request of a direction. It may pass earlier requests of the other direction unless it overlaps one.
+    /// The next request of a direction. It may pass earlier requests of the other direction unless
+    /// it overlaps one.
     fn next(&self, direction: usize) -> Option<&Waiting> {
         let next = self.queues[direction].front()?;
         let bytes = extent(&next.submission.request);
@@ -262,9 +264,9 @@ impl Throttle {
         }
     }
 
-    /// How much unused share a requester keeps. It may also overdraw the buckets by this much while it is behind the
-    /// others. Otherwise a requester with one request in flight would get only one request for each timer tick, or for
-    /// each large request of another.
+    /// How much unused share a requester keeps. It may also overdraw the buckets by this much while
+    /// it is behind the others. Otherwise a requester with one request in flight would get only one
+    /// request for each timer tick, or for each large request of another.
     fn catch_up(&self) -> Nanos {
         MIN_CATCH_UP + 2 * self.highest_cost
     }

@@ -1,5 +1,5 @@
-//! Tells the neighbours that an address has moved to this host: gratuitous ARP (RFC 5227) for IPv4, and an unsolicited
-//! neighbour advertisement (RFC 4861) for IPv6. Both need `CAP_NET_RAW`.
+//! Tells the neighbours that an address has moved to this host: gratuitous ARP (RFC 5227) for IPv4,
+//! and an unsolicited neighbour advertisement (RFC 4861) for IPv6. Both need `CAP_NET_RAW`.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV6};
@@ -49,7 +49,8 @@ fn arp_request(mac: [u8; 6], ip: Ipv4Addr) -> Vec<u8> {
 }
 
 fn advertisement(mac: [u8; 6], ip: Ipv6Addr) -> Vec<u8> {
-    // The type, room for the kernel's checksum, and the Override flag. The option is the target's link-layer address.
+    // The type, room for the kernel's checksum, and the Override flag. The option is the target's
+    // link-layer address.
     [
         &[136, 0, 0, 0, 0x20, 0, 0, 0][..],
         &ip.octets(),
@@ -70,7 +71,8 @@ fn arp_broadcast(interface: u32) -> io::Result<SockAddr> {
         sll_halen: 6,
         sll_addr: [0xff; 8],
     };
-    // SAFETY: the storage is large and aligned enough for any socket address, and the length is that of the one written.
+    // SAFETY: the storage is large and aligned enough for any socket address, and the length is
+    // that of the one written.
     let made = unsafe {
         SockAddr::try_init(|storage, len| {
             storage.cast::<libc::sockaddr_ll>().write(address);

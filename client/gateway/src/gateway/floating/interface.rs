@@ -58,7 +58,8 @@ impl Interface {
             .ok()
     }
 
-    /// Adds the address, or extends its life. It is deprecated, so the host does not choose it for its own connections.
+    /// Adds the address, or extends its life. It is deprecated, so the host does not choose it for
+    /// its own connections.
     pub async fn add(&self, address: IpNet, lifetime: Duration) -> Result<(), FloatingError> {
         let text = address.to_string();
         let seconds = lifetime.as_secs().to_string();
@@ -76,8 +77,9 @@ impl Interface {
             .await
             .map(drop)
             .map_err(|error| match error {
-                // `ip` has one exit status for all errors of the kernel. This process's capabilities do not decide either,
-                // because `ip` may run with others. `run` sets the C locale, so the text is not translated.
+                // `ip` has one exit status for all errors of the kernel. This process's
+                // capabilities do not decide either, because `ip` may run with others. `run` sets
+                // the C locale, so the text is not translated.
                 FloatingError::ProgramFailed { errors, .. } if errors.contains("not permitted") => {
                     FloatingError::NotPermitted
                 }
@@ -99,7 +101,8 @@ impl Interface {
 fn choose(listing: &str, floating: IpNet) -> Result<Option<Interface>, FloatingError> {
     let all: Vec<Interface> = serde_json::from_str(listing)?;
     let ip = floating.addr();
-    // Taking one of the host's own addresses would give it a lifetime, and remove it at the next failover.
+    // Taking one of the host's own addresses would give it a lifetime, and remove it at the next
+    // failover.
     let is_own = |known: &Address| known.local == ip && !(known.dynamic && known.noprefixroute);
     if let Some(owner) = all
         .iter()

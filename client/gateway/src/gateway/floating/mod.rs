@@ -1,4 +1,5 @@
-//! Floating addresses. The gateway holds a volume's address while it owns the volume with a valid lease.
+//! Floating addresses. The gateway holds a volume's address while it owns the volume with a valid
+//! lease.
 //!
 //! The address only leads initiators to the owner. Fencing does not depend on it (R1).
 
@@ -27,12 +28,15 @@ use self::interface::Interface;
 use self::nat::Nat;
 use super::Shared;
 
-/// The kernel removes an address that is not renewed for this long, so a killed or frozen gateway does not keep it.
+/// The kernel removes an address that is not renewed for this long, so a killed or frozen gateway
+/// does not keep it.
 const LIFETIME: Duration = Duration::from_secs(3);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
-/// The first renewals are announced. They outlast the previous owner's copy of the address, which may still answer ARP.
+/// The first renewals are announced. They outlast the previous owner's copy of the address, which
+/// may still answer ARP.
 const ANNOUNCEMENTS: u32 = 8;
-/// `floating_ip_command` is repeated at this interval, which corrects a late move by the previous owner.
+/// `floating_ip_command` is repeated at this interval, which corrects a late move by the previous
+/// owner.
 const COMMAND_INTERVAL: Duration = Duration::from_secs(60);
 const COMMAND_RETRY: Duration = Duration::from_secs(3);
 
@@ -78,8 +82,8 @@ impl Holder {
     }
 }
 
-/// Holds the addresses of the leased volumes, and releases them all once `stop` completes. `portal` is the address of the
-/// gateway's own portal.
+/// Holds the addresses of the leased volumes, and releases them all once `stop` completes. `portal`
+/// is the address of the gateway's own portal.
 pub(super) fn follow(
     shared: Arc<Shared>,
     portal: SocketAddr,

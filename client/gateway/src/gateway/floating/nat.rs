@@ -1,8 +1,9 @@
 //! Floating addresses that a cloud translates, such as Elastic IPs.
 //!
-//! A reservation belongs to a portal group, so a login through the floating address must have the same group at both
-//! gateways. After translation, only the local address tells such a login from one at the gateway's own portal. The
-//! configuration therefore sets local addresses aside, and `floating_ip_command` points the floating address at one.
+//! A reservation belongs to a portal group, so a login through the floating address must have the
+//! same group at both gateways. After translation, only the local address tells such a login from
+//! one at the gateway's own portal. The configuration therefore sets local addresses aside, and
+//! `floating_ip_command` points the floating address at one.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -47,7 +48,8 @@ impl Nat {
         }
     }
 
-    /// Listens on the addresses that the gateway's own portal does not cover. Repeat the call after a failure.
+    /// Listens on the addresses that the gateway's own portal does not cover. Repeat the call after
+    /// a failure.
     pub(super) fn listen(&self) -> Result<(), FloatingError> {
         let Listeners { listening, tasks } = &mut *self
             .listeners
@@ -95,7 +97,8 @@ impl Nat {
         ]
     }
 
-    /// Whether a failover would lock out the registrants that log in through the volume's translated address.
+    /// Whether a failover would lock out the registrants that log in through the volume's
+    /// translated address.
     pub(super) fn endangers(&self, volume: &VolumeInfo) -> bool {
         let registrations = &volume.options.scsi.record.reservations.registrations;
         self.addresses.is_empty()

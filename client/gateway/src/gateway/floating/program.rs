@@ -13,7 +13,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Characters of a program's error output that are reported.
 const MAX_ERROR: usize = 160;
 
-/// Kills a process group when it is dropped. A script's child could otherwise move an address back to a former owner.
+/// Kills a process group when it is dropped. A script's child could otherwise move an address back
+/// to a former owner.
 struct Group(Option<Pid>);
 
 impl Drop for Group {
@@ -25,8 +26,8 @@ impl Drop for Group {
     }
 }
 
-/// Runs a program without a shell, with `variables` added to its environment, and returns its output. A timeout or
-/// dropping the future kills the program and its children.
+/// Runs a program without a shell, with `variables` added to its environment, and returns its
+/// output. A timeout or dropping the future kills the program and its children.
 pub(super) async fn run(
     program: &Path,
     args: &[&str],

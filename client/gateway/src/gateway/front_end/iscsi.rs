@@ -1,6 +1,8 @@
-//! iSCSI as a front end: a volume's target, the links that carry forwarded commands to it, and the portal's routes.
+//! iSCSI as a front end: a volume's target, the links that carry forwarded commands to it, and the
+//! portal's routes.
 //!
-//! An NVMe volume has a target too, which admits no session. Its partner follows the owner's health through the link.
+//! An NVMe volume has a target too, which admits no session. Its partner follows the owner's health
+//! through the link.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -86,7 +88,8 @@ impl FrontEnd for Iscsi {
                 .map(|volume| (view.iqn(&volume.name), self.successor(volume)))
                 .collect(),
         );
-        // The servers could use a route to send this host's initiators to a portal of their own, which takes plaintext.
+        // The servers could use a route to send this host's initiators to a portal of their own,
+        // which takes plaintext.
         if !self.is_remote {
             let is_recorded = |target: &str| {
                 target

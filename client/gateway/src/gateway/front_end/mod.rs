@@ -1,5 +1,6 @@
-//! The gateway's front ends: the protocols through which hosts reach its volumes. The rest of the gateway treats them
-//! alike. A volume's hosts use the front end of its protocol, which serves them through the volume's [`Export`].
+//! The gateway's front ends: the protocols through which hosts reach its volumes. The rest of the
+//! gateway treats them alike. A volume's hosts use the front end of its protocol, which serves them
+//! through the volume's [`Export`].
 
 mod iscsi;
 mod nvme;
@@ -30,8 +31,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) trait FrontEnd: Send + Sync {
     /// Applies a view, after the session table has its access lists. The first view is current.
     fn follow(&self, view: &ClusterView, is_current: bool, keys: &Keys);
-    /// Prepares to serve a volume session, if this front end has a part in it. `lease_until` is the end of its lease, in
-    /// milliseconds of boot time.
+    /// Prepares to serve a volume session, if this front end has a part in it. `lease_until` is the
+    /// end of its lease, in milliseconds of boot time.
     fn open(
         &self,
         opened: &OpenedSession,
@@ -56,7 +57,8 @@ pub(super) trait Server {
     fn sessions(&self) -> Vec<SessionStatus>;
     /// Drops all connections without responding.
     fn expel(&self);
-    /// Refuses new sessions, and finishes the commands that have started. Drops what is left after `timeout`.
+    /// Refuses new sessions, and finishes the commands that have started. Drops what is left after
+    /// `timeout`.
     fn close(&self, timeout: Duration) -> LocalBoxFuture<'_, ()>;
 }
 
@@ -170,8 +172,8 @@ pub(super) struct PendingExport {
 }
 
 impl PendingExport {
-    /// Serves `device` on this thread, and calls `on_closed` once a close has ended the hosts' sessions. Never returns;
-    /// drop the future when the volume has stopped.
+    /// Serves `device` on this thread, and calls `on_closed` once a close has ended the hosts'
+    /// sessions. Never returns; drop the future when the volume has stopped.
     pub(super) async fn serve(self, device: Rc<dyn BlockDevice>, on_closed: impl FnOnce()) {
         let Self {
             record,

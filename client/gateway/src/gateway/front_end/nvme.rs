@@ -1,4 +1,5 @@
-//! NVMe/TCP as a front end: the ports, and a subsystem for each NVMe volume that this gateway owns or is the partner of.
+//! NVMe/TCP as a front end: the ports, and a subsystem for each NVMe volume that this gateway owns
+//! or is the partner of.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,7 +33,8 @@ use crate::gateway::{GatewayConfig, GatewayError};
 const BIND_DELAY: Duration = Duration::from_secs(1);
 
 thread_local! {
-    /// The subsystems on this volume thread. A volume's listings and its sessions begin and end independently, and meet here.
+    /// The subsystems on this volume thread. A volume's listings and its sessions begin and end
+    /// independently, and meet here.
     static SUBSYSTEMS: RefCell<BTreeMap<VolumeId, Weak<Subsystem>>> = RefCell::default();
 }
 
@@ -286,7 +288,8 @@ pub(in crate::gateway) struct NvmePorts {
 }
 
 impl NvmePorts {
-    /// Accepts connections until `shutdown` completes, and then closes the controllers that are left.
+    /// Accepts connections until `shutdown` completes, and then closes the controllers that are
+    /// left.
     pub(in crate::gateway) async fn run(self, shutdown: impl Future<Output = ()>) {
         let Self {
             gateway,

@@ -1,4 +1,5 @@
-//! Connects a volume's export to the metadata: stores its records in raft, and passes its lease and option changes to it.
+//! Connects a volume's export to the metadata: stores its records in raft, and passes its lease and
+//! option changes to it.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -110,8 +111,8 @@ impl RecordStore {
     }
 }
 
-/// Repeats the request until it succeeds. Even a refusal leaves an earlier attempt in doubt, and a superseded session
-/// ends by its lease, so the initiator is never told that the command failed.
+/// Repeats the request until it succeeds. Even a refusal leaves an earlier attempt in doubt, and a
+/// superseded session ends by its lease, so the initiator is never told that the command failed.
 async fn store(control: &ControlClient, volume: VolumeId, epoch: Epoch, record: UnitRecord) {
     let mut is_logged = false;
     while let Err(error) = control.store_record(volume, epoch, record.clone()).await {

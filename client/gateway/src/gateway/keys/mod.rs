@@ -1,8 +1,10 @@
-//! The gateway's volume keys. They arrive through the local socket or from the configuration, never from the cluster.
+//! The gateway's volume keys. They arrive through the local socket or from the configuration, never
+//! from the cluster.
 //!
 //! - `ring`: decides which volumes may be served;
 //! - `session`: passes a key to an open session, or closes it;
-//! - `startup`: unlocks the volumes that the configuration lists, and wipes the keys of deleted ones.
+//! - `startup`: unlocks the volumes that the configuration lists, and wipes the keys of deleted
+//!   ones.
 
 mod ring;
 mod session;
@@ -49,7 +51,8 @@ pub(super) struct KeyState {
 }
 
 impl Keys {
-    /// Reads the record. A gateway must not start without it, because it could then store plaintext.
+    /// Reads the record. A gateway must not start without it, because it could then store
+    /// plaintext.
     pub(super) fn open(config: &GatewayConfig) -> Result<Self, GatewayError> {
         config.check_unlock()?;
         let path = config.state.as_ref().map(|dir| dir.join(RECORD_FILE));
@@ -96,7 +99,8 @@ impl Keys {
         self.failing.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How a session must treat the volume. Metadata that disagrees with the record leaves it locked.
+    /// How a session must treat the volume. Metadata that disagrees with the record leaves it
+    /// locked.
     pub(super) fn encryption(&self, volume: &VolumeInfo) -> Encryption {
         self.ring().decide(volume).unwrap_or(Encryption::Locked)
     }
@@ -183,8 +187,8 @@ impl Keys {
         Ok(())
     }
 
-    /// Drops the volume's key, and with `forget` its entry in the record. The result lives until the last session that
-    /// uses the key has ended.
+    /// Drops the volume's key, and with `forget` its entry in the record. The result lives until
+    /// the last session that uses the key has ended.
     pub(super) async fn lock(&self, name: &str, forget: bool) -> Result<Weak<VolumeKey>, Reason> {
         let _lock = self.changing.lock().await;
         let mut record = self.ring().record.clone();

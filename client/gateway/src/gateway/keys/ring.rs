@@ -1,7 +1,9 @@
-//! Decides which volumes a gateway may serve, from its keys and its own record of encrypted volumes.
+//! Decides which volumes a gateway may serve, from its keys and its own record of encrypted
+//! volumes.
 //!
-//! The servers control the metadata. They could present an encrypted volume as plain, or put another volume under its
-//! name, and then read what an initiator writes. The record therefore matches by name as well as by id.
+//! The servers control the metadata. They could present an encrypted volume as plain, or put
+//! another volume under its name, and then read what an initiator writes. The record therefore
+//! matches by name as well as by id.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -96,7 +98,8 @@ impl Ring {
         }
     }
 
-    /// The record after an unlock; `None` if the key contradicts it. The key of a new volume replaces an older entry.
+    /// The record after an unlock; `None` if the key contradicts it. The key of a new volume
+    /// replaces an older entry.
     pub(super) fn recorded(&self, name: &str, known: Known, age: VolumeAge) -> Option<Record> {
         if age == VolumeAge::Existing
             && self.decide_for(name, known.volume, Some(known.key_id)) == Err(Lock::Disagrees)
@@ -108,7 +111,8 @@ impl Ring {
         Some(record)
     }
 
-    /// Call it once the result of [`Self::recorded`] is in place. A key that is present stays, since sessions share it.
+    /// Call it once the result of [`Self::recorded`] is in place. A key that is present stays,
+    /// since sessions share it.
     pub(super) fn insert(&mut self, name: &str, key: VolumeKey) {
         if self.key(name).is_none_or(|present| **present != key) {
             self.keys.insert(name.to_ascii_lowercase(), key.into());
@@ -123,8 +127,9 @@ impl Ring {
         self.keys.remove(&name.to_ascii_lowercase())
     }
 
-    /// Drops the key of a deleted volume, under every name that it has had. A restored copy or a clone has the same key, and
-    /// may have taken such a name: the key stays where `is_needed` says so. Returns whether a key was dropped.
+    /// Drops the key of a deleted volume, under every name that it has had. A restored copy or a
+    /// clone has the same key, and may have taken such a name: the key stays where `is_needed` says
+    /// so. Returns whether a key was dropped.
     pub(super) fn wipe(
         &mut self,
         volume: VolumeId,

@@ -26,8 +26,9 @@ impl<'a> SessionKey<'a> {
         }
     }
 
-    /// Passes a new key to the session, and limits what is wanted of it. A locked volume stays open, so that it is
-    /// resynchronised and scrubbed, but is not offered. A session that must give up its key closes.
+    /// Passes a new key to the session, and limits what is wanted of it. A locked volume stays
+    /// open, so that it is resynchronised and scrubbed, but is not offered. A session that must
+    /// give up its key closes.
     pub(in crate::gateway) fn limit(
         &mut self,
         wanted: Want,

@@ -1,4 +1,5 @@
-//! Follows the metadata: unlocks the volumes that the configuration lists, and wipes the keys of deleted volumes.
+//! Follows the metadata: unlocks the volumes that the configuration lists, and wipes the keys of
+//! deleted volumes.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -104,7 +105,8 @@ async fn wipe_deleted(shared: Arc<Shared>, mut views: ViewReceiver) {
     }
 }
 
-/// Unlocks each volume of the entry's name once, so that `lock-volume` holds until the gateway restarts.
+/// Unlocks each volume of the entry's name once, so that `lock-volume` holds until the gateway
+/// restarts.
 async fn follow(shared: Arc<Shared>, entry: UnlockConfig, mut views: ViewReceiver) {
     let mut unlocked = None;
     let mut pause = RETRY.0;

@@ -81,7 +81,8 @@ fn partner() -> Standby {
     standby
 }
 
-/// Nodes 1 to 3 have no connection from the owner, and only the replicas on the `intact` nodes are intact.
+/// Nodes 1 to 3 have no connection from the owner, and only the replicas on the `intact` nodes are
+/// intact.
 fn owner_gone(intact: &[u64]) -> Vec<Observation> {
     let on = |node| {
         intact

@@ -140,7 +140,8 @@ impl Authentication {
         Ok(())
     }
 
-    /// Whether the login may go beyond the security stage. It may not while an exchange is in progress.
+    /// Whether the login may go beyond the security stage. It may not while an exchange is in
+    /// progress.
     pub(super) fn may_leave(&self) -> Result<bool, (u16, &'static str)> {
         match self.phase {
             Phase::Method if self.required => Err((status::AUTHENTICATION, NEEDS_CHAP)),
@@ -192,8 +193,8 @@ mod tests {
         }
     }
 
-    /// Sends each text in `stage`, always asking for the full-feature phase. Returns the last response's text if the
-    /// login succeeds, and otherwise its status.
+    /// Sends each text in `stage`, always asking for the full-feature phase. Returns the last
+    /// response's text if the login succeeds, and otherwise its status.
     fn log_in(stage: u8, texts: &[&str]) -> Result<String, u16> {
         let targets = Protected(Chap {
             initiator: identity("host"),

@@ -12,11 +12,12 @@
 //!  20..48 opcode-specific
 //! ```
 //!
-//! After it come the additional header segments, a header digest if negotiated, the data segment padded to four
-//! bytes, and a data digest if negotiated.
+//! After it come the additional header segments, a header digest if negotiated, the data segment
+//! padded to four bytes, and a data digest if negotiated.
 //!
-//! [`wire`] frames the byte stream and validates lengths and digests. [`request`] and [`response`] decode the fields
-//! and validate the opcode. The login and session state machines validate everything that depends on state.
+//! [`wire`] frames the byte stream and validates lengths and digests. [`request`] and [`response`]
+//! decode the fields and validate the opcode. The login and session state machines validate
+//! everything that depends on state.
 
 pub mod request;
 pub mod response;
@@ -97,7 +98,8 @@ impl Bhs {
         u16::from_be_bytes([self.0[at], self.0[at + 1]])
     }
 
-    /// ExpStatSN, at the same offset in all requests. Every earlier status has reached the initiator.
+    /// ExpStatSN, at the same offset in all requests. Every earlier status has reached the
+    /// initiator.
     pub(crate) fn exp_stat_sn(&self) -> u32 {
         self.u32(28)
     }

@@ -1,4 +1,5 @@
-//! PDUs from initiator to target (RFC 7143 §11.3, §11.5, §11.7, §11.10, §11.12, §11.14, §11.16, §11.18).
+//! PDUs from initiator to target (RFC 7143 §11.3, §11.5, §11.7, §11.10, §11.12, §11.14, §11.16,
+//! §11.18).
 
 use super::{Bhs, CmdSn, PduError};
 

@@ -1,4 +1,5 @@
-//! PDUs from target to initiator (RFC 7143 §11.4, §11.6, §11.7, §11.8, §11.9, §11.11, §11.13, §11.15, §11.17, §11.19).
+//! PDUs from target to initiator (RFC 7143 §11.4, §11.6, §11.7, §11.8, §11.9, §11.11, §11.13,
+//! §11.15, §11.17, §11.19).
 
 use super::{Bhs, CmdSn, PduError};
 
@@ -113,7 +114,8 @@ pub enum Body {
     },
     /// An asynchronous message (§11.9).
     Async {
-        /// AsyncEvent: 1 logout requested, 2 connection will be dropped, 3 all connections will be dropped.
+        /// AsyncEvent: 1 logout requested, 2 connection will be dropped, 3 all connections will be
+        /// dropped.
         event: u8,
         /// Parameter1..3.
         parameters: [u16; 3],
@@ -176,7 +178,8 @@ pub enum Residual {
 }
 
 impl Residual {
-    /// The residual of a command that had `real` bytes to transfer where the initiator expected `expected`.
+    /// The residual of a command that had `real` bytes to transfer where the initiator expected
+    /// `expected`.
     pub fn of(expected: u32, real: u64) -> Self {
         match real.cmp(&u64::from(expected)) {
             std::cmp::Ordering::Equal => Residual::None,

@@ -1,6 +1,7 @@
 //! Sequence numbers with serial-number arithmetic (RFC 7143 §4.2.2.1, RFC 1982).
 
-/// A command sequence number. It wraps, so it has no total order and hence no `Ord`: compare by distance.
+/// A command sequence number. It wraps, so it has no total order and hence no `Ord`: compare by
+/// distance.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct CmdSn(pub u32);
 
@@ -17,8 +18,8 @@ impl CmdSn {
         CmdSn(self.0.wrapping_sub(n))
     }
 
-    /// How far ahead of `base` this is; `None` if it is behind it (RFC 1982 with SERIAL_BITS 32; the one undefined
-    /// distance, 2^31, counts as behind).
+    /// How far ahead of `base` this is; `None` if it is behind it (RFC 1982 with SERIAL_BITS 32;
+    /// the one undefined distance, 2^31, counts as behind).
     pub fn ahead_of(self, base: CmdSn) -> Option<u32> {
         let distance = self.0.wrapping_sub(base.0);
         (distance < 1 << 31).then_some(distance)

@@ -1,5 +1,5 @@
-//! PDU framing: AHS, padding and digests (RFC 7143 §11.2). There is no I/O here. The driver reads into
-//! [`Receiver::space`] and writes the slices from [`Sender::slices`].
+//! PDU framing: AHS, padding and digests (RFC 7143 §11.2). There is no I/O here. The driver reads
+//! into [`Receiver::space`] and writes the slices from [`Sender::slices`].
 
 use std::io::IoSlice;
 
@@ -12,8 +12,8 @@ use super::{BHS_LEN, Bhs};
 /// Refill size of the read buffer, so that one system call receives many small PDUs.
 const READ_CHUNK: usize = 64 * 1024;
 
-/// After a data segment of this size, another large one is likely. Only [`PEEK`] bytes are then read into the read
-/// buffer, because data that lands there must be copied.
+/// After a data segment of this size, another large one is likely. Only [`PEEK`] bytes are then
+/// read into the read buffer, because data that lands there must be copied.
 const LARGE: usize = 32 * 1024;
 const PEEK: usize = 2 * 1024;
 
@@ -84,7 +84,8 @@ pub struct Receiver {
 }
 
 impl Receiver {
-    /// A receiver that starts with the bytes in `leftover` and accepts data segments of up to `limit` bytes.
+    /// A receiver that starts with the bytes in `leftover` and accepts data segments of up to
+    /// `limit` bytes.
     pub fn new(leftover: BytesMut, digests: Digests, limit: usize) -> Self {
         Receiver {
             buffer: leftover,
@@ -119,8 +120,8 @@ impl Receiver {
         self.buffer.is_empty().then_some(&mut self.segment)
     }
 
-    /// Returns the next PDU if it is complete. `place` is called once for each PDU with a data segment, and returns the
-    /// buffer to append that segment to.
+    /// Returns the next PDU if it is complete. `place` is called once for each PDU with a data
+    /// segment, and returns the buffer to append that segment to.
     ///
     /// # Errors
     /// Framing is lost. Do not call this again.
@@ -308,7 +309,8 @@ impl Sender {
         self.outbox.pending()
     }
 
-    /// Total bytes ever queued. [`Sender::written`] reaches this value when everything queued so far has been sent.
+    /// Total bytes ever queued. [`Sender::written`] reaches this value when everything queued so
+    /// far has been sent.
     pub fn queued(&self) -> u64 {
         self.outbox.queued()
     }

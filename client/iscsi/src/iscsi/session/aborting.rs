@@ -65,8 +65,9 @@ impl IscsiSession {
             .collect()
     }
 
-    /// Ends an aborted command. It gets the status TASK ABORTED only if another initiator aborted it (TAS, SPC-5
-    /// §7.5.8). Without that status its initiator would time out, find no such task, and reset the unit in turn.
+    /// Ends an aborted command. It gets the status TASK ABORTED only if another initiator aborted
+    /// it (TAS, SPC-5 §7.5.8). Without that status its initiator would time out, find no such task,
+    /// and reset the unit in turn.
     pub(super) fn end_aborted(&mut self, tag: u64, out: &mut Outputs) {
         if self.tasks.get_mut(tag).is_some_and(|task| task.cleared) && !self.closing {
             self.finish(
@@ -140,7 +141,8 @@ impl IscsiSession {
         self.answer_pending(out);
     }
 
-    /// Aborts all tasks for another session's function. `id` appears in [`Outputs::cleared`] when they have ended.
+    /// Aborts all tasks for another session's function. `id` appears in [`Outputs::cleared`] when
+    /// they have ended.
     ///
     /// The commands end with TASK ABORTED, except in a cold reset, which closes the connection. The
     /// requesting session awaits `id` even if this connection is lost meanwhile (R4).
@@ -245,8 +247,8 @@ impl IscsiSession {
         self.answer_pending(out);
     }
 
-    /// Call when the target closes. Announces that the connection will be dropped (§11.9.1, event 2), accepts no new
-    /// commands, and finishes those that have reached the device.
+    /// Call when the target closes. Announces that the connection will be dropped (§11.9.1, event
+    /// 2), accepts no new commands, and finishes those that have reached the device.
     pub fn close(&mut self, out: &mut Outputs) {
         if !self.closing {
             self.closing = true;

@@ -1,7 +1,8 @@
-//! Responses that wait for the socket before they get their StatSN, so that pings and their answers can overtake them.
+//! Responses that wait for the socket before they get their StatSN, so that pings and their answers
+//! can overtake them.
 //!
-//! On a slow link, the answer to an initiator's ping would otherwise wait behind all read data. qemu reconnects after
-//! 15 s without one, and then repeats its reads from the start.
+//! On a slow link, the answer to an initiator's ping would otherwise wait behind all read data.
+//! qemu reconnects after 15 s without one, and then repeats its reads from the start.
 
 use std::collections::VecDeque;
 

@@ -73,7 +73,8 @@ impl IscsiSession {
         }
         self.tasks.insert(tag, task);
         self.admit(out);
-        // A command that already has its reply does not wait for admission, unless the reply needs confirming.
+        // A command that already has its reply does not wait for admission, unless the reply needs
+        // confirming.
         if self
             .tasks
             .get_mut(tag)
@@ -187,7 +188,8 @@ impl IscsiSession {
     }
 
     pub(super) fn data_out(&mut self, data_out: &request::DataOut, pdu: Pdu, out: &mut Outputs) {
-        // Data may cross a response or an abort on the wire, so data for an unknown task is dropped.
+        // Data may cross a response or an abort on the wire, so data for an unknown task is
+        // dropped.
         let Some(tag) = self.tasks.find(data_out.itt) else {
             return;
         };
@@ -234,7 +236,8 @@ impl IscsiSession {
         }
     }
 
-    /// Handles the end of a request: its outcome, or the reply with which the logical unit ends its command.
+    /// Handles the end of a request: its outcome, or the reply with which the logical unit ends its
+    /// command.
     #[inline]
     pub fn ended(&mut self, tag: u64, result: Result<BlockOutcome, Reply>, out: &mut Outputs) {
         match result {
@@ -336,7 +339,8 @@ impl IscsiSession {
         self.answer_pending(out);
     }
 
-    /// Like [`finish`](Self::finish), for a [`Task::single_response`]. The device has checked the lease (R3).
+    /// Like [`finish`](Self::finish), for a [`Task::single_response`]. The device has checked the
+    /// lease (R3).
     #[inline]
     fn finish_transfer(&mut self, tag: u64, body: Body, pieces: Vec<Bytes>, out: &mut Outputs) {
         let memory = self.remove(tag).memory;

@@ -1,5 +1,6 @@
-//! Replies that come from the gateway's own state, and so bypass the device's check of the lease (R3). A newer owner may have
-//! changed that state, so they wait for [`Ask::Confirm`](crate::scsi::arbiter::Ask::Confirm).
+//! Replies that come from the gateway's own state, and so bypass the device's check of the lease
+//! (R3). A newer owner may have changed that state, so they wait for
+//! [`Ask::Confirm`](crate::scsi::arbiter::Ask::Confirm).
 
 use client_export::IdMap;
 use proto_base::mutant::{self, Mutant};
@@ -26,8 +27,8 @@ pub(super) struct Confirmations {
 }
 
 impl Confirmations {
-    /// Whether a reply to this command has to wait. Hosts ask for the size and the modes often, so those reports wait only
-    /// after the lease has expired.
+    /// Whether a reply to this command has to wait. Hosts ask for the size and the modes often, so
+    /// those reports wait only after the lease has expired.
     pub(super) fn is_needed(&self, cdb: &[u8; 16], reply: &Reply) -> bool {
         is_refusal(reply) && !mutant::is(Mutant::RefusalUnconfirmed)
             || self.is_lease_expired && reply.status == status::GOOD && is_report(cdb)
@@ -48,7 +49,8 @@ impl Confirmations {
         }
     }
 
-    /// The reply to send once the confirmation has ended with `outcome`. BUSY makes the host repeat its command.
+    /// The reply to send once the confirmation has ended with `outcome`. BUSY makes the host repeat
+    /// its command.
     pub(super) fn verdict(
         &self,
         tag: u64,
@@ -69,7 +71,8 @@ impl Confirmations {
     }
 }
 
-/// Whether the reply refuses its command because of the reservations, write protection, a sanitize operation or the size.
+/// Whether the reply refuses its command because of the reservations, write protection, a sanitize
+/// operation or the size.
 fn is_refusal(reply: &Reply) -> bool {
     const CAUSES: [Sense; 6] = [
         Sense::WRITE_PROTECTED,

@@ -1,5 +1,6 @@
-//! The two halves of a forwarded session. The *front* half talks to the initiator and turns commands into [`Call`]s.
-//! The *back* half, at the owner, has no connection: it runs the calls as the nexus, and produces [`Return`]s.
+//! The two halves of a forwarded session. The *front* half talks to the initiator and turns
+//! commands into [`Call`]s. The *back* half, at the owner, has no connection: it runs the calls as
+//! the nexus, and produces [`Return`]s.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -113,7 +114,8 @@ impl IscsiSession {
         self.abandon_calls(out);
     }
 
-    /// Call when a front half's calls will get no results. Its connection closes without a status for them.
+    /// Call when a front half's calls will get no results. Its connection closes without a status
+    /// for them.
     ///
     /// A status would claim to know whether the owner ran a command. Without one, the initiator
     /// treats the commands as lost with their path.
@@ -183,7 +185,8 @@ impl IscsiSession {
         }
     }
 
-    /// Gives a back half a call. A closing session starts nothing, so the front can repeat the call elsewhere.
+    /// Gives a back half a call. A closing session starts nothing, so the front can repeat the call
+    /// elsewhere.
     ///
     /// Aborts and acknowledgements apply even while the session closes, because they concern
     /// commands that have already started.

@@ -1,7 +1,8 @@
 //! Keeps a [stray](client_export::known_hosts) from using the volume before it has identified it.
 //!
-//! A host that has found a new disk reads its capacity before any block, as Linux, qemu and boot firmware do. A session that
-//! continues repeats its reads and writes first. If it rescans the disk instead, it begins with VPD pages.
+//! A host that has found a new disk reads its capacity before any block, as Linux, qemu and boot
+//! firmware do. A session that continues repeats its reads and writes first. If it rescans the disk
+//! instead, it begins with VPD pages.
 
 use std::rc::Rc;
 

@@ -1,19 +1,20 @@
 //! Decides when to ping an initiator, and when it counts as gone.
 //!
-//! Two things show that an initiator is there: bytes received from it, and bytes that its TCP has acknowledged. A write
-//! to the local socket shows nothing. The acknowledgement of a ping does not count either, because the kernel sends it
-//! for a frozen process too.
+//! Two things show that an initiator is there: bytes received from it, and bytes that its TCP has
+//! acknowledged. A write to the local socket shows nothing. The acknowledgement of a ping does not
+//! count either, because the kernel sends it for a frozen process too.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
 /// Idle time after which the target pings the initiator (§11.19).
 pub const PING_AFTER: Duration = Duration::from_secs(3);
-/// Time after an unanswered ping at which the target drops the connection, unless the initiator makes progress.
+/// Time after an unanswered ping at which the target drops the connection, unless the initiator
+/// makes progress.
 ///
-/// When the network recovers, the initiator's TCP stack may deliver old commands. They must not be executed after
-/// another path, connection or host has taken over, so the target has to time out first. open-iscsi times out after
-/// 5 s + 5 s, and libiscsi after 15 s.
+/// When the network recovers, the initiator's TCP stack may deliver old commands. They must not be
+/// executed after another path, connection or host has taken over, so the target has to time out
+/// first. open-iscsi times out after 5 s + 5 s, and libiscsi after 15 s.
 pub const PING_TIMEOUT: Duration = Duration::from_secs(6);
 /// Time after which an unanswered ping is overdue, unless the initiator makes progress.
 pub const PING_OVERDUE: Duration = Duration::from_secs(1);
@@ -46,8 +47,9 @@ pub(super) struct Liveness {
     progress: Instant,
     ping: Option<Ping>,
     sample: Sample,
-    /// Replaces the default times if the initiator has another path. It also covers time in which this process was
-    /// frozen, because the commands that wait in the socket may have been repeated on that path.
+    /// Replaces the default times if the initiator has another path. It also covers time in which
+    /// this process was frozen, because the commands that wait in the socket may have been repeated
+    /// on that path.
     pub(super) limit: Option<Duration>,
 }
 
@@ -74,7 +76,8 @@ impl Liveness {
         self.limit.map(|limit| self.progress + limit)
     }
 
-    /// Bytes have arrived. They need not complete a PDU, and the answer to a ping may be far behind them.
+    /// Bytes have arrived. They need not complete a PDU, and the answer to a ping may be far behind
+    /// them.
     pub(super) fn heard(&mut self, now: Instant) {
         self.progress = now;
         self.ping = None;
@@ -87,7 +90,8 @@ impl Liveness {
             ping.bytes.start <= previous.position && position <= ping.bytes.end
         });
         if position > previous.position && !is_ping {
-            // The bytes were acknowledged at some time since the previous sample. Assuming the earliest keeps the bound.
+            // The bytes were acknowledged at some time since the previous sample. Assuming the
+            // earliest keeps the bound.
             self.progress = self.progress.max(previous.at);
         }
     }
@@ -131,8 +135,8 @@ mod tests {
     const BOUND: Duration = PING_AFTER.saturating_add(PING_TIMEOUT);
     const QUEUED: u64 = 1 << 20;
 
-    /// Drives a session that has `QUEUED` bytes of output ahead of its ping. `acknowledged` gives the acknowledged
-    /// position by time. Returns when the connection is dropped.
+    /// Drives a session that has `QUEUED` bytes of output ahead of its ping. `acknowledged` gives
+    /// the acknowledged position by time. Returns when the connection is dropped.
     fn dropped_after(acknowledged: impl Fn(Duration) -> u64) -> Option<Duration> {
         let start = Instant::now();
         let mut liveness = Liveness::new(start);

@@ -1,7 +1,8 @@
-//! Task management (RFC 7143 §11.5, §11.6): what each function does, and which responses are still pending.
+//! Task management (RFC 7143 §11.5, §11.6): what each function does, and which responses are still
+//! pending.
 //!
-//! A function completes only when the device has finished every task that it aborted, in this session and in the
-//! target's other sessions (R4).
+//! A function completes only when the device has finished every task that it aborted, in this
+//! session and in the target's other sessions (R4).
 
 use std::collections::BTreeSet;
 
@@ -19,10 +20,12 @@ pub(super) mod response {
     pub const REJECTED: u8 = 255;
 }
 
-/// A request that the target's other sessions clear their tasks for a task management function of this session.
+/// A request that the target's other sessions clear their tasks for a task management function of
+/// this session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Others {
-    /// Pass this to [`IscsiSession::others_done`](super::IscsiSession::others_done) when all of them have finished.
+    /// Pass this to [`IscsiSession::others_done`](super::IscsiSession::others_done) when all of
+    /// them have finished.
     pub id: u64,
     /// The function to apply there.
     pub clear: Clear,
@@ -95,7 +98,8 @@ impl Management {
         }
     }
 
-    /// Records a function that completes when `tasks` have ended and the other sessions have reported `others`.
+    /// Records a function that completes when `tasks` have ended and the other sessions have
+    /// reported `others`.
     pub(super) fn add_function(
         &mut self,
         itt: u32,
@@ -148,7 +152,8 @@ impl Management {
             .map(|barrier| barrier.id)
     }
 
-    /// Drops this session's functions unanswered. Barriers stay, because other sessions wait for them.
+    /// Drops this session's functions unanswered. Barriers stay, because other sessions wait for
+    /// them.
     pub(super) fn drop_functions(&mut self) {
         self.pending.clear();
     }

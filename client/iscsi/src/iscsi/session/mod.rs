@@ -1,23 +1,26 @@
-//! The full-feature phase of one session (RFC 7143 §4, §11), as a state machine without I/O. It takes PDUs and device
-//! completions, and produces PDUs and device requests.
+//! The full-feature phase of one session (RFC 7143 §4, §11), as a state machine without I/O. It
+//! takes PDUs and device completions, and produces PDUs and device requests.
 //!
 //! [`IscsiSession`] moves each command through these parts:
 //!
 //! 1. `window` delivers commands in CmdSN order, with at most [`WINDOW`] outstanding.
-//! 2. `task_set` starts them in order while their data fits in [`MEMORY`]. An ORDERED command runs alone.
-//! 3. `transfer` checks write data. Missing data is requested by R2T, and only for admitted commands.
+//! 2. `task_set` starts them in order while their data fits in [`MEMORY`]. An ORDERED command runs
+//!    alone.
+//! 3. `transfer` checks write data. Missing data is requested by R2T, and only for admitted
+//!    commands.
 //!
 //! None of these steps has a timeout: while the device waits, commands wait (R12).
 //!
-//! `confirmation` holds the replies that a newer owner may have outdated (R3). `identification` refuses a host that was
-//! using an earlier volume of this name.
+//! `confirmation` holds the replies that a newer owner may have outdated (R3). `identification`
+//! refuses a host that was using an earlier volume of this name.
 //!
-//! `management` tracks task management functions. Aborts follow R4: a command that has not reached the device is
-//! dropped. Any other command is awaited before the function, logout or reinstatement that aborted it is answered.
+//! `management` tracks task management functions. Aborts follow R4: a command that has not reached
+//! the device is dropped. Any other command is awaited before the function, logout or reinstatement
+//! that aborted it is answered.
 //!
-//! `text_exchange` answers text requests, and `liveness` decides whether the initiator is still there.
-//! `roll_call` asks the initiator whether it has replaced the session.
-//! `backlog` holds responses while the socket is full. `forwarding` splits a session between two gateways.
+//! `text_exchange` answers text requests, and `liveness` decides whether the initiator is still
+//! there. `roll_call` asks the initiator whether it has replaced the session. `backlog` holds
+//! responses while the socket is full. `forwarding` splits a session between two gateways.
 //!
 //! The session's methods are in `receiving`, `commands`, `aborting` and `sending`, in the order in
 //! which a command meets them.
@@ -68,12 +71,13 @@ use crate::scsi::unit::{self, Nexus};
 
 /// Maximum outstanding commands per session. At the limit, MaxCmdSN closes the window.
 pub const WINDOW: u32 = 128;
-/// Maximum outstanding immediate commands, which bypass the window. Further ones are rejected (§4.2.2.1).
+/// Maximum outstanding immediate commands, which bypass the window. Further ones are rejected
+/// (§4.2.2.1).
 pub const MAX_IMMEDIATE: usize = 16;
 /// Maximum pending task management functions. Further ones get the response "function rejected".
 pub const MAX_MANAGEMENT: usize = 16;
-/// Maximum bytes of read and write data for a session's admitted commands. Further commands wait. Each waiting
-/// command may also hold up to FirstBurstLength of unsolicited data.
+/// Maximum bytes of read and write data for a session's admitted commands. Further commands wait.
+/// Each waiting command may also hold up to FirstBurstLength of unsolicited data.
 pub const MEMORY: u64 = 32 << 20;
 
 const _: () = assert!(MEMORY >= unit::MAX_TRANSFER_BLOCKS as u64 * crate::block::SECTOR);
@@ -194,7 +198,8 @@ pub struct IscsiSession {
 }
 
 impl IscsiSession {
-    /// Starts a session with the result of its login. `portal` is the address that the initiator connected to.
+    /// Starts a session with the result of its login. `portal` is the address that the initiator
+    /// connected to.
     pub fn new(
         agreed: &Agreed,
         iqn: &str,
@@ -229,13 +234,15 @@ impl IscsiSession {
         }
     }
 
-    /// Refuses writes, and confines task management to this session, so that it cannot abort the writes of others.
+    /// Refuses writes, and confines task management to this session, so that it cannot abort the
+    /// writes of others.
     pub fn make_read_only(&mut self) {
         self.read_only = true;
         self.nexus.set_write_protected(true);
     }
 
-    /// Reports to `visit` when the host identifies the volume, and refuses a stray's commands until then.
+    /// Reports to `visit` when the host identifies the volume, and refuses a stray's commands until
+    /// then.
     pub(super) fn follow_visit(&mut self, visit: Rc<Visit>) {
         self.identification = Some(Identification::new(visit));
     }
@@ -278,13 +285,15 @@ impl IscsiSession {
         self.confirmations.is_lease_expired = !is_leased;
     }
 
-    /// Drops the initiator after this much silence instead of the default, even if this process was frozen meanwhile.
+    /// Drops the initiator after this much silence instead of the default, even if this process was
+    /// frozen meanwhile.
     pub fn limit_silence(&mut self, limit: Option<Duration>) {
         self.liveness.limit = limit;
     }
 
-    /// When the limit of [`limit_silence`](Self::limit_silence) is reached. From then on, the driver must end the
-    /// session instead of giving it any input: the initiator may have repeated its commands on another path.
+    /// When the limit of [`limit_silence`](Self::limit_silence) is reached. From then on, the
+    /// driver must end the session instead of giving it any input: the initiator may have repeated
+    /// its commands on another path.
     pub fn expires_at(&self) -> Option<Instant> {
         self.liveness.expires_at()
     }
@@ -294,13 +303,14 @@ impl IscsiSession {
         self.liveness.heard(now);
     }
 
-    /// Reports how many bytes of the output stream the initiator's TCP has acknowledged. Call it before each
-    /// [`tick`](Self::tick), and every [`SAMPLE_INTERVAL`] while a ping is in flight.
+    /// Reports how many bytes of the output stream the initiator's TCP has acknowledged. Call it
+    /// before each [`tick`](Self::tick), and every [`SAMPLE_INTERVAL`] while a ping is in flight.
     pub fn acknowledged(&mut self, now: Instant, bytes: u64) {
         self.liveness.acknowledged(now, bytes);
     }
 
-    /// When the ping in flight is overdue, unless the initiator makes progress first. `None` without such a ping.
+    /// When the ping in flight is overdue, unless the initiator makes progress first. `None`
+    /// without such a ping.
     pub fn overdue_at(&self) -> Option<Instant> {
         self.liveness.overdue_at()
     }
@@ -310,8 +320,8 @@ impl IscsiSession {
         self.liveness.deadline()
     }
 
-    /// Pings an idle initiator. Returns true if a ping has timed out; the driver must then drop the connection
-    /// without sending pending output.
+    /// Pings an idle initiator. Returns true if a ping has timed out; the driver must then drop the
+    /// connection without sending pending output.
     #[must_use]
     pub fn tick(&mut self, now: Instant, out: &mut Outputs) -> bool {
         let due = self.liveness.due(now);

@@ -14,8 +14,8 @@ use crate::iscsi::pdu::wire::Pdu;
 use crate::iscsi::pdu::{Bhs, NO_TAG, Request, request};
 
 impl IscsiSession {
-    /// The buffer into which [`Receiver::next`](crate::iscsi::pdu::wire::Receiver::next) reads this PDU's data segment.
-    /// Write data goes straight into its command's buffer where possible.
+    /// The buffer into which [`Receiver::next`](crate::iscsi::pdu::wire::Receiver::next) reads this
+    /// PDU's data segment. Write data goes straight into its command's buffer where possible.
     pub fn place(&mut self, bhs: &Bhs) -> Vec<u8> {
         if let Some(command) = request::Command::decode(bhs) {
             let is_next = command.cmd_sn == self.window.exp_cmd_sn();

@@ -1,7 +1,7 @@
 //! Asks the initiator to prove that it still uses the session. The driver's gate decides when.
 //!
-//! Only the answer with the ping's own tag is proof. Any other bytes may have been sent before the initiator gave the
-//! session up.
+//! Only the answer with the ping's own tag is proof. Any other bytes may have been sent before the
+//! initiator gave the session up.
 
 use super::backlog::StatSn;
 use super::forwarding::Half;
@@ -61,7 +61,8 @@ impl IscsiSession {
         is_answered
     }
 
-    /// Aborts the commands whose requests the driver holds in `out`. A closing connection reads no answer to a roll call.
+    /// Aborts the commands whose requests the driver holds in `out`. A closing connection reads no
+    /// answer to a roll call.
     pub(in crate::iscsi) fn abort_held(&mut self, out: &mut Outputs) {
         let requests = out.requests.iter().map(|(tag, _)| *tag);
         let queries = out.queries.iter().map(|(tag, _)| *tag);

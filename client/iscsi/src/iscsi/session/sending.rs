@@ -82,8 +82,8 @@ impl IscsiSession {
         out.close = Some(End::Protocol(violation));
     }
 
-    /// Call after bytes were written to the socket. Queues further responses, and releases the memory of those
-    /// that were sent.
+    /// Call after bytes were written to the socket. Queues further responses, and releases the
+    /// memory of those that were sent.
     pub fn written(&mut self, _now: Instant, out: &mut Outputs) {
         while backlog::has_room(&out.wire)
             && let Some(Unsent {

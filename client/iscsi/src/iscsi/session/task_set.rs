@@ -1,5 +1,5 @@
-//! A session's tasks and their admission. Tasks start in order, subject to their task attribute (RFC 7143 §11.3.1)
-//! and to the session's [`MEMORY`] limit.
+//! A session's tasks and their admission. Tasks start in order, subject to their task attribute
+//! (RFC 7143 §11.3.1) and to the session's [`MEMORY`] limit.
 
 use std::collections::VecDeque;
 
@@ -147,7 +147,8 @@ impl TaskSet {
         self.unsent.push_back(UnsentCharge { end, bytes });
     }
 
-    /// Releases the memory of responses that end at or before position `sent`. Returns whether there were any.
+    /// Releases the memory of responses that end at or before position `sent`. Returns whether
+    /// there were any.
     pub(super) fn release_sent(&mut self, sent: u64) -> bool {
         let before = self.unsent.len();
         while let Some(&UnsentCharge { end, bytes }) = self.unsent.front()

@@ -30,7 +30,8 @@ impl TextResponder {
         }
     }
 
-    /// The response to a Text Request and its data segment, or `None` if the request violates the protocol.
+    /// The response to a Text Request and its data segment, or `None` if the request violates the
+    /// protocol.
     pub(super) fn respond(
         &mut self,
         request: &request::Text,

@@ -1,5 +1,6 @@
-//! Write data transfer (RFC 7143 §4.2.5.2): receive buffers, target transfer tags, and the checks on immediate,
-//! unsolicited and solicited data. The progress of each transfer is kept in its [`Task`].
+//! Write data transfer (RFC 7143 §4.2.5.2): receive buffers, target transfer tags, and the checks
+//! on immediate, unsolicited and solicited data. The progress of each transfer is kept in its
+//! [`Task`].
 
 use proto_frame::runtime::buffer;
 use proto_frame::runtime::workers::LARGE_BYTES;
@@ -34,10 +35,12 @@ impl TransferTags {
     }
 }
 
-/// With fewer tasks than this, a large write gets its whole buffer at once, so that its immediate data is not copied later.
+/// With fewer tasks than this, a large write gets its whole buffer at once, so that its immediate
+/// data is not copied later.
 pub(super) const MAX_WHOLE_BUFFERS: usize = 16;
 
-/// The buffer for a command's `len` bytes of immediate data, with room for any unsolicited data that follows.
+/// The buffer for a command's `len` bytes of immediate data, with room for any unsolicited data
+/// that follows.
 pub(super) fn command_buffer(
     command: &Command,
     len: usize,
@@ -77,7 +80,8 @@ pub(super) fn has_forbidden_data(command: &Command, len: usize, parameters: &Par
         || (command.write && !command.last && parameters.initial_r2t)
 }
 
-/// Checks the header of a Data-Out with `len` bytes and records its arrival. An error leaves the task unchanged.
+/// Checks the header of a Data-Out with `len` bytes and records its arrival. An error leaves the
+/// task unchanged.
 pub(super) fn accept(
     task: &mut Task,
     data_out: &DataOut,
@@ -113,7 +117,8 @@ fn accept_unsolicited(
     Ok(())
 }
 
-/// Solicited data must answer the oldest outstanding R2T, in order, and end exactly where the R2T ends.
+/// Solicited data must answer the oldest outstanding R2T, in order, and end exactly where the R2T
+/// ends.
 fn accept_solicited(task: &mut Task, data_out: &DataOut, len: u32) -> Result<(), Sense> {
     let r2t = task
         .r2ts

@@ -1,4 +1,5 @@
-//! The command window (RFC 7143 §4.2.2.1): delivers requests in CmdSN order and limits the outstanding commands.
+//! The command window (RFC 7143 §4.2.2.1): delivers requests in CmdSN order and limits the
+//! outstanding commands.
 
 use super::WINDOW;
 use crate::iscsi::pdu::{CmdSn, Request};
@@ -10,7 +11,8 @@ pub(super) struct CommandWindow {
     exp_cmd_sn: CmdSn,
     /// Outstanding commands that are not immediate.
     outstanding: u32,
-    /// Requests that arrived ahead of ExpCmdSN. `None` marks a CmdSN that was aborted before delivery.
+    /// Requests that arrived ahead of ExpCmdSN. `None` marks a CmdSN that was aborted before
+    /// delivery.
     early: Vec<(CmdSn, Option<Received>)>,
 }
 
@@ -27,7 +29,8 @@ impl CommandWindow {
         self.exp_cmd_sn
     }
 
-    /// MaxCmdSN never decreases: a new command advances ExpCmdSN by one and takes one place in the window.
+    /// MaxCmdSN never decreases: a new command advances ExpCmdSN by one and takes one place in the
+    /// window.
     pub(super) fn max_cmd_sn(&self) -> CmdSn {
         self.exp_cmd_sn
             .plus(WINDOW - self.outstanding.min(WINDOW))
@@ -38,8 +41,8 @@ impl CommandWindow {
         cmd_sn.ahead_of(self.exp_cmd_sn).is_some() && self.max_cmd_sn().ahead_of(cmd_sn).is_some()
     }
 
-    /// The common case of [`receive`](Self::receive). Returns true, and advances ExpCmdSN, if this request is next in
-    /// order and none is held.
+    /// The common case of [`receive`](Self::receive). Returns true, and advances ExpCmdSN, if this
+    /// request is next in order and none is held.
     #[inline]
     pub(super) fn try_receive(&mut self, cmd_sn: CmdSn) -> bool {
         let is_due = cmd_sn == self.exp_cmd_sn && self.early.is_empty() && self.contains(cmd_sn);
@@ -49,8 +52,9 @@ impl CommandWindow {
         is_due
     }
 
-    /// Returns the request if it is next in order. An early request is held for [`next_due`](Self::next_due). A
-    /// duplicate or a request outside the window is silently ignored.
+    /// Returns the request if it is next in order. An early request is held for
+    /// [`next_due`](Self::next_due). A duplicate or a request outside the window is silently
+    /// ignored.
     pub(super) fn receive(&mut self, cmd_sn: CmdSn, received: Received) -> Option<Received> {
         if !self.contains(cmd_sn) {
             return None;
@@ -76,9 +80,9 @@ impl CommandWindow {
         None
     }
 
-    /// Handles an ABORT TASK numbered `abort_sn` for a command that has not been delivered. If the command is inside
-    /// the window and precedes the abort, it counts as received and aborted (§11.5.1). Otherwise the task does not
-    /// exist and this returns false.
+    /// Handles an ABORT TASK numbered `abort_sn` for a command that has not been delivered. If the
+    /// command is inside the window and precedes the abort, it counts as received and aborted
+    /// (§11.5.1). Otherwise the task does not exist and this returns false.
     pub(super) fn abort_undelivered(&mut self, cmd_sn: CmdSn, abort_sn: CmdSn) -> bool {
         if !self.contains(cmd_sn)
             || abort_sn

@@ -1,5 +1,6 @@
-//! The export layer's arbiter in SCSI's types, for a driver that has its own device and raft log. The arbiter orders the
-//! requests of all nexuses of a logical unit, as a state machine without I/O.
+//! The export layer's arbiter in SCSI's types, for a driver that has its own device and raft log.
+//! The arbiter orders the requests of all nexuses of a logical unit, as a state machine without
+//! I/O.
 
 use std::ops::Range;
 
@@ -10,7 +11,8 @@ use proto_cluster::cluster::{NexusId, ScsiOptions, UnitRecord};
 use super::unit::{Nexus, Reply};
 use crate::block::{BlockOutcome, BlockRequest};
 
-/// An input to the arbiter. `nexus` is a number from [`Arbiter::attach`], and `tag` is the nexus's own.
+/// An input to the arbiter. `nexus` is a number from [`Arbiter::attach`], and `tag` is the nexus's
+/// own.
 #[derive(Debug)]
 pub enum Input {
     Submit {
@@ -32,7 +34,8 @@ pub enum Input {
         id: u64,
         outcome: BlockOutcome,
     },
-    /// The answer to [`Output::Store`]: false if the cluster's feature level is too low to store a record.
+    /// The answer to [`Output::Store`]: false if the cluster's feature level is too low to store a
+    /// record.
     Stored(bool),
     /// The answer to [`Output::Sleep`].
     Wake {
@@ -67,7 +70,8 @@ pub enum Output {
         id: u64,
         until: u64,
     },
-    /// A request has ended: with an outcome for its operation, or with the reply that ends its command.
+    /// A request has ended: with an outcome for its operation, or with the reply that ends its
+    /// command.
     Ended {
         nexus: u64,
         tag: u64,

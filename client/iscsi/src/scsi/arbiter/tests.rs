@@ -1,4 +1,5 @@
-//! Whole commands from several nexuses, against a device and a raft log that complete nothing until told to.
+//! Whole commands from several nexuses, against a device and a raft log that complete nothing until
+//! told to.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -187,7 +188,8 @@ impl Rig {
         self.replies.remove(&tag).unwrap()
     }
 
-    /// Nexuses 1 and 2 have registered their numbers as keys, and nexus 1 holds a reservation of this type.
+    /// Nexuses 1 and 2 have registered their numbers as keys, and nexus 1 holds a reservation of
+    /// this type.
     fn reserved(kind: u8) -> Self {
         let mut rig = Self::new(ScsiOptions::default());
         for (nexus, command) in [
@@ -274,7 +276,8 @@ fn aborted_compare_and_write_writes_nothing_and_frees_its_lock() {
 
 #[test]
 fn each_reservation_type_admits_its_nexuses() {
-    // For the registrant, then for the unregistered nexus: whether it may read, and whether it may write.
+    // For the registrant, then for the unregistered nexus: whether it may read, and whether it may
+    // write.
     for (kind, expected) in [
         (1, [true, false, true, false]),
         (3, [false, false, false, false]),

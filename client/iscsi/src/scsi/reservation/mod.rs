@@ -1,4 +1,5 @@
-//! Persistent reservations (SPC-4 §5.12). The export layer decides the commands, and `wire` has their parameter data.
+//! Persistent reservations (SPC-4 §5.12). The export layer decides the commands, and `wire` has
+//! their parameter data.
 
 mod wire;
 

@@ -12,8 +12,9 @@ use crate::api::Error;
 
 /// The result of [`SnapshotHandle::changes_since`](super::SnapshotHandle::changes_since).
 ///
-/// Copying its ranges from the handle's snapshot onto the old one, at the handle's size, yields the handle's snapshot. They
-/// include discarded blocks, and blocks that were rewritten with the same data.
+/// Copying its ranges from the handle's snapshot onto the old one, at the handle's size, yields the
+/// handle's snapshot. They include discarded blocks, and blocks that were rewritten with the same
+/// data.
 #[derive(Debug)]
 pub struct Changes {
     thread: ReaderThread,
@@ -47,7 +48,8 @@ impl Changes {
         self.old_size
     }
 
-    /// The next range of bytes, in whole 4 KiB blocks. Ranges ascend, and no two touch. Cancellation safe.
+    /// The next range of bytes, in whole 4 KiB blocks. Ranges ascend, and no two touch.
+    /// Cancellation safe.
     ///
     /// # Errors
     /// [`Error::SnapshotDeleted`] or [`Error::SnapshotUnreachable`].
@@ -79,7 +81,8 @@ impl Changes {
         Ok(self.found.pop_front())
     }
 
-    /// The blocks from the start of a range of bytes, of which the mapped ones have changed. It does not affect `next`.
+    /// The blocks from the start of a range of bytes, of which the mapped ones have changed. It
+    /// does not affect `next`.
     ///
     /// # Errors
     /// As for [`next`](Self::next).

@@ -1,4 +1,5 @@
-//! The caller's side of an open snapshot: checks a request, splits it into whole blocks, and decrypts the result.
+//! The caller's side of an open snapshot: checks a request, splits it into whole blocks, and
+//! decrypts the result.
 
 use std::fmt;
 use std::ops::Range;
@@ -17,11 +18,12 @@ use super::Changes;
 use super::thread::ReaderThread;
 use crate::api::{Error, MAX_TRANSFER_BYTES};
 
-/// A snapshot that is open for reading. Any number of tasks may use it and its clones at once, and dropping the last clone
-/// closes it. It does not keep the snapshot from being deleted.
+/// A snapshot that is open for reading. Any number of tasks may use it and its clones at once, and
+/// dropping the last clone closes it. It does not keep the snapshot from being deleted.
 ///
 /// A request uses whichever replicas hold the snapshot, also after they have moved. It fails with
-/// [`Error::SnapshotUnreachable`] once a mirror that it needs has served nothing for 30 seconds, and may then be repeated.
+/// [`Error::SnapshotUnreachable`] once a mirror that it needs has served nothing for 30 seconds,
+/// and may then be repeated.
 #[derive(Clone)]
 pub struct SnapshotHandle {
     pub(super) volume: String,
@@ -66,7 +68,8 @@ impl SnapshotHandle {
     /// Reads `len` bytes. The offset and the length must be multiples of 512.
     ///
     /// # Errors
-    /// An invalid range, [`Error::SnapshotMedium`], [`Error::SnapshotDeleted`] or [`Error::SnapshotUnreachable`].
+    /// An invalid range, [`Error::SnapshotMedium`], [`Error::SnapshotDeleted`] or
+    /// [`Error::SnapshotUnreachable`].
     pub async fn read(&self, offset: u64, len: usize) -> Result<Bytes, Error> {
         let blocks = self.blocks(offset, len as u64)?;
         if len as u64 > MAX_TRANSFER_BYTES {
@@ -91,8 +94,8 @@ impl SnapshotHandle {
         })
     }
 
-    /// Which parts of a range of bytes may hold data, including the data of a clone's origin. The result covers at least the
-    /// start of the range.
+    /// Which parts of a range of bytes may hold data, including the data of a clone's origin. The
+    /// result covers at least the start of the range.
     ///
     /// # Errors
     /// An invalid range, [`Error::SnapshotDeleted`] or [`Error::SnapshotUnreachable`].
@@ -110,8 +113,9 @@ impl SnapshotHandle {
         })
     }
 
-    /// The ranges in which this snapshot may differ from the snapshot `old` of the same volume. That one may also be newer, or
-    /// lie on another branch after a rollback. It must have existed when this handle was opened.
+    /// The ranges in which this snapshot may differ from the snapshot `old` of the same volume.
+    /// That one may also be newer, or lie on another branch after a rollback. It must have existed
+    /// when this handle was opened.
     ///
     /// # Errors
     /// [`Error::UnknownSnapshot`], [`Error::SnapshotPending`] or [`Error::SnapshotDamaged`].

@@ -1,4 +1,5 @@
-//! Reads snapshots. A reader needs no session, so the volume stays in use, and any number of readers may work at once (S8).
+//! Reads snapshots. A reader needs no session, so the volume stays in use, and any number of
+//! readers may work at once (S8).
 //!
 //! - `handle`: the caller's side of an open snapshot;
 //! - `changes`: the list of blocks that differ between two snapshots;
@@ -28,11 +29,12 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 const USAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Client {
-    /// Opens a snapshot for reading, while its volume stays in use. An encrypted volume needs its `key`.
+    /// Opens a snapshot for reading, while its volume stays in use. An encrypted volume needs its
+    /// `key`.
     ///
     /// # Errors
-    /// [`Error::UnknownVolume`], [`Error::UnknownSnapshot`], [`Error::SnapshotDamaged`], [`Error::Locked`],
-    /// [`Error::KeyMismatch`] or [`Error::NoQuorum`].
+    /// [`Error::UnknownVolume`], [`Error::UnknownSnapshot`], [`Error::SnapshotDamaged`],
+    /// [`Error::Locked`], [`Error::KeyMismatch`] or [`Error::NoQuorum`].
     pub async fn open_snapshot(
         &self,
         volume: &str,
@@ -45,8 +47,9 @@ impl Client {
             .await
     }
 
-    /// Like [`open_snapshot`](Self::open_snapshot), but reads the bytes as the replicas store them. An encrypted volume needs no
-    /// key, and reads as ciphertext in which unwritten sectors are zeroes.
+    /// Like [`open_snapshot`](Self::open_snapshot), but reads the bytes as the replicas store them.
+    /// An encrypted volume needs no key, and reads as ciphertext in which unwritten sectors are
+    /// zeroes.
     ///
     /// # Errors
     /// As for [`open_snapshot`](Self::open_snapshot), except those about keys.
@@ -60,10 +63,12 @@ impl Client {
             .await
     }
 
-    /// For each snapshot of a volume, by name: the bytes that deleting it alone would free on one replica of every mirror.
+    /// For each snapshot of a volume, by name: the bytes that deleting it alone would free on one
+    /// replica of every mirror.
     ///
     /// # Errors
-    /// [`Error::UnknownVolume`], [`Error::NoQuorum`], or [`Error::SnapshotUnreachable`] after 5 seconds without a reply.
+    /// [`Error::UnknownVolume`], [`Error::NoQuorum`], or [`Error::SnapshotUnreachable`] after 5
+    /// seconds without a reply.
     pub async fn snapshot_usage(&self, volume: &str) -> Result<BTreeMap<String, u64>, Error> {
         let (view, catalogue) = self.read_catalogue(volume).await?;
         if catalogue.snapshots().next().is_none() {

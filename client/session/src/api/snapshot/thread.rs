@@ -1,4 +1,5 @@
-//! The thread that runs one [`Reader`] and its links. It follows the metadata, and ends when its last handle is dropped.
+//! The thread that runs one [`Reader`] and its links. It follows the metadata, and ends when its
+//! last handle is dropped.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -21,7 +22,8 @@ use tokio::time::MissedTickBehavior;
 
 use crate::api::{Client, Error};
 
-/// Interval between the checks for stalled and cancelled requests, and between attempts to read the catalogue.
+/// Interval between the checks for stalled and cancelled requests, and between attempts to read the
+/// catalogue.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What a thread reads.
@@ -30,7 +32,8 @@ pub(super) struct Subject {
     /// For errors.
     pub name: String,
     pub top: Origin,
-    /// A catalogue version that has a snapshot for `top`. `None` if the thread only measures the volume.
+    /// A catalogue version that has a snapshot for `top`. `None` if the thread only measures the
+    /// volume.
     pub snapshot_version: Option<u64>,
     /// How long a request waits for a mirror that serves nothing.
     pub timeout: Duration,
@@ -41,7 +44,8 @@ type Reply = oneshot::Sender<Result<Output, Error>>;
 /// Builds the reader's input for a request id.
 type Request = Box<dyn FnOnce(u64) -> Input + Send>;
 
-/// A handle of the thread. The callers' futures bound the number of requests, and the reader the number in flight (R11).
+/// A handle of the thread. The callers' futures bound the number of requests, and the reader the
+/// number in flight (R11).
 #[derive(Clone, Debug)]
 pub(super) struct ReaderThread {
     subject: Arc<Subject>,
@@ -73,7 +77,8 @@ impl ReaderThread {
                 Err(error) => return drop(started.send(Err(Error::Thread(error.to_string())))),
             };
             runtime.block_on(async {
-                // A control client's connections run on the runtime that made them, so this thread needs its own.
+                // A control client's connections run on the runtime that made them, so this thread
+                // needs its own.
                 let control = ControlClient::new(config);
                 let views = match control.watch().await {
                     Ok(views) => views,
@@ -198,7 +203,8 @@ impl Driver {
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         review.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut fetching = Box::pin(Fuse::terminated());
-        // Time counts only while this process runs, so that a suspended reader does not blame the replicas.
+        // Time counts only while this process runs, so that a suspended reader does not blame the
+        // replicas.
         let mut reviewed_at = now_ms();
         let mut running_since = now_ms();
         self.follow(&views.borrow_and_update());
@@ -279,7 +285,8 @@ impl Driver {
         self.step(Input::Sources(sources));
     }
 
-    /// The replicas alone do not show a deletion while they are down, or while clones keep the snapshot's layer.
+    /// The replicas alone do not show a deletion while they are down, or while clones keep the
+    /// snapshot's layer.
     fn check(&mut self, catalogue: &Catalogue) {
         let snapshot = self.subject.name.clone();
         match catalogue

@@ -1,4 +1,5 @@
-//! The leader's part in backups: it dates each command, places the volume of a restore, and runs the verification schedules.
+//! The leader's part in backups: it dates each command, places the volume of a restore, and runs
+//! the verification schedules.
 
 use node_metadata::placement::check_spec;
 use node_metadata::state::backups::{BackupCommand, DrillStart};
@@ -58,7 +59,8 @@ impl ControlCore {
         }))
     }
 
-    /// Proposes the rounds and the drill that are due. No command is retried: the next step decides again.
+    /// Proposes the rounds and the drill that are due. No command is retried: the next step decides
+    /// again.
     pub(super) fn tick_backups(&mut self, now: Now) {
         let cluster = self.definition.id.0;
         let term = self.raft.term();

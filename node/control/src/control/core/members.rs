@@ -1,4 +1,5 @@
-//! Keeps raft's configuration equal to the metadata's, and on the leader, takes the next step towards the best voters.
+//! Keeps raft's configuration equal to the metadata's, and on the leader, takes the next step
+//! towards the best voters.
 
 use node_metadata::state::membership::{MembershipCommand, Reconfiguration};
 use node_metadata::{Command, Proposal};
@@ -67,7 +68,8 @@ impl ControlCore {
         }
         let state = self.machine.membership();
         if !state.outgoing.is_empty() {
-            // An outgoing leader first transfers leadership, which spares the new voters an election.
+            // An outgoing leader first transfers leadership, which spares the new voters an
+            // election.
             return state
                 .voters
                 .contains(&self.id)

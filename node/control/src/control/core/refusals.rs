@@ -1,13 +1,14 @@
 //! The codes and next steps of this member's latest refusals.
 //!
-//! The core's answers and the replies that raft remembers hold only a [`Refusal`]. Every member applies each command, so
-//! a request that is repeated at a new leader also finds its code here.
+//! The core's answers and the replies that raft remembers hold only a [`Refusal`]. Every member
+//! applies each command, so a request that is repeated at a new leader also finds its code here.
 
 use std::collections::VecDeque;
 
 use proto_cluster::cluster::{Explanation, Refusal};
 
-/// Most refusals kept. The oldest is then forgotten, and is treated like a refusal of an older member.
+/// Most refusals kept. The oldest is then forgotten, and is treated like a refusal of an older
+/// member.
 const MAX_REFUSALS: usize = 1024;
 
 /// Newest first.
@@ -18,7 +19,8 @@ impl RecentRefusals {
     /// Keeps the code and the step, and returns the refusal without them.
     pub(super) fn note(&mut self, explanation: Explanation) -> Refusal {
         let refusal = explanation.refusal.clone();
-        // A member without a quorum refuses every request, and the variant alone identifies those refusals.
+        // A member without a quorum refuses every request, and the variant alone identifies those
+        // refusals.
         if !refusal.may_retry() && self.0.front() != Some(&explanation) {
             self.0.truncate(MAX_REFUSALS - 1);
             self.0.push_front(explanation);

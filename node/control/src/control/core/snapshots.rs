@@ -1,5 +1,5 @@
-//! The leader's part in snapshots: it admits requests, keeps the cluster clock, lets the owners of a group meet, cancels
-//! changes that take too long, and runs the schedules.
+//! The leader's part in snapshots: it admits requests, keeps the cluster clock, lets the owners of
+//! a group meet, cancels changes that take too long, and runs the schedules.
 
 mod trash;
 
@@ -11,11 +11,13 @@ use super::*;
 use crate::control::rendezvous::{Rendezvous, Stage};
 use crate::healing::schedule::{Admission, Schedules};
 
-/// How long a `Ready` or `Switched` report waits for its group. This is below a client's timeout for one attempt.
+/// How long a `Ready` or `Switched` report waits for its group. This is below a client's timeout
+/// for one attempt.
 const GATHER_MS: u64 = 1_000;
 /// The time between two checks of the schedules and the pending changes.
 const STEP_MS: u64 = 500;
-/// The cluster clock is stored this often while something depends on it. A change of leader loses at most this much.
+/// The cluster clock is stored this often while something depends on it. A change of leader loses
+/// at most this much.
 const STORE_CLOCK_MS: u64 = 60_000;
 
 /// What a leader keeps in memory for one term.
@@ -27,7 +29,8 @@ pub(super) struct SnapshotLeader {
     rendezvous: Rendezvous,
     /// The reports that wait for their groups. Each has a ticket in [`ControlCore::waiting`].
     gathering: BTreeMap<Ticket, Gathering>,
-    /// The pending changes that can be cancelled, by volume and version, and when this leader first saw them.
+    /// The pending changes that can be cancelled, by volume and version, and when this leader first
+    /// saw them.
     pending_since: BTreeMap<(VolumeId, u64), BootMs>,
     schedules: Schedules,
     /// Until then, the nodes may still be freeing space that the trash held.
@@ -59,7 +62,8 @@ impl Admission for ControlCore {
 }
 
 impl ControlCore {
-    /// Starts this term's state, unless it exists. The leader has applied every entry of earlier terms.
+    /// Starts this term's state, unless it exists. The leader has applied every entry of earlier
+    /// terms.
     pub(super) fn lead_snapshots(&mut self, now: Now) {
         let term = self.raft.term();
         if self.snapshots.term != term {
@@ -93,7 +97,8 @@ impl ControlCore {
             .check_feature(FeatureLevel::SNAPSHOTS, "a snapshot")?;
         match &request {
             SnapshotRequest::Create(spec) => self.admit(&spec.volumes)?,
-            // A rollback must work in a full pool: it adds no version, and its volume already has areas.
+            // A rollback must work in a full pool: it adds no version, and its volume already has
+            // areas.
             SnapshotRequest::Rollback { target, .. } => self.check_unserved(now, target.volume)?,
             SnapshotRequest::SetSchedule {
                 volumes,
@@ -119,8 +124,8 @@ impl ControlCore {
         }))
     }
 
-    /// S10: refuses while any gateway may serve hosts. A superseded gateway does so until its lease ends, even if the session
-    /// that took over has closed.
+    /// S10: refuses while any gateway may serve hosts. A superseded gateway does so until its lease
+    /// ends, even if the session that took over has closed.
     fn check_unserved(&self, now: Now, volume: VolumeId) -> Result<(), Refused> {
         let Some(known) = self.machine.volumes().get(&volume) else {
             return Ok(());
@@ -328,7 +333,8 @@ impl ControlCore {
         Ok(pending.group().map(|group| group.id))
     }
 
-    /// Answers the reports whose groups have gathered or were cancelled, and those that have waited long enough.
+    /// Answers the reports whose groups have gathered or were cancelled, and those that have waited
+    /// long enough.
     pub(super) fn answer_groups(&mut self, now: Now, out: &mut Vec<Output>) {
         for (ticket, gathering) in std::mem::take(&mut self.snapshots.gathering) {
             // The request may have timed out, or ended with this member's leadership.
@@ -360,7 +366,8 @@ impl ControlCore {
         }
     }
 
-    /// Proposes what is due. No command is retried: the next step decides again from whatever was applied.
+    /// Proposes what is due. No command is retried: the next step decides again from whatever was
+    /// applied.
     pub(super) fn tick_snapshots(&mut self, now: Now) {
         let is_leading =
             self.leases.leading_since().is_some() && self.snapshots.term == self.raft.term();

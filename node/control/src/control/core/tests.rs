@@ -177,7 +177,8 @@ impl Rig {
         matches!(renewals.results[0].outcome, RenewalOutcome::Granted { .. })
     }
 
-    /// Makes member 2 the leader of `term`. With `entry`, it sends one entry after the last applied one.
+    /// Makes member 2 the leader of `term`. With `entry`, it sends one entry after the last applied
+    /// one.
     fn follow(&mut self, term: u64, entry: bool) {
         let applied = self.core.machine().applied();
         let log_term = self.core.raft().term_of(applied).unwrap();

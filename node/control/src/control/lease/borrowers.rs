@@ -1,7 +1,8 @@
-//! The leader's watch over library clients that have borrowed a volume. It finds those that have died.
+//! The leader's watch over library clients that have borrowed a volume. It finds those that have
+//! died.
 //!
-//! This affects only availability. Ending a borrower's session releases no lease in the [table](super::LeaseTable), so
-//! the next owner still fences the borrower or waits for it (R3).
+//! This affects only availability. Ending a borrower's session releases no lease in the
+//! [table](super::LeaseTable), so the next owner still fences the borrower or waits for it (R3).
 
 use std::collections::BTreeMap;
 
@@ -9,8 +10,8 @@ use proto_base::id::VolumeId;
 
 use super::FULL_LEASE_MS;
 
-/// The interval of the control plane's ticks. Silence is counted in ticks, so that a leader that was itself suspended
-/// does not blame the borrowers.
+/// The interval of the control plane's ticks. Silence is counted in ticks, so that a leader that
+/// was itself suspended does not blame the borrowers.
 const TICK_MS: u64 = 100;
 /// A borrower that is silent for this many ticks has lost its lease.
 const LAPSE_TICKS: u64 = FULL_LEASE_MS.div_ceil(TICK_MS);
@@ -29,7 +30,8 @@ impl Borrowers {
         }
     }
 
-    /// Counts one tick for the `current` borrowers, forgets all others, and returns those that have lapsed.
+    /// Counts one tick for the `current` borrowers, forgets all others, and returns those that have
+    /// lapsed.
     pub(crate) fn tick<'a>(
         &mut self,
         current: impl Iterator<Item = (VolumeId, &'a str)>,

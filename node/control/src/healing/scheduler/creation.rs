@@ -12,8 +12,9 @@ use proto_placement::observed::ObservedCluster;
 
 use super::planned_replica;
 
-/// A new volume waits until a node has counted as down for this long. A new leader has heard from the running nodes by then,
-/// and a request that needs all of its replicas has had time to withdraw its volume.
+/// A new volume waits until a node has counted as down for this long. A new leader has heard from
+/// the running nodes by then, and a request that needs all of its replicas has had time to withdraw
+/// its volume.
 const GRACE_MS: u64 = 1_000;
 
 #[derive(Debug, Default)]
@@ -23,7 +24,8 @@ pub(super) struct Creations {
 }
 
 impl Creations {
-    /// Moves each uncreated replica of an absent node to a running node. If no node has room, the volume starts without it.
+    /// Moves each uncreated replica of an absent node to a running node. If no node has room, the
+    /// volume starts without it.
     pub fn step(&mut self, now_ms: u64, cluster: &ObservedCluster, out: &mut Vec<HealingCommand>) {
         let view = cluster.view;
         if view.feature_level < FeatureLevel::DEGRADED_CREATION {

@@ -1,6 +1,7 @@
 use super::*;
 
-/// A volume whose first replica is being replaced. The new replica is in the definition, but not in sync.
+/// A volume whose first replica is being replaced. The new replica is in the definition, but not in
+/// sync.
 fn moving() -> (Rig, VolumeInfo) {
     let mut rig = Rig::new(4);
     let volume = rig.create("tank", 1, 3, 3);

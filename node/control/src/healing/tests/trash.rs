@@ -17,7 +17,8 @@ fn thick(node: u64, capacity: u64) -> Pool {
     }
 }
 
-/// `tank` is on nodes 1 and 2. A volume in the trash has a replica on each of the three nodes, and `layers` frozen layers.
+/// `tank` is on nodes 1 and 2. A volume in the trash has a replica on each of the three nodes, and
+/// `layers` frozen layers.
 fn with_entry(layers: u32) -> (Rig, ClusterView, [VolumeId; 2]) {
     let mut rig = Rig::new(3);
     for node in 1..=3 {

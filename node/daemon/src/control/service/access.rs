@@ -1,7 +1,7 @@
 //! The `Access` gRPC service.
 //!
-//! Only storage nodes hold the key for CHAP secrets, and the leader is often a witness. A command therefore has a node
-//! seal the secrets first, and gives the leader only the result.
+//! Only storage nodes hold the key for CHAP secrets, and the leader is often a witness. A command
+//! therefore has a node seal the secrets first, and gives the leader only the result.
 
 use std::collections::HashMap;
 
@@ -58,8 +58,8 @@ fn decode(plain: &[u8]) -> pb::ChapSecrets {
 }
 
 impl Services {
-    /// Refuses to restrict a volume whose gateway is known to ignore access lists. If an old gateway is not known in
-    /// time, the leader neither opens nor renews its session.
+    /// Refuses to restrict a volume whose gateway is known to ignore access lists. If an old
+    /// gateway is not known in time, the leader neither opens nor renews its session.
     async fn check_gateways_enforce(&self, volume: VolumeId) -> Result<(), Status> {
         let Reply::Status(status) = self.ask(Request::Status).await? else {
             return Ok(());

@@ -79,7 +79,8 @@ impl Services {
     }
 }
 
-/// The token as `view` has it. A member that has just become the leader may have authenticated a revoked token.
+/// The token as `view` has it. A member that has just become the leader may have authenticated a
+/// revoked token.
 pub(super) fn confirmed<'a>(
     token: &ApiToken,
     view: &'a ClusterView,

@@ -14,8 +14,9 @@ pub(super) fn record(event: ClusterEvent) -> Command {
     })
 }
 
-/// Asks the core. If an admin's command takes effect, it is recorded before the admin gets the reply. The record's id
-/// derives from the request's, so a retry at another leader records the command once.
+/// Asks the core. If an admin's command takes effect, it is recorded before the admin gets the
+/// reply. The record's id derives from the request's, so a retry at another leader records the
+/// command once.
 pub(super) async fn ask_and_record(
     handle: &ControlHandle,
     request: Request,

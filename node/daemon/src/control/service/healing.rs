@@ -28,7 +28,8 @@ impl Services {
         .await
     }
 
-    /// Checks that the caller serves the volume, or had its last session. A report may arrive after its session has ended.
+    /// Checks that the caller serves the volume, or had its last session. A report may arrive after
+    /// its session has ended.
     fn bind_volume<T>(&self, rpc: &Rpc<T>, volume: &VolumeInfo) -> Result<(), Status> {
         let last_owner = match &volume.session.state {
             SessionState::Open { gateway } | SessionState::Closed { gateway, .. } => {
@@ -87,7 +88,8 @@ impl Services {
             other => return Err(unexpected(&other)),
         };
         if status.is_leader_new() && status.members.iter().any(|member| !member.up) {
-            // The client repeats the request, which would otherwise be refused because of a node that is running.
+            // The client repeats the request, which would otherwise be refused because of a node
+            // that is running.
             return Err(to_status(NotReady::MembersUnheard));
         }
         let allowed = status
@@ -220,7 +222,8 @@ impl Healing for Services {
             Reply::Opened(opened) => opened,
             other => return Err(unexpected(&other)),
         };
-        // An export may turn this session into one for hosts. The request does not name the gateway's software.
+        // An export may turn this session into one for hosts. The request does not name the
+        // gateway's software.
         let status = match self.ask(Request::Status).await? {
             Reply::Status(status) => status,
             other => return Err(unexpected(&other)),

@@ -1,4 +1,5 @@
-//! The `Hosts` gRPC service, with which the leader collects what the daemons find wrong with their own hosts.
+//! The `Hosts` gRPC service, with which the leader collects what the daemons find wrong with their
+//! own hosts.
 //!
 //! The reports bypass raft, because a member whose disk is full cannot write its log.
 
@@ -95,7 +96,8 @@ impl Services {
                     .map(|channel| (addr, HostsClient::new(channel)));
             }
             if let Some((_, client)) = &mut leader {
-                // An older leader lacks the service, and `status` already shows a leader that is unreachable.
+                // An older leader lacks the service, and `status` already shows a leader that is
+                // unreachable.
                 let _ =
                     tokio::time::timeout(TIMEOUT, client.report_host(pb::HostReport::from(report)))
                         .await;

@@ -15,7 +15,8 @@ impl Services {
     }
 }
 
-/// Validates the name before it is proposed, because the state machine stores refusals that quote it.
+/// Validates the name before it is proposed, because the state machine stores refusals that quote
+/// it.
 fn pool_name(name: String) -> Result<String, Status> {
     convert::check_name("pool name", &name)
         .map(|()| name)

@@ -13,8 +13,9 @@ use crate::recovery::report::Survivor;
 use crate::recovery::{search, staged};
 
 impl Services {
-    /// A recovery may lose the records of admins whose certificates are still valid. In a recovered cluster, this lists the
-    /// caller and `named` again, so that a revocation finds them and a rotation of the CA waits for them.
+    /// A recovery may lose the records of admins whose certificates are still valid. In a recovered
+    /// cluster, this lists the caller and `named` again, so that a revocation finds them and a
+    /// rotation of the CA waits for them.
     pub(super) async fn list_forgotten_admins(
         &self,
         caller: &Peer,
@@ -73,7 +74,8 @@ impl Recovery for Services {
             .map(|it| it.definition.members)
             .unwrap_or_default();
         let listed = known.iter().find(|member| member.id == config.id);
-        // A wildcard listener is reached at the address in the identity file, or else where this request arrived.
+        // A wildcard listener is reached at the address in the identity file, or else where this
+        // request arrived.
         let addr = |listens: std::net::SocketAddr, listed: Option<&String>| {
             let arrived = std::net::SocketAddr::new(local.unwrap_or(listens).ip(), listens.port());
             config

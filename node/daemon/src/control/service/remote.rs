@@ -1,4 +1,5 @@
-//! The `Remote` gRPC service: joins admins' calls to the remote gateways that listen at this member.
+//! The `Remote` gRPC service: joins admins' calls to the remote gateways that listen at this
+//! member.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

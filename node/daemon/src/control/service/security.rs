@@ -24,7 +24,8 @@ impl Services {
         }
     }
 
-    /// Checks that the session is not another gateway's. The state machine refuses every epoch but the current one.
+    /// Checks that the session is not another gateway's. The state machine refuses every epoch but
+    /// the current one.
     pub(super) fn bind_session<T>(
         &self,
         rpc: &Rpc<T>,
@@ -49,7 +50,8 @@ impl Services {
         self.forward(Command::Security(command)).await
     }
 
-    /// Applies a command through the leader, wherever it is, and returns a revision that includes it.
+    /// Applies a command through the leader, wherever it is, and returns a revision that includes
+    /// it.
     async fn forward(&self, command: Command) -> Result<u64, Status> {
         let request = RequestId {
             id: uuid::Uuid::new_v4(),

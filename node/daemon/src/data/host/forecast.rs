@@ -38,8 +38,9 @@ impl Forecast {
         }
     }
 
-    /// The time within which the pool will be full, in words. It is `None` unless the pool grew in both halves of the
-    /// history. The slower half gives the rate, so that one large copy raises no alarm.
+    /// The time within which the pool will be full, in words. It is `None` unless the pool grew in
+    /// both halves of the history. The slower half gives the rate, so that one large copy raises no
+    /// alarm.
     pub(super) fn full_within(&self) -> Option<&'static str> {
         if self.0.len() < MIN_POINTS {
             return None;

@@ -1,4 +1,5 @@
-//! Watches the files of a directory pool's open replicas, and has them rescued when another program tampers with them.
+//! Watches the files of a directory pool's open replicas, and has them rescued when another program
+//! tampers with them.
 
 mod writers;
 
@@ -18,14 +19,15 @@ use self::writers::Writers;
 use super::{Replicas, spec};
 use crate::daemon::agent::{ReplicaAssignment, ReplicaWish};
 
-/// Interval between checks of a directory that changes, or that inotify cannot watch. Any change has every file inspected.
+/// Interval between checks of a directory that changes, or that inotify cannot watch. Any change
+/// has every file inspected.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Files are inspected at least this often, because overwriting one does not change its directory.
 const INSPECT_INTERVAL: Duration = Duration::from_secs(5);
 /// The shortest time between inspections, however often other programs write to the directory.
 const MIN_PAUSE: Duration = Duration::from_millis(200);
-/// A failed rescue is retried after one to `RETRY_TURNS` times this, by node id. Replicas of one mirror that all closed
-/// at the same moment would evict none of them.
+/// A failed rescue is retried after one to `RETRY_TURNS` times this, by node id. Replicas of one
+/// mirror that all closed at the same moment would evict none of them.
 const RETRY: Duration = Duration::from_secs(10);
 const RETRY_TURNS: u64 = 5;
 

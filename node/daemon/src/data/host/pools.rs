@@ -31,7 +31,8 @@ pub(super) struct Followed {
     pub(super) refused: BTreeMap<String, PoolUsage>,
 }
 
-/// The pools that a node should have. Each has the settings that it was added with, or `None` if it is configured.
+/// The pools that a node should have. Each has the settings that it was added with, or `None` if it
+/// is configured.
 type Wanted = BTreeMap<String, Option<PoolSettings>>;
 
 /// Keeps the data plane's pools equal to the configured ones with the metadata's changes.
@@ -45,7 +46,8 @@ pub(super) struct PoolFollower {
 }
 
 impl PoolFollower {
-    /// Returns the follower and the pools that the data plane starts with. Added pools are opened by [`Self::follow`].
+    /// Returns the follower and the pools that the data plane starts with. Added pools are opened
+    /// by [`Self::follow`].
     pub(super) fn new(
         configured: Vec<PoolConfig>,
         view: &ClusterView,
@@ -118,7 +120,8 @@ impl PoolFollower {
                 cluster: view.id,
                 node: replicas.node,
             };
-            // A pool that has been in use may be unmounted now, so its directory must not be prepared again.
+            // A pool that has been in use may be unmounted now, so its directory must not be
+            // prepared again.
             let is_new = !view
                 .pools
                 .iter()

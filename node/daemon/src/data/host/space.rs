@@ -1,4 +1,5 @@
-//! Measures the space that each replica occupies, from the records of its file system or of LVM. It reads no data.
+//! Measures the space that each replica occupies, from the records of its file system or of LVM. It
+//! reads no data.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;

@@ -16,7 +16,8 @@ use super::{Replicas, supports_lvm};
 use crate::daemon::agent::PoolUsage;
 use crate::daemon::agent::ReplicaAssignment;
 
-/// An I/O error explains an eviction for this long. Gateways retry a failing replica at least twice in that time.
+/// An I/O error explains an eviction for this long. Gateways retry a failing replica at least twice
+/// in that time.
 const ERROR_AGE: Duration = Duration::from_secs(90);
 
 impl Replicas {

@@ -80,7 +80,8 @@ impl BackupState {
         }
     }
 
-    /// Ends a job, and forgets the job that ended first if too many have ended. Returns the job, unless it had already ended.
+    /// Ends a job, and forgets the job that ended first if too many have ended. Returns the job,
+    /// unless it had already ended.
     pub(crate) fn end_job(&mut self, id: Uuid, state: JobState, unix_ms: u64) -> Option<BackupJob> {
         let job = self.job_mut(id).ok()?;
         job.state = state;

@@ -1,4 +1,5 @@
-//! What jobs find out about a repository and its backups. Only a cluster at feature level 5 calls these methods.
+//! What jobs find out about a repository and its backups. Only a cluster at feature level 5 calls
+//! these methods.
 
 use proto_base::id::ClusterId;
 use uuid::Uuid;
@@ -136,7 +137,8 @@ impl BackupState {
         released
     }
 
-    /// A last backup that has vanished is a failure, unless one of the cluster's jobs is deleting it or may replace it.
+    /// A last backup that has vanished is a failure, unless one of the cluster's jobs is deleting
+    /// it or may replace it.
     fn forget_last(&mut self, repository: &str, backup: Uuid) -> Vec<HeldSnapshot> {
         let deletes = |job: &BackupJob| matches!(&job.work, JobWork::Prune { delete: Some(it), .. } if it.id == backup);
         if self.state.active_jobs().any(deletes) {

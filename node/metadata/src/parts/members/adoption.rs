@@ -1,9 +1,11 @@
-//! A host that takes the place of a member. It is enrolled before its join is applied, and installed afterwards.
+//! A host that takes the place of a member. It is enrolled before its join is applied, and
+//! installed afterwards.
 
 use super::*;
 
 impl Members {
-    /// Gives the enrolment of `former` to the applicant, in the entry `index`. Returns the member to install.
+    /// Gives the enrolment of `former` to the applicant, in the entry `index`. Returns the member
+    /// to install.
     pub(crate) fn enrol_successor(
         &mut self,
         former: NodeId,

@@ -37,7 +37,8 @@ impl Members {
         change.mark_if(self.state.pool_changes.extract_if(.., is_closed).count() > 0);
     }
 
-    /// Replaces the classes that were set for a pool and for its disks. [`PoolClass::Auto`] only removes them.
+    /// Replaces the classes that were set for a pool and for its disks. [`PoolClass::Auto`] only
+    /// removes them.
     pub(crate) fn assign_class(&mut self, new: AssignedClass, change: &mut Change) {
         let place = Place {
             node: new.node,

@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 
 use super::*;
 
-/// A change of raft's configuration. It is safe only in a configuration-change entry that the leader appended itself.
+/// A change of raft's configuration. It is safe only in a configuration-change entry that the
+/// leader appended itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reconfiguration {
     /// Starts joint consensus between the current voters and these, which are sorted.
@@ -40,7 +41,8 @@ impl Members {
         })
     }
 
-    /// Whether the members that satisfy `agrees` are a majority of the voters, and of the outgoing voters if there are any.
+    /// Whether the members that satisfy `agrees` are a majority of the voters, and of the outgoing
+    /// voters if there are any.
     pub(crate) fn is_quorum(&self, agrees: impl Fn(NodeId) -> bool) -> bool {
         let is_majority =
             |voters: &[NodeId]| 2 * voters.iter().filter(|id| agrees(**id)).count() > voters.len();
@@ -109,8 +111,8 @@ impl Members {
         Ok(deleted)
     }
 
-    /// Adds the `found` members that are unknown, retires ids beyond the highest known one, and forces the voters. Deletes
-    /// the `lost` members, and returns them.
+    /// Adds the `found` members that are unknown, retires ids beyond the highest known one, and
+    /// forces the voters. Deletes the `lost` members, and returns them.
     pub(crate) fn recover(
         &mut self,
         found: Vec<Member>,

@@ -1,4 +1,5 @@
-//! Replaces the CA: which generations are accepted, and which identities still lack a certificate from the newest one.
+//! Replaces the CA: which generations are accepted, and which identities still lack a certificate
+//! from the newest one.
 
 use super::*;
 use crate::snapshot::BadSnapshot;

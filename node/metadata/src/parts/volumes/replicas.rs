@@ -1,4 +1,5 @@
-//! What happens to a node's replicas, whichever volumes they belong to: creation, failure, deletion and adoption.
+//! What happens to a node's replicas, whichever volumes they belong to: creation, failure, deletion
+//! and adoption.
 
 use super::*;
 use crate::parts::MAX_REASON;
@@ -27,8 +28,8 @@ impl Volumes {
         Ok(())
     }
 
-    /// Makes a new volume ready. The created replicas form each mirror's first in-sync set, and the others become
-    /// tombstones (R7).
+    /// Makes a new volume ready. The created replicas form each mirror's first in-sync set, and the
+    /// others become tombstones (R7).
     pub(crate) fn start_with_created(&mut self, id: VolumeId) -> Result<(), Refused> {
         let volume = self.get_mut(id)?;
         volume.state = VolumeState::Ready;
@@ -113,7 +114,8 @@ impl Volumes {
             .ok_or(Refused::not_found(ObjectKind::Replica, replica))
     }
 
-    /// Forgets the tombstones that `is_gone` selects, and any deleted volume that has no replica left.
+    /// Forgets the tombstones that `is_gone` selects, and any deleted volume that has no replica
+    /// left.
     pub(crate) fn drop_tombstones(
         &mut self,
         is_gone: impl Fn(&ReplicaInfo) -> bool,
@@ -136,7 +138,8 @@ impl Volumes {
         });
     }
 
-    /// Refuses if a replica of a living volume satisfies `is_here`. They are on `node`, or in its `pool`.
+    /// Refuses if a replica of a living volume satisfies `is_here`. They are on `node`, or in its
+    /// `pool`.
     pub(crate) fn check_vacant(
         &self,
         node: &str,
@@ -173,7 +176,8 @@ impl Volumes {
             .values_mut()
             .filter(|volume| volume.state != VolumeState::Deleting);
         for mirror in living.flat_map(|volume| &mut volume.mirrors) {
-            // Another in-sync replica is no reason to leave one behind, because its disk may be dead.
+            // Another in-sync replica is no reason to leave one behind, because its disk may be
+            // dead.
             let set = &mirror.in_sync;
             let is_needed = |id| set.members.contains(&id) || set.awaited.contains(&id);
             for replica in mirror

@@ -142,8 +142,9 @@ impl Metadata {
         }
     }
 
-    /// Divides a scheduled backup's upload among its volumes. The cluster does not learn what an expiry frees, so an expiry only
-    /// caps a volume's charge at a full backup for each one that the rules keep.
+    /// Divides a scheduled backup's upload among its volumes. The cluster does not learn what an
+    /// expiry frees, so an expiry only caps a volume's charge at a full backup for each one that
+    /// the rules keep.
     fn charge_backup(
         &mut self,
         job: Uuid,
@@ -216,8 +217,9 @@ impl Metadata {
     }
 }
 
-/// What a node with these areas has to report. Only a mirror's first in-sync replica reports, so that replicas in different
-/// kinds of pools do not overwrite each other. Growth without a new catalogue is already charged, and is not reported.
+/// What a node with these areas has to report. Only a mirror's first in-sync replica reports, so
+/// that replicas in different kinds of pools do not overwrite each other. Growth without a new
+/// catalogue is already charged, and is not reported.
 pub fn due_area_reports(
     view: &ClusterView,
     area_bytes: &BTreeMap<ReplicaId, u64>,

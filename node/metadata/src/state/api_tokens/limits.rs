@@ -1,5 +1,6 @@
-//! Checks a provisioner's commands and schedules against its pool quota, its backup quota, its limit on locks and its share
-//! of the cluster's counts. Nothing is refused here below [`FeatureLevel::TENANT_LIMITS`].
+//! Checks a provisioner's commands and schedules against its pool quota, its backup quota, its
+//! limit on locks and its share of the cluster's counts. Nothing is refused here below
+//! [`FeatureLevel::TENANT_LIMITS`].
 
 use proto_base::id::VolumeId;
 use proto_cluster::cluster::*;
@@ -132,7 +133,8 @@ impl Metadata {
                 keep_until_unix_ms, ..
             } => {
                 check_lock(token, *keep_until_unix_ms, now)?;
-                // An admin's snapshots may exceed the pool quota, and a lock would make that permanent.
+                // An admin's snapshots may exceed the pool quota, and a lock would make that
+                // permanent.
                 let allotted = token
                     .pool_use(self.volumes.iter(), self.first_area())
                     .allotted_bytes;
@@ -153,8 +155,8 @@ impl Metadata {
         }
     }
 
-    /// Checks a scheduled snapshot of these volumes against their owners' limits. An admin's backup schedule is exempt, so
-    /// that a provisioner cannot stop it by using up its own quota.
+    /// Checks a scheduled snapshot of these volumes against their owners' limits. An admin's backup
+    /// schedule is exempt, so that a provisioner cannot stop it by using up its own quota.
     #[doc(hidden)]
     pub fn check_scheduled_snapshot(&self, volumes: &[VolumeId]) -> Result<(), Refused> {
         if !self.has_tenant_limits() {
@@ -169,7 +171,8 @@ impl Metadata {
         Ok(())
     }
 
-    /// Checks a scheduled backup of these volumes against their owners' limits, unless an admin has scheduled it.
+    /// Checks a scheduled backup of these volumes against their owners' limits, unless an admin has
+    /// scheduled it.
     pub(crate) fn check_scheduled_backup(&self, volumes: &[VolumeId]) -> Result<(), Refused> {
         if !self.has_tenant_limits() {
             return Ok(());
@@ -205,7 +208,8 @@ impl Metadata {
         Ok(())
     }
 
-    /// Whether the rules of the volume's schedule apply to an admin's backups. A job reads the rules when it runs.
+    /// Whether the rules of the volume's schedule apply to an admin's backups. A job reads the
+    /// rules when it runs.
     fn runs_admin_backups(&self, token: &ApiToken, volume: VolumeId) -> bool {
         let is_running = |job: &BackupJob| {
             matches!(

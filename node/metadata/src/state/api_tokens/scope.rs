@@ -1,4 +1,5 @@
-//! The commands that a provisioner may give, and the volumes that each affects. An unlisted command is refused.
+//! The commands that a provisioner may give, and the volumes that each affects. An unlisted command
+//! is refused.
 
 use proto_base::id::VolumeId;
 use proto_cluster::cluster::*;
@@ -93,7 +94,8 @@ impl Metadata {
         if spec.options.failover.floating_ip.is_some() {
             return Err(FLOATING_ADDRESS);
         }
-        // A repeated request must learn that the volume exists, even if that volume has used up the quota.
+        // A repeated request must learn that the volume exists, even if that volume has used up the
+        // quota.
         let exists = self.volumes.has_name(&spec.name);
         Ok(Scope {
             volumes: Vec::new(),

@@ -56,7 +56,8 @@ fn resize(size: u64) -> Command {
     })
 }
 
-/// The provisioner `ci` has the secret `a` and a quota of 2 MiB. It owns `OWN` of 1 MiB, and not `VOLUME`.
+/// The provisioner `ci` has the secret `a` and a quota of 2 MiB. It owns `OWN` of 1 MiB, and not
+/// `VOLUME`.
 fn bench() -> Bench {
     let mut bench = Bench::ready();
     assert!(

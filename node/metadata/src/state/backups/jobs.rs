@@ -5,8 +5,8 @@ use uuid::Uuid;
 
 use super::*;
 
-/// A schedule prunes its repository after this many of its intervals, or after a day if that is sooner. Pruning reads every
-/// backup's tree.
+/// A schedule prunes its repository after this many of its intervals, or after a day if that is
+/// sooner. Pruning reads every backup's tree.
 const PRUNE_INTERVALS: u64 = 24;
 const MAX_PRUNE_INTERVAL_MS: u64 = 24 * 3_600_000;
 
@@ -109,7 +109,8 @@ impl Metadata {
         })
     }
 
-    /// An id for something that the applied entry causes. It is as unpredictable as the cluster's id.
+    /// An id for something that the applied entry causes. It is as unpredictable as the cluster's
+    /// id.
     pub(super) fn derived_id(&self, purpose: &str, unix_ms: u64) -> Uuid {
         Uuid::new_v5(
             &self.cluster().unwrap_or_default().0,
@@ -117,8 +118,8 @@ impl Metadata {
         )
     }
 
-    /// Backs up the scheduled snapshot `name`, which the group has just completed. It replaces an older one that still waits,
-    /// so a slow repository holds two snapshots at most.
+    /// Backs up the scheduled snapshot `name`, which the group has just completed. It replaces an
+    /// older one that still waits, so a slow repository holds two snapshots at most.
     pub(in crate::state) fn queue_scheduled_backup(&mut self, group: &[VolumeId], name: &str) {
         for repository in self
             .backups
@@ -355,8 +356,9 @@ impl Metadata {
         }
     }
 
-    /// Remembers the rules of a scheduled backup. It also prunes the repositories that the schedule has left, which deletes
-    /// their expired backups, until the rules can keep none of those any more.
+    /// Remembers the rules of a scheduled backup. It also prunes the repositories that the schedule
+    /// has left, which deletes their expired backups, until the rules can keep none of those any
+    /// more.
     fn extend_retention(&mut self, backup: &BackupJob, now: Stamp) {
         for volume in backup.work.volumes() {
             let plan = self
@@ -389,7 +391,8 @@ impl Metadata {
         }
     }
 
-    /// A failed pruning counts too, so that lasting damage does not cause another after every backup.
+    /// A failed pruning counts too, so that lasting damage does not cause another after every
+    /// backup.
     fn last_pruning_unix_ms(&self, name: &str) -> Option<u64> {
         let repository = self.backups.repositories.get(name)?;
         repository

@@ -141,7 +141,8 @@ impl Metadata {
         }
     }
 
-    /// A standby is not backed up, except for the final backup of a whole group that is being demoted.
+    /// A standby is not backed up, except for the final backup of a whole group that is being
+    /// demoted.
     pub(super) fn check_publishable(
         &self,
         volumes: &[VolumeId],
@@ -159,7 +160,8 @@ impl Metadata {
         }
     }
 
-    /// The final backup is published, so the former primaries hold the newest backup, and follow from there (B11).
+    /// The final backup is published, so the former primaries hold the newest backup, and follow
+    /// from there (B11).
     pub(super) fn complete_demotion(&mut self, job: &BackupJob, now: Stamp) {
         let cluster = self.cluster().unwrap_or_default();
         let mut volumes = Vec::new();
@@ -489,7 +491,8 @@ impl Metadata {
         Ok(())
     }
 
-    /// Checks that a member of a group of `count` can be rolled back once its follower has been cancelled.
+    /// Checks that a member of a group of `count` can be rolled back once its follower has been
+    /// cancelled.
     fn check_rollback(&self, id: VolumeId, count: usize) -> Result<(), Refused> {
         let volume = self.volumes.live(id)?;
         let is_open = volume

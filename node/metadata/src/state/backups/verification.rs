@@ -1,5 +1,5 @@
-//! The rounds and the drills of each repository's verification schedule. The leader proposes what is due. A command names
-//! the time of its predecessor, so a repeated one starts nothing.
+//! The rounds and the drills of each repository's verification schedule. The leader proposes what
+//! is due. A command names the time of its predecessor, so a repeated one starts nothing.
 
 use proto_cluster::cluster::Conflict;
 use proto_cluster::wall_clock::overdue_ms;
@@ -112,7 +112,8 @@ impl Metadata {
         })
     }
 
-    /// The record whose drill is the most overdue. One drill runs at a time, because each needs room for a whole volume.
+    /// The record whose drill is the most overdue. One drill runs at a time, because each needs
+    /// room for a whole volume.
     pub fn due_drill(&self, unix_ms: u64) -> Option<&BackupRecord> {
         if self
             .backups
@@ -235,7 +236,8 @@ impl Metadata {
         }
     }
 
-    /// Cancels the rounds and the drills that the repository's plan no longer has. The repository may have been removed.
+    /// Cancels the rounds and the drills that the repository's plan no longer has. The repository
+    /// may have been removed.
     pub(super) fn cancel_unplanned(&mut self, name: &str, now: Stamp, change: &mut Change) {
         let plan = self
             .backups

@@ -1,4 +1,5 @@
-//! Changes of a mirror's definition. The scheduler plans them, and only the session's owner carries them out (R2).
+//! Changes of a mirror's definition. The scheduler plans them, and only the session's owner carries
+//! them out (R2).
 //!
 //! ```text
 //! PlanChange ─► incoming ─ReplicaReady, Redefine(Add)─► defined ─ChangeSet─► in sync
@@ -147,8 +148,9 @@ impl Metadata {
     }
 }
 
-/// Applies a step of the planned change, and gives the in-sync set its next version. A step that the plan does not
-/// allow gets the answer for an outdated version, because the owner has only acted on an old view.
+/// Applies a step of the planned change, and gives the in-sync set its next version. A step that
+/// the plan does not allow gets the answer for an outdated version, because the owner has only
+/// acted on an old view.
 pub(super) fn redefine(mirror: &mut MirrorInfo, step: Redefinition) -> Result<InSyncSet, Refused> {
     let outdated = Refused::from(Refusal::SetChanged {
         mirror: mirror.id,

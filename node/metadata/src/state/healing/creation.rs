@@ -1,7 +1,8 @@
 //! Commands that let a new volume start although a node has not created its replicas (R7).
 //!
-//! An uncreated replica leaves the definition before the first session, and becomes a tombstone, because its node may have
-//! created it without reporting that. A replica that is added later starts with every region dirty.
+//! An uncreated replica leaves the definition before the first session, and becomes a tombstone,
+//! because its node may have created it without reporting that. A replica that is added later
+//! starts with every region dirty.
 
 use proto_base::id::*;
 use proto_base::mutant::{self, Mutant};
@@ -11,7 +12,8 @@ use super::MAX_RETIRED;
 use crate::command::PlannedReplica;
 use crate::state::Metadata;
 
-/// Whether every mirror of a new volume has enough created replicas on the nodes that `is_counted` selects.
+/// Whether every mirror of a new volume has enough created replicas on the nodes that `is_counted`
+/// selects.
 pub fn has_enough_replicas(volume: &VolumeInfo, is_counted: impl Fn(NodeId) -> bool) -> bool {
     let fewest = VolumeInfo::fewest_at_creation(volume.replicas, volume.min_in_sync);
     let fewest = if mutant::is(Mutant::StartedAlone) {

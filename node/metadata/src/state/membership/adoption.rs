@@ -5,7 +5,8 @@
 //! | is still a member | that member, with an empty log and a new certificate | all stay as they are |
 //! | was removed | a new member | those that are in sync or awaited move to the new id |
 //!
-//! No in-sync set changes. The session's owner judges each replica by what its disk holds, as after any restart (R6 to R8).
+//! No in-sync set changes. The session's owner judges each replica by what its disk holds, as after
+//! any restart (R6 to R8).
 
 use proto_base::id::NodeId;
 use proto_cluster::cluster::*;
@@ -14,7 +15,8 @@ use crate::state::security::SecurityCommand;
 use crate::state::{Change, Metadata};
 
 impl Metadata {
-    /// Applies `join`, which uses the token and is idempotent, for a host that has the pools of `former`.
+    /// Applies `join`, which uses the token and is idempotent, for a host that has the pools of
+    /// `former`.
     pub(super) fn adopt(
         &mut self,
         former: NodeId,

@@ -1,4 +1,5 @@
-//! Pools that are added to or removed from a running node. The node applies these changes to its configured pools.
+//! Pools that are added to or removed from a running node. The node applies these changes to its
+//! configured pools.
 
 use std::path::{Component, Path};
 
@@ -12,7 +13,8 @@ use crate::state::{Change, MAX_POOLS, Metadata};
 
 /// Longest name of an added pool. The rest of a name's length is for the number of a disk.
 const MAX_POOL_NAME: usize = 48;
-/// Most classes that are set on one node: one for each disk, and one for its volume group. A further one is refused.
+/// Most classes that are set on one node: one for each disk, and one for its volume group. A
+/// further one is refused.
 const MAX_ASSIGNED_CLASSES: usize = 2 * MAX_POOLS;
 
 impl Metadata {

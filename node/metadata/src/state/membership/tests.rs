@@ -16,7 +16,8 @@ fn cluster() -> Metadata {
     bench.machine
 }
 
-/// Applies a command, and checks that the result survives a snapshot and that a refusal changes nothing.
+/// Applies a command, and checks that the result survives a snapshot and that a refusal changes
+/// nothing.
 pub(super) fn apply(machine: &mut Metadata, command: Command) -> Result<(), String> {
     let index = machine.applied() + 1;
     let before = machine.view(false);

@@ -5,8 +5,8 @@ use proto_cluster::cluster::*;
 use super::super::partners::{assign, partner_of};
 use super::Metadata;
 
-/// Assigns the gateways to a copy of a volume, and refuses a floating address that is taken. [`VolumeOptions::changed`]
-/// applies the rest of `change`.
+/// Assigns the gateways to a copy of a volume, and refuses a floating address that is taken.
+/// [`VolumeOptions::changed`] applies the rest of `change`.
 pub(super) fn change(
     metadata: &Metadata,
     volume: &mut VolumeInfo,

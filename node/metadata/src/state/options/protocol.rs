@@ -2,7 +2,8 @@
 
 use proto_cluster::cluster::*;
 
-/// Applies a protocol to a copy of a volume, which [`check`] then validates. Returns true if the protocol is new.
+/// Applies a protocol to a copy of a volume, which [`check`] then validates. Returns true if the
+/// protocol is new.
 pub(super) fn change(volume: &mut VolumeInfo, protocol: Option<Protocol>) -> Result<bool, Refused> {
     let Some(protocol) = protocol.filter(|protocol| *protocol != volume.protocol()) else {
         return Ok(false);
@@ -21,8 +22,8 @@ pub(super) fn change(volume: &mut VolumeInfo, protocol: Option<Protocol>) -> Res
         .into());
     }
     volume.options.protocol = protocol;
-    // No host of the new protocol could use or release the state that the old one has set. An unfinished sanitize
-    // operation is different: it must keep the old data from every host.
+    // No host of the new protocol could use or release the state that the old one has set. An
+    // unfinished sanitize operation is different: it must keep the old data from every host.
     let record = &mut volume.options.scsi.record;
     if record.sanitizing {
         return Err(Refused::volume(&volume.name, VolumeIs::Sanitizing));

@@ -1,4 +1,5 @@
-//! Commands of library clients: borrowing a volume from its gateways, and marking an unfinished import.
+//! Commands of library clients: borrowing a volume from its gateways, and marking an unfinished
+//! import.
 
 use proto_base::id::{Epoch, VolumeId};
 use proto_cluster::cluster::*;
@@ -9,9 +10,11 @@ use crate::state::{Answer, Change, Metadata};
 /// A change of this part of the metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LibraryCommand {
-    /// Reserves the volume for `client`, until it has closed its session. The gateways close the volume, and its export stays.
+    /// Reserves the volume for `client`, until it has closed its session. The gateways close the
+    /// volume, and its export stays.
     Claim { volume: VolumeId, client: String },
-    /// Ends the claim and the session of `client`, if it has either. The leader proposes this for a silent borrower.
+    /// Ends the claim and the session of `client`, if it has either. The leader proposes this for a
+    /// silent borrower.
     DropClaim { volume: VolumeId, client: String },
     /// The session `epoch` is about to write an image, or has made all of it durable.
     SetIncomplete {
@@ -64,7 +67,8 @@ impl Metadata {
                             clean: false,
                         },
                     );
-                    // R3: the client may still hold a lease. The next owner must fence it or wait, under any leader.
+                    // R3: the client may still hold a lease. The next owner must fence it or wait,
+                    // under any leader.
                     volume.session.settled = false;
                     self.cancel_if_orphaned(id, change);
                 }

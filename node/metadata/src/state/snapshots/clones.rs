@@ -1,4 +1,5 @@
-//! Clones, their flattening, and the deletion of volumes. An origin stays for as long as a clone needs it (S9).
+//! Clones, their flattening, and the deletion of volumes. An origin stays for as long as a clone
+//! needs it (S9).
 
 use proto_base::catalogue::{MAX_ORIGINS, Origin, Work};
 use proto_base::limits::MAX_MIRRORS;
@@ -158,7 +159,8 @@ impl Metadata {
         Ok(())
     }
 
-    /// Counts one clone less. A hidden volume outside the trash goes with its last clone, and then releases its own origin.
+    /// Counts one clone less. A hidden volume outside the trash goes with its last clone, and then
+    /// releases its own origin.
     pub(super) fn release(&mut self, mut origin: Option<Origin>, change: &mut Change) {
         while let Some(Origin { volume, layer, .. }) = origin
             .take()
@@ -195,7 +197,8 @@ impl Metadata {
         self.remove_volume(id, change)
     }
 
-    /// Checks that the volume exists and is not protected. It may have unlocked snapshots if `with_snapshots_at` is given.
+    /// Checks that the volume exists and is not protected. It may have unlocked snapshots if
+    /// `with_snapshots_at` is given.
     pub(super) fn check_deletion(
         &self,
         id: VolumeId,
@@ -260,7 +263,8 @@ impl Metadata {
         }
     }
 
-    /// Frees the volume's name, and takes it out of service. The scheduler goes on repairing and moving it.
+    /// Frees the volume's name, and takes it out of service. The scheduler goes on repairing and
+    /// moving it.
     pub(super) fn hide(&mut self, id: VolumeId, change: &mut Change) {
         let volume = self
             .volumes

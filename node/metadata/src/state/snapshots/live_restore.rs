@@ -67,8 +67,8 @@ pub(super) fn record_progress(
     change.set(&mut restore.failure, failure);
 }
 
-/// Refuses while the volume depends on its backup. Only a gateway has the repository's key, so neither a library client nor a
-/// snapshot's reader could read the missing blocks (B7).
+/// Refuses while the volume depends on its backup. Only a gateway has the repository's key, so
+/// neither a library client nor a snapshot's reader could read the missing blocks (B7).
 pub(in crate::state) fn check_restored(volume: &VolumeInfo) -> Result<(), Refused> {
     let Some(restore) = &volume.snapshots.restore else {
         return Ok(());

@@ -1,7 +1,7 @@
 //! Locks, and the deletion of snapshots.
 //!
-//! A lock holds until both the wall clock and the cluster clock have passed its end. A wall clock that jumps ahead therefore
-//! unlocks nothing.
+//! A lock holds until both the wall clock and the cluster clock have passed its end. A wall clock
+//! that jumps ahead therefore unlocks nothing.
 
 use proto_base::catalogue::MAX_SNAPSHOTS;
 use proto_cluster::cluster::{BadValue, SnapshotIs};

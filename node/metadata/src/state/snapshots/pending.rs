@@ -1,4 +1,5 @@
-//! Changes that are pending until a session's owner has sealed them (S3): how they begin, complete and are cancelled.
+//! Changes that are pending until a session's owner has sealed them (S3): how they begin, complete
+//! and are cancelled.
 
 use proto_base::catalogue::{Group, MAX_SNAPSHOTS};
 use proto_base::mutant::{self, Mutant};
@@ -72,7 +73,8 @@ impl Metadata {
                 return Err(Refused::volume(&volume.name, VolumeIs::Importing));
             }
             let mut catalogue = self.draft_to_freeze(volume, &spec.name, spec.volumes.len())?;
-            // A maintenance session that has lost its assignment is about to close, which would cancel the snapshot.
+            // A maintenance session that has lost its assignment is about to close, which would
+            // cancel the snapshot.
             let is_closing = volume.is_in_maintenance() && volume.caretaker().is_none();
             let stays_open = volume.session.owner().is_some() && !is_closing;
             let epoch = if stays_open {
@@ -158,7 +160,8 @@ impl Metadata {
         Ok(())
     }
 
-    /// The volume's catalogue, if its head may be frozen under `name`. The request freezes `heads` layers in all.
+    /// The volume's catalogue, if its head may be frozen under `name`. The request freezes `heads`
+    /// layers in all.
     fn draft_to_freeze(
         &self,
         volume: &VolumeInfo,
@@ -206,7 +209,8 @@ impl Metadata {
         Ok(())
     }
 
-    /// A report about a change that is no longer pending changes nothing, so every report may be repeated.
+    /// A report about a change that is no longer pending changes nothing, so every report may be
+    /// repeated.
     pub(super) fn apply_report(
         &mut self,
         volume: VolumeId,
@@ -265,7 +269,8 @@ impl Metadata {
                 });
             }
             let dropped = catalogue.complete();
-            // The volume was deleted during a rollback, whose snapshot could not be deleted until now.
+            // The volume was deleted during a rollback, whose snapshot could not be deleted until
+            // now.
             if let Some(layer) = frozen
                 && self.volumes[&member].lifecycle.is_only_for_clones()
             {
@@ -314,7 +319,8 @@ impl Metadata {
         }
     }
 
-    /// Cancels a pending change whose session has ended. Every command that opens or closes a session calls this.
+    /// Cancels a pending change whose session has ended. Every command that opens or closes a
+    /// session calls this.
     pub(in crate::state) fn cancel_if_orphaned(&mut self, volume: VolumeId, change: &mut Change) {
         let Some(epoch) = self
             .volumes

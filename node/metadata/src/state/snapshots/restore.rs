@@ -1,4 +1,5 @@
-//! Catalogues that come from outside the log: from a raft snapshot, or from the replicas of a recovered cluster.
+//! Catalogues that come from outside the log: from a raft snapshot, or from the replicas of a
+//! recovered cluster.
 
 use proto_cluster::level::FeatureLevel;
 
@@ -84,7 +85,8 @@ impl Metadata {
         Ok(())
     }
 
-    /// Gives each volume of a recovered cluster the newer of its known catalogue and the one that was `found`.
+    /// Gives each volume of a recovered cluster the newer of its known catalogue and the one that
+    /// was `found`.
     pub(in crate::state) fn recover_catalogues(
         &mut self,
         found: BTreeMap<VolumeId, Catalogue>,
@@ -121,7 +123,8 @@ fn skip_lost_numbers(catalogue: &mut Catalogue, watermark: Option<u64>) {
         catalogue.damage_above(watermark);
     }
     catalogue.version += VERSION_MARGIN;
-    // The skipped generations join the head, so a replica that returns with writes in them keeps those writes.
+    // The skipped generations join the head, so a replica that returns with writes in them keeps
+    // those writes.
     catalogue.change(catalogue.head().id(), |head| {
         let newest = head
             .generations

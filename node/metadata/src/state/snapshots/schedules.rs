@@ -1,4 +1,5 @@
-//! The schedules' settings and progress. `node::healing::schedule` decides when to run them, and what to delete.
+//! The schedules' settings and progress. `node::healing::schedule` decides when to run them, and
+//! what to delete.
 
 use proto_cluster::cluster::Conflict;
 use proto_cluster::wall_clock::compact_utc;
@@ -52,7 +53,8 @@ impl Metadata {
         volumes
             .iter()
             .try_for_each(|volume| self.volumes.live(*volume).map(drop))?;
-        // A group that stays the same keeps its progress, so that repeating the command takes no further snapshot.
+        // A group that stays the same keeps its progress, so that repeating the command takes no
+        // further snapshot.
         let is_same = |members: &[VolumeId]| {
             members.len() == volumes.len() && members.iter().all(|member| volumes.contains(member))
         };
@@ -165,7 +167,8 @@ impl Metadata {
     }
 }
 
-/// Moves a schedule to a new scheduled time, and counts the times that have passed without a snapshot.
+/// Moves a schedule to a new scheduled time, and counts the times that have passed without a
+/// snapshot.
 fn advance(schedule: &mut VolumeSchedule, slot_unix_ms: u64) {
     if slot_unix_ms == schedule.slot_unix_ms {
         return;

@@ -1,4 +1,5 @@
-//! The catalogues' commands, applied to the real metadata. Every step also checks that the state can be restored.
+//! The catalogues' commands, applied to the real metadata. Every step also checks that the state
+//! can be restored.
 
 mod clones;
 mod live_restore;

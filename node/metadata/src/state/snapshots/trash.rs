@@ -1,7 +1,8 @@
 //! The trash, and the protection of volumes.
 //!
-//! A volume in the trash is a hidden volume that keeps its snapshots. Whatever only the trash holds is *reclaimable*: it
-//! counts against no pool and no quota. The command that gives its space to another volume also purges it.
+//! A volume in the trash is a hidden volume that keeps its snapshots. Whatever only the trash holds
+//! is *reclaimable*: it counts against no pool and no quota. The command that gives its space to
+//! another volume also purges it.
 
 use std::collections::BTreeSet;
 
@@ -116,7 +117,8 @@ impl Metadata {
         }
         let labels = self.undeleted_labels(volume);
         check_labels(&labels)?;
-        // A maintenance session would serve hosts under the hidden name once the volume is exported.
+        // A maintenance session would serve hosts under the hidden name once the volume is
+        // exported.
         self.volumes.end_session(id);
         self.cancel_if_orphaned(id, change);
         let volume = self.volumes.get_mut(id)?;
@@ -128,8 +130,8 @@ impl Metadata {
         Ok(())
     }
 
-    /// The labels with which its provisioner can use the volume again. CSI would delete a marked volume once more, and
-    /// Proxmox refuses both of two disks that share a name.
+    /// The labels with which its provisioner can use the volume again. CSI would delete a marked
+    /// volume once more, and Proxmox refuses both of two disks that share a name.
     fn undeleted_labels(&self, volume: &VolumeInfo) -> Labels {
         let mut labels = volume.labels().clone();
         labels.remove(CSI_DELETED_LABEL);
@@ -205,7 +207,8 @@ impl Metadata {
             .take_while(|volume| volume.lifecycle.reclaimable)
     }
 
-    /// Follows every change: marks what only the trash holds, and purges the oldest entries of overcommitted pools.
+    /// Follows every change: marks what only the trash holds, and purges the oldest entries of
+    /// overcommitted pools.
     pub(in crate::state) fn tidy_trash(&mut self, change: &mut Change) {
         if !self
             .volumes
@@ -273,7 +276,8 @@ impl Metadata {
         }
     }
 
-    /// The entries whose time has passed. Only the cluster clock counts, so no wall clock can shorten or extend it.
+    /// The entries whose time has passed. Only the cluster clock counts, so no wall clock can
+    /// shorten or extend it.
     pub fn expired_trash(&self, now: Stamp) -> Vec<VolumeId> {
         let expired = trash_among(self.volumes.iter())
             .into_iter()
@@ -281,8 +285,9 @@ impl Metadata {
         expired.map(|(volume, _)| volume.id).collect()
     }
 
-    /// The oldest entries that must go because one of the cluster's counts is near its limit. Their tombstones count until
-    /// the nodes have deleted them, so this cannot wait for the limit itself.
+    /// The oldest entries that must go because one of the cluster's counts is near its limit. Their
+    /// tombstones count until the nodes have deleted them, so this cannot wait for the limit
+    /// itself.
     pub fn crowding_trash(&self) -> Vec<VolumeId> {
         let mut entries = self.trash();
         if !entries.is_empty() {
@@ -292,7 +297,8 @@ impl Metadata {
         entries
     }
 
-    /// The oldest entries that must go because a pool is filling, or has no room for a scheduled snapshot.
+    /// The oldest entries that must go because a pool is filling, or has no room for a scheduled
+    /// snapshot.
     pub fn trash_in_full_pools(&self, is_up: &dyn Fn(NodeId) -> bool) -> Vec<VolumeId> {
         if self
             .volumes
@@ -322,8 +328,9 @@ impl Metadata {
         self.oldest_for(Shortage::of_areas(&self.reported_pools(is_up), volumes))
     }
 
-    /// The entries with snapshot areas in a thick pool, oldest first, if such areas can account for `lacking_bytes`. They reduce the
-    /// capacity that the node reports, so placement cannot leave them out.
+    /// The entries with snapshot areas in a thick pool, oldest first, if such areas can account for
+    /// `lacking_bytes`. They reduce the capacity that the node reports, so placement cannot leave
+    /// them out.
     pub fn trash_with_thick_areas(&self, lacking_bytes: u64) -> Vec<VolumeId> {
         let most_bytes = |volume: &VolumeInfo| {
             let replicas = volume.mirrors.iter().flat_map(|mirror| &mirror.replicas);
@@ -361,7 +368,8 @@ impl Metadata {
             .collect()
     }
 
-    /// The oldest entries that could cover a lack of free space. They may hold less, and the next step then takes more.
+    /// The oldest entries that could cover a lack of free space. They may hold less, and the next
+    /// step then takes more.
     fn oldest_for(&self, mut shortage: Shortage) -> Vec<VolumeId> {
         let mut entries = self.trash();
         entries.retain(|entry| {
@@ -380,8 +388,8 @@ impl Metadata {
         entries
     }
 
-    /// Takes every volume out of the trash of a recovered cluster, under its hidden name. A lost entry may have undeleted
-    /// it, so the operator decides whether to delete it.
+    /// Takes every volume out of the trash of a recovered cluster, under its hidden name. A lost
+    /// entry may have undeleted it, so the operator decides whether to delete it.
     pub(super) fn recover_trash(&mut self) {
         for entry in self.trash() {
             let lifecycle = self.volumes.lifecycle_mut(entry);

@@ -5,7 +5,8 @@ use super::*;
 use crate::core::CoreConfig;
 use crate::log_store::{LogStore, MemoryStore};
 
-/// The running voters. Voter 1 has been elected. No test ticks a follower, so no timeout starts an election.
+/// The running voters. Voter 1 has been elected. No test ticks a follower, so no timeout starts an
+/// election.
 struct Voters(BTreeMap<u64, (RaftCore, MemoryStore)>);
 
 impl Voters {

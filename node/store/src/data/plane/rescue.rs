@@ -1,7 +1,8 @@
 //! Rescues open replicas whose files another program has tampered with.
 //!
-//! A displaced file is always copied back from its open descriptor, although the other replicas could rebuild it. The
-//! same clean-up job may have run on every node, and no node can know that another will keep its copy.
+//! A displaced file is always copied back from its open descriptor, although the other replicas
+//! could rebuild it. The same clean-up job may have run on every node, and no node can know that
+//! another will keep its copy.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +15,8 @@ use crate::data::pool::{Backend, DirectoryPool, blocking};
 use crate::data::shard::{Command, How};
 use crate::store::{FilePair, FileProblem, ReplicaFiles, Tampering};
 
-/// How long a closed replica waits to be evicted, in steps that also let this node's metadata catch up.
+/// How long a closed replica waits to be evicted, in steps that also let this node's metadata catch
+/// up.
 const EVICTION_STEP: Duration = Duration::from_secs(2);
 const EVICTION_STEPS: u32 = 3;
 /// An overwritten file is reopened once it has not changed for one step, or after all the steps.
@@ -28,9 +30,11 @@ const EXIT_INSPECTION_TIMEOUT: Duration = Duration::from_secs(2);
 pub enum Need {
     /// It may hold the only copy of some writes.
     Needed,
-    /// It is one of several in-sync replicas of an open volume, so closing it should get it evicted.
+    /// It is one of several in-sync replicas of an open volume, so closing it should get it
+    /// evicted.
     Evictable,
-    /// It is neither in sync nor awaited. The last in-sync replica is never evicted (R2), so another one has the data.
+    /// It is neither in sync nor awaited. The last in-sync replica is never evicted (R2), so
+    /// another one has the data.
     Evicted,
 }
 
@@ -52,8 +56,9 @@ impl DataPlane {
         }
     }
 
-    /// Closes a replica that was tampered with, and leaves files that [`open_replica`](Self::open_replica) can open or
-    /// recreate. Returns what was wrong, if anything still is.
+    /// Closes a replica that was tampered with, and leaves files that
+    /// [`open_replica`](Self::open_replica) can open or recreate. Returns what was wrong, if
+    /// anything still is.
     ///
     /// # Errors
     /// If displaced files cannot be put back. The replica then continues on its open files.
@@ -123,7 +128,8 @@ impl DataPlane {
         Err(problem)
     }
 
-    /// Waits without a timeout: a close that completed later would drop the last descriptor of a deleted file.
+    /// Waits without a timeout: a close that completed later would drop the last descriptor of a
+    /// deleted file.
     async fn take_out_of_service(
         &self,
         spec: &ReplicaSpec,
@@ -152,8 +158,8 @@ impl DataPlane {
         closed.await.map_err(|_| ReplicaProblem::Stopping)
     }
 
-    /// Like [`stop_and_wait`](Self::stop_and_wait), but then puts displaced files back, because a deleted file ends with
-    /// the process. `stop_tasks` stops whatever else may be rescuing them.
+    /// Like [`stop_and_wait`](Self::stop_and_wait), but then puts displaced files back, because a
+    /// deleted file ends with the process. `stop_tasks` stops whatever else may be rescuing them.
     pub fn stop_and_restore(&self, stop_tasks: impl FnOnce()) {
         let pools = self
             .pools

@@ -17,7 +17,8 @@ use crate::store::FileProblem;
 pub(super) const CREATED: &str = "md99-created";
 /// A file system with less free space cannot take another region.
 const FULL_BYTES: u64 = proto_base::limits::REGION_SIZE;
-/// A pool is nearly full when its file system has less than 1/`NEARLY_FULL` of the pool's capacity free.
+/// A pool is nearly full when its file system has less than 1/`NEARLY_FULL` of the pool's capacity
+/// free.
 const NEARLY_FULL: u64 = 20;
 
 /// Whether `path` is the root of another file system than its parent's. Blocks.
@@ -25,8 +26,8 @@ pub fn is_mount_point(path: &Path) -> bool {
     matches!((path.metadata(), path.join("..").metadata()), (Ok(own), Ok(parent)) if own.dev() != parent.dev())
 }
 
-/// The state of the pool in `dir`. `identity` says whether the right file system is there, and `placed` is the size of
-/// its replicas when fully written. Blocks.
+/// The state of the pool in `dir`. `identity` says whether the right file system is there, and
+/// `placed` is the size of its replicas when fully written. Blocks.
 pub(super) fn examine(
     dir: &Path,
     identity: Result<(), FileProblem>,

@@ -1,7 +1,8 @@
 //! Replicas as files in a directory.
 //!
-//! The directory may be the mount point of a file system that is not mounted. A marker file tells that case from a
-//! pool that has lost its replicas, and nothing is created or considered deleted without it.
+//! The directory may be the mount point of a file system that is not mounted. A marker file tells
+//! that case from a pool that has lost its replicas, and nothing is created or considered deleted
+//! without it.
 
 use std::fs::DirBuilder;
 use std::io;
@@ -224,8 +225,8 @@ impl DirectoryPool {
         *self.tampering.lock().expect("not poisoned") = Some((Instant::now(), what));
     }
 
-    /// Checks that the displaced `files` may be put back. If they were deleted from this very file system, a missing
-    /// directory or marker went with them, and is recreated. Blocks.
+    /// Checks that the displaced `files` may be put back. If they were deleted from this very file
+    /// system, a missing directory or marker went with them, and is recreated. Blocks.
     pub(in crate::data) fn reclaim(&self, files: &FilePair) -> Result<(), FileProblem> {
         check_mount_point(&self.path, self.mount)?;
         match file::must_be_marked(&self.path, &self.mark) {
@@ -240,7 +241,8 @@ impl DirectoryPool {
         }
     }
 
-    /// Existing replicas open without this check, because their own files say what they are, and are locked (R1).
+    /// Existing replicas open without this check, because their own files say what they are, and
+    /// are locked (R1).
     async fn must_own(&self) -> Result<(), ReplicaProblem> {
         let claim = self.claim.clone();
         let dir = self.path.clone();
@@ -273,8 +275,9 @@ impl DirectoryPool {
             if let Err(problem) = &marked {
                 tracing::warn!(%problem, "cannot write the pool's marker file");
             }
-            // If a process was killed after a failed sync and before it reopened the replica, the page cache holds
-            // clean pages that are not on the disk. No later sync would write them.
+            // If a process was killed after a failed sync and before it reopened the replica, the
+            // page cache holds clean pages that are not on the disk. No later sync would write
+            // them.
             files.0.drop_cache();
             Ok((files, marked.is_ok()))
         };

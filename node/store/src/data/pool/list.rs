@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::Pool;
 
-/// A list that only grows, so that a request may borrow a pool while another is added or closed. A closed pool stays
-/// allocated, but holds no file and runs no task.
+/// A list that only grows, so that a request may borrow a pool while another is added or closed. A
+/// closed pool stays allocated, but holds no file and runs no task.
 #[derive(Debug, Default)]
 pub(in crate::data) struct PoolList {
     first: OnceLock<Box<Entry>>,

@@ -1,7 +1,7 @@
 //! Replicas as logical volumes: carries out the decisions of [`crate::lvm`].
 //!
-//! Only the tasks that create, delete and maintain replicas wait for LVM, and the disk threads that open and size snapshot
-//! areas. Data threads, raft and the daemon's start never do.
+//! Only the tasks that create, delete and maintain replicas wait for LVM, and the disk threads that
+//! open and size snapshot areas. Data threads, raft and the daemon's start never do.
 
 mod area;
 mod replacement;
@@ -179,8 +179,9 @@ impl LvmPool {
             Ok((files, found))
         };
         let opened = blocking(open).await?;
-        // A recreated volume may hold a stale copy of the same replica. Its tag goes after the format, so that a crash
-        // repeats the format, and before the first write, so that no crash erases data.
+        // A recreated volume may hold a stale copy of the same replica. Its tag goes after the
+        // format, so that a crash repeats the format, and before the first write, so that no crash
+        // erases data.
         if let Some(name) = unformatted {
             self.lvm
                 .mark_formatted(&name)
@@ -229,7 +230,8 @@ impl LvmPool {
                 if let Some(why) = self.state().rival_claim.clone() {
                     return Err(LvmProblem::Claimed(why));
                 }
-                // The thin pool may be about to be removed, with any volume that the replacement has not seen.
+                // The thin pool may be about to be removed, with any volume that the replacement
+                // has not seen.
                 if self.settings.target.thin_pool().is_some() && self.state().holds.withholds_any()
                 {
                     return Err(LvmProblem::Withheld);
@@ -335,7 +337,8 @@ impl LvmPool {
         reached.await.map(drop).map_err(|_| LvmProblem::NotReady)
     }
 
-    /// Waits for the turn, and returns a report that was started after this call. Callers that wait together share one.
+    /// Waits for the turn, and returns a report that was started after this call. Callers that wait
+    /// together share one.
     async fn take_turn(&self) -> Result<(tokio::sync::MutexGuard<'_, ()>, Report), LvmProblem> {
         let asked = Instant::now();
         let turn = self.turn.lock().await;
@@ -422,8 +425,8 @@ impl LvmPool {
         self.progress.subscribe()
     }
 
-    /// The first half of a round of maintenance: takes a report, and returns the replicas that must be closed because
-    /// their volume was shrunk or cannot be read, each with the reason.
+    /// The first half of a round of maintenance: takes a report, and returns the replicas that must
+    /// be closed because their volume was shrunk or cannot be read, each with the reason.
     pub async fn inspect(&self, placed: &[Placed]) -> BTreeMap<ReplicaId, String> {
         let _turn = self.turn.lock().await;
         self.refresh().await;
@@ -448,7 +451,8 @@ impl LvmPool {
             .collect()
     }
 
-    /// Claims the group or thin pool for this node, unless another node has. `view` must be confirmed.
+    /// Claims the group or thin pool for this node, unless another node has. `view` must be
+    /// confirmed.
     pub async fn claim(&self, view: &ClusterView) {
         let _turn = self.turn.lock().await;
         let decide = || {
@@ -472,7 +476,8 @@ impl LvmPool {
         };
     }
 
-    /// The second half: runs the commands that the report calls for. `closed` is the result of the first half.
+    /// The second half: runs the commands that the report calls for. `closed` is the result of the
+    /// first half.
     pub async fn repair(&self, placed: &[Placed], closed: &BTreeSet<ReplicaId>, confirmed: bool) {
         let _turn = self.turn.lock().await;
         let may_number = confirmed && self.state().holds.is_empty();

@@ -1,7 +1,8 @@
 //! Gives a volume group or thin pool to one node before it has any replica. There is no I/O.
 //!
-//! The claim is the tag `md99.owner=CLUSTER/NODE/POOL` on the volume group, followed by `/THINPOOL` for a thin pool. It
-//! counts only while the metadata lists that pool, so removing a pool or its node releases it.
+//! The claim is the tag `md99.owner=CLUSTER/NODE/POOL` on the volume group, followed by `/THINPOOL`
+//! for a thin pool. It counts only while the metadata lists that pool, so removing a pool or its
+//! node releases it.
 
 use proto_base::id::NodeId;
 use proto_cluster::cluster::{ClusterView, Reason, ReasonCode};
@@ -109,7 +110,8 @@ mod tests {
         }
     }
 
-    /// The decision of `node` on an empty group with these claims. Nodes 1 to 3 each have a pool `p1`.
+    /// The decision of `node` on an empty group with these claims. Nodes 1 to 3 each have a pool
+    /// `p1`.
     fn decision(node: u64, target: &str, claims: &[&str]) -> String {
         let view = view();
         let prefix = format!("md99.owner={}/", view.id);

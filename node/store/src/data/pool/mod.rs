@@ -95,7 +95,8 @@ pub(super) enum Backend {
 }
 
 impl Pool {
-    /// Never fails: one failed disk must not keep the other pools, or the node's vote, from the cluster.
+    /// Never fails: one failed disk must not keep the other pools, or the node's vote, from the
+    /// cluster.
     pub(super) async fn start(spec: PoolSpec, owner: Owner) -> Self {
         let directory = async |path, io, mount| {
             Backend::Directory(Arc::new(
@@ -212,8 +213,9 @@ pub(super) async fn measure(pools: &PoolList) -> Vec<PoolStat> {
     measured.iter().map(stat).collect()
 }
 
-/// The capacity of a pool that has none configured. Such pools share their file system equally, however full each is.
-/// The other pools' configured capacities and the reserve for metadata are deducted first.
+/// The capacity of a pool that has none configured. Such pools share their file system equally,
+/// however full each is. The other pools' configured capacities and the reserve for metadata are
+/// deducted first.
 fn part_of(device: u64, free: u64, measured: &[(&PoolSpec, Option<Usage>)]) -> u64 {
     let mut room = free;
     let mut promised = 0_u64;

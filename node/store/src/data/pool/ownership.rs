@@ -1,5 +1,5 @@
-//! Which pool a directory belongs to. The answer depends on the directory's contents and inode, never on its path.
-//! Everything here blocks.
+//! Which pool a directory belongs to. The answer depends on the directory's contents and inode,
+//! never on its path. Everything here blocks.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -66,7 +66,8 @@ pub fn replicas_in(dir: &Path) -> BTreeSet<ReplicaId> {
         .collect()
 }
 
-/// Checks that `dir` leads somewhere, and that this process's unit will not delete it. It need not exist.
+/// Checks that `dir` leads somewhere, and that this process's unit will not delete it. It need not
+/// exist.
 ///
 /// # Errors
 /// [`FileProblem::DanglingLink`] or [`FileProblem::PrivateTmp`].
@@ -102,8 +103,9 @@ pub fn check_unused(dir: &Path) -> Result<(), FileProblem> {
 
 /// Takes `dir` for the pool with the marker `mark`, or keeps it if `held` is its lock.
 ///
-/// The marker protects a directory with replicas, even from another host and while its node is down. An empty directory
-/// gets no marker, because it may be the mount point of a disk that is missing now. Only the lock protects it.
+/// The marker protects a directory with replicas, even from another host and while its node is
+/// down. An empty directory gets no marker, because it may be the mount point of a disk that is
+/// missing now. Only the lock protects it.
 pub(super) fn claim(
     dir: &Path,
     mark: &str,

@@ -4,7 +4,8 @@
 //! Refused ─► Opening ─► Open ─► Faulted ─(pause)─► Opening
 //! ```
 //!
-//! A failed open leads back to `Refused`, or to `Faulted` if it is retried. Every state can lead to `Closed`.
+//! A failed open leads back to `Refused`, or to `Faulted` if it is retried. Every state can lead to
+//! `Closed`.
 
 use std::cell::{Ref, RefCell, RefMut};
 use std::sync::Arc;
@@ -27,13 +28,15 @@ use crate::replica::{
 };
 use crate::store::ReplicaFiles;
 
-/// The pause between a fault and the attempt to reopen the replica. It doubles with each fault, up to the maximum.
+/// The pause between a fault and the attempt to reopen the replica. It doubles with each fault, up
+/// to the maximum.
 const MIN_REOPEN_PAUSE_MS: u64 = 500;
 const MAX_REOPEN_PAUSE_MS: u64 = 30_000;
 /// After this time without a fault, the pause returns to its minimum.
 const PAUSE_RESET_MS: u64 = 120_000;
 
-/// A replica, shared by its thread, the channels that are attached to it, and its operations in flight.
+/// A replica, shared by its thread, the channels that are attached to it, and its operations in
+/// flight.
 pub(in crate::data) struct ReplicaCell {
     spec: ReplicaSpec,
     inner: RefCell<Inner>,
@@ -100,7 +103,8 @@ impl Inner {
         pause
     }
 
-    /// Drops the files and then calls `closed`. Closing a device may wait for it, so another thread does that.
+    /// Drops the files and then calls `closed`. Closing a device may wait for it, so another thread
+    /// does that.
     fn close_files(&mut self, closed: impl FnOnce() + Send + 'static) {
         match self.files.take() {
             Some(ReplicaFiles::File(files)) if files.is_direct() => {
@@ -208,7 +212,8 @@ impl ReplicaCell {
         self.inner.borrow().in_flight > 0
     }
 
-    /// Until the matching [`io_completed`](Self::io_completed), the replica is not reopened and its close does not finish.
+    /// Until the matching [`io_completed`](Self::io_completed), the replica is not reopened and its
+    /// close does not finish.
     pub(super) fn io_started(&self) {
         self.inner.borrow_mut().in_flight += 1;
     }
@@ -384,8 +389,9 @@ impl ReplicaCell {
             .answer_waiters(&Err(Failed::Open(error)));
     }
 
-    /// Ends the page-cache generation before the replica can reopen. A failed sync may have dropped written pages, so
-    /// the next core must trust neither the journal nor the listed checksums (R2, R10).
+    /// Ends the page-cache generation before the replica can reopen. A failed sync may have dropped
+    /// written pages, so the next core must trust neither the journal nor the listed checksums (R2,
+    /// R10).
     pub(super) fn faulted(&self, reason: FaultReason) {
         self.intactness.set(false);
         self.core_files().end_cache_generation();
@@ -395,8 +401,8 @@ impl ReplicaCell {
             reopen_in_ms = pause, "replica faulted");
     }
 
-    /// Refuses all requests, and closes the files. If the disk was pulled and comes back, these descriptors stay dead, and the
-    /// next open must find the files unlocked.
+    /// Refuses all requests, and closes the files. If the disk was pulled and comes back, these
+    /// descriptors stay dead, and the next open must find the files unlocked.
     pub(super) fn refuse(&self, reason: String) {
         let mut inner = self.inner.borrow_mut();
         inner.state = State::Refused(reason);

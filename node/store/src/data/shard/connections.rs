@@ -98,7 +98,8 @@ impl Connections {
         self.open.values()
     }
 
-    /// Queues a reply for the next [`flush`](Self::flush), on the lane of `conn` that brought the request.
+    /// Queues a reply for the next [`flush`](Self::flush), on the lane of `conn` that brought the
+    /// request.
     pub(super) fn reply(
         &mut self,
         conn: &Rc<Conn>,

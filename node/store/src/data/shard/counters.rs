@@ -1,6 +1,8 @@
-//! Counts a replica's disk operations. The data thread owns the counters, so they need no atomics and no lock.
+//! Counts a replica's disk operations. The data thread owns the counters, so they need no atomics
+//! and no lock.
 //!
-//! The functions on a request's path are never inlined, so that `tests/bench/counters` can measure them.
+//! The functions on a request's path are never inlined, so that `tests/bench/counters` can measure
+//! them.
 
 use std::time::Instant;
 
@@ -8,8 +10,9 @@ use proto_cluster::stats::{Buckets, DiskStats, OpStats};
 
 use crate::replica::DiskIo;
 
-/// One read or write in so many is timed, because two readings of the clock are a notable share of a cached I/O. The number
-/// is a prime, so that it does not keep step with a pattern of operations. Every sync is timed.
+/// One read or write in so many is timed, because two readings of the clock are a notable share of
+/// a cached I/O. The number is a prime, so that it does not keep step with a pattern of operations.
+/// Every sync is timed.
 const TIMED_EVERY: u8 = 13;
 
 #[derive(Clone, Copy)]
@@ -19,7 +22,8 @@ enum Op {
     Sync,
     /// A durable write, which counts as a write and as a sync.
     Commit,
-    /// A change of the snapshot area's size. It is not reported, because a full pool is no disk error.
+    /// A change of the snapshot area's size. It is not reported, because a full pool is no disk
+    /// error.
     AreaChange,
 }
 

@@ -70,8 +70,8 @@ impl DiskQueue {
 
     /// Collects completions, and returns whether there are any.
     ///
-    /// If the engine has none, the batch is over. Its operations are submitted, then `send_replies` runs, and only then may a
-    /// sync block the thread.
+    /// If the engine has none, the batch is over. Its operations are submitted, then `send_replies`
+    /// runs, and only then may a sync block the thread.
     pub(super) fn poll(&mut self, send_replies: impl FnOnce()) -> bool {
         self.engine.reap(&mut self.finished);
         if self.completed.is_empty() && self.finished.is_empty() {
@@ -117,7 +117,8 @@ impl DiskQueue {
         self.running.is_empty() && self.is_idle_except_for_areas()
     }
 
-    /// Like [`is_idle`](Self::is_idle), but ignores changes of a snapshot area's size, which may wait for LVM.
+    /// Like [`is_idle`](Self::is_idle), but ignores changes of a snapshot area's size, which may
+    /// wait for LVM.
     pub(super) fn is_idle_except_for_areas(&self) -> bool {
         self.running
             .values()

@@ -1,7 +1,7 @@
 //! Groups a gateway's connections into one link, without I/O.
 //!
-//! Lane 0 owns the link's channels and attaches (R1). A request on another lane is served as if it had arrived on lane 0,
-//! and its reply returns on the lane that brought it.
+//! Lane 0 owns the link's channels and attaches (R1). A request on another lane is served as if it
+//! had arrived on lane 0, and its reply returns on the lane that brought it.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +29,8 @@ pub(super) struct Lanes {
 }
 
 impl Lanes {
-    /// Makes `conn` a lane of link `key`; repeating that changes nothing. `is_same_peer` tests the link's lane 0.
+    /// Makes `conn` a lane of link `key`; repeating that changes nothing. `is_same_peer` tests the
+    /// link's lane 0.
     pub(super) fn join(
         &mut self,
         conn: ConnId,

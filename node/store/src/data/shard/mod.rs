@@ -1,8 +1,8 @@
 //! One data thread, which drives the replica cores of its volumes.
 //!
-//! The thread works in batches. It passes the requests from one socket read, or the completed disk operations, to the cores, and
-//! executes their outputs. It then submits the new disk operations with one system call, and sends each connection's replies
-//! with one more.
+//! The thread works in batches. It passes the requests from one socket read, or the completed disk
+//! operations, to the cores, and executes their outputs. It then submits the new disk operations
+//! with one system call, and sends each connection's replies with one more.
 //!
 //! - `command`: messages from other threads;
 //! - `cell`: one replica and its life cycle;
@@ -59,14 +59,15 @@ use crate::store::{Engine, EngineKind, ReplicaFiles};
 const TICK: Duration = Duration::from_millis(500);
 /// Buffers that were unused for this many ticks are freed.
 const RELEASE_TICKS: u32 = 2;
-/// Traffic other than pings renews the liveness of all attaches on its connection at most this often.
+/// Traffic other than pings renews the liveness of all attaches on its connection at most this
+/// often.
 const LIVENESS_INTERVAL_MS: u64 = 400;
 /// How long a shutdown waits for requests in flight and for the final syncs.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The shortest time slice for hashing.
 const BACKGROUND_TURN: Duration = Duration::from_micros(100);
-/// A slice for hashing lasts at least the time since the previous one divided by this. Without that share, a busy thread would
-/// hash so slowly that the gateway would evict a healthy replica.
+/// A slice for hashing lasts at least the time since the previous one divided by this. Without that
+/// share, a busy thread would hash so slowly that the gateway would evict a healthy replica.
 const FOREGROUND_SHARES: u32 = 8;
 
 /// Why a replica is closed.
@@ -88,7 +89,8 @@ pub(super) struct ShardConfig {
     pub(super) sweeps: Sweeps,
 }
 
-/// A completed copy: the source replica, the generation of its core, the copy's token and the result.
+/// A completed copy: the source replica, the generation of its core, the copy's token and the
+/// result.
 pub(super) type CopyEnded = (Rc<ReplicaCell>, u64, CopyToken, Result<(), CopyError>);
 
 /// A handle to the thread's state, for the thread's own tasks.
@@ -184,7 +186,8 @@ impl Shard {
         self.with(|thread| f(&mut thread.peers))
     }
 
-    /// Serves a batch of requests from one connection, in order. An empty batch only shows that the peer is alive (R1).
+    /// Serves a batch of requests from one connection, in order. An empty batch only shows that the
+    /// peer is alive (R1).
     pub(super) fn requests(&self, via: &Rc<Conn>, requests: &mut Vec<(Header, Request)>) {
         self.with(|thread| {
             let now = now_ms();
@@ -220,7 +223,8 @@ impl Shard {
         });
     }
 
-    /// Tells a volume's gateway that copies are waiting for the network, so that it does not time them out.
+    /// Tells a volume's gateway that copies are waiting for the network, so that it does not time
+    /// them out.
     pub(super) fn copies_are_slow(&self, volume: VolumeId) {
         self.with(|thread| {
             for conn in thread.conns.iter().filter(|conn| conn.volume == volume) {
@@ -244,8 +248,8 @@ impl Shard {
         });
     }
 
-    /// Starts the reads for hashing, a few in each time slice. Cached data is read and hashed inline, and a whole region of it
-    /// would delay every request on this thread by a millisecond.
+    /// Starts the reads for hashing, a few in each time slice. Cached data is read and hashed
+    /// inline, and a whole region of it would delay every request on this thread by a millisecond.
     async fn run_background(self, due: Rc<Notify>) {
         loop {
             due.notified().await;
@@ -290,7 +294,8 @@ impl Shard {
             thread.pump();
         });
         self.wait_until(DiskQueue::is_idle_except_for_areas).await;
-        // Acknowledged writes must survive even if all hosts, including the gateway's, are being shut down.
+        // Acknowledged writes must survive even if all hosts, including the gateway's, are being
+        // shut down.
         self.with(|thread| {
             for cell in thread.replicas.all().iter() {
                 thread.input(cell, Input::Ending);
@@ -298,7 +303,8 @@ impl Shard {
             thread.pump();
         });
         self.wait_until(DiskQueue::is_idle).await;
-        // Acknowledged writes are durable by now. This writes the rest, so that the next start finds no writeback error.
+        // Acknowledged writes are durable by now. This writes the rest, so that the next start
+        // finds no writeback error.
         let files = self.open_files();
         // The task fails only by a panic, which has been reported by then.
         let _ = tokio::task::spawn_blocking(move || files.iter().for_each(final_sync)).await;
@@ -331,7 +337,8 @@ fn final_sync(files: &ReplicaFiles) {
     for file in area.into_iter().chain([FileKind::Data, FileKind::Meta]) {
         if let Err(error) = pair.execute(&DiskIo::Sync { file, map: true }) {
             tracing::warn!(path = %pair.path(file).display(), %error, "final sync failed");
-            // The kernel will not report the error to the next process, which must not trust the page cache.
+            // The kernel will not report the error to the next process, which must not trust the
+            // page cache.
             files.end_cache_generation();
         }
     }
@@ -513,7 +520,8 @@ impl Thread {
         }
     }
 
-    /// Restarts a faulted replica from what is on its disk. Dropping a large page cache takes seconds, so another thread does it.
+    /// Restarts a faulted replica from what is on its disk. Dropping a large page cache takes
+    /// seconds, so another thread does it.
     fn reopen(&self, cell: Rc<ReplicaCell>) {
         let shard = self.shard();
         let files = cell.files().expect("a faulted replica keeps its files");
@@ -645,8 +653,9 @@ impl Thread {
             return;
         };
         cell.begin_close(done);
-        // Requests in flight will get no reply, so their connections are closed. Nothing waits for an idle replica that
-        // has left its mirror, and closing would evict the volume's other replicas on this node.
+        // Requests in flight will get no reply, so their connections are closed. Nothing waits for
+        // an idle replica that has left its mirror, and closing would evict the volume's other
+        // replicas on this node.
         let is_unused = kind == CloseKind::Retire && !cell.has_io_in_flight();
         for conn in self.conns.iter() {
             let has_read = conn.read_replicas.borrow_mut().remove(&replica);

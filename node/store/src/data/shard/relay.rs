@@ -1,5 +1,5 @@
-//! Drives the thread's [`Matcher`](crate::data::matcher::Matcher), which stands between the connections and the replicas
-//! for relayed writes.
+//! Drives the thread's [`Matcher`](crate::data::matcher::Matcher), which stands between the
+//! connections and the replicas for relayed writes.
 
 use std::rc::Rc;
 
@@ -99,7 +99,8 @@ impl Thread {
                 };
                 match cell.refusal() {
                     Some(code) => (from, refusal(code)),
-                    // The gateway sends the write again itself, and its own connection has back-pressure.
+                    // The gateway sends the write again itself, and its own connection has
+                    // back-pressure.
                     None if relayed && via.is_overloaded() => (from, refusal(Code::Busy)),
                     None => {
                         if let Request::Write { data, .. } = request.parts().1 {

@@ -1,4 +1,5 @@
-//! A data thread's replicas: finding the one that a request is for, and dividing the block-map cache among them.
+//! A data thread's replicas: finding the one that a request is for, and dividing the block-map
+//! cache among them.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -43,7 +44,8 @@ impl Replicas {
         self.cells.values().cloned().collect()
     }
 
-    /// The replica's cell, which is added if there is none. A refused cell with a different `spec` is replaced.
+    /// The replica's cell, which is added if there is none. A refused cell with a different `spec`
+    /// is replaced.
     pub(super) fn get_or_add(&mut self, spec: ReplicaSpec) -> Rc<ReplicaCell> {
         if let Some(known) = self.cells.get(&spec.replica) {
             if *known.spec() == spec || !known.is_refused() {

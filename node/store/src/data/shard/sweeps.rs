@@ -1,4 +1,5 @@
-//! Tells each replica that sweeps its snapshot area how much of its pool's free space it may hold (S9).
+//! Tells each replica that sweeps its snapshot area how much of its pool's free space it may hold
+//! (S9).
 
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
@@ -9,7 +10,8 @@ use crate::replica::history::PoolShare;
 use crate::replica::layout::PAGE;
 use crate::store::ReplicaFiles;
 
-/// Counts the sweeps of all data threads. Pools can share a file system, so there is one count for all of them.
+/// Counts the sweeps of all data threads. Pools can share a file system, so there is one count for
+/// all of them.
 #[derive(Clone, Debug, Default)]
 pub(in crate::data) struct Sweeps(Arc<()>);
 
@@ -35,7 +37,8 @@ impl Sweeps {
 }
 
 impl Thread {
-    /// Due on every tick. A replica that does not sweep forgets its share, so that its next sweep waits for a new one.
+    /// Due on every tick. A replica that does not sweep forgets its share, so that its next sweep
+    /// waits for a new one.
     pub(super) fn follow_sweep(&self, cell: &Rc<ReplicaCell>) {
         let Some(history) = cell.history().filter(|history| history.is_sweeping) else {
             *cell.sweeping() = None;

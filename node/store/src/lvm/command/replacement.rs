@@ -1,4 +1,5 @@
-//! The commands that replace a disk. They read every device, because udev may not have seen the new disk's label yet.
+//! The commands that replace a disk. They read every device, because udev may not have seen the new
+//! disk's label yet.
 
 use std::fs;
 use std::path::Path;
@@ -11,7 +12,8 @@ use crate::lvm::scan::{self, Scope};
 
 /// The limit for copying one disk.
 const COPY_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
-/// The share of the group that its thin pools get together if their sizes are unknown. The rest lets their metadata grow.
+/// The share of the group that its thin pools get together if their sizes are unknown. The rest
+/// lets their metadata grow.
 const THIN_PERCENT: usize = 95;
 /// A thin volume lies on its pool's device, which lies on the pool's data and metadata.
 const MAPPER_LAYERS: usize = 4;
@@ -47,8 +49,9 @@ impl Lvm {
             .map(drop)
     }
 
-    /// Lists a new disk in the host's devices file, without which the host's LVM would report it as missing. md99 ignores
-    /// that file, so a failure does not stop a replacement. A new file would hide every other disk, so none is created.
+    /// Lists a new disk in the host's devices file, without which the host's LVM would report it as
+    /// missing. md99 ignores that file, so a failure does not stop a replacement. A new file would
+    /// hide every other disk, so none is created.
     async fn add_to_devices_file(&self, device: &str) {
         if Path::new(DEVICES_FILE).exists()
             && let Err(error) = self.execute("lvmdevices", ["--adddev", device]).await
@@ -64,7 +67,8 @@ impl Lvm {
             .map(drop)
     }
 
-    /// Creates a group again after it has disappeared with its only disk. The old group's devices would block its name.
+    /// Creates a group again after it has disappeared with its only disk. The old group's devices
+    /// would block its name.
     pub async fn recreate_group(
         &self,
         device: &str,
@@ -113,8 +117,8 @@ impl Lvm {
             .map(drop)
     }
 
-    /// Ends a move, and keeps the extents that have arrived. Without a source, LVM aborts every move that it sees, so the
-    /// command sees only the disks in `report`.
+    /// Ends a move, and keeps the extents that have arrived. Without a source, LVM aborts every
+    /// move that it sees, so the command sees only the disks in `report`.
     pub async fn abort_copy(&self, report: &Report, from: Option<&str>) -> Result<(), LvmError> {
         *self.own() = Some(
             report
@@ -127,7 +131,8 @@ impl Lvm {
         self.run(Scope::Own, "pvmove", args).await.map(drop)
     }
 
-    /// Removes a logical volume. A thin pool goes with its volumes, even if its metadata is unreadable.
+    /// Removes a logical volume. A thin pool goes with its volumes, even if its metadata is
+    /// unreadable.
     pub async fn discard(&self, name: &str) -> Result<(), LvmError> {
         self.run_on_all(
             "lvremove",
@@ -137,7 +142,8 @@ impl Lvm {
         .map(drop)
     }
 
-    /// Takes an empty disk out of the group, or without a `device`, every missing disk that is empty.
+    /// Takes an empty disk out of the group, or without a `device`, every missing disk that is
+    /// empty.
     pub async fn reduce_group(&self, device: Option<&str>) -> Result<(), LvmError> {
         self.run_on_all(
             "vgreduce",
@@ -209,7 +215,8 @@ impl Lvm {
     }
 }
 
-/// Whether a device-mapper device is a replica, a snapshot area, or a part of one of the `thin_pools`.
+/// Whether a device-mapper device is a replica, a snapshot area, or a part of one of the
+/// `thin_pools`.
 fn is_own_mapping(name: &str, group: &str, thin_pools: &[String]) -> bool {
     let mut parts = thin_pools
         .iter()

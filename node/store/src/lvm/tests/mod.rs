@@ -1,7 +1,7 @@
 //! The decisions, on reports captured from LVM 2.03.16 (`reports/`).
 //!
-//! The thick group has three disks of 252 MiB and a foreign volume of 16 MiB on the first. Replica *n* has 32 MiB on
-//! disk *n*. The thin pool has 64 MiB and holds replica 1, of 128 MiB.
+//! The thick group has three disks of 252 MiB and a foreign volume of 16 MiB on the first. Replica
+//! *n* has 32 MiB on disk *n*. The thin pool has 64 MiB and holds replica 1, of 128 MiB.
 
 mod area;
 mod health;

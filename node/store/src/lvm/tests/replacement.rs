@@ -3,7 +3,8 @@ use std::collections::BTreeSet;
 use super::*;
 use crate::lvm::replacement::{Action, Contents, Plan, ThinShape};
 
-/// A plan to replace the disk at this index of the report by the first, which stands for a new disk.
+/// A plan to replace the disk at this index of the report by the first, which stands for a new
+/// disk.
 fn plan(report: &Report, old: usize) -> Plan {
     Plan {
         old: Some(report.disks[old].uuid.clone()),

@@ -18,8 +18,8 @@ use crate::replica::requests::Op;
 const NO_SPACE: Next = Next::Fail(Code::NoSpace, 0);
 
 impl ReplicaCore {
-    /// A failed sync, and most failed writes of metadata, fault the replica (R2). The failure of a request's own
-    /// operation goes to that request.
+    /// A failed sync, and most failed writes of metadata, fault the replica (R2). The failure of a
+    /// request's own operation goes to that request.
     pub(super) fn disk_done(
         &mut self,
         op: OpId,
@@ -43,7 +43,8 @@ impl ReplicaCore {
             ..
         } = self;
         match (io, result) {
-            // Creation wrote the journal's pages, so most file systems cannot fail there for lack of space.
+            // Creation wrote the journal's pages, so most file systems cannot fail there for lack
+            // of space.
             (Io::MapWrite { .. } | Io::Journal, Err(error)) => {
                 self.fault(FaultReason::MetaWrite(error), out)
             }
@@ -241,8 +242,8 @@ impl ReplicaCore {
                         self.dispose(op, next, out);
                     }
                 }
-                // Without its presence bit a map page counts as never written, so this flush cannot make its blocks
-                // durable.
+                // Without its presence bit a map page counts as never written, so this flush cannot
+                // make its blocks durable.
                 Waiter::Flush if synced.shortage.presence => {
                     self.fault(FaultReason::MetaWrite(DiskError::NoSpace), out)
                 }
@@ -268,11 +269,11 @@ impl ReplicaCore {
         self.dirty.write_second_copy(&mut self.disk, out);
     }
 
-    /// Decides the outcome of a request after the metadata pass that it depends on. Some writes of that pass may have
-    /// failed for lack of space.
+    /// Decides the outcome of a request after the metadata pass that it depends on. Some writes of
+    /// that pass may have failed for lack of space.
     ///
-    /// A change goes on only if all of its regions are durably dirty (R5). A clear whose bitmap page was not written
-    /// fails, and its regions are dirty again.
+    /// A change goes on only if all of its regions are durably dirty (R5). A clear whose bitmap
+    /// page was not written fails, and its regions are dirty again.
     fn after_pass(&mut self, Op { state: op, body }: &Op, shortage: &Shortage) -> Next {
         let Body::Meta { cleaned } = body else {
             if !shortage.any

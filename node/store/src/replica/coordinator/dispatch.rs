@@ -287,8 +287,8 @@ impl ReplicaCore {
                     Request::Settle { entries } => self.reconciled(&entries),
                     Request::StoreSet { set, accounted } => self.store_set(set, accounted, waiter),
                     Request::MarkAllDirty => {
-                        // The replica is about to be resynchronised in full, so none of its snapshots counts as
-                        // complete (S7).
+                        // The replica is about to be resynchronised in full, so none of its
+                        // snapshots counts as complete (S7).
                         if self.history.reset_watermark(&mut self.superblock) {
                             self.dirty.store_superblock(Waiter::Background);
                         }
@@ -379,8 +379,9 @@ impl ReplicaCore {
                 self.repairs.queue(id, &mut self.requests);
             }
             Next::Journal(fresh) => {
-                // The record counts as a disk operation, so a newer attach waits for it. A later write to the same blocks
-                // allocates nothing, and would not wait for the record itself.
+                // The record counts as a disk operation, so a newer attach waits for it. A later
+                // write to the same blocks allocates nothing, and would not wait for the record
+                // itself.
                 op.state.ios += 1;
                 self.requests.put(op);
                 self.journal.queue(id, fresh);
@@ -410,8 +411,8 @@ impl ReplicaCore {
             op.kind
         );
         let has_failed = matches!(answer, Reply::Failed { .. });
-        // The list marks the write as answered before the reply leaves. After a kill, the older checksums of its blocks
-        // then no longer count (R10).
+        // The list marks the write as answered before the reply leaves. After a kill, the older
+        // checksums of its blocks then no longer count (R10).
         if let Some(position) = op.listed.take() {
             self.unflushed.end(position, !has_failed && !op.ended);
         }
@@ -436,7 +437,8 @@ impl ReplicaCore {
             Owner::Adoption => self.unflushed.adopted(has_failed),
             Owner::Sweep(region) => {
                 let Folded { clears, waiters } = self.history.sweep.folded(region, has_failed);
-                // A region that the gateway has changed meanwhile stays dirty until the gateway clears it (R6).
+                // A region that the gateway has changed meanwhile stays dirty until the gateway
+                // clears it (R6).
                 if clears && !self.changes.has_changed(region as u32) {
                     self.dirty.clear_own(region);
                 }
@@ -462,8 +464,8 @@ impl ReplicaCore {
         }
     }
 
-    /// Queues a flush (R9). Its number must exceed all earlier ones of the attach, because a clear compares those
-    /// numbers with the time of a region's last change (R6).
+    /// Queues a flush (R9). Its number must exceed all earlier ones of the attach, because a clear
+    /// compares those numbers with the time of a region's last change (R6).
     fn request_flush(&mut self, id: u64, flush: FlushNo) -> Next {
         if !self.attaches.admit_flush(flush) {
             return Next::Fail(Code::Invalid, 0);

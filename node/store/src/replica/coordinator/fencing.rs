@@ -1,4 +1,5 @@
-//! Begins and ends attaches (R1). `attach` keeps their state, and this module makes them wait for the other parts.
+//! Begins and ends attaches (R1). `attach` keeps their state, and this module makes them wait for
+//! the other parts.
 
 use proto_base::id::AttachId;
 use proto_base::mutant::{self, Mutant};
@@ -13,20 +14,22 @@ use crate::replica::requests::Owner;
 impl ReplicaCore {
     /// Advances the pending attach (R1). [`Self::end_attach`] has already ended the older one.
     ///
-    /// 1. The attach waits until the older requests, the passes and the write log have drained. No older write can then
-    ///    land after a write of the new session.
-    /// 2. A higher epoch is stored in both superblock copies. After any crash, and with either copy damaged, the
-    ///    replica then still refuses the older sessions.
+    /// 1. The attach waits until the older requests, the passes and the write log have drained. No
+    ///    older write can then land after a write of the new session.
+    /// 2. A higher epoch is stored in both superblock copies. After any crash, and with either copy
+    ///    damaged, the replica then still refuses the older sessions.
     /// 3. [`Self::attach_stored`] answers.
     pub(super) fn continue_attach(&mut self, out: &mut Vec<Output>) {
         if !self.attaches.is_draining() {
             return;
         }
-        // The new attach reads released blocks as zeroes, so a later process must not find them in the journal.
+        // The new attach reads released blocks as zeroes, so a later process must not find them in
+        // the journal.
         let is_journal_idle = !self.disk.has_old_contents() || self.journal.is_settled();
         let idle = self.requests.has_only_readers() || mutant::is(Mutant::AttachWithoutDrain);
-        // A wanted flush may belong to a request of an ended attach that overwrote blocks marked bad. Later requests
-        // see those blocks as good, so a later process must see them as good too.
+        // A wanted flush may belong to a request of an ended attach that overwrote blocks marked
+        // bad. Later requests see those blocks as good, so a later process must see them as good
+        // too.
         let drained =
             idle && !self.dirty.is_running() && !self.flush.is_running() && !self.flush.is_wanted();
         if !drained || !is_journal_idle || !self.log.is_empty() || self.unflushed.is_adopting() {
@@ -93,8 +96,8 @@ impl ReplicaCore {
         }
     }
 
-    /// Ends the current attach. Requests that have not reached the disk are dropped. The next attach waits for the
-    /// others.
+    /// Ends the current attach. Requests that have not reached the disk are dropped. The next
+    /// attach waits for the others.
     pub(super) fn end_attach(&mut self, why: AttachEnd, out: &mut Vec<Output>) {
         let detaching = if why == AttachEnd::Detached {
             None
@@ -113,8 +116,8 @@ impl ReplicaCore {
                 out.push(op.state.from.refusal(op.state.kind, code, block));
                 self.attaches.release(op.state.kind);
             }
-            // The request has been refused, but its write may still land. It stays in the table, so that the next
-            // attach waits.
+            // The request has been refused, but its write may still land. It stays in the table, so
+            // that the next attach waits.
             if op.state.ios > 0 {
                 self.requests.put(op);
             } else {

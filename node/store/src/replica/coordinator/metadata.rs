@@ -34,15 +34,17 @@ impl ReplicaCore {
             && entry.flush <= self.flush.completed()
     }
 
-    /// Clears the dirty bits of the regions that have not changed since their flush started (R6), and lists them in `cleaned`.
+    /// Clears the dirty bits of the regions that have not changed since their flush started (R6),
+    /// and lists them in `cleaned`.
     ///
-    /// 1. An entry is ignored unless its flush has completed here under this attach. The region's data and checksums
-    ///    are then durable before its bit is cleared, so a power cut cannot leave a lost write in a clean region.
-    /// 2. An entry is also ignored if a change of the region was in flight, or ended, after that flush began. A write
-    ///    that crosses the clear therefore keeps its bit.
+    /// 1. An entry is ignored unless its flush has completed here under this attach. The region's
+    ///    data and checksums are then durable before its bit is cleared, so a power cut cannot
+    ///    leave a lost write in a clean region.
+    /// 2. An entry is also ignored if a change of the region was in flight, or ended, after that
+    ///    flush began. A write that crosses the clear therefore keeps its bit.
     /// 3. If the region is being folded, the fold clears the bit when it ends (S9).
-    /// 4. One metadata pass stores the bitmap pages and the clear's number, and the reply follows it. A crash before
-    ///    that can only leave more bits set.
+    /// 4. One metadata pass stores the bitmap pages and the clear's number, and the reply follows
+    ///    it. A crash before that can only leave more bits set.
     pub(super) fn clean(
         &mut self,
         clean: CleanNo,
@@ -70,8 +72,9 @@ impl ReplicaCore {
         self.store_superblock(waiter)
     }
 
-    /// Clears the suspect flag of regions that were equalised and flushed. Later writes do not make a region suspect.
-    /// Without entries, the gateway says that it has replayed every write whose checksum the replica may have lost (R10).
+    /// Clears the suspect flag of regions that were equalised and flushed. Later writes do not make
+    /// a region suspect. Without entries, the gateway says that it has replayed every write whose
+    /// checksum the replica may have lost (R10).
     pub(super) fn reconciled(&mut self, entries: &[CleanEntry]) -> Next {
         if entries.is_empty() {
             self.unflushed.set_complete();
@@ -95,16 +98,18 @@ impl ReplicaCore {
         }
     }
 
-    /// Stores a committed in-sync set, which is step 4 of an eviction (R2). The reply waits for both superblock copies.
+    /// Stores a committed in-sync set, which is step 4 of an eviction (R2). The reply waits for
+    /// both superblock copies.
     ///
-    /// The set is stored with the current epoch. A later session compares that epoch between the replicas to find one
-    /// that was rolled back (R6).
+    /// The set is stored with the current epoch. A later session compares that epoch between the
+    /// replicas to find one that was rolled back (R6).
     pub(super) fn store_set(&mut self, set: SetView, accounted: bool, waiter: Waiter) -> Next {
         let known = &self.superblock.set;
         if set.version < known.version || set.members.len() > MAX_REPLICAS {
             return Next::Fail(Code::Invalid, 0);
         }
-        // The clear number records the last dirty-bitmap clear that this replica received, so it never decreases.
+        // The clear number records the last dirty-bitmap clear that this replica received, so it
+        // never decreases.
         let clean = set.clean.max(known.clean);
         self.superblock.set = SetView { clean, ..set };
         self.superblock.kept_epoch = self.superblock.epoch;
@@ -113,7 +118,8 @@ impl ReplicaCore {
         self.store_superblock(waiter)
     }
 
-    /// The `rebuilt` flag ends once a committed in-sync set includes the replica and no region is suspect.
+    /// The `rebuilt` flag ends once a committed in-sync set includes the replica and no region is
+    /// suspect.
     fn store_superblock(&mut self, waiter: Waiter) -> Next {
         if self.dirty.suspect().ones() == 0
             && self

@@ -1,4 +1,5 @@
-//! Grows the replica under its attach (R13). `growth` holds the requests, and this module waits for the other parts.
+//! Grows the replica under its attach (R13). `growth` holds the requests, and this module waits for
+//! the other parts.
 
 use proto_base::limits::{BLOCK_SIZE, MAX_MIRROR_SIZE};
 use proto_frame::frame::{Code, Kind, Reply};
@@ -23,10 +24,12 @@ impl ReplicaCore {
         Ok(())
     }
 
-    /// Takes the growth's next step if the replica is quiet. Returns whether that left work for a flush pass.
+    /// Takes the growth's next step if the replica is quiet. Returns whether that left work for a
+    /// flush pass.
     ///
-    /// The driver copies the block map as it is on the disk (R13). It therefore gets the growth only after a flush that
-    /// has left no page modified, with an empty write log and no disk operation in flight.
+    /// The driver copies the block map as it is on the disk (R13). It therefore gets the growth
+    /// only after a flush that has left no page modified, with an empty write log and no disk
+    /// operation in flight.
     pub(super) fn continue_growth(&mut self, out: &mut Vec<Output>) -> bool {
         let Some(growth) = &mut self.growth else {
             return false;
@@ -85,7 +88,8 @@ impl ReplicaCore {
             (Ok(()), Ok(())) => out.push(from.reply(Reply::Done(Kind::Grow))),
             (Ok(()), Err(_)) => {
                 out.push(from.refusal(Kind::Grow, Code::NoSpace, 0));
-                // The held requests assume the new size. A `MarkAllDirty` must not succeed for the old one (R6).
+                // The held requests assume the new size. A `MarkAllDirty` must not succeed for the
+                // old one (R6).
                 self.end_attach(AttachEnd::TooSmall, out);
             }
         }

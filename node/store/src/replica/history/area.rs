@@ -1,4 +1,5 @@
-//! An open snapshot area: admits changes while there is room for their checkpoint, and runs the journal and the checkpoints.
+//! An open snapshot area: admits changes while there is room for their checkpoint, and runs the
+//! journal and the checkpoints.
 
 use std::ops::Range;
 
@@ -14,9 +15,11 @@ use crate::replica::disk::{Disk, Io};
 use crate::replica::interface::{DiskData, DiskError, DiskIo, FaultReason, FileKind, Output};
 use crate::replica::requests::Requests;
 
-/// A checkpoint begins at the latest this long after a change. Only then can a new version be rewritten in place.
+/// A checkpoint begins at the latest this long after a change. Only then can a new version be
+/// rewritten in place.
 const MAX_CHECKPOINT_AGE_MS: u64 = 2_000;
-/// Room for a checkpoint of this many leaves is kept from writes, so that a full area can still free versions.
+/// Room for a checkpoint of this many leaves is kept from writes, so that a full area can still
+/// free versions.
 const RESERVED_LEAVES: usize = 300;
 /// The leaves that one change may add.
 const SPLITS: usize = 3;
@@ -51,9 +54,11 @@ pub(in crate::replica) struct Area {
     checkpoint: Option<Checkpoint>,
     /// When the next checkpoint is due. It is set by the first change after the last one began.
     checkpoint_at: Option<u64>,
-    /// The sweep waits until the checkpoint with this sequence number is durable, and the chunks that it emptied are released.
+    /// The sweep waits until the checkpoint with this sequence number is durable, and the chunks
+    /// that it emptied are released.
     returns_after: Option<u64>,
-    /// The slots that the durable index does not name yet: those of the running checkpoint, and later ones.
+    /// The slots that the durable index does not name yet: those of the running checkpoint, and
+    /// later ones.
     young: [FxHashSet<u32>; 2],
     /// The versions that have a slot.
     data_slots: u64,
@@ -67,7 +72,8 @@ pub(in crate::replica) struct Area {
 }
 
 impl Area {
-    /// `next_page` is the number of the next journal page, and `data_slots` counts the index's versions that have data.
+    /// `next_page` is the number of the next journal page, and `data_slots` counts the index's
+    /// versions that have data.
     pub(super) fn new(
         limits: AreaLimits,
         root: Root,
@@ -126,7 +132,8 @@ impl Area {
         self.index.versions(blocks)
     }
 
-    /// Whether a crash could still remove this version. Opening checks its data, which therefore must not change in place.
+    /// Whether a crash could still remove this version. Opening checks its data, which therefore
+    /// must not change in place.
     pub fn is_young(&self, version: &Version) -> bool {
         self.young.iter().any(|slots| slots.contains(&version.slot))
     }
@@ -136,11 +143,12 @@ impl Area {
             .cost(self.index.leaves().min(RESERVED_LEAVES) + SPLITS)
     }
 
-    /// Decides whether the versions of these blocks may change. `adds` is the number of new slots, if the change adds versions.
+    /// Decides whether the versions of these blocks may change. `adds` is the number of new slots,
+    /// if the change adds versions.
     ///
-    /// A change is admitted only if the free slots also cover the next checkpoint. Without a checkpoint no slot is ever
-    /// freed, so a full area would stay full (S12). A change is refused only if the area cannot grow and nothing in
-    /// progress can free slots.
+    /// A change is admitted only if the free slots also cover the next checkpoint. Without a
+    /// checkpoint no slot is ever freed, so a full area would stay full (S12). A change is refused
+    /// only if the area cannot grow and nothing in progress can free slots.
     pub fn admit(&mut self, blocks: &Range<u64>, adds: Option<u32>, id: u64) -> Admission {
         let pending = self.index.dirty_leaves() + self.promised;
         let leaves = self.index.leaves_in(blocks) + SPLITS;
@@ -191,14 +199,15 @@ impl Area {
         }
     }
 
-    /// Changes the index, whose leaf must be cached, and queues the record. New data must have been written.
+    /// Changes the index, whose leaf must be cached, and queues the record. New data must have been
+    /// written.
     pub fn apply(&mut self, record: Version) {
         self.replay(record);
         self.journal.record(record);
     }
 
-    /// Changes the index without a new record. The replaced version's slot is freed only after the next checkpoint,
-    /// because the durable index may still name it (S12).
+    /// Changes the index without a new record. The replaced version's slot is freed only after the
+    /// next checkpoint, because the durable index may still name it (S12).
     pub(super) fn replay(&mut self, record: Version) {
         let is_data_slot = || {
             record.slot >= ROOT_SLOTS + self.root.journal_pages && self.space.is_taken(record.slot)
@@ -228,7 +237,8 @@ impl Area {
         self.journal.end()
     }
 
-    /// Returns whether a killed process would keep the records up to `end`. Otherwise request `id` resumes when it would.
+    /// Returns whether a killed process would keep the records up to `end`. Otherwise request `id`
+    /// resumes when it would.
     pub fn journaled_or_wait(&mut self, end: u64, id: u64) -> bool {
         self.journal.written_or_wait(end, id)
     }
@@ -242,7 +252,8 @@ impl Area {
         self.checkpoint_at = self.checkpoint_at.map(|_| 0);
     }
 
-    /// Returns the space of the versions that were removed so far to the pool, without waiting for a pause in the changes.
+    /// Returns the space of the versions that were removed so far to the pool, without waiting for
+    /// a pause in the changes.
     pub(super) fn return_space(&mut self) {
         self.want_checkpoint();
         let checkpoints =
@@ -254,13 +265,15 @@ impl Area {
         self.returns_after.is_some()
     }
 
-    /// See [`Space::begin_packing`]. A move is admitted like a write, so it needs the reserve and room for its own leaves.
+    /// See [`Space::begin_packing`]. A move is admitted like a write, so it needs the reserve and
+    /// room for its own leaves.
     pub(super) fn begin_packing(&mut self, most: u64) -> bool {
         let reserved = 2 * self.reserve();
         self.space.begin_packing(reserved, most)
     }
 
-    /// Has the next checkpoint move these blocks' leaves out of the chunks that are being emptied. It must have been admitted.
+    /// Has the next checkpoint move these blocks' leaves out of the chunks that are being emptied.
+    /// It must have been admitted.
     pub(super) fn vacate_leaves(&mut self, blocks: &Range<u64>) {
         if self
             .index
@@ -304,11 +317,12 @@ impl Area {
         std::mem::take(&mut self.waiters)
     }
 
-    /// Starts the disk operations that are due. Returns true if that has completed a [`Self::return_space`].
+    /// Starts the disk operations that are due. Returns true if that has completed a
+    /// [`Self::return_space`].
     ///
     /// 1. Slots that a checkpoint has freed become usable, once no request reads them.
-    /// 2. A checkpoint begins if a change is old enough, or if the changed leaves or the journal have reached half of
-    ///    their limit.
+    /// 2. A checkpoint begins if a change is old enough, or if the changed leaves or the journal
+    ///    have reached half of their limit.
     /// 3. The journal writes its pages, and syncs for a flush.
     /// 4. The area takes space from its pool, or returns some.
     pub(super) fn advance(
@@ -380,7 +394,8 @@ impl Area {
         self.returns_after.take_if(|_| is_returned).is_some()
     }
 
-    /// Handles the end of one of the area's own disk operations. Returns whether it was the sync of a flush.
+    /// Handles the end of one of the area's own disk operations. Returns whether it was the sync of
+    /// a flush.
     pub(super) fn disk_done(
         &mut self,
         io: HistoryIo,
@@ -413,7 +428,8 @@ impl Area {
                     .checkpoint
                     .take_if(|checkpoint| checkpoint.on_done(disk, out))
                 {
-                    // Both roots are durable, so no crash can bring back the index that names the freed slots.
+                    // Both roots are durable, so no crash can bring back the index that names the
+                    // freed slots.
                     self.root = checkpoint.root;
                     self.index.written();
                     self.young[0].clear();
@@ -425,7 +441,8 @@ impl Area {
         Ok(io == HistoryIo::FlushSync)
     }
 
-    /// Checks that each slot in use belongs to the header, to an index page or to a version. The area must be settled.
+    /// Checks that each slot in use belongs to the header, to an index page or to a version. The
+    /// area must be settled.
     pub(super) fn check(&self) -> Result<(), SlotMismatch> {
         let header = ROOT_SLOTS + self.root.journal_pages;
         let pages = self.index.page_slots().count();

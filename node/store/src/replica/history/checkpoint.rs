@@ -1,4 +1,5 @@
-//! One checkpoint, which stores the index so that the journal and the freed slots can be used again (S12).
+//! One checkpoint, which stores the index so that the journal and the freed slots can be used again
+//! (S12).
 //!
 //! ```text
 //! write the changed pages to free slots, twice ─► sync ─► write both roots ─► sync
@@ -33,7 +34,8 @@ enum Stage {
 }
 
 impl Checkpoint {
-    /// `floor` is the first journal page whose records are not in the index yet. There must be room for the changed pages.
+    /// `floor` is the first journal page whose records are not in the index yet. There must be room
+    /// for the changed pages.
     pub fn begin(
         previous: &Root,
         floor: u64,
@@ -97,9 +99,9 @@ impl Checkpoint {
 
     /// Starts the next stage, or returns true after the last.
     ///
-    /// The roots follow the sync of the pages, so a durable root names only durable pages. The same sync covers the
-    /// data of the versions. The previous root's slots stay in use until the second sync, so a crash may leave either
-    /// root (S12).
+    /// The roots follow the sync of the pages, so a durable root names only durable pages. The same
+    /// sync covers the data of the versions. The previous root's slots stay in use until the second
+    /// sync, so a crash may leave either root (S12).
     fn next_stage(&mut self, disk: &mut Disk, out: &mut Vec<Output>) -> bool {
         self.stage = match self.stage {
             Stage::Pages if !mutant::is(Mutant::RootBeforePages) => Stage::PagesSync,

@@ -1,8 +1,9 @@
 //! The index of all versions in the area, ordered by block and generation.
 //!
-//! Memory holds the first key and the address of every leaf, and a cache of their contents. On the disk, leaves are in no
-//! order, and directory pages point to them by number. No page is overwritten (S12): a checkpoint writes the changed leaves,
-//! and the directory pages above them, to free slots.
+//! Memory holds the first key and the address of every leaf, and a cache of their contents. On the
+//! disk, leaves are in no order, and directory pages point to them by number. No page is
+//! overwritten (S12): a checkpoint writes the changed leaves, and the directory pages above them,
+//! to free slots.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Bound, Range, RangeInclusive};
@@ -28,7 +29,8 @@ pub(super) struct Index {
     dirty: BTreeSet<u64>,
     /// The cached leaves, in the order of eviction.
     cached: VecDeque<u64>,
-    /// The keys that waiting requests need. Two requests could otherwise evict each other's leaves forever.
+    /// The keys that waiting requests need. Two requests could otherwise evict each other's leaves
+    /// forever.
     pins: ById<u64, RangeInclusive<u64>>,
     /// The regions that may have versions.
     regions: FixedBitSet,
@@ -203,7 +205,8 @@ impl Index {
         missing.map(|(key, leaf)| (*key, self.directory[0][leaf.number]))
     }
 
-    /// Returns whether the leaves of these blocks are cached. Otherwise request `id` resumes when the first missing one is.
+    /// Returns whether the leaves of these blocks are cached. Otherwise request `id` resumes when
+    /// the first missing one is.
     pub fn ready_or_wait(
         &mut self,
         blocks: &Range<u64>,
@@ -238,7 +241,8 @@ impl Index {
         self.pins.remove(&id);
     }
 
-    /// Takes one copy of a leaf, or `None` if it was unreadable. Returns the requests to resume, or `None` if both are bad.
+    /// Takes one copy of a leaf, or `None` if it was unreadable. Returns the requests to resume, or
+    /// `None` if both are bad.
     pub fn loaded(
         &mut self,
         key: u64,
@@ -300,7 +304,8 @@ impl Index {
 
     /// Evicts unchanged leaves while more than `limit` are cached.
     pub fn shrink(&mut self, limit: usize) {
-        // Changed leaves are limited on their own. The rounds are bounded, because this runs after every batch of inputs.
+        // Changed leaves are limited on their own. The rounds are bounded, because this runs after
+        // every batch of inputs.
         for _ in 0..64 {
             if self.cached.len() <= limit + self.dirty.len() {
                 return;
@@ -338,7 +343,8 @@ fn read(key: u64, pointer: Pointer, copy: usize, disk: &mut Disk, out: &mut Vec<
 
 /// Changing.
 impl Index {
-    /// Adds, replaces or removes a version, whose leaf must be cached. Returns the version that had its key.
+    /// Adds, replaces or removes a version, whose leaf must be cached. Returns the version that had
+    /// its key.
     pub fn apply(&mut self, record: Version) -> Option<Version> {
         let key = self.leaf_of(record.key());
         self.dirty.insert(key);
@@ -374,8 +380,8 @@ impl Index {
         None
     }
 
-    /// Counts each leaf of these blocks as changed if one of its slots `is_misplaced`. The leaves must be cached. Returns whether
-    /// that has added any.
+    /// Counts each leaf of these blocks as changed if one of its slots `is_misplaced`. The leaves
+    /// must be cached. Returns whether that has added any.
     pub fn rewrite(&mut self, blocks: &Range<u64>, is_misplaced: impl Fn(u32) -> bool) -> bool {
         let before = self.dirty.len();
         for (key, leaf) in self.leaves.range(self.span(blocks)) {
@@ -393,8 +399,8 @@ impl Index {
         2 * (leaves + self.directory[1..].iter().map(above).sum::<usize>()) as u64
     }
 
-    /// Writes the changed pages, level by level, and returns the new top. `store` takes consecutive pages and returns their
-    /// addresses. The slots of the replaced pages are added to `freed`.
+    /// Writes the changed pages, level by level, and returns the new top. `store` takes consecutive
+    /// pages and returns their addresses. The slots of the replaced pages are added to `freed`.
     pub fn checkpoint(
         &mut self,
         mut store: impl FnMut(Vec<u8>) -> Vec<Pointer>,
@@ -445,7 +451,8 @@ impl Index {
         self.directory[DEPTH].first().copied().unwrap_or_default()
     }
 
-    /// A lookup would miss a version that is out of order, and return an older one. Opening refuses such a leaf.
+    /// A lookup would miss a version that is out of order, and return an older one. Opening refuses
+    /// such a leaf.
     fn assert_ordered(&mut self, key: u64) {
         let next = self
             .leaves
@@ -469,7 +476,8 @@ impl Index {
         );
     }
 
-    /// Joins changed leaves that are empty or small with their predecessors. Returns the numbers of those that are gone.
+    /// Joins changed leaves that are empty or small with their predecessors. Returns the numbers of
+    /// those that are gone.
     fn merge_leaves(&mut self) -> Vec<usize> {
         let mut removed = Vec::new();
         for key in self.dirty.clone().into_iter().filter(|key| *key > 0) {

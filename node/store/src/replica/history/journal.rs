@@ -1,9 +1,9 @@
 //! The area's journal: the changes of the index since its last checkpoint.
 //!
-//! A record is written after its data, and a write is answered after its record, so a killed process loses nothing. A flush
-//! writes the remaining records and syncs the area once. Each page is written once, to a ring, and says which earlier pages were
-//! durable by then, as does each superblock. Opening trusts the records of those pages, and verifies the data of all
-//! later ones.
+//! A record is written after its data, and a write is answered after its record, so a killed
+//! process loses nothing. A flush writes the remaining records and syncs the area once. Each page
+//! is written once, to a ring, and says which earlier pages were durable by then, as does each
+//! superblock. Opening trusts the records of those pages, and verifies the data of all later ones.
 
 use std::collections::VecDeque;
 
@@ -92,7 +92,8 @@ impl Journal {
         self.end()
     }
 
-    /// Returns whether the pages below `end` have been written. Otherwise request `id` resumes when they are.
+    /// Returns whether the pages below `end` have been written. Otherwise request `id` resumes when
+    /// they are.
     pub fn written_or_wait(&mut self, end: u64, id: u64) -> bool {
         if self.written < end {
             self.waiters.push_back(Waiter { id, end });
@@ -111,7 +112,8 @@ impl Journal {
         self.sync.is_none()
     }
 
-    /// Starts the write and the sync that are due. A page waits for a checkpoint while its place in the ring is needed.
+    /// Starts the write and the sync that are due. A page waits for a checkpoint while its place in
+    /// the ring is needed.
     pub fn advance(&mut self, root: &Root, disk: &mut Disk, out: &mut Vec<Output>) {
         if matches!(self.sync, Some(Sync::Wanted(end)) if self.written >= end) {
             self.sync = Some(Sync::Running(self.written));

@@ -1,5 +1,6 @@
-//! How much of its pool's free space the sweep may hold (S9). A fold of a block that the home lacks takes space from the pool,
-//! and the area pays that back only after the pass. The rest of the free space stays with the hosts' writes.
+//! How much of its pool's free space the sweep may hold (S9). A fold of a block that the home lacks
+//! takes space from the pool, and the area pays that back only after the pass. The rest of the free
+//! space stays with the hosts' writes.
 
 use proto_base::limits::REGION_BLOCKS;
 
@@ -75,8 +76,9 @@ impl Loan {
         self.debt = 0;
     }
 
-    /// Keeps those of a region's versions that need no new space in the home, or that the loan covers. Returns the blocks that
-    /// they take. `is_allocated` takes a block's position in the region.
+    /// Keeps those of a region's versions that need no new space in the home, or that the loan
+    /// covers. Returns the blocks that they take. `is_allocated` takes a block's position in the
+    /// region.
     pub fn cover(
         &mut self,
         versions: &mut Vec<Version>,

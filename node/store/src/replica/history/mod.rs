@@ -1,8 +1,9 @@
-//! A replica's history: its catalogue, and the versions of blocks that are not in the data extent. See
-//! `docs/design/snapshots.md` for the rules S1 to S12.
+//! A replica's history: its catalogue, and the versions of blocks that are not in the data extent.
+//! See `docs/design/snapshots.md` for the rules S1 to S12.
 //!
-//! The data extent and the block map, together the *home*, hold the root layer. Every other version is in the *snapshot area*.
-//! A version in the area that belongs to the root layer overrides the home until the sweep has folded it.
+//! The data extent and the block map, together the *home*, hold the root layer. Every other version
+//! is in the *snapshot area*. A version in the area that belongs to the root layer overrides the
+//! home until the sweep has folded it.
 //!
 //! | Module | Job |
 //! |---|---|
@@ -184,7 +185,8 @@ impl History {
         self.catalogue().origin.is_some()
     }
 
-    /// A replica that has sealed a flattening has all blocks, and learns later that raft has dropped the origin (S11).
+    /// A replica that has sealed a flattening has all blocks, and learns later that raft has
+    /// dropped the origin (S11).
     pub(super) fn needs_origin(&self) -> bool {
         let sealed = self
             .catalogue()
@@ -220,12 +222,14 @@ impl History {
             .is_covered(&self.catalogue().layers[layer], self.watermark)
     }
 
-    /// Whether this attach may use blocks. A gateway that knows of no catalogue would use the oldest snapshot.
+    /// Whether this attach may use blocks. A gateway that knows of no catalogue would use the
+    /// oldest snapshot.
     pub(super) fn admits(&self, attach: AttachId) -> bool {
         self.catalogue().version == 0 || self.informed == attach
     }
 
-    /// The layer of a request. The volume's own requests may still carry the generation of a snapshot that was just cancelled.
+    /// The layer of a request. The volume's own requests may still carry the generation of a
+    /// snapshot that was just cancelled.
     pub(super) fn layer(&self, generation: Generation, kind: Kind) -> Result<usize, Code> {
         let catalogue = self.catalogue();
         if matches!(
@@ -306,7 +310,8 @@ impl History {
         self.has_leftover = true;
     }
 
-    /// The replica is stale, so no snapshot is known to be complete (S7). Returns whether the superblock has changed.
+    /// The replica is stale, so no snapshot is known to be complete (S7). Returns whether the
+    /// superblock has changed.
     pub(super) fn reset_watermark(&mut self, superblock: &mut Superblock) -> bool {
         self.sweep.keep_dirty();
         self.watermark = 0;
@@ -344,7 +349,8 @@ impl History {
             && self.area.as_ref().is_some_and(|area| area.index.len() == 0)
     }
 
-    /// Begins the next update if one is due, and starts its next step. Returns a request and its reply when one has ended.
+    /// Begins the next update if one is due, and starts its next step. Returns a request and its
+    /// reply when one has ended.
     pub(super) fn advance_update(
         &mut self,
         now: u64,
@@ -403,8 +409,8 @@ impl History {
         has_leftover.then(|| Update::remove_area(self.tree.catalogue.clone(), None))
     }
 
-    /// Decides what a `StoreCatalogue` must write (S1). An older catalogue never replaces a newer one, and nothing is
-    /// written if the disk already has the catalogue and the watermark.
+    /// Decides what a `StoreCatalogue` must write (S1). An older catalogue never replaces a newer
+    /// one, and nothing is written if the disk already has the catalogue and the watermark.
     fn plan(&mut self, store: Store, old: Option<HistoryMark>, disk: &mut Disk) -> Update {
         self.informed = store.attach;
         let is_newer = store.catalogue.version > self.catalogue().version;
@@ -413,7 +419,8 @@ impl History {
         } else {
             self.tree.catalogue.clone()
         };
-        // A crash while the replica stored its first catalogue may have left an area that nothing names.
+        // A crash while the replica stored its first catalogue may have left an area that nothing
+        // names.
         self.has_leftover |= is_newer && self.catalogue().version == 0 && disk.has_old_contents();
         // A replica keeps its old layout for as long as it has nothing to remember.
         let has_history =
@@ -466,7 +473,8 @@ impl History {
     /// Puts a stored catalogue to use, and returns the reply to its request.
     fn adopt(&mut self, update: Update, superblock: &Superblock, disk: &Disk) -> Reply {
         self.first_copy = update.refused_copy.unwrap_or(self.first_copy);
-        // A replica without a history can do without the catalogue on its disk, for as long as it takes no new layer.
+        // A replica without a history can do without the catalogue on its disk, for as long as it
+        // takes no new layer.
         if update.refused_copy.is_some()
             && (superblock.history.is_some() || update.catalogue.origin.is_some())
         {
@@ -564,8 +572,9 @@ impl History {
         self.area.as_mut().is_none_or(Area::begin_sync)
     }
 
-    /// The sync of a flush pass has ended. A superblock that clears dirty bits or raises the watermark must vouch for its records,
-    /// or opening would take a version that was damaged later for one that was never written (R10).
+    /// The sync of a flush pass has ended. A superblock that clears dirty bits or raises the
+    /// watermark must vouch for its records, or opening would take a version that was damaged later
+    /// for one that was never written (R10).
     pub(super) fn note_sync(&self, superblock: &mut Superblock) {
         if let (Some(area), Some(mark)) = (&self.area, &mut superblock.history) {
             mark.journal = area.journal.synced();

@@ -22,7 +22,8 @@ const CACHED_LEAVES: usize = 4096;
 /// Where the contents of a block are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Located {
-    /// The block map decides. An unallocated block is absent, unless it is marked as an explicit zero.
+    /// The block map decides. An unallocated block is absent, unless it is marked as an explicit
+    /// zero.
     Home,
     /// The layer that was asked for has no version.
     Absent,
@@ -110,7 +111,8 @@ impl Offline {
         self.watermark
     }
 
-    /// Locates each block as the layer that holds generation `layer` sees it. With `own`, its ancestors do not count.
+    /// Locates each block as the layer that holds generation `layer` sees it. With `own`, its
+    /// ancestors do not count.
     ///
     /// # Errors
     /// There is no such layer, or the index cannot be read.

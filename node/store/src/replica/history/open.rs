@@ -1,11 +1,13 @@
-//! Reads a replica's catalogue and snapshot area. The caller carries out the reads that [`Loader`] asks for.
+//! Reads a replica's catalogue and snapshot area. The caller carries out the reads that [`Loader`]
+//! asks for.
 //!
 //! ```text
 //! catalogue ─► index roots ─► journal ─► the data of unflushed records ─► directory ─► all leaves ─► the leaves to change
 //! ```
 //!
-//! Reading every leaf gives the free slots, so the area needs no stored bitmap. Whatever is missing, outdated or corrupted in
-//! both of its copies makes the whole history lost: a gap in the index would uncover older versions (S12).
+//! Reading every leaf gives the free slots, so the area needs no stored bitmap. Whatever is
+//! missing, outdated or corrupted in both of its copies makes the whole history lost: a gap in the
+//! index would uncover older versions (S12).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -286,9 +288,10 @@ impl Loader {
 
     /// Collects the records of the consecutive pages from the root's floor on (S12).
     ///
-    /// 1. A page is durable if a later page or the superblock says so. Its records are trusted, and its absence is a
-    ///    loss.
-    /// 2. The records of later pages may have reached the disk without their data, so the next stage verifies them.
+    /// 1. A page is durable if a later page or the superblock says so. Its records are trusted, and
+    ///    its absence is a loss.
+    /// 2. The records of later pages may have reached the disk without their data, so the next
+    ///    stage verifies them.
     /// 3. Pages behind a gap were never flushed. They are dropped, and their regions become dirty.
     fn on_journal(&mut self, root: Root, mut results: Vec<ReadResult>) -> Result<Stage, LoadError> {
         if results.pop() == Some(Err(DiskError::Missing)) {
@@ -345,8 +348,8 @@ impl Loader {
         Ok(Stage::Records(root))
     }
 
-    /// Verifies a batch of unflushed records. A record whose data does not match is dropped, so its block keeps the
-    /// previous version, and its region becomes dirty.
+    /// Verifies a batch of unflushed records. A record whose data does not match is dropped, so its
+    /// block keeps the previous version, and its region becomes dirty.
     fn on_records(&mut self, root: Root, results: Vec<ReadResult>) -> Result<Stage, LoadError> {
         for (at, data) in self
             .unverified()
@@ -389,7 +392,8 @@ impl Loader {
             .collect();
     }
 
-    /// Returns the good pages of a batch. A page whose first copy is bad is queued again for its second.
+    /// Returns the good pages of a batch. A page whose first copy is bad is queued again for its
+    /// second.
     fn take_pages(&mut self, results: Vec<ReadResult>) -> Result<Vec<ReadPage>, LoadError> {
         let mut pages = Vec::new();
         let batch = self.queue.split_off(self.queue.len() - results.len());

@@ -1,4 +1,5 @@
-//! The encodings of the snapshot area's pages, and of the catalogue's copies. `docs/design/on-disk-format.md` gives the offsets.
+//! The encodings of the snapshot area's pages, and of the catalogue's copies.
+//! `docs/design/on-disk-format.md` gives the offsets.
 
 use bytes::{Buf, BufMut, Bytes};
 use proto_base::catalogue::{Catalogue, MAX_CATALOGUE_BYTES};
@@ -217,7 +218,8 @@ impl Root {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct JournalPage {
     pub number: u64,
-    /// All pages below this number, and the data that they name, were durable when this one was written.
+    /// All pages below this number, and the data that they name, were durable when this one was
+    /// written.
     pub synced: u64,
     pub records: Vec<Version>,
 }
@@ -246,7 +248,8 @@ impl JournalPage {
     }
 }
 
-/// One copy of the catalogue, in whole pages. With `padded` it fills its room, so that later copies need no new space.
+/// One copy of the catalogue, in whole pages. With `padded` it fills its room, so that later copies
+/// need no new space.
 pub(super) fn encode_catalogue(format_id: Uuid, catalogue: &Catalogue, padded: bool) -> Bytes {
     let json = catalogue.encode();
     let mut bytes = vec![0; 8];

@@ -1,7 +1,8 @@
 //! Which slots of the area are free, and when the area takes space from its pool or returns it.
 //!
-//! The area is backed in chunks. Slots are taken in order from the emptiest backed chunk, so that writes stay sequential. The
-//! state is in memory only: opening a replica derives it from the index.
+//! The area is backed in chunks. Slots are taken in order from the emptiest backed chunk, so that
+//! writes stay sequential. The state is in memory only: opening a replica derives it from the
+//! index.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -13,12 +14,14 @@ use super::pages::MAX_SLOTS;
 use crate::replica::interface::{DiskError, DiskIo};
 use crate::replica::layout::PAGE;
 
-/// The bounds of the free space that is kept ahead of the writes, in chunks. Between them it is an eighth of the space in use.
+/// The bounds of the free space that is kept ahead of the writes, in chunks. Between them it is an
+/// eighth of the space in use.
 pub(super) const MIN_AHEAD: u64 = 8;
 const MAX_AHEAD: u64 = 256;
 /// The pause after the pool has refused even one chunk.
 const RETRY_MS: u64 = 2_000;
-/// One pass of the sweep folds this share of the slots in use, or `MIN_AHEAD` chunks if that is more.
+/// One pass of the sweep folds this share of the slots in use, or `MIN_AHEAD` chunks if that is
+/// more.
 const FOLD_PASSES: u64 = 16;
 
 /// A backed chunk with a free slot. The emptiest chunks sort first.
@@ -48,7 +51,8 @@ pub(super) struct Space {
     taken: FixedBitSet,
     /// The taken slots of each chunk; `None` if it is not backed.
     chunks: Vec<Option<u32>>,
-    /// The backed chunks with a free slot, by their taken slots. The chunk being filled is not among them.
+    /// The backed chunks with a free slot, by their taken slots. The chunk being filled is not
+    /// among them.
     open: BTreeSet<OpenChunk>,
     filling: Option<u32>,
     free: u64,
@@ -63,13 +67,15 @@ pub(super) struct Space {
     most: u64,
     /// When and why the area could not get even one chunk.
     refused: Option<(u64, DiskError)>,
-    /// While the sweep folds: the slots that were free before. The area keeps those for writes, and returns the others.
+    /// While the sweep folds: the slots that were free before. The area keeps those for writes, and
+    /// returns the others.
     spare: Option<u64>,
     /// A change has asked for slots since the area last had its full margin.
     has_writes: bool,
     /// The slots that the pool or a host's write has received since [`Self::take_returned`].
     returned: u64,
-    /// While the sweep packs: the chunks that it empties. Slots then come from the fullest of the others.
+    /// While the sweep packs: the chunks that it empties. Slots then come from the fullest of the
+    /// others.
     vacating: BTreeSet<u32>,
 }
 
@@ -134,7 +140,8 @@ impl Space {
         }
     }
 
-    /// All slots in use have been claimed. An empty chunk may have been released, so it must be provided again before it is used.
+    /// All slots in use have been claimed. An empty chunk may have been released, so it must be
+    /// provided again before it is used.
     pub fn opened(&mut self) {
         while let Some(OpenChunk { taken: 0, chunk }) = self.open.first().copied() {
             self.unback(chunk);
@@ -164,7 +171,8 @@ impl Space {
         Some(first..self.doubtful.start)
     }
 
-    /// The home begins to take space for the area's versions. Returns how many slots one pass may fold.
+    /// The home begins to take space for the area's versions. Returns how many slots one pass may
+    /// fold.
     pub fn begin_folds(&mut self) -> u64 {
         self.spare = Some(self.free);
         (self.used / FOLD_PASSES).max(MIN_AHEAD * u64::from(self.chunk_slots))
@@ -174,8 +182,8 @@ impl Space {
         self.spare = None;
     }
 
-    /// Chooses the emptiest chunks for packing: as many as leave `reserved` slots free, and `most` slots at most. Returns whether
-    /// there are any.
+    /// Chooses the emptiest chunks for packing: as many as leave `reserved` slots free, and `most`
+    /// slots at most. Returns whether there are any.
     pub fn begin_packing(&mut self, reserved: u64, most: u64) -> bool {
         if let Some(chunk) = self.filling.take() {
             self.open.insert(OpenChunk {
@@ -209,7 +217,8 @@ impl Space {
         std::mem::take(&mut self.returned)
     }
 
-    /// The slots that were freed since the folds began, and that neither the pool nor a write has received.
+    /// The slots that were freed since the folds began, and that neither the pool nor a write has
+    /// received.
     pub fn unreturned(&self) -> u64 {
         self.spare
             .map_or(0, |spare| self.free.saturating_sub(spare))
@@ -277,7 +286,8 @@ impl Space {
         }
     }
 
-    /// Takes a slot that the disk names. Returns false if it is taken already, or lies beyond the area.
+    /// Takes a slot that the disk names. Returns false if it is taken already, or lies beyond the
+    /// area.
     #[must_use]
     pub fn claim(&mut self, slot: u32) -> bool {
         let is_free = slot < self.slots() && !self.is_taken(slot);
@@ -337,7 +347,8 @@ impl Space {
         entry.chunk
     }
 
-    /// Like [`Self::allocate`], for data. Unless the sweep packs, the slots spare the pool a host's write.
+    /// Like [`Self::allocate`], for data. Unless the sweep packs, the slots spare the pool a host's
+    /// write.
     pub fn allocate_data(&mut self, count: u32) -> Vec<Range<u32>> {
         if !self.is_packing() {
             self.returned += u64::from(count);
@@ -373,7 +384,8 @@ impl Space {
         std::mem::take(&mut self.freed)
     }
 
-    /// The checkpoint is durable. Requests with an id below `next_id` may still be reading its slots.
+    /// The checkpoint is durable. Requests with an id below `next_id` may still be reading its
+    /// slots.
     pub fn drain(&mut self, next_id: u64, slots: Vec<u32>) {
         self.draining.push_back(Draining { next_id, slots });
     }
@@ -431,9 +443,11 @@ impl Space {
         let least_free = needed + ahead * chunk_slots / 2;
         let most_free = needed + 2 * ahead * chunk_slots;
         if self.free < least_free {
-            // The margin is for the hosts. The sweep takes from the pool only what it cannot go on without (S9).
+            // The margin is for the hosts. The sweep takes from the pool only what it cannot go on
+            // without (S9).
             let step = if has_snapshots && self.has_writes {
-                // Folds are about to free slots, so a large step would only add to the space that they take.
+                // Folds are about to free slots, so a large step would only add to the space that
+                // they take.
                 if self.spare.is_some() {
                     MIN_AHEAD
                 } else {
@@ -513,7 +527,8 @@ impl Space {
                     .count() as u32
     }
 
-    /// The operation of [`Self::adjust`] has ended. A failed release only leaves the space with the area.
+    /// The operation of [`Self::adjust`] has ended. A failed release only leaves the space with the
+    /// area.
     pub fn adjusted(&mut self, now: u64, error: Option<DiskError>) {
         let chunks = match self.changing.take() {
             Some(Change::Providing(chunks)) => chunks,

@@ -1,9 +1,11 @@
 //! The sweep after a snapshot was deleted (S9). It visits each region that has versions, and
 //!
 //! - removes those that belong to no layer, or that a newer one in the same layer hides;
-//! - *folds* those of the root layer: a request copies them to the data extent, and then removes them.
+//! - *folds* those of the root layer: a request copies them to the data extent, and then removes
+//!   them.
 //!
-//! It needs no attach, because it changes nothing that any layer shows. `window` and `loan` limit the space that it takes.
+//! It needs no attach, because it changes nothing that any layer shows. `window` and `loan` limit
+//! the space that it takes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -28,7 +30,8 @@ const BATCH_BLOCKS: usize = 1024;
 /// The versions that are examined in one step while requests arrive, and otherwise.
 const BUSY_STEP: usize = 1 << 11;
 const IDLE_STEP: usize = 1 << 18;
-/// The bounds of the pause before the sweep returns to the regions that it had to skip. It doubles each time.
+/// The bounds of the pause before the sweep returns to the regions that it had to skip. It doubles
+/// each time.
 const MIN_RETRY_MS: u64 = 500;
 const MAX_RETRY_MS: u64 = 60_000;
 
@@ -45,7 +48,8 @@ pub(in crate::replica) fn step_budget(is_busy: bool) -> usize {
     if is_busy { BUSY_STEP } else { IDLE_STEP }
 }
 
-/// A request that the sweep starts, for versions of one region in ascending order. It ends with [`Sweep::folded`].
+/// A request that the sweep starts, for versions of one region in ascending order. It ends with
+/// [`Sweep::folded`].
 #[derive(Debug)]
 pub(in crate::replica) struct Task {
     pub versions: Vec<Version>,
@@ -111,14 +115,16 @@ impl Sweep {
     pub fn set_share(&mut self, share: Option<PoolShare>) {
         let was_short = self.lacks_space && self.loan.available() < REGION_BLOCKS;
         self.loan.set_share(share);
-        // The gap between the two bounds keeps a pool whose free space wavers from ending every pause.
+        // The gap between the two bounds keeps a pool whose free space wavers from ending every
+        // pause.
         if was_short && self.loan.available() >= 2 * REGION_BLOCKS {
             self.retry_ms = 0;
             self.resume_at = 0;
         }
     }
 
-    /// Keeps only the versions that a fold may take space for, and visits the others later. See [`Loan::cover`].
+    /// Keeps only the versions that a fold may take space for, and visits the others later. See
+    /// [`Loan::cover`].
     pub fn cover(
         &mut self,
         region: u64,
@@ -146,7 +152,8 @@ impl Sweep {
         self.skipped = Some(self.skipped.map_or(region, |first| first.min(region)));
     }
 
-    /// Returns whether none of the blocks is being folded. Otherwise request `id` resumes when a fold has ended.
+    /// Returns whether none of the blocks is being folded. Otherwise request `id` resumes when a
+    /// fold has ended.
     pub fn is_clear_or_wait(&mut self, blocks: &Range<u64>, id: u64) -> bool {
         let regions = blocks.start / REGION_BLOCKS..blocks.end.div_ceil(REGION_BLOCKS);
         let is_clear = self.folding.range(regions).next().is_none();
@@ -156,7 +163,8 @@ impl Sweep {
         is_clear
     }
 
-    /// Leaves the clearing of a region's dirty bit to its fold. Returns false if the region is not being folded.
+    /// Leaves the clearing of a region's dirty bit to its fold. Returns false if the region is not
+    /// being folded.
     pub fn clear_later(&mut self, region: u64) -> bool {
         self.folding
             .get_mut(&region)
@@ -192,18 +200,20 @@ impl Sweep {
         }
     }
 
-    /// Visits some regions, and returns the requests to start. While the replica `is_busy`, those take at most half of the time.
-    /// `budget` begins at [`step_budget`].
+    /// Visits some regions, and returns the requests to start. While the replica `is_busy`, those
+    /// take at most half of the time. `budget` begins at [`step_budget`].
     ///
     /// For each region with versions (S9):
     ///
-    /// 1. The versions that no layer shows are removed. A version stays while the one that hides it could still be lost
-    ///    in a crash.
-    /// 2. The root layer's versions within the window become a task, unless a request is changing the region.
+    /// 1. The versions that no layer shows are removed. A version stays while the one that hides it
+    ///    could still be lost in a crash.
+    /// 2. The root layer's versions within the window become a task, unless a request is changing
+    ///    the region.
     /// 3. A region with work left is skipped, and visited again later.
     ///
-    /// After the last region, the area returns the window's space before the next pass begins. The sweep stores no
-    /// position: after a restart it begins again, and finds what is left in the index.
+    /// After the last region, the area returns the window's space before the next pass begins. The
+    /// sweep stores no position: after a restart it begins again, and finds what is left in the
+    /// index.
     pub(super) fn advance(
         &mut self,
         now: u64,

@@ -1,5 +1,5 @@
-//! The catalogue's tree of layers, prepared for deciding which version a request sees. Layers are named by their position in
-//! the catalogue, so the root is 0.
+//! The catalogue's tree of layers, prepared for deciding which version a request sees. Layers are
+//! named by their position in the catalogue, so the root is 0.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -21,7 +21,8 @@ pub(in crate::replica) struct Tree {
     pub catalogue: Arc<Catalogue>,
     /// In ascending order.
     generations: Vec<GenerationRange>,
-    /// Each layer's descendants and itself, as a range of the numbers that a depth-first walk gives them.
+    /// Each layer's descendants and itself, as a range of the numbers that a depth-first walk gives
+    /// them.
     subtrees: Vec<Range<usize>>,
     children: Vec<Vec<usize>>,
 }
@@ -89,7 +90,8 @@ impl Tree {
         &self.children[layer]
     }
 
-    /// For each of `blocks`, the newest of `versions` that passes `counts`. The versions are in the order of the index.
+    /// For each of `blocks`, the newest of `versions` that passes `counts`. The versions are in the
+    /// order of the index.
     pub fn newest<'a>(
         blocks: Range<u64>,
         versions: impl DoubleEndedIterator<Item = &'a Version>,

@@ -1,12 +1,13 @@
-//! One durable change of what the superblock says about a replica's history (S1). A replica makes one at a time.
+//! One durable change of what the superblock says about a replica's history (S1). A replica makes
+//! one at a time.
 //!
 //! ```text
 //! store:   create the area if it is needed ─► one copy of the catalogue ─► sync ─► the other ─► sync ─► superblocks
 //! remove:  superblocks ─► delete the area
 //! ```
 //!
-//! The superblocks come last, and name the catalogue's version and the area. Whatever they name must be there when the replica
-//! opens, or it has lost data.
+//! The superblocks come last, and name the catalogue's version and the area. Whatever they name
+//! must be there when the replica opens, or it has lost data.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -34,7 +35,8 @@ pub(super) struct Update {
     pub has_leftover: bool,
     /// Why the area could not be created, unless there was no room for the catalogue.
     pub area_error: Option<DiskError>,
-    /// This copy of the catalogue could not be written for lack of space, and the superblocks are unchanged.
+    /// This copy of the catalogue could not be written for lack of space, and the superblocks are
+    /// unchanged.
     pub refused_copy: Option<u64>,
     pub mark: HistoryMark,
     /// The steps that have not ended.
@@ -82,8 +84,8 @@ impl Update {
         }
     }
 
-    /// `mark` is what the superblock is to say, apart from a new area. If the catalogue is to be written, `first_copy` is
-    /// the copy that the replica can do without meanwhile.
+    /// `mark` is what the superblock is to say, apart from a new area. If the catalogue is to be
+    /// written, `first_copy` is the copy that the replica can do without meanwhile.
     pub fn store(
         request: u64,
         catalogue: Arc<Catalogue>,

@@ -1,12 +1,14 @@
-//! Limits the space that folds take (S9). A fold needs space in the home before the area can return any, and the area returns
-//! only whole chunks. One pass of the sweep therefore folds one *window* of neighbouring slots.
+//! Limits the space that folds take (S9). A fold needs space in the home before the area can return
+//! any, and the area returns only whole chunks. One pass of the sweep therefore folds one *window*
+//! of neighbouring slots.
 //!
 //! ```text
 //! fold the window's versions ─► checkpoint ─► release the empty chunks ─► next window
 //! ```
 //!
-//! In a full pool, folds free only the slots of blocks that the home has already, and those may be spread over all chunks. A last
-//! pass then *packs*: it moves the versions out of the emptiest chunks, which needs nothing from the pool.
+//! In a full pool, folds free only the slots of blocks that the home has already, and those may be
+//! spread over all chunks. A last pass then *packs*: it moves the versions out of the emptiest
+//! chunks, which needs nothing from the pool.
 
 use std::ops::Range;
 
@@ -14,7 +16,8 @@ use super::area::Area;
 use super::pages::Version;
 use super::space::Space;
 
-/// How often a pass is repeated for the regions that it skipped. A region that is always being written must not stop the sweep.
+/// How often a pass is repeated for the regions that it skipped. A region that is always being
+/// written must not stop the sweep.
 const MAX_REPEATS: u32 = 3;
 
 /// The first region and the lowest slot of the versions beyond the window.
@@ -26,7 +29,8 @@ struct Postponed {
 
 #[derive(Debug)]
 pub(super) struct Window {
-    /// The slots to fold. They include those of earlier passes, back to the last pass in which a fold failed.
+    /// The slots to fold. They include those of earlier passes, back to the last pass in which a
+    /// fold failed.
     slots: Range<u32>,
     /// The most slots in use that one pass adds.
     most: u64,
@@ -65,15 +69,16 @@ impl Window {
         }
     }
 
-    /// The sweep begins again. Its first pass folds no data, because the area has not returned this window's space yet.
+    /// The sweep begins again. Its first pass folds no data, because the area has not returned this
+    /// window's space yet.
     pub fn restart(&mut self) {
         self.slots = 0..0;
         self.postponed = None;
         self.repeats = 0;
     }
 
-    /// Keeps only those of a region's versions that this pass folds or moves. Returns true if that leaves a version behind the
-    /// window, where no later pass finds it.
+    /// Keeps only those of a region's versions that this pass folds or moves. Returns true if that
+    /// leaves a version behind the window, where no later pass finds it.
     pub fn select(&mut self, region: u64, versions: &mut Vec<Version>, space: &Space) -> bool {
         if space.is_packing() {
             versions.retain(|version| version.has_data() && space.is_vacating(version.slot));
@@ -107,7 +112,8 @@ impl Window {
         self.has_failed = true;
     }
 
-    /// The pass and its folds have ended. Has the area return their space, and returns true once it has.
+    /// The pass and its folds have ended. Has the area return their space, and returns true once it
+    /// has.
     pub fn return_space(&mut self, area: &mut Area) -> bool {
         if std::mem::take(&mut self.has_folded) {
             area.return_space();
@@ -115,7 +121,8 @@ impl Window {
         !area.is_returning_space()
     }
 
-    /// Begins the next pass, and returns its first region. `skipped` is the first region that needs another visit.
+    /// Begins the next pass, and returns its first region. `skipped` is the first region that needs
+    /// another visit.
     pub fn next_pass(
         &mut self,
         skipped: &mut Option<u64>,
@@ -125,7 +132,8 @@ impl Window {
     ) -> Option<u64> {
         area.space.end_packing();
         let Some(Postponed { region, slot }) = self.postponed else {
-            // With a snapshot, the hosts' writes use the free slots, and other layers would keep the chunks.
+            // With a snapshot, the hosts' writes use the free slots, and other layers would keep
+            // the chunks.
             let is_stuck =
                 std::mem::take(&mut self.is_starved) && available < area.space.chunk_slots();
             self.has_folded = is_stuck && !has_snapshots && area.begin_packing(self.most);

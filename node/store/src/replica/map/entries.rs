@@ -15,7 +15,8 @@ pub(in crate::replica) struct Entries {
     pub(super) explicit_zero: BlockMask,
     /// The blocks that the layer leaves to its parent or to the origin.
     pub(in crate::replica) absent: BlockMask,
-    /// Each block's slot in the snapshot area, or 0 for the data extent. Empty if no block has a slot.
+    /// Each block's slot in the snapshot area, or 0 for the data extent. Empty if no block has a
+    /// slot.
     slots: Vec<u32>,
 }
 

@@ -1,6 +1,7 @@
-//! Reports which blocks are allocated, without reading data. Unverified and bad blocks count as allocated (R10), and
-//! so do those that an origin supplies (S11). A snapshot reader may also ask which blocks differ between two snapshots, and
-//! a clone's gateway which blocks the clone has written.
+//! Reports which blocks are allocated, without reading data. Unverified and bad blocks count as
+//! allocated (R10), and so do those that an origin supplies (S11). A snapshot reader may also ask
+//! which blocks differ between two snapshots, and a clone's gateway which blocks the clone has
+//! written.
 
 use proto_base::id::{BlockIndex, Generation};
 use proto_base::limits::{MAX_ALLOCATION_RUNS, REGION_BLOCKS};
@@ -13,7 +14,8 @@ use crate::replica::layout::MAP_REGIONS;
 
 use crate::replica::requests::OpState;
 
-/// Most regions with contents that one query examines, because each may cost a disk read. The reply then ends early.
+/// Most regions with contents that one query examines, because each may cost a disk read. The reply
+/// then ends early.
 const MAX_REGIONS: u32 = 96;
 
 #[derive(Debug)]
@@ -104,7 +106,8 @@ impl AllocationOp {
                 has_room = self.push(counts_absent, count);
                 continue;
             }
-            // Zeroes take no space in a map page that exists, and a thin pool needs its discards in one piece.
+            // Zeroes take no space in a map page that exists, and a thin pool needs its discards in
+            // one piece.
             if self.asks_written && layer == 0 {
                 has_room = self.push(true, count);
                 continue;

@@ -1,4 +1,5 @@
-//! A change of blocks in a replica that has a history. It only decides which kind of request carries the change out.
+//! A change of blocks in a replica that has a history. It only decides which kind of request
+//! carries the change out.
 //!
 //! | Layer | Carried out by |
 //! |---|---|
@@ -66,7 +67,8 @@ impl Change {
         Self::new(block, count.into(), What::Zeroes)
     }
 
-    /// A process that lost a bad mark would report the outdated block as good, so that mark is durable at once.
+    /// A process that lost a bad mark would report the outdated block as good, so that mark is
+    /// durable at once.
     pub(in crate::replica) fn marks(block: BlockIndex, mask: BlockMask, mark: Mark) -> Self {
         Self::new(block, mask.end(), What::Marks(mask, mark)).with_fua(mark == Mark::Bad)
     }
@@ -121,8 +123,9 @@ impl Change {
         }
     }
 
-    /// Checks the change, and chooses the request that carries it out. A change of the root layer first waits for any
-    /// fold of its blocks, which would otherwise overwrite it with an older version (S9).
+    /// Checks the change, and chooses the request that carries it out. A change of the root layer
+    /// first waits for any fold of its blocks, which would otherwise overwrite it with an older
+    /// version (S9).
     pub(super) fn route(&mut self, op: &OpState, cx: &mut Context) -> Result<Next, Next> {
         let has_valid_length = match &self.what {
             What::Data(_, data) => {

@@ -70,9 +70,9 @@ impl CopyOp {
         }
     }
 
-    /// Splits the blocks into pieces, and starts the first ones. Each piece is verified before it is sent (R10). The
-    /// reply waits for all pieces in flight, even after a failure, because the gateway then releases the region's lock
-    /// (R7).
+    /// Splits the blocks into pieces, and starts the first ones. Each piece is verified before it
+    /// is sent (R10). The reply waits for all pieces in flight, even after a failure, because the
+    /// gateway then releases the region's lock (R7).
     pub(super) fn advance(&mut self, op: &mut OpState, cx: &mut Context) -> Result<Next, Next> {
         if self.map.is_none() {
             let block = self.block;
@@ -132,8 +132,9 @@ impl CopyOp {
         Next::Wait
     }
 
-    /// Sends a piece that has been read, if it matches its checksums. The gateway chose this repair source by its
-    /// checksums, or had them recomputed, but the disk may have corrupted the data since.
+    /// Sends a piece that has been read, if it matches its checksums. The gateway chose this repair
+    /// source by its checksums, or had them recomputed, but the disk may have corrupted the data
+    /// since.
     pub(super) fn on_data(
         &mut self,
         index: u32,
@@ -207,7 +208,8 @@ impl CopyOp {
                 CopyError::Unreachable => Code::PeerUnreachable,
                 CopyError::Refused(_) => Code::PeerRefused,
             };
-            // This overrides any other error, because the gateway must learn that a piece may still arrive (R7).
+            // This overrides any other error, because the gateway must learn that a piece may still
+            // arrive (R7).
             self.failed = Some((code, block.0));
         }
         self.fill_window(op, cx)

@@ -1,4 +1,5 @@
-//! The first step of a fold, which leaves out the versions that the pool has no space for (S9). `home` does the rest.
+//! The first step of a fold, which leaves out the versions that the pool has no space for (S9).
+//! `home` does the rest.
 
 use proto_base::id::BlockIndex;
 use proto_base::limits::REGION_BLOCKS;

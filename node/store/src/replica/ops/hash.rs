@@ -18,8 +18,8 @@ use crate::replica::requests::OpState;
 /// Concurrent reads of one hash request.
 const MAX_HASH_WINDOW: u32 = 4;
 
-/// The hash that replicas are compared by (R7): HighwayHash-128. The key is secret and used once, so a writer cannot
-/// choose colliding blocks. A cryptographic hash would cost three times as much.
+/// The hash that replicas are compared by (R7): HighwayHash-128. The key is secret and used once,
+/// so a writer cannot choose colliding blocks. A cryptographic hash would cost three times as much.
 pub fn block_hash(key: &[u8; 32], block: &[u8]) -> [u8; 16] {
     let word = |i: usize| u64::from_le_bytes(key[i * 8..][..8].try_into().expect("eight bytes"));
     let hash = HighwayHasher::new(Key([word(0), word(1), word(2), word(3)])).hash128(block);
@@ -73,8 +73,9 @@ impl HashOp {
         }
     }
 
-    /// Copies the layer's own entries (S6), and starts to read the blocks that have data. Hashes come from those bytes
-    /// and never from the stored checksums, which may be late or damaged (R7).
+    /// Copies the layer's own entries (S6), and starts to read the blocks that have data. Hashes
+    /// come from those bytes and never from the stored checksums, which may be late or damaged
+    /// (R7).
     pub(super) fn advance(&mut self, op: &mut OpState, cx: &mut Context) -> Result<Next, Next> {
         let block = self.block;
         let count = u64::from(self.count);
@@ -92,8 +93,8 @@ impl HashOp {
             .into_iter()
             .filter(|p| p.on_disk)
             .collect();
-        // A discard stores no version over a block that is known to read as zeroes, and replicas differ in what they know. A
-        // zero version over zeroes therefore counts as absent (S6).
+        // A discard stores no version over a block that is known to read as zeroes, and replicas
+        // differ in what they know. A zero version over zeroes therefore counts as absent (S6).
         let is_zero = |i: u64| layer > 0 && !map.allocated(i as usize) && !map.absent(i as usize);
         if (0..count).any(is_zero) && !mutant::is(Mutant::AbsentHashesAsZero) {
             let catalogue = cx.history.catalogue();
@@ -168,7 +169,8 @@ impl HashOp {
         Next::Reply(Reply::Hashes(std::mem::take(&mut self.hashes)))
     }
 
-    /// Hashes a piece, and judges each of its blocks for the gateway's choice of a repair source (R7, R10).
+    /// Hashes a piece, and judges each of its blocks for the gateway's choice of a repair source
+    /// (R7, R10).
     ///
     /// | Block | `intact` | `readable` |
     /// |---|---|---|
@@ -213,7 +215,8 @@ impl HashOp {
                     let block = self.block.0 + i as u64;
                     let actual = block_sum(bytes);
                     let intact = from_map.is_some() || verified && actual == map.checksums[i];
-                    // A mismatch is damage, unless the replica may have lost the block's newest checksum (R10).
+                    // A mismatch is damage, unless the replica may have lost the block's newest
+                    // checksum (R10).
                     let is_suspect = cx.dirty.suspect().get(block / REGION_BLOCKS);
                     let is_damaged = verified
                         && !intact

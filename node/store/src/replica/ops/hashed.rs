@@ -1,9 +1,12 @@
-//! Keeps the data of the latest hashes, so that the source of a rebuild reads its disk once instead of twice.
+//! Keeps the data of the latest hashes, so that the source of a rebuild reads its disk once instead
+//! of twice.
 //!
-//! The gateway hashes a region and then copies from it under one lock (R7), and every hash replaces what was kept of its region.
-//! A copy also checks kept data against the block map, as it does data from the disk (R10).
+//! The gateway hashes a region and then copies from it under one lock (R7), and every hash replaces
+//! what was kept of its region. A copy also checks kept data against the block map, as it does data
+//! from the disk (R10).
 //!
-//! It also keeps the actual checksums of unverified blocks, so that a recomputation accepts only the data that was hashed.
+//! It also keeps the actual checksums of unverified blocks, so that a recomputation accepts only
+//! the data that was hashed.
 
 use std::collections::VecDeque;
 
@@ -14,7 +17,8 @@ use proto_base::limits::{BLOCK_SIZE, REGION_BLOCKS};
 const MAX_REGIONS: usize = 4;
 /// Regions whose unverified blocks are kept (R11). A gateway equalises half as many at a time.
 const MAX_UNVERIFIED_REGIONS: usize = 32;
-/// Data is kept for this long after a copy of at least so many blocks. A scrub or a sparse resync therefore keeps nothing.
+/// Data is kept for this long after a copy of at least so many blocks. A scrub or a sparse resync
+/// therefore keeps nothing.
 const KEEP_MS: u64 = 1_000;
 const BULK_BLOCKS: u64 = REGION_BLOCKS / 4;
 
@@ -105,7 +109,8 @@ impl Hashed {
             .unwrap_or_default()
     }
 
-    /// A copy of `count` allocated blocks begins in the region of `block`. Returns what was kept of that region.
+    /// A copy of `count` allocated blocks begins in the region of `block`. Returns what was kept of
+    /// that region.
     pub(super) fn on_copy(&mut self, now: u64, block: u64, count: u64) -> Runs {
         if count >= self.bulk_blocks {
             self.keeps_until_ms = now + KEEP_MS;

@@ -1,12 +1,14 @@
-//! Changes some blocks of the home durably, and then removes their root-layer versions from the snapshot area.
+//! Changes some blocks of the home durably, and then removes their root-layer versions from the
+//! snapshot area.
 //!
 //! ```text
 //! (fold: read the versions) ─► write ─► block map ─► flush pass ─► (journal page ─► punch) ─► remove versions ─► flush pass
 //! ```
 //!
-//! Until they are removed the versions hide the home, so a crash leaves the old contents or the new. The removal is durable
-//! before the request ends, because the write log could otherwise make a later write durable under a version that returns.
-//! Folds, `Fill` and `Erase` use this request, and so does any change of the root that meets such versions.
+//! Until they are removed the versions hide the home, so a crash leaves the old contents or the
+//! new. The removal is durable before the request ends, because the write log could otherwise make
+//! a later write durable under a version that returns. Folds, `Fill` and `Erase` use this request,
+//! and so does any change of the root that meets such versions.
 
 use std::ops::Range;
 
@@ -32,7 +34,8 @@ pub(in crate::replica) struct HomeOp {
     blocks: Range<u64>,
     writes: Vec<Write>,
     marks: Vec<(u64, Mark)>,
-    /// The versions to remove, each with the older ones of its block in the root. A version that has changed stays.
+    /// The versions to remove, each with the older ones of its block in the root. A version that
+    /// has changed stays.
     replaced: Vec<Version>,
     /// A gateway's change, until it has been examined.
     change: Option<Change>,
@@ -113,7 +116,8 @@ impl HomeOp {
             return self.advance(op, cx);
         }
         op.changing = Changing::Folding((self.blocks.start / REGION_BLOCKS) as u32);
-        // A version that fails its checksum is copied as it is, so that it stays as good or bad as it was.
+        // A version that fails its checksum is copied as it is, so that it stays as good or bad as
+        // it was.
         for run in self
             .replaced
             .chunk_by(|a, b| a.has_data() && (a.block + 1, a.slot + 1) == (b.block, b.slot))
@@ -173,9 +177,10 @@ impl HomeOp {
         }
     }
 
-    /// Writes the data to the home. First the write log must not name the blocks, because a replay would undo the
-    /// change, and their regions must be durably dirty (R5). A crash during the write is harmless for a block that has
-    /// a root-layer version, because that version still hides the home.
+    /// Writes the data to the home. First the write log must not name the blocks, because a replay
+    /// would undo the change, and their regions must be durably dirty (R5). A crash during the
+    /// write is harmless for a block that has a root-layer version, because that version still
+    /// hides the home.
     fn write(&mut self, op: &mut OpState, cx: &mut Context) -> Result<Next, Next> {
         let block = BlockIndex(self.blocks.start);
         let count = self.blocks.end - self.blocks.start;
@@ -245,7 +250,8 @@ impl HomeOp {
         }
         match &change.what {
             What::Data(checksums, data) => {
-                // A fill changes only absent blocks, which get their data and their checksums in one flush.
+                // A fill changes only absent blocks, which get their data and their checksums in
+                // one flush.
                 if op.kind != Kind::Fill {
                     cx.list_checksums(self.blocks.start, checksums, op);
                 }
@@ -301,7 +307,8 @@ impl HomeOp {
         self.advance(op, cx)
     }
 
-    /// The flush pass runs even if the attach ends. No journal record names the new blocks, and later writes would add none.
+    /// The flush pass runs even if the attach ends. No journal record names the new blocks, and
+    /// later writes would add none.
     fn update_map(&mut self, op: &mut OpState, cx: &mut Context) -> Result<Next, Next> {
         for (block, checksum) in self
             .writes
@@ -356,8 +363,8 @@ impl HomeOp {
         self.advance(op, cx)
     }
 
-    /// Removes the replaced versions from the index, now that the home is durable (S9). A second flush pass makes the
-    /// removal durable before the request ends.
+    /// Removes the replaced versions from the index, now that the home is durable (S9). A second
+    /// flush pass makes the removal durable before the request ends.
     fn remove_versions(&mut self, op: &mut OpState, cx: &mut Context) -> Result<Next, Next> {
         self.stage = Stage::Removing;
         let versions = if self.replaced.is_empty() {

@@ -1,4 +1,5 @@
-//! Questions about a replica's layers: which of them to compare in a region (S7), and how much space each holds.
+//! Questions about a replica's layers: which of them to compare in a region (S7), and how much
+//! space each holds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,8 +14,9 @@ use crate::replica::requests::OpState;
 /// Most regions that one measurement examines.
 const MAX_REGIONS: u32 = 512;
 
-/// Lists the layers that have versions in a region, without those that `watermark` covers. A covered root is listed too if its
-/// blocks may have changed: a flattening fills it, and a crash during a fold may lose its checksums.
+/// Lists the layers that have versions in a region, without those that `watermark` covers. A
+/// covered root is listed too if its blocks may have changed: a flattening fills it, and a crash
+/// during a fold may lose its checksums.
 pub(super) fn list(
     region: RegionIndex,
     watermark: u64,
@@ -51,7 +53,8 @@ pub(super) fn list(
     )))
 }
 
-/// Counts the blocks that deleting each snapshot would free: those that its only child has changed, or all if it has no child.
+/// Counts the blocks that deleting each snapshot would free: those that its only child has changed,
+/// or all if it has no child.
 #[derive(Debug)]
 pub(in crate::replica) struct MeasureOp {
     next: u64,

@@ -1,5 +1,6 @@
-//! What each kind of request does. A request is a small state machine: each step works on the replica's parts through a
-//! [`Context`], and returns what the coordinator does with the request next.
+//! What each kind of request does. A request is a small state machine: each step works on the
+//! replica's parts through a [`Context`], and returns what the coordinator does with the request
+//! next.
 
 mod allocation;
 mod change;
@@ -257,13 +258,15 @@ impl Context<'_> {
             .ready_or_wait(block, count, op.id, self.dirty, self.disk, self.out)
     }
 
-    /// Returns whether the disk and the block map have these blocks' newest contents. Otherwise the request resumes later.
+    /// Returns whether the disk and the block map have these blocks' newest contents. Otherwise the
+    /// request resumes later.
     fn readable_or_wait(&mut self, block: BlockIndex, count: u64, op: &OpState) -> bool {
         self.log.applied_or_wait(block.0..block.0 + count, op.id)
             && self.map_or_wait(block, count, op)
     }
 
-    /// Returns whether the block map knows which of these blocks are allocated. Only the log of layout 7 takes first writes.
+    /// Returns whether the block map knows which of these blocks are allocated. Only the log of
+    /// layout 7 takes first writes.
     fn allocation_or_wait(&mut self, block: BlockIndex, count: u64, op: &OpState) -> bool {
         if self.log.has_laps() {
             self.readable_or_wait(block, count, op)
@@ -272,7 +275,8 @@ impl Context<'_> {
         }
     }
 
-    /// Returns whether all regions that the request changes are durably dirty (R5). Otherwise the request resumes later.
+    /// Returns whether all regions that the request changes are durably dirty (R5). Otherwise the
+    /// request resumes later.
     fn dirty_or_wait(&mut self, op: &OpState, pattern: Pattern) -> bool {
         let is_ready = self.dirty.may_change_or_wait(
             op.changing.regions().map(u64::from),
@@ -293,7 +297,8 @@ impl Context<'_> {
         is_ready
     }
 
-    /// The gateway does not know of the sweep, so the sweep clears a dirty bit that only it is about to need (S9).
+    /// The gateway does not know of the sweep, so the sweep clears a dirty bit that only it is
+    /// about to need (S9).
     fn clear_after_fold(&mut self, region: u64) {
         if !self.dirty.dirty().get(region) {
             self.history.sweep.clear_later(region);
@@ -312,8 +317,8 @@ impl Context<'_> {
         op.pinned = first..last + 1;
     }
 
-    /// Lists the checksums of a write to the home, before it is submitted (R10). Generation 0 names the root layer even if the
-    /// next process finds no catalogue.
+    /// Lists the checksums of a write to the home, before it is submitted (R10). Generation 0 names
+    /// the root layer even if the next process finds no catalogue.
     fn list_checksums(&mut self, first: u64, checksums: &[u32], op: &mut OpState) {
         op.listed = Some(self.unflushed.list(first, Generation(0), checksums));
     }

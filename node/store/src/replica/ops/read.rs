@@ -47,9 +47,10 @@ impl ReadOp {
 
     /// Runs the read as far as it can. It is called again after each wait.
     ///
-    /// 1. A range that is entirely in the write log is answered from memory, unless a snapshot area may hide it.
-    /// 2. The state and the checksum of each block are copied. An unverified block fails the read without disk I/O
-    ///    (R10).
+    /// 1. A range that is entirely in the write log is answered from memory, unless a snapshot area
+    ///    may hide it.
+    /// 2. The state and the checksum of each block are copied. An unverified block fails the read
+    ///    without disk I/O (R10).
     /// 3. A range without an allocated block is answered with zeroes. Any other range is read.
     pub(super) fn advance(&mut self, op: &mut OpState, cx: &mut Context) -> Result<Next, Next> {
         if op.ios > 0 {
@@ -101,8 +102,8 @@ impl ReadOp {
         Ok(Next::Wait)
     }
 
-    /// Collects the pieces, and verifies all blocks after the last piece. An unallocated block is replaced with zeroes,
-    /// because the medium's old contents must not show (R10).
+    /// Collects the pieces, and verifies all blocks after the last piece. An unallocated block is
+    /// replaced with zeroes, because the medium's old contents must not show (R10).
     pub(super) fn on_data(
         &mut self,
         index: u32,

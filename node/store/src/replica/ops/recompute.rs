@@ -1,5 +1,5 @@
-//! Changing the checksums of blocks without writing them (R7, R10): recomputing them for a gateway, adopting those that a killed
-//! process listed, and marking blocks bad.
+//! Changing the checksums of blocks without writing them (R7, R10): recomputing them for a gateway,
+//! adopting those that a killed process listed, and marking blocks bad.
 
 use std::collections::BTreeMap;
 
@@ -63,7 +63,8 @@ impl RecomputeOp {
         }
     }
 
-    /// `hashed` has the checksums of the data that the gateway has judged. A block that reads differently now gets none.
+    /// `hashed` has the checksums of the data that the gateway has judged. A block that reads
+    /// differently now gets none.
     pub(in crate::replica) fn recompute(
         block: BlockIndex,
         mask: BlockMask,
@@ -119,10 +120,13 @@ impl RecomputeOp {
 
     /// Runs the request as far as it can. It is called again after each wait.
     ///
-    /// 1. It waits for a fold of its blocks and for the write log, which would both overwrite the new entries.
-    /// 2. Its regions become durably dirty (R5), because a power cut can tear the map page that it changes.
+    /// 1. It waits for a fold of its blocks and for the write log, which would both overwrite the
+    ///    new entries.
+    /// 2. Its regions become durably dirty (R5), because a power cut can tear the map page that it
+    ///    changes.
     /// 3. A request that marks blocks bad changes the map, and is answered after a flush pass.
-    /// 4. Any other request reads the blocks, and [`Self::on_data`] sets their checksums. The next flush stores those.
+    /// 4. Any other request reads the blocks, and [`Self::on_data`] sets their checksums. The next
+    ///    flush stores those.
     pub(super) fn advance(&mut self, op: &mut OpState, cx: &mut Context) -> Result<Next, Next> {
         let marks_bad = self.task == Task::MarkBad;
         if op.touched {
@@ -170,12 +174,13 @@ impl RecomputeOp {
                 cx.map.modify(page).mark_bad(at);
             }
             op.touched = true;
-            // The mark must be durable before the reply. A process that lost it would report the outdated block as
-            // good.
+            // The mark must be durable before the reply. A process that lost it would report the
+            // outdated block as good.
             return Ok(cx.flush_change(op));
         }
         let map = cx.resolve(block, count, Scope::Own, op)?;
-        // The map page may have been lost since the gateway saw the hashes. Such blocks may hold old contents (R10).
+        // The map page may have been lost since the gateway saw the hashes. Such blocks may hold
+        // old contents (R10).
         let stays_bad = |i: u64| {
             map.marked_bad(i as usize) && (cx.disk.has_old_contents() || self.task == Task::Adopt)
         };
@@ -202,7 +207,8 @@ impl RecomputeOp {
         Ok(Next::Wait)
     }
 
-    /// The checksum that block `i` of the request gets, if any. `actual` is that of its data, unless the read has failed.
+    /// The checksum that block `i` of the request gets, if any. `actual` is that of its data,
+    /// unless the read has failed.
     fn new_checksum(&self, i: u64, actual: Option<u32>) -> Option<u32> {
         let Some(expected) = self.expected.get(&(self.block.0 + i)) else {
             return actual;
@@ -215,8 +221,8 @@ impl RecomputeOp {
         let checksum = match actual {
             Some(actual) if expected.allows(actual, stored) => Some(actual),
             _ if self.task != Task::Adopt => None,
-            // The disk has damaged the block, or has lost an answered write. The newest checksum keeps the block bad, and
-            // tells which other replica has a good copy.
+            // The disk has damaged the block, or has lost an answered write. The newest checksum
+            // keeps the block bad, and tells which other replica has a good copy.
             _ if stored == KnownSum::Lost => {
                 expected.answered.or(expected.unanswered.last().copied())
             }
@@ -263,7 +269,8 @@ impl RecomputeOp {
             if is_zeroes && (!cx.history.has_origin() || mutant::is(Mutant::RestampDeallocates)) {
                 cx.map.modify(page).clear(at);
             } else {
-                // No journal record is needed. The block was unverified, and a kill leaves it unverified or punched.
+                // No journal record is needed. The block was unverified, and a kill leaves it
+                // unverified or punched.
                 cx.map.set_checksums(page, at, &[checksum], &mut Vec::new());
             }
         }
@@ -274,8 +281,8 @@ impl RecomputeOp {
         }
     }
 
-    /// Stores the new checksums of the versions in the snapshot area. A version that has left its slot meanwhile gets
-    /// none.
+    /// Stores the new checksums of the versions in the snapshot area. A version that has left its
+    /// slot meanwhile gets none.
     fn finish(&mut self, op: &mut OpState, cx: &mut Context) -> Result<Next, Next> {
         op.holds_slots = false;
         if !self.of_slots.is_empty() {

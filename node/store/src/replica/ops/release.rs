@@ -6,11 +6,12 @@
 //!
 //! Only the map says that the blocks are zero, so the order matters:
 //!
-//! - The map is durable before the answer. Otherwise a killed process would bring the old data back.
-//! - The map is durable before the punch. Otherwise a power cut could leave an allocated block with foreign contents,
-//!   and equalising would recompute its checksum (R10).
-//! - The journal drops its older records before the punch. Otherwise the next process would treat a punched block as
-//!   written, because a record still names it.
+//! - The map is durable before the answer. Otherwise a killed process would bring the old data
+//!   back.
+//! - The map is durable before the punch. Otherwise a power cut could leave an allocated block with
+//!   foreign contents, and equalising would recompute its checksum (R10).
+//! - The journal drops its older records before the punch. Otherwise the next process would treat a
+//!   punched block as written, because a record still names it.
 //!
 //! The punch only returns space, so its failure is harmless.
 
@@ -95,11 +96,11 @@ impl ReleaseOp {
         }
     }
 
-    /// Clears the blocks in the map, one page after the other, and then waits for a flush pass unless there is nothing
-    /// to store or punch.
+    /// Clears the blocks in the map, one page after the other, and then waits for a flush pass
+    /// unless there is nothing to store or punch.
     ///
-    /// Before that, the write log must not name the blocks, because a replay would write them again, and their regions
-    /// must be durably dirty (R5).
+    /// Before that, the write log must not name the blocks, because a replay would write them
+    /// again, and their regions must be durably dirty (R5).
     fn clear_blocks(&mut self, op: &mut OpState, cx: &mut Context) -> Next {
         if self.stage == Stage::MarkingDirty {
             if !cx.log.may_bypass_or_wait(self.next..self.end, op.id)
@@ -133,7 +134,8 @@ impl ReleaseOp {
                     cx.flush.blocks_released();
                     op.touched = true;
                 }
-                // A thin pool frees whole chunks only, so a discard also covers blocks that were released earlier.
+                // A thin pool frees whole chunks only, so a discard also covers blocks that were
+                // released earlier.
                 if allocated || op.kind == Kind::Discard {
                     op.touched = true;
                     self.add_punch(self.next, self.next + count);

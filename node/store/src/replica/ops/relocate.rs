@@ -1,10 +1,12 @@
-//! Moves versions of the root layer to other slots of the snapshot area, so that it can return their chunks (S9).
+//! Moves versions of the root layer to other slots of the snapshot area, so that it can return
+//! their chunks (S9).
 //!
 //! ```text
 //! read the versions ─► dirty bit ─► admission ─► write them to free slots ─► change the index
 //! ```
 //!
-//! The old slots stay in use until a checkpoint names the new ones, so a crash leaves each version in one of the two (S12).
+//! The old slots stay in use until a checkpoint names the new ones, so a crash leaves each version
+//! in one of the two (S12).
 
 use std::ops::Range;
 
@@ -58,7 +60,8 @@ impl RelocateOp {
         }
     }
 
-    /// A version that fails its checksum is moved as it is, so that it stays as good or bad as it was.
+    /// A version that fails its checksum is moved as it is, so that it stays as good or bad as it
+    /// was.
     pub(super) fn begin(&self, op: &mut OpState, cx: &mut Context) -> Next {
         op.changing = Changing::Folding((self.blocks.start / REGION_BLOCKS) as u32);
         op.holds_slots = true;
@@ -130,7 +133,8 @@ impl RelocateOp {
         }
     }
 
-    /// Writes the versions to free slots, once the area has admitted them. The index still names the old slots (S12).
+    /// Writes the versions to free slots, once the area has admitted them. The index still names
+    /// the old slots (S12).
     fn write(&mut self, op: &mut OpState, cx: &mut Context) -> Result<Next, Next> {
         self.stage = Stage::Admitting;
         let count = self.versions.len() as u32;

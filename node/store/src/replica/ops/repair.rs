@@ -1,8 +1,9 @@
-//! The replica's part in equalising (R7): hashing blocks on disk, copying them to a peer, recomputing checksums, and
-//! marking blocks bad.
+//! The replica's part in equalising (R7): hashing blocks on disk, copying them to a peer,
+//! recomputing checksums, and marking blocks bad.
 //!
-//! At most [`MAX_REPAIRS`] of these requests run at a time. The rest wait in order, and count as in flight for their
-//! attach. Each request is split into small disk operations, so that foreground requests can run between them.
+//! At most [`MAX_REPAIRS`] of these requests run at a time. The rest wait in order, and count as in
+//! flight for their attach. Each request is split into small disk operations, so that foreground
+//! requests can run between them.
 
 use std::collections::VecDeque;
 
@@ -20,8 +21,8 @@ use crate::replica::requests::{OpState, Requests};
 const MAX_REPAIRS: usize = 4;
 /// Most blocks in one piece of a hash or copy. A piece fits in the CPU cache.
 const PIECE_BLOCKS: u64 = 64;
-/// Pieces of one copy that are being read or sent. The window is large because, after random writes, most pieces are a
-/// single block.
+/// Pieces of one copy that are being read or sent. The window is large because, after random
+/// writes, most pieces are a single block.
 pub(super) const MAX_COPY_WINDOW: u32 = 32;
 /// Limit on one replica's outgoing copy messages in flight.
 pub(crate) const MAX_COPIES_IN_FLIGHT: usize = MAX_REPAIRS * MAX_COPY_WINDOW as usize;

@@ -26,7 +26,8 @@ pub(super) fn within_region(first: u64, end: u64) -> Range<u64> {
 
 /// Each method returns what becomes of the request instead, if it has to wait or its layer is gone.
 impl Context<'_> {
-    /// The position of the request's layer in the catalogue. It changes with the catalogue, so it must not be kept.
+    /// The position of the request's layer in the catalogue. It changes with the catalogue, so it
+    /// must not be kept.
     pub(super) fn layer(&self, op: &OpState) -> Result<usize, Next> {
         self.history
             .layer(op.generation, op.kind)

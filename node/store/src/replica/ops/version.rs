@@ -4,8 +4,9 @@
 //! dirty bits ─► admission ─► write the data ─► change the index ─► journal ─► answer (FUA: flush pass)
 //! ```
 //!
-//! Data goes to free slots, so a crash leaves the old version or the new one. Only a rewrite in the head goes to its own slots,
-//! once the durable index names them. It then behaves like a rewrite in the home, and does not wait for the journal.
+//! Data goes to free slots, so a crash leaves the old version or the new one. Only a rewrite in the
+//! head goes to its own slots, once the durable index names them. It then behaves like a rewrite in
+//! the home, and does not wait for the journal.
 
 use std::ops::Range;
 
@@ -84,7 +85,8 @@ pub(super) fn area<'a>(cx: &'a mut Context) -> &'a mut Area {
         .expect("an area outlives the requests that use it")
 }
 
-/// Whether the records add to `versions`. If they only replace or remove, they free space, and may use the area's reserve (S12).
+/// Whether the records add to `versions`. If they only replace or remove, they free space, and may
+/// use the area's reserve (S12).
 fn has_new_keys(records: &[Version], versions: &[Version]) -> bool {
     records.iter().any(|record| {
         versions
@@ -169,12 +171,14 @@ impl VersionOp {
         self.advance(op, cx)
     }
 
-    /// Runs the change as far as it can. It is called again after each wait, and looks its layer up each time.
+    /// Runs the change as far as it can. It is called again after each wait, and looks its layer up
+    /// each time.
     ///
     /// 1. Its regions become durably dirty (R5).
     /// 2. A change with data continues in [`Self::start_write`].
     /// 3. Any other change is admitted and applied to the index one region at a time.
-    /// 4. The answer waits until the records are in the journal, so that a kill loses no acknowledged change (S12).
+    /// 4. The answer waits until the records are in the journal, so that a kill loses no
+    ///    acknowledged change (S12).
     pub(super) fn advance(&mut self, op: &mut OpState, cx: &mut Context) -> Result<Next, Next> {
         match self.stage {
             Stage::Writing(_) => return self.apply_write(op, cx),
@@ -283,9 +287,9 @@ impl VersionOp {
 
     /// Chooses the slots, lists the checksums (R10) and submits the data.
     ///
-    /// The write reuses its blocks' slots only if they are consecutive, belong to the head, and are named by the
-    /// durable index. A frozen layer is thus never overwritten (S5), and neither is data that opening would verify
-    /// against a journal record (S12).
+    /// The write reuses its blocks' slots only if they are consecutive, belong to the head, and are
+    /// named by the durable index. A frozen layer is thus never overwritten (S5), and neither is
+    /// data that opening would verify against a journal record (S12).
     fn start_write(
         &mut self,
         layer: usize,
@@ -341,7 +345,8 @@ impl VersionOp {
                 op,
             );
         }
-        // The index must learn of the data even if the attach ends, so changing it counts as one more disk operation.
+        // The index must learn of the data even if the attach ends, so changing it counts as one
+        // more disk operation.
         op.ios += 1;
         op.touched = true;
         op.holds_slots = true;
@@ -359,7 +364,8 @@ impl VersionOp {
 
     /// Admits a rewrite in layout 7. Returns its leaves, and `own_slots` if it is to use them.
     ///
-    /// New slots need no intent, because a crash leaves the old version or the new one. A full area takes the rewrite in place, after its intent (W2).
+    /// New slots need no intent, because a crash leaves the old version or the new one. A full area
+    /// takes the rewrite in place, after its intent (W2).
     fn admit_rewrite(
         &self,
         own_slots: Option<u32>,
@@ -378,7 +384,8 @@ impl VersionOp {
             other => other.map(|leaves| (leaves, None)),
         };
         if admitted.is_err() {
-            // The area may wait for a fold, and that for a checkpoint, which the intent would hold up.
+            // The area may wait for a fold, and that for a checkpoint, which the intent would hold
+            // up.
             cx.log.end_intent(op.id);
         }
         admitted
@@ -398,8 +405,9 @@ impl VersionOp {
         self.apply_write(op, cx)
     }
 
-    /// Adds the versions to the index once all of the data is written. A journal record is therefore written only after
-    /// its data (S12). After a failure the new slots are returned, and the index keeps the old versions.
+    /// Adds the versions to the index once all of the data is written. A journal record is
+    /// therefore written only after its data (S12). After a failure the new slots are returned, and
+    /// the index keeps the old versions.
     fn apply_write(&mut self, op: &mut OpState, cx: &mut Context) -> Result<Next, Next> {
         let (Stage::Writing(writing), What::Data(checksums, _)) = (&self.stage, &self.change.what)
         else {
@@ -443,7 +451,8 @@ impl VersionOp {
         for (block, (slot, checksum)) in blocks.clone().zip(slots.zip(checksums)) {
             area(cx).apply(own.replacement(block, slot, *checksum));
         }
-        // The layer has been merged into the root during the write, so the sweep must return to fold these versions.
+        // The layer has been merged into the root during the write, so the sweep must return to
+        // fold these versions.
         if layer == 0 {
             cx.history.sweep.skip(blocks.start / REGION_BLOCKS);
         }

@@ -88,8 +88,8 @@ impl WriteOp {
         (self.block.0..).zip(blocks)
     }
 
-    /// Checks the range and the checksums (R10). From here on the write counts as a change in flight, so no clear
-    /// removes the dirty bits of its regions (R6).
+    /// Checks the range and the checksums (R10). From here on the write counts as a change in
+    /// flight, so no clear removes the dirty bits of its regions (R6).
     pub(super) fn begin(&mut self, op: &mut OpState, cx: &mut Context) -> Next {
         let block = self.block;
         let count = self.count();
@@ -107,14 +107,18 @@ impl WriteOp {
         self.advance(op, cx)
     }
 
-    /// Runs the write as far as it can. It is called again after each wait, so every step must be repeatable.
+    /// Runs the write as far as it can. It is called again after each wait, so every step must be
+    /// repeatable.
     ///
     /// 1. A small write may go to the write log, and ends there. See [`Self::offer_to_log`].
-    /// 2. Any other write waits for a checkpoint if the log names its blocks, because a replay would undo it.
-    /// 3. Its regions become durably dirty (R5), while their map pages load. A power cut that tears the write then leaves it in a region that the next session compares.
+    /// 2. Any other write waits for a checkpoint if the log names its blocks, because a replay
+    ///    would undo it.
+    /// 3. Its regions become durably dirty (R5), while their map pages load. A power cut that tears
+    ///    the write then leaves it in a region that the next session compares.
     /// 4. In layout 7, an overwrite waits until a durable record has its checksums (W2).
     /// 5. The pages are pinned, so that the completion can update them without a wait.
-    /// 6. The checksums are listed, and then the data is written. After a kill, the next process finds the checksums of whatever has reached the disk (R10).
+    /// 6. The checksums are listed, and then the data is written. After a kill, the next process
+    ///    finds the checksums of whatever has reached the disk (R10).
     pub(super) fn advance(&mut self, op: &mut OpState, cx: &mut Context) -> Next {
         // The write is already with the disk or with the log.
         if op.touched {
@@ -176,7 +180,8 @@ impl WriteOp {
         Next::Wait
     }
 
-    /// Returns whether the write's regions are durably dirty (R5). Otherwise their map pages load meanwhile.
+    /// Returns whether the write's regions are durably dirty (R5). Otherwise their map pages load
+    /// meanwhile.
     fn dirty_or_wait(&self, op: &OpState, cx: &mut Context) -> bool {
         let is_dirty = cx.dirty_or_wait(op, self.pattern);
         if !is_dirty {
@@ -201,8 +206,10 @@ impl WriteOp {
     ///
     /// Layout 5 logs only FUA overwrites. Layout 7 also logs these writes (W3):
     ///
-    /// - A cached write first waits for its dirty bits (R5). A power cut may take its record, and the replica must then know where it may lack a write (R8).
-    /// - A first write goes in place before its record, so that a full pool refuses it before it is acknowledged. No read sees that data until the block is allocated.
+    /// - A cached write first waits for its dirty bits (R5). A power cut may take its record, and
+    ///   the replica must then know where it may lack a write (R8).
+    /// - A first write goes in place before its record, so that a full pool refuses it before it is
+    ///   acknowledged. No read sees that data until the block is allocated.
     fn offer_to_log(&mut self, op: &mut OpState, cx: &mut Context) -> bool {
         let count = self.count();
         if !self.fua && !self.dirty_or_wait(op, cx) || !cx.map_or_wait(self.block, count, op) {
@@ -277,10 +284,10 @@ impl WriteOp {
 
     /// Handles the end of the data write, or of a punch after its failure.
     ///
-    /// 1. The checksums enter the cached map pages only now, so no flush stores a checksum whose write is still in
-    ///    flight.
-    /// 2. A write that allocates blocks waits for its journal record, so that a kill does not turn them back into
-    ///    holes.
+    /// 1. The checksums enter the cached map pages only now, so no flush stores a checksum whose
+    ///    write is still in flight.
+    /// 2. A write that allocates blocks waits for its journal record, so that a kill does not turn
+    ///    them back into holes.
     /// 3. [`Self::written`] answers, with FUA after a flush pass.
     pub(super) fn disk_done(
         &mut self,
@@ -314,7 +321,8 @@ impl WriteOp {
                 .map
                 .set_checksums(page, i, &self.checksums[at..at + n], &mut fresh)
             {
-                // A block was marked bad, and only a flush can store that this has ended. See `MapPage::is_marked_bad`.
+                // A block was marked bad, and only a flush can store that this has ended. See
+                // `MapPage::is_marked_bad`.
                 self.fua = true;
                 cx.flush.want();
             }
@@ -330,7 +338,8 @@ impl WriteOp {
         }
     }
 
-    /// The write may have partly succeeded. Unallocated blocks must stay empty on disk too (see `map`).
+    /// The write may have partly succeeded. Unallocated blocks must stay empty on disk too (see
+    /// `map`).
     fn fail(&mut self, error: DiskError, op: &mut OpState, cx: &mut Context) -> Next {
         let block = self.block;
         let code = write_failure(error);

@@ -28,19 +28,21 @@ pub(in crate::replica) struct ZeroOp {
     done: u64,
     /// The blocks that wait to be punched.
     punch: Range<u64>,
-    /// The submitted ranges, indexed by piece number. A range whose punch fails is overwritten with zeroes instead.
+    /// The submitted ranges, indexed by piece number. A range whose punch fails is overwritten with
+    /// zeroes instead.
     punched: Vec<Range<u64>>,
     /// Set if a range could be neither punched nor overwritten with zeroes.
     failed: Option<Code>,
-    /// Blocks that were marked bad, in ascending order. They are marked bad again if zeroing them fails.
+    /// Blocks that were marked bad, in ascending order. They are marked bad again if zeroing them
+    /// fails.
     marked_bad: Vec<u64>,
 }
 
 /// Tags the piece number of a write of zeroes, to distinguish it from a punch.
 const ZERO_WRITE: u32 = 1 << 31;
 
-/// Returns whether the range is valid, and if so counts the request as a change of its regions. A region without a map
-/// page or versions reads as zeroes already, unless an origin supplies it.
+/// Returns whether the range is valid, and if so counts the request as a change of its regions. A
+/// region without a map page or versions reads as zeroes already, unless an origin supplies it.
 pub(super) fn begin_zeroing(
     block: BlockIndex,
     count: u64,
@@ -95,14 +97,17 @@ impl ZeroOp {
         self.advance(op, cx)
     }
 
-    /// Runs the request as far as it can. It is called again after each wait, and after each batch of punches.
+    /// Runs the request as far as it can. It is called again after each wait, and after each batch
+    /// of punches.
     ///
     /// 1. The regions that have contents become durably dirty (R5).
-    /// 2. The range is listed as zeroes, so that after a kill a punched block does not count as damaged (R10).
+    /// 2. The range is listed as zeroes, so that after a kill a punched block does not count as
+    ///    damaged (R10).
     /// 3. The blocks are cleared in the map and punched, as far as their map pages are loaded.
     ///
-    /// A power cut may keep only the punch or only the map page. The first leaves a mismatch in a dirty region. The
-    /// second leaves data in unallocated blocks, which the next process punches (see `map`).
+    /// A power cut may keep only the punch or only the map page. The first leaves a mismatch in a
+    /// dirty region. The second leaves data in unallocated blocks, which the next process punches
+    /// (see `map`).
     pub(super) fn advance(&mut self, op: &mut OpState, cx: &mut Context) -> Next {
         let waits_for_flush = matches!(op.changing, Changing::Nothing);
         if waits_for_flush || op.ios > 0 || !self.begun && !cx.dirty_or_wait(op, Pattern::Scattered)
@@ -114,7 +119,8 @@ impl ZeroOp {
         }
         let submitted = self.punched.len();
         let is_cleared = self.clear_blocks(op, cx);
-        // Submit the punches even before waiting, so that blocks cleared in the map are freed whatever happens meanwhile.
+        // Submit the punches even before waiting, so that blocks cleared in the map are freed
+        // whatever happens meanwhile.
         self.end_punch();
         for (piece, blocks) in self.punched.iter().enumerate().skip(submitted) {
             cx.punch(piece as u32, blocks.start, blocks.end, op);
@@ -126,7 +132,8 @@ impl ZeroOp {
         }
     }
 
-    /// Clears blocks in the map, and records their punches. Returns false if the request must wait for a map page.
+    /// Clears blocks in the map, and records their punches. Returns false if the request must wait
+    /// for a map page.
     fn clear_blocks(&mut self, op: &mut OpState, cx: &mut Context) -> bool {
         while self.done < u64::from(self.count) {
             let block = self.block.0 + self.done;
@@ -175,8 +182,8 @@ impl ZeroOp {
         }
     }
 
-    /// Handles the end of a punch, or of the write of zeroes that replaces a failed punch. If that write fails too, the
-    /// blocks become unverified, because they may still hold their old data.
+    /// Handles the end of a punch, or of the write of zeroes that replaces a failed punch. If that
+    /// write fails too, the blocks become unverified, because they may still hold their old data.
     pub(super) fn disk_done(
         &mut self,
         piece: u32,
@@ -202,7 +209,8 @@ impl ZeroOp {
                     .map(locate)
                     .any(|(page, _)| cx.map.get(page).is_none())
                 {
-                    // The map on disk may do so too. The next open punches what is left, or marks it unverified.
+                    // The map on disk may do so too. The next open punches what is left, or marks
+                    // it unverified.
                     return Next::Fault(FaultReason::NotZeroed(error));
                 }
                 for block in from..to {
@@ -245,7 +253,8 @@ impl ZeroOp {
     fn zeroed(&self, op: &mut OpState, cx: &mut Context) -> Next {
         match self.failed {
             Some(code) => Next::Fail(code, self.block.0),
-            // Flush even if no block was allocated, because the request that freed them may not be durable yet.
+            // Flush even if no block was allocated, because the request that freed them may not be
+            // durable yet.
             None if self.fua => cx.flush_change(op),
             None => Next::Done,
         }

@@ -1,4 +1,5 @@
-//! Random requests, crashes and reopens from a printed seed, checked against a model of every block.
+//! Random requests, crashes and reopens from a printed seed, checked against a model of every
+//! block.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,7 +37,8 @@ impl History {
     fn possible(&self) -> BTreeSet<Content> {
         self.contents.iter().map(|(_, c)| *c).collect()
     }
-    /// The allowed contents if nothing was lost: the last acknowledged version, or the one in flight.
+    /// The allowed contents if nothing was lost: the last acknowledged version, or the one in
+    /// flight.
     fn kept(&self) -> BTreeSet<Content> {
         self.contents
             .iter()
@@ -67,7 +69,8 @@ enum Pending {
         no: u64,
         answered: Vec<u64>,
     },
-    /// What each block may return. Reads take no lock, so that includes the writes that begin before the reply.
+    /// What each block may return. Reads take no lock, so that includes the writes that begin
+    /// before the reply.
     Read(BTreeMap<u64, BTreeSet<Content>>),
     Other,
 }
@@ -100,7 +103,8 @@ impl World {
     fn new(format: Format, seed: u64) -> Self {
         let mut rig = Rig::create_as(format, Create::Clean);
         rig.core.set_log_pages(0);
-        // Odd seeds use a cache smaller than the map, so that pages are constantly written back and reloaded.
+        // Odd seeds use a cache smaller than the map, so that pages are constantly written back and
+        // reloaded.
         rig.cache_pages = if seed.is_multiple_of(2) { 64 } else { 2 };
         rig.core.set_cache_limit(rig.cache_pages);
         rig.attach(1, 1);
@@ -199,7 +203,8 @@ impl World {
                 ));
             }
             65..72 => {
-                // The gateway clears regions that it believes idle and flushed. Sometimes they are not idle.
+                // The gateway clears regions that it believes idle and flushed. Sometimes they are
+                // not idle.
                 self.clean_no += 1;
                 let entries = (0..7u32)
                     .map(|r| CleanEntry {
@@ -280,8 +285,9 @@ impl World {
         }
     }
 
-    /// Checks the state after a crash. Every block is old, new, or unreadable in a dirty region, and clean regions hold
-    /// the acknowledged data. After a kill, even unreadable blocks hold the acknowledged data on disk.
+    /// Checks the state after a crash. Every block is old, new, or unreadable in a dirty region,
+    /// and clean regions hold the acknowledged data. After a kill, even unreadable blocks hold the
+    /// acknowledged data on disk.
     fn check(&mut self, rotten: bool, killed: bool) {
         self.pending.clear();
         self.locked.clear();
@@ -430,7 +436,8 @@ fn corruption_is_never_returned_as_data() {
     }
 }
 
-/// W1 to W7, and a conversion that a crash may interrupt at any step. A third of the replicas have layout 7 from the start.
+/// W1 to W7, and a conversion that a crash may interrupt at any step. A third of the replicas have
+/// layout 7 from the start.
 #[test]
 fn layout_7_keeps_flushed_data_and_returns_no_corruption() {
     for seed in seeds(60) {

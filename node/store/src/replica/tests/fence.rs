@@ -447,7 +447,8 @@ fn a_fault_does_not_answer_a_request_of_an_ended_attach_again() {
     rig.send(Request::Flush { flush: FlushNo(1) });
     let new = rig.send_as(OTHER, attach_id(2, 1), Rig::attach_request());
     assert_eq!(rig.reply(old).map(failed), Some(Code::Superseded));
-    // The running flush fails while the write is in flight. The rig allows only one reply per request.
+    // The running flush fails while the write is in flight. The rig allows only one reply per
+    // request.
     rig.fail = Box::new(|io| matches!(io, DiskIo::Sync { .. }).then_some(DiskError::Io));
     rig.run_only(|io| !is_data_write(io));
     assert_eq!(rig.reply(new).map(failed), Some(Code::Faulted));

@@ -86,7 +86,8 @@ fn all_writes_waiting_for_a_map_page_get_its_enospc() {
     );
 }
 
-/// A restarted replica whose second map page is damaged. That page starts at the fourth region, which is clean.
+/// A restarted replica whose second map page is damaged. That page starts at the fourth region,
+/// which is clean.
 fn with_a_bad_second_page() -> Rig {
     let mut rig = Rig::attached();
     rig.done(write(700, 100, 1));
@@ -196,8 +197,8 @@ fn a_discard_that_hits_a_bad_page_completes_its_punches_first() {
     assert_eq!(failed(rig.reply(tag).unwrap()), Code::NoSpace);
 }
 
-/// A restarted replica that can cache two of its three map pages. The last page cannot be evicted, because it allocates
-/// a block and its flush never completes.
+/// A restarted replica that can cache two of its three map pages. The last page cannot be evicted,
+/// because it allocates a block and its flush never completes.
 fn with_room_for_one_page() -> Rig {
     let mut rig = Rig::attached();
     for block in [0, 700, 768, 1536] {

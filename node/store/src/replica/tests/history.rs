@@ -461,7 +461,8 @@ impl Volume {
         snapshot
     }
 
-    /// Like [`Rig::ask`], but completes disk operations in a random order, and only until the reply is there.
+    /// Like [`Rig::ask`], but completes disk operations in a random order, and only until the reply
+    /// is there.
     fn ask_only(&mut self, request: Request, rng: &mut Rng) -> Reply {
         let tag = self.rig.send(request);
         self.run_some(10_000, rng, |rig| rig.reply(tag).is_some());
@@ -482,7 +483,8 @@ impl Volume {
         );
     }
 
-    /// Completes up to `most` disk operations in a random order. Time passes only while the disk is idle.
+    /// Completes up to `most` disk operations in a random order. Time passes only while the disk is
+    /// idle.
     fn run_some(&mut self, most: usize, rng: &mut Rng, is_done: impl Fn(&Rig) -> bool) {
         for _ in 0..most {
             if is_done(&self.rig) {
@@ -837,7 +839,8 @@ fn s12_an_area_that_cannot_grow_refuses_writes_with_the_cause() {
 
 #[test]
 fn s9_an_area_that_a_crash_left_before_the_first_catalogue_is_removed() {
-    // The replica stores the catalogue of a flattened clone, and none for a volume without a history.
+    // The replica stores the catalogue of a flattened clone, and none for a volume without a
+    // history.
     for flattened in [0, 1] {
         let mut volume = Volume::new(Catalogue::default());
         volume.rig.area.current = vec![OLD; B];
@@ -983,7 +986,8 @@ fn s12_an_index_whose_leaves_overlap_is_refused() {
     volume.snapshot();
     volume.done(write(100, 30, 1));
     volume.settle();
-    // The second leaf's first version moves to block 0, in front of the first leaf. All checksums up to the root follow it.
+    // The second leaf's first version moves to block 0, in front of the first leaf. All checksums
+    // up to the root follow it.
     let area = &mut volume.rig.area.current;
     let is_second_leaf = |page: &&[u8]| page.starts_with(b"m9lf") && page[16] > 100;
     let mut old = area.chunks(B).find(is_second_leaf).unwrap().to_vec();

@@ -82,7 +82,8 @@ fn a_kill_keeps_writes_that_no_flush_has_covered() {
     rig.done(write(3, 2, 1));
     rig.done(write(800, 1, 1));
     rig.flush(1);
-    // Beside flushed blocks, in a region that held nothing, and under a map page that was never written.
+    // Beside flushed blocks, in a region that held nothing, and under a map page that was never
+    // written.
     rig.done(write(5, 3, 2));
     rig.done(write(255, 2, 3));
     rig.done(write(1600, 1, 4));
@@ -660,7 +661,8 @@ fn a_newer_attach_waits_for_the_records_of_an_older_one() {
     assert_eq!(rig.reply(tag), None);
     rig.run();
     assert!(matches!(rig.reply(tag), Some(Reply::Attached(_))));
-    // This write allocates nothing and needs no record. The record that the attach waited for protects it.
+    // This write allocates nothing and needs no record. The record that the attach waited for
+    // protects it.
     rig.conn = ConnId(2);
     rig.attach = attach_id(1, 2);
     rig.done(write(3, 1, 2));
@@ -669,7 +671,8 @@ fn a_newer_attach_waits_for_the_records_of_an_older_one() {
     assert_recoverable(&mut rig, 3, &pattern(3, 1, 2));
 }
 
-/// A process of another user, or without access to `/run`, has a different page-cache generation or none.
+/// A process of another user, or without access to `/run`, has a different page-cache generation or
+/// none.
 #[test]
 fn a_journal_is_not_trusted_after_a_process_that_did_not_maintain_it() {
     for between in [0, 7] {
@@ -791,7 +794,8 @@ fn a_map_page_found_through_the_journal_survives_several_kills() {
     rig.done(write(768, 1, 1));
     rig.flush(1);
     rig.done(write(3, 1, 1));
-    // Each process starts its own journal page, and none writes the presence bit of block 3's map page.
+    // Each process starts its own journal page, and none writes the presence bit of block 3's map
+    // page.
     for n in 2..5 {
         rig.kill();
         rig.attach(1, n);

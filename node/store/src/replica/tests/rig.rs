@@ -141,7 +141,8 @@ pub struct Rig {
     pub checksum_memory: Option<ChecksumMemory>,
 }
 
-/// The seeds of a simulation: `MD99_SEEDS` of them from `MD99_SEED` on, or else the first `default` ones.
+/// The seeds of a simulation: `MD99_SEEDS` of them from `MD99_SEED` on, or else the first `default`
+/// ones.
 pub fn seeds(default: u64) -> std::ops::Range<u64> {
     let count = std::env::var("MD99_SEEDS")
         .ok()
@@ -515,7 +516,8 @@ impl Rig {
         }
     }
 
-    /// Checks R10 in every test: a map page allocates a block only after the block's data is durable.
+    /// Checks R10 in every test: a map page allocates a block only after the block's data is
+    /// durable.
     fn check_data_before_allocation(&self, io: &DiskIo) {
         let layout = Layout::new(BLOCKS);
         let DiskIo::Write {
@@ -605,7 +607,8 @@ impl Rig {
             }
             DiskIo::RemoveArea => self.area = SimFile::new(0, OLD),
             DiskIo::Sync { file, .. } => {
-                // Changes that completed before the sync started are now durable. The rest may still be lost.
+                // Changes that completed before the sync started are now durable. The rest may
+                // still be lost.
                 for kind in [*file, FileKind::Log] {
                     let file = self.file(kind);
                     for change in file.unsynced.extract_if(.., |c| c.syncs.contains(&op)) {

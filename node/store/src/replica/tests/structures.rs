@@ -1,4 +1,5 @@
-//! Golden bytes of every disk structure, damaged superblocks, foreign and truncated files, and arbitrary bytes.
+//! Golden bytes of every disk structure, damaged superblocks, foreign and truncated files, and
+//! arbitrary bytes.
 
 use std::collections::BTreeMap;
 
@@ -223,7 +224,8 @@ fn a_torn_map_page_keeps_its_other_regions() {
             (&was.sums[256..], &was.allocated[4..])
         );
         assert_eq!(read.unverified[4..], was.unverified[4..]);
-        // The region is valid only if the first sector and its two checksum sectors are of one version.
+        // The region is valid only if the first sector and its two checksum sectors are of one
+        // version.
         assert_eq!(
             bad[0],
             ![0b000, 0b111].contains(&(sectors & 0b111)),
@@ -577,7 +579,8 @@ proptest! {
         let mut bytes = BytesMut::new();
         layout::encode_map(&mut bytes, index, ids().replica, &MapPage::empty());
         bytes[at] ^= 1 << bit;
-        // Bytes 9..16, 24..32 and 48..64 are zero and under the checksum like everything else of the first sector.
+        // Bytes 9..16, 24..32 and 48..64 are zero and under the checksum like everything else of
+        // the first sector.
         let expected = match at {
             0..512 => [true; 3],
             _ => [0, 1, 2].map(|r| (512 + r * 1024..1536 + r * 1024).contains(&at)),

@@ -144,7 +144,8 @@ fn a_torn_record_ends_the_log() {
     }
 }
 
-/// Three records of one block each, for blocks 10 to 12, of which one page is corrupted before a power cut.
+/// Three records of one block each, for blocks 10 to 12, of which one page is corrupted before a
+/// power cut.
 fn corrupted(page: usize) -> Rig {
     let mut rig = ready();
     for block in 10..13 {

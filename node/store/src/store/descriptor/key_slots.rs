@@ -12,7 +12,8 @@ use crate::store::file::{FilePair, FileProblem, Part};
 use crate::store::open::{self, StoreSpec};
 
 impl FilePair {
-    /// Stores the keys and the name of `spec` durably, unless both copies of the descriptor have them. Newer keys stay. Blocks.
+    /// Stores the keys and the name of `spec` durably, unless both copies of the descriptor have
+    /// them. Newer keys stay. Blocks.
     ///
     /// # Errors
     /// [`FileProblem`].
@@ -30,7 +31,8 @@ impl FilePair {
         }) {
             return Ok(());
         }
-        // The kernel reports a writeback error once to each open file. A sync of the core's file would take that report.
+        // The kernel reports a writeback error once to each open file. A sync of the core's file
+        // would take that report.
         let flags = if self.is_direct() {
             OFlags::DIRECT
         } else {

@@ -1,4 +1,5 @@
-//! The layers of a replica in layout 6: its catalogue, and the snapshot area with every version outside the root layer.
+//! The layers of a replica in layout 6: its catalogue, and the snapshot area with every version
+//! outside the root layer.
 
 use std::fs::File;
 use std::io;
@@ -22,7 +23,8 @@ pub(super) enum History {
     /// The replica has never had a snapshot or an origin.
     None,
     Open(Box<Offline>, Option<Area>),
-    /// The data extent alone is some older state of the volume, so the replica is never read as a plain one.
+    /// The data extent alone is some older state of the volume, so the replica is never read as a
+    /// plain one.
     Lost(String),
 }
 
@@ -67,7 +69,8 @@ impl OfflineReplica {
                 .is_ok()
     }
 
-    /// Where each of these blocks is in the view of `layer`, which is named as in this replica's catalogue.
+    /// Where each of these blocks is in the view of `layer`, which is named as in this replica's
+    /// catalogue.
     ///
     /// # Errors
     /// The history is lost, or the index is unreadable there.
@@ -123,7 +126,8 @@ impl OfflineReplica {
         self.history = loaded.unwrap_or_else(History::Lost);
     }
 
-    /// A file may be a copy of a logical volume, and the reverse, so both positions of the first slot are tried.
+    /// A file may be a copy of a logical volume, and the reverse, so both positions of the first
+    /// slot are tried.
     fn load_with(&self, path: &Path) -> Result<History, String> {
         let load = |start| {
             let file = open(path, false).map_err(|problem| problem.to_string())?;

@@ -47,7 +47,8 @@ impl Medium for Recorder {
 }
 
 impl Recorder {
-    /// Leaves the file as a power cut just before step `cut` may: `keeps` selects the unsynced sectors that survive.
+    /// Leaves the file as a power cut just before step `cut` may: `keeps` selects the unsynced
+    /// sectors that survive.
     fn crash(&self, cut: usize, keeps: fn(usize) -> bool) {
         for (offset, page) in self.before.borrow().iter() {
             self.file.write_all_at(page, *offset).unwrap();

@@ -218,7 +218,8 @@ fn a_shrunk_device_is_refused_and_an_extended_one_works() {
     assert_eq!(on_device(&path, DeviceState::Made).read(5), 1);
 }
 
-/// The fixture lists the non-zero sectors of a container: an offset (u64, little-endian), then 512 bytes.
+/// The fixture lists the non-zero sectors of a container: an offset (u64, little-endian), then 512
+/// bytes.
 #[test]
 fn the_layout_4_fixture_opens_whole() {
     let dir = tempfile::tempdir().unwrap();

@@ -9,7 +9,8 @@ use crate::store::*;
 
 const BLOCKS: u64 = 1000;
 
-/// Runs `test` on an open replica of each layout and I/O mode, with ones in block 5. Its last argument reopens the replica.
+/// Runs `test` on an open replica of each layout and I/O mode, with ones in block 5. Its last
+/// argument reopens the replica.
 fn for_each_kind(test: impl Fn(&Path, Replica, &dyn Fn() -> Replica)) {
     for layout in [LayoutVersion::V3, LayoutVersion::V4] {
         for io in [IoMode::Buffered, IoMode::Direct] {

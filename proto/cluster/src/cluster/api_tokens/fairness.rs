@@ -1,4 +1,5 @@
-//! Divides the capacity for background work among the owners of volumes. The volumes that no token owns have the owner `None`.
+//! Divides the capacity for background work among the owners of volumes. The volumes that no token
+//! owns have the owner `None`.
 
 use std::collections::BTreeMap;
 
@@ -8,8 +9,8 @@ use crate::cluster::ClusterView;
 
 /// Whether `owner` may take a slot, given the owner of each slot in use.
 ///
-/// The slots of the other provisioner that holds the most do not count, because a provisioner can hold them for as long as it
-/// likes. At most twice `limit` are therefore in use.
+/// The slots of the other provisioner that holds the most do not count, because a provisioner can
+/// hold them for as long as it likes. At most twice `limit` are therefore in use.
 pub fn has_free_slot(holders: &[Option<&str>], owner: Option<&str>, limit: usize) -> bool {
     let rivals = holders
         .iter()
@@ -20,7 +21,8 @@ pub fn has_free_slot(holders: &[Option<&str>], owner: Option<&str>, limit: usize
     holders.len() - largest.unwrap_or(0) < limit
 }
 
-/// One owner's part of `total`: an equal share of what is left by the other owners that demand less than that.
+/// One owner's part of `total`: an equal share of what is left by the other owners that demand less
+/// than that.
 fn fair_share(total: u64, mut other_demands: Vec<u64>) -> u64 {
     other_demands.sort_unstable();
     let mut left = total;
@@ -35,8 +37,8 @@ fn fair_share(total: u64, mut other_demands: Vec<u64>) -> u64 {
 }
 
 impl ClusterView {
-    /// The part of the cluster's rebuild limit for one new replica of this volume. Owners get equal parts, except for what
-    /// their resync limits leave unused.
+    /// The part of the cluster's rebuild limit for one new replica of this volume. Owners get equal
+    /// parts, except for what their resync limits leave unused.
     #[doc(hidden)]
     pub fn rebuild_share(&self, volume: VolumeId, bytes_per_second: u64) -> u64 {
         // The number of new replicas, and the sum of their resync limits.

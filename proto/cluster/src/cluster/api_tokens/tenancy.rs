@@ -1,6 +1,8 @@
-//! A provisioner's limits on real space and on locks, and what it is charged. See `docs/design/tenants.md`.
+//! A provisioner's limits on real space and on locks, and what it is charged. See
+//! `docs/design/tenants.md`.
 //!
-//! Raft's state machine refuses commands by these figures, so changing one needs a new feature level.
+//! Raft's state machine refuses commands by these figures, so changing one needs a new feature
+//! level.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +13,8 @@ use super::ApiToken;
 use crate::cluster::{ClusterView, Pool, VolumeInfo, VolumeState, is_default};
 
 const MIB: u64 = 1 << 20;
-/// The default pool quota for [`USUAL_REPLICAS`], as a multiple of the quota. Volumes can then take snapshots while their
-/// earlier ones hold up to twice their size.
+/// The default pool quota for [`USUAL_REPLICAS`], as a multiple of the quota. Volumes can then take
+/// snapshots while their earlier ones hold up to twice their size.
 const POOL_QUOTA_FACTOR: u64 = 16;
 /// The default pool quota grows in proportion if a volume has more replicas than this.
 const USUAL_REPLICAS: u64 = 3;
@@ -120,7 +122,8 @@ pub fn add_layer(volume: &mut VolumeInfo) {
     volume.snapshots.catalogue = volume.snapshots.catalogue.saturating_add(2);
 }
 
-/// How many of a resource's `total` one provisioner may hold while others hold `others`: seven eighths of the rest.
+/// How many of a resource's `total` one provisioner may hold while others hold `others`: seven
+/// eighths of the rest.
 pub fn tenant_share(total: usize, others: usize) -> usize {
     let rest = total.saturating_sub(others);
     rest - rest / 8
@@ -170,7 +173,8 @@ impl Tenancy {
             .saturating_sub(self.pool_use(volume, first_area).charged_bytes)
     }
 
-    /// The space of one volume. `first_area` is from [`first_area_charge`]. A clone counts in full, because hosts can fill it.
+    /// The space of one volume. `first_area` is from [`first_area_charge`]. A clone counts in full,
+    /// because hosts can fill it.
     pub fn pool_use(&self, volume: &VolumeInfo, first_area: u64) -> PoolCharge {
         if volume.state == VolumeState::Deleting || volume.lifecycle.reclaimable {
             return PoolCharge::default();
@@ -193,7 +197,8 @@ impl Tenancy {
             {
                 _ if layers == 0 => (0, 0),
                 None => (first_area, layers),
-                // Freezing a layer takes two versions of the catalogue: one to begin, and one to complete.
+                // Freezing a layer takes two versions of the catalogue: one to begin, and one to
+                // complete.
                 Some(measured) => {
                     let frozen_since = volume
                         .snapshots
@@ -215,7 +220,8 @@ impl Tenancy {
 }
 
 impl ApiToken {
-    /// The limit on [`PoolCharge::charged_bytes`]. Its default depends on the token's volumes among `all`.
+    /// The limit on [`PoolCharge::charged_bytes`]. Its default depends on the token's volumes among
+    /// `all`.
     pub fn pool_quota_bytes<'a>(
         &self,
         all: impl IntoIterator<Item = &'a VolumeInfo>,

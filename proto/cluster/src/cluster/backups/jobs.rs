@@ -22,17 +22,19 @@ pub enum JobWork {
         #[serde(default, skip_serializing_if = "is_default")]
         keep_until_unix_ms: Option<u64>,
     },
-    /// Fills a new volume, which counts as incomplete until then, and exports it on `gateways`: the owner, then any partner.
+    /// Fills a new volume, which counts as incomplete until then, and exports it on `gateways`: the
+    /// owner, then any partner.
     Restore {
         backup: BackupRef,
         volume: VolumeId,
         gateways: Vec<String>,
-        /// In a scheduled drill, the snapshot to compare with. The job then finds the volume's position in the backup by
-        /// itself, and its end deletes the new volume.
+        /// In a scheduled drill, the snapshot to compare with. The job then finds the volume's
+        /// position in the backup by itself, and its end deletes the new volume.
         #[serde(default, skip_serializing_if = "is_default")]
         drill: Option<HeldSnapshot>,
     },
-    /// Applies each new backup to a standby group (B9). It runs until it is cancelled, or the group is promoted.
+    /// Applies each new backup to a standby group (B9). It runs until it is cancelled, or the group
+    /// is promoted.
     Follow {
         volumes: Vec<VolumeId>,
     },

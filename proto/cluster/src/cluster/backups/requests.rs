@@ -42,13 +42,15 @@ pub enum BackupRequest {
     Cancel {
         job: Uuid,
     },
-    /// Keeps hosts from closed volumes, which become a standby group once their final backup is published (B10).
+    /// Keeps hosts from closed volumes, which become a standby group once their final backup is
+    /// published (B10).
     Demote {
         volumes: Vec<VolumeId>,
         repository: String,
     },
-    /// Returns a standby group to its snapshots of the backup `applied`, and publishes them with the counter `promotion` as
-    /// the backup `job`. Without `applied`, it cancels an unfinished demotion.
+    /// Returns a standby group to its snapshots of the backup `applied`, and publishes them with
+    /// the counter `promotion` as the backup `job`. Without `applied`, it cancels an unfinished
+    /// demotion.
     Promote {
         volume: VolumeId,
         applied: Option<Uuid>,
@@ -132,7 +134,8 @@ pub enum JobTask {
     },
 }
 
-/// A gateway's report on the attempt `epoch` of a job. It is refused unless that is the job's current epoch.
+/// A gateway's report on the attempt `epoch` of a job. It is refused unless that is the job's
+/// current epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct JobReport {
@@ -199,7 +202,8 @@ pub struct ListedBackup {
     pub is_final: bool,
 }
 
-/// Asks a gateway to record a promotion in the repository (B10). The answer is the new promotion counter.
+/// Asks a gateway to record a promotion in the repository (B10). The answer is the new promotion
+/// counter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PromotionQuery {
     /// The group as the asker has read it from the leader.

@@ -28,7 +28,8 @@ pub struct Standby {
     pub schedule: Option<Schedule>,
     /// The bandwidth limit of that schedule's backups, in bytes per second.
     pub schedule_limit: Option<u64>,
-    /// The highest acceptable lag. `None` derives it from the primary's backups. Needs feature level 5.
+    /// The highest acceptable lag. `None` derives it from the primary's backups. Needs feature
+    /// level 5.
     #[serde(default, skip_serializing_if = "is_default")]
     pub max_lag_ms: Option<u64>,
 }

@@ -1,7 +1,8 @@
 //! Scheduled verification, and what the cluster remembers about damage. Both need feature level 5.
 //!
-//! Each pack has a position below [`SHARE_END`]. A *round* checks a repository's structure, and reads the packs of one share
-//! of these positions. A *pass* is the rounds that cover all of them (B12).
+//! Each pack has a position below [`SHARE_END`]. A *round* checks a repository's structure, and
+//! reads the packs of one share of these positions. A *pass* is the rounds that cover all of them
+//! (B12).
 
 use std::borrow::Cow;
 
@@ -83,7 +84,8 @@ pub fn check_interval(field: &'static str, ms: Option<u64>) -> Result<(), Refuse
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VerificationState {
     pub plan: VerificationPlan,
-    /// When the present interval was set. `None` until the leader has seen the repository at level 5.
+    /// When the present interval was set. `None` until the leader has seen the repository at
+    /// level 5.
     pub since_unix_ms: Option<u64>,
     /// The next round is due one interval after this.
     pub slot_unix_ms: Option<u64>,
@@ -138,10 +140,12 @@ impl VerificationState {
 /// The packs that one round reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VerificationRound {
-    /// The share's first position, and its end. They are equal if the round checks only the structure.
+    /// The share's first position, and its end. They are equal if the round checks only the
+    /// structure.
     pub from: u64,
     pub to: u64,
-    /// The last round of a pass also reads the packs of this date or a later one, by the store's clock.
+    /// The last round of a pass also reads the packs of this date or a later one, by the store's
+    /// clock.
     pub fresh_unix_s: Option<u64>,
     pub scheduled: bool,
 }

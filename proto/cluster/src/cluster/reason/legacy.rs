@@ -1,7 +1,8 @@
-//! Recognises the sentences of earlier releases, which send no codes. No other module interprets a sentence.
+//! Recognises the sentences of earlier releases, which send no codes. No other module interprets a
+//! sentence.
 //!
-//! Reports have codes since md99 0.4.0. A leader of 0.1.0 or 0.3.0 drops the codes that it relays, and a cluster below
-//! feature level 4 stores none. Raft never stores the code of a refusal.
+//! Reports have codes since md99 0.4.0. A leader of 0.1.0 or 0.3.0 drops the codes that it relays,
+//! and a cluster below feature level 4 stores none. Raft never stores the code of a refusal.
 
 use super::ReasonCode::{self, *};
 use super::{NEXT, Reason};
@@ -52,7 +53,8 @@ const CAUSES: &[(&str, ReasonCode)] = &[
 /// Makes a step from the texts that a pattern's wildcards stand for.
 type StepOf = fn(&[&str]) -> Option<NextStep>;
 
-/// How each known refusal begins, like [`CAUSES`]. If a pattern has `;` and a step, the step replaces what follows.
+/// How each known refusal begins, like [`CAUSES`]. If a pattern has `;` and a step, the step
+/// replaces what follows.
 const REFUSALS: &[(&str, Code, StepOf)] = &[
     (
         "*feature level *; upgrade every member",
@@ -152,7 +154,8 @@ fn wildcards<'a>(pattern: &str, sentence: &'a str) -> Option<Vec<&'a str>> {
 }
 
 impl Explanation {
-    /// Reads a refusal that came without a code: from an older member, or from the replies that raft remembers.
+    /// Reads a refusal that came without a code: from an older member, or from the replies that
+    /// raft remembers.
     pub fn recognise(refusal: Refusal) -> Self {
         if let Refusal::Invalid { what, why } = &refusal
             && what == DENIAL
@@ -203,15 +206,16 @@ impl From<String> for Reason {
 }
 
 impl Reason {
-    /// Whether the reason says what to do. Older daemons word some remedies as a command within the cause.
+    /// Whether the reason says what to do. Older daemons word some remedies as a command within the
+    /// cause.
     #[doc(hidden)]
     pub fn has_remedy(&self) -> bool {
         self.next.is_some() || self.cause.contains('`')
     }
 }
 
-/// Whether the event records that a volume got the name in [`ClusterEvent::volume`]. Below feature level 5, this sentence
-/// is the only record of a rename.
+/// Whether the event records that a volume got the name in [`ClusterEvent::volume`]. Below feature
+/// level 5, this sentence is the only record of a rename.
 pub fn is_rename(event: &ClusterEvent) -> bool {
     event.kind == EventKind::Command && event.message.starts_with("renamed volume ")
 }

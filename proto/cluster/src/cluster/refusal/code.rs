@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::events::words;
 
 words! {
-    /// Why a request was refused. A released code keeps its name and meaning. `docs/reasons.md` describes each.
+    /// Why a request was refused. A released code keeps its name and meaning. `docs/reasons.md`
+    /// describes each.
     RefusalCode {
         Invalid = "invalid",
         NotFound = "not-found",

@@ -1,8 +1,10 @@
 //! Why the control plane refuses a request.
 //!
-//! A check returns a variant of [`Refused`] with the facts. Its code, its sentence and its next step follow from that variant, in the file of its kind. To add a refusal, add a variant there.
+//! A check returns a variant of [`Refused`] with the facts. Its code, its sentence and its next
+//! step follow from that variant, in the file of its kind. To add a refusal, add a variant there.
 //!
-//! Raft stores the sentence, and members of different versions must hold identical state. Never reword a released refusal. Its code and its step are not stored, and may change.
+//! Raft stores the sentence, and members of different versions must hold identical state. Never
+//! reword a released refusal. Its code and its step are not stored, and may change.
 
 mod code;
 mod conflicts;
@@ -48,7 +50,8 @@ use crate::check::BadMessage;
 /// Why a request was refused. It is displayed as the sentence that raft stores.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refused {
-    /// A case that the released [`Refusal`] describes with fields of its own, such as `NotFound` or `NotLeader`.
+    /// A case that the released [`Refusal`] describes with fields of its own, such as `NotFound` or
+    /// `NotLeader`.
     General(Refusal),
     Volume {
         name: String,

@@ -40,7 +40,8 @@ pub enum NotReady {
     KeysUnusable { error: String },
     NoOtherNode,
     NodeSilent,
-    /// The caller has a certificate from a CA that was dropped, and its next connection may have a new one.
+    /// The caller has a certificate from a CA that was dropped, and its next connection may have a
+    /// new one.
     OldAuthority { denial: String },
 }
 

@@ -1,6 +1,7 @@
 //! The advice with which the sentences of released refusals end.
 //!
-//! Raft stores these sentences, and older programs print them, so they cannot change. Add nothing here: a new refusal has only its step, which each interface words.
+//! Raft stores these sentences, and older programs print them, so they cannot change. Add nothing
+//! here: a new refusal has only its step, which each interface words.
 
 use proto_base::limits::MAX_REPLICAS;
 

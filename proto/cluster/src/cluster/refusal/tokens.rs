@@ -5,7 +5,8 @@ use super::RefusalCode::*;
 use super::explanation::refuse;
 use crate::cluster::{ApiRole, NextStep, Objects, Principal};
 
-/// The object of a [`Refusal::Invalid`](crate::cluster::Refusal::Invalid) that denies a token. Older programs recognise the denial by it.
+/// The object of a [`Refusal::Invalid`](crate::cluster::Refusal::Invalid) that denies a token.
+/// Older programs recognise the denial by it.
 pub(in crate::cluster) const DENIAL: &str = "access denied by API token";
 
 /// Why the request's API token is invalid, or lacks the right.

@@ -1,6 +1,7 @@
 //! Which scheduled backups expire, however their schedules have changed since they were made.
 //!
-//! Each volume's rules judge that volume's backups, by its id. A backup of a group stays while any of its volumes keeps it.
+//! Each volume's rules judge that volume's backups, by its id. A backup of a group stays while any
+//! of its volumes keeps it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,14 +15,17 @@ use crate::cluster::{ClusterView, ListedBackup, Schedule};
 #[derive(Clone, Debug)]
 pub struct BackupRules {
     pub plan: Schedule,
-    /// The times of the schedule's backups that the repository does not have, newest first. They count against the rules.
+    /// The times of the schedule's backups that the repository does not have, newest first. They
+    /// count against the rules.
     pub newer_unix_ms: Vec<u64>,
-    /// Those backups will come to this repository. Its newest backup and its young ones then expire too, only later.
+    /// Those backups will come to this repository. Its newest backup and its young ones then expire
+    /// too, only later.
     pub is_preview: bool,
 }
 
 impl BackupRules {
-    /// The rules of the volume's backup schedule. Without one, those of its last scheduled backup in this repository.
+    /// The rules of the volume's backup schedule. Without one, those of its last scheduled backup
+    /// in this repository.
     pub fn of(view: &ClusterView, repository: &str, volume: VolumeId) -> Option<Self> {
         let is_scheduled = view
             .backups
@@ -52,7 +56,8 @@ impl BackupRules {
             .filter(is_newer)
             .chain(own_unix_ms.iter().copied())
             .collect();
-        // Ages count from the newest backup, so a schedule that has been failing loses no more than a working one.
+        // Ages count from the newest backup, so a schedule that has been failing loses no more than
+        // a working one.
         let age_ms = |unix_ms: u64| {
             if self.is_preview {
                 u64::MAX
@@ -75,8 +80,9 @@ impl BackupRules {
     }
 }
 
-/// The scheduled backups of `cluster` that no rule keeps. `backups` is oldest first. A volume without rules, such as a
-/// deleted one, keeps its newest backup, and any that has no volume with rules.
+/// The scheduled backups of `cluster` that no rule keeps. `backups` is oldest first. A volume
+/// without rules, such as a deleted one, keeps its newest backup, and any that has no volume with
+/// rules.
 pub fn expired_backups(
     cluster: ClusterId,
     backups: &[ListedBackup],

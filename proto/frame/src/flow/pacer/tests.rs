@@ -6,7 +6,8 @@ use super::*;
 struct Bottleneck {
     now: u64,
     bytes_per_ms: u64,
-    /// The delay that the path adds after the bottleneck, and the part of it that TCP knows as its minimum.
+    /// The delay that the path adds after the bottleneck, and the part of it that TCP knows as its
+    /// minimum.
     delay_ms: u64,
     min_rtt_ms: u64,
     /// Each sender's pacer, its acknowledged bytes, and when it next tries to write.

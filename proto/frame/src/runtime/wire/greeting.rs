@@ -63,7 +63,8 @@ impl Greeting {
             tls,
             reader,
         } = self;
-        // The caller wants to see a header before its payload is read, so a frame is split off only to make room.
+        // The caller wants to see a header before its payload is read, so a frame is split off only
+        // to make room.
         let mut drain = |reader: &mut FrameReader| {
             if reader.space().has_remaining_mut() {
                 Ok(())

@@ -1,7 +1,8 @@
 //! Moves frames over a data connection, in plaintext or in TLS records.
 //!
-//! Both halves count the socket's own bytes, so pacing and liveness work the same with and without TLS. Each half
-//! lends its state to a worker thread for large payloads, one job at a time, so frames keep their order.
+//! Both halves count the socket's own bytes, so pacing and liveness work the same with and without
+//! TLS. Each half lends its state to a worker thread for large payloads, one job at a time, so
+//! frames keep their order.
 
 mod greeting;
 mod receiver;
@@ -70,7 +71,8 @@ impl Wire {
         (is_local, socket::stats(&self.socket).unwrap_or_default())
     }
 
-    /// Binds the connection to this thread's runtime. `now` is on the clock that the sender will be given.
+    /// Binds the connection to this thread's runtime. `now` is on the clock that the sender will be
+    /// given.
     ///
     /// # Errors
     /// A system error.

@@ -18,7 +18,8 @@ use crate::tls::records::{MAX_RECORD_BYTES, Opener};
 const CIPHERTEXT_BYTES: usize = 128 << 10;
 
 thread_local! {
-    /// Every read is decrypted at once, so a thread's connections share one buffer. An incomplete record precedes the read.
+    /// Every read is decrypted at once, so a thread's connections share one buffer. An incomplete
+    /// record precedes the read.
     static CIPHERTEXT: RefCell<Vec<u8>> = RefCell::new(vec![0; MAX_RECORD_BYTES + CIPHERTEXT_BYTES]);
 }
 
@@ -86,7 +87,8 @@ impl Receiver {
         self.job.is_some()
     }
 
-    /// Waits for input, and appends the frames that it completes, which may be none. Cancellation safe.
+    /// Waits for input, and appends the frames that it completes, which may be none. Cancellation
+    /// safe.
     ///
     /// # Errors
     /// The connection has ended. The frames that preceded the error are appended, and are valid.
@@ -158,7 +160,8 @@ impl Receiver {
 }
 
 impl Input {
-    /// Whether the socket holds much of a large payload. An inline job would read too much for one turn of the thread.
+    /// Whether the socket holds much of a large payload. An inline job would read too much for one
+    /// turn of the thread.
     fn needs_worker(&self) -> bool {
         self.reader.is_bulk()
             && workers::are_in_use()
@@ -177,7 +180,8 @@ impl Input {
         Ok(())
     }
 
-    /// Tokio treats a short read as a drained socket, which saves the system call that would return `EAGAIN`.
+    /// Tokio treats a short read as a drained socket, which saves the system call that would return
+    /// `EAGAIN`.
     fn poll_read(&mut self, cx: &mut Context<'_>, drain: Drain) -> Poll<Result<(), ReceiveError>> {
         let bytes = if let Some(tls) = &mut self.tls {
             ready!(tls.poll_read(cx, &mut self.socket, &mut self.reader, drain))?

@@ -18,11 +18,13 @@ use crate::runtime::socket::{self, TcpStats};
 use crate::runtime::workers::{self, Job, MAX_JOB_BYTES, MIN_JOB_BYTES};
 use crate::tls::records::Sealer;
 
-/// The most bytes that are encrypted ahead of a write, so that they are still in the CPU's cache for it.
+/// The most bytes that are encrypted ahead of a write, so that they are still in the CPU's cache
+/// for it.
 const ENCRYPTED_BYTES: usize = 256 << 10;
 
 thread_local! {
-    /// The socket usually takes all records at once, so a thread's connections share one buffer for them.
+    /// The socket usually takes all records at once, so a thread's connections share one buffer for
+    /// them.
     static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
@@ -42,8 +44,8 @@ enum Stall {
     Worker(u64),
 }
 
-/// Writes frames, as fast as a [`Pacer`] allows. A worker thread encrypts and writes large payloads. Times are in
-/// milliseconds.
+/// Writes frames, as fast as a [`Pacer`] allows. A worker thread encrypts and writes large
+/// payloads. Times are in milliseconds.
 #[derive(Debug)]
 pub struct Sender {
     socket: Arc<OwnedWriteHalf>,
@@ -208,8 +210,8 @@ impl Sender {
         }
     }
 
-    /// Waits until another [`send`](Self::send) may make progress. Never completes unless the sender is stalled.
-    /// Cancellation safe.
+    /// Waits until another [`send`](Self::send) may make progress. Never completes unless the
+    /// sender is stalled. Cancellation safe.
     pub async fn ready(&self) {
         match self.stall.get() {
             Stall::None => std::future::pending().await,
@@ -236,7 +238,8 @@ impl Sender {
 
     /// Reads TCP's statistics, which also updates [`acknowledged`](Self::acknowledged).
     pub fn stats(&self, now: u64) -> TcpStats {
-        // A running job's bytes count only as unacknowledged, so the pacer underestimates what has arrived.
+        // A running job's bytes count only as unacknowledged, so the pacer underestimates what has
+        // arrived.
         let stats = stats_of(&self.socket);
         self.pacer.borrow_mut().observe(now, &stats, self.sharers());
         stats
@@ -272,7 +275,8 @@ impl Drop for Sender {
     }
 }
 
-/// Where the kernel reports nothing, everything counts as acknowledged, so the pacer does not limit the connection.
+/// Where the kernel reports nothing, everything counts as acknowledged, so the pacer does not limit
+/// the connection.
 fn stats_of(socket: &OwnedWriteHalf) -> TcpStats {
     socket::stats(socket.as_ref()).unwrap_or_default()
 }

@@ -1,7 +1,8 @@
-//! TLS 1.3 records after the handshake (RFC 8446 §5), encrypted and decrypted in place, without I/O.
+//! TLS 1.3 records after the handshake (RFC 8446 §5), encrypted and decrypted in place, without
+//! I/O.
 //!
-//! rustls does the handshake and derives every key. Its own record layer would copy each received byte three times, and
-//! would make both directions share a lock.
+//! rustls does the handshake and derives every key. Its own record layer would copy each received
+//! byte three times, and would make both directions share a lock.
 
 #[cfg(test)]
 mod tests;
@@ -177,8 +178,8 @@ fn update_key(key: &mut Key, shared: &Shared, out: &mut Vec<u8>) -> Result<(), E
 }
 
 impl Opener {
-    /// Decrypts the whole records at the start of `input`, and returns their length. After an error, the connection must
-    /// be closed.
+    /// Decrypts the whole records at the start of `input`, and returns their length. After an
+    /// error, the connection must be closed.
     pub fn open(&mut self, input: &mut [u8], deliver: Deliver) -> Result<usize, ReceiveError> {
         let (key, shared) = match &mut self.0 {
             Direction::Own { key, shared } => (key, shared),

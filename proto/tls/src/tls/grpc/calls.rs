@@ -1,4 +1,5 @@
-//! The methods that this crate calls. The generated clients are in `proto_grpc`, which the data path does not depend on.
+//! The methods that this crate calls. The generated clients are in `proto_grpc`, which the data
+//! path does not depend on.
 
 use proto_messages::pb::{Certificates, RenewRequest, Segment};
 use tonic::client::Grpc;

@@ -39,8 +39,8 @@ impl Dial {
 }
 
 impl Tls {
-    /// A channel to `host:port` that connects when it is first used, and again after a failure. A remote gateway's
-    /// address, `GATEWAY@host:port`, leads through the member at `host:port`.
+    /// A channel to `host:port` that connects when it is first used, and again after a failure. A
+    /// remote gateway's address, `GATEWAY@host:port`, leads through the member at `host:port`.
     ///
     /// # Errors
     /// If the address is invalid.

@@ -1,7 +1,7 @@
 //! Authorises each gRPC call by the [`policy`], before its message is read.
 //!
-//! A member that relays a call names the original caller in a header. The leader accepts that header only from a member,
-//! and authorises the named caller again.
+//! A member that relays a call names the original caller in a header. The leader accepts that
+//! header only from a member, and authorises the named caller again.
 
 use std::error::Error;
 use std::task::{Context, Poll};
@@ -25,7 +25,8 @@ const PLAINTEXT: &str = "plaintext";
 /// Marks the answer to a removed identity.
 const REMOVED_HEADER: &str = "md99-removed";
 
-/// The original caller of a request that the guard has authorised. A server without a guard has only plaintext callers.
+/// The original caller of a request that the guard has authorised. A server without a guard has
+/// only plaintext callers.
 pub fn caller<T>(request: &tonic::Request<T>) -> Peer {
     request
         .extensions()
@@ -84,7 +85,8 @@ pub fn describe(error: &(dyn Error + 'static)) -> String {
     )
 }
 
-/// The reason, if `status` means that either side refused the other's identity. The call was not executed then.
+/// The reason, if `status` means that either side refused the other's identity. The call was not
+/// executed then.
 pub fn denial(status: &Status) -> Option<String> {
     if matches!(
         status.code(),

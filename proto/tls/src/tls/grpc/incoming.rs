@@ -1,6 +1,7 @@
 //! Accepts connections for a gRPC server, and closes each one when its peer is no longer admitted.
 //!
-//! A peer that is refused from the start keeps its connection briefly, so that it can join, renew or read the reason.
+//! A peer that is refused from the start keeps its connection briefly, so that it can join, renew
+//! or read the reason.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -34,7 +35,8 @@ const KEEPALIVE: socket2::TcpKeepalive = socket2::TcpKeepalive::new()
     .with_retries(3);
 const USER_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// The connections of a listener, for tonic's `serve_with_incoming`. Dropping it closes the listener.
+/// The connections of a listener, for tonic's `serve_with_incoming`. Dropping it closes the
+/// listener.
 pub struct Incoming {
     /// Runs while this stream is polled.
     accepting: Pin<Box<dyn Future<Output = Infallible> + Send>>,

@@ -1,6 +1,8 @@
-//! Renews a certificate. A storage node signs its own, and every other identity asks a storage node.
+//! Renews a certificate. A storage node signs its own, and every other identity asks a storage
+//! node.
 //!
-//! When the CA is replaced, the identity gets a new key and a certificate from the new CA, and confirms that to raft.
+//! When the CA is replaced, the identity gets a new key and a certificate from the new CA, and
+//! confirms that to raft.
 
 use std::error::Error;
 use std::time::Duration;
@@ -16,8 +18,8 @@ use crate::tls::{Authority, CredentialDir, CredentialError, Expect, Identity, Tl
 const DIAL: Dial = Dial::new(Duration::from_secs(1), Duration::from_secs(2));
 /// Timeout for asking one node.
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// Intervals between checks, and between attempts while the certificate is due. Checks are frequent, because correcting
-/// a clock that was years behind makes the certificate expire at once.
+/// Intervals between checks, and between attempts while the certificate is due. Checks are
+/// frequent, because correcting a clock that was years behind makes the certificate expire at once.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const FIRST_RETRY: Duration = Duration::from_millis(625);
@@ -25,8 +27,8 @@ const FIRST_RETRY: Duration = Duration::from_millis(625);
 type Fallible<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
 impl Tls {
-    /// Renews the certificate if it is due or its CA is being replaced, asking the members at `addrs` in turn. Returns
-    /// false if that has failed.
+    /// Renews the certificate if it is due or its CA is being replaced, asking the members at
+    /// `addrs` in turn. Returns false if that has failed.
     pub async fn renew_if_due(&self, addrs: &[String]) -> bool {
         if !self.is_due_for_renewal() && !self.is_behind_rotation() {
             return true;
@@ -63,7 +65,8 @@ impl Tls {
     #[doc(hidden)]
     pub async fn reread(&self) {
         if self.dir().is_some() && self.identity().is_some() {
-            // The credentials in memory stay in use, and the host check reports an unusable directory.
+            // The credentials in memory stay in use, and the host check reports an unusable
+            // directory.
             let _ = self
                 .in_dir(|tls, dir| {
                     if tls.is_stored_in(dir) {
@@ -98,7 +101,8 @@ impl Tls {
                 .in_dir(|_, dir| dir.lock().and_then(|_lock| dir.public_key()))
                 .await?;
             let issued = self.obtain(&own, addrs, public_key).await?;
-            // An identity with an expired certificate gets no view, and learns of a rotation only here.
+            // An identity with an expired certificate gets no view, and learns of a rotation only
+            // here.
             needs_switch = generation_of(&issued.ca) > own.generation;
             if !needs_switch {
                 self.in_dir(move |tls, _| tls.install(&issued.ca, &issued.identity))
@@ -147,7 +151,8 @@ impl Tls {
         })
     }
 
-    /// The new connection proves that the certificate works. A storage node also needs the CA's key first.
+    /// The new connection proves that the certificate works. A storage node also needs the CA's key
+    /// first.
     async fn confirm(&self, own: &Identity, addrs: &[String]) -> Fallible<()> {
         if matches!(own.principal, Principal::Node(_)) && self.own_authority().await?.is_none() {
             return Err("this node does not have the new CA's key yet".into());

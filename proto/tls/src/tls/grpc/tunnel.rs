@@ -19,7 +19,8 @@ use crate::tls::{Expect, Peer, Tls, TlsError, server_name};
 pub const GATEWAY_HEADER: &str = "md99-gateway";
 /// The header that names the call being answered.
 pub const CALL_HEADER: &str = "md99-call";
-/// The most bytes in a segment, and the segments that are queued for sending. The writer waits at the limit.
+/// The most bytes in a segment, and the segments that are queued for sending. The writer waits at
+/// the limit.
 const SEGMENT_BYTES: usize = 16 << 10;
 const QUEUED_SEGMENTS: usize = 4;
 

@@ -1,4 +1,5 @@
-//! Encodes the hosts' commands. The opcodes and offsets are repeated here, so that host and target share no mistake.
+//! Encodes the hosts' commands. The opcodes and offsets are repeated here, so that host and target
+//! share no mistake.
 
 use bytes::Bytes;
 use client_nvme::command::{self, Submission};

@@ -1,9 +1,10 @@
-//! A host's NVMe path to one gateway. Like Linux, the host sends I/O only to an Optimized controller, gives the
-//! controller up at the first timeout or connection error, repeats its commands at once, and connects a new controller.
+//! A host's NVMe path to one gateway. Like Linux, the host sends I/O only to an Optimized
+//! controller, gives the controller up at the first timeout or connection error, repeats its
+//! commands at once, and connects a new controller.
 //!
-//! While faults are injected, the network also delays what a host has sent, and the host resets the controller meanwhile.
-//! A host with two network cards has two paths to each gateway. Its first card stays down during such a delay, so that only
-//! the other path can repeat the commands.
+//! While faults are injected, the network also delays what a host has sent, and the host resets the
+//! controller meanwhile. A host with two network cards has two paths to each gateway. Its first
+//! card stays down during such a delay, so that only the other path can repeat the commands.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -202,7 +203,8 @@ impl Path {
             .is_some_and(|it| it.is_optimised == Some(true))
     }
 
-    /// The host resets its controller at `reset_at`. What it sends until then arrives at `delayed_until`.
+    /// The host resets its controller at `reset_at`. What it sends until then arrives at
+    /// `delayed_until`.
     pub(in crate::pair) fn reset(&mut self, reset_at: u64, delayed_until: u64) {
         if let Some(association) = &mut self.association {
             association.fault_at = u64::MAX;

@@ -1,4 +1,5 @@
-//! Scripted late writes of NVMe hosts. Each host repeats a write, and writes newer data, before the first attempt arrives.
+//! Scripted late writes of NVMe hosts. Each host repeats a write, and writes newer data, before the
+//! first attempt arrives.
 
 use crate::checker::Checker;
 use crate::net::Party;
@@ -31,8 +32,8 @@ impl World {
         pair
     }
 
-    /// The owner is cut off with writes on their way to the replicas. They arrive after the partner has taken over, and
-    /// the epoch must fence them (R1).
+    /// The owner is cut off with writes on their way to the replicas. They arrive after the partner
+    /// has taken over, and the epoch must fence them (R1).
     pub fn deliver_nvme_writes_from_an_old_owner(&mut self) {
         let mut pair = self.start_nvme_pair(1);
         let old = pair.owner;
@@ -47,7 +48,8 @@ impl World {
         pair.finish(self);
     }
 
-    /// The hosts lose only their paths to the owner. The partner is Inaccessible, so they wait until those paths return.
+    /// The hosts lose only their paths to the owner. The partner is Inaccessible, so they wait
+    /// until those paths return.
     pub fn stall_nvme_paths_to_the_owner(&mut self) {
         let mut pair = self.start_nvme_pair(1);
         pair.hosts.stall(pair.owner, u64::MAX);
@@ -66,8 +68,8 @@ impl World {
         pair.finish(self);
     }
 
-    /// Writes stall on their way to the owner. They arrive after that gateway has lost the volume and regained it, so no
-    /// epoch fences them.
+    /// Writes stall on their way to the owner. They arrive after that gateway has lost the volume
+    /// and regained it, so no epoch fences them.
     pub fn deliver_nvme_writes_to_a_returned_owner(&mut self) {
         let mut pair = self.start_nvme_pair(1);
         let old = pair.owner;
@@ -75,7 +77,8 @@ impl World {
         pair.hosts
             .reset_controllers(old, self.now() + LANES_BUSY, 0);
         pair.run_for(self, LANES_BUSY);
-        // Without a view, the owner learns of the take-over from the replicas, and ends its session without a close.
+        // Without a view, the owner learns of the take-over from the replicas, and ends its session
+        // without a close.
         pair.freeze(self, old, 4 * SECOND);
         pair.cut(self, Party::Gateway(old), Party::Control, 6 * SECOND);
         pair.await_writes(self, "writes resume at the partner");
@@ -93,7 +96,8 @@ impl World {
         pair.finish(self);
     }
 
-    /// The hosts reconnect to the owner, and the writes of their earlier controllers arrive afterwards.
+    /// The hosts reconnect to the owner, and the writes of their earlier controllers arrive
+    /// afterwards.
     pub fn reconnect_with_nvme_writes_in_the_network(&mut self) {
         let mut pair = self.start_nvme_pair(1);
         pair.hosts
@@ -103,8 +107,8 @@ impl World {
         pair.finish(self);
     }
 
-    /// The hosts have two paths to the owner, and give up the one in use. Its writes arrive after the shorter keep-alive
-    /// timers have expired, and before host 0's has.
+    /// The hosts have two paths to the owner, and give up the one in use. Its writes arrive after
+    /// the shorter keep-alive timers have expired, and before host 0's has.
     pub fn lose_one_of_two_nvme_paths_to_the_owner(&mut self) {
         let mut pair = self.start_nvme_pair(2);
         let arrival = self.now() + 14 * SECOND;
@@ -121,7 +125,8 @@ impl World {
         pair.finish(self);
     }
 
-    /// The hosts reconnect to the owner while the writes of their earlier controllers wait for a replica.
+    /// The hosts reconnect to the owner while the writes of their earlier controllers wait for a
+    /// replica.
     pub fn reconnect_with_nvme_writes_in_the_device(&mut self) {
         let mut pair = self.start_nvme_pair(1);
         pair.cut(

@@ -112,7 +112,8 @@ struct Connection {
 }
 
 impl Connection {
-    /// Advances the login, and creates the controller once it is admitted. Returns false if it is refused.
+    /// Advances the login, and creates the controller once it is admitted. Returns false if it is
+    /// refused.
     fn tend_login(&mut self, number: u64, namespace: Namespace, now: u64) -> bool {
         let is_refused = self
             .login
@@ -384,7 +385,8 @@ impl Target {
         }
     }
 
-    /// Passes requests and results between the controllers, the arbiter and the device until none is left.
+    /// Passes requests and results between the controllers, the arbiter and the device until none
+    /// is left.
     fn run(&mut self, world: &mut World, hosts: &MultipathHosts) {
         let mut inputs = VecDeque::new();
         if let Some(unit) = &mut self.unit {
@@ -499,7 +501,8 @@ impl Target {
         }
     }
 
-    /// Closes the connections of the controllers that have ended, and releases their logins once they are drained.
+    /// Closes the connections of the controllers that have ended, and releases their logins once
+    /// they are drained.
     fn remove_ended(&mut self, world: &World) {
         self.connections.retain(
             |number,

@@ -71,7 +71,8 @@ async fn host_and_controller_each_need_the_right_key() {
     assert_eq!(connect(keys.options("tank")).await, Ok(()));
 }
 
-/// Linux authenticates again after each of the two keys that it is given, so the first attempt fails.
+/// Linux authenticates again after each of the two keys that it is given, so the first attempt
+/// fails.
 #[tokio::test]
 async fn controller_survives_a_failure_to_authenticate_again_but_not_several() {
     let keys = Keys::generate();

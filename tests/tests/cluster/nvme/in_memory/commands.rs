@@ -7,7 +7,8 @@ use futures::future::join_all;
 use super::*;
 use crate::nvme::reservations::*;
 
-/// Each length is in flight on its own queue, and the next controller reads what the previous one wrote.
+/// Each length is in flight on its own queue, and the next controller reads what the previous one
+/// wrote.
 #[tokio::test]
 async fn data_survives_every_kind_of_transfer() {
     let (_target, portal) = Target::start();

@@ -15,7 +15,8 @@ use tokio::task::LocalSet;
 
 use super::*;
 
-/// Serves the subsystem `tank`, of 16 MiB, until it is dropped. It has its own thread, so a test may block.
+/// Serves the subsystem `tank`, of 16 MiB, until it is dropped. It has its own thread, so a test
+/// may block.
 struct Target {
     _stop: oneshot::Sender<()>,
 }

@@ -37,7 +37,8 @@ impl Disks {
         }
     }
 
-    /// Reads random chunks for ten seconds, balanced or by chunk alone. Returns the reads that each replica served.
+    /// Reads random chunks for ten seconds, balanced or by chunk alone. Returns the reads that each
+    /// replica served.
     fn run(&mut self, load: Load, balanced: bool) -> [u64; 3] {
         let until = self.now_us + 10_000_000;
         let mut served = [0; 3];

@@ -24,7 +24,8 @@ fn digests_and_padding_have_their_golden_bytes() {
     assert_eq!(wire.len(), 48 + 4 + 8 + 4);
     assert_eq!(&wire[..8], &[0x05, 0x80, 0, 0, 0, 0, 0, 5]);
     assert_eq!(&wire[52..60], b"hello\0\0\0");
-    // RFC 3720 appendix B.4: 32 bytes of zeroes have the CRC32C aa 36 91 8a, in this order on the wire.
+    // RFC 3720 appendix B.4: 32 bytes of zeroes have the CRC32C aa 36 91 8a, in this order on the
+    // wire.
     assert_eq!(
         crc32c::crc32c(&[0; 32]).to_le_bytes(),
         [0xaa, 0x36, 0x91, 0x8a]

@@ -1,4 +1,5 @@
-//! Replies from the gateway's own state wait for a confirmation (R3). `reservations` tests the order of such replies.
+//! Replies from the gateway's own state wait for a confirmation (R3). `reservations` tests the
+//! order of such replies.
 
 use client_export::Refusal;
 

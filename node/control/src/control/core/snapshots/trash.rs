@@ -1,9 +1,10 @@
-//! The leader's part in the trash: it purges the entries that have expired, and those whose space is needed.
+//! The leader's part in the trash: it purges the entries that have expired, and those whose space
+//! is needed.
 
 use super::*;
 
-/// The time for the nodes to free purged replicas and to report their pools. Until then no further entry goes for lack of
-/// free space, and a request that lacks space gets a retryable refusal.
+/// The time for the nodes to free purged replicas and to report their pools. Until then no further
+/// entry goes for lack of free space, and a request that lacks space gets a retryable refusal.
 const FREEING_MS: u64 = 5_000;
 /// The factor by which one round of purges exceeds the round before it.
 const BATCH_GROWTH: usize = 4;
@@ -30,8 +31,8 @@ impl ControlCore {
         }
     }
 
-    /// Purges entries if they may have caused the refusal, which then becomes one that clients retry. `snapshotted` has the
-    /// volumes if the request was for a snapshot.
+    /// Purges entries if they may have caused the refusal, which then becomes one that clients
+    /// retry. `snapshotted` has the volumes if the request was for a snapshot.
     pub(in crate::control::core) fn make_room(
         &mut self,
         now: Now,
@@ -59,8 +60,9 @@ impl ControlCore {
         self.check_freed(now).err().unwrap_or(refusal)
     }
 
-    /// Purges the first of the entries, whose real use of space the leader does not know. Each round that follows another
-    /// takes more, so that a request gets its room before its client gives up.
+    /// Purges the first of the entries, whose real use of space the leader does not know. Each
+    /// round that follows another takes more, so that a request gets its room before its client
+    /// gives up.
     pub(in crate::control::core) fn free_oldest(&mut self, now: Now, mut entries: Vec<VolumeId>) {
         let leader = &mut self.snapshots;
         if entries.is_empty() || now.boot_ms < leader.freeing_until {

@@ -1,4 +1,5 @@
-//! The join call: checks a token, adds the host's identities through raft, and signs their certificates.
+//! The join call: checks a token, adds the host's identities through raft, and signs their
+//! certificates.
 
 use node_metadata::state::membership::MembershipCommand;
 
@@ -8,8 +9,8 @@ use super::*;
 
 /// How long this node's view may lag behind a token's creation or a join.
 const CATCH_UP: Duration = Duration::from_secs(2);
-/// A token that is no longer usable may still repeat its join, which only raft can tell. Such calls take turns of this
-/// length, so that they cannot flood the log.
+/// A token that is no longer usable may still repeat its join, which only raft can tell. Such calls
+/// take turns of this length, so that they cannot flood the log.
 const SPENT_TOKEN_TURN: Duration = Duration::from_millis(200);
 static SPENT_TOKENS: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 /// Most witnesses that a host may offer.
@@ -135,8 +136,8 @@ impl Services {
         })
     }
 
-    /// Whether the cluster has anything to give to a host with the pools of `former`. Refuses if that node still runs,
-    /// because the pools are then shared with it, or are copies.
+    /// Whether the cluster has anything to give to a host with the pools of `former`. Refuses if
+    /// that node still runs, because the pools are then shared with it, or are copies.
     async fn needs_adoption(&self, former: NodeId, key: &str) -> Result<bool, Status> {
         let view = self.local_view()?;
         if !view.joined(key).is_empty() {
@@ -208,7 +209,8 @@ impl Services {
     }
 }
 
-/// Validates the joiners, and hashes their roles, names and keys. A repeated join has the same hash.
+/// Validates the joiners, and hashes their roles, names and keys. A repeated join has the same
+/// hash.
 fn fingerprint(by_role: &[&[pb::Joiner]]) -> Result<String, Status> {
     let mut text = String::new();
     for (group, joiners) in by_role.iter().enumerate() {

@@ -1,4 +1,5 @@
-//! The `Rotation` gRPC service, and new certificates for identities that missed a rotation of the CA.
+//! The `Rotation` gRPC service, and new certificates for identities that missed a rotation of the
+//! CA.
 
 use node_metadata::state::security::RotationCommand;
 use proto_cluster::check::BadMessage;
@@ -7,7 +8,8 @@ use proto_tls::tls::{sha256, unix_ms};
 
 use super::*;
 
-/// Most identities in one request. A host has at most a node, two witnesses, a gateway and an admin.
+/// Most identities in one request. A host has at most a node, two witnesses, a gateway and an
+/// admin.
 const MAX_RETURNING: usize = 16;
 
 impl Services {

@@ -9,7 +9,8 @@ use zeroize::Zeroizing;
 use super::*;
 
 const DIAL: Dial = Dial::new(Duration::from_secs(1), Duration::from_secs(2));
-/// Timeout of a key exchange. It is shorter than a client's timeout for the request that needs the keys.
+/// Timeout of a key exchange. It is shorter than a client's timeout for the request that needs the
+/// keys.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_millis(700);
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 

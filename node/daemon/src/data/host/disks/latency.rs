@@ -1,10 +1,13 @@
-//! Decides whether a disk is much slower than its peers, from the kernel's counters. There is no I/O.
+//! Decides whether a disk is much slower than its peers, from the kernel's counters. There is no
+//! I/O.
 //!
-//! A disk is compared only with disks of its own kind that had a similar load, because a busy disk is always slower than an
-//! idle one. The node's own disks come first, and other nodes' disks stand in if there is no such peer.
-//! A verdict changes only after several periods in a row contradict it.
+//! A disk is compared only with disks of its own kind that had a similar load, because a busy disk
+//! is always slower than an idle one. The node's own disks come first, and other nodes' disks stand
+//! in if there is no such peer. A verdict changes only after several periods in a row contradict
+//! it.
 
-/// A period with fewer requests says nothing about a disk, unless their latencies total [`MIN_WAITED_MS`].
+/// A period with fewer requests says nothing about a disk, unless their latencies total
+/// [`MIN_WAITED_MS`].
 const MIN_REQUESTS: u64 = 100;
 /// A very slow disk completes few requests.
 const MIN_WAITED_MS: u64 = 30_000;

@@ -1,6 +1,7 @@
 //! The physical disks under a node's pools: their health, and their replacement.
 //!
-//! - `watch` finds the disks with `sysfs`, reads them with `smart`, and compares them with `latency`;
+//! - `watch` finds the disks with `sysfs`, reads them with `smart`, and compares them with
+//!   `latency`;
 //! - `request` accepts a replacement, `records` stores it, and `replace` carries it out;
 //! - `peers` asks the other nodes on behalf of both.
 
@@ -69,7 +70,8 @@ impl Disks {
             is_problem,
         } in findings
         {
-            // An older member would store an unknown code as `other`, and all members must store the same.
+            // An older member would store an unknown code as `other`, and all members must store
+            // the same.
             if level < FeatureLevel::DISK_HEALTH
                 && !matches!(
                     reason.code,

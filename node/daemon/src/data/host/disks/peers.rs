@@ -45,7 +45,8 @@ impl Disks {
         *self.loads.lock().expect("not poisoned") = pb::DiskLoads { disks };
     }
 
-    /// The load on the disks of the other nodes that answer, each with the number of its [`Kind`](super::latency::Kind).
+    /// The load on the disks of the other nodes that answer, each with the number of its
+    /// [`Kind`](super::latency::Kind).
     pub(super) async fn peer_loads(&self) -> Vec<(u32, Load)> {
         let calls: Vec<_> = self
             .channels(|node| node != self.replicas.node)

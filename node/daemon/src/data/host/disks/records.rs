@@ -1,4 +1,5 @@
-//! The node's disk replacements. They are stored in its state directory, so that they continue after a restart.
+//! The node's disk replacements. They are stored in its state directory, so that they continue
+//! after a restart.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -11,7 +12,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 const FILE: &str = "disk-replacements-1.json";
-/// Finished replacements are kept so that a repeated request succeeds. Beyond this number, the oldest is dropped.
+/// Finished replacements are kept so that a repeated request succeeds. Beyond this number, the
+/// oldest is dropped.
 const MAX_FINISHED: usize = 16;
 
 /// One replacement. The UUID of its new physical volume identifies it.

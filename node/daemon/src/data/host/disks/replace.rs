@@ -1,8 +1,9 @@
 //! Carries out the node's disk replacements, one task each.
 //!
-//! A replica's storage is removed only after raft has taken the replica out of its in-sync set. The last in-sync replica
-//! never leaves that set (R2), so a replacement cannot destroy an acknowledged write. Even a stale replica
-//! is the last copy once the in-sync ones are lost, so one of those must be open on its node.
+//! A replica's storage is removed only after raft has taken the replica out of its in-sync set. The
+//! last in-sync replica never leaves that set (R2), so a replacement cannot destroy an acknowledged
+//! write. Even a stale replica is the last copy once the in-sync ones are lost, so one of those
+//! must be open on its node.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -328,7 +329,8 @@ impl Disks {
         Ok(Advance::Changed)
     }
 
-    /// Closes the replicas. Returns `None` once all have left their in-sync sets, and the record lists them durably.
+    /// Closes the replicas. Returns `None` once all have left their in-sync sets, and the record
+    /// lists them durably.
     async fn evict(
         &self,
         record: &Record,
@@ -350,7 +352,8 @@ impl Disks {
         }
         let withheld: BTreeSet<ReplicaId> =
             record.replicas.union(&contents.replicas).copied().collect();
-        // After a change, the next attempt has a view that is newer than the closing of the replicas.
+        // After a change, the next attempt has a view that is newer than the closing of the
+        // replicas.
         let mut must_wait = hold(pools, id, &withheld);
         self.records.update(id, |record| record.replicas = withheld);
         for placed in assignments(&shown.view, self.replicas.node) {
@@ -454,7 +457,8 @@ impl Disks {
         Advance::Waiting(format!("{} of {total} replicas rebuilt", total - stale))
     }
 
-    /// A problem of a pool also makes gateways open its unexported volumes, which evicts and rebuilds their replicas.
+    /// A problem of a pool also makes gateways open its unexported volumes, which evicts and
+    /// rebuilds their replicas.
     pub(super) fn replacement_findings(&self, reported: &[PoolUsage]) -> Vec<Finding> {
         let mut findings = Vec::new();
         for record in self.records.unfinished() {
@@ -503,7 +507,8 @@ fn hold(pools: &[Arc<LvmPool>], id: &str, replicas: &BTreeSet<ReplicaId>) -> boo
     has_changed
 }
 
-/// The new disk is found by its label, because its name may have gone to another device since the request.
+/// The new disk is found by its label, because its name may have gone to another device since the
+/// request.
 async fn new_device(record: &Record, lvm: &Lvm) -> Result<String, String> {
     let found = lvm.find_disk(&record.plan.new).await.map_err(text)?;
     found.ok_or_else(|| {

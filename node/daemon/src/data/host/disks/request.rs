@@ -70,7 +70,8 @@ impl Disks {
         })
     }
 
-    /// Starts to replace `disk` by `device`. A repeated request joins the replacement that it has started.
+    /// Starts to replace `disk` by `device`. A repeated request joins the replacement that it has
+    /// started.
     pub(crate) async fn start(
         self: Arc<Self>,
         disk: String,
@@ -163,7 +164,8 @@ impl Disks {
         Ok(record.into())
     }
 
-    /// The replacement that the same words have started, if its new disk is still the one that they name.
+    /// The replacement that the same words have started, if its new disk is still the one that they
+    /// name.
     async fn repeat(&self, disk: &str, device: &str) -> Option<Progress> {
         let record = self
             .records
@@ -195,7 +197,8 @@ impl Disks {
         self.progress(disk, device).ok()
     }
 
-    /// Whether the device name `disk` has passed to a disk in use that had no part in the replacement.
+    /// Whether the device name `disk` has passed to a disk in use that had no part in the
+    /// replacement.
     fn names_a_third_disk(&self, disk: &str, plan: &Plan) -> bool {
         let watched = self.watched();
         let mut named = watched.iter().filter(|it| it.disk.name == short_name(disk));
@@ -259,7 +262,8 @@ impl Disks {
         Ok(uuid)
     }
 
-    /// The UUID follows from the request, so that a repeated request recognises a label that it wrote before a crash.
+    /// The UUID follows from the request, so that a repeated request recognises a label that it
+    /// wrote before a crash.
     fn label_for(&self, old: &Candidate, new: &Device) -> String {
         let settings = old.pools[0].settings();
         let mut seed = format!(

@@ -18,7 +18,8 @@ const MAX_TEXT_CHARS: usize = 64;
 const WORN_PERCENT: u64 = 90;
 /// A disk is worn once it has remapped this many sectors. Many sound disks have a few.
 const WORN_REMAPPED_SECTORS: u64 = 100;
-/// The bits of NVMe's Critical Warning, from bit 0 (NVM Express Base Specification, SMART / Health Information).
+/// The bits of NVMe's Critical Warning, from bit 0 (NVM Express Base Specification, SMART / Health
+/// Information).
 const NVME_WARNINGS: [&str; 5] = [
     "its spare blocks are running out",
     "its temperature is out of range",
@@ -28,11 +29,13 @@ const NVME_WARNINGS: [&str; 5] = [
 ];
 /// That bit of the Critical Warning calls for cooling, and not for a new disk.
 const NVME_TEMPERATURE: u64 = 1 << 1;
-/// The bits of `smartctl`'s exit status for a device that cannot be opened, and for a command that failed.
+/// The bits of `smartctl`'s exit status for a device that cannot be opened, and for a command that
+/// failed.
 const EXIT_UNANSWERED: u64 = 0b110;
 /// WD's and SanDisk's Media_Wearout_Indicator has this number, and counts up from 0.
 const ATA_WEAR_COUNTING_UP: u64 = 230;
-/// The ATA attributes whose normalised value is the percentage of endurance that is left. Their numbers vary by vendor.
+/// The ATA attributes whose normalised value is the percentage of endurance that is left. Their
+/// numbers vary by vendor.
 const ATA_LIFE_LEFT: [&str; 4] = [
     "Wear_Leveling_Count",
     "Media_Wearout_Indicator",
@@ -70,7 +73,8 @@ pub(super) enum Unread {
     NotRun(String),
 }
 
-/// `None` if there is nothing to read: the disk has no SMART or sleeps, or `smartctl` is not installed.
+/// `None` if there is nothing to read: the disk has no SMART or sleeps, or `smartctl` is not
+/// installed.
 pub(super) type Reading = Result<Option<Smart>, Unread>;
 
 /// Reads one disk.

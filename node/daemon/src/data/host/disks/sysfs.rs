@@ -1,4 +1,5 @@
-//! Finds the physical disks under a device or a directory, without I/O to any of them. Every function blocks.
+//! Finds the physical disks under a device or a directory, without I/O to any of them. Every
+//! function blocks.
 
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -66,7 +67,8 @@ fn device_dir(path: &Path) -> Option<PathBuf> {
     .ok()
 }
 
-/// The device that a directory's file system was mounted from. The files of btrfs do not have its number.
+/// The device that a directory's file system was mounted from. The files of btrfs do not have its
+/// number.
 fn mount_source(dir: &Path) -> Option<PathBuf> {
     let dir = dir.canonicalize().ok()?;
     let mounts = proto_base::file::read_text("/proc/self/mounts").ok()?;

@@ -1,4 +1,5 @@
-//! Keeps the list of the disks under the pools, with their health, and words the findings about them.
+//! Keeps the list of the disks under the pools, with their health, and words the findings about
+//! them.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -193,7 +194,8 @@ impl Watched {
             .or(self.disk.serial.as_deref())
     }
 
-    /// The texts hold no figure that changes often, because each change is stored in raft and makes an event.
+    /// The texts hold no figure that changes often, because each change is stored in raft and makes
+    /// an event.
     fn findings(&self, node: &str) -> Vec<Finding> {
         let device = self.disk.device();
         let pool = &self.pool;

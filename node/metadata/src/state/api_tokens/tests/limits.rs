@@ -22,7 +22,8 @@ const REPOSITORY: &str = "offsite";
 const LEFT: usize = 16;
 const LABEL_BYTES: usize = 100;
 
-/// A cluster at level 5 with a repository and two provisioners without quotas. A refusal is returned as its sentence.
+/// A cluster at level 5 with a repository and two provisioners without quotas. A refusal is
+/// returned as its sentence.
 struct Tenants {
     fixture: Fixture,
     serial: u128,
@@ -268,7 +269,8 @@ impl Tenants {
         self.fixture.bench.machine.api_tokens.iter().next().unwrap()
     }
 
-    /// Repeats `attempt` until the share of `noun` refuses it. The other provisioner must then still get everything.
+    /// Repeats `attempt` until the share of `noun` refuses it. The other provisioner must then
+    /// still get everything.
     #[track_caller]
     fn exhaust(mut self, noun: &str, attempt: fn(&mut Self) -> Result<(), String>) {
         let refused = (0..=LEFT).find_map(|granted| Some((granted, attempt(&mut self).err()?)));

@@ -319,7 +319,8 @@ fn end_now(fixture: &mut Fixture, job: Uuid, step: JobStep) {
     }));
 }
 
-/// Makes the next scheduled backup of the open volume. Returns the pruning that it queues, with its repository.
+/// Makes the next scheduled backup of the open volume. Returns the pruning that it queues, with its
+/// repository.
 fn back_up_on_schedule(fixture: &mut Fixture, has_expired: bool) -> Option<(Uuid, String)> {
     let known = fixture.info(VOLUME).snapshots.schedule.clone().unwrap();
     let now = fixture.now;

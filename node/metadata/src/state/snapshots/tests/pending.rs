@@ -39,7 +39,8 @@ impl Fixture {
         }));
     }
 
-    /// Gives a volume `count` complete snapshots with the longest names, without a command for each.
+    /// Gives a volume `count` complete snapshots with the longest names, without a command for
+    /// each.
     fn fill(&mut self, volume: VolumeId, count: usize) {
         self.bench
             .machine

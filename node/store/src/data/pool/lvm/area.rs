@@ -1,4 +1,5 @@
-//! Finds, creates, extends and removes the logical volumes of snapshot areas, on behalf of the disk threads.
+//! Finds, creates, extends and removes the logical volumes of snapshot areas, on behalf of the disk
+//! threads.
 
 use std::io;
 use std::path::PathBuf;
@@ -114,7 +115,8 @@ impl AreaVolume for LvmArea {
 }
 
 impl LvmPool {
-    /// Only a new report can show that an area is gone, because that makes its replica count as lost.
+    /// Only a new report can show that an area is gone, because that makes its replica count as
+    /// lost.
     async fn find_area(&self, replica: ReplicaId) -> Result<Option<Device>, LvmProblem> {
         let report = self.last_good_report()?;
         if let Ok(Some(area)) = self.facts(&report, &[]).usable_area(replica)
@@ -154,7 +156,8 @@ impl LvmPool {
     }
 
     async fn reserve_area(&self, placed: &Placed, bytes: u64) -> Result<Device, LvmProblem> {
-        // A replica on a full disk keeps asking. Maintenance notices new space, so these requests run no command.
+        // A replica on a full disk keeps asking. Maintenance notices new space, so these requests
+        // run no command.
         if let Ok(report) = self.latest_report() {
             let facts = self.facts(&report, &[]);
             match (

@@ -7,13 +7,15 @@ use proto_base::id::ReplicaId;
 use super::LvmPool;
 use crate::lvm::report::Report;
 
-/// The replacements that are changing the volume group. No disk is numbered meanwhile, or the new disk would take
-/// replicas of its own before it could take over the old disk's.
+/// The replacements that are changing the volume group. No disk is numbered meanwhile, or the new
+/// disk would take replicas of its own before it could take over the old disk's.
 #[derive(Debug, Default)]
 pub(super) struct Holds {
-    /// The replicas that must not be opened or recreated, by the UUID of the replacement's new physical volume.
+    /// The replicas that must not be opened or recreated, by the UUID of the replacement's new
+    /// physical volume.
     withheld: BTreeMap<String, BTreeSet<ReplicaId>>,
-    /// The replicas that were withheld until the end of a replacement, and have not been recreated yet.
+    /// The replicas that were withheld until the end of a replacement, and have not been recreated
+    /// yet.
     released: BTreeSet<ReplicaId>,
 }
 
@@ -40,7 +42,8 @@ impl Holds {
 
 #[doc(hidden)]
 impl LvmPool {
-    /// Stops the numbering of disks, and the opening of `replicas`. Returns true if that changes anything.
+    /// Stops the numbering of disks, and the opening of `replicas`. Returns true if that changes
+    /// anything.
     pub fn hold(&self, replacement: &str, replicas: &BTreeSet<ReplicaId>) -> bool {
         self.state()
             .holds

@@ -1,4 +1,5 @@
-//! The replica's random simulation with snapshots. `docs/design/snapshots.md` says how to run more seeds.
+//! The replica's random simulation with snapshots. `docs/design/snapshots.md` says how to run more
+//! seeds.
 
 use std::collections::BTreeMap;
 
@@ -8,10 +9,12 @@ use super::*;
 
 /// A window of the sweep in a small area, and one step of the area's growth, in pages.
 const EIGHT_CHUNKS: usize = 8 * CHUNK;
-/// The area keeps a chunk that holds an index page. The test's small chunks make that far likelier than it is on a node.
+/// The area keeps a chunk that holds an index page. The test's small chunks make that far likelier
+/// than it is on a node.
 const KEPT_BY_INDEX: usize = 4 * CHUNK;
 
-/// Random changes, snapshots, rollbacks and deletions, with crashes between any two disk operations.
+/// Random changes, snapshots, rollbacks and deletions, with crashes between any two disk
+/// operations.
 fn survive_crashes(seed: u64) {
     const USED: std::ops::Range<u64> = 200..330;
     let mut rng = Rng::with_seed(seed);
@@ -139,7 +142,8 @@ fn survive_crashes(seed: u64) {
     check_after_crash(&mut volume, &mut head, seed);
 }
 
-/// Checks that each block holds something allowed, and writes again those that equalising would have to repair.
+/// Checks that each block holds something allowed, and writes again those that equalising would
+/// have to repair.
 fn check_after_crash(volume: &mut Volume, head: &mut BTreeMap<u64, Vec<u64>>, seed: u64) {
     let (dirty, ..) = volume.rig.regions();
     for (block, seeds) in head {
@@ -199,7 +203,8 @@ impl Bound {
     }
 }
 
-/// Deletes the oldest snapshot of a fully rewritten volume, in a pool that may be full, among writes and crashes.
+/// Deletes the oldest snapshot of a fully rewritten volume, in a pool that may be full, among
+/// writes and crashes.
 fn stay_within_space(seed: u64) {
     let mut rng = Rng::with_seed(seed);
     let mut volume = Volume::new(Catalogue::default());
@@ -253,7 +258,8 @@ fn stay_within_space(seed: u64) {
                 bound.allows_growth = keeps_a_snapshot;
             }
             2..=6 if is_written => {
-                // The pool has room for this write. Without a limit, its version or its skipped region may keep a chunk.
+                // The pool has room for this write. Without a limit, its version or its skipped
+                // region may keep a chunk.
                 if let Some(capacity) = &mut pool.borrow_mut().capacity {
                     *capacity += 1;
                 }

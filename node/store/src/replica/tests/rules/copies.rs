@@ -43,7 +43,8 @@ fn a_copy_sends_the_disk_contents_and_completes_with_the_last_reply() {
     assert_eq!(rig.reply(tag), Some(&Reply::Done(Kind::CopyTo)));
 }
 
-/// Copies the first `count` blocks of a region. Returns the data that was sent, and the number of disk reads.
+/// Copies the first `count` blocks of a region. Returns the data that was sent, and the number of
+/// disk reads.
 fn copy_region(rig: &mut Rig, region: u64, count: u32) -> (Vec<u8>, usize) {
     rig.trace.clear();
     let blocks = std::array::from_fn(|word| {
@@ -434,7 +435,8 @@ fn r11_outgoing_copies_stay_within_the_limit_that_peers_expect() {
 fn r1_a_copy_of_an_ended_attach_sends_nothing_after_peer_replies() {
     let mut rig = Rig::attached();
     rig.done(write(0, 1, 1));
-    // The first block is being read. Some of the other blocks, which are unallocated, are in flight.
+    // The first block is being read. Some of the other blocks, which are unallocated, are in
+    // flight.
     let every_other = 0x5555_5555_5555_5555;
     rig.send(Request::CopyTo {
         block: BlockIndex(0),

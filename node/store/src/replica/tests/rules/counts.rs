@@ -1,4 +1,5 @@
-//! The disk operations that an overwrite costs in layout 5. `tests/bench/costs` counts them on a cluster.
+//! The disk operations that an overwrite costs in layout 5. `tests/bench/costs` counts them on a
+//! cluster.
 
 use super::*;
 

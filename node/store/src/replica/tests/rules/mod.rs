@@ -81,7 +81,8 @@ fn storing_presence() -> Rig {
     rig
 }
 
-/// A clean, newly attached replica. Blocks 0 and 1 are written, and their map page is damaged but not loaded yet.
+/// A clean, newly attached replica. Blocks 0 and 1 are written, and their map page is damaged but
+/// not loaded yet.
 fn attached_to_a_bad_map_page() -> Rig {
     let mut rig = Rig::attached();
     rig.done(write(0, 2, 1));
