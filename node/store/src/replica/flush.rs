@@ -28,6 +28,7 @@ use super::history::History;
 use super::interface::{DiskIo, FileKind, Output};
 use super::journal::Journal;
 use super::map::{MapCache, MapWrite, ModifiedPages, WriteReason};
+use super::page_versions::PageVersions;
 use super::unflushed::Unflushed;
 
 /// The most map writes that a pass has in flight (R11). Requests that arrive meanwhile queue behind
@@ -99,6 +100,21 @@ struct FlushPass {
     meta: MetaSync,
     presence_stored: bool,
     area_synced: bool,
+    versions: VersionStore,
+}
+
+/// The last step of a pass that allocates or releases blocks outside the log of layout 7. Until the
+/// versions of its map pages are stored, nothing would reveal a lost write of one (W7).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum VersionStore {
+    /// The pages are not durable yet.
+    Needed,
+    Due,
+    /// With the store of the table that must end.
+    Running {
+        store: u64,
+    },
+    Done,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -228,6 +244,10 @@ impl Flusher {
         } = map.take_modified(disk.codec());
         let presence_stored = !dirty.store_presence();
         let unsynced = std::mem::take(&mut self.data_written);
+        let needs_versions = map.versions().is_some()
+            && self.has_unlogged
+            && !held.is_empty()
+            && (data_first || self.released);
         self.running = Some(FlushPass {
             number: self.begun,
             journal,
@@ -242,6 +262,11 @@ impl Flusher {
             meta: MetaSync::Writing,
             presence_stored,
             area_synced: mutant::is(Mutant::AreaNotFlushed) || history.begin_sync(),
+            versions: if needs_versions {
+                VersionStore::Needed
+            } else {
+                VersionStore::Done
+            },
         });
         if data_first || !disk.has_old_contents() {
             self.sync_data(disk, out);
@@ -311,6 +336,27 @@ impl Flusher {
         self.advance(disk, out)
     }
 
+    /// Has the page versions stored if the running pass waits for that, and ends it afterwards.
+    pub(super) fn await_versions(
+        &mut self,
+        versions: &mut PageVersions,
+        disk: &mut Disk,
+        out: &mut Vec<Output>,
+    ) -> Option<Flushed> {
+        let pass = self.running.as_mut()?;
+        if pass.versions == VersionStore::Due {
+            versions.flushed();
+            pass.versions = VersionStore::Running {
+                store: versions.want_stored(),
+            };
+        }
+        if !matches!(pass.versions, VersionStore::Running { store } if versions.has_stored(store)) {
+            return None;
+        }
+        pass.versions = VersionStore::Done;
+        self.advance(disk, out)
+    }
+
     /// Submits what the running pass may do next, and returns the pass if it has ended.
     ///
     /// 1. The map pages are written. If any of them allocates blocks, they all wait for the data
@@ -361,6 +407,12 @@ impl Flusher {
             && pass.presence_stored
             && pass.area_synced)
         {
+            return None;
+        }
+        if pass.versions == VersionStore::Needed {
+            pass.versions = VersionStore::Due;
+        }
+        if pass.versions != VersionStore::Done {
             return None;
         }
         let pass = self.running.take().expect("seen above");

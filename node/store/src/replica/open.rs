@@ -30,6 +30,7 @@ use super::changes::Changes;
 use super::dirty_log::{DirtyLog, Waiter};
 use super::disk::{Disk, Io};
 use super::format::Format;
+use super::format::PageCodec;
 use super::history::{History, LoadError, Loader, ReadResult};
 use super::interface::{
     Config, Create, DiskData, DiskError, DiskIo, FileKind, FileLengths, OpenError, OpenReport,
@@ -983,8 +984,13 @@ impl Opener<'_> {
                     }
                 }
                 if marked > 0 {
+                    let version = self.disk.codec().map_version(&bytes, page).unwrap_or(0);
                     let mut bytes = BytesMut::with_capacity(PAGE as usize);
                     self.disk.codec().encode_map(&mut bytes, page, &map);
+                    // Without its version, the page would count as outdated (W7).
+                    if version != 0 {
+                        PageCodec::set_map_version(&mut bytes, version);
+                    }
                     for r in (0..bad.len()).filter(|r| bad[*r]) {
                         layout::keep_bad(&mut bytes, r);
                     }

@@ -138,9 +138,10 @@ impl PageVersions {
         version.checked_add(1).unwrap_or(1)
     }
 
-    /// Half of the room for a lead stays free, in case the disk loses a write of the table.
+    /// Half of the room for a lead stays free, in case the disk loses a write of the table. Two
+    /// bits leave no such reserve, so that loss may make a current page count as damaged.
     fn max_lead(&self) -> u32 {
-        self.modulus().div_ceil(4)
+        (self.modulus() / 4).max(1)
     }
 
     /// Whether a valid page of this version is older than one that was durable.

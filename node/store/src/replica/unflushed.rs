@@ -80,18 +80,31 @@ pub(super) struct Expected {
     pub(super) answered: Option<u32>,
     /// Those of later writes, which may or may not have reached the disk.
     pub(super) unanswered: Vec<u32>,
+    /// They are intents of layout 7, whose writes may have ended and been flushed since.
+    pub(super) are_intents: bool,
 }
 
 impl Expected {
-    /// Whether a block may get this checksum. If the map has that of an unanswered write, that
-    /// write has ended, and no older data counts.
+    /// Whether a block may get this checksum.
     pub(super) fn allows(&self, checksum: u32, stored: KnownSum) -> bool {
         let last = |wanted| {
             self.unanswered
                 .iter()
                 .rposition(|it| KnownSum::Is(*it) == wanted)
         };
-        self.answered == Some(checksum) || last(KnownSum::Is(checksum)) > last(stored)
+        // An intent counts only if it is newer than the stored checksum. A disk that has lost a
+        // flushed write could otherwise take the block back.
+        let superseded = if self.are_intents { last(stored) } else { None };
+        self.answered == Some(checksum) || last(KnownSum::Is(checksum)) > superseded
+    }
+
+    /// The checksum of the last write that is known to concern the block. An intent does not name
+    /// its layer, so it may concern another one.
+    pub(super) fn newest(&self) -> Option<u32> {
+        match self.unanswered.last() {
+            Some(last) if !self.are_intents => self.answered.or(Some(*last)),
+            _ => self.answered,
+        }
     }
 }
 
@@ -111,6 +124,8 @@ struct Inherited {
     /// The records that concern each region and layer whose adoption has not begun.
     queued: BTreeMap<(u64, Generation), Vec<usize>>,
     running: usize,
+    /// The records are the intents of layout 7, and not the list.
+    are_intents: bool,
 }
 
 #[derive(Default)]
@@ -129,7 +144,7 @@ pub(super) struct Unflushed {
     failed: BTreeMap<u64, u32>,
     /// Layout 7 only: the blocks whose checksums may lag (W5).
     torn: Option<TornBlocks>,
-    /// The writes before this position may have no intent in the log.
+    /// The writes before this position may have no intent in the log, or may repair torn blocks.
     torn_until: u64,
 }
 
@@ -252,6 +267,7 @@ impl Unflushed {
         if self.is_complete {
             return;
         }
+        self.inherited.are_intents = true;
         for run in intents.chunk_by(|a, b| a.block + 1 == b.block) {
             self.inherited.records.push(Record {
                 blocks: run[0].block..run[0].block + run.len() as u64,
@@ -300,6 +316,7 @@ impl Unflushed {
             records,
             queued,
             running,
+            are_intents,
         } = &mut self.inherited;
         if *running == MAX_ADOPTIONS {
             return None;
@@ -321,10 +338,11 @@ impl Unflushed {
                 if record.is_answered {
                     *expected = Expected {
                         answered: Some(checksum),
-                        unanswered: Vec::new(),
+                        ..Expected::default()
                     };
                 } else {
                     expected.unanswered.push(checksum);
+                    expected.are_intents = *are_intents;
                 }
             }
         }
@@ -448,6 +466,7 @@ impl Unflushed {
     /// rewritten.
     pub(super) fn set_complete(&mut self) {
         if !std::mem::replace(&mut self.is_complete, true) {
+            self.torn_until = self.head;
             self.publish();
         }
     }
@@ -458,16 +477,12 @@ impl Unflushed {
         self.torn_until = self.head;
     }
 
-    /// Returns true once, when the torn blocks have been repaired and their checksums are flushed.
-    pub(super) fn take_repaired_torn(&mut self) -> bool {
-        let is_repaired = self.torn.as_ref().is_some_and(|torn| !torn.is_empty())
+    /// Whether there are torn blocks, and the writes that have repaired them in place are flushed.
+    pub(super) fn has_repaired_torn(&self) -> bool {
+        self.torn.as_ref().is_some_and(|torn| !torn.is_empty())
             && self.is_complete
             && self.tail >= self.torn_until
-            && !self.is_adopting();
-        if is_repaired {
-            self.torn = Some(TornBlocks::default());
-        }
-        is_repaired
+            && !self.is_adopting()
     }
 
     pub(super) fn on_failed_write(&mut self, first: u64, checksums: &[u32]) {
@@ -549,6 +564,16 @@ mod tests {
             (Some(3), &[4][..])
         );
         assert_eq!((blocks[&6].answered, blocks.len()), (Some(2), 2));
+    }
+
+    #[test]
+    fn a_listed_write_counts_although_a_later_one_repeats_the_stored_checksum() {
+        let memory = memory();
+        let mut list = complete(&memory);
+        list.list(5, Generation(0), &[2]);
+        list.list(5, Generation(0), &[1]);
+        let adoption = opened(&memory, CACHE_GENERATION).next_adoption().unwrap();
+        assert!(adoption.blocks[&5].allows(2, KnownSum::Is(1)));
     }
 
     #[test]

@@ -36,10 +36,12 @@ impl ReplicaCore {
         let must_empty = self.attaches.is_pending()
             || self.growth.is_some()
             || self.is_ending && self.log.has_laps();
-        if self.is_ending
-            && let Some(versions) = self.map.versions()
-        {
-            versions.want_stored();
+        if let Some(versions) = self.map.versions() {
+            if self.is_ending {
+                versions.want_stored();
+            }
+            let pass = self.flush.await_versions(versions, &mut self.disk, out);
+            self.flushed(pass, out);
         }
         self.with_log(out, |log, parts| log.advance(attach, must_empty, parts))?;
 
@@ -53,7 +55,8 @@ impl ReplicaCore {
         if self.log.take_prepared() {
             self.superblock.torn = Some(TornBlocks::everywhere());
             self.dirty.store_superblock(Waiter::Conversion);
-        } else if self.unflushed.take_repaired_torn() {
+        } else if self.unflushed.has_repaired_torn() && self.log.has_retired_repairs() {
+            self.unflushed.set_torn(TornBlocks::default());
             self.superblock.torn = Some(TornBlocks::default());
             self.dirty.store_superblock(Waiter::Background);
         }

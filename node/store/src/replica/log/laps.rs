@@ -121,6 +121,11 @@ impl Laps {
         self.writer.is_lap_empty() && self.checkpoint.is_none()
     }
 
+    /// Whether this lap is retired, or no record is left.
+    pub(super) fn has_retired(&self, lap: u64) -> bool {
+        self.is_empty() || lap + u64::from(self.checkpoint.is_some()) < self.writer.lap()
+    }
+
     pub(super) fn names(&self, blocks: Range<u64>) -> bool {
         let is_retiring = |it: &Checkpoint| it.named.range(blocks.clone()).next().is_some();
         self.checkpoint.as_ref().is_some_and(is_retiring) || self.writer.names(blocks)
@@ -187,6 +192,8 @@ impl Laps {
         self.unapplied
             .apply(parts.changes, parts.requests, parts.disk);
         self.advance_checkpoint(parts);
+        let versions = parts.map.versions().expect("layout 7 has page versions");
+        versions.advance(parts.now, parts.disk, parts.out);
         Ok(())
     }
 
@@ -233,7 +240,6 @@ impl Laps {
             let store = versions.want_stored();
             *stage = Stage::StoringVersions { store };
         }
-        versions.advance(parts.now, parts.disk, parts.out);
         if matches!(*stage, Stage::StoringVersions { store } if versions.has_stored(store)) {
             *stage = Stage::RaisingFloor {
                 writes: FLOOR_PAGES.len(),

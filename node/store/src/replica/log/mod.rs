@@ -60,6 +60,8 @@ pub(super) struct Log {
     old: WriteLog,
     conversion: Option<Conversion>,
     laps: Option<Box<Laps>>,
+    /// The last lap that may hold a repair of a torn block.
+    repair_lap: Option<u64>,
 }
 
 /// What requests ask of the log.
@@ -218,6 +220,13 @@ impl Log {
             conversion.begin(*now, disk, out);
         }
         Ok(())
+    }
+
+    /// Whether the records that existed at the first call are retired.
+    pub(super) fn has_retired_repairs(&mut self) -> bool {
+        let current = self.laps().writer().lap();
+        let lap = *self.repair_lap.get_or_insert(current);
+        self.laps().has_retired(lap)
     }
 
     pub(super) fn take_ready_flushes(&mut self) -> Vec<ReadyFlush> {

@@ -76,8 +76,8 @@ impl RecomputeOp {
                 (
                     block,
                     Expected {
-                        answered: None,
                         unanswered: vec![checksum],
+                        ..Expected::default()
                     },
                 )
             });
@@ -223,9 +223,7 @@ impl RecomputeOp {
             _ if self.task != Task::Adopt => None,
             // The disk has damaged the block, or has lost an answered write. The newest checksum
             // keeps the block bad, and tells which other replica has a good copy.
-            _ if stored == KnownSum::Lost => {
-                expected.answered.or(expected.unanswered.last().copied())
-            }
+            _ if stored == KnownSum::Lost => expected.newest(),
             _ => expected.answered,
         };
         checksum.filter(|checksum| stored != KnownSum::Is(*checksum))

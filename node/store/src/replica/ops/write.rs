@@ -164,10 +164,10 @@ impl WriteOp {
         cx.pin(first_page, last_page, op);
         self.keep_marking_ahead(cx);
         op.touched = true;
+        cx.list_checksums(block.0, &self.checksums, op);
         if is_applying && !self.placed.is_empty() {
             return self.disk_done(0, None, op, cx);
         }
-        cx.list_checksums(block.0, &self.checksums, op);
         cx.submit(
             0,
             DiskIo::Write {

@@ -258,6 +258,43 @@ fn a_lost_write_of_a_map_page_or_a_presence_page_is_noticed_by_a_later_process()
 }
 
 #[test]
+fn a_lost_map_write_is_noticed_as_soon_as_the_flush_of_a_large_first_write_is_answered() {
+    let mut rig = ready();
+    let offset = Layout::new(BLOCKS).map(0) as usize;
+    let old = rig.meta.durable[offset..offset + B].to_vec();
+    rig.done(write(460, 32, 2));
+    rig.flush(2);
+    rig.meta.durable[offset..offset + B].copy_from_slice(&old);
+    lose_power(&mut rig);
+    assert_eq!(rig.bytes(460, 1), Err(Code::Checksum));
+}
+
+#[test]
+fn flushes_go_on_while_no_write_uses_the_log() {
+    let mut rig = ready();
+    for flush in 2..200 {
+        rig.done(Request::WriteZeroes {
+            block: BlockIndex(0),
+            count: 256,
+            fua: false,
+        });
+        rig.done(write(0, 32, flush));
+        rig.flush(flush);
+    }
+    lose_power(&mut rig);
+    assert_eq!(rig.bytes(0, 32), Ok(pattern(0, 32, 199)));
+}
+
+#[test]
+fn a_map_page_keeps_its_version_when_the_journal_is_replayed() {
+    let mut rig = ready();
+    rig.done(write(460, 32, 2));
+    rig.kill();
+    rig.attach(2, 1);
+    assert_eq!(rig.bytes(0, 256), Ok(pattern(0, 256, 1)));
+}
+
+#[test]
 fn writes_go_on_while_a_lap_is_retired() {
     let mut rig = ready();
     rig.done(write(1, 1, 2));

@@ -15,10 +15,14 @@ const KEPT_BY_INDEX: usize = 4 * CHUNK;
 
 /// Random changes, snapshots, rollbacks and deletions, with crashes between any two disk
 /// operations.
-fn survive_crashes(seed: u64) {
+fn survive_crashes(seed: u64, has_layout_7: bool) {
     const USED: std::ops::Range<u64> = 200..330;
     let mut rng = Rng::with_seed(seed);
     let mut volume = Volume::new(Catalogue::default());
+    if has_layout_7 {
+        volume.rig.convert();
+        assert_eq!(volume.rig.core.layout_version(), 7);
+    }
     // For each block, what it may hold after a power cut. The last is what it holds now.
     let mut head: BTreeMap<u64, Vec<u64>> = USED.map(|block| (block, vec![0])).collect();
     let mut snapshots: Vec<(Generation, BTreeMap<u64, Vec<u64>>)> = Vec::new();
@@ -307,5 +311,14 @@ fn s9_a_deletion_stays_within_its_bound_and_leaves_the_hosts_their_space() {
 
 #[test]
 fn s12_no_crash_changes_a_snapshot_or_loses_a_flushed_write() {
-    seeds(12).for_each(survive_crashes);
+    for seed in seeds(12) {
+        survive_crashes(seed, false);
+    }
+}
+
+#[test]
+fn s12_holds_in_layout_7() {
+    for seed in seeds(12) {
+        survive_crashes(seed, true);
+    }
 }
