@@ -124,6 +124,8 @@ pub(super) struct MapCache {
     may_be_torn: bool,
     /// Layout 7 only.
     versions: Option<PageVersions>,
+    /// A damaged page is to be rewritten. In layout 7, the gateway's flushes may not start a pass.
+    needs_flush: bool,
 }
 
 #[derive(Debug)]
@@ -174,6 +176,7 @@ impl MapCache {
             written: vec![0; pages as usize],
             may_be_torn: false,
             versions: None,
+            needs_flush: false,
         }
     }
 
@@ -730,6 +733,7 @@ impl MapCache {
             } else {
                 map
             };
+            self.needs_flush = self.versions.is_some();
             self.sweep(page, map, dirty, requests, disk, out);
             return Vec::new();
         }
@@ -750,6 +754,9 @@ impl MapCache {
         disk: &mut Disk,
         out: &mut Vec<Output>,
     ) {
+        if std::mem::take(&mut self.needs_flush) {
+            flush.want();
+        }
         // Any step may have made room for stalled requests.
         if std::mem::take(&mut self.needs_eviction) || !self.stalled.is_empty() {
             self.shrink(self.limit, flush, requests, disk, out);

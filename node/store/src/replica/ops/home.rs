@@ -56,6 +56,9 @@ struct Write {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Fetching,
+    /// Layout 7 makes the versions of a fold durable, so that they hide the home after a power cut (W2).
+    SyncingVersions,
+    VersionsSynced,
     Preparing,
     Writing,
     Flushing,
@@ -166,14 +169,18 @@ impl HomeOp {
         match self.stage {
             Stage::Writing => self.update_map(op, cx),
             _ if op.ended => Ok(Next::Done),
-            Stage::Fetching | Stage::Preparing => self.write(op, cx),
+            Stage::Fetching if cx.log.has_laps() => {
+                self.stage = Stage::SyncingVersions;
+                Ok(Next::Flush)
+            }
+            Stage::Fetching | Stage::VersionsSynced | Stage::Preparing => self.write(op, cx),
             Stage::Flushed if cx.journals && !self.released.is_empty() => {
                 self.stage = Stage::Punching;
                 Ok(Next::Journal(Vec::new()))
             }
             Stage::Flushed => self.punch(op, cx),
             Stage::Punching | Stage::Removing => self.remove_versions(op, cx),
-            Stage::Flushing | Stage::Syncing => Err(Next::Wait),
+            Stage::SyncingVersions | Stage::Flushing | Stage::Syncing => Err(Next::Wait),
         }
     }
 
@@ -184,7 +191,7 @@ impl HomeOp {
     fn write(&mut self, op: &mut OpState, cx: &mut Context) -> Result<Next, Next> {
         let block = BlockIndex(self.blocks.start);
         let count = self.blocks.end - self.blocks.start;
-        if std::mem::replace(&mut self.stage, Stage::Preparing) == Stage::Fetching {
+        if std::mem::replace(&mut self.stage, Stage::Preparing) != Stage::Preparing {
             cx.clear_after_fold(block.0 / REGION_BLOCKS);
         }
         let is_ready = cx.log.may_bypass_or_wait(self.blocks.clone(), op.id)
@@ -193,7 +200,7 @@ impl HomeOp {
         if !is_ready {
             return Err(Next::Wait);
         }
-        // Versions hide the blocks of a fold, and a fill changes only unallocated ones (W2).
+        // Durable versions hide the blocks of a fold, and a fill changes only unallocated ones (W2).
         if let Some(Change {
             what: What::Data(checksums, _),
             ..
@@ -348,7 +355,12 @@ impl HomeOp {
 
     /// Handles the end of a flush pass. Returns whether the request is complete.
     pub(in crate::replica) fn flushed(&mut self) -> bool {
-        std::mem::replace(&mut self.stage, Stage::Flushed) == Stage::Syncing
+        let is_complete = self.stage == Stage::Syncing;
+        self.stage = match self.stage {
+            Stage::SyncingVersions => Stage::VersionsSynced,
+            _ => Stage::Flushed,
+        };
+        is_complete
     }
 
     /// Returns the space of the deallocated blocks. See `release` for why this must wait until now.
