@@ -71,6 +71,10 @@ impl World {
     fn start_nodes_1_and_2(&mut self) {
         self.start_node(1);
         self.start_node(2);
+        self.await_full_redundancy();
+    }
+
+    fn await_full_redundancy(&mut self) {
         let is_back = |w: &mut Self| w.in_sync() == [0, 1, 2] && w.is_clean();
         assert!(
             self.run_until(90 * SECOND, is_back) || self.failure().is_some(),
@@ -306,8 +310,14 @@ impl World {
         self.boot_node_0_first([Stop::Reboot; 3], GatewayFate::IsKilled);
         self.read(1, 0, DAMAGED, 4);
         self.run_for(5 * SECOND);
-        self.start_nodes_1_and_2();
+        self.start_node(1);
+        self.start_node(2);
         self.await_replies();
+        // A region with a block that is bad everywhere stays suspect until that is rewritten.
+        for first in (0..MAP_BLOCKS).step_by(256) {
+            self.write_and_wait(first, 256, true);
+        }
+        self.await_full_redundancy();
     }
 
     /// A disk loses the write of a map page, which the process later reads again as the only
