@@ -314,8 +314,9 @@ impl World {
         self.start_node(2);
         self.await_replies();
         // A region with a block that is bad everywhere stays suspect until that is rewritten.
-        for first in (0..MAP_BLOCKS).step_by(256) {
-            self.write_and_wait(first, 256, true);
+        let end = self.setup.blocks.min(MAP_BLOCKS);
+        for first in (0..end).step_by(256) {
+            self.write_and_wait(first, (end - first).min(256), true);
         }
         self.await_full_redundancy();
     }
