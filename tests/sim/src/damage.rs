@@ -298,7 +298,7 @@ impl World {
     }
 
     /// A disk loses the write of a map page. Its node restarts as the only in-sync replica, so no
-    /// other replica can tell.
+    /// other replica can tell. The volume must fill the page.
     pub fn restart_alone_with_an_outdated_map_page(&mut self) {
         self.lose_a_map_write();
         self.kill_node(1, false);
@@ -314,9 +314,8 @@ impl World {
         self.start_node(2);
         self.await_replies();
         // A region with a block that is bad everywhere stays suspect until that is rewritten.
-        let end = self.setup.blocks.min(MAP_BLOCKS);
-        for first in (0..end).step_by(256) {
-            self.write_and_wait(first, (end - first).min(256), true);
+        for first in (0..MAP_BLOCKS).step_by(256) {
+            self.write_and_wait(first, 256, true);
         }
         self.await_full_redundancy();
     }

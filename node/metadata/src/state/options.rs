@@ -26,7 +26,7 @@ pub(super) fn check(volume: &VolumeInfo) -> Result<(), Refused> {
     if !NODE_TIMEOUTS_MS.contains(&volume.options.links.node_timeout()) {
         return Err(BadValue::NodeTimeout.into());
     }
-    Ok(check_labels(volume.labels())?)
+    check_labels(volume.labels())
 }
 
 impl Metadata {
