@@ -216,6 +216,17 @@ fn durable_blocks(r: &Replica, blocks: Range<u64>) -> Vec<Result<Option<&[u8]>, 
     contents.collect()
 }
 
+/// Whether both replicas hold the same data once their logs are replayed. A flush of layout 7 may
+/// leave a block only in the log (W3).
+fn is_equal_after_replay(a: &Replica, b: &Replica, block: u64) -> bool {
+    let replayed = |r| match home_versions(r, block..block + 1, true)[0] {
+        Version::Data(bytes, _) => bytes,
+        _ => None,
+    };
+    let is_in_laps = |r: &Replica| r.disk.may_have_laps() && r.disk.logged(block).is_some();
+    (is_in_laps(a) || is_in_laps(b)) && replayed(a) == replayed(b)
+}
+
 /// A block's contents after losing every cache, or `Err` if it would be unreadable.
 fn durable_block(r: &Replica, block: u64) -> Result<Option<&[u8]>, Unreadable> {
     Ok(durable_blocks(r, block..block + 1)[0]?.filter(|bytes| bytes.iter().any(|b| *b != 0)))
@@ -803,12 +814,7 @@ impl Model {
                         .iter()
                         .all(|r| matches_checksum(r, block) == Some(false))
                 };
-                // A flush of layout 7 may leave a block only in the log, and a replay makes its
-                // region dirty (W3).
-                let is_replayed =
-                    |r: &&Replica| r.disk.may_have_laps() && r.disk.logged(block).is_some();
-                [a, b].iter().any(is_replayed)
-                    || pair.iter().any(|r| known.damage.is_corrupt(*r, block))
+                pair.iter().any(|r| known.damage.is_corrupt(*r, block))
                     || pair.iter().any(|r| known.damage.may_lack(*r, block))
                         && (unverified || bad())
             };
@@ -821,7 +827,7 @@ impl Model {
                         (Ok(a), Ok(b)) => !same(*a, *b),
                         (a, b) => a.is_err() != b.is_err(),
                     };
-                    differ && !excused(*block)
+                    differ && !is_equal_after_replay(a, b, *block) && !excused(*block)
                 });
             let Some((block, _)) = differs else { continue };
             env.fail(
