@@ -64,7 +64,7 @@ impl FeatureLevel {
     /// Backup repositories and their jobs.
     pub const BACKUPS: Self = Self(4);
     /// The highest level that this build supports.
-    pub const SUPPORTED: Self = Self(5);
+    pub const SUPPORTED: Self = Self(6);
 
     /// Reads a level from a message. md99 0.1.0 leaves the field at 0.
     pub fn from_wire(level: u32) -> Self {
@@ -113,6 +113,14 @@ impl FeatureLevel {
     pub const TRASH: Self = Self(5);
     /// A provisioner's pool quota, backup quota, limit on locks and share of the cluster's counts.
     pub const TENANT_LIMITS: Self = Self(5);
+    /// New replicas use layout 7, and existing replicas convert to it.
+    pub const LAYOUT_7: Self = Self(6);
+    /// The reason codes and the state for broken links and flapping nodes.
+    pub const LINK_HEALTH: Self = Self(6);
+    /// A repository's location can change, and the cluster records missing backups.
+    pub const REPOSITORY_EVIDENCE: Self = Self(6);
+    /// Muted findings, a notifier's CA and heartbeat, and the causes of a disk's failure.
+    pub const FINDING_EVIDENCE: Self = Self(6);
 
     /// Checks that a cluster at this level may use `feature`, which level `needed` introduces.
     ///
