@@ -356,7 +356,7 @@ fn attach_claim(socket: &Path, node: &str) -> BTreeMap<String, String> {
     attached.into_inner().publish_context
 }
 
-/// Retires the node by the steps of `docs/kubernetes.md`.
+/// Retires the node by the steps of `docs/kubernetes-nodes.md`.
 fn fourth_node_joins_and_retires(kubernetes: &mut Kubernetes) {
     let wait_addresses = |kubernetes: &Kubernetes, count: usize| {
         wait_until(&format!("{count} addresses in the driver's Secret"), || {
