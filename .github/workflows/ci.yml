@@ -107,18 +107,31 @@ jobs:
       - name: Create the release
         run: gh release create "$GITHUB_REF_NAME" --verify-tag --title "md99 ${GITHUB_REF_NAME#v}" --generate-notes md99* SHA256SUMS*
 
-  repositories:
+  site:
     if: vars.MD99_URL != ''
     needs: publish
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:
+      contents: read
       pages: write
       id-token: write
     environment:
       name: github-pages
       url: ${{ vars.MD99_URL }}
     steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - name: Build the manual
+        env:
+          MD99_URL: ${{ vars.MD99_URL }}
+        run: |
+          micromamba create --yes --prefix "$RUNNER_TEMP/book" --channel conda-forge mdbook=0.5.2
+          PATH=$RUNNER_TEMP/book/bin:$PATH deploy/build-book site
       - uses: actions/download-artifact@v4
         with:
           name: release-files
