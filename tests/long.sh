@@ -6,7 +6,7 @@ LONG_TESTS=(release deployment upgrade arm64 rolling-upgrade released-examples a
     second-gateway remote-backup shutdown recovery libvirt proxmox nvme csi kubernetes read-scaling power-cuts power-cuts-lvm
     chaos soak simulation backup-seeds model hostile shipped-binary)
 # The releases from which a rolling upgrade must work.
-OLD_RELEASES=(a64ec05 455397e 7c33771)
+OLD_RELEASES=(a64ec05 455397e 7c33771 a50358f)
 # One line for each run of a test: its name, result, commit and seconds, separated by tabs.
 RESULTS=$target/long-tests.tsv
 

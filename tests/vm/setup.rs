@@ -239,7 +239,14 @@ impl Setup {
             used.len() == status.view.pools.len(),
             "the volume does not use every pool: {used:?}"
         );
-        Ok(())
+        let cluster = Cluster::find(Some(&self.config)).map_err(|failure| anyhow!("{failure}"))?;
+        let admin = cluster.admin();
+        self.wait("every replica to have layout 7", async || {
+            let samples = admin.sample_replicas(&status).await;
+            let converted = samples.iter().filter(|sample| sample.layout == 7);
+            Ok((converted.count() == used.len()).then_some(()))
+        })
+        .await
     }
 
     /// Runs a command on this cluster.

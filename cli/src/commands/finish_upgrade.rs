@@ -47,6 +47,11 @@ pub async fn run(config: Option<&Path>, args: FinishUpgradeArgs) -> Outcome {
         render::line(format!(
             "feature level raised from {previous} to {level}; members can no longer be rolled back"
         ));
+        if previous < FeatureLevel::LAYOUT_7 {
+            render::aside(
+                "replicas now convert to layout 7 while they serve; `cluster status` lists any that are left",
+            );
+        }
     } else {
         render::line(format!("the cluster is already at feature level {level}"));
     }

@@ -41,11 +41,13 @@ pub enum Feature {
     Nvme,
     Backups,
     LiveRestores,
+    /// Some nodes or all convert their replicas, at once or during the run.
+    Layout7,
 }
 
 impl Feature {
     /// Each feature with its name and its probability in parts per thousand.
-    pub(super) const TABLE: [(Self, &'static str, u64); 21] = [
+    pub(super) const TABLE: [(Self, &'static str, u64); 22] = [
         (Self::TwoGateways, "two gateways", 300),
         (Self::RemoteGateway, "remote gateway", 200),
         (Self::Moves, "moves", 350),
@@ -67,6 +69,7 @@ impl Feature {
         (Self::Classes, "pool classes", 300),
         (Self::Backups, "backups", 200),
         (Self::LiveRestores, "live restores", 200),
+        (Self::Layout7, "layout 7", 750),
     ];
 
     /// The feature with this name in the coverage report.
@@ -96,6 +99,7 @@ impl Feature {
             Self::Classes => Some(0xc1a),
             Self::Backups => Some(0xbab),
             Self::LiveRestores => Some(0x11e),
+            Self::Layout7 => Some(0x1a8),
             _ => None,
         }
     }
@@ -148,6 +152,7 @@ impl Feature {
             Self::Classes => counters.class_orders > 0,
             Self::Backups => counters.backups > 0,
             Self::LiveRestores => counters.restores > 0,
+            Self::Layout7 => world.replicas.iter().any(|r| r.disk.may_have_laps()),
         }
     }
 }
@@ -165,9 +170,14 @@ impl Setup {
         };
         let drawn = Feature::TABLE.into_iter().map(|row| row.0).filter(is_drawn);
         let features: Vec<Feature> = drawn.chain(required.iter().copied()).collect();
-        Self::with_features(seed, ops, &features)
+        let setup = Self::with_features(seed, ops, &features)
             .with_drawn_tuning()
-            .with_drawn_outages()
+            .with_drawn_outages();
+        // The drawn tuning has replaced the choice of nodes.
+        if features.contains(&Feature::Layout7) {
+            return setup.with_layout_7();
+        }
+        setup
     }
 
     fn with_drawn_outages(mut self) -> Self {
@@ -180,7 +190,7 @@ impl Setup {
     }
 
     /// The parameters of a fixed seed, which draws no NVMe hosts, trash, backups, live restores,
-    /// outages or tuning, and so keeps its events.
+    /// layout 7, outages or tuning, and so keeps its events.
     pub fn of_seed(seed: u64, ops: u64) -> Self {
         Self::with_features(seed, ops, &[])
     }
@@ -197,6 +207,7 @@ impl Setup {
             (Feature::Backups, Self::with_backups),
             (Feature::Classes, Self::with_classes),
             (Feature::LiveRestores, Self::with_restores),
+            (Feature::Layout7, Self::with_layout_7),
         ];
         for (_, add) in additions
             .into_iter()

@@ -26,7 +26,7 @@ impl Setup {
         self
     }
 
-    /// Every replica with a write log has layout 7 from the start.
+    /// Every replica has layout 7 from the start.
     #[must_use]
     pub fn with_only_layout_7(mut self) -> Self {
         self.layout_4_nodes = u64::MAX;
@@ -80,7 +80,7 @@ impl World {
             tuning.layout_7_nodes >> r.node & 1 == 1 && self.env.now() >= tuning.layout_7_from;
         if let Some(core) = &mut r.core
             && is_due
-            && r.disk.format.has_log()
+            && r.disk.format.has_old_contents()
         {
             r.disk.make_room_for_laps();
             core.convert_to_layout_7();

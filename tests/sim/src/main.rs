@@ -27,8 +27,6 @@ struct Args {
     required: Vec<Feature>,
     /// The seeds draw only what the tests' fixed seeds draw.
     fixed: bool,
-    /// Some nodes convert their replicas to layout 7.
-    layout_7: bool,
     /// List every pair of features and faults with its number of runs.
     coverage: bool,
     mutants: bool,
@@ -53,7 +51,6 @@ fn parse() -> Result<Args, String> {
         trace: false,
         required: Vec::new(),
         fixed: false,
-        layout_7: false,
         coverage: false,
         mutants: false,
         mutant,
@@ -87,7 +84,7 @@ fn parse() -> Result<Args, String> {
             "--threads" => args.threads = (number()? as usize).max(1),
             "--replay" => args.replay = Some(number()?),
             "--fixed" => args.fixed = true,
-            "--layout-7" => args.layout_7 = true,
+            "--layout-7" => args.required.push(Feature::Layout7),
             "--coverage" => args.coverage = true,
             "--trace" => args.trace = true,
             "--mutants" => args.mutants = true,
@@ -246,13 +243,10 @@ fn run_all(args: &Args, seeds: Range<u64>, mut tell: impl FnMut(u64, Ran)) {
                     } else {
                         Setup::drawn
                     };
-                    let mut setup = Setup {
+                    let setup = Setup {
                         trace: args.trace,
                         ..draw(seed, args.ops, &args.required)
                     };
-                    if args.layout_7 {
-                        setup = setup.with_layout_7();
-                    }
                     if seeds.end - seeds.start == 1 {
                         println!("{setup:?}");
                     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use client::initiator::{Error, Options, Session};
-use node::store::container::DATA_OFFSET;
+use node::store::container::{DATA_OFFSET, SUPERBLOCKS};
 use proto::tls::unix_ms;
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
@@ -25,6 +25,8 @@ const DAMAGED: u64 = MIB + 16 * BLOCK;
 const NEIGHBOUR: u64 = MIB;
 /// A damaged block that is far from every write, but in the same held extent.
 const DISTANT: u64 = 700 * MIB;
+/// In a replica of 8 MiB.
+const FIRST_MAP_PAGE: u64 = DATA_OFFSET + 8 * MIB;
 /// The sense key MEDIUM ERROR.
 const MEDIUM_ERROR: u8 = 3;
 /// How long a node runs alone, so that the gateway can do the wrong thing.
@@ -269,7 +271,6 @@ async fn nodes_that_boot_late_keep_their_good_copies() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_write_of_a_map_page_does_not_turn_flushed_data_into_zeroes() {
-    const FIRST_MAP_PAGE: u64 = DATA_OFFSET + 8 * MIB;
     const OFFSETS: [u64; 3] = [16 * BLOCK, MIB, 2 * MIB];
     let cluster = TestCluster::three_nodes(&[]);
     cluster.ok(&["create-volume", "tank", "--size", "8MiB", "--stripes", "1"]);
@@ -332,7 +333,12 @@ async fn restart_and_read(cluster: &TestCluster) -> Result<Bytes, Error> {
 }
 
 async fn assert_unreadable_after_restart(cluster: &TestCluster) {
-    let outcome = restart_and_read(cluster).await.map(|data| data.slice(..8));
+    assert_medium_error(restart_and_read(cluster).await);
+}
+
+#[track_caller]
+fn assert_medium_error(outcome: Result<Bytes, Error>) {
+    let outcome = outcome.map(|data| data.slice(..8));
     assert!(
         matches!(
             outcome,
@@ -360,10 +366,57 @@ async fn the_only_copy_stays_unreadable_after_a_clean_stop_and_a_reboot() {
     assert_unreadable_after_restart(&cluster).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_only_copy_stays_unreadable_after_its_node_and_gateway_lose_power() {
+    let cluster = one_replica_without_its_gateway(&[], &[]).await;
+    cluster.kill("node-1");
+    reboot(&cluster, "node-1");
+    assert_unreadable_after_restart(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_only_replica_notices_a_lost_write_of_a_map_page_after_a_reboot() {
+    let cluster = TestCluster::one_node(&[]);
+    create_damaged(&cluster, &["--size", "8MiB", "--replicas", "1"], &[]).await;
+    let old_page = read_replica(&cluster, "node-1", FIRST_MAP_PAGE);
+    let session = log_in(&cluster).await;
+    // The log does not take the data of so large a write.
+    let data = good_block().repeat(32).into();
+    session.write(DAMAGED / 512, data, true).await.unwrap();
+    session.logout().await.unwrap();
+    cluster.down();
+    assert!(read_replica(&cluster, "node-1", FIRST_MAP_PAGE) != old_page);
+    write_replica(&cluster, "node-1", FIRST_MAP_PAGE, &old_page);
+    reboot(&cluster, "node-1");
+    cluster.dev_up(&[]);
+    assert_medium_error(read(&log_in(&cluster).await, DAMAGED).await);
+}
+
+/// Lists [`DAMAGED`] as torn in both superblocks, as a power cut during a large overwrite does (W5).
+fn list_as_torn(cluster: &TestCluster) {
+    const TORN_BLOCKS: usize = 512;
+    const CHECKSUM: usize = 4092;
+    let block = DAMAGED / BLOCK;
+    let list = [
+        &1_u32.to_le_bytes()[..],
+        &block.to_le_bytes(),
+        &(block + 1).to_le_bytes(),
+    ]
+    .concat();
+    for offset in SUPERBLOCKS {
+        let mut page = read_replica(cluster, "node-1", offset);
+        page[TORN_BLOCKS..][..list.len()].copy_from_slice(&list);
+        let checksum = proto::frame::block_sum(&page[..CHECKSUM]);
+        page[CHECKSUM..].copy_from_slice(&checksum.to_le_bytes());
+        write_replica(cluster, "node-1", offset, &page);
+    }
+}
+
 /// Cuts the node's power, after which the damaged block looks like a torn write. Returns the
 /// finding.
 async fn recompute_and_report(cluster: &TestCluster) -> Value {
     cluster.kill("node-1");
+    list_as_torn(cluster);
     reboot(cluster, "node-1");
     assert!(
         restart_and_read(cluster)

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::snapshots::*;
 use crate::support::*;
-use crate::upgrade::{finish_upgrade, fixture_images, unpack_fixture};
+use crate::upgrade::{finish_upgrade, fixture_images, unpack_fixture, wait_for_layout_7};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_that_missed_snapshots_catches_up_and_serves_them_alone() {
@@ -192,19 +192,27 @@ fn crashed_cluster_of_layout_6_keeps_its_snapshots_and_its_clone() {
 
     let cluster = unpack_fixture("layout-6");
     cluster.dev_up(&[]);
-    for volume in ["db", "copy"] {
-        cluster.wait_in_sync(volume);
-        cluster.verify(volume);
-    }
-    for (source, image) in [
-        ("db@one", one),
-        ("db@two", two),
-        ("db@three", three),
-        ("copy", copy),
-        ("db", db),
-    ] {
-        assert_same(source, &exported(&cluster, source), &image);
-    }
+    let compare = || {
+        for volume in ["db", "copy"] {
+            cluster.wait_in_sync(volume);
+            cluster.verify(volume);
+        }
+        for (source, image) in [
+            ("db@one", &one),
+            ("db@two", &two),
+            ("db@three", &three),
+            ("copy", &copy),
+            ("db", &db),
+        ] {
+            assert_same(source, &exported(&cluster, source), image);
+        }
+    };
+    compare();
+    finish_upgrade(&cluster);
+    wait_for_layout_7(&cluster);
+    cluster.down();
+    cluster.dev_up(&[]);
+    compare();
     refused(
         &cluster,
         "delete-snapshot db@one",

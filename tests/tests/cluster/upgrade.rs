@@ -1,6 +1,7 @@
 //! Upgrades: the data that earlier versions stored. `tests/rolling-upgrade` replaces a release's
 //! daemons under load.
 
+use std::collections::BTreeSet;
 use std::process::Command;
 
 use cli::dev::Dev;
@@ -8,6 +9,7 @@ use cli::dev::layout::Kind;
 use client::initiator::{Options, Session};
 use client::iscsi::iqn;
 use node::control::NodeConfig;
+use node::store::offline::{Label, replica_path};
 use proto::level::FeatureLevel;
 use serde_json::Value;
 
@@ -169,6 +171,13 @@ async fn a_crashed_cluster_of_0_1_0_keeps_every_byte_through_the_upgrade() {
     cluster.dev_up(&[]);
     assert_eq!(status(&cluster)["feature_level"], FeatureLevel::SUPPORTED.0);
     check_every_byte(&cluster, 4 * MIB).await;
+
+    for (volume, _) in fixture_images() {
+        cluster.wait_status_says(&format!("`cluster upgrade-volume {volume}`"));
+        cluster.ok(&["upgrade-volume", volume]);
+    }
+    wait_for_layout_7(&cluster);
+    check_every_byte(&cluster, 4 * MIB).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -184,6 +193,7 @@ async fn a_crashed_cluster_of_0_3_0_keeps_every_byte_and_its_settings() {
             .ok(&["show-volume", "private", "--json"])
             .contains("iqn.2026-11.io.md99:reader")
     );
+    convert_and_compare(&cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -194,7 +204,7 @@ async fn a_crashed_cluster_of_0_4_0_keeps_every_byte_and_its_unfinished_import()
     check_every_byte(&cluster, 0).await;
     assert_eq!(status(&cluster)["feature_level"], 4);
     cluster.wait_status_says("unfinished import");
-    finish_upgrade(&cluster);
+    convert_and_compare(&cluster).await;
     assert_eq!(status(&cluster)["feature_level"], FeatureLevel::SUPPORTED.0);
 }
 
@@ -216,6 +226,7 @@ async fn a_crashed_cluster_of_0_5_0_keeps_every_byte_and_its_backup_settings() {
     let standby = &cluster.json(&["show-volume", "spare", "--json"])["standby"];
     assert_eq!(standby["source"], "private");
     assert_eq!(standby["max_lag_ms"], 366 * day_ms);
+    convert_and_compare(&cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -233,15 +244,8 @@ async fn writes_that_are_only_in_the_logs_of_layout_5_are_read_offline_and_repla
     let in_place = || std::fs::read(&replica).unwrap()[8 * MIB..9 * MIB].to_vec();
     assert!(in_place() == vec![1; MIB], "the writes are only in the log");
 
-    let image = cluster.dir().join("image");
-    cluster.ok(&[
-        "read-replicas",
-        "--output",
-        image.to_str().unwrap(),
-        pool.to_str().unwrap(),
-    ]);
     assert!(
-        std::fs::read(image).unwrap() == expected,
+        read_offline(&cluster, &[]) == expected,
         "read-replicas applies the log"
     );
 
@@ -252,6 +256,65 @@ async fn writes_that_are_only_in_the_logs_of_layout_5_are_read_offline_and_repla
         in_place() == expected,
         "opening the replica applies the log"
     );
+}
+
+/// The layouts of all replicas, as their superblocks have them. An unreadable one counts as 0.
+fn layouts(cluster: &TestCluster) -> BTreeSet<u32> {
+    let entries = |dir: std::path::PathBuf| dir.read_dir().unwrap().map(|it| it.unwrap().path());
+    MEMBERS[..3]
+        .iter()
+        .flat_map(|node| entries(cluster.home(node).join("pools")))
+        .flat_map(entries)
+        .filter_map(|file| replica_path(&file))
+        .map(|path| Label::read(&path).map_or(0, |label| label.superblock.version()))
+        .collect()
+}
+
+/// Waits until every replica is converted, and `status` lists none as left.
+pub fn wait_for_layout_7(cluster: &TestCluster) {
+    wait_until("layout 7", || match layouts(cluster) {
+        found if found == [7].into() => Ok(()),
+        found => Err(format!("{found:?}")),
+    });
+    cluster.wait_status("no old layout", |status| {
+        let mut findings = status["findings"].as_array().into_iter().flatten();
+        findings.all(|finding| finding["code"] != "replica-old-layout")
+    });
+}
+
+/// Finishes the upgrade while `tank` is open and `archive` is idle. Compares both after a restart,
+/// and without the cluster.
+async fn convert_and_compare(cluster: &TestCluster) {
+    assert!(!layouts(cluster).contains(&7), "a rollback is possible");
+    cluster.ok(&["unexport-volume", "archive"]);
+    finish_upgrade(cluster);
+    wait_for_layout_7(cluster);
+    cluster.down();
+    for (volume, image) in fixture_images() {
+        assert!(
+            read_offline(cluster, &["--volume", volume]) == image,
+            "{volume}"
+        );
+    }
+    cluster.dev_up(&[]);
+    cluster.ok(&["export-volume", "archive"]);
+    check_every_byte(cluster, 0).await;
+}
+
+/// The image that `read-replicas` makes of node-1's pools.
+fn read_offline(cluster: &TestCluster, args: &[&str]) -> Vec<u8> {
+    let image = cluster.dir().join("image");
+    let pools = cluster.home("node-1").join("pools");
+    let command = [
+        "read-replicas",
+        "--output",
+        image.to_str().unwrap(),
+        pools.to_str().unwrap(),
+    ];
+    cluster.ok(&[&command, args].concat());
+    let contents = std::fs::read(&image).unwrap();
+    std::fs::remove_file(image).unwrap();
+    contents
 }
 
 /// Repeats the command until the leader has heard from every member.

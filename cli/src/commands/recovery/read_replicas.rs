@@ -138,6 +138,9 @@ fn open_all(paths: &[PathBuf]) -> Outcome<Vec<OfflineReplica>> {
                         file.display()
                     ));
                 }
+                if replica.has_lost_superblocks() {
+                    warn(format!("{}: no valid md99 superblock", file.display()));
+                }
                 replicas.push(replica);
             }
             Err(problem @ FileProblem::Locked { .. }) => {

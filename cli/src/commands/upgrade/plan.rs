@@ -18,12 +18,13 @@ pub(super) const HELM_ADVICE: &str = "upgrade a cluster in Kubernetes with `helm
 pub(super) type Release = [u32; 3];
 
 /// The first release that supports each feature level.
-const FIRST_RELEASES: [(FeatureLevel, Release); 5] = [
+const FIRST_RELEASES: [(FeatureLevel, Release); 6] = [
     (FeatureLevel::BASE, [0, 1, 0]),
     (FeatureLevel::LAYOUT_4, [0, 2, 0]),
     (FeatureLevel::MEMBERSHIP, [0, 3, 0]),
     (FeatureLevel::SNAPSHOTS, [0, 4, 0]),
     (FeatureLevel::TENANT_LIMITS, [0, 5, 0]),
+    (FeatureLevel::LAYOUT_7, [0, 6, 0]),
 ];
 
 /// Reads the start of a program's or a package's version, such as `0.5.0-1.el9`.

@@ -82,7 +82,7 @@ pub struct ReplicaAssignment {
     pub is_added: bool,
     /// The volume's geometry.
     pub descriptor: VolumeDescriptor,
-    /// The newest replica layout that the cluster's feature level allows.
+    /// The layout in which it is formatted. From feature level 6, it is then converted to layout 7.
     pub layout: LayoutVersion,
 }
 

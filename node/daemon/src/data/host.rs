@@ -1,6 +1,7 @@
 //! Connects the data plane to the control plane. Creates and opens the replicas that the metadata
 //! places on this node, and deletes those that have a tombstone.
 
+mod conversion;
 mod disks;
 mod forecast;
 mod guard;
@@ -145,6 +146,8 @@ struct Replicas {
     failures: Mutex<BTreeMap<ReplicaId, Reason>>,
     /// Why a replica whose files were tampered with is not safe yet.
     unrescued: Mutex<BTreeMap<ReplicaId, Reason>>,
+    /// The replicas that are known not to have layout 7, although the feature level allows it.
+    unconverted: Mutex<BTreeMap<ReplicaId, conversion::Obstacle>>,
     /// The directory pools' current findings, each of which has been logged.
     logged: Mutex<BTreeSet<(String, String)>>,
     space: Mutex<space::Space>,
@@ -161,6 +164,7 @@ impl Replicas {
             space: Mutex::default(),
             failures: Default::default(),
             unrescued: Default::default(),
+            unconverted: Default::default(),
             logged: Default::default(),
             measured: Default::default(),
         }
@@ -264,12 +268,14 @@ impl ReplicaHost for Host {
     fn create(&self, assignment: ReplicaAssignment) -> HostFuture<()> {
         // A creation that is repeated after a resize must find the size that it began with.
         let assignment = as_stored(&self.replicas.view(), &assignment);
-        let plane = self.replicas.plane.clone();
+        let replicas = self.replicas.clone();
         Box::pin(async move {
-            plane
-                .create_replica(spec(&assignment))
-                .await
-                .map_err(|e| e.to_string())
+            let created = replicas.plane.create_replica(spec(&assignment)).await;
+            created.map_err(|error| error.to_string())?;
+            if conversion::uses_layout_7(&replicas.view()) {
+                replicas.convert(&assignment).await;
+            }
+            Ok(())
         })
     }
 
@@ -428,6 +434,7 @@ async fn start_openers(replicas: Arc<Replicas>, mut follower: PoolFollower) {
                 let mut tasks = JoinSet::new();
                 tasks.spawn(guard::guard(replicas.clone(), pool.clone()));
                 tasks.spawn(open_placed(replicas.clone(), pool.clone()));
+                tasks.spawn(conversion::convert_pool(replicas.clone(), pool.clone()));
                 tasks
             });
         }

@@ -76,6 +76,7 @@ impl<'a> Sources<'a> {
                 .any(|member| member.id() == replica.id());
             replica.id() == newest.id()
                 || is_member
+                    && (!replica.has_lost_superblocks() || newest.has_lost_superblocks())
                     && its.kept_epoch >= best.kept_epoch
                     && its.set.clean.0.saturating_add(1) >= best.set.clean.0
         };
@@ -338,7 +339,7 @@ impl<'a> RegionCopy<'a> {
     /// Whether a crash can explain that the block matches no checksum.
     fn may_be_torn(&self, block: u64) -> bool {
         match self.view.entry(block) {
-            Entry::Checksum(_) => self.view.replica.is_dirty(block / REGION_BLOCKS),
+            Entry::Checksum(_) => self.view.replica.may_be_torn(block),
             entry => entry == Entry::Unverified,
         }
     }

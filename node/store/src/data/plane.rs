@@ -1,5 +1,6 @@
 //! Starts and stops the data plane, and creates, opens and deletes replicas.
 
+mod conversion;
 mod rescue;
 mod sample;
 
@@ -574,15 +575,22 @@ impl DataPlane {
         files: ReplicaFiles,
         create: Create,
     ) -> Result<(), ReplicaProblem> {
+        let mut how = How::Create(create);
         match &files {
             ReplicaFiles::Mem(files) => files.size(&Layout::new(spec.blocks()), true),
             ReplicaFiles::File(files) => {
                 let files = files.clone();
                 let store_spec = spec.store_spec();
-                blocking(move || files.format(&store_spec, create)).await?;
+                let keeps_log = blocking(move || {
+                    files.format(&store_spec, create)?;
+                    Ok(create == Create::Rebuilt && files.has_laps()?)
+                });
+                if keeps_log.await? {
+                    how = How::RebuildAroundLog;
+                }
             }
         }
-        self.open(spec, files, How::Create(create)).await
+        self.open(spec, files, how).await
     }
 
     async fn open(

@@ -11,6 +11,7 @@
 //! - `resize`: grows the replica.
 
 mod completions;
+mod conversion;
 mod dispatch;
 mod fencing;
 mod logging;
@@ -593,14 +594,6 @@ impl ReplicaCore {
     /// Without it, a kill loses those checksums as a power cut does.
     pub fn set_checksum_memory(&mut self, memory: ChecksumMemory) {
         self.unflushed.set_memory(memory);
-    }
-
-    /// Converts a replica with a write log to layout 7 while it serves, unless it has that layout.
-    /// [`Self::layout_version`] tells when that has happened.
-    pub fn convert_to_layout_7(&mut self) {
-        if self.disk.format().has_log() {
-            self.log.want_conversion();
-        }
     }
 
     /// Holds extents of two regions from the first miss on, so that a test with a small replica

@@ -12,6 +12,7 @@
 //! | `disk`, `requests` | the disk operations and the requests in flight |
 //! | `bitset`, `block_mask` | sets of regions or pages, and sets of one request's blocks |
 //! | `open` | creating and opening |
+//! | `offline` | reading the log of layout 7 without a core |
 //! | `attach` | fencing (R1) |
 //! | `dirty_log` | dirty bits, and the metadata pass that makes them durable (R5) |
 //! | `extents` | which dirty bits are set on the disk ahead of scattered writes (R5) |
@@ -61,6 +62,7 @@ mod attach;
 mod bitset;
 mod block_mask;
 mod changes;
+mod conversion_state;
 mod coordinator;
 mod dirty_log;
 mod disk;
@@ -78,6 +80,7 @@ pub mod layout;
 mod log;
 pub mod log_record;
 mod map;
+pub(crate) mod offline;
 mod open;
 mod ops;
 mod page_versions;
@@ -92,6 +95,7 @@ mod write_log;
 
 #[doc(hidden)]
 pub use self::{
+    conversion_state::ConversionState,
     torn::TornBlocks,
     unflushed::{CHECKSUM_MEMORY_WORDS, ChecksumMemory},
 };

@@ -197,7 +197,7 @@ impl Superblock {
             journal,
         });
         let version = match stored_version {
-            HISTORY_VERSION if u32_at(12) & FLAG_LOG == 0 => 4,
+            HISTORY_VERSION | LAPS_VERSION if u32_at(12) & FLAG_LOG == 0 => 4,
             HISTORY_VERSION | LAPS_VERSION => 5,
             other => other,
         };

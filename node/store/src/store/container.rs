@@ -1,4 +1,4 @@
-//! Layouts 4 to 6: where the parts of a replica lie in its container, which is a block device or
+//! Layouts 4 to 7: where the parts of a replica lie in its container, which is a block device or
 //! one file.
 //!
 //! ```text
@@ -27,7 +27,7 @@ use crate::replica::history::CATALOGUE_COPY_BYTES;
 use crate::replica::layout::{BITMAP_BITS, JOURNAL_SLOTS, Layout, MAP_REGIONS, PAGE, PageKind};
 use crate::replica::log_record::LOG_PAGES;
 use crate::replica::superblock::{BadCopy, Superblock};
-use crate::replica::{FileKind, FileLengths};
+use crate::replica::{FileKind, FileLengths, Format, offline};
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
@@ -151,6 +151,12 @@ pub(super) fn read_presence(
 ) -> io::Result<Option<Vec<u64>>> {
     let bytes = medium.read_or_zeroes(PRESENCE + page * PAGE, PAGE as usize)?;
     Ok(codec.decode_bitmap(&bytes, PageKind::Presence, page))
+}
+
+/// Whether the container has a log of layout 7, whatever its superblocks say.
+pub(super) fn has_laps(medium: &impl Medium, format: Format, layout: &Layout) -> io::Result<bool> {
+    let log = medium.read_or_zeroes(WRITE_LOG, (LOG_PAGES * PAGE) as usize)?;
+    Ok(format != Format::V3 && offline::has_floor(format.id(), layout, &log.into()))
 }
 
 /// Erases an earlier header and other programs' signatures from a device of `len` bytes, durably.

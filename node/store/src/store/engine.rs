@@ -194,6 +194,11 @@ impl Engine {
         let area = files.area_for(io);
         let files = area.as_ref().unwrap_or(files);
         match io {
+            DiskIo::Write {
+                file: FileKind::Log,
+                offset,
+                bytes,
+            } if files.is_direct() => self.write_inline(files, FileKind::Log, *offset, bytes),
             _ if files.is_direct() || files.is_for_area(io) || is_large(io) => None,
             DiskIo::Punch { .. } => None,
             _ if files.in_memory() => {
@@ -203,26 +208,40 @@ impl Engine {
             DiskIo::Read { file, offset, len } if *len <= MAX_INLINE_READ => files
                 .read_cached(*file, *offset, *len)
                 .map(|bytes| Ok(DiskData::Read(bytes))),
-            DiskIo::Write { bytes, .. } if bytes.len() <= self.max_inline_write => {
-                let began = Instant::now();
-                if self.writes_wait_until.is_some_and(|until| began < until) {
-                    return None;
-                }
-                let result = files.execute(io);
-                let ended = Instant::now();
-                let throttled = ended - began > THROTTLED;
-                self.max_inline_write = if throttled {
-                    MAX_INLINE_PROBE
-                } else {
-                    MAX_INLINE_WRITE
-                };
-                let pause = THROTTLE_PAUSE.max((ended - began) * allowance::PAUSE);
-                self.writes_wait_until = throttled.then(|| ended + pause);
-                let Description { what, file, offset } = describe(io);
-                Some(outcome(files, what, file, offset, result))
-            }
+            DiskIo::Write {
+                file,
+                offset,
+                bytes,
+            } => self.write_inline(files, *file, *offset, bytes),
             _ => None,
         }
+    }
+
+    /// Copies a write into the page cache, unless the kernel has throttled one lately.
+    fn write_inline(
+        &mut self,
+        files: &FilePair,
+        file: FileKind,
+        offset: u64,
+        bytes: &[u8],
+    ) -> Option<Result<DiskData, DiskError>> {
+        let began = Instant::now();
+        if bytes.len() > self.max_inline_write
+            || self.writes_wait_until.is_some_and(|until| began < until)
+        {
+            return None;
+        }
+        let result = files.write_cached(file, offset, bytes)?;
+        let ended = Instant::now();
+        let throttled = ended - began > THROTTLED;
+        self.max_inline_write = if throttled {
+            MAX_INLINE_PROBE
+        } else {
+            MAX_INLINE_WRITE
+        };
+        let pause = THROTTLE_PAUSE.max((ended - began) * allowance::PAUSE);
+        self.writes_wait_until = throttled.then(|| ended + pause);
+        Some(outcome(files, "write", file, offset, result))
     }
 
     /// Queues an operation. It starts with the next [`kick`](Self::kick) at the latest.
@@ -316,6 +335,11 @@ impl Engine {
         };
         let is_small = match io {
             DiskIo::Commit { bytes, .. } => bytes.len() as u64 <= MAX_INLINE_SYNC,
+            // This is how layout 7 syncs its log.
+            DiskIo::Sync {
+                file: FileKind::Meta,
+                map: true,
+            } if files.has_unsynced_log() => files.has_unsynced_at_most(MAX_INLINE_SYNC),
             _ => {
                 (self.merged.contains_key(number) || files.is_area())
                     && files.has_unsynced_at_most(MAX_INLINE_SYNC)

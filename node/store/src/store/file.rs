@@ -19,7 +19,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use proto_base::id::ReplicaId;
@@ -29,6 +29,7 @@ use rustix::io::{Errno, ReadWriteFlags};
 
 use super::aligned::AlignedBuf;
 use super::area::Area;
+use super::log_cache::{LogCache, MAX_CACHED_BYTES};
 use super::medium::Medium;
 use super::open::{IfMissing, IoMode, open_private};
 use super::tamper::Observed;
@@ -56,6 +57,8 @@ pub struct FilePair {
     layout: Layout,
     /// Bytes of data written since the data file's last sync began, or `u64::MAX` if unknown.
     unsynced_data: AtomicU64,
+    /// Some of those bytes are in the write log.
+    unsynced_log: AtomicBool,
     /// Writes to the block map, which is in the data file.
     map_writes: Writes,
     meta_writes: Writes,
@@ -66,6 +69,7 @@ pub struct FilePair {
     in_memory: bool,
     device: u64,
     direct: bool,
+    log_cache: Arc<LogCache>,
     container: Option<Container>,
     /// The snapshot area, if these files can have one.
     pub(super) area: Option<Arc<Area>>,
@@ -341,6 +345,7 @@ impl FilePair {
             meta,
             layout,
             unsynced_data,
+            unsynced_log: AtomicBool::new(false),
             map_writes,
             meta_writes,
             dir,
@@ -349,6 +354,7 @@ impl FilePair {
             in_memory,
             device,
             direct: false,
+            log_cache: Arc::default(),
             container: None,
             area: None,
             area_start: None,
@@ -363,11 +369,13 @@ impl FilePair {
             meta: self.meta.try_clone()?,
             layout: Layout::new(blocks),
             unsynced_data: AtomicU64::new(u64::MAX),
+            unsynced_log: AtomicBool::new(false),
             map_writes: Writes::new(),
             meta_writes: Writes::new(),
             dir: self.dir.clone(),
             cache_key: self.cache_key.clone(),
             container: self.container.clone(),
+            log_cache: self.log_cache.clone(),
             area: self.area.clone(),
             observed: self.observed.clone(),
             ..*self
@@ -563,6 +571,9 @@ impl FilePair {
     /// Records a completed write, even a failed one. Call this before the core receives the
     /// completion.
     pub(crate) fn wrote(&self, file: FileKind, offset: u64, len: usize) {
+        if file == FileKind::Log {
+            self.unsynced_log.store(true, Ordering::Relaxed);
+        }
         match file {
             FileKind::Data | FileKind::Log | FileKind::Catalogue | FileKind::Area => {
                 let add = |known: u64| Some(known.saturating_add(len as u64));
@@ -580,6 +591,10 @@ impl FilePair {
     /// Whether a sync of the data file has at most this many bytes of data to write.
     pub(crate) fn has_unsynced_at_most(&self, bytes: u64) -> bool {
         self.unsynced_data.load(Ordering::Acquire) <= bytes
+    }
+
+    pub(crate) fn has_unsynced_log(&self) -> bool {
+        self.unsynced_log.load(Ordering::Relaxed)
     }
 
     /// Whether a sync of the data file also covers every write to the core's meta file.
@@ -601,6 +616,15 @@ impl FilePair {
         (self.syncs_header_alone() && step.part == Part::Meta).then_some(container::HEADER_BYTES)
     }
 
+    /// The descriptor for a step of a sync. On a device, a commit may run beside the sync, and would
+    /// consume the writeback error of a cached record if both used one descriptor (R9).
+    pub(crate) fn file_to_sync(&self, step: SyncStep) -> &File {
+        match self.log_cache.opened() {
+            Some(cached) if self.is_block_device() => cached,
+            _ => self.part(step.part()),
+        }
+    }
+
     /// Begins a sync, and returns its first step.
     pub(crate) fn sync_step(&self, file: FileKind, map: bool) -> SyncStep {
         if self.syncs_header_alone() && file == FileKind::Meta && !map {
@@ -618,6 +642,7 @@ impl FilePair {
         };
         if file == FileKind::Data {
             self.unsynced_data.store(0, Ordering::Release);
+            self.unsynced_log.store(false, Ordering::Relaxed);
         }
         let map_too = file == FileKind::Meta && map && !self.map_writes.are_synced();
         if file == FileKind::Data || map_too && self.meta_writes.are_synced() {
@@ -733,7 +758,7 @@ impl FilePair {
             DiskIo::Sync { file, map } => {
                 let mut next = Some(self.sync_step(*file, *map));
                 while let Some(step) = next {
-                    self.part(step.part()).sync_data()?;
+                    self.file_to_sync(step).sync_data()?;
                     next = self.step_done(step);
                 }
                 Ok(DiskData::None)
@@ -753,6 +778,26 @@ impl FilePair {
     /// supported.
     pub(crate) fn in_memory(&self) -> bool {
         self.in_memory
+    }
+
+    /// Copies a write into the page cache. Returns `None` if it needs direct I/O. Only the data
+    /// thread may call this; see `log_cache`.
+    pub(crate) fn write_cached(
+        &self,
+        file: FileKind,
+        offset: u64,
+        bytes: &[u8],
+    ) -> Option<io::Result<DiskData>> {
+        let (mut part, at) = self.place(file, offset, bytes.len() as u64);
+        if self.direct {
+            if file != FileKind::Log || bytes.len() > MAX_CACHED_BYTES {
+                return None;
+            }
+            part = self.log_cache.open(part, self.is_block_device())?;
+        }
+        let result = part.write_all_at(bytes, at);
+        self.wrote(file, offset, bytes.len());
+        Some(result.map(|()| DiskData::None))
     }
 
     /// Reads from the page cache without blocking. Returns `None` unless the whole range is cached.

@@ -2,11 +2,12 @@
 //!
 //! - [`file`]: creates, locks, opens and deletes a replica's files;
 //! - `open`: opens and formats a replica in either layout, in a directory or on a device;
-//! - [`container`]: the offsets of layouts 4 and 5;
+//! - [`container`]: the offsets of layouts 4 to 7;
 //! - `area`: the snapshot area of a container, in a file or a logical volume;
 //! - `grow`, `grow3`: enlarge a replica in layout 4 and in layout 3;
 //! - [`descriptor`]: the volume descriptor that each replica carries;
 //! - `device`, `medium`, `aligned`: block devices and direct I/O;
+//! - `log_cache`: cached log records beside direct I/O;
 //! - `checksum_memory`: the checksums of unflushed writes, where they outlive a killed process;
 //! - [`era`], imported as `cache_generation`: page-cache generations, which tell whether earlier
 //!   processes' unsynced writes still exist;
@@ -18,8 +19,8 @@
 //!
 //! The data thread runs an operation inline if the page cache can serve it at once: a small
 //! buffered write is a memory copy, and a read with `RWF_NOWAIT` never waits for a disk. After the
-//! kernel has throttled a write, writes go to the backend for a while. With direct I/O, only a lone
-//! sync or commit runs inline.
+//! kernel has throttled a write, writes go to the backend for a while. With direct I/O, only a cached
+//! log record and a lone sync or commit run inline.
 
 mod aligned;
 mod allowance;
@@ -35,6 +36,7 @@ pub mod file;
 mod grow;
 mod grow3;
 pub(crate) mod lock;
+mod log_cache;
 mod medium;
 pub mod mem;
 pub mod offline;

@@ -2,6 +2,7 @@
 //! in memory. Everything here blocks.
 
 mod layers;
+mod salvage;
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -11,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use proto_base::catalogue::Catalogue;
 use proto_base::limits::{BLOCK_SIZE, MAX_MIRROR_SIZE, REGION_BLOCKS};
+use proto_frame::frame::block_sum;
 use rustix::fs::{FlockOperation, OFlags};
 
 use self::layers::History;
@@ -21,9 +23,9 @@ use super::file::FileProblem;
 use super::grow3;
 use super::medium::Medium;
 use crate::replica::format::PageCodec;
-use crate::replica::lap_record;
 use crate::replica::layout::{BITMAP_BITS, Layout, MAP_BLOCKS, MapPage, PAGE, PageKind};
-use crate::replica::log_record::{LOG_PAGES, LogReader, LoggedBlock};
+use crate::replica::log_record::{LOG_PAGES, LogContents, LogReader, LoggedBlock};
+use crate::replica::offline::StoredLaps;
 use crate::replica::superblock::Superblock;
 use crate::replica::{FileKind, Format};
 
@@ -45,7 +47,7 @@ impl Label {
     /// # Errors
     /// As for [`OfflineReplica::open`].
     pub fn read(path: &Path) -> Result<Self, FileProblem> {
-        Ok(OfflineReplica::open_label(path, false)?.label)
+        Ok(OfflineReplica::open_label(path, false, |_| None)?.label)
     }
 
     /// The newest catalogue version whose frozen layers the replica holds completely (S7).
@@ -75,6 +77,8 @@ pub struct OfflineReplica {
     presence: Vec<Option<Vec<u64>>>,
     /// The blocks in the write log, which are at least as new as those in place.
     logged: BTreeMap<u64, LoggedBlock>,
+    /// Only layout 7 has it.
+    laps: Option<StoredLaps>,
     history: History,
 }
 
@@ -120,44 +124,47 @@ impl OfflineReplica {
     /// With `exclusive`, no node may have it open.
     ///
     /// # Errors
-    /// [`FileProblem`], also if there is no valid superblock.
+    /// [`FileProblem`], also if there is no valid superblock and nothing can stand in for it.
     pub fn open(path: &Path, exclusive: bool) -> Result<Self, FileProblem> {
-        let mut replica = Self::open_label(path, exclusive)?;
+        let mut replica = Self::open_label(path, exclusive, salvage::stand_in)?;
         let layout = replica.layout;
-        let format = replica.label.superblock.format;
         replica.dirty = replica.bitmap(PageKind::Dirty, layout.dirty(0), layout.dirty_pages);
         replica.presence = replica.bitmap(
             PageKind::Presence,
             layout.presence(0),
             layout.presence_pages,
         );
-        if replica.label.superblock.torn.is_some() {
-            let log = replica
-                .read(FileKind::Log, 0, LOG_PAGES * PAGE)
-                .map_err(|source| FileProblem::Io {
-                    path: replica.path.clone(),
-                    source,
-                })?;
-            let log = bytes::Bytes::from(log);
-            let page = |at| Some(log.slice((at * PAGE) as usize..((at + 1) * PAGE) as usize));
-            let contents = lap_record::read(format.id(), &layout, page);
-            replica.logged = contents.blocks;
-            replica.has_lost_writes = contents.has_lost_writes;
-        } else if format.has_log() {
-            let read = |offset, len: u32| replica.read(FileKind::Log, offset, len.into());
-            let logged = LogReader::new(format.id(), layout.blocks).read_all(read);
-            let log = logged.map_err(|source| FileProblem::Io {
-                path: replica.path.clone(),
-                source,
-            })?;
-            replica.logged = log.blocks;
-            replica.has_lost_writes = log.has_lost_writes;
-        }
+        let log = replica.read_log().map_err(|source| FileProblem::Io {
+            path: replica.path.clone(),
+            source,
+        })?;
+        replica.logged = log.blocks;
+        replica.has_lost_writes = log.has_lost_writes;
         replica.open_history();
         Ok(replica)
     }
 
-    fn open_label(path: &Path, exclusive: bool) -> Result<Self, FileProblem> {
+    fn read_log(&mut self) -> io::Result<LogContents> {
+        let format = self.label.superblock.format;
+        if let Some(torn) = self.label.superblock.torn.clone() {
+            let log = self.read(FileKind::Log, 0, LOG_PAGES * PAGE)?;
+            let (laps, data) = StoredLaps::decode(self.codec(), &self.layout, torn, &log.into());
+            self.laps = Some(laps);
+            return Ok(data);
+        }
+        if !format.has_log() {
+            return Ok(LogContents::default());
+        }
+        let read = |offset, len: u32| self.read(FileKind::Log, offset, len.into());
+        LogReader::new(format.id(), self.layout.blocks).read_all(read)
+    }
+
+    /// `stand_in` may supply a superblock if no copy is valid.
+    fn open_label(
+        path: &Path,
+        exclusive: bool,
+        stand_in: fn(&File) -> Option<Superblock>,
+    ) -> Result<Self, FileProblem> {
         let data = open(path, exclusive)?;
         let redo = path.with_extension("grow");
         let is_pair = path.extension().is_some_and(|it| it == "data");
@@ -201,7 +208,9 @@ impl OfflineReplica {
             .max_by_key(|copy| copy.generation);
         let not_a_replica =
             || FileProblem::opening(path, io::Error::other("no valid md99 superblock"));
-        let superblock = superblock.ok_or_else(not_a_replica)?;
+        let superblock = superblock
+            .or_else(|| stand_in(&data).filter(is_usable))
+            .ok_or_else(not_a_replica)?;
         let is_its_own = |copy: &StoredDescriptor| {
             (copy.ids, copy.format) == (superblock.ids, superblock.format)
         };
@@ -228,6 +237,7 @@ impl OfflineReplica {
             presence: Vec::new(),
             logged: BTreeMap::new(),
             has_lost_writes: false,
+            laps: None,
             history: History::None,
         };
         replica.label.catalogue = replica.read_catalogue();
@@ -298,11 +308,16 @@ impl OfflineReplica {
         }
         let first = index * MAP_BLOCKS;
         let logged = self.logged.range(first..first + MAP_BLOCKS);
-        let mut map = if is_set(&self.presence, index) {
+        let is_known = self.laps.as_ref().is_some_and(|it| it.knows_page(index));
+        let mut map = if is_known || is_set(&self.presence, index) {
             let bytes = self
                 .read(FileKind::Meta, self.layout.map(index), PAGE)
                 .unwrap_or_default();
-            self.codec().decode_map(&bytes, index).0
+            let checksum_of = |block| Some(block_sum(&self.read_blocks(block, 1).ok()?));
+            match &self.laps {
+                Some(laps) => laps.decode_map(&bytes, index, |it| self.is_dirty(it), checksum_of),
+                None => self.codec().decode_map(&bytes, index).0,
+            }
         } else {
             logged.clone().next().map(|_| MapPage::empty())?
         };
@@ -313,6 +328,20 @@ impl OfflineReplica {
             map.clear(at);
         }
         Some(map)
+    }
+}
+
+#[doc(hidden)]
+impl OfflineReplica {
+    /// Whether a crash can explain that a block does not match its checksum.
+    pub fn may_be_torn(&self, block: u64) -> bool {
+        let is_named = self.laps.as_ref().is_none_or(|it| it.may_be_torn(block));
+        is_named && self.is_dirty(block / REGION_BLOCKS)
+    }
+
+    /// Whether it has lost both superblocks, so that it may be stale or incomplete.
+    pub fn has_lost_superblocks(&self) -> bool {
+        self.label.superblock.generation == salvage::STAND_IN_GENERATION
     }
 }
 

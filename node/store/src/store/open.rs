@@ -32,7 +32,7 @@ pub enum IoMode {
     Auto,
 }
 
-/// The layout for a new replica.
+/// The layout in which a replica is formatted. Layouts 6 and 7 are reached by conversion.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LayoutVersion {
     #[default]
@@ -280,6 +280,15 @@ impl FilePair {
             }
         }
         Ok(false)
+    }
+
+    /// Whether these files have a log of layout 7, which a rebuilt replica must replay.
+    pub(crate) fn has_laps(&self) -> Result<bool, FileProblem> {
+        let Some(Container { path, format, .. }) = self.container() else {
+            return Ok(false);
+        };
+        container::has_laps(self.part(Part::Data), *format, self.layout())
+            .map_err(|source| FileProblem::opening(path, source))
     }
 
     /// The length of a container, which must be enough for `spec`.

@@ -426,7 +426,7 @@ impl Running {
                 let step = self.step.expect("a sync has its step");
                 // A length of zero means the whole file.
                 let len = self.files.sync_range_bytes(step).unwrap_or(0);
-                opcode::Fsync::new(fd(self.files.part(step.part())))
+                opcode::Fsync::new(fd(self.files.file_to_sync(step)))
                     .len(len)
                     .flags(types::FsyncFlags::DATASYNC)
                     .build()

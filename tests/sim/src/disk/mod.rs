@@ -1061,7 +1061,7 @@ impl Disk {
     pub fn lose_cache(&mut self, rng: &mut Rng) {
         self.data.lose(rng);
         self.meta.lose(rng);
-        if self.format.has_log() {
+        if self.format.has_log() || self.may_have_laps() {
             self.log.lose(rng);
             self.read_log();
         }

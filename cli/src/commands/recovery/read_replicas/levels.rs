@@ -191,6 +191,11 @@ impl<'a> Plan<'a> {
                 .collect();
             self.notes
                 .push(format!("{mirror}: reading {}", paths.join(", ")));
+            if sources.current.iter().any(|it| it.has_lost_superblocks()) {
+                self.gaps.push(format!(
+                    "{mirror} is read from a replica without superblocks, which may be outdated or incomplete"
+                ));
+            }
             // A frozen layer is the same on every replica that covers it.
             if let Some(risk) = staleness(spec, &standing)
                 && layer.frozen.is_none()

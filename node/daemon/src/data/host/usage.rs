@@ -86,6 +86,7 @@ impl Replicas {
         for pool in pools.iter_mut() {
             self.add_replica_problems(pool, &assigned);
         }
+        self.add_conversion_notes(&mut pools, &assigned);
         self.measure_space(&mut pools).await;
         pools
     }

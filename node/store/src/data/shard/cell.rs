@@ -23,8 +23,8 @@ use crate::data::plane::{ReplicaSpec, ReplicaState, ReplicaStatus};
 use crate::data::presence::Intactness;
 use crate::replica::history::{HistoryStatus, PoolShare};
 use crate::replica::{
-    Config, FaultReason, FileLengths, Input, Notice, OpId, OpenError, OpenReport, Output,
-    ReplicaCore, ReplicaIds,
+    Config, ConversionState, Create, FaultReason, FileLengths, Input, Notice, OpId, OpenError,
+    OpenReport, Output, ReplicaCore, ReplicaIds,
 };
 use crate::store::ReplicaFiles;
 
@@ -273,6 +273,20 @@ impl ReplicaCell {
         }
     }
 
+    pub(super) fn convert(&self) {
+        if let State::Open(core) = &mut self.inner.borrow_mut().state {
+            core.convert_to_layout_7();
+        }
+    }
+
+    /// `None` unless the replica is open.
+    pub(super) fn conversion_state(&self) -> Option<ConversionState> {
+        match &self.inner.borrow().state {
+            State::Open(core) => Some(core.conversion_state()),
+            _ => None,
+        }
+    }
+
     /// See [`ReplicaCore::set_pool_share`].
     pub(super) fn set_pool_share(&self, share: Option<PoolShare>) {
         if let Some(core) = self.inner.borrow_mut().state.core() {
@@ -326,6 +340,11 @@ impl ReplicaCell {
         let mut out = Vec::new();
         let mut core = match how {
             How::Create(create) => ReplicaCore::create_as(format, config, create, &mut out),
+            How::RebuildAroundLog => {
+                let mut core = ReplicaCore::create_as(format, config, Create::Rebuilt, &mut out);
+                core.keep_layout_7();
+                core
+            }
             How::Open => ReplicaCore::open_as(format, config, lengths, &mut out),
         };
         core.set_pool_share(None);

@@ -7,7 +7,7 @@ use proto_tls::tls::Peer;
 use tokio::sync::oneshot;
 
 use crate::data::plane::{DiskSample, ReplicaSpec, ReplicaStatus};
-use crate::replica::{Create, OpenError};
+use crate::replica::{ConversionState, Create, OpenError};
 use crate::store::ReplicaFiles;
 
 /// Receives the result of opening a replica.
@@ -31,6 +31,16 @@ pub(in crate::data) enum Command {
     Status {
         replica: ReplicaId,
         done: oneshot::Sender<Option<ReplicaStatus>>,
+    },
+    /// Starts to convert a replica to layout 7, if it is open.
+    Convert {
+        replica: ReplicaId,
+        done: oneshot::Sender<()>,
+    },
+    /// Answers `None` unless the replica is open.
+    ConversionState {
+        replica: ReplicaId,
+        done: oneshot::Sender<Option<ConversionState>>,
     },
     /// Lists all replicas of this thread.
     List {
@@ -65,6 +75,8 @@ pub(in crate::data) struct Hello {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::data) enum How {
     Create(Create),
+    /// [`Create::Rebuilt`], for a replica whose log shows that it has layout 7.
+    RebuildAroundLog,
     Open,
 }
 

@@ -591,6 +591,17 @@ impl Thread {
             Command::Status { replica, done } => {
                 _ = done.send(self.replicas.get(replica).map(|cell| cell.status()))
             }
+            Command::Convert { replica, done } => {
+                if let Some(cell) = self.replicas.get(replica).cloned() {
+                    cell.convert();
+                    self.input(&cell, Input::Tick);
+                }
+                let _ = done.send(());
+            }
+            Command::ConversionState { replica, done } => {
+                let cell = self.replicas.get(replica);
+                let _ = done.send(cell.and_then(|cell| cell.conversion_state()));
+            }
             Command::List { done } => {
                 _ = done.send(
                     self.replicas

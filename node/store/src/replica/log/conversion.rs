@@ -1,4 +1,4 @@
-//! Converts a replica with the log of layout 5 to layout 7, while it serves.
+//! Converts a replica in layout 4, 5 or 6 to layout 7, while it serves.
 //!
 //! 1. The old log takes no more writes, and is emptied.
 //! 2. Its pages are filled with zeroes and synced. That allocates them, and removes any record or
@@ -6,19 +6,20 @@
 //! 3. Both copies of the floor are stored.
 //! 4. The superblocks get the new version. This is the commit point.
 //!
-//! A crash before step 4 leaves layout 5 with an empty log. Until step 4 has ended, writes go in
+//! A crash before step 4 leaves the old layout with an empty log. Until step 4 has ended, writes go in
 //! place without an intent, so the new superblock says that any block may be torn (W5). The
 //! coordinator removes that once a flush has covered those writes.
 
 use bytes::Bytes;
 
+use super::Log;
 use super::laps::store_floor;
 use crate::replica::disk::{Disk, Io};
 use crate::replica::lap_record::FLOOR_PAGES;
 use crate::replica::layout::PAGE;
 use crate::replica::log_record::LOG_PAGES;
 use crate::replica::ops::ZEROES;
-use crate::replica::{DiskIo, FileKind, Output};
+use crate::replica::{ConversionState, DiskIo, FileKind, Output};
 
 /// The number of the first lap.
 pub(super) const FIRST_LAP: u64 = 1;
@@ -41,6 +42,17 @@ pub(super) enum Conversion {
     /// The log is ready for the superblock.
     Prepared,
     StoringSuperblock,
+}
+
+impl Log {
+    pub(in crate::replica) fn conversion_state(&self) -> ConversionState {
+        match self.conversion {
+            None if self.has_laps() => ConversionState::Done,
+            None => ConversionState::NotStarted,
+            Some(Conversion::Waiting { until_ms: 1.. }) => ConversionState::Postponed,
+            Some(_) => ConversionState::Running,
+        }
+    }
 }
 
 impl Conversion {

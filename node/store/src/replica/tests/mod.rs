@@ -1,5 +1,6 @@
 //! Tests of the core on an in-memory disk that loses unsynced writes, tears them and flips bits.
 
+mod conversion;
 mod crash;
 mod fence;
 mod full;

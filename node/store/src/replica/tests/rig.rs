@@ -249,7 +249,7 @@ impl Rig {
             data: SimFile::new(layout.data_len(), fill_of(format)),
             meta: SimFile::new(layout.meta_len(), fill_of(format)),
             log: SimFile::new(
-                if format.has_log() {
+                if format.has_old_contents() {
                     log_record::LOG_PAGES * B as u64
                 } else {
                     0

@@ -3,6 +3,7 @@
 mod area;
 mod grow;
 mod grow_attached;
+mod layout7;
 mod open;
 mod rig;
 mod tamper;

@@ -83,7 +83,11 @@ impl Replica {
         } else {
             let create = creation_mode(found, Create::Clean);
             files.format(spec, create).unwrap();
-            ReplicaCore::create_as(files.disk_format(), config, create, &mut out)
+            let mut core = ReplicaCore::create_as(files.disk_format(), config, create, &mut out);
+            if create == Create::Rebuilt && files.has_laps().unwrap() {
+                core.keep_layout_7();
+            }
+            core
         };
         let mut replica = Self {
             files,
@@ -111,6 +115,20 @@ impl Replica {
         Ok(replica)
     }
 
+    /// Like the engine, this writes through the page cache where it can.
+    fn execute(&self, io: &DiskIo) -> DiskData {
+        if let DiskIo::Write {
+            file: FileKind::Log,
+            offset,
+            bytes,
+        } = io
+            && let Some(result) = self.files.write_cached(FileKind::Log, *offset, bytes)
+        {
+            return result.unwrap();
+        }
+        self.files.execute(io).unwrap()
+    }
+
     /// Executes disk operations until there are none, and returns the core's answer.
     fn run(&mut self, out: Vec<Output>) -> Output {
         let mut pending = VecDeque::from(out);
@@ -123,7 +141,7 @@ impl Replica {
                         0,
                         Input::DiskDone {
                             op,
-                            result: Ok(self.files.execute(&io).unwrap()),
+                            result: Ok(self.execute(&io)),
                         },
                         &mut out,
                     );
@@ -163,6 +181,11 @@ impl Replica {
 
     /// Fills blocks with one byte, durably.
     pub fn write(&mut self, block: u64, count: usize, fill: u8) {
+        self.write_unflushed(block, count, fill);
+        self.flush();
+    }
+
+    pub fn write_unflushed(&mut self, block: u64, count: usize, fill: u8) {
         let data = Bytes::from(vec![fill; count * 4096]);
         self.ask(Request::Write {
             block: BlockIndex(block),
@@ -170,6 +193,15 @@ impl Replica {
             sums: block_sums(&data),
             data,
         });
+    }
+
+    pub fn convert(&mut self) {
+        self.core.convert_to_layout_7();
+        self.flush();
+        assert_eq!(self.core.conversion_state(), ConversionState::Done);
+    }
+
+    fn flush(&mut self) {
         self.flushes += 1;
         self.ask(Request::Flush {
             flush: FlushNo(self.flushes),

@@ -1,0 +1,111 @@
+//! What the log of layout 7 says about a replica that no core has open. It applies the rules of a
+//! replay in memory.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use proto_frame::frame::KnownSum;
+use uuid::Uuid;
+
+use super::format::PageCodec;
+use super::lap_record::{self, FLOOR_PAGES};
+use super::layout::{Layout, MAP_BLOCKS, MapPage, PAGE};
+use super::log_record::LogContents;
+use super::page_versions::PageVersions;
+use super::torn::TornBlocks;
+use super::unflushed::Expected;
+
+/// Whether a log has a valid floor, which proves layout 7 without a superblock.
+pub(crate) fn has_floor(format_id: Uuid, layout: &Layout, log: &Bytes) -> bool {
+    let floor = |at| FLOOR_PAGES.contains(&at).then(|| page_of(log, at));
+    !lap_record::read(format_id, layout, floor).has_lost_writes
+}
+
+fn page_of(log: &Bytes, at: u64) -> Bytes {
+    log.slice((at * PAGE) as usize..((at + 1) * PAGE) as usize)
+}
+
+/// The parts of a log that decide how the block map is read.
+#[derive(Debug)]
+pub(crate) struct StoredLaps {
+    codec: PageCodec,
+    versions: PageVersions,
+    /// The map pages that have been durable, whatever the presence bitmap says (W7).
+    known_pages: BTreeSet<u64>,
+    /// The overwrites that may be unfinished, by block.
+    intents: BTreeMap<u64, Expected>,
+    torn: TornBlocks,
+}
+
+impl StoredLaps {
+    /// Decodes a whole log, and also returns its data. `torn` is the superblock's list.
+    pub(crate) fn decode(
+        codec: PageCodec,
+        layout: &Layout,
+        torn: TornBlocks,
+        log: &Bytes,
+    ) -> (Self, LogContents) {
+        let contents = lap_record::read(codec.format.id(), layout, |at| Some(page_of(log, at)));
+        let versions = PageVersions::load(layout, &codec, |at| page_of(log, at));
+        let mut intents: BTreeMap<u64, Expected> = BTreeMap::new();
+        for intent in contents.intents {
+            let expected = intents.entry(intent.block).or_default();
+            expected.unanswered.push(intent.checksum);
+            expected.are_intents = true;
+        }
+        let laps = Self {
+            codec,
+            known_pages: versions.known_pages().collect(),
+            versions,
+            intents,
+            torn,
+        };
+        let data = LogContents {
+            blocks: contents.blocks,
+            has_lost_writes: contents.has_lost_writes,
+        };
+        (laps, data)
+    }
+
+    pub(crate) fn knows_page(&self, index: u64) -> bool {
+        self.known_pages.contains(&index)
+    }
+
+    /// Whether a power cut can explain that the block matches no checksum (W5).
+    pub(crate) fn may_be_torn(&self, block: u64) -> bool {
+        self.torn.contains(block) || self.intents.contains_key(&block)
+    }
+
+    /// Decodes a map page. An outdated page counts as lost (W7), and a block whose data matches a
+    /// newer intent gets its checksum (W5). `checksum_of` reads a block's data.
+    pub(crate) fn decode_map(
+        &self,
+        bytes: &[u8],
+        index: u64,
+        is_dirty: impl Fn(u64) -> bool,
+        checksum_of: impl Fn(u64) -> Option<u32>,
+    ) -> Box<MapPage> {
+        let version = self.codec.map_version(bytes, index);
+        let is_outdated = version.is_some_and(|version| self.versions.is_outdated(index, version));
+        let bytes = if is_outdated { &[] } else { bytes };
+        let (mut map, _) = self.codec.decode_map_after_crash(bytes, index, is_dirty);
+        let first = index * MAP_BLOCKS;
+        for (block, expected) in self.intents.range(first..first + MAP_BLOCKS) {
+            let at = (block - first) as usize;
+            if !map.is_allocated(at) || map.is_marked_bad(at) {
+                continue;
+            }
+            let stored = if map.is_unverified(at) {
+                KnownSum::Lost
+            } else {
+                KnownSum::Is(map.sums[at])
+            };
+            if let Some(actual) = checksum_of(*block)
+                && expected.allows(actual, stored)
+            {
+                map.set(at, actual);
+            }
+        }
+        map
+    }
+}
