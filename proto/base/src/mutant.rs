@@ -74,8 +74,6 @@ mutants! {
     ReleasedTwice: "R4", "mirror/foreground/requests", "a read's lock is released twice";
     SecondCopyWritten: "R4", "data/matcher", "a late copy of a relayed payload is written again";
     DirtyWithoutSync: "R5", "replica/dirty_log", "a region is changed when its dirty bit is written but not synced";
-    ReleasedExtentWritable: "R5", "replica/dirty_log", "a region of a released extent changes without being marked again";
-    ExtentHidesChange: "R6", "replica/dirty_log", "a change in a held extent leaves its region clean in memory";
     FlushPastLog: "R6", "replica/write_log", "a flush begins before the logged blocks are written in place";
     CleanAsBoolean: "R6", "mirror/dirty, replica/dirty_log", "a dirty bit is cleared regardless of the flush number";
     CleanWithoutAll: "R6", "mirror/dirty", "dirty bits are cleared while a replica is out of sync";
@@ -93,8 +91,6 @@ mutants! {
     AbsenceForgotten: "R7", "mirror/replicas/slot", "writes that an absent replica misses are not recorded";
     LossUnseen: "R7", "mirror/replicas/join", "a restarted replica is assumed to have lost nothing";
     OnlyMissedBlocksCompared: "R7", "mirror/replicas/join", "a join compares only the missed blocks of a region in which a crash may have lost others";
-    JoinSkipsUnrecorded: "R7", "mirror/resync", "a join skips the extents of a replica whose changes the session has not recorded";
-    TakeOverSkipsUnrecorded: "R7", "mirror/coordinator", "a new session takes dirty regions for unchanged parts of extents";
     JoinIgnoresItsOwn: "R7", "mirror/resync", "a join ignores the joining replica's own dirty regions";
     KeepTargetOfLateCopy: "R7", "mirror/repair/copier", "a replica keeps its attach while a copy to it may still arrive";
     ServeUnsettled: "R8", "mirror/foreground/admission", "dirty regions are served before they are reconciled";
@@ -146,6 +142,17 @@ mutants! {
     IntentNotAwaited: "R10", "replica/log/writer", "layout 7 overwrites blocks before a durable record names them (W2)";
     AppliedBeforeSync: "R10", "replica/log/writer", "layout 7 writes logged blocks in place before their record is durable (W3)";
     PageVersionIgnored: "R10", "replica/map", "layout 7 accepts a map page that is older than its stored version (W7)";
+    UnnamedBlockTorn: "R10", "replica/unflushed", "after a power cut, layout 7 takes damage to any suspect block for a torn write (W1)";
+    LapBypassed: "R10", "replica/log/laps", "a block changes in place while a lap or the checksum journal names it (W4)";
+    TornBlockUnlisted: "R10", "replica/open", "the blocks of an unfinished intent are not listed as torn (W5)";
+    LogGapIgnored: "R10", "replica/open", "a replica that has lost a durable record reports no loss (W6)";
+    RetiredUnmarked: "R10", "replica/log/laps", "a lap is retired before the dirty bits of its blocks are durable (W8)";
+    DeferralForgotten: "R10", "replica/deferral", "a replica that lost power while it deferred dirty bits claims to know its losses (W9)";
+    UnlistedLossServed: "R10", "mirror/take_over", "a take-over goes on without a member, although any region may lack a write (W9)";
+    JournalNotReplayed: "R10", "replica/log/laps", "opening ignores the checksum journal (W10)";
+    CutUnflushed: "R10", "mirror/cuts", "a cut is agreed before its writes are durable on every replica (W11)";
+    RecentListTrusted: "R10", "mirror/cuts", "only recent blocks are compared with a replica that lacks older ones (W11)";
+    RecentLogIgnored: "R10", "replica/recent", "opening leaves the logged blocks out of the recent ones (W12)";
     LogNeverCut: "R11", "raft/core", "the raft log is never compacted";
     EarlyPayloadsUnbounded: "R11", "data/matcher", "payloads wait for their headers without a limit";
     LostRelayUnnoticed: "R12", "mirror/replicas/relayed", "the gateway never supplies a payload that a relay has lost";

@@ -2,6 +2,7 @@
 //! tests and the planted faults use them. Each panics if it does not unfold as scripted.
 
 use client::mirror::Standing;
+use client::volume::SessionInput;
 use node::replica::layout::MAP_BLOCKS;
 use proto::cluster::ReasonCode;
 
@@ -24,12 +25,12 @@ pub enum GatewayFate {
 }
 
 impl World {
-    fn write_and_wait(&mut self, block: u64, count: u64, fua: bool) {
+    pub(crate) fn write_and_wait(&mut self, block: u64, count: u64, fua: bool) {
         self.write(0, 0, block, count, fua);
         self.await_replies();
     }
 
-    fn read_and_wait(&mut self, block: u64, count: u64) {
+    pub(crate) fn read_and_wait(&mut self, block: u64, count: u64) {
         self.read(1, 0, block, count);
         self.await_replies();
     }
@@ -74,7 +75,7 @@ impl World {
         self.await_full_redundancy();
     }
 
-    fn await_full_redundancy(&mut self) {
+    pub(crate) fn await_full_redundancy(&mut self) {
         let is_back = |w: &mut Self| w.in_sync() == [0, 1, 2] && w.is_clean();
         assert!(
             self.run_until(90 * SECOND, is_back) || self.failure().is_some(),
@@ -298,7 +299,7 @@ impl World {
     }
 
     /// A disk loses the write of a map page. Its node restarts as the only in-sync replica, so no
-    /// other replica can tell. The volume must fill the page.
+    /// other replica can tell. The others have missed no write, and restore every block.
     pub fn restart_alone_with_an_outdated_map_page(&mut self) {
         self.lose_a_map_write();
         self.kill_node(1, false);
@@ -313,9 +314,44 @@ impl World {
         self.start_node(1);
         self.start_node(2);
         self.await_replies();
-        // A region with a block that is bad everywhere stays suspect until that is rewritten.
-        for first in (0..MAP_BLOCKS).step_by(256) {
-            self.write_and_wait(first, 256, true);
+        self.await_full_redundancy();
+        let errors = self.counters.medium;
+        self.read_and_wait(0, 64);
+        self.read_and_wait(ELSEWHERE - 32, 64);
+        assert!(
+            self.counters.medium == errors || self.failure().is_some(),
+            "the blocks are restored"
+        );
+    }
+
+    /// Every replica loses the last map page of a volume that ends inside a chunk. The host rewrites
+    /// all that it can reach.
+    pub fn lose_the_last_map_page_everywhere(&mut self) {
+        self.open();
+        self.write_and_wait(0, 64, true);
+        self.until("nothing is dirty", |w| w.is_clean());
+        self.kill_gateway(0);
+        for node in 0..3 {
+            self.stop_node(node, Stop::Reboot);
+            self.corrupt_map_page(node, 0);
+            self.start_node(node);
+        }
+        self.start_gateway(0);
+        self.want_on(0, true);
+        self.until("it serves again", |w| w.is_serving());
+        // A real gateway tells each new session the volume's size.
+        let end = self.current().blocks;
+        let size = SessionInput::Grow {
+            bytes: end * PAGE,
+            blocks: vec![self.replicas[0].blocks],
+        };
+        assert!(
+            self.replicas[0].blocks > end,
+            "the volume ends inside a chunk"
+        );
+        self.session_step(0, self.current().id, size);
+        for first in (0..end).step_by(256) {
+            self.write_and_wait(first, 256.min(end - first), true);
         }
         self.await_full_redundancy();
     }

@@ -64,6 +64,7 @@ mod pair;
 mod relay;
 mod remote;
 mod run;
+mod scattered;
 mod scenarios;
 mod script;
 mod setup;

@@ -48,6 +48,8 @@ pub struct Plan {
     /// The operator takes snapshots. Otherwise no seed does, so that the first seeds of other
     /// faults keep their events.
     pub snapshots: bool,
+    /// Every replica has layout 7, and treats all writes as scattered.
+    pub scattered: bool,
 }
 
 impl Plan {
@@ -64,6 +66,7 @@ impl Plan {
             remote: false,
             resizes: false,
             snapshots: false,
+            scattered: false,
         }
     }
     fn churn(self) -> Self {
@@ -110,6 +113,12 @@ impl Plan {
         Self {
             snapshots: true,
             ..self
+        }
+    }
+    fn scattered(self, story: fn(&mut World)) -> Self {
+        Self {
+            scattered: true,
+            ..self.scripted(story)
         }
     }
     fn often(self) -> Self {
@@ -216,10 +225,7 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::EqualiseWithoutLock => plan(DIFFER),
         Mutant::AbortAtOnce => plan(&[Answered]),
         Mutant::ReleasedTwice => plan(&[Assertion]),
-        Mutant::DirtyWithoutSync | Mutant::ReleasedExtentWritable => plan(&[DirtyFirst]),
-        Mutant::ExtentHidesChange => {
-            plan(&[DirtyFirst, CleanMeansEqual, Register, Acknowledged, Entered])
-        }
+        Mutant::DirtyWithoutSync => plan(&[DirtyFirst]),
         Mutant::CleanAsBoolean => plan(&[CleanMeansEqual, DirtyFirst])
             .only(&[Close, SlowDisk, Reset])
             .often(),
@@ -241,10 +247,7 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::AbsenceForgotten => plan(DIFFER),
         Mutant::LossUnseen => plan(DIFFER).scripted(World::return_rolled_back),
         Mutant::OnlyMissedBlocksCompared => plan(DIFFER).scripted(miss_a_write_beside_lost_ones),
-        Mutant::JoinIgnoresItsOwn | Mutant::JoinSkipsUnrecorded => {
-            plan(DIFFER).only(&[LoseFiles, Close])
-        }
-        Mutant::TakeOverSkipsUnrecorded => plan(DIFFER).only(&[TakeOver, PowerCutAll]),
+        Mutant::JoinIgnoresItsOwn => plan(DIFFER).only(&[LoseFiles, Close]),
         Mutant::KeepTargetOfLateCopy => {
             plan(DIFFER).scripted(World::deliver_copy_after_its_source_is_lost)
         }
@@ -333,6 +336,26 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::PageVersionIgnored => {
             plan(&[Register]).scripted(World::restart_alone_with_an_outdated_map_page)
         }
+        Mutant::UnnamedBlockTorn => plan(&[InventedData]).scattered(|world| {
+            world.restart_the_only_replica(Stop::PowerCut, GatewayFate::IsKilled)
+        }),
+        Mutant::LapBypassed | Mutant::JournalNotReplayed => {
+            plan(LOST).scattered(World::cut_power_after_a_retired_lap)
+        }
+        Mutant::TornBlockUnlisted => {
+            plan(&[Medium, Register]).scattered(World::tear_large_overwrites)
+        }
+        Mutant::LogGapIgnored => plan(LOST).scattered(World::damage_a_durable_record),
+        Mutant::RetiredUnmarked => {
+            plan(DIFFER).scattered(World::retire_a_write_that_a_replica_has_missed)
+        }
+        Mutant::DeferralForgotten | Mutant::UnlistedLossServed => {
+            plan(&[Register]).scattered(World::lose_a_write_without_a_trace)
+        }
+        Mutant::CutUnflushed | Mutant::RecentLogIgnored => {
+            plan(DIFFER).scattered(World::cut_power_between_cuts)
+        }
+        Mutant::RecentListTrusted => plan(DIFFER).scattered(World::roll_back_behind_the_cuts),
         Mutant::BadMapUntold => plan(&[DirtyLeft]).scripted(World::write_under_bad_map_page),
         Mutant::FirstBadCopyIsAll => plan(&[Medium]).wants(&[BitFlips]),
         Mutant::TimeoutBeforeSupply => plan(&[Quiet]).scripted(World::relay_through_a_hung_node),
@@ -496,7 +519,6 @@ pub fn first_seed(mutant: Mutant) -> u64 {
         Mutant::ReplayNotBelieved => 10,
         Mutant::KeptTooShort => 13,
         Mutant::TornMapIsAllBad => 5,
-        Mutant::ExtentHidesChange => 88,
         Mutant::LogNeverCut => 5,
         Mutant::PreemptSparesTasks => 23,
         Mutant::StaleReport => 7,
@@ -508,7 +530,6 @@ pub fn first_seed(mutant: Mutant) -> u64 {
         Mutant::UnlockEarly => 8,
         Mutant::AbortAtOnce => 4,
         Mutant::FlushPastLog => 8,
-        Mutant::JoinSkipsUnrecorded => 22,
         Mutant::JoinIgnoresItsOwn => 22,
         Mutant::StaleReservation => 11,
         Mutant::TornRecordReplayed => 8,
@@ -541,10 +562,6 @@ pub fn setup_for(mutant: Mutant, seed: u64, ops: u64) -> Setup {
     let mut setup = faults_for(plan, seed, ops);
     setup.tuning.skips_flushes |=
         matches!(mutant, Mutant::FlushSkipsWrites | Mutant::CachesInOldLease);
-    setup.tuning.skips_extents |= matches!(
-        mutant,
-        Mutant::JoinSkipsUnrecorded | Mutant::TakeOverSkipsUnrecorded
-    );
     setup.write_cache &= mutant != Mutant::WitnessNotAwaited;
     if matches!(
         mutant,
@@ -559,12 +576,8 @@ pub fn setup_for(mutant: Mutant, seed: u64, ops: u64) -> Setup {
         setup.tuning.skips_flushes = true;
         setup.tuning.old_gateway = Some(1);
     }
-    if matches!(
-        mutant,
-        Mutant::ReleasedExtentWritable | Mutant::ExtentHidesChange
-    ) {
-        setup.tuning.extent_nodes = u64::MAX;
-        setup.lulls = true;
+    if plan.scattered {
+        setup = setup.with_scattered_writes();
     }
     if plan.moves {
         // Every node is a founder that holds pools, and a spare one can receive replicas.

@@ -1,4 +1,4 @@
-//! Nearby reads, a short node timeout, worker threads, skipped flushes, held extents, and elections
+//! Nearby reads, a short node timeout, worker threads, skipped flushes, scattered writes, and elections
 //! that start when the leader's streams end.
 
 use client::mirror::Reach;
@@ -28,12 +28,9 @@ pub struct Tuning {
     pub skips_flushes: bool,
     /// This gateway runs 0.4.0, although the other skips flushes.
     pub old_gateway: Option<usize>,
-    /// One bit per node: its replicas hold extents, although they are small. Nodes of 0.4.0 hold
-    /// none.
-    pub extent_nodes: u64,
-    /// Sessions skip the unchanged parts of even small extents. A damaged map page there would then
-    /// wait for a scrub.
-    pub skips_extents: bool,
+    /// One bit per node: in layout 7, its replicas defer dirty bits and journal checksums, although
+    /// they are small. If there is such a node, sessions make cuts.
+    pub scattered_nodes: u64,
     /// One bit per node: it converts its replicas to layout 7, from this time in microseconds.
     pub layout_7_nodes: u64,
     pub layout_7_from: u64,
@@ -59,10 +56,9 @@ impl Setup {
             worker_bytes: rng.chance(700).then(|| rng.pick(&[512, 8 << 10, 32 << 10])),
             skips_flushes: rng.chance(700),
             old_gateway: None,
-            skips_extents: false,
             layout_7_nodes: 0,
             layout_7_from: 0,
-            extent_nodes: rng.pick(&[0, 0b0101, u64::MAX, u64::MAX]),
+            scattered_nodes: rng.pick(&[0, 0b0101, u64::MAX, u64::MAX]),
         };
         let relay = match self.relay {
             // Every node is on the gateway's host.
@@ -110,38 +106,6 @@ impl World {
             self.flush(0, 0);
         }
         self.run_for(100 * MS);
-    }
-
-    /// One node loses power, and then all do. Each time, one region of a held extent has unflushed
-    /// writes and the other is clean.
-    ///
-    /// # Panics
-    /// The scenario does not unfold as scripted.
-    pub fn cut_power_under_a_held_extent(&mut self) {
-        self.open();
-        for (nodes, block) in [(2..3, 10), (0..3, 20)] {
-            self.write(0, 0, 290 + block, 4, false);
-            self.await_replies();
-            self.until("nothing is dirty", |w| w.is_clean());
-            self.write(0, 0, block, 4, false);
-            self.await_replies();
-            for node in nodes.clone() {
-                self.kill_node(node, true);
-            }
-            self.run_for(100 * MS);
-            for node in nodes {
-                self.start_node(node);
-            }
-            self.write(0, 0, 50 + block, 4, false);
-            self.await_replies();
-            self.until("every node is back", |w| {
-                w.in_sync() == [0, 1, 2] && w.is_clean()
-            });
-            for first in [block, 290 + block] {
-                self.read(0, 0, first, 4);
-                self.await_replies();
-            }
-        }
     }
 
     /// Tells a session how near the node of its new link is.

@@ -467,6 +467,7 @@ fn replies() -> Vec<Reply> {
             block: 9,
         },
         Reply::Attached(AttachInfo {
+            has_layout_7: false,
             incarnation: Incarnation(1),
             held: attach,
             asked: 5,

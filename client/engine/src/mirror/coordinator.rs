@@ -187,8 +187,15 @@ impl Mirror {
         }
     }
 
-    pub(crate) fn use_small_extents(&mut self) {
-        self.dirty.use_small_extents();
+    pub(crate) fn cut_often(&mut self) {
+        self.dirty.cuts.set_eager();
+    }
+
+    /// A volume of `volume_bytes` uses this many of the mirror's blocks. Sizes never fall (R13).
+    pub(crate) fn set_used_blocks(&mut self, blocks: u64, volume_bytes: u64) {
+        if self.volume_bytes <= Some(volume_bytes) {
+            self.equaliser.set_used_blocks(blocks);
+        }
     }
 
     /// Sets how near a replica is, which affects only later reads.
@@ -360,7 +367,6 @@ impl Mirror {
 
     fn resync(&mut self) -> (Resync<'_>, &Foreground) {
         let watermark = self.layers.watermark();
-        let may_fold = self.layers.may_fold();
         let Self {
             replicas,
             flusher,
@@ -378,7 +384,6 @@ impl Mirror {
                 set,
                 reconciler,
                 watermark,
-                may_fold,
             },
             foreground,
         )
@@ -423,6 +428,9 @@ impl Mirror {
         if self.dirty.needs_advance(step.now) {
             self.advance_dirty(step);
         }
+        if self.dirty.cuts.needs_advance() && !self.layers.may_fold() {
+            self.advance_cuts(step);
+        }
         !self.needs_another_pass(step)
     }
 
@@ -454,6 +462,7 @@ impl Mirror {
             self.advance_repair(step);
             self.advance_requests(step);
             self.advance_dirty(step);
+            self.advance_cuts(step);
             self.advance_close(step);
             if !self.needs_another_pass(step) {
                 // This comes last, so that the flush for an eviction does not wait behind the
@@ -597,6 +606,27 @@ impl Mirror {
         self.flusher.advance(step, &mut self.replicas, required);
     }
 
+    /// A round of cuts ends whenever the replicas may differ, and pauses during repairs (W11).
+    /// Replicas with a history keep no recent blocks.
+    fn advance_cuts(&mut self, step: &mut Step) {
+        let are_equal = self.phase.is_serving()
+            && self.set.live_members(&self.replicas) == self.replicas.all()
+            && !self.set.is_changing()
+            && !self.replicas.has_faults()
+            && self.reconciler.is_idle();
+        if !are_equal || self.layers.may_fold() {
+            self.dirty.cuts.interrupt();
+        } else if self.equaliser.has_nothing_to_do() {
+            self.dirty.cuts.advance(
+                step,
+                self.cfg.epoch,
+                &mut self.replicas,
+                &mut self.flusher,
+                &self.foreground,
+            );
+        }
+    }
+
     fn advance_dirty(&mut self, step: &mut Step) {
         self.dirty.finish_clear();
         if self.phase.runs_requests() {
@@ -704,6 +734,19 @@ impl Mirror {
             }
             (Purpose::List, Reply::Regions(window)) => {
                 self.replicas.on_window(step, slot, tag, &window)
+            }
+            (
+                Purpose::List,
+                Reply::Recent {
+                    has_unlisted_loss,
+                    blocks,
+                },
+            ) => self
+                .replicas
+                .on_recent(step, slot, has_unlisted_loss, blocks),
+            // An older node has been asked for a region instead.
+            (Purpose::Cut(number), Reply::Done(_) | Reply::Regions(_)) => {
+                self.dirty.cuts.on_reply(slot, number)
             }
             (purpose, Reply::Done(_)) => self.on_done(step, slot, purpose),
             (purpose, Reply::FlushedFoundBad { first, count })
@@ -907,7 +950,11 @@ impl Mirror {
         };
         match opening.poll(step.now, &self.cfg, &mut self.replicas, &self.set, session) {
             Decision::Wait => {}
-            Decision::Open(plan) => self.take_over(step, *plan),
+            Decision::Open(plan) => {
+                if !plan.needs_missing_member || self.recovery.grace_expired(step.now) {
+                    self.take_over(step, *plan);
+                }
+            }
             Decision::NoMember {
                 fallback: Some(slot),
             } => {
@@ -933,27 +980,14 @@ impl Mirror {
 
     /// Applies the take-over plan (R8).
     ///
-    /// 1. Regions that only held extents explain need a flush, and no comparison.
-    /// 2. The reconciler takes the regions that may differ, and holds back the requests for them.
+    /// 1. The reconciler takes the regions that may differ, and holds back the requests for them.
+    /// 2. It compares only the recent blocks, if the members' lists allow that (W11).
     /// 3. The replicas that the plan keeps become members. Every other attached replica starts to
     ///    join.
     /// 4. A loss of acknowledged writes fails the open flushes, and is reported before any request
     ///    is served.
     /// 5. The mirror replays its buffer if the plan says so (R9), and then serves.
-    fn take_over(&mut self, step: &mut Step, mut plan: Plan) {
-        // A session that has been reconciled once has recorded every change since.
-        if self.replay.is_complete() && !self.layers.may_fold()
-            || mutant::is(Mutant::TakeOverSkipsUnrecorded)
-        {
-            for region in self
-                .dirty
-                .unchanged_extents(plan.regions.to_equalise.iter())
-                .iter()
-            {
-                plan.regions.to_equalise.remove(region);
-                plan.regions.to_flush.insert(region);
-            }
-        }
+    fn take_over(&mut self, step: &mut Step, plan: Plan) {
         if plan.regions.blocked.is_empty() {
             self.recovery.finish();
         } else {
@@ -961,7 +995,7 @@ impl Mirror {
         }
         self.dirty.observe_clear(plan.last_clear);
         self.dirty
-            .add_listed(step.now, &plan.dirty, self.flusher.next());
+            .add_inherited(step.now, &plan.dirty, self.flusher.next());
         step.log(Event::TookOver {
             kept: self.replicas.ids_of(plan.keep),
             dirty: plan.dirty.len(),
@@ -971,6 +1005,9 @@ impl Mirror {
         // Beside an intact member nothing is replayed, so a killed member may still lack checksums.
         let is_replayed = self.knows_every_write() && (plan.replay || !self.has_replay());
         self.reconciler.start(plan.regions, is_replayed);
+        if let Some(recent) = self.dirty.cuts.take_over(&self.replicas, plan.keep) {
+            self.reconciler.narrow(recent);
+        }
         for slot in self.replicas.matching(|slot| slot.is_answered()).iter() {
             if plan.keep.contains(slot) {
                 self.replicas[slot].keep(step.now);

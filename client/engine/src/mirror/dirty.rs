@@ -23,6 +23,7 @@ use proto_base::mutant::{self, Mutant};
 use proto_frame::frame::{CleanEntry, Request};
 
 use super::block_mask::BlockMask;
+use super::cuts::Cuts;
 use super::flush::Flusher;
 use super::in_sync::InSyncSet;
 use super::limits;
@@ -51,10 +52,8 @@ const SCATTERED_CLEAR_EVERY_MS: u64 = 6_000;
 /// A clear that clears and announces this many regions is worth its syncs, so the next one is not
 /// put off.
 const LARGE_CLEAR_REGIONS: usize = limits::MAX_CLEAN_REGIONS / 4;
-/// The most regions that are compared although only restarted replicas list them as dirty. A few
-/// such regions may lie under damaged map pages. More are the unchanged parts of the extents that
-/// the replicas held (R5).
-const MAX_UNEXPLAINED_REGIONS: usize = 64;
+/// A mirror of up to this size makes no cuts, because comparing all of it is cheap.
+const UNCUT_REGIONS: u32 = 256;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct DirtyRegion {
@@ -156,7 +155,10 @@ pub struct DirtyRegions {
     last_clear: CleanNo,
     next_check_at: u64,
     threshold: IdleThreshold,
-    has_small_extents: bool,
+    /// The dirty regions whose contents may have changed since their last clear. The others were
+    /// only damaged, repaired or marked ahead.
+    written: RegionSet,
+    pub cuts: Cuts,
 }
 
 impl DirtyRegions {
@@ -180,23 +182,15 @@ impl DirtyRegions {
         self.regions.keys().copied()
     }
 
-    /// The `listed` regions that only held extents explain, because this session has not changed
-    /// them since their last clear. They are equal and durable on each replica whose changes the
-    /// session has recorded throughout (R6).
-    pub fn unchanged_extents(&self, listed: impl Iterator<Item = RegionIndex>) -> RegionSet {
-        let mut regions = RegionSet::new();
-        for region in listed.filter(|region| !self.contains(*region)) {
-            regions.insert(region);
-        }
-        if regions.len() > MAX_UNEXPLAINED_REGIONS || self.has_small_extents {
-            regions
-        } else {
-            RegionSet::new()
-        }
+    /// Whether a replica on which `region` is clean may have missed a write to it (R6).
+    pub fn may_be_written(&self, region: RegionIndex) -> bool {
+        self.written.contains(region)
     }
 
-    pub fn use_small_extents(&mut self) {
-        self.has_small_extents = true;
+    /// A take-over has found these regions dirty, and cannot tell why.
+    pub fn add_inherited(&mut self, now: u64, regions: &RegionSet, next_flush: FlushNo) {
+        self.written.union_with(regions);
+        self.add_listed(now, regions, next_flush);
     }
 
     // ----
@@ -213,6 +207,13 @@ impl DirtyRegions {
         divergence: Divergence,
     ) {
         self.mark(region);
+        if divergence == Divergence::Stale {
+            self.written.insert(region);
+        }
+        if self.is_scattered() && replicas.regions() > UNCUT_REGIONS {
+            self.cuts.start();
+        }
+        self.cuts.record(region, blocks);
         replicas.record_change(region, blocks, targets, divergence);
     }
 
@@ -293,6 +294,7 @@ impl DirtyRegions {
     }
 
     pub fn on_evicted(&mut self, slot: usize) {
+        self.cuts.interrupt();
         // The replica that returns to this slot must see the announcement again.
         self.announced.clear();
         if let Some(clear) = &mut self.in_flight {
@@ -316,6 +318,7 @@ impl DirtyRegions {
         for (region, state) in clear.clears {
             if self.regions.get(&region) == Some(&state) {
                 self.regions.remove(&region);
+                self.written.remove(region);
                 self.threshold.recently_cleared.insert(region);
             }
         }

@@ -14,9 +14,11 @@ pub const MAX_BACKGROUND_REGIONS: usize = 4;
 /// Regions equalised at once in total, including those that a request is waiting for. Further
 /// regions wait.
 pub const MAX_DEMANDED_REGIONS: usize = 16;
-/// Hash requests per replica in a run over part of a region, which is always background work. More
-/// extents than this are coalesced.
+/// Hash requests per replica in a background run over part of a region. More extents than this are
+/// coalesced.
 pub(super) const MAX_HASHED_EXTENTS: usize = 3;
+/// The same in a run that a request is waiting for.
+pub(super) const MAX_DEMANDED_EXTENTS: usize = 2;
 /// Regions in which the missed blocks of one replica are recorded, at 36 bytes each plus the map's
 /// overhead. Further regions are compared whole (R7).
 pub(super) const MAX_PARTIAL_REGIONS: usize = 1 << 16;
@@ -39,7 +41,7 @@ pub const MAX_CLEAN_REGIONS: usize = 4096;
 const _: () = assert!(
     MAX_OPEN_OPS
         + MAX_HEDGED
-        + 2 * (MAX_DEMANDED_REGIONS - MAX_BACKGROUND_REGIONS)
+        + MAX_DEMANDED_EXTENTS * (MAX_DEMANDED_REGIONS - MAX_BACKGROUND_REGIONS)
         + MAX_HASHED_EXTENTS * MAX_BACKGROUND_REGIONS
         + 64
         < proto_base::limits::MAX_ATTACH_IN_FLIGHT

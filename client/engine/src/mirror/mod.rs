@@ -18,6 +18,7 @@
 //! | `take_over` | deciding which members a session opens with | R8 |
 //! | `witnesses` | the replicas to ask before a checksum is recomputed | R10 |
 //! | `reconcile` | holding back regions that may differ between members | R7, R8 |
+//! | `cuts` | agreeing on the blocks that a recovery need not compare | W11 |
 //! | `dirty` | tracking dirty regions and clearing their bits | R6 |
 //! | `replay` | rewriting unflushed writes after every cache was lost | R9 |
 //! | `resync` | bringing a joining replica into the in-sync set | R7 |
@@ -41,6 +42,7 @@
 
 mod block_mask;
 mod coordinator;
+mod cuts;
 mod dirty;
 mod flush;
 mod foreground;

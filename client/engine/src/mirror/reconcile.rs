@@ -21,7 +21,7 @@ use super::flush::Flusher;
 use super::in_sync::InSyncSet;
 use super::mask::Mask;
 use super::region_set::RegionSet;
-use super::replicas::Replicas;
+use super::replicas::{Backlog, Replicas};
 use super::step::Step;
 use super::take_over::{ForcedRecovery, RegionPlan};
 use super::witnesses::Witnesses;
@@ -68,6 +68,8 @@ impl FlushQueue {
 pub struct Reconciler {
     /// Regions to equalise.
     pending: RegionSet,
+    /// The pending regions in which only these blocks may differ (W11).
+    recent: Backlog,
     /// The pending regions that requests are waiting for, each with its position in the order of
     /// demand.
     demanded: BTreeMap<RegionIndex, u64>,
@@ -140,6 +142,23 @@ impl Reconciler {
         };
     }
 
+    /// The members that take-over has kept differ at most in these blocks (W11). A pending region
+    /// without any needs only its flush.
+    pub fn narrow(&mut self, mut recent: Backlog) {
+        for region in self.pending.clone().iter() {
+            if !recent.regions().contains(region) && !self.undefined.contains_key(&region) {
+                self.pending.remove(region);
+                self.equalised.waiting.insert(region);
+            }
+        }
+        for region in recent.regions().clone().iter() {
+            if !self.pending.contains(region) || self.undefined.contains_key(&region) {
+                recent.remove(region);
+            }
+        }
+        self.recent = recent;
+    }
+
     /// Every attach has ended. Only the record of failed writes survives, because no replica can
     /// report them.
     pub fn reset(&mut self) {
@@ -206,6 +225,7 @@ impl Reconciler {
 
     /// `region` must be equalised before it is served again.
     pub fn on_members_differ(&mut self, region: RegionIndex) {
+        self.widen(region);
         if !self.blocked.contains(region) {
             if self.pending.insert(region) {
                 self.pending_again.insert(region);
@@ -219,6 +239,22 @@ impl Reconciler {
 
     pub fn pending(&self) -> &RegionSet {
         &self.pending
+    }
+
+    /// The only blocks to compare in a pending region, unless it must be compared whole.
+    pub fn recent_blocks(&self, region: RegionIndex) -> Option<BlockMask> {
+        let is_narrow =
+            self.recent.regions().contains(region) && self.extra_sources(region).is_empty();
+        is_narrow.then(|| self.recent.blocks(region))
+    }
+
+    /// Any block of `region` may differ.
+    pub fn widen(&mut self, region: RegionIndex) {
+        self.recent.remove(region);
+    }
+
+    pub fn is_demanded(&self, region: RegionIndex) -> bool {
+        self.demanded.contains_key(&region)
     }
 
     pub fn blocked(&self) -> &RegionSet {
@@ -305,6 +341,7 @@ impl Reconciler {
         if self.pending.remove(region) {
             self.demanded.remove(&region);
             self.undefined.remove(&region);
+            self.recent.remove(region);
             // A failed write can make the region pending again, and by then the extra sources may
             // be stale.
             self.released.remove(region);

@@ -19,25 +19,15 @@ use proto_base::mutant::{self, Mutant};
 use proto_frame::frame::Request;
 
 use super::block_mask::BlockMask;
+use super::cuts::OpenWrites;
 use super::dirty::DirtyRegions;
 use super::flush::Flusher;
 use super::in_sync::InSyncSet;
 use super::mask::Mask;
 use super::reconcile::Reconciler;
-use super::region_set::RegionSet;
 use super::replicas::{Absence, Divergence, JoinStage, Purpose, RegionLists, Replicas};
 use super::step::Step;
 use super::types::Event;
-
-/// The volume's writes in flight, as far as a join waits for them.
-pub trait OpenWrites {
-    /// The id of the newest volume request.
-    fn last_id(&self) -> u64;
-    /// Whether a write in flight was not sent to `slot`.
-    fn any_not_sent_to(&self, slot: usize) -> bool;
-    /// Whether `slot` has yet to answer a write with an id up to `last`.
-    fn any_pending_on(&self, slot: usize, last: u64) -> bool;
-}
 
 /// Moves joins through their stages. Each join's state lives in its attach, so that it ends with
 /// the attach.
@@ -49,8 +39,6 @@ pub struct Resync<'a> {
     pub reconciler: &'a Reconciler,
     /// The watermark that a replica needs in order to become a member (S7).
     pub watermark: u64,
-    /// Replicas may fold snapshots, which changes regions without the session's knowledge (S9).
-    pub may_fold: bool,
 }
 
 impl Resync<'_> {
@@ -228,7 +216,17 @@ impl Resync<'_> {
             lists.dirty.insert(region);
         }
         let absence = self.replicas[slot].take_absence();
-        let backlog = self.differing_regions(slot, &lists, members, absence.as_ref());
+        let backlog = self.differing_regions(slot, &lists, absence.as_ref());
+        let recent = self
+            .replicas
+            .attach(slot)
+            .recent_blocks()
+            .and_then(|list| self.dirty.cuts.differing_blocks(list));
+        let of_members = RegionLists::union(
+            members
+                .iter()
+                .filter_map(|member| self.replicas.attach(member).lists()),
+        );
         self.dirty
             .add_listed(step.now, &lists.dirty, self.flusher.next());
         self.replicas.attach_mut(slot).load_suspects();
@@ -244,11 +242,20 @@ impl Resync<'_> {
             .join_mut()
             .expect("the replica is joining");
         for (region, divergence) in backlog {
-            let blocks = match &absence {
+            let mut blocks = match &absence {
                 Some(absence) => absence.blocks_to_compare(region, &lists.suspect),
                 None => BlockMask::ALL,
             };
-            join.add_to_backlog(region, blocks, divergence);
+            // A member's suspect region lies under a damaged map page, which no cut has seen.
+            if let Some(recent) = &recent
+                && blocks == BlockMask::ALL
+                && !of_members.suspect.contains(region)
+            {
+                blocks = recent.blocks(region);
+            }
+            if !blocks.is_empty() {
+                join.add_to_backlog(region, blocks, divergence);
+            }
         }
         step.log(Event::Joining {
             replica,
@@ -259,57 +266,30 @@ impl Resync<'_> {
         true
     }
 
-    /// The listed regions that need no comparison: the unchanged parts of the extents that a
-    /// restarted replica held.
-    fn unchanged_regions(
-        &self,
-        lists: &RegionLists,
-        members: Mask,
-        absence: Option<&Absence>,
-    ) -> RegionSet {
-        let is_recorded =
-            absence.is_some_and(|it| it.process_restarted() && !(it.lost_cache() && self.may_fold));
-        if !is_recorded && !mutant::is(Mutant::JoinSkipsUnrecorded) {
-            return RegionSet::new();
-        }
-        let known = RegionLists::union(
-            members
-                .iter()
-                .filter_map(|member| self.replicas.attach(member).lists()),
-        );
-        self.dirty.unchanged_extents(
-            lists
-                .dirty
-                .iter()
-                .filter(|region| !known.dirty.contains(*region)),
-        )
-    }
-
     /// The dirty regions in which the replica may differ, and whether it is stale in each.
     fn differing_regions(
         &self,
         slot: usize,
         lists: &RegionLists,
-        members: Mask,
         absence: Option<&Absence>,
     ) -> Vec<(RegionIndex, Divergence)> {
-        let unchanged = self.unchanged_regions(lists, members, absence);
         // A replica that lost its cache may be stale in any dirty region.
         let absence = absence.filter(|absence| !absence.lost_cache());
-        let suspect = &self
-            .replicas
-            .attach(slot)
-            .lists()
-            .expect("the listing is complete")
-            .suspect;
+        let attach = self.replicas.attach(slot);
+        let RegionLists { dirty, suspect, .. } = attach.lists().expect("the listing is complete");
         // A region that is unallocated everywhere reads as zeroes everywhere.
         (lists
             .dirty
             .iter()
-            .filter(|region| lists.allocated.contains(*region) && !unchanged.contains(*region)))
+            .filter(|region| lists.allocated.contains(*region)))
         .filter(|region| absence.is_none_or(|absence| absence.may_differ(*region, suspect)))
         .map(|region| {
-            let is_stale = absence.is_none_or(|absence| absence.is_stale(region));
+            let is_stale = match absence {
+                Some(absence) => absence.is_stale(region),
+                // If only a member's damage has made the region dirty, the replica still has what all
+                // held at the last clear (R6), and perhaps the last good copy.
+                None => dirty.contains(region) || self.dirty.may_be_written(region),
+            };
             (region, Divergence::stale_if(is_stale))
         })
         .collect()

@@ -345,6 +345,8 @@ impl VolumeSession {
                     distance.read_ahead().set_size(bytes);
                 }
                 for (mirror, blocks) in blocks.into_iter().enumerate() {
+                    let used = self.stripe.bytes_before(bytes, mirror as u64);
+                    self.mirrors[mirror].set_used_blocks(used.div_ceil(BLOCK_SIZE), bytes);
                     self.mirror(
                         now,
                         mirror,
@@ -1105,10 +1107,9 @@ impl VolumeSession {
 
 #[doc(hidden)]
 impl VolumeSession {
-    /// Takes any number of unexplained dirty regions for held extents, so that a test with small
-    /// replicas skips them.
-    pub fn use_small_extents(&mut self) {
-        self.mirrors.iter_mut().for_each(Mirror::use_small_extents);
+    /// Makes a cut every few writes, so that a test with small mirrors has cuts (W11).
+    pub fn cut_often(&mut self) {
+        self.mirrors.iter_mut().for_each(Mirror::cut_often);
     }
 
     /// Makes every change durable until the previous owner's lease ends (R9).

@@ -68,7 +68,7 @@ impl Stripe {
     }
 
     /// How many of the volume's first `offset` bytes lie in a mirror.
-    fn bytes_before(self, offset: u64, mirror: u64) -> u64 {
+    pub(super) fn bytes_before(self, offset: u64, mirror: u64) -> u64 {
         let row = self.chunk * self.width;
         let inside = offset % row;
         offset / row * self.chunk + inside.saturating_sub(mirror * self.chunk).min(self.chunk)

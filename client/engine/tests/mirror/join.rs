@@ -1235,35 +1235,7 @@ fn read_in_flight_at_disconnect_does_not_count_as_a_missed_write() {
 }
 
 #[test]
-fn extents_of_a_restarted_replica_are_compared_only_by_a_new_session() {
-    for (loses_cache, is_new_session, compared) in
-        [(false, false, 2), (true, false, 2), (true, true, 100)]
-    {
-        let mut rig = Rig::before(3, 100 * 256);
-        rig.open();
-        for region in 0..100 {
-            rig.write(region * 256, 1);
-        }
-        rig.must_heal();
-        rig.write(7, 2);
-        rig.replicas[2].dirty = (0..100).map(|region| (region, FlushNo(0))).collect();
-        if loses_cache {
-            rig.replicas[2].cut_power();
-        } else {
-            rig.replicas[2].kill();
-        }
-        rig.down(2);
-        rig.write(300, 3);
-        if is_new_session {
-            rig.take_over();
-        }
-        rig.must_heal();
-        assert_eq!(joins(&rig, 2), [compared]);
-    }
-}
-
-#[test]
-fn session_that_survives_a_power_cut_of_all_replicas_compares_only_what_it_changed() {
+fn the_extents_that_an_older_node_held_are_compared_as_dirty_regions() {
     let mut rig = Rig::before(3, 100 * 256);
     rig.open();
     for region in 0..100 {
@@ -1271,19 +1243,10 @@ fn session_that_survives_a_power_cut_of_all_replicas_compares_only_what_it_chang
     }
     rig.must_heal();
     rig.write(7, 2);
-    for replica in &mut rig.replicas {
-        replica.dirty = (0..100).map(|region| (region, FlushNo(0))).collect();
-    }
-    rig.cut_power(&[0, 1, 2]);
+    rig.replicas[2].dirty = (0..100).map(|region| (region, FlushNo(0))).collect();
+    rig.replicas[2].cut_power();
+    rig.down(2);
+    rig.write(300, 3);
     rig.must_heal();
-    let hashed = rig.log.iter().filter_map(|frame| match &frame.request {
-        Request::Hashes { block, .. } => Some(block.0 / 256),
-        _ => None,
-    });
-    assert_eq!(hashed.max(), Some(0));
-    assert!(
-        rig.replicas
-            .iter()
-            .all(|replica| replica.holds(7) == 2 && replica.holds(256) == 1)
-    );
+    assert_eq!(joins(&rig, 2), [100]);
 }

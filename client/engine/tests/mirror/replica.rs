@@ -310,6 +310,7 @@ impl Replica {
                 }
                 self.cache_intact |= self.suspect.is_empty();
             }
+            Request::Cut { .. } => {}
             Request::MarkAllDirty => {
                 self.dirty = (0..self.regions()).map(|r| (r, self.flushed)).collect()
             }
@@ -399,6 +400,7 @@ impl Replica {
 
     fn info(&self) -> AttachInfo {
         AttachInfo {
+            has_layout_7: false,
             incarnation: Incarnation(1),
             held: self.attach,
             asked: self.asked,

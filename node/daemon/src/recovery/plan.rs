@@ -213,6 +213,7 @@ mod tests {
             format: Format::V3,
             history: None,
             torn: None,
+            defers_marks: false,
         };
         let label = Label {
             superblock,

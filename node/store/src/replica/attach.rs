@@ -80,6 +80,8 @@ struct Current {
     last_flush: FlushNo,
     /// The tag of the `Detach` request, once it has arrived.
     detaching: Option<u64>,
+    /// The gateway has been told of any unlisted loss (W9).
+    knows_unlisted_loss: bool,
 }
 
 #[derive(Debug)]
@@ -196,6 +198,7 @@ impl Attaches {
             last_frame_ms,
             last_flush: FlushNo(0),
             detaching: None,
+            knows_unlisted_loss: false,
         });
         Some((from, history))
     }
@@ -291,6 +294,14 @@ impl Attaches {
         let is_new = flush > current.last_flush;
         current.last_flush = current.last_flush.max(flush);
         is_new
+    }
+
+    pub(super) fn report_unlisted_loss(&mut self) {
+        self.current.as_mut().expect("checked").knows_unlisted_loss = true;
+    }
+
+    pub(super) fn knows_unlisted_loss(&self) -> bool {
+        self.current.as_ref().is_some_and(|c| c.knows_unlisted_loss)
     }
 
     pub(super) fn has_expired(&self, now: u64) -> bool {

@@ -8,6 +8,7 @@
 //! - `completions`: the ends of disk operations, copies and passes;
 //! - `fencing`: begins and ends attaches;
 //! - `logging`: runs the write log;
+//! - `recovery`: tells a gateway what it must compare after a crash;
 //! - `resize`: grows the replica.
 
 mod completions;
@@ -15,6 +16,7 @@ mod dispatch;
 mod fencing;
 mod logging;
 mod metadata;
+mod recovery;
 mod resize;
 
 use proto_base::id::{AttachId, Epoch};
@@ -24,9 +26,9 @@ use proto_frame::frame::{Code, Kind, SetView};
 
 use super::attach::Attaches;
 use super::changes::Changes;
-use super::dirty_log::DirtyLog;
+use super::deferral::Deferral;
+use super::dirty_log::{DirtyLog, Waiter};
 use super::disk::{Disk, Io};
-use super::extents::Extents;
 use super::flush::Flusher;
 use super::format::{Format, PageCodec};
 use super::growth::Growth;
@@ -39,6 +41,7 @@ use super::map::MapCache;
 use super::open::{Opener, Opening};
 use super::ops::{Body, FoldOp, Next, RecomputeOp, RelocateOp, Repairs};
 use super::phase::Phase;
+use super::recent::Recent;
 use super::requests::{Op, OpState, Origin, Owner, Requests};
 use super::superblock::Superblock;
 use super::unflushed::{ChecksumMemory, Unflushed};
@@ -63,6 +66,8 @@ pub struct ReplicaCore {
     attaches: Attaches,
     changes: Changes,
     dirty: DirtyLog,
+    deferral: Deferral,
+    recent: Recent,
     map: MapCache,
     flush: Flusher,
     journal: Journal,
@@ -126,13 +131,8 @@ impl ReplicaCore {
             format,
             history: None,
             torn: None,
+            defers_marks: false,
         };
-        let mut dirty = DirtyLog::new(&layout);
-        if !format.has_old_contents() {
-            // After a restart, layout 3 would sweep every held region, and apply flushed journal
-            // records to it.
-            dirty.set_extents(Extents::none());
-        }
         Self {
             config,
             phase: Phase::Opening(Box::new(Opening::new())),
@@ -150,7 +150,9 @@ impl ReplicaCore {
             requests: Requests::default(),
             attaches: Attaches::default(),
             changes: Changes::default(),
-            dirty,
+            dirty: DirtyLog::new(&layout),
+            deferral: Deferral::default(),
+            recent: Recent::default(),
             map: MapCache::new(config.map_cache_pages, layout.map_pages),
             flush: Flusher::default(),
             journal: Journal::default(),
@@ -256,7 +258,6 @@ impl ReplicaCore {
             Input::Grown(result) => self.grown(result, out),
             Input::Tick => {
                 if let Phase::Open { last_request_ms } = self.phase {
-                    self.dirty.release_idle_extents(self.now);
                     self.map.retry_reads(&mut self.disk, out);
                     self.map.trim(
                         self.now - last_request_ms,
@@ -270,7 +271,6 @@ impl ReplicaCore {
             }
             Input::Ending => {
                 self.is_ending = true;
-                self.dirty.release_all_extents();
                 self.flush.want();
                 self.log.want_checkpoint();
                 self.history.want_checkpoint();
@@ -331,15 +331,22 @@ impl ReplicaCore {
                 journal,
                 unflushed,
                 history,
+                recent,
                 dirty,
                 disk,
                 ..
             } = self;
-            let pass = flush.start_pass(map, journal, unflushed, history, dirty, disk, out);
+            let pass = flush.start_pass(map, journal, unflushed, history, recent, dirty, disk, out);
             // A pass without disk operations may have let the log of layout 7 go on.
             let may_log = pass.is_some() && self.log.has_laps();
             self.flushed(pass, out);
             let may_sweep = self.advance_history(out);
+            self.deferral.advance(
+                self.now,
+                self.is_ending,
+                &mut self.superblock,
+                &mut self.dirty,
+            );
             if self.is_ending {
                 self.record_clean_stop();
             }
@@ -353,6 +360,7 @@ impl ReplicaCore {
             if !self.requests.has_ready()
                 && !may_sweep
                 && !may_log
+                && !self.recent.can_start()
                 && !self.dirty.can_start()
                 && !self.flush.can_start(&self.map)
                 && !self.continue_growth(out)
@@ -447,13 +455,20 @@ impl ReplicaCore {
         {
             self.advance_sweep(out);
         }
-        self.history.advance_area(
+        let may_sweep = self.history.advance_area(
             self.now,
             self.map.limit(),
             &mut self.requests,
             &mut self.disk,
             out,
-        )
+        );
+        // The area's journal stands for the deferred dirty bits until a checkpoint drops it (W8).
+        if let Some(area) = &mut self.history.area {
+            area.hold_new_checkpoint(|| {
+                self.superblock.defers_marks && !self.dirty.marks_stored_or_wait(Waiter::Area)
+            });
+        }
+        may_sweep
     }
 
     /// A fold that finds no space ends at once, so one step can start several batches.
@@ -509,6 +524,7 @@ impl ReplicaCore {
             journal,
             unflushed,
             log,
+            recent,
             history,
             ..
         } = self
@@ -527,6 +543,7 @@ impl ReplicaCore {
                 journal,
                 unflushed,
                 log,
+                recent,
                 history,
             },
             out,
@@ -534,6 +551,9 @@ impl ReplicaCore {
         match state.take_result() {
             None => {}
             Some(Ok(report)) => {
+                if self.superblock.defers_marks {
+                    self.deferral.inherit(self.journal.was_intact_at_open());
+                }
                 self.update_intact();
                 self.attaches.opened(self.superblock.epoch);
                 self.phase.enter(Phase::Open { last_request_ms: 0 });
@@ -603,10 +623,16 @@ impl ReplicaCore {
         }
     }
 
-    /// Holds extents of two regions from the first miss on, so that a test with a small replica
-    /// uses them. Call it before the first request.
-    pub fn use_small_extents(&mut self) {
-        self.dirty.set_extents(Extents::new(2, 1));
+    /// Defers dirty bits and journals checksums at the first chance, so that a test with a small
+    /// replica does both.
+    pub fn treat_writes_as_scattered(&mut self) {
+        self.deferral.set_eager();
+        self.map.set_eager();
+    }
+
+    /// Whether the replica lists the region as dirty.
+    pub fn is_dirty(&self, region: u64) -> bool {
+        region < self.disk.layout().regions && self.dirty.dirty().get(region)
     }
 
     /// Replaces the sizes of the snapshot area's parts. Call it before the first input.

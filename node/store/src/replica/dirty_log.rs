@@ -19,7 +19,6 @@ use proto_frame::frame::RegionWindow;
 
 use super::bitset::{BitSet, Run, runs};
 use super::disk::{Disk, Io};
-use super::extents::Extents;
 use super::format::PageCodec;
 use super::interface::{DiskError, DiskIo, FaultReason, FileKind, Output};
 use super::layout::{BITMAP_BITS, BITMAP_WORDS, Layout, MAP_REGIONS, MapPage, PAGE, PageKind};
@@ -36,7 +35,6 @@ const STREAMS: usize = 8;
 #[derive(Debug)]
 pub(super) struct DirtyLog {
     regions: Regions,
-    extents: Extents,
     queued: Queued,
     running: Option<Pass>,
     /// End blocks of recent writes, as a ring whose oldest entry is at `next_stream`.
@@ -51,8 +49,6 @@ struct Regions {
     count: u64,
     /// Replicas may differ here.
     dirty: BitSet,
-    /// The region's extent is held, so its bit on the disk is set even if the region is not dirty.
-    held: BitSet,
     /// The bit on the disk is known to be set durably, so the region may be changed (R5).
     durable: BitSet,
     /// The region was dirty at start-up or is damaged, and has not been equalised since.
@@ -65,10 +61,7 @@ impl Regions {
     /// A page of the dirty bitmap as the disk is to hold it.
     fn marks(&self, page: u64) -> impl Iterator<Item = u64> + '_ {
         let first = page as usize * BITMAP_WORDS;
-        self.dirty
-            .words(first, BITMAP_WORDS)
-            .zip(self.held.words(first, BITMAP_WORDS))
-            .map(|(dirty, held)| dirty | held)
+        self.dirty.words(first, BITMAP_WORDS)
     }
 }
 
@@ -78,9 +71,6 @@ struct Queued {
     dirty_pages: BTreeSet<u64>,
     presence_pages: BTreeSet<u64>,
     init_pages: BTreeSet<u64>,
-    /// The pass marks a new extent. It marks only one, which bounds the map pages that its waiters
-    /// wait for.
-    has_extent: bool,
     /// Woken after the first sync.
     waiters: Vec<Waiter>,
     /// Woken when both superblock copies are durable.
@@ -114,6 +104,13 @@ pub(super) enum Waiter {
     Conversion,
     /// The replay of layout 7, whose intents stay until the superblock names their blocks (W5).
     Torn,
+    /// The checkpoint of a lap, for the dirty bits that its records stand for (W8).
+    Lap,
+    /// A checkpoint of the snapshot area, for the deferred dirty bits of its versions (W8).
+    Area,
+    /// The start of a deferral, for the superblocks, and its end, for the deferred bits (W9).
+    DeferralStart,
+    DeferralEnd,
     /// Nothing waits, but the pass must run.
     Background,
 }
@@ -189,14 +186,12 @@ impl DirtyLog {
         let regions = Regions {
             count: layout.regions,
             dirty: BitSet::new(layout.regions),
-            held: BitSet::new(layout.regions),
             durable: BitSet::new(layout.regions),
             suspect: BitSet::new(layout.regions),
             present: BitSet::new(layout.map_pages),
         };
         Self {
             regions,
-            extents: Extents::default(),
             queued: Queued::default(),
             running: None,
             streams: [u64::MAX; STREAMS],
@@ -210,13 +205,12 @@ impl DirtyLog {
         let Regions {
             count,
             dirty,
-            held,
             durable,
             suspect,
             present,
         } = &mut self.regions;
         *count = layout.regions;
-        for set in [dirty, held, durable, suspect] {
+        for set in [dirty, durable, suspect] {
             set.grow(layout.regions);
         }
         present.grow(layout.map_pages);
@@ -269,13 +263,8 @@ impl DirtyLog {
             return false;
         }
         // From here on a write waits until the bit is durable again (R5).
-        if !self.regions.held.get(region) {
-            self.regions.durable.clear(region);
-        }
+        self.regions.durable.clear(region);
         self.queued.dirty_pages.insert(region / BITMAP_BITS);
-        if self.regions.dirty.ones() == 0 {
-            self.release_all_extents();
-        }
         true
     }
 
@@ -338,11 +327,9 @@ impl DirtyLog {
     /// Returns whether all these regions may change (R5). Otherwise `waiter` is woken when the pass
     /// that marks them has succeeded or failed.
     ///
-    /// 1. A region of a held extent becomes dirty in memory. It needs no write, because its bit on
-    ///    the disk is set with the extent's.
-    /// 2. A region with a durable bit and a map page is ready.
-    /// 3. If the running pass covers all other regions, the waiter joins that pass.
-    /// 4. Otherwise those regions are queued for the next pass, which a sequential stream extends
+    /// 1. A region with a durable bit and a map page is ready.
+    /// 2. If the running pass covers all other regions, the waiter joins that pass.
+    /// 3. Otherwise those regions are queued for the next pass, which a sequential stream extends
     ///    to the regions ahead.
     ///
     /// The caller changes data only after this has returned true. Whatever part of the change a
@@ -358,9 +345,6 @@ impl DirtyLog {
         let mut last = 0;
         for region in regions {
             last = region;
-            if self.regions.held.get(region) && !mutant::is(Mutant::ExtentHidesChange) {
-                self.regions.dirty.set(region);
-            }
             if self.may_change(region) {
                 continue;
             }
@@ -481,54 +465,36 @@ impl DirtyLog {
             _ => false,
         }
     }
-}
 
-/// Extents.
-impl DirtyLog {
-    pub(super) fn set_extents(&mut self, extents: Extents) {
-        self.extents = extents;
+    /// Returns whether the bits of all dirty regions are durable. Otherwise `waiter` is woken when
+    /// those that are set now have been written.
+    pub(super) fn marks_stored_or_wait(&mut self, waiter: Waiter) -> bool {
+        let waiters = match &mut self.running {
+            _ if !self.queued.dirty_pages.is_empty() => &mut self.queued.waiters,
+            Some(pass)
+                if !pass.dirty.is_empty()
+                    && matches!(pass.stage, Stage::Pages | Stage::PagesSync) =>
+            {
+                &mut pass.waiters
+            }
+            _ => return true,
+        };
+        waiters.push(waiter);
+        false
     }
 
-    /// Records a gateway's write to `region`. `is_miss`: it waits for a pass, and is not part of a
-    /// stream. If that makes the replica hold an extent, returns the extent's map pages.
-    pub(super) fn on_write(&mut self, now: u64, region: u64, is_miss: bool) -> Option<Range<u64>> {
-        self.extents.on_write(now, region);
-        if !is_miss || self.regions.held.get(region) || self.queued.has_extent {
-            return None;
+    /// Creates those of these map pages that are missing, unless the next pass creates as many
+    /// already. That bounds what its waiters wait for.
+    pub(super) fn init_map_pages(&mut self, pages: Range<u64>) {
+        if self.queued.init_pages.len() as u64 >= pages.end - pages.start {
+            return;
         }
-        let Range { start, end } = self.extents.on_miss(now, region, self.regions.count)?;
-        self.regions.held.set_range(start, end);
-        self.queued
-            .dirty_pages
-            .extend(start / BITMAP_BITS..end.div_ceil(BITMAP_BITS));
-        let map_pages = start / MAP_REGIONS..end.div_ceil(MAP_REGIONS);
-        for page in map_pages.clone() {
+        for page in pages {
             self.init_map_page(page);
         }
-        self.queued.has_extent = true;
-        self.want_pass();
-        Some(map_pages)
-    }
-
-    /// Queues the clearing of the bits that only idle extents need. No other replica has to agree,
-    /// because those regions have not changed (R6).
-    pub(super) fn release_idle_extents(&mut self, now: u64) {
-        for extent in self.extents.take_idle(now, self.regions.count) {
-            self.queued
-                .dirty_pages
-                .extend(extent.start / BITMAP_BITS..extent.end.div_ceil(BITMAP_BITS));
-            for region in extent {
-                self.regions.held.clear(region);
-                if !self.regions.dirty.get(region) && !mutant::is(Mutant::ReleasedExtentWritable) {
-                    self.regions.durable.clear(region);
-                }
-            }
+        if !self.queued.init_pages.is_empty() {
             self.want_pass();
         }
-    }
-
-    pub(super) fn release_all_extents(&mut self) {
-        self.release_idle_extents(u64::MAX);
     }
 }
 
@@ -649,7 +615,6 @@ impl DirtyLog {
             waiters: std::mem::take(&mut self.queued.waiters),
             superblock_waiters: std::mem::take(&mut self.queued.superblock_waiters),
         };
-        self.queued.has_extent = false;
         let mut writes = Vec::new();
         for (page, bytes) in self.take_dirty_pages(codec) {
             pass.dirty.insert(page, self.regions.marks(page).collect());
@@ -771,11 +736,6 @@ impl DirtyLog {
                 *page as usize * BITMAP_WORDS,
                 words,
                 &self.regions.dirty,
-            );
-            self.regions.durable.add_common(
-                *page as usize * BITMAP_WORDS,
-                words,
-                &self.regions.held,
             );
         }
         let initialised = std::mem::take(&mut pass.init);

@@ -47,6 +47,8 @@ pub(super) enum Io {
     LapWrite,
     LapSync,
     LapFloor,
+    ChecksumJournal,
+    Recent,
     PageVersions,
     ConversionFill,
     ConversionSync,

@@ -29,6 +29,7 @@ use super::interface::{DiskIo, FileKind, Output};
 use super::journal::Journal;
 use super::map::{MapCache, MapWrite, ModifiedPages, WriteReason};
 use super::page_versions::PageVersions;
+use super::recent::Recent;
 use super::unflushed::Unflushed;
 
 /// The most map writes that a pass has in flight (R11). Requests that arrive meanwhile queue behind
@@ -57,6 +58,9 @@ pub(super) struct Flusher {
     meta_written: bool,
     /// A change has bypassed the log of layout 7 since the last pass began.
     has_unlogged: bool,
+    /// The pending checkpoint that needs no map pages (W10).
+    data_only: Option<u64>,
+    has_written_map: bool,
 }
 
 impl Default for Flusher {
@@ -74,6 +78,8 @@ impl Default for Flusher {
             data_written: true,
             meta_written: true,
             has_unlogged: true,
+            data_only: None,
+            has_written_map: false,
         }
     }
 }
@@ -101,6 +107,8 @@ struct FlushPass {
     presence_stored: bool,
     area_synced: bool,
     versions: VersionStore,
+    /// The store of the recent blocks that the map pages wait for (W12).
+    recent: Option<u64>,
 }
 
 /// The last step of a pass that allocates or releases blocks outside the log of layout 7. Until the
@@ -161,6 +169,16 @@ impl Flusher {
     /// Queues a completed change that must be durable before it is acknowledged.
     pub(super) fn make_durable(&mut self, id: u64) {
         self.pending.push(id);
+    }
+    /// Like [`Self::make_durable`], but the pass leaves out the map pages unless something else
+    /// needs them.
+    pub(super) fn make_data_durable(&mut self, id: u64) {
+        self.pending.push(id);
+        self.data_only = Some(id);
+    }
+    /// Whether the newest pass has included the map pages.
+    pub(super) fn has_written_map(&self) -> bool {
+        self.has_written_map
     }
     pub(super) fn is_running(&self) -> bool {
         self.running.is_some()
@@ -226,6 +244,7 @@ impl Flusher {
         journal: &mut Journal,
         unflushed: &mut Unflushed,
         history: &mut History,
+        recent: &mut Recent,
         dirty: &mut DirtyLog,
         disk: &mut Disk,
         out: &mut Vec<Output>,
@@ -233,6 +252,11 @@ impl Flusher {
         if !self.can_start(map) {
             return None;
         }
+        // The log has every change that such a pass leaves out, so the lists below may still be trimmed.
+        let is_data_only = self.data_only.take().is_some_and(|id| self.pending == [id])
+            && !self.wanted
+            && !self.has_unlogged;
+        self.has_written_map = !is_data_only;
         self.wanted = false;
         let requests = std::mem::take(&mut self.pending);
         self.begun = self.begun.max(std::mem::take(&mut self.next));
@@ -241,7 +265,12 @@ impl Flusher {
         let ModifiedPages {
             writes: held,
             allocates: data_first,
-        } = map.take_modified(disk.codec());
+        } = if is_data_only {
+            ModifiedPages::default()
+        } else {
+            map.take_modified(disk.codec())
+        };
+        let recent_store = recent.store_for_pass(self.has_unlogged && data_first);
         let presence_stored = !dirty.store_presence();
         let unsynced = std::mem::take(&mut self.data_written);
         let needs_versions = map.versions().is_some()
@@ -262,6 +291,7 @@ impl Flusher {
             meta: MetaSync::Writing,
             presence_stored,
             area_synced: mutant::is(Mutant::AreaNotFlushed) || history.begin_sync(),
+            recent: (!recent.has_stored(recent_store)).then_some(recent_store),
             versions: if needs_versions {
                 VersionStore::Needed
             } else {
@@ -336,6 +366,20 @@ impl Flusher {
         self.advance(disk, out)
     }
 
+    /// A store of the recent blocks has ended.
+    pub(super) fn recent_stored(
+        &mut self,
+        recent: &Recent,
+        disk: &mut Disk,
+        out: &mut Vec<Output>,
+    ) -> Option<Flushed> {
+        self.running
+            .as_mut()?
+            .recent
+            .take_if(|store| recent.has_stored(*store))?;
+        self.advance(disk, out)
+    }
+
     /// Has the page versions stored if the running pass waits for that, and ends it afterwards.
     pub(super) fn await_versions(
         &mut self,
@@ -371,6 +415,9 @@ impl Flusher {
     ///    durable.
     fn advance(&mut self, disk: &mut Disk, out: &mut Vec<Output>) -> Option<Flushed> {
         let pass = self.running.as_mut()?;
+        if pass.recent.is_some() {
+            return None;
+        }
         // Layout 4 does not sweep. A page that allocates blocks without its presence bit would be
         // ignored after a power cut, and would bring those blocks back if the presence page were
         // lost later.

@@ -1,7 +1,7 @@
 //! The write log of layout 7 on the disk. Integers are little-endian.
 //!
 //! ```text
-//! page 0: floor | even laps | odd laps | page versions, last page first | page 1023: floor
+//! floor | recent blocks | checksum journal | even laps | odd laps | page versions | floor
 //! ```
 //!
 //! A *lap* is one filling of a half. The *floor* is the number of the oldest lap that counts, so
@@ -18,6 +18,9 @@
 //!
 //! Records that were not synced reach the disk in any order, so a gap does not end a lap. Each
 //! record says how far the log was durable, and only a gap before that position is damage (W6).
+//!
+//! A page of the checksum journal has the blocks of one retired lap: their number (u32), and then
+//! each block with its checksum (2 × u32). The floor says how many pages count (W10).
 
 use std::collections::BTreeMap;
 
@@ -31,6 +34,15 @@ use super::page_versions::table_pages;
 
 /// The pages that hold the two copies of the floor.
 pub const FLOOR_PAGES: [u64; 2] = [0, LOG_PAGES - 1];
+/// The first pages of the two slots for the recent blocks, and the length of each.
+pub(super) const RECENT_SLOTS: [u64; 2] = [1, 1 + RECENT_PAGES];
+pub(super) const RECENT_PAGES: u64 = 16;
+/// The first page of the checksum journal, and its greatest length.
+pub(super) const JOURNAL_START: u64 = RECENT_SLOTS[1] + RECENT_PAGES;
+pub(super) const MAX_JOURNAL_PAGES: u32 = 128;
+const LAPS_START: u64 = JOURNAL_START + MAX_JOURNAL_PAGES as u64;
+// The blocks of a lap fit into one page of the journal.
+const _: () = assert!((LOG_PAGES - LAPS_START) / 2 <= MAX_ENTRIES as u64);
 /// Most logged blocks and intents in one record.
 pub(super) const MAX_ENTRIES: usize = (PAGE_BYTES - ENTRIES) / ENTRY_BYTES;
 
@@ -57,13 +69,13 @@ impl Position {
 
     /// The page within the log.
     pub(super) fn log_page(self, layout: &Layout) -> u64 {
-        1 + self.lap % 2 * half_pages(layout) + u64::from(self.page)
+        LAPS_START + self.lap % 2 * half_pages(layout) + u64::from(self.page)
     }
 }
 
 /// Most pages in one lap. A larger replica needs more of the log for its page versions.
 pub(super) fn half_pages(layout: &Layout) -> u64 {
-    (LOG_PAGES - FLOOR_PAGES.len() as u64 - table_pages(layout)) / 2
+    (FLOOR_PAGES[1] - LAPS_START - table_pages(layout)) / 2
 }
 
 /// A checksum that a block is about to get in place (W2).
@@ -153,40 +165,107 @@ pub(super) fn encode(
     encoded
 }
 
-fn put_position(bytes: &mut Vec<u8>, position: Position) {
+pub(super) fn put_position(bytes: &mut Vec<u8>, position: Position) {
     bytes.put_u64_le(position.lap);
     bytes.put_u32_le(position.page);
 }
 
-fn get_position(bytes: &mut &[u8]) -> Position {
+pub(super) fn get_position(bytes: &mut &[u8]) -> Position {
     Position {
         lap: bytes.get_u64_le(),
         page: bytes.get_u32_le(),
     }
 }
 
-/// Encodes a copy of the floor: magic, checksum (u32) and floor (u64).
+/// The part of the checksum journal that counts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct JournalEnd {
+    pub(super) pages: u32,
+    /// The CRC-32 of all those pages. It reveals a damaged page and a lost write alike.
+    checksum: u32,
+}
+
+impl JournalEnd {
+    fn extend(&mut self, page: &[u8]) {
+        let mut hasher = crc32fast::Hasher::new_with_initial(self.checksum);
+        hasher.update(page);
+        self.checksum = hasher.finalize();
+        self.pages += 1;
+    }
+
+    /// Encodes the journal's next page, and moves past it.
+    pub(super) fn append(&mut self, checksums: &BTreeMap<u64, u32>) -> Bytes {
+        assert!(
+            checksums.len() <= MAX_ENTRIES && self.pages < MAX_JOURNAL_PAGES,
+            "W10: the journal overflows"
+        );
+        let mut bytes = Vec::with_capacity(PAGE_BYTES);
+        bytes.put_u32_le(checksums.len() as u32);
+        for (block, checksum) in checksums {
+            bytes.put_u32_le(*block as u32);
+            bytes.put_u32_le(*checksum);
+        }
+        bytes.resize(PAGE_BYTES, 0);
+        self.extend(&bytes);
+        bytes.into()
+    }
+
+    /// The newest checksum of each block, or `None` if the journal is damaged.
+    fn read(
+        self,
+        layout: &Layout,
+        page: impl Fn(u64) -> Option<Bytes>,
+    ) -> Option<BTreeMap<u64, u32>> {
+        let mut found = Self::default();
+        let mut checksums = BTreeMap::new();
+        for index in 0..self.pages.min(MAX_JOURNAL_PAGES) {
+            let mut bytes = page(JOURNAL_START + u64::from(index))?;
+            found.extend(&bytes);
+            for _ in 0..bytes.try_get_u32_le().ok()? {
+                let block = u64::from(bytes.try_get_u32_le().ok()?);
+                checksums.insert(block, bytes.try_get_u32_le().ok()?);
+            }
+        }
+        let is_valid = found == self && checksums.range(layout.blocks..).next().is_none();
+        is_valid.then_some(checksums)
+    }
+}
+
+/// Encodes a copy of the floor: magic, checksum (u32), floor (u64), and the journal's length and
+/// checksum (2 × u32).
 ///
 /// It lies within one sector, so a power cut leaves the old floor or the new one. Only the checksum
 /// covers the format id, because layout 5 would take a page with that id for a damaged record.
-pub(super) fn encode_floor(format_id: Uuid, floor: u64) -> Bytes {
+pub(super) fn encode_floor(format_id: Uuid, floor: u64, journal: JournalEnd) -> Bytes {
+    let mut fields = Vec::new();
+    fields.put_u64_le(floor);
+    fields.put_u32_le(journal.pages);
+    fields.put_u32_le(journal.checksum);
     let mut bytes = Vec::with_capacity(PAGE_BYTES);
     bytes.put_slice(&FLOOR_MAGIC);
-    bytes.put_u32_le(floor_checksum(format_id, floor));
-    bytes.put_u64_le(floor);
+    bytes.put_u32_le(owned_checksum(format_id, &fields));
+    bytes.put_slice(&fields);
     bytes.resize(PAGE_BYTES, 0);
     bytes.into()
 }
 
-fn decode_floor(format_id: Uuid, page: &[u8]) -> Option<u64> {
-    let mut fields = page.strip_prefix(&FLOOR_MAGIC)?;
-    let checksum = fields.try_get_u32_le().ok()?;
-    let floor = fields.try_get_u64_le().ok()?;
-    (checksum == floor_checksum(format_id, floor) && floor < MAX_LAP).then_some(floor)
+fn decode_floor(format_id: Uuid, page: &[u8]) -> Option<(u64, JournalEnd)> {
+    let mut fields = page.strip_prefix(&FLOOR_MAGIC)?.get(..20)?;
+    let is_intact = fields.get_u32_le() == owned_checksum(format_id, fields);
+    let floor = fields.get_u64_le();
+    let journal = JournalEnd {
+        pages: fields.get_u32_le(),
+        checksum: fields.get_u32_le(),
+    };
+    (is_intact && floor < MAX_LAP).then_some((floor, journal))
 }
 
-fn floor_checksum(format_id: Uuid, floor: u64) -> u32 {
-    crc32fast::hash(&[&format_id.as_bytes()[..], &floor.to_le_bytes()].concat())
+/// A checksum that also covers the format id, so that the bytes of an earlier replica are invalid.
+pub(super) fn owned_checksum(format_id: Uuid, bytes: &[u8]) -> u32 {
+    let mut hasher = crc32fast::Hasher::new();
+    hasher.update(format_id.as_bytes());
+    hasher.update(bytes);
+    hasher.finalize()
 }
 
 #[derive(Debug)]
@@ -257,12 +336,42 @@ pub struct LapContents {
     pub has_lost_writes: bool,
     /// The first lap number that no record on the disk can have.
     pub next_lap: u64,
+    /// The checksum journal. These blocks are allocated and have their data in place, whatever the
+    /// block map says. An entry in `blocks` is newer.
+    pub checksums: BTreeMap<u64, u32>,
+    /// The blocks of the overwrites that have finished, with their records.
+    settled: Vec<(Position, u64)>,
+    pub(super) floor: u64,
+}
+
+impl LapContents {
+    /// The blocks that the records name, without the overwrites that finished and have a record
+    /// before `from`.
+    pub(super) fn named_blocks(&self, from: Position) -> impl Iterator<Item = u64> {
+        let settled = self
+            .settled
+            .iter()
+            .filter(move |(record, _)| *record >= from);
+        let unfinished = self.intents.iter().map(|intent| intent.block);
+        settled
+            .map(|(_, block)| *block)
+            .chain(unfinished)
+            .chain(self.blocks.keys().copied())
+    }
+
+    /// The blocks whose regions become dirty when the replica opens (W8).
+    pub fn dirty_blocks(&self) -> impl Iterator<Item = u64> {
+        self.named_blocks(Position::default())
+            .chain(self.checksums.keys().copied())
+    }
 }
 
 /// Reads a log. `page` returns one of its pages, or `None` if that was never written.
 pub fn read(format_id: Uuid, layout: &Layout, page: impl Fn(u64) -> Option<Bytes>) -> LapContents {
     let decode = |at| Header::decode(format_id, layout, at, &page(at)?);
-    let mut headers: Vec<Header> = (1..=2 * half_pages(layout)).filter_map(decode).collect();
+    let mut headers: Vec<Header> = (LAPS_START..LAPS_START + 2 * half_pages(layout))
+        .filter_map(decode)
+        .collect();
     headers.sort_by_key(|header| header.position);
     let newest = headers.last().map_or(0, |header| header.position.lap);
 
@@ -270,7 +379,7 @@ pub fn read(format_id: Uuid, layout: &Layout, page: impl Fn(u64) -> Option<Bytes
     // fits the records, a retired lap could undo later changes, so nothing is replayed.
     let copies = FLOOR_PAGES.map(|at| decode_floor(format_id, &page(at)?));
     let floor = copies.into_iter().flatten().max();
-    let Some(floor) = floor.filter(|floor| newest <= floor + 1) else {
+    let Some((floor, journal)) = floor.filter(|(floor, _)| newest <= floor + 1) else {
         return LapContents {
             has_lost_writes: true,
             next_lap: newest + 2,
@@ -282,8 +391,11 @@ pub fn read(format_id: Uuid, layout: &Layout, page: impl Fn(u64) -> Option<Bytes
     let progress = || headers.iter().map(|header| header.progress);
     let durable = progress().map(|it| it.durable).max().unwrap_or_default();
     let settled = progress().map(|it| it.settled).max().unwrap_or_default();
+    let checksums = journal.read(layout, &page);
     let mut contents = LapContents {
-        has_lost_writes: has_durable_gap(&headers, floor, durable),
+        has_lost_writes: checksums.is_none() || has_durable_gap(&headers, floor, durable),
+        checksums: checksums.unwrap_or_default(),
+        floor,
         next_lap: floor + 2,
         ..LapContents::default()
     };
@@ -303,6 +415,12 @@ pub fn read(format_id: Uuid, layout: &Layout, page: impl Fn(u64) -> Option<Bytes
         }
         if header.position >= settled {
             contents.intents.extend(&header.intents);
+        } else {
+            let blocks = header
+                .intents
+                .iter()
+                .map(|intent| (header.position, intent.block));
+            contents.settled.extend(blocks);
         }
     }
     contents

@@ -56,6 +56,10 @@ const READ_RETRY_MS: u64 = 2_000;
 const SINGLE_RETRY_MS: u64 = 60_000;
 /// Most map pages in one disk write, and in one buffer.
 const MAX_WRITE_PAGES: u64 = 64;
+/// Changes count as scattered from this many modified pages on.
+const SCATTERED_PAGES: usize = 128;
+/// Layout 7 then joins two writes that have at most this many cached pages between them.
+const MAX_GAP_PAGES: u64 = 8;
 
 #[derive(Debug)]
 struct FailedRead {
@@ -79,6 +83,7 @@ struct EncodedPages {
 }
 
 /// A snapshot of all modified pages, for a flush pass.
+#[derive(Default)]
 pub(super) struct ModifiedPages {
     pub(super) writes: Vec<MapWrite>,
     /// Some page allocates blocks, so their data must be durable first (R10).
@@ -126,6 +131,7 @@ pub(super) struct MapCache {
     versions: Option<PageVersions>,
     /// A damaged page is to be rewritten. In layout 7, the gateway's flushes may not start a pass.
     needs_flush: bool,
+    scattered_pages: usize,
 }
 
 #[derive(Debug)]
@@ -177,6 +183,7 @@ impl MapCache {
             may_be_torn: false,
             versions: None,
             needs_flush: false,
+            scattered_pages: SCATTERED_PAGES,
         }
     }
 
@@ -193,6 +200,15 @@ impl MapCache {
     /// Whether a page differs from the disk.
     pub(super) fn has_modified(&self) -> bool {
         !self.modified.is_empty()
+    }
+
+    pub(super) fn has_scattered_changes(&self) -> bool {
+        self.modified.len() >= self.scattered_pages
+    }
+
+    /// One modified page counts as scattered changes.
+    pub(super) fn set_eager(&mut self) {
+        self.scattered_pages = 1;
     }
 
     /// Whether a flush pass may begin. No page is being written outside a flush, and no page would
@@ -795,6 +811,8 @@ impl MapCache {
                 self.remove(page);
             } else if flush.is_due() {
                 // The flush writes it.
+            } else if self.versions.is_some() && self.modified.len() < limit / 2 {
+                // Unmodified pages go first, so that this one can gather more changes (W10).
             } else if slot.allocates || self.versions.is_some() {
                 // Only a flush makes a page durable, and so can give it a version.
                 flush.want();
@@ -836,18 +854,36 @@ impl MapCache {
         }
     }
 
-    /// Encodes all modified pages. A later change marks a page as modified again, and goes to the
-    /// next pass.
-    pub(super) fn take_modified(&mut self, codec: &PageCodec) -> ModifiedPages {
-        let mut writes = Vec::new();
-        for Run { first, count } in runs(std::mem::take(&mut self.modified).into_iter()) {
-            for at in (first..first + count).step_by(MAX_WRITE_PAGES as usize) {
+    /// The disk writes that would store the modified pages.
+    ///
+    /// They may include unmodified pages. Only the version in the first sector of such a page
+    /// changes, so a power cut cannot tear it.
+    pub(super) fn planned_writes(&self) -> Vec<Run> {
+        let joins = self.versions.is_some() && self.has_scattered_changes();
+        let max_gap = if joins { MAX_GAP_PAGES } else { 0 };
+        let mut writes: Vec<Run> = Vec::new();
+        for &page in &self.modified {
+            if let Some(last) = writes.last_mut()
+                && page - last.first < MAX_WRITE_PAGES
+                && page - last.range().end <= max_gap
+                && (last.range().end..page).all(|between| self.get(between).is_some())
+            {
+                last.count = page + 1 - last.first;
+            } else {
                 writes.push(Run {
-                    first: at,
-                    count: (first + count - at).min(MAX_WRITE_PAGES),
+                    first: page,
+                    count: 1,
                 });
             }
         }
+        writes
+    }
+
+    /// Encodes all modified pages. A later change marks a page as modified again, and goes to the
+    /// next pass.
+    pub(super) fn take_modified(&mut self, codec: &PageCodec) -> ModifiedPages {
+        let writes = self.planned_writes();
+        self.modified.clear();
         let mut taken = Vec::with_capacity(writes.len());
         let mut any_allocates = false;
         // Short writes share a buffer, because only large buffers are pooled and aligned for direct
@@ -872,7 +908,7 @@ impl MapCache {
         }
     }
 
-    /// Encodes runs of modified pages, and marks them as being written.
+    /// Encodes runs of pages, and marks them as being written.
     fn encode(&mut self, writes: &[Run], codec: &PageCodec) -> EncodedPages {
         let pages: u64 = writes.iter().map(|run| run.count).sum();
         let mut bytes = proto_frame::runtime::buffer::take((pages * PAGE) as usize);
@@ -880,10 +916,7 @@ impl MapCache {
         let mut any_allocates = false;
         for page in writes.iter().flat_map(|run| run.range()) {
             let slot = &mut self.slots[self.index[&page] as usize];
-            assert!(
-                slot.modified && !slot.writing,
-                "map page {page} has two concurrent writes"
-            );
+            assert!(!slot.writing, "map page {page} has two concurrent writes");
             slot.modified = false;
             slot.writing = true;
             any_allocates |= std::mem::take(&mut slot.allocates);

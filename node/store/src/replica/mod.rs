@@ -14,7 +14,8 @@
 //! | `open` | creating and opening |
 //! | `attach` | fencing (R1) |
 //! | `dirty_log` | dirty bits, and the metadata pass that makes them durable (R5) |
-//! | `extents` | which dirty bits are set on the disk ahead of scattered writes (R5) |
+//! | `deferral` | when a write need not wait for its dirty bit (W9) |
+//! | `recent` | the blocks that a recovery compares (W12) |
 //! | `changes` | when a dirty bit may be cleared (R6) |
 //! | `map` | the cache of allocation bits and checksums (R10) |
 //! | `journal` | allocations since the last flush |
@@ -62,9 +63,9 @@ mod bitset;
 mod block_mask;
 mod changes;
 mod coordinator;
+mod deferral;
 mod dirty_log;
 mod disk;
-mod extents;
 mod flush;
 pub mod format;
 mod growth;
@@ -82,6 +83,7 @@ mod open;
 mod ops;
 mod page_versions;
 mod phase;
+mod recent;
 mod requests;
 pub mod superblock;
 #[cfg(test)]

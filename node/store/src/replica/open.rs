@@ -45,6 +45,7 @@ use super::log::Log;
 use super::log_record::{LOG_PAGES, LogReader};
 use super::map::MapCache;
 use super::page_versions::PageVersions;
+use super::recent::Recent;
 use super::superblock::{BadCopy, Superblock};
 use super::torn::TornBlocks;
 use super::unflushed::Unflushed;
@@ -99,6 +100,7 @@ pub(super) struct Opener<'a> {
     pub(super) journal: &'a mut Journal,
     pub(super) unflushed: &'a mut Unflushed,
     pub(super) log: &'a mut Log,
+    pub(super) recent: &'a mut Recent,
     pub(super) history: &'a mut History,
 }
 
@@ -451,6 +453,15 @@ impl Opener<'_> {
                 // page allocates it (R10).
                 self.state.stage = Stage::JournalData;
                 self.state.ios = 1;
+                // No record names these blocks (W12).
+                if self.log.has_laps()
+                    && let Some(store) = self
+                        .recent
+                        .take_for_opening(self.log.end(), self.disk.format().id())
+                {
+                    self.state.ios += 1;
+                    self.disk.submit(Io::Open(0), store, out);
+                }
                 self.disk.submit(
                     Io::Open(0),
                     DiskIo::Sync {
@@ -716,8 +727,15 @@ impl Opener<'_> {
         self.map.set_versions(versions);
 
         let mut contents = lap_record::read(self.disk.format().id(), layout, |at| Some(page(at)));
+        for block in contents.dirty_blocks() {
+            self.dirty.mark_dirty(block / REGION_BLOCKS);
+        }
+        *self.recent = Recent::load(self.disk.format().id(), &contents, page);
+        if self.state.report.bad_bitmap_pages > 0 {
+            self.recent.drop_list();
+        }
         self.state.intents = std::mem::take(&mut contents.intents);
-        if contents.has_lost_writes {
+        if contents.has_lost_writes && !mutant::is(Mutant::LogGapIgnored) {
             self.superblock.torn = Some(TornBlocks::everywhere());
             self.report_loss();
             self.state.report.lost_log_records = true;
@@ -764,6 +782,11 @@ impl Opener<'_> {
                 let loaded = loader.finish();
                 for region in &loaded.dropped {
                     self.dirty.mark_dirty(*region);
+                }
+                if self.superblock.defers_marks {
+                    for region in &loaded.journaled {
+                        self.dirty.mark_dirty(*region);
+                    }
                 }
                 // A killed process may have left a newer catalogue only in the page cache. A sweep
                 // must not follow it while a power cut could bring back the deleted snapshots (S9).
@@ -909,6 +932,7 @@ impl Opener<'_> {
                 at = next;
             }
             for blocks in dirty {
+                self.recent.add(blocks.clone());
                 named
                     .entry(blocks.start / MAP_BLOCKS)
                     .or_default()
@@ -1070,7 +1094,7 @@ impl Opener<'_> {
         }
         if let Some(torn) = &mut self.superblock.torn {
             let intents = &self.state.intents;
-            if !intents.is_empty() {
+            if !intents.is_empty() && !mutant::is(Mutant::TornBlockUnlisted) {
                 torn.add(intents.iter().map(|intent| intent.block));
                 self.dirty.store_superblock(Waiter::Torn);
             }

@@ -23,6 +23,8 @@ const FLAG_LOG: u32 = 2;
 const FLAG_CLEAN_STOP: u32 = 4;
 /// Layout 7 only: the replica has a history.
 const FLAG_HISTORY: u32 = 8;
+/// Layout 7 only: see [`Superblock::defers_marks`].
+const FLAG_DEFERS_MARKS: u32 = 16;
 const HISTORY_VERSION: u32 = 6;
 const LAPS_VERSION: u32 = 7;
 const MEMBERS: usize = 128;
@@ -51,6 +53,9 @@ pub struct Superblock {
     /// Set in layout 7, which is layout 5 or 6 with another write log.
     #[doc(hidden)]
     pub torn: Option<TornBlocks>,
+    /// Writes may be acknowledged before their dirty bits are durable (W9).
+    #[doc(hidden)]
+    pub defers_marks: bool,
 }
 
 /// What a replica in layout 6 must find when it opens.
@@ -121,6 +126,9 @@ impl Superblock {
         }
         if self.torn.is_some() && self.history.is_some() {
             flags |= FLAG_HISTORY;
+        }
+        if self.defers_marks {
+            flags |= FLAG_DEFERS_MARKS;
         }
         if self.rebuilt {
             flags |= FLAG_REBUILT;
@@ -230,6 +238,7 @@ impl Superblock {
             rebuilt: u32_at(12) & FLAG_REBUILT != 0,
             format,
             history,
+            defers_marks: torn.is_some() && u32_at(12) & FLAG_DEFERS_MARKS != 0,
             torn,
         })
     }

@@ -502,7 +502,8 @@ impl Unflushed {
     /// Whether a block whose data has the checksum `actual`, and not the stored one, may hold a
     /// write rather than damage.
     pub(super) fn may_lag(&self, block: u64, actual: u32, is_suspect: bool) -> bool {
-        let may_be_torn = self.torn.as_ref().is_none_or(|torn| torn.contains(block));
+        let may_be_torn = self.torn.as_ref().is_none_or(|torn| torn.contains(block))
+            || mutant::is(Mutant::UnnamedBlockTorn);
         let may_have_lost_checksums =
             !self.is_complete && may_be_torn || mutant::is(Mutant::DamageTakenForLag);
         is_suspect && may_have_lost_checksums || self.failed.get(&block) == Some(&actual)

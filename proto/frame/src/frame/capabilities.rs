@@ -27,10 +27,12 @@ impl Capabilities {
     pub const LANES: u64 = 1 << 2;
     /// The node stores catalogues, takes generations in requests, and serves snapshot readers.
     pub const LAYERS: u64 = 1 << 3;
+    /// The node answers `Cut`.
+    pub(super) const CUTS: u64 = 1 << 4;
     /// The offer of this build.
     pub const OURS: Self = Self {
         level: FeatureLevel::SUPPORTED,
-        bits: Self::ALLOCATION | Self::RELAY | Self::LANES | Self::LAYERS,
+        bits: Self::ALLOCATION | Self::RELAY | Self::LANES | Self::LAYERS | Self::CUTS,
     };
 
     /// What this build has in common with the sender of this `Hello` request or successful `Hello`

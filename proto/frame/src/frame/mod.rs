@@ -29,6 +29,7 @@ mod checksums;
 mod header;
 mod outgoing;
 mod reader;
+mod recent;
 mod reply;
 mod request;
 #[cfg(test)]
@@ -41,6 +42,8 @@ pub use checksums::{checksum_ahead, copy_checksums, first_mismatch, recycle_chec
 pub use header::{FLAG_FUA, HEADER_LEN, Header, REPLY_BIT};
 pub use outgoing::Outgoing;
 pub use reader::FrameReader;
+#[doc(hidden)]
+pub use recent::{Cut, RecentBlocks};
 pub use reply::{AttachInfo, BlockHash, Code, KnownSum, RegionWindow, Reply, Room, WhatNext};
 pub use request::{
     CleanEntry, CopyTarget, Kind, PeerRole, ReaderQuery, RelayTarget, Request, SetView,

@@ -6,7 +6,7 @@ use proto_base::limits::{BLOCK_SIZE, MAX_ALLOCATION_RUNS, REGION_BLOCKS};
 
 use super::body::{BodyReader, assemble};
 use super::request::{put_checksums, put_set, read_mask, read_set};
-use super::{Capabilities, Encoded, FrameError, Header, Kind, SetView};
+use super::{Capabilities, Encoded, FrameError, Header, Kind, RecentBlocks, SetView};
 
 /// The result code of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -140,6 +140,9 @@ pub struct AttachInfo {
     pub kept: bool,
     /// Its metadata was unreadable and has been recreated. Every region is dirty.
     pub rebuilt: bool,
+    /// It has layout 7, and so answers `ListRecent`.
+    #[doc(hidden)]
+    pub has_layout_7: bool,
 }
 
 /// The state of a run of regions: one bit each, bit 0 of byte 0 is `first`.
@@ -202,6 +205,10 @@ const FLAG_PARTIAL: u16 = 2;
 /// Turns [`Room::NoSpace`] into [`Room::DiskError`]. An older gateway ignores the flag, but would
 /// refuse another number.
 const FLAG_DISK_ERROR: u16 = 2;
+/// In a reply to an attach. An older gateway ignores the flag, but would refuse a longer body.
+const FLAG_LAYOUT_7: u16 = 2;
+/// In a reply to `ListRecent`.
+const FLAG_UNLISTED_LOSS: u16 = 2;
 
 /// A request's result or error.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -257,6 +264,13 @@ pub enum Reply {
         next: Option<BlockIndex>,
         layers: Vec<(Generation, u32)>,
     },
+    #[doc(hidden)]
+    Recent {
+        /// The replica may have lost cached writes in regions that it does not list as suspect (W9).
+        has_unlisted_loss: bool,
+        /// `None` if any block of a dirty region may have changed.
+        blocks: Option<RecentBlocks>,
+    },
 }
 
 impl Reply {
@@ -281,6 +295,7 @@ impl Reply {
             Self::Catalogue { .. } => Kind::StoreCatalogue,
             Self::Layers(_) => Kind::ListLayers,
             Self::Usage { .. } => Kind::Measure,
+            Self::Recent { .. } => Kind::ListRecent,
             Self::Regions(_) => Kind::ListRegions,
             Self::Hashes(_) => Kind::Hashes,
             Self::Allocation { .. } => Kind::Allocation,
@@ -320,22 +335,41 @@ impl Reply {
                 header.block = *block;
                 assemble(header, none, 0, |_| ())
             }
-            Self::Attached(info) => assemble(header, none, 160, |b| {
-                b.put_u64_le(info.incarnation.0);
-                b.put_u64_le(info.held.epoch.0);
-                b.put_u64_le(info.held.attach.0);
-                b.put_u64_le(info.stored_epoch.0);
-                b.put_u64_le(info.kept_epoch.0);
-                b.put_u64_le(info.blocks);
-                b.put_u32_le(info.dirty);
-                b.put_u32_le(info.suspect);
-                b.put_u8(info.kept.into());
-                b.put_u8(info.rebuilt.into());
-                b.put_u8(info.told.into());
-                b.put_u8(info.accounted.into());
-                put_set(b, &info.set);
-                b.put_u64_le(info.asked);
-            }),
+            Self::Recent {
+                has_unlisted_loss,
+                blocks,
+            } => {
+                if *has_unlisted_loss {
+                    header.flags = FLAG_UNLISTED_LOSS;
+                }
+                match blocks {
+                    Some(blocks) => assemble(header, none, 32 + blocks.ranges.len() * 8, |b| {
+                        blocks.put(b)
+                    }),
+                    None => assemble(header, none, 0, |_| ()),
+                }
+            }
+            Self::Attached(info) => {
+                if info.has_layout_7 {
+                    header.flags = FLAG_LAYOUT_7;
+                }
+                assemble(header, none, 160, |b| {
+                    b.put_u64_le(info.incarnation.0);
+                    b.put_u64_le(info.held.epoch.0);
+                    b.put_u64_le(info.held.attach.0);
+                    b.put_u64_le(info.stored_epoch.0);
+                    b.put_u64_le(info.kept_epoch.0);
+                    b.put_u64_le(info.blocks);
+                    b.put_u32_le(info.dirty);
+                    b.put_u32_le(info.suspect);
+                    b.put_u8(info.kept.into());
+                    b.put_u8(info.rebuilt.into());
+                    b.put_u8(info.told.into());
+                    b.put_u8(info.accounted.into());
+                    put_set(b, &info.set);
+                    b.put_u64_le(info.asked);
+                })
+            }
             Self::Read {
                 block,
                 sums: checksums,
@@ -474,7 +508,16 @@ impl Reply {
                 set: read_set(&mut b)?,
                 // Older nodes omit this field.
                 asked: b.later_u64()?,
+                has_layout_7: header.flags & FLAG_LAYOUT_7 != 0,
             }),
+            Kind::ListRecent => Self::Recent {
+                has_unlisted_loss: header.flags & FLAG_UNLISTED_LOSS != 0,
+                blocks: if b.remaining() > 0 {
+                    Some(RecentBlocks::read(&mut b)?)
+                } else {
+                    None
+                },
+            },
             Kind::Read => {
                 let checksums = b.checksums(header.count)?;
                 if payload.len() as u64 != u64::from(header.count) * BLOCK_SIZE {

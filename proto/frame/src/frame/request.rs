@@ -14,7 +14,7 @@ use proto_base::limits::{
 };
 
 use super::body::{BodyReader, assemble, assemble_in, put_text};
-use super::{Capabilities, Encoded, FLAG_FUA, FrameError, Header};
+use super::{Capabilities, Cut, Encoded, FLAG_FUA, FrameError, Header};
 
 const MAX_NAME: usize = 256;
 /// Maximum regions in one `ListRegions`.
@@ -65,6 +65,10 @@ pub enum Kind {
     ReadSnapshot = 0x1e,
     ListChanges = 0x1f,
     Measure = 0x20,
+    #[doc(hidden)]
+    Cut = 0x21,
+    #[doc(hidden)]
+    ListRecent = 0x22,
 }
 
 impl Kind {
@@ -83,7 +87,7 @@ impl Kind {
 impl TryFrom<u8> for Kind {
     type Error = FrameError;
     fn try_from(byte: u8) -> Result<Self, FrameError> {
-        const ALL: [Kind; 32] = [
+        const ALL: [Kind; 34] = [
             Kind::Hello,
             Kind::Attach,
             Kind::Read,
@@ -116,6 +120,8 @@ impl TryFrom<u8> for Kind {
             Kind::ReadSnapshot,
             Kind::ListChanges,
             Kind::Measure,
+            Kind::Cut,
+            Kind::ListRecent,
         ];
         ALL.get(usize::from(byte).wrapping_sub(1))
             .copied()
@@ -151,6 +157,12 @@ pub struct SetView {
 pub struct CleanEntry {
     pub region: RegionIndex,
     pub flush: FlushNo,
+}
+
+impl CleanEntry {
+    /// In a `Settle`, this region stands for the losses that the replica could not list (W9).
+    #[doc(hidden)]
+    pub const UNLISTED: RegionIndex = RegionIndex(u32::MAX);
 }
 
 /// The destination of a copy.
@@ -356,6 +368,14 @@ pub enum Request {
     /// An older node takes it for an `Allocation`, whose reply is valid too.
     #[doc(hidden)]
     Written { block: BlockIndex, count: u32 },
+    /// Makes `cut`, and durably stores that the changes before `agreed` are durable on all replicas
+    /// (W11). The replica may forget which blocks it changed before `forget`.
+    #[doc(hidden)]
+    Cut { cut: Cut, agreed: Cut, forget: Cut },
+    /// Asks a replica in layout 7 for its recent blocks. It precedes `ListRegions`, and shows that
+    /// the gateway follows W9.
+    #[doc(hidden)]
+    ListRecent,
 }
 
 impl Request {
@@ -374,6 +394,8 @@ impl Request {
             Self::Clean { .. } => Kind::Clean,
             Self::Settle { .. } => Kind::Settle,
             Self::MarkAllDirty => Kind::MarkAllDirty,
+            Self::Cut { .. } => Kind::Cut,
+            Self::ListRecent => Kind::ListRecent,
             Self::StoreSet { .. } => Kind::StoreSet,
             Self::Hashes { .. } => Kind::Hashes,
             Self::CopyTo { .. } => Kind::CopyTo,
@@ -458,6 +480,11 @@ impl Request {
                     count: (end - first) as u32,
                 }
             }
+            // An older node keeps no recent blocks, so any request that changes nothing will do.
+            Self::Cut { .. } if !peer.has(Capabilities::CUTS) => Self::ListRegions {
+                first: RegionIndex(0),
+                count: 1,
+            },
             request => request,
         }
     }
@@ -639,6 +666,16 @@ impl Request {
                 header.count = *count;
                 assemble(header, none, 0, |_| ())
             }
+            Self::Cut {
+                cut,
+                agreed,
+                forget,
+            } => assemble(header, none, 48, |b| {
+                cut.put(b);
+                agreed.put(b);
+                forget.put(b);
+            }),
+            Self::ListRecent => assemble(header, none, 0, |_| ()),
             Self::Flush { flush } => {
                 header.block = flush.0;
                 assemble(header, none, 0, |_| ())
@@ -841,6 +878,12 @@ impl Request {
                 entries: read_entries(&mut b, count)?,
             },
             Kind::MarkAllDirty => Self::MarkAllDirty,
+            Kind::Cut => Self::Cut {
+                cut: Cut::read(&mut b)?,
+                agreed: Cut::read(&mut b)?,
+                forget: Cut::read(&mut b)?,
+            },
+            Kind::ListRecent => Self::ListRecent,
             Kind::StoreSet => Self::StoreSet {
                 accounted: b.bool()?,
                 set: read_set(&mut b)?,
@@ -1038,6 +1081,8 @@ fn kind_name(kind: Kind) -> &'static str {
         Kind::ReadSnapshot => "read snapshot",
         Kind::ListChanges => "list changes",
         Kind::Measure => "measure",
+        Kind::Cut => "cut",
+        Kind::ListRecent => "list recent",
     }
 }
 

@@ -393,6 +393,7 @@ fn requests() -> Vec<(Request, &'static str)> {
 /// Every kind of reply, and the bytes of its header and body.
 fn replies() -> Vec<(Reply, &'static str)> {
     let info = AttachInfo {
+        has_layout_7: false,
         incarnation: Incarnation(0x11),
         held: AttachId {
             epoch: Epoch(1),
@@ -718,6 +719,48 @@ fn the_frames_about_layers_decode_to_what_was_encoded() {
 }
 
 #[test]
+fn cuts_and_recent_blocks_survive_their_encoding_within_their_limits() {
+    let [forget, agreed, cut] = [1, 2, 3].map(|number| Cut {
+        epoch: Epoch(7),
+        number,
+    });
+    let request = Request::Cut {
+        cut,
+        agreed,
+        forget,
+    };
+    assert_eq!(
+        request.clone().for_peer(Capabilities::default()).kind(),
+        Kind::ListRegions
+    );
+    for request in [request, Request::ListRecent] {
+        assert_eq!(decode_request(&request.encode(9, ATTACH, 1)), Ok(request));
+    }
+    let list = |ranges| {
+        Some(RecentBlocks {
+            since: forget,
+            agreed,
+            ranges,
+        })
+    };
+    for (blocks, is_valid) in [
+        (None, true),
+        (list(vec![9..12, 1..2]), true),
+        (list(vec![1..2; RecentBlocks::MAX_RANGES + 1]), false),
+        (list(vec![0..RecentBlocks::MAX_BLOCKS, 1..2]), false),
+    ] {
+        let reply = Reply::Recent {
+            has_unlisted_loss: blocks.is_none(),
+            blocks,
+        };
+        assert_eq!(
+            decode_reply(&reply.encode(9, ATTACH, 1)).ok(),
+            is_valid.then_some(reply)
+        );
+    }
+}
+
+#[test]
 fn an_older_node_is_asked_for_the_regions_that_contain_the_blocks() {
     let query = Request::Allocation {
         block: BlockIndex(511),
@@ -1013,7 +1056,7 @@ fn any_header() -> impl Strategy<Value = [u8; HEADER_LEN]> {
     (
         proptest::array::uniform32(any::<u8>()),
         proptest::array::uniform24(any::<u8>()),
-        0u8..0x21,
+        0u8..0x23,
         any::<bool>(),
     )
         .prop_map(|(a, b, kind, is_reply)| {

@@ -5,6 +5,8 @@ use node::replica::lap_record::{self, Intent, LapContents};
 use node::replica::layout::Layout;
 use node::replica::log_record::LOG_PAGES;
 
+use proto::limits::REGION_BLOCKS;
+
 use super::{Disk, Page};
 
 /// The log as it was last read: with the page cache, and from the medium alone.
@@ -53,7 +55,25 @@ impl Disk {
     }
 
     pub(super) fn has_data_in_laps(&self) -> bool {
-        !self.laps(false).blocks.is_empty()
+        !self.laps(false).blocks.is_empty() || !self.laps(false).checksums.is_empty()
+    }
+
+    /// The block's checksum in the durable checksum journal (W10).
+    pub fn journaled_checksum(&self, block: u64) -> Option<u32> {
+        self.laps(true).checksums.get(&block).copied()
+    }
+
+    /// Whether the durable log stands for the region's dirty bit (W8).
+    pub fn log_marks(&self, region: u64) -> bool {
+        self.laps(true)
+            .dirty_blocks()
+            .any(|block| block / REGION_BLOCKS == region)
+    }
+
+    /// The page of the log that has a logged block's data on the medium.
+    pub fn log_page_of(&self, block: u64) -> Option<u64> {
+        let data = self.in_laps(block, true)?;
+        (0..LOG_PAGES).find(|at| self.log.durable(*at).as_ref() == Some(data))
     }
 
     /// Whether a durable record has the block's data, or names it with this checksum.

@@ -1126,8 +1126,8 @@ impl World {
             core.with_workers(self.setup.tuning.worker_bytes),
             VolumeSession::with_catalogue,
         );
-        if self.setup.tuning.skips_extents {
-            core.use_small_extents();
+        if self.setup.tuning.scattered_nodes & self.setup.tuning.layout_7_nodes != 0 {
+            core.cut_often();
         }
         let session = Session {
             followed,

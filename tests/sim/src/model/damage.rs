@@ -360,9 +360,12 @@ impl Model {
             matches_stored_checksum(copy, own)
                 || members.contains(peer) && matches!(copy, Version::Data(..)) && copy.is_intact()
         };
-        let looks_torn = r.observed.cache_loss.as_ref().is_some_and(|loss| {
-            !session.can_replay(r.mirror) && (loss.is_forced || !peers.iter().any(can_verify))
-        });
+        // In layout 7, only a block that an intent has named can look torn (W1).
+        let torn = r.superblock(true).and_then(|superblock| superblock.torn);
+        let looks_torn = torn.is_none_or(|torn| torn.contains(at))
+            && r.observed.cache_loss.as_ref().is_some_and(|loss| {
+                !session.can_replay(r.mirror) && (loss.is_forced || !peers.iter().any(can_verify))
+            });
         if looks_torn || has_lost_checksum {
             return self.volume_mut(r.volume).history.give_up_block(block);
         }

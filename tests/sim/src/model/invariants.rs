@@ -7,7 +7,7 @@
 //! | R2 | acknowledged writes are on every replica of the committed set; after an eviction they are durable on the remaining replicas, which have stored the new set; a write fails only if all replicas refuse it; sets change one version at a time and are never empty |
 //! | R3 | no reply without a lease (`gateway`); no older lease is valid when a newer session relies on its expiry (`leases`) |
 //! | R4 | through the history: interleaved overlapping requests violate register semantics |
-//! | R5 | nothing changes a region on a disk while its dirty bit is not durable there |
+//! | R5 | nothing changes a region on a disk unless its dirty bit, or a record that stands for it (W8), is durable there |
 //! | R6 | where two replicas may differ, the region is dirty on one of them |
 //! | R7 | a joining replica holds every acknowledged write, and flushed ones durably; the history covers reads from any replica; all replicas are equal at the end |
 //! | R8 | a rollback of the voters stops the volume, and nothing else does (`gateway`); a take-over alone changes no set and loses nothing (`liveness`) |
@@ -273,9 +273,13 @@ pub fn home_versions(r: &Replica, blocks: Range<u64>, replay: bool) -> Vec<Versi
             ));
         }
         let at = (block % MAP_BLOCKS) as usize;
+        let journaled = r.disk.journaled_checksum(block);
         out.push(
             match (r.disk.logged(block), &known.as_ref().expect("looked at").1) {
                 (Some(logged), _) if replay => Version::Data(Some(logged), block_sum(logged)),
+                _ if journaled.is_some() => {
+                    Version::Data(r.disk.data.durable(block).as_ref(), journaled.unwrap_or(0))
+                }
                 (_, None) => Version::Absent,
                 (_, Some((_, bad))) if bad[at / REGION_BLOCKS as usize] => Version::Unknown,
                 (_, Some((map, _))) if map.is_unverified(at) => Version::Bad,
@@ -288,6 +292,21 @@ pub fn home_versions(r: &Replica, blocks: Range<u64>, replay: bool) -> Vec<Versi
         );
     }
     out
+}
+
+/// Layout 7 puts a small first write in place before its record. No read sees that data (W2).
+fn is_unallocated_in_layout_7(r: &Replica, blocks: Range<u64>) -> bool {
+    r.disk.may_have_laps()
+        && home_versions(r, blocks, true)
+            .iter()
+            .all(|version| matches!(version, Version::Absent | Version::Zero))
+}
+
+/// Whether a record in the log or in the snapshot area stands for the region's dirty bit (W8). An
+/// open replica must list the region, so one that has cleared it or forgotten it gets no excuse.
+fn is_marked_by_record(r: &Replica, region: u64) -> bool {
+    let is_listed = !r.is_open || r.core.as_ref().is_none_or(|core| core.is_dirty(region));
+    is_listed && (r.disk.log_marks(region) || r.defers_marks() && r.is_layered())
 }
 
 /// Whether two blocks are equal. An unallocated block counts as zeroes.
@@ -348,7 +367,11 @@ impl Model {
             let r = &replicas[replica];
             let blocks = pages.start.max(region * REGION_BLOCKS)
                 ..pages.end.min((region + 1) * REGION_BLOCKS);
-            if !r.observed.dirty[region as usize] && !r.is_home_unused(blocks) {
+            if !r.observed.dirty[region as usize]
+                && !r.disk.log_marks(region)
+                && !is_unallocated_in_layout_7(r, blocks.clone())
+                && !r.is_home_unused(blocks)
+            {
                 return env.fail(
                     Checker::DirtyFirst,
                     format!(
@@ -780,7 +803,10 @@ impl Model {
         let clean: Vec<usize> = of_mirror
             .filter(|r| {
                 let r = &replicas[*r];
-                !r.gone && !r.observed.old && r.observed.dirty.get(region as usize) == Some(&false)
+                !r.gone
+                    && !r.observed.old
+                    && r.observed.dirty.get(region as usize) == Some(&false)
+                    && !is_marked_by_record(r, region)
             })
             .collect();
         let first = region * REGION_BLOCKS;

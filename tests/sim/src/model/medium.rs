@@ -237,6 +237,14 @@ impl Replica {
                 .is_ok_and(|(catalogue, _)| changes_root(&catalogue))
     }
 
+    /// Whether the superblock on the medium says that dirty bits are deferred (W9).
+    pub(crate) fn defers_marks(&self) -> bool {
+        self.disk.may_have_laps()
+            && self
+                .superblock(true)
+                .is_some_and(|superblock| superblock.defers_marks)
+    }
+
     /// The number of versions in the index that some layer needs.
     pub(crate) fn needed_versions(&self) -> Option<u64> {
         let catalogue = self
@@ -254,7 +262,7 @@ impl Replica {
 }
 
 impl Model {
-    /// R5: a version is written only after its region's dirty bit is durable.
+    /// R5: a version is written only after its region's dirty bit is durable, or deferred (W9).
     pub(crate) fn check_dirty_before_version(
         &mut self,
         env: &mut Env,
@@ -280,6 +288,7 @@ impl Model {
         if let Some(block) = blocks
             .filter(|block| !r.disk.area.has_misplaced(*block))
             .find(is_clean)
+            && !r.defers_marks()
         {
             let what = format!(
                 "R5: replica {replica} writes a version of block {block} in a region that is clean"

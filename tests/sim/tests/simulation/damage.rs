@@ -84,12 +84,20 @@ fn in_layout_7_old_damage_stays_bad_when_the_only_replica_and_the_gateway_lose_p
 #[test]
 fn in_layout_7_the_only_replica_notices_a_lost_map_write_after_a_reboot() {
     for seed in SEEDS {
-        let setup = Setup {
-            blocks: 768,
-            ..Setup::quiet(seed).with_only_layout_7()
-        };
+        let setup = Setup::quiet(seed).with_only_layout_7();
         let outcome = scenario(setup, seed, World::restart_alone_with_an_outdated_map_page);
         assert_eq!(outcome.counters.recomputed_checksums, 0, "seed {seed}");
+    }
+}
+
+#[test]
+fn bad_blocks_past_the_end_of_the_volume_keep_no_region_suspect() {
+    for seed in SEEDS {
+        scenario(
+            Setup::quiet(seed).with_only_layout_7(),
+            seed,
+            World::lose_the_last_map_page_everywhere,
+        );
     }
 }
 

@@ -1,11 +1,13 @@
 //! The simulator's tests. Every seed is fixed, so a failure repeats.
 
+mod costs;
 mod coverage;
 mod damage;
 mod limits;
 mod nvme;
 mod relay;
 mod remote;
+mod scattered;
 mod scenarios;
 mod seeds;
 mod slow_links;

@@ -106,17 +106,6 @@ fn a_flush_that_a_superseded_owner_completes_covers_the_new_owners_writes() {
 }
 
 #[test]
-fn unchanged_regions_of_held_extents_need_no_comparison_after_power_cuts() {
-    for seed in 1..=4 {
-        let mut setup = Setup::quiet(seed);
-        setup.tuning.extent_nodes = u64::MAX;
-        setup.tuning.skips_extents = true;
-        run_scenario(setup, World::cut_power_under_a_held_extent)
-            .unwrap_or_else(|failure| panic!("{failure}"));
-    }
-}
-
-#[test]
 fn replicas_convert_to_layout_7_and_serve_under_faults() {
     let total = run((1..=16).collect(), |seed| {
         Setup::drawn(seed, OPS, &[]).with_layout_7()

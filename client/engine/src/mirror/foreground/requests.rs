@@ -18,13 +18,13 @@ use super::read::{Progress, Read};
 use super::write::Write;
 use crate::allocation::Allocation;
 use crate::mirror::block_mask::{BlockMask, region_of};
+use crate::mirror::cuts::OpenWrites;
 use crate::mirror::in_sync::InSyncSet;
 use crate::mirror::limits;
 use crate::mirror::mask::Mask;
 use crate::mirror::range_lock::{LockOwner, Locks};
 use crate::mirror::replay;
 use crate::mirror::replicas::Purpose;
-use crate::mirror::resync::OpenWrites;
 use crate::mirror::step::{Step, TICK_MS};
 use crate::mirror::types::{Comparison, MirrorConfig, MirrorOp, OpOutcome, Proximity};
 

@@ -77,6 +77,8 @@ struct Job {
 #[derive(Debug)]
 pub struct Equaliser {
     mirror_blocks: u64,
+    /// The blocks that the volume uses, or `u64::MAX` if that is unknown.
+    used_blocks: u64,
     hash_seed: [u8; 32],
     /// Hash rounds so far. It is mixed into the seed, so that every round has a new key (R7).
     hash_rounds: u64,
@@ -93,6 +95,7 @@ impl Equaliser {
     pub fn new(cfg: &MirrorConfig) -> Self {
         Self {
             mirror_blocks: cfg.blocks,
+            used_blocks: u64::MAX,
             hash_seed: cfg.hash_seed,
             hash_rounds: 0,
             jobs: BTreeMap::new(),
@@ -268,6 +271,10 @@ impl Equaliser {
         self.mirror_blocks = mirror_blocks;
     }
 
+    pub fn set_used_blocks(&mut self, blocks: u64) {
+        self.used_blocks = blocks;
+    }
+
     fn region_bytes(&self, region: RegionIndex) -> u64 {
         u64::from(block_count(region, self.mirror_blocks)) * BLOCK_SIZE
     }
@@ -318,6 +325,7 @@ impl Equaliser {
         }
         let Job { run, locked_at, .. } = self.jobs.get_mut(&region).expect("the run was started");
         *locked_at = step.now;
+        run.set_used_blocks(self.used_blocks);
         let members = cx.set.live_members(cx.replicas);
         run.start(
             step,
@@ -447,6 +455,7 @@ impl Equaliser {
                 self.finish(step, cx, region, None)
             }
             Status::NeedsWholeRegion => {
+                cx.reconciler.widen(region);
                 for slot in job.run.participants().iter() {
                     if let Some(join) = cx.replicas[slot].join_mut()
                         && join.backlog().regions().contains(region)
@@ -522,7 +531,7 @@ impl Equaliser {
             return;
         }
         // The members are now as equal as they can be, even if a joining replica is not.
-        if !run.is_partial() {
+        if !run.is_partial() || cx.reconciler.recent_blocks(region).is_some() {
             cx.reconciler.on_equalised(
                 cx.replicas,
                 cx.set,

@@ -68,6 +68,8 @@ pub struct Region {
     pub was_dirty: bool,
     /// The blocks in which a write failed on every member.
     pub undefined: BlockMask,
+    /// Blocks past the volume's end. No write has reached them, and none would replace a bad one.
+    pub past_end: BlockMask,
     /// The volume has several layers or an origin, so a block without data is zero or absent (S6).
     pub is_layered: bool,
 }
@@ -159,6 +161,16 @@ pub fn plan(region: &Region, candidates: &[Candidate]) -> Option<Plan> {
         }
         let sources = sources.for_block(i);
         let source = choose_source(region, sources, candidates, i);
+        if source.is_none() && region.past_end.contains(i) {
+            plan.comparison.repaired += u64::from(!region.compare_only);
+            for &Candidate { slot, .. } in candidates {
+                plan.erase
+                    .entry(Erasure { slot, zero: false })
+                    .or_default()
+                    .insert(i);
+            }
+            continue;
+        }
         plan.needs_witness |=
             may_wait && !source.is_some_and(|source| is_confirmed(region, source, sources, i));
         match source {
@@ -437,6 +449,7 @@ mod tests {
             hash_of_zeroes: ZEROES,
             was_dirty: true,
             undefined: BlockMask::default(),
+            past_end: BlockMask::default(),
             is_layered: false,
         };
         plan(&region, &[member(0), member(1)]).expect("the members are sources")

@@ -14,7 +14,7 @@ use super::planner::{self, Candidate, Plan, Rank, Region};
 use super::zeroes::{self, Zeroes};
 use crate::mirror::block_mask::{BlockMask, first_block};
 use crate::mirror::layers::Layers;
-use crate::mirror::limits::MAX_HASHED_EXTENTS;
+use crate::mirror::limits::{MAX_DEMANDED_EXTENTS, MAX_HASHED_EXTENTS};
 use crate::mirror::mask::Mask;
 use crate::mirror::reconcile::Reconciler;
 use crate::mirror::replicas::{JoinStage, Purpose, Replicas};
@@ -102,6 +102,8 @@ pub struct Run {
     layers: BTreeSet<Generation>,
     is_layered: bool,
     zeroes: Zeroes,
+    /// The blocks that lay past the volume's end when the lock was granted.
+    past_end: BlockMask,
     /// It does not skip the layers that the watermarks cover (S7).
     is_thorough: bool,
     outcome: Outcome,
@@ -129,6 +131,7 @@ impl Run {
             layers: BTreeSet::new(),
             is_layered: false,
             zeroes: Zeroes::default(),
+            past_end: BlockMask::default(),
             is_thorough,
             outcome: Outcome::default(),
             failed: false,
@@ -140,7 +143,7 @@ impl Run {
         self.is_thorough && !self.is_partial()
     }
 
-    /// Whether it leaves out blocks of the region. Such a run serves only the joining replicas.
+    /// Whether it leaves out blocks of the region, which are known to be equal.
     pub fn is_partial(&self) -> bool {
         self.blocks.count() < self.block_count
     }
@@ -155,6 +158,12 @@ impl Run {
 
     pub fn participants(&self) -> Mask {
         self.participants
+    }
+
+    /// The volume uses only this many blocks of the mirror. The lock must be held.
+    pub fn set_used_blocks(&mut self, used: u64) {
+        let first = used.saturating_sub(first_block(self.region).0);
+        self.past_end = BlockMask::of_offsets(first..self.block_count.into());
     }
 
     /// Makes the run end as failed, once its requests in flight are answered.
@@ -191,7 +200,12 @@ impl Run {
         self.was_dirty = was_dirty;
         self.key = key;
         if let Some(missed) = self.missed_blocks(replicas, reconciler) {
-            self.blocks = missed.coalesced(MAX_HASHED_EXTENTS);
+            let extents = if reconciler.is_demanded(self.region) {
+                MAX_DEMANDED_EXTENTS
+            } else {
+                MAX_HASHED_EXTENTS
+            };
+            self.blocks = missed.coalesced(extents);
         }
         let catalogue = layers.catalogue();
         self.layers.insert(catalogue.head().id());
@@ -226,13 +240,17 @@ impl Run {
         self.stage = Stage::Listing(self.participants);
     }
 
-    /// The blocks that the joining participants lack, if the run has no other purpose (R7). The
-    /// lock is held, and those replicas receive every write, so no block can be added meanwhile.
+    /// The blocks that the joining participants lack (R7) and the recent ones of a pending region
+    /// (W11), if the run has no other purpose. The lock is held, and the participants receive every
+    /// write, so no block can be added meanwhile.
     fn missed_blocks(&self, replicas: &Replicas, reconciler: &Reconciler) -> Option<BlockMask> {
-        if self.compare_only || self.is_thorough || reconciler.pending().contains(self.region) {
+        if self.compare_only || self.is_thorough {
             return None;
         }
         let mut missed = BlockMask::default();
+        if reconciler.pending().contains(self.region) {
+            missed = reconciler.recent_blocks(self.region)?;
+        }
         for slot in self.participants.iter() {
             if replicas.attach(slot).has_bad_map(self.region) {
                 return None;
@@ -438,7 +456,17 @@ impl Run {
             }
         };
         let candidates: Vec<_> = self.participants.iter().map(candidate).collect();
+        // Older nodes and layouts may be unable to erase blocks.
+        let can_erase = self
+            .participants
+            .iter()
+            .all(|slot| replicas.attach(slot).info().has_layout_7);
         let facts = Region {
+            past_end: if can_erase {
+                self.past_end
+            } else {
+                BlockMask::default()
+            },
             first_block: first_block(region),
             blocks: self.blocks,
             compare_only: self.compare_only,

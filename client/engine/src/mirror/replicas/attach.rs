@@ -3,7 +3,7 @@
 
 use proto_base::id::{AttachId, FlushNo, RegionIndex};
 use proto_base::mutant::{self, Mutant};
-use proto_frame::frame::{AttachInfo, CleanEntry};
+use proto_frame::frame::{AttachInfo, CleanEntry, RecentBlocks};
 
 use super::in_flight::Sent;
 use super::join::{Absence, Backlog, Divergence, Join, JoinStage};
@@ -42,6 +42,11 @@ pub struct Attach {
     /// When the newest answered request was sent.
     answered_up_to: u64,
     listing: Option<Listing>,
+    /// The replica has layout 7, and has not answered `ListRecent` yet.
+    owes_recent: bool,
+    recent_blocks: Option<RecentBlocks>,
+    /// It may lack cached writes in any region, and has not been told otherwise yet (W9).
+    has_unlisted_loss: bool,
     /// Suspect regions that the replica has not yet been told to clear (R1).
     suspect: RegionSet,
     /// Regions under a block-map page that the replica found damaged after the listing, until they
@@ -65,6 +70,9 @@ impl Attach {
             last_reply_at: now,
             answered_up_to: 0,
             listing: None,
+            owes_recent: false,
+            recent_blocks: None,
+            has_unlisted_loss: false,
             suspect: RegionSet::new(),
             bad_map: RegionSet::new(),
             restarted: false,
@@ -116,6 +124,7 @@ impl Attach {
     pub(super) fn on_attached(&mut self, info: AttachInfo) {
         self.role = Role::Standby;
         self.restarted = !info.told;
+        self.owes_recent = info.has_layout_7;
         self.needs_full_resync = info.rebuilt;
         self.info = Some(info);
     }
@@ -200,7 +209,11 @@ impl Attach {
     }
 
     pub fn is_suspect(&self, region: RegionIndex) -> bool {
-        self.suspect.contains(region)
+        self.has_unlisted_loss || self.suspect.contains(region)
+    }
+
+    pub fn has_unlisted_loss(&self) -> bool {
+        self.has_unlisted_loss
     }
 
     /// Takes the suspect regions from the completed listing.
@@ -219,7 +232,7 @@ impl Attach {
             .suspect
             .iter()
             .filter(|region| group.is_none_or(|group| group.contains(*region)));
-        let entries: Vec<_> = regions
+        let mut entries: Vec<_> = regions
             .map(|region| CleanEntry {
                 region,
                 flush: self.flushed,
@@ -227,6 +240,12 @@ impl Attach {
             .collect();
         for entry in &entries {
             self.suspect.remove(entry.region);
+        }
+        if group.is_none() && std::mem::take(&mut self.has_unlisted_loss) {
+            entries.push(CleanEntry {
+                region: CleanEntry::UNLISTED,
+                flush: self.flushed,
+            });
         }
         entries
     }
@@ -258,6 +277,26 @@ impl Attach {
     /// The regions listed so far. `None` if no listing has been started, or it was dropped.
     pub fn lists(&self) -> Option<&RegionLists> {
         self.listing.as_ref().map(Listing::lists)
+    }
+
+    pub(super) fn owes_recent(&self) -> bool {
+        self.owes_recent
+    }
+
+    pub(super) fn on_recent(&mut self, has_unlisted_loss: bool, blocks: Option<RecentBlocks>) {
+        self.owes_recent = false;
+        self.has_unlisted_loss = has_unlisted_loss;
+        self.recent_blocks = blocks;
+    }
+
+    /// The blocks that the replica had changed lately when it was first listed (W12). A recreated or
+    /// rolled-back replica may lack any block.
+    pub fn recent_blocks(&self) -> Option<&RecentBlocks> {
+        if self.needs_full_resync {
+            None
+        } else {
+            self.recent_blocks.as_ref()
+        }
     }
 
     pub fn has_complete_listing(&self) -> bool {

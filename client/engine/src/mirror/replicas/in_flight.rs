@@ -27,6 +27,8 @@ pub enum Purpose {
     Equalise(RegionIndex),
     ClearDirty,
     ClearSuspect,
+    /// The cut with this number.
+    Cut(u64),
     StoreSet(SetVersion),
     StoreCatalogue {
         version: u64,
@@ -95,6 +97,7 @@ impl Sent {
             Purpose::Attach
             | Purpose::Flush(_)
             | Purpose::ClearDirty
+            | Purpose::Cut(_)
             | Purpose::StoreSet(_)
             | Purpose::StoreCatalogue { .. }
             | Purpose::Grow

@@ -7,7 +7,7 @@ use proto_base::id::{AttachId, AttachNo, FlushNo, MirrorId, RegionIndex, Replica
 use proto_base::limits::{MAX_REPLICAS, REGION_BLOCKS};
 use proto_base::mutant::{self, Mutant};
 use proto_cluster::cluster::WritePath;
-use proto_frame::frame::{Code, Kind, RegionWindow, Reply, Request, SetView};
+use proto_frame::frame::{Code, Kind, RecentBlocks, RegionWindow, Reply, Request, SetView};
 
 use super::attach::Attach;
 use super::in_flight::{InFlight, Purpose, Sent};
@@ -507,7 +507,31 @@ impl Replicas {
     pub fn request_listing(&mut self, step: &mut Step, slot: usize) {
         let regions = self.regions;
         self.attach_mut(slot).start_listing(regions);
-        self.request_window(step, slot);
+        if self.attach(slot).owes_recent() {
+            self.send(step, slot, Purpose::List, Request::ListRecent);
+        } else {
+            self.request_window(step, slot);
+        }
+    }
+
+    /// The regions are listed only after this reply, so that the replica knows that the gateway
+    /// follows W9.
+    pub fn on_recent(
+        &mut self,
+        step: &mut Step,
+        slot: usize,
+        has_unlisted_loss: bool,
+        blocks: Option<RecentBlocks>,
+    ) {
+        let attach = self.attach_mut(slot);
+        // A listing that was restarted has asked twice.
+        if !attach.owes_recent() {
+            return;
+        }
+        attach.on_recent(has_unlisted_loss, blocks);
+        if attach.lists().is_some() {
+            self.request_window(step, slot);
+        }
     }
 
     pub fn on_window(&mut self, step: &mut Step, slot: usize, tag: u64, window: &RegionWindow) {

@@ -5,6 +5,7 @@
 //! | some have no suspect region | those, and any with the cache intact | reconciled |
 //! | all have suspect regions; none missing or awaited | those with the cache intact, or else all | reconciled |
 //! | the same, but some missing or awaited | the same, after a short wait | blocked, unless the session can replay or an operator forces recovery |
+//! | the same, but a member is missing and a loss is unlisted (W9) | the same | everything waits, with the same exceptions |
 //! | none | none | everything waits, unless an operator forces recovery |
 
 use std::cmp::Reverse;
@@ -27,6 +28,8 @@ pub struct Report<'a> {
     /// Present and complete for every member that is not missing.
     pub lists: Option<&'a RegionLists>,
     pub restarted: bool,
+    /// It may lack cached writes outside its suspect regions (W9).
+    pub has_unlisted_loss: bool,
     /// The replica was recreated or is known to be rolled back.
     pub needs_full_resync: bool,
 }
@@ -91,6 +94,9 @@ pub struct Plan {
     pub report_loss: bool,
     /// The replay buffer must be rewritten before serving.
     pub replay: bool,
+    /// A missing member may hold the only copy of a write to any region, so the plan applies only
+    /// once an operator has abandoned that member (W9).
+    pub needs_missing_member: bool,
 }
 
 /// What must happen before the dirty regions are served.
@@ -243,6 +249,17 @@ pub fn decide(facts: &Facts) -> Decision {
     let already_reported = facts.reports(keep).any(|report| !report.restarted);
     // A mirror with a single replica writes through (R9).
     let writes_through = facts.replicas.len() == 1;
+    let needs_missing_member = !(wait_for & facts.members).is_empty()
+        && facts
+            .reports(keep)
+            .any(|report| report.restarted && report.has_unlisted_loss)
+        && !mutant::is(Mutant::UnlistedLossServed);
+    // Only blocked regions end a wait, and an unlisted loss may come without a suspect region.
+    let wait_for = if lists.suspect.is_empty() {
+        Mask::EMPTY
+    } else {
+        wait_for
+    };
     let mut regions = plan_regions(facts, keep, &lists, wait_for);
     if lossless.is_empty() && !facts.replay_complete {
         regions.witnesses = if written_off { keep } else { keep | absent };
@@ -258,6 +275,7 @@ pub fn decide(facts: &Facts) -> Decision {
             .expect("a member is kept"),
         regions,
         dirty: lists.dirty,
+        needs_missing_member,
         report_loss: lossless.is_empty()
             && !facts.writes_recoverable
             && !already_reported

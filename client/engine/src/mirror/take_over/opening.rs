@@ -141,6 +141,7 @@ impl Opening {
                     info: attach.info(),
                     lists: attach.lists(),
                     restarted: attach.restarted(),
+                    has_unlisted_loss: attach.has_unlisted_loss(),
                     needs_full_resync: attach.needs_full_resync(),
                 }),
         };

@@ -6,6 +6,7 @@ use super::ReplicaCore;
 use crate::replica::dirty_log::{Shortage, Waiter};
 use crate::replica::disk::Io;
 use crate::replica::flush::Flushed;
+use crate::replica::history::HistoryIo;
 use crate::replica::interface::{
     CopyError, CopyToken, DiskData, DiskError, FaultReason, FileKind, OpId, Output,
 };
@@ -55,6 +56,8 @@ impl ReplicaCore {
                 | Io::LapWrite
                 | Io::LapSync
                 | Io::LapFloor
+                | Io::ChecksumJournal
+                | Io::Recent
                 | Io::PageVersions
                 | Io::ConversionSync,
                 Err(_),
@@ -85,9 +88,7 @@ impl ReplicaCore {
                     disk,
                     out,
                 );
-                for region in damaged {
-                    self.attaches.found_damage(region);
-                }
+                self.found_damage(damaged);
             }
             (Io::MapReadAhead { first, count }, result) => {
                 let bytes = if let Ok(DiskData::Read(bytes)) = result {
@@ -95,14 +96,13 @@ impl ReplicaCore {
                 } else {
                     Vec::new()
                 };
+                let mut damaged = Vec::new();
                 let mut pages = bytes.chunks(PAGE as usize);
                 for page in first..first + count {
                     let data = pages.next().map(|bytes| DiskData::Read(bytes.to_vec()));
-                    let damaged = map.loaded(*now, page, None, data, dirty, requests, disk, out);
-                    for region in damaged {
-                        self.attaches.found_damage(region);
-                    }
+                    damaged.extend(map.loaded(*now, page, None, data, dirty, requests, disk, out));
                 }
+                self.found_damage(damaged);
             }
             (
                 Io::MapWrite {
@@ -153,6 +153,8 @@ impl ReplicaCore {
                 self.acknowledge_logged(writes, out);
             }
             (Io::LapFloor, Ok(_)) => log.floor_stored(requests, disk, out),
+            (Io::ChecksumJournal, Ok(_)) => log.checkpoint_part_stored(),
+            (Io::Recent, Ok(_)) => self.recent_stored(out),
             (Io::PageVersions, Ok(_)) => map.versions().expect("they are being stored").stored(),
             (Io::ConversionFill | Io::ConversionSync, result) => {
                 log.conversion_io_done(*now, result.is_err(), disk, out)
@@ -251,6 +253,32 @@ impl ReplicaCore {
                     let pass = self.flush.presence_stored(&mut self.disk, out);
                     self.flushed(pass, out);
                 }
+                // Writes have been acknowledged under these bits, so their records must stay (W8).
+                Waiter::Lap | Waiter::Area | Waiter::DeferralEnd
+                    if !synced.shortage.dirty_pages.is_empty() =>
+                {
+                    return self.fault(FaultReason::MetaWrite(DiskError::NoSpace), out);
+                }
+                Waiter::Lap => self.log.checkpoint_part_stored(),
+                Waiter::Area => {
+                    let Self {
+                        history,
+                        requests,
+                        disk,
+                        ..
+                    } = self;
+                    history
+                        .disk_done(
+                            HistoryIo::Checkpoint,
+                            Ok(DiskData::None),
+                            requests,
+                            disk,
+                            out,
+                        )
+                        .expect("the step has succeeded");
+                }
+                Waiter::DeferralStart => self.deferral.started(),
+                Waiter::DeferralEnd => self.deferral.end(&mut self.superblock, &mut self.dirty),
                 Waiter::History => self
                     .history
                     .step_done(None)
@@ -275,6 +303,9 @@ impl ReplicaCore {
     /// A change goes on only if all of its regions are durably dirty (R5). A clear whose bitmap
     /// page was not written fails, and its regions are dirty again.
     fn after_pass(&mut self, Op { state: op, body }: &Op, shortage: &Shortage) -> Next {
+        if let Body::Listing { first, count } = body {
+            return self.list_regions(*first, *count);
+        }
         let Body::Meta { cleaned } = body else {
             if !shortage.any
                 || op

@@ -133,6 +133,9 @@ impl ReplicaCore {
         request: Request,
         out: &mut Vec<Output>,
     ) {
+        if self.recent.is_kept() {
+            self.note_recent(&request);
+        }
         let mut state = OpState {
             generation,
             ..OpState::new(self.disk.number(), from, request.kind())
@@ -265,6 +268,9 @@ impl ReplicaCore {
                     out,
                 );
             }
+            Request::ListRegions { first, count } => {
+                return self.begin_listing(state, first, count, out);
+            }
             Request::Flush { flush } => {
                 let next = self.request_flush(state.id, flush);
                 return self.dispose(
@@ -280,7 +286,12 @@ impl ReplicaCore {
                 let mut cleaned = Vec::new();
                 let waiter = Waiter::Op(state.id);
                 let next = match request {
-                    Request::ListRegions { first, count } => self.list_regions(first, count),
+                    Request::ListRecent => self.list_recent(),
+                    Request::Cut {
+                        cut,
+                        agreed,
+                        forget,
+                    } => self.cut(state.id, cut, agreed, forget),
                     Request::Clean { clean, entries } => {
                         self.clean(clean, &entries, &mut cleaned, waiter)
                     }
@@ -334,6 +345,7 @@ impl ReplicaCore {
             disk,
             changes,
             dirty,
+            deferral,
             map,
             flush,
             unflushed,
@@ -349,6 +361,7 @@ impl ReplicaCore {
             disk,
             changes,
             dirty,
+            deferral,
             map,
             flush,
             unflushed,

@@ -69,7 +69,10 @@ impl ReplicaCore {
             set: self.superblock.set.clone(),
             blocks: self.disk.layout().blocks,
             dirty: self.dirty.dirty().ones() as u32,
-            suspect: self.dirty.suspect().ones() as u32,
+            // A replica without a suspect region counts as having lost nothing (R8).
+            suspect: (self.dirty.suspect().ones() as u32)
+                .max(self.deferral.has_unlisted_loss().into()),
+            has_layout_7: self.log.has_laps(),
             kept: self.journal.was_intact_at_open(),
             rebuilt: self.superblock.rebuilt,
         };

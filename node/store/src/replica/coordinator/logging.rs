@@ -23,6 +23,7 @@ impl ReplicaCore {
             dirty: &mut self.dirty,
             map: &mut self.map,
             flush: &mut self.flush,
+            recent: &mut self.recent,
             requests: &mut self.requests,
             disk: &mut self.disk,
             out,
@@ -32,6 +33,9 @@ impl ReplicaCore {
 
     /// Lets the log start its disk operations, and begins the flushes that have waited for it.
     pub(super) fn advance_log(&mut self, out: &mut Vec<Output>) -> Result<(), FaultReason> {
+        if !self.may_keep_recent() {
+            self.recent.drop_list();
+        }
         let attach = self.attaches.held();
         let must_empty = self.attaches.is_pending()
             || self.growth.is_some()

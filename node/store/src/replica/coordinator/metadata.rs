@@ -82,6 +82,9 @@ impl ReplicaCore {
         for entry in entries {
             if self.is_flushed(entry) {
                 self.dirty.clear_suspect(entry.region.0.into());
+            } else if entry.region == CleanEntry::UNLISTED && entry.flush <= self.flush.completed()
+            {
+                self.deferral.end_unlisted_loss();
             }
         }
         self.update_intact();
@@ -93,7 +96,7 @@ impl ReplicaCore {
             return;
         }
         self.unflushed.set_complete();
-        if self.config.journals() {
+        if self.config.journals() && !self.deferral.has_unlisted_loss() {
             self.journal.set_intact();
         }
     }

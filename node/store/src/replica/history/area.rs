@@ -248,6 +248,13 @@ impl Area {
         self.journal.begin_sync()
     }
 
+    /// See [`Checkpoint::hold_if_new`].
+    pub fn hold_new_checkpoint(&mut self, must_wait: impl FnOnce() -> bool) {
+        if let Some(checkpoint) = &mut self.checkpoint {
+            checkpoint.hold_if_new(must_wait);
+        }
+    }
+
     pub(super) fn want_checkpoint(&mut self) {
         self.checkpoint_at = self.checkpoint_at.map(|_| 0);
     }

@@ -23,6 +23,8 @@ pub(super) struct Checkpoint {
     pub freed: Vec<u32>,
     stage: Stage,
     ios: u32,
+    /// It has begun in this step.
+    is_new: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,11 +86,19 @@ impl Checkpoint {
             freed,
             stage: Stage::Pages,
             ios,
+            is_new: true,
         };
         if ios == 0 {
             checkpoint.next_stage(disk, out);
         }
         checkpoint
+    }
+
+    /// If it has just begun and `must_wait`, its roots wait for one more [`Self::on_done`].
+    pub fn hold_if_new(&mut self, must_wait: impl FnOnce() -> bool) {
+        if std::mem::take(&mut self.is_new) && must_wait() {
+            self.ios += 1;
+        }
     }
 
     /// One of its disk operations has succeeded. Returns whether the checkpoint is durable.

@@ -52,6 +52,8 @@ pub(in crate::replica) struct Loaded {
     pub area: Option<Area>,
     /// The regions of the records whose data did not reach the disk.
     pub dropped: BTreeSet<u64>,
+    /// The regions of the journal's other records.
+    pub journaled: BTreeSet<u64>,
 }
 
 #[derive(Debug)]
@@ -152,6 +154,7 @@ impl Loader {
             outdated_copy: None,
             area: None,
             dropped: BTreeSet::new(),
+            journaled: BTreeSet::new(),
         };
         Self {
             limits,
@@ -336,6 +339,11 @@ impl Loader {
         {
             return Err(LoadError::Lost("snapshot journal"));
         }
+        let blocks = self
+            .records
+            .iter()
+            .map(|record| u64::from(record.version.block));
+        self.loaded.journaled = blocks.map(|block| block / REGION_BLOCKS).collect();
         let behind_gap = pages
             .values()
             .flat_map(|page| &page.records)

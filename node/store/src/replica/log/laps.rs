@@ -5,12 +5,13 @@
 //! the log (W4).
 //!
 //! 1. `Applying`: its blocks are written in place, and the overwrites that it names end.
-//! 2. `Flushing`: a flush pass makes the data and the map pages durable.
-//! 3. `StoringVersions`: the versions of those pages become durable (W7). Until then, a replay
-//!    repairs a page whose write the disk has lost.
+//! 2. `Flushing`: a flush pass makes the data durable. It writes the map pages too, unless the lap
+//!    goes to the checksum journal (W10).
+//! 3. `Storing`: all that the records have stood for becomes durable. That is the journal's page or
+//!    the versions of the map pages (W7), the dirty bits (W8), and the recent blocks (W12).
 //! 4. `RaisingFloor`: both copies of the floor move past the lap.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -18,14 +19,17 @@ use proto_base::id::FlushNo;
 use proto_base::mutant::{self, Mutant};
 use proto_frame::frame::{Code, Reply};
 
+use super::checksum_journal::ChecksumJournal;
 use super::unapplied::{Held, Unapplied, Waiter};
 use super::writer::Writer;
 use super::{Parts, ReadyFlush};
 use crate::replica::changes::Changes;
-use crate::replica::dirty_log::DirtyLog;
+use crate::replica::dirty_log::{self, DirtyLog};
 use crate::replica::disk::{Disk, Io};
-use crate::replica::lap_record::{self, FLOOR_PAGES, LapContents};
+use crate::replica::flush::Flusher;
+use crate::replica::lap_record::{self, FLOOR_PAGES, JournalEnd, LapContents};
 use crate::replica::layout::PAGE;
+use crate::replica::log_record::LoggedBlock;
 use crate::replica::ops::Body;
 use crate::replica::requests::{Op, OpState, Owner, Requests};
 use crate::replica::write_log::MAX_LAP_MS;
@@ -35,8 +39,10 @@ const ALL_BLOCKS: Range<u64> = 0..u64::MAX;
 
 #[derive(Debug)]
 struct Checkpoint {
-    /// The blocks whose data the lap has.
-    named: BTreeSet<u64>,
+    /// The blocks whose data the lap has, with their checksums.
+    named: BTreeMap<u64, u32>,
+    /// The flush pass has written the map pages, so the checksum journal ends with the lap.
+    has_written_map: bool,
     stage: Stage,
 }
 
@@ -49,9 +55,12 @@ enum Stage {
         id: u64,
     },
     Flushed,
-    /// With the store of the table that must end.
-    StoringVersions {
-        store: u64,
+    Storing {
+        /// The stores of the page versions and of the recent blocks that must end.
+        versions: u64,
+        recent: u64,
+        /// How many of the journal's page and the dirty bits are not durable yet.
+        others: usize,
     },
     RaisingFloor {
         writes: usize,
@@ -62,6 +71,7 @@ enum Stage {
 pub(super) struct Laps {
     writer: Writer,
     unapplied: Unapplied,
+    journal: ChecksumJournal,
     checkpoint: Option<Checkpoint>,
     /// Requests that wait until a lap is retired.
     checkpoint_waiters: Vec<u64>,
@@ -79,6 +89,7 @@ impl Laps {
         Self {
             writer: Writer::new(lap),
             unapplied: Unapplied::default(),
+            journal: ChecksumJournal::default(),
             checkpoint: None,
             checkpoint_waiters: Vec::new(),
             checkpoint_wanted: false,
@@ -96,8 +107,27 @@ impl Laps {
         dirty: &mut DirtyLog,
     ) -> Self {
         let mut laps = Self::new(contents.next_lap);
-        let named = contents.blocks.keys().copied().collect();
+        let mut named = contents.checksums;
+        if mutant::is(Mutant::JournalNotReplayed) {
+            named.clear();
+        }
+        for (&number, &sum) in &named {
+            let block = LoggedBlock {
+                sum,
+                data: Bytes::new(),
+            };
+            laps.unapplied.add(
+                number,
+                Held {
+                    block,
+                    is_placed: true,
+                },
+                changes,
+                dirty,
+            );
+        }
         for (number, block) in contents.blocks {
+            named.insert(number, block.sum);
             let held = Held {
                 block,
                 is_placed: false,
@@ -118,7 +148,7 @@ impl Laps {
 
     /// Whether a replay would find nothing.
     pub(super) fn is_empty(&self) -> bool {
-        self.writer.is_lap_empty() && self.checkpoint.is_none()
+        self.writer.is_lap_empty() && self.checkpoint.is_none() && self.journal.is_empty()
     }
 
     /// Whether this lap is retired, or no record is left.
@@ -128,7 +158,9 @@ impl Laps {
 
     pub(super) fn names(&self, blocks: Range<u64>) -> bool {
         let is_retiring = |it: &Checkpoint| it.named.range(blocks.clone()).next().is_some();
-        self.checkpoint.as_ref().is_some_and(is_retiring) || self.writer.names(blocks)
+        self.checkpoint.as_ref().is_some_and(is_retiring)
+            || self.journal.names(blocks.clone())
+            || self.writer.names(blocks)
     }
 
     pub(super) fn want_checkpoint(&mut self) {
@@ -154,13 +186,13 @@ impl Laps {
     }
 
     pub(super) fn may_bypass_or_wait(&mut self, blocks: Range<u64>, id: u64) -> bool {
-        if !self.names(blocks.clone()) || mutant::is(Mutant::LogBypassed) {
+        if !self.names(blocks.clone()) || mutant::is(Mutant::LapBypassed) {
             return true;
         }
         // The checkpoint would otherwise wait for this request.
         self.writer.end_intent(id);
         self.checkpoint_waiters.push(id);
-        self.checkpoint_wanted |= self.writer.names(blocks);
+        self.checkpoint_wanted |= self.checkpoint.is_none() || self.writer.names(blocks);
         false
     }
 
@@ -177,9 +209,10 @@ impl Laps {
             Some(_) => return Err(FaultReason::NotApplied(DiskError::Io)),
             None => {}
         }
-        self.checkpoint_wanted &= !self.writer.is_lap_empty();
-        let is_old = parts.now >= self.writer.lap_began_ms() + MAX_LAP_MS;
-        if self.checkpoint_wanted || must_empty || is_old {
+        self.checkpoint_wanted &= self.has_records();
+        let is_old =
+            !self.writer.is_lap_empty() && parts.now >= self.writer.lap_began_ms() + MAX_LAP_MS;
+        if self.checkpoint_wanted || must_empty || is_old || self.journal.is_old(parts.now) {
             self.end_lap();
         }
         if !self.is_replaying {
@@ -191,15 +224,23 @@ impl Laps {
         self.writer.sync(&mut self.unapplied, parts);
         self.unapplied
             .apply(parts.changes, parts.requests, parts.disk);
-        self.advance_checkpoint(parts);
+        self.advance_checkpoint(must_empty, parts);
+        parts
+            .recent
+            .advance(self.writer.head(), parts.disk, parts.out);
         let versions = parts.map.versions().expect("layout 7 has page versions");
         versions.advance(parts.now, parts.disk, parts.out);
         Ok(())
     }
 
+    /// Whether another checkpoint would retire anything.
+    fn has_records(&self) -> bool {
+        !self.writer.is_lap_empty() || !self.journal.is_empty()
+    }
+
     /// Begins to retire the current lap, if the other half is free. Returns whether it has.
     fn end_lap(&mut self) -> bool {
-        if self.checkpoint.is_some() || self.writer.is_lap_empty() {
+        if self.checkpoint.is_some() || !self.has_records() {
             return false;
         }
         let Some(named) = self.writer.begin_next_lap() else {
@@ -210,7 +251,7 @@ impl Laps {
         true
     }
 
-    fn begin_checkpoint(&mut self, named: BTreeSet<u64>) {
+    fn begin_checkpoint(&mut self, named: BTreeMap<u64, u32>) {
         let is_applied = self
             .unapplied
             .applied_or_wait(ALL_BLOCKS, Waiter::Checkpoint);
@@ -219,39 +260,89 @@ impl Laps {
         } else {
             Stage::Applying
         };
-        self.checkpoint = Some(Checkpoint { named, stage });
+        self.checkpoint = Some(Checkpoint {
+            named,
+            has_written_map: false,
+            stage,
+        });
     }
 
-    fn advance_checkpoint(&mut self, parts: &mut Parts) {
-        let Some(Checkpoint { stage, .. }) = &mut self.checkpoint else {
+    fn advance_checkpoint(&mut self, must_empty: bool, parts: &mut Parts) {
+        let Some(Checkpoint {
+            named,
+            has_written_map,
+            stage,
+        }) = &mut self.checkpoint
+        else {
             return;
         };
         if *stage == Stage::Applied && !self.writer.has_older_intent() && !parts.needs_intents {
             let state = OpState::internal(parts.disk.number(), Owner::Log);
             *stage = Stage::Flushing { id: state.id };
-            parts.flush.make_durable(state.id);
+            let needs_map = must_empty
+                || self.is_replaying
+                || named.is_empty()
+                || !self.checkpoint_waiters.is_empty();
+            if !needs_map && self.journal.takes_lap(parts.now, parts.map) {
+                parts.flush.make_data_durable(state.id);
+            } else {
+                parts.flush.make_durable(state.id);
+            }
             parts.requests.put(Op {
                 state,
                 body: Body::Flush,
             });
         }
-        let versions = parts.map.versions().expect("layout 7 has page versions");
-        if *stage == Stage::Flushed {
-            let store = versions.want_stored();
-            *stage = Stage::StoringVersions { store };
+        if *stage == Stage::Flushed && !*has_written_map {
+            self.journal.append(named, parts);
         }
-        if matches!(*stage, Stage::StoringVersions { store } if versions.has_stored(store)) {
+        let page_versions = parts.map.versions().expect("layout 7 has page versions");
+        if *stage == Stage::Flushed {
+            let is_marked = mutant::is(Mutant::RetiredUnmarked)
+                || parts.dirty.marks_stored_or_wait(dirty_log::Waiter::Lap);
+            *stage = Stage::Storing {
+                versions: page_versions.want_stored(),
+                recent: parts.recent.store_for_checkpoint(),
+                others: usize::from(!*has_written_map) + usize::from(!is_marked),
+            };
+        }
+        if let Stage::Storing {
+            versions,
+            recent,
+            others: 0,
+        } = *stage
+            && page_versions.has_stored(versions)
+            && parts.recent.has_stored(recent)
+        {
             *stage = Stage::RaisingFloor {
                 writes: FLOOR_PAGES.len(),
             };
-            store_floor(self.writer.lap(), parts.disk, parts.out);
+            let journal = if *has_written_map {
+                JournalEnd::default()
+            } else {
+                self.journal.end()
+            };
+            store_floor_with(self.writer.lap(), journal, parts.disk, parts.out);
         }
+    }
+
+    /// The checkpoint's page of the journal, or its dirty bits, have become durable.
+    pub(super) fn part_stored(&mut self) {
+        let Some(Checkpoint {
+            stage: Stage::Storing { others, .. },
+            ..
+        }) = &mut self.checkpoint
+        else {
+            unreachable!("only a checkpoint waits for them")
+        };
+        *others -= 1;
     }
 
     /// One copy of the floor is durable. With both, the lap is retired.
     pub(super) fn floor_stored(&mut self, requests: &mut Requests) {
         let Some(Checkpoint {
             stage: Stage::RaisingFloor { writes },
+            has_written_map,
             ..
         }) = &mut self.checkpoint
         else {
@@ -259,6 +350,9 @@ impl Laps {
         };
         *writes -= 1;
         if *writes == 0 {
+            if *has_written_map {
+                self.journal = ChecksumJournal::default();
+            }
             self.checkpoint = None;
             self.is_replaying = false;
             requests.wake(self.checkpoint_waiters.drain(..));
@@ -276,7 +370,13 @@ impl Laps {
     }
 
     /// Handles the end of an internal write, or of a checkpoint's flush.
-    pub(super) fn internal_op_done(&mut self, id: u64, answer: &Reply, requests: &mut Requests) {
+    pub(super) fn internal_op_done(
+        &mut self,
+        id: u64,
+        answer: &Reply,
+        flush: &Flusher,
+        requests: &mut Requests,
+    ) {
         if let Reply::Failed { code, .. } = answer {
             self.failure = Some(*code);
             return;
@@ -285,6 +385,7 @@ impl Laps {
             && checkpoint.stage == (Stage::Flushing { id })
         {
             checkpoint.stage = Stage::Flushed;
+            checkpoint.has_written_map = flush.has_written_map();
             return;
         }
         for waiter in self.unapplied.write_done() {
@@ -299,10 +400,15 @@ impl Laps {
     }
 }
 
+/// Stores the floor of a log without a checksum journal.
+pub(super) fn store_floor(floor: u64, disk: &mut Disk, out: &mut Vec<Output>) {
+    store_floor_with(floor, JournalEnd::default(), disk, out);
+}
+
 /// Writes both copies of the floor durably. They are separate operations, so that a disk does not
 /// lose them together.
-pub(super) fn store_floor(floor: u64, disk: &mut Disk, out: &mut Vec<Output>) {
-    let bytes = lap_record::encode_floor(disk.format().id(), floor);
+fn store_floor_with(floor: u64, journal: JournalEnd, disk: &mut Disk, out: &mut Vec<Output>) {
+    let bytes = lap_record::encode_floor(disk.format().id(), floor, journal);
     for page in FLOOR_PAGES {
         let commit = DiskIo::Commit {
             offset: page * PAGE,

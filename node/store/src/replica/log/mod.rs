@@ -1,15 +1,17 @@
 //! A replica's write log, in whichever layout the replica has. `docs/design/write-log.md` states
-//! the rules W1 to W7 of layout 7.
+//! the rules W1 to W12 of layout 7.
 //!
 //! | Module | Job |
 //! |---|---|
 //! | `laps` | the log of layout 7, and its checkpoints |
 //! | `writer` | appending and syncing its records |
 //! | `unapplied` | its blocks that are not yet in place |
+//! | `checksum_journal` | the checksums of retired laps, until their map pages are written |
 //! | `conversion` | the way from layout 5 to layout 7 |
 //!
 //! `write_log` is the log of layout 5. It is empty before a conversion begins, and stays so.
 
+mod checksum_journal;
 mod conversion;
 mod laps;
 mod unapplied;
@@ -27,8 +29,9 @@ use super::changes::Changes;
 use super::dirty_log::DirtyLog;
 use super::disk::Disk;
 use super::flush::Flusher;
-use super::lap_record::LapContents;
+use super::lap_record::{LapContents, Position};
 use super::map::MapCache;
+use super::recent::Recent;
 use super::requests::Requests;
 use super::write_log::{MAX_REWRITE_BLOCKS, MAX_WRITE_BLOCKS, WriteLog};
 use super::{FaultReason, Output};
@@ -43,6 +46,7 @@ pub(super) struct Parts<'a> {
     pub(super) dirty: &'a mut DirtyLog,
     pub(super) map: &'a mut MapCache,
     pub(super) flush: &'a mut Flusher,
+    pub(super) recent: &'a mut Recent,
     pub(super) requests: &'a mut Requests,
     pub(super) disk: &'a mut Disk,
     pub(super) out: &'a mut Vec<Output>,
@@ -78,7 +82,7 @@ impl Log {
             .map_or(self.old.is_empty(), |laps| laps.is_empty())
     }
 
-    /// Whether the log has data of any of these blocks.
+    /// Whether the log has data or journaled checksums of any of these blocks.
     pub(super) fn names(&self, blocks: Range<u64>) -> bool {
         match &self.laps {
             Some(laps) => laps.names(blocks),
@@ -257,6 +261,16 @@ impl Log {
         self.laps().synced(parts)
     }
 
+    /// The end of the records of layout 7.
+    pub(super) fn end(&mut self) -> Position {
+        self.laps().writer().head()
+    }
+
+    /// A checkpoint's page of the journal, or its dirty bits, have become durable.
+    pub(super) fn checkpoint_part_stored(&mut self) {
+        self.laps().part_stored();
+    }
+
     /// A copy of the floor is durable.
     pub(super) fn floor_stored(
         &mut self,
@@ -281,7 +295,7 @@ impl Log {
         out: &mut Vec<Output>,
     ) {
         match &mut self.laps {
-            Some(laps) => laps.internal_op_done(id, answer, requests),
+            Some(laps) => laps.internal_op_done(id, answer, flush, requests),
             None => self
                 .old
                 .internal_op_done(answer, flush, requests, disk, out),

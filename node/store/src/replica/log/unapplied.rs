@@ -98,7 +98,8 @@ impl Unapplied {
         let batches = self.newest_first();
         let newest = |block| {
             let held = batches.iter().find_map(|batch| batch.blocks.get(&block))?;
-            Some(&held.block)
+            // A block from the checksum journal comes without its data.
+            (!held.block.data.is_empty()).then_some(&held.block)
         };
         Some(join(&blocks.map(newest).collect::<Option<Vec<_>>>()?))
     }

@@ -89,8 +89,8 @@ pub(super) struct Writer {
     /// The length of the previous lap.
     previous_pages: u32,
     lap_began_ms: u64,
-    /// The blocks whose data the current lap has.
-    named: BTreeSet<u64>,
+    /// The blocks whose data the current lap has, with their newest checksums.
+    named: BTreeMap<u64, u32>,
     /// FUA writes, each with the end of the records that must be durable.
     awaiting_sync: VecDeque<(Position, u64)>,
     /// The overwrites that have not ended, by request, with their record once they have one.
@@ -120,6 +120,10 @@ impl Writer {
 
     pub(super) fn lap(&self) -> u64 {
         self.head.lap
+    }
+
+    pub(super) fn head(&self) -> Position {
+        self.head
     }
 
     pub(super) fn is_lap_empty(&self) -> bool {
@@ -186,7 +190,7 @@ impl Writer {
     }
 
     /// Begins the next lap, unless a write is in flight. Returns the blocks that the old lap names.
-    pub(super) fn begin_next_lap(&mut self) -> Option<BTreeSet<u64>> {
+    pub(super) fn begin_next_lap(&mut self) -> Option<BTreeMap<u64, u32>> {
         if self.writing.is_some() {
             return None;
         }
@@ -285,8 +289,10 @@ impl Writer {
                         else {
                             break;
                         };
-                        self.named.extend(write.blocks());
-                        record.blocks.extend(write.take_blocks());
+                        for (number, block) in write.take_blocks() {
+                            self.named.insert(number, block.sum);
+                            record.blocks.push((number, block));
+                        }
                         writing.placed.extend(write.placed_blocks());
                         if write.is_fua() {
                             writing.fua_writes.push(id);

@@ -43,15 +43,20 @@ pub(super) use write::WriteOp;
 use zero::ZeroOp;
 
 use super::changes::Changes;
+use super::deferral::Deferral;
 use super::dirty_log::{DirtyLog, Pattern, Waiter};
 use super::disk::{Disk, Io};
 use super::flush::Flusher;
 use super::history::History;
 use super::interface::{DiskData, DiskError, DiskIo, FaultReason, Notice, Output};
+use super::layout::MAP_REGIONS;
 use super::log::Log;
 use super::map::{Entries, MapCache};
-use super::requests::{OpState, Owner};
+use super::requests::OpState;
 use super::unflushed::Unflushed;
+
+/// The map pages that scattered writes create or read together. They describe 768 MiB.
+const MAP_GROUP_PAGES: u64 = 256;
 
 /// The contents of unallocated blocks.
 pub(super) static ZEROES: [u8; MAX_REQUEST_BLOCKS as usize * BLOCK_SIZE as usize] =
@@ -69,6 +74,11 @@ pub(super) enum Body {
     /// Waits for a metadata pass. `cleaned` lists the regions whose dirty bits the request clears.
     Meta {
         cleaned: Vec<u32>,
+    },
+    /// Lists regions after a metadata pass.
+    Listing {
+        first: RegionIndex,
+        count: u32,
     },
     Hash(HashOp),
     Copy(CopyOp),
@@ -119,6 +129,7 @@ pub(super) struct Context<'a> {
     pub(super) disk: &'a mut Disk,
     pub(super) changes: &'a mut Changes,
     pub(super) dirty: &'a mut DirtyLog,
+    pub(super) deferral: &'a mut Deferral,
     pub(super) map: &'a mut MapCache,
     pub(super) flush: &'a mut Flusher,
     pub(super) unflushed: &'a mut Unflushed,
@@ -161,7 +172,7 @@ impl Body {
             | Self::Fold(_)
             | Self::ListLayers { .. }
             | Self::Measure(_) => self.advance(op, cx),
-            Self::Flush | Self::Meta { .. } | Self::Catalogue => {
+            Self::Flush | Self::Meta { .. } | Self::Listing { .. } | Self::Catalogue => {
                 unreachable!("the coordinator queues these requests")
             }
         }
@@ -192,7 +203,7 @@ impl Body {
                 either(layers::list(*region, *watermark, op, cx))
             }
             Self::Measure(measure) => either(measure.advance(op, cx)),
-            Self::Flush | Self::Meta { .. } | Self::Catalogue => {
+            Self::Flush | Self::Meta { .. } | Self::Listing { .. } | Self::Catalogue => {
                 unreachable!("a pass completes these requests")
             }
         }
@@ -278,23 +289,54 @@ impl Context<'_> {
     /// Returns whether all regions that the request changes are durably dirty (R5). Otherwise the
     /// request resumes later.
     fn dirty_or_wait(&mut self, op: &OpState, pattern: Pattern) -> bool {
-        let is_ready = self.dirty.may_change_or_wait(
+        self.dirty.may_change_or_wait(
             op.changing.regions().map(u64::from),
             pattern,
             Waiter::Op(op.id),
-        );
-        if op.owner == Owner::Attach
-            && op.kind == Kind::Write
-            && let Some(region) = op.changing.regions().next()
-            && let Some(pages) = self.dirty.on_write(
-                self.now,
-                region.into(),
-                !is_ready && pattern == Pattern::Scattered,
-            )
-        {
+        )
+    }
+
+    /// Like [`Self::dirty_or_wait`], for a write that leaves a record wherever it survives a power
+    /// cut. While the replica defers dirty bits, it need not wait for them (W9).
+    fn deferred_or_wait(&mut self, op: &OpState, pattern: Pattern) -> bool {
+        if !self.log.has_laps() || op.kind != Kind::Write {
+            return self.dirty_or_wait(op, pattern);
+        }
+        let missed = op
+            .changing
+            .regions()
+            .map(u64::from)
+            .find(|region| !self.dirty.may_change(*region));
+        let Some(region) = missed else { return true };
+        if pattern == Pattern::Scattered {
+            self.deferral.on_miss(self.now, self.disk.layout().regions);
+            if self.deferral.is_on() {
+                self.prepare_map_around(region / MAP_REGIONS);
+            }
+        }
+        self.deferral.is_on() && self.mark_in_memory(op) || self.dirty_or_wait(op, pattern)
+    }
+
+    /// Makes the request's regions dirty without waiting for the disk (W8). Returns false if one
+    /// lacks its map page, which must get its space before a write is acknowledged.
+    fn mark_in_memory(&mut self, op: &OpState) -> bool {
+        let mut has_pages = true;
+        for region in op.changing.regions().map(u64::from) {
+            self.dirty.mark_dirty(region);
+            has_pages &= self.dirty.has_map_page(region / MAP_REGIONS);
+        }
+        has_pages
+    }
+
+    /// Scattered writes will soon need the neighbours of a map page too.
+    fn prepare_map_around(&mut self, page: u64) {
+        let first = page - page % MAP_GROUP_PAGES;
+        let pages = first..(first + MAP_GROUP_PAGES).min(self.disk.layout().map_pages);
+        if !self.dirty.has_map_page(page) {
+            self.dirty.init_map_pages(pages);
+        } else if self.map.get(page).is_none() {
             self.map.read_ahead(pages, self.dirty, self.disk, self.out);
         }
-        is_ready
     }
 
     /// The gateway does not know of the sweep, so the sweep clears a dirty bit that only it is

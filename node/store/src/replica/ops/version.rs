@@ -174,7 +174,7 @@ impl VersionOp {
     /// Runs the change as far as it can. It is called again after each wait, and looks its layer up
     /// each time.
     ///
-    /// 1. Its regions become durably dirty (R5).
+    /// 1. Its regions become durably dirty (R5), unless the replica defers that (W9).
     /// 2. A change with data continues in [`Self::start_write`].
     /// 3. Any other change is admitted and applied to the index one region at a time.
     /// 4. The answer waits until the records are in the journal, so that a kill loses no
@@ -183,7 +183,9 @@ impl VersionOp {
         match self.stage {
             Stage::Writing(_) => return self.apply_write(op, cx),
             _ if op.ended => return Err(Next::Wait),
-            Stage::MarkingDirty if !cx.dirty_or_wait(op, self.pattern) => return Err(Next::Wait),
+            Stage::MarkingDirty if !cx.deferred_or_wait(op, self.pattern) => {
+                return Err(Next::Wait);
+            }
             Stage::MarkingDirty => self.stage = Stage::Admitting(self.change.blocks.start),
             Stage::Admitting(_) => {}
             Stage::Journaling(end) => return self.answer(end, op, cx),

@@ -115,7 +115,8 @@ impl WriteOp {
     ///    would undo it.
     /// 3. Its regions become durably dirty (R5), while their map pages load. A power cut that tears
     ///    the write then leaves it in a region that the next session compares.
-    /// 4. In layout 7, an overwrite waits until a durable record has its checksums (W2).
+    /// 4. In layout 7, an overwrite waits until a durable record has its checksums (W2). A record
+    ///    stands for the dirty bits, so a write that has one skips the wait of step 3 (W8).
     /// 5. The pages are pinned, so that the completion can update them without a wait.
     /// 6. The checksums are listed, and then the data is written. After a kill, the next process
     ///    finds the checksums of whatever has reached the disk (R10).
@@ -142,23 +143,29 @@ impl WriteOp {
 
         let (first_page, _) = locate(block.0);
         let (last_page, _) = locate(block.0 + count - 1);
-        if !self.dirty_or_wait(op, cx) {
+        let may_have_record = cx.log.has_laps()
+            && (is_applying || self.pattern == Pattern::Scattered)
+            && cx.mark_in_memory(op);
+        if !may_have_record && !self.dirty_or_wait(op, cx) || !cx.map_or_wait(block, count, op) {
             return Next::Wait;
         }
-        if !cx.map_or_wait(block, count, op) {
-            return Next::Wait;
-        }
+        let mut has_record = is_applying && cx.log.has_laps();
         if !is_applying && cx.log.has_laps() {
             let map = cx.entries(block, count);
-            let overwrites = (0..count as usize).any(|i| map.allocated(i));
-            if overwrites && !cx.log.named_or_wait(op.id, block.0, &self.checksums) {
+            has_record = (0..count as usize).any(|i| map.allocated(i));
+            let is_ready = if has_record {
+                cx.log.named_or_wait(op.id, block.0, &self.checksums)
+            } else {
+                self.dirty_or_wait(op, cx)
+            };
+            if !is_ready {
                 return Next::Wait;
             }
         }
         let (first, last) = regions_of(block, count);
         let durable = (first..=last).all(|region| cx.dirty.is_durable(region.into()));
         assert!(
-            durable,
+            durable || has_record,
             "R5: write to block {block} of a region that is not durably dirty"
         );
         cx.pin(first_page, last_page, op);
@@ -206,13 +213,15 @@ impl WriteOp {
     ///
     /// Layout 5 logs only FUA overwrites. Layout 7 also logs these writes (W3):
     ///
-    /// - A cached write first waits for its dirty bits (R5). A power cut may take its record, and
-    ///   the replica must then know where it may lack a write (R8).
+    /// - A power cut may take the record of a cached write, and the replica must then know that it
+    ///   may lack one (R8). The write waits for its dirty bits, unless they are deferred (W9).
     /// - A first write goes in place before its record, so that a full pool refuses it before it is
     ///   acknowledged. No read sees that data until the block is allocated.
     fn offer_to_log(&mut self, op: &mut OpState, cx: &mut Context) -> bool {
         let count = self.count();
-        if !self.fua && !self.dirty_or_wait(op, cx) || !cx.map_or_wait(self.block, count, op) {
+        if !self.fua && !cx.deferred_or_wait(op, self.pattern)
+            || !cx.map_or_wait(self.block, count, op)
+        {
             return true;
         }
         let map = cx.entries(self.block, count);
@@ -227,7 +236,7 @@ impl WriteOp {
         if !new.is_empty() && !cx.log.has_laps() {
             return false;
         }
-        if !new.is_empty() && !self.dirty_or_wait(op, cx) {
+        if !new.is_empty() && !cx.mark_in_memory(op) && !self.dirty_or_wait(op, cx) {
             return true;
         }
 

@@ -97,6 +97,8 @@ struct World {
     attach: u64,
     /// The replica is converted to layout 7 at a random moment.
     converts: bool,
+    /// The contents at the last cut, if the replica keeps recent blocks.
+    at_cut: Option<Vec<Content>>,
 }
 
 impl World {
@@ -122,6 +124,7 @@ impl World {
             epoch: 1,
             attach: 1,
             converts: false,
+            at_cut: None,
         }
     }
 
@@ -144,6 +147,17 @@ impl World {
     }
 
     fn issue(&mut self) {
+        if self.rig.is_scattered && self.rng.u8(..100) < 10 {
+            self.rig.run();
+            self.collect();
+            self.rig.step(Input::Heard {
+                conn: self.rig.conn,
+            });
+            self.rig.now += self.rng.u64(..2_000);
+            self.rig.step(Input::Heard {
+                conn: self.rig.conn,
+            });
+        }
         if self.converts && self.rng.u8(..100) < 5 {
             self.rig.core.convert_to_layout_7();
             self.rig.now += self.rng.u64(..300);
@@ -304,6 +318,11 @@ impl World {
         );
         self.flush_no = 0;
         self.completed_flush = 0;
+        let (has_unlisted_loss, recent) = self.rig.recent();
+        assert!(
+            rotten || self.at_cut.is_none() || recent.is_some(),
+            "W12: the list is lost"
+        );
         let (dirty_before, ..) = self.rig.regions();
         for block in 0..BLOCKS {
             let region = block / 256;
@@ -321,7 +340,7 @@ impl World {
                     let found = found.unwrap_or_else(|| {
                         panic!("block {block} holds none of {possible:?} (dirty {was_dirty})")
                     });
-                    if !was_dirty {
+                    if !was_dirty && !has_unlisted_loss {
                         assert_eq!(
                             found,
                             self.model[b].newest(),
@@ -366,6 +385,12 @@ impl World {
                 }
                 Err(other) => panic!("block {block}: {other:?}"),
             };
+            if let (Some(at_cut), Some(recent)) = (&self.at_cut, &recent) {
+                assert!(
+                    rotten || content == at_cut[b] || recent.contains(&block),
+                    "W12: block {block} has changed, and is not listed"
+                );
+            }
             self.model[b] = History::new(content);
         }
         // The surviving data and the writes above may still be only in the cache.
@@ -373,6 +398,19 @@ impl World {
         self.completed_flush = 1;
         self.rig.flush(1);
         self.clean_no = self.clean_no.max(info.set.clean.0);
+        if self.rig.is_scattered && self.rig.core.layout_version() == 7 {
+            let regions = (0..7).map(RegionIndex).chain([CleanEntry::UNLISTED]);
+            let entries = regions
+                .map(|region| CleanEntry {
+                    region,
+                    flush: FlushNo(1),
+                })
+                .collect();
+            self.rig.done(Request::Settle { entries });
+            self.rig.cut(2 * self.attach);
+            self.rig.cut(2 * self.attach + 1);
+            self.at_cut = Some(self.model.iter().map(History::newest).collect());
+        }
     }
 
     fn run(&mut self, rotten: bool) {
@@ -436,7 +474,7 @@ fn corruption_is_never_returned_as_data() {
     }
 }
 
-/// W1 to W7, and a conversion that a crash may interrupt at any step. A third of the replicas have
+/// W1 to W12, and a conversion that a crash may interrupt at any step. A third of the replicas have
 /// layout 7 from the start.
 #[test]
 fn layout_7_keeps_flushed_data_and_returns_no_corruption() {
@@ -447,6 +485,20 @@ fn layout_7_keeps_flushed_data_and_returns_no_corruption() {
         if seed.is_multiple_of(3) {
             world.rig.convert();
         }
+        world.run(seed % 5 == 4);
+    }
+}
+
+/// W8 to W12: the replica defers its dirty bits, journals its checksums and lists its recent blocks.
+/// The disk keeps up with the requests, so that laps are retired between the crashes.
+#[test]
+fn scattered_writes_survive_crashes_and_are_listed() {
+    for seed in seeds(20) {
+        println!("seed {seed}");
+        let mut world = World::new(V5, seed);
+        world.converts = true;
+        world.rig.is_scattered = true;
+        world.rig.convert();
         world.run(seed % 5 == 4);
     }
 }

@@ -10,7 +10,7 @@ use super::super::*;
 use super::rig::*;
 
 /// A replica whose regions 0 and 1 are written and dirty, and whose log is empty.
-fn ready() -> Rig {
+pub(super) fn ready() -> Rig {
     let mut rig = Rig::create_as(V5, Create::Clean);
     rig.convert();
     rig.attach(1, 1);
@@ -22,19 +22,19 @@ fn ready() -> Rig {
     rig
 }
 
-fn pass_time(rig: &mut Rig, ms: u64) {
+pub(super) fn pass_time(rig: &mut Rig, ms: u64) {
     rig.now += ms;
     rig.step(Input::Tick);
     rig.run();
 }
 
 /// Lets the current lap be retired, and the page versions be stored.
-fn checkpoint(rig: &mut Rig) {
+pub(super) fn checkpoint(rig: &mut Rig) {
     pass_time(rig, 2_000);
 }
 
 /// Cuts the power, which loses every unsynced write, and attaches again.
-fn lose_power(rig: &mut Rig) {
+pub(super) fn lose_power(rig: &mut Rig) {
     for file in [&mut rig.data, &mut rig.meta, &mut rig.log] {
         file.lose_unsynced();
     }
@@ -43,7 +43,7 @@ fn lose_power(rig: &mut Rig) {
 }
 
 /// The number of times that the disk has had to flush its cache.
-fn disk_flushes(rig: &Rig) -> usize {
+pub(super) fn disk_flushes(rig: &Rig) -> usize {
     let flushes = |io: &&DiskIo| matches!(io, DiskIo::Sync { .. } | DiskIo::Commit { .. });
     rig.trace.iter().filter(flushes).count()
 }

@@ -9,5 +9,6 @@ mod layout4;
 mod layout7;
 mod rig;
 mod rules;
+mod scattered;
 mod structures;
 mod write_log;

@@ -1,11 +1,11 @@
 //! The test rig: a core, its in-memory disk, and helpers that send requests.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 pub use fastrand::Rng;
 use proto_base::id::*;
-use proto_frame::frame::{Code, Reply, Request, SetView, block_sums};
+use proto_frame::frame::{Code, Cut, Reply, Request, SetView, block_sums};
 use uuid::Uuid;
 
 use super::super::format::PageCodec;
@@ -61,14 +61,20 @@ impl SimFile {
             unsynced: Vec::new(),
         }
     }
-    /// Loses, keeps or tears each page of each unsynced write.
+    /// Loses, keeps or tears each page of each unsynced write, so a later write may arrive without an
+    /// earlier one. A torn page keeps any subset of its sectors.
     fn crash(&mut self, rng: &mut Rng) {
         for change in std::mem::take(&mut self.unsynced) {
             for from in (0..change.len).step_by(B) {
                 match rng.u64(..4) {
                     0 | 1 => change.apply(&mut self.durable, from, B),
                     2 => {}
-                    _ => change.apply(&mut self.durable, from, 512 * rng.usize(1..8)),
+                    _ => {
+                        let sectors = rng.usize(1..255);
+                        for sector in (0..8).filter(|sector| sectors >> sector & 1 == 1) {
+                            change.apply(&mut self.durable, from + 512 * sector, 512);
+                        }
+                    }
                 }
             }
         }
@@ -139,6 +145,8 @@ pub struct Rig {
     share: Option<history::PoolShare>,
     /// Where the next core lists its unflushed checksums.
     pub checksum_memory: Option<ChecksumMemory>,
+    /// The next core treats all writes as scattered.
+    pub is_scattered: bool,
 }
 
 /// The seeds of a simulation: `MD99_SEEDS` of them from `MD99_SEED` on, or else the first `default`
@@ -284,6 +292,7 @@ impl Rig {
             cache_pages: 64,
             share: Some(history::PoolShare::UNLIMITED),
             checksum_memory: None,
+            is_scattered: false,
         };
         rig.core.set_area_limits(history::AreaLimits::SMALL);
         rig.take(out);
@@ -325,6 +334,9 @@ impl Rig {
         self.core = ReplicaCore::open_as(self.format, config, lengths, &mut out);
         self.core.set_area_limits(history::AreaLimits::SMALL);
         self.core.set_pool_share(self.share);
+        if self.is_scattered {
+            self.core.treat_writes_as_scattered();
+        }
         if let Some(memory) = &self.checksum_memory {
             self.core.set_checksum_memory(memory.clone());
         }
@@ -510,10 +522,34 @@ impl Rig {
         let word = words[0];
         for region in offset >> 20..=(offset + len - 1) >> 20 {
             assert!(
-                word & (1 << region) != 0,
+                word & (1 << region) != 0
+                    || self.needs_no_dirty_bit(offset / B as u64..(offset + len) / B as u64),
                 "R5: region {region} is not durably dirty: {io:?}"
             );
         }
+    }
+
+    /// Whether the replica has layout 7, and each block has a durable record or is unallocated (W8).
+    fn needs_no_dirty_bit(&self, mut blocks: std::ops::Range<u64>) -> bool {
+        if self.core.layout_version() != 7 {
+            return false;
+        }
+        let layout = Layout::new(BLOCKS);
+        let page = |at| {
+            self.log
+                .durable
+                .chunks(B)
+                .nth(at as usize)
+                .map(Bytes::copy_from_slice)
+        };
+        let named: Vec<u64> = lap_record::read(self.format.id(), &layout, page)
+            .dirty_blocks()
+            .collect();
+        blocks.all(|block| {
+            let (page, at) = map::locate(block);
+            let stored = &self.meta.durable[layout.map(page) as usize..][..B];
+            named.contains(&block) || !self.codec().decode_map(stored, page).0.is_allocated(at)
+        })
     }
 
     /// Checks R10 in every test: a map page allocates a block only after the block's data is
@@ -718,6 +754,33 @@ impl Rig {
             count: 7,
         }) {
             Reply::Regions(w) => (w.dirty[0], w.suspect[0], w.allocated[0]),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Makes cut `number`, calls the previous one agreed, and forgets what came before that.
+    pub fn cut(&mut self, number: u64) {
+        let cut = |number| Cut {
+            epoch: self.attach.epoch,
+            number,
+        };
+        self.done(Request::Cut {
+            cut: cut(number),
+            agreed: cut(number - 1),
+            forget: cut(number - 1),
+        });
+    }
+
+    /// Whether the replica has an unlisted loss, and its recent blocks.
+    pub fn recent(&mut self) -> (bool, Option<BTreeSet<u64>>) {
+        match self.ask(Request::ListRecent) {
+            Reply::Recent {
+                has_unlisted_loss,
+                blocks,
+            } => (
+                has_unlisted_loss,
+                blocks.map(|list| list.ranges.into_iter().flatten().collect()),
+            ),
             other => panic!("{other:?}"),
         }
     }

@@ -21,6 +21,7 @@ fn superblock() -> Superblock {
     Superblock {
         history: None,
         torn: None,
+        defers_marks: false,
         generation: 9,
         ids: ids(),
         blocks: BLOCKS,

@@ -70,6 +70,7 @@ fn case(states: &[State]) -> Case {
             suspect.clone()
         };
         let info = AttachInfo {
+            has_layout_7: false,
             incarnation: Default::default(),
             held: AttachId::default(),
             asked: 0,
@@ -157,6 +158,7 @@ impl Case {
                 .enumerate()
                 .map(|(slot, Replica { state, info, lists })| {
                     let report = Report {
+                        has_unlisted_loss: false,
                         info,
                         lists: Some(lists),
                         restarted: !info.told,

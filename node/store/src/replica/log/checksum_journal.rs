@@ -1,0 +1,70 @@
+//! The checksums of retired laps whose map pages are not written yet (W10).
+//!
+//! Each scattered write changes another map page. The pages stay modified in the cache while the
+//! journal grows by one page per lap, so that many laps share one sweep over the block map.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use super::Parts;
+use crate::replica::DiskIo;
+use crate::replica::disk::Io;
+use crate::replica::lap_record::{JOURNAL_START, JournalEnd, MAX_JOURNAL_PAGES};
+use crate::replica::layout::PAGE;
+use crate::replica::map::MapCache;
+
+/// The journal is emptied at this age, so that a slow disk gathers few pages.
+const MAX_AGE_MS: u64 = 5_000;
+/// It is also emptied once its map pages need this many disk writes, because writes wait meanwhile.
+const MAX_MAP_WRITES: usize = 2_048;
+/// Its blocks per page of the map cache's limit. That bounds their memory per node (R11).
+const BLOCKS_PER_CACHED_PAGE: usize = 16;
+
+#[derive(Debug, Default)]
+pub(super) struct ChecksumJournal {
+    end: JournalEnd,
+    blocks: BTreeSet<u64>,
+    began_ms: u64,
+}
+
+impl ChecksumJournal {
+    pub(super) fn end(&self) -> JournalEnd {
+        self.end
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.end.pages == 0
+    }
+
+    pub(super) fn is_old(&self, now: u64) -> bool {
+        !self.is_empty() && now >= self.began_ms + MAX_AGE_MS
+    }
+
+    pub(super) fn names(&self, blocks: Range<u64>) -> bool {
+        self.blocks.range(blocks).next().is_some()
+    }
+
+    /// Whether the next lap should go to the journal rather than to the block map.
+    pub(super) fn takes_lap(&self, now: u64, map: &MapCache) -> bool {
+        self.end.pages < MAX_JOURNAL_PAGES
+            && !self.is_old(now)
+            && self.blocks.len() < map.limit() * BLOCKS_PER_CACHED_PAGE
+            && map.has_scattered_changes()
+            && map.planned_writes().len() < MAX_MAP_WRITES
+    }
+
+    /// Writes a lap's checksums durably. They count once a floor has the new [`Self::end`].
+    pub(super) fn append(&mut self, checksums: &BTreeMap<u64, u32>, parts: &mut Parts) {
+        if self.is_empty() {
+            self.began_ms = parts.now;
+        }
+        self.blocks.extend(checksums.keys());
+        let offset = (JOURNAL_START + u64::from(self.end.pages)) * PAGE;
+        let bytes = self.end.append(checksums);
+        parts.disk.submit(
+            Io::ChecksumJournal,
+            DiskIo::Commit { offset, bytes },
+            parts.out,
+        );
+    }
+}

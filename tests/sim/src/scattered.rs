@@ -1,0 +1,187 @@
+//! Scripted scenarios for the rules W4 to W12 of layout 7. Both the tests and the planted faults use
+//! them. Each panics if it does not unfold as scripted.
+
+use crate::setup::Setup;
+use crate::world::{MS, SECOND, World};
+
+/// A block in the second region.
+const FAR: u64 = 300;
+
+impl Setup {
+    /// Every replica has layout 7, and treats all writes as scattered.
+    #[must_use]
+    pub fn with_scattered_writes(mut self) -> Self {
+        self.tuning.scattered_nodes = u64::MAX;
+        self.with_only_layout_7()
+    }
+}
+
+impl World {
+    /// Opens the volume, and leaves data in two clean regions.
+    fn open_with_data(&mut self) {
+        self.open();
+        self.write_and_wait(0, 128, true);
+        self.write_and_wait(FAR, 64, true);
+        self.run_for(10 * SECOND);
+        self.until("nothing is dirty", |w| w.is_clean());
+    }
+
+    fn cut_power_with_the_gateway(&mut self) {
+        self.kill_gateway(0);
+        for node in 0..3 {
+            self.kill_node(node, true);
+        }
+    }
+
+    fn boot(&mut self, nodes: &[usize]) {
+        for node in nodes {
+            self.start_node(*node);
+        }
+        self.start_gateway(0);
+        self.want_on(0, true);
+    }
+
+    fn recover_and_read(&mut self) {
+        self.await_full_redundancy();
+        self.read_and_wait(0, 128);
+        self.read_and_wait(FAR, 64);
+    }
+
+    /// W4, W8, W10: the power fails after a lap has gone to the checksum journal, and again after a
+    /// large write has replaced logged blocks.
+    pub fn cut_power_after_a_retired_lap(&mut self) {
+        self.open_with_data();
+        for is_replaced in [false, true] {
+            self.write_and_wait(5, 1, true);
+            self.write_and_wait(FAR + 5, 1, true);
+            if is_replaced {
+                self.write_and_wait(0, 128, true);
+            } else {
+                self.until("the lap is journaled", |w| {
+                    w.replicas
+                        .iter()
+                        .all(|r| r.disk.journaled_checksum(5).is_some())
+                });
+            }
+            self.cut_power_with_the_gateway();
+            self.boot(&[0, 1, 2]);
+            self.recover_and_read();
+        }
+    }
+
+    /// W5: the power fails during large overwrites.
+    pub fn tear_large_overwrites(&mut self) {
+        self.open_with_data();
+        self.kill_node(1, false);
+        self.kill_node(2, false);
+        self.until("only node 0 is left", |w| w.in_sync() == [0]);
+        let replica = self.replicas_of(0)[0];
+        let old = self.replicas[replica].block(32, false).cloned();
+        self.write(0, 0, 32, 64, false);
+        self.until("the data is in the cache", |w| {
+            w.replicas[replica].block(32, false) != old.as_ref()
+        });
+        self.kill_gateway(0);
+        self.kill_node(0, true);
+        self.boot(&[0, 1, 2]);
+        self.recover_and_read();
+    }
+
+    /// W6: two nodes lose the header of a durable record, and would outvote the third.
+    pub fn damage_a_durable_record(&mut self) {
+        self.open_with_data();
+        for block in [2, 4, 6] {
+            self.write_and_wait(FAR + 100 + block, 1, true);
+        }
+        self.cut_power_with_the_gateway();
+        let lost = FAR + 102;
+        for node in 0..2 {
+            let replica = self.replicas_of(node)[0];
+            let disk = &mut self.replicas[replica].disk;
+            let data = disk.log_page_of(lost).expect("the block is logged");
+            assert!(
+                disk.flip_in_log(data - 1, &mut self.env.rng),
+                "the record is at rest"
+            );
+        }
+        self.boot(&[0, 1, 2]);
+        self.recover_and_read();
+        self.read_and_wait(lost, 1);
+    }
+
+    /// W8: a replica is away while the others retire the record of a write, and then lose power.
+    pub fn retire_a_write_that_a_replica_has_missed(&mut self) {
+        self.open_with_data();
+        self.kill_node(2, false);
+        self.until("node 2 has left", |w| w.in_sync() == [0, 1]);
+        self.run_for(SECOND);
+        self.write_and_wait(FAR + 5, 1, true);
+        self.run_for(10 * SECOND);
+        self.kill_gateway(0);
+        self.kill_node(0, true);
+        self.kill_node(1, true);
+        self.boot(&[0, 1, 2]);
+        self.recover_and_read();
+    }
+
+    /// W9: a host reads a cached write whose dirty bit is deferred. Only node 2 keeps its cache, and
+    /// it returns last.
+    pub fn lose_a_write_without_a_trace(&mut self) {
+        self.open_with_data();
+        self.write_and_wait(5, 1, false);
+        self.until("dirty bits are deferred", |w| {
+            w.replicas.iter().all(|r| r.defers_marks())
+        });
+        self.run_for(100 * MS);
+        self.write_and_wait(FAR + 5, 1, false);
+        self.read_and_wait(FAR + 5, 1);
+        self.kill_gateway(0);
+        for node in 0..3 {
+            self.kill_node(node, node != 2);
+        }
+        self.boot(&[0]);
+        self.run_for(20 * SECOND);
+        if self.takes_requests(0) {
+            self.read(1, 0, FAR + 5, 1);
+        }
+        self.run_for(SECOND);
+        self.start_node(1);
+        self.start_node(2);
+        self.await_replies();
+        self.recover_and_read();
+    }
+
+    /// W11, W12: the power fails after cached writes and several cuts, on one node and then on all.
+    pub fn cut_power_between_cuts(&mut self) {
+        self.open_with_data();
+        for is_total in [false, true] {
+            for n in 0..27 {
+                self.write_and_wait(n * 2, 1, false);
+            }
+            self.write_and_wait(FAR + 9, 1, false);
+            if is_total {
+                self.cut_power_with_the_gateway();
+                self.boot(&[0, 1, 2]);
+            } else {
+                self.kill_node(2, true);
+                self.start_node(2);
+            }
+            self.recover_and_read();
+        }
+    }
+
+    /// W11: a disk returns to an image that is several cuts old, but has missed no clear.
+    pub fn roll_back_behind_the_cuts(&mut self) {
+        self.open_with_data();
+        self.back_up_replicas(2);
+        self.write_and_wait(FAR + 9, 1, true);
+        for n in 0..40 {
+            self.write_and_wait(n * 2, 1, true);
+        }
+        self.kill_node(2, true);
+        self.until("node 2 has left", |w| w.in_sync() == [0, 1]);
+        self.roll_back_replicas(2);
+        self.start_node(2);
+        self.recover_and_read();
+    }
+}

@@ -1,0 +1,46 @@
+//! The scripted scenarios of the rules W4 to W12.
+
+use sim::{Setup, World, run_scenario};
+
+fn check(story: fn(&mut World)) {
+    for seed in 1..=6 {
+        let outcome = run_scenario(Setup::quiet(seed).with_scattered_writes(), story)
+            .unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
+        assert_eq!(outcome.counters.medium, 0, "seed {seed}");
+    }
+}
+
+#[test]
+fn journaled_checksums_survive_a_power_cut() {
+    check(World::cut_power_after_a_retired_lap);
+}
+
+#[test]
+fn a_torn_overwrite_stays_readable() {
+    check(World::tear_large_overwrites);
+}
+
+#[test]
+fn replicas_that_lost_a_durable_record_are_no_repair_source() {
+    check(World::damage_a_durable_record);
+}
+
+#[test]
+fn a_retired_record_leaves_its_region_dirty() {
+    check(World::retire_a_write_that_a_replica_has_missed);
+}
+
+#[test]
+fn an_unlisted_loss_waits_for_the_missing_member() {
+    check(World::lose_a_write_without_a_trace);
+}
+
+#[test]
+fn the_recent_blocks_cover_every_difference_after_a_power_cut() {
+    check(World::cut_power_between_cuts);
+}
+
+#[test]
+fn a_disk_from_before_the_agreed_cut_is_compared_by_region() {
+    check(World::roll_back_behind_the_cuts);
+}
