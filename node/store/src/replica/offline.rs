@@ -4,21 +4,25 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use proto_base::limits::REGION_BLOCKS;
 use proto_frame::frame::KnownSum;
 use uuid::Uuid;
 
 use super::format::PageCodec;
 use super::lap_record::{self, FLOOR_PAGES};
 use super::layout::{Layout, MAP_BLOCKS, MapPage, PAGE};
-use super::log_record::LogContents;
+use super::log_record::{LogContents, LogReader};
 use super::page_versions::PageVersions;
 use super::torn::TornBlocks;
 use super::unflushed::Expected;
 
-/// Whether a log has a valid floor, which proves layout 7 without a superblock.
+/// Whether a log has a valid floor, which proves layout 7 without a superblock. An interrupted
+/// conversion may have left one behind the records of layout 5, and those then count.
 pub(crate) fn has_floor(format_id: Uuid, layout: &Layout, log: &Bytes) -> bool {
     let floor = |at| FLOOR_PAGES.contains(&at).then(|| page_of(log, at));
-    !lap_record::read(format_id, layout, floor).has_lost_writes
+    let mut old_log = LogReader::new(format_id, layout.blocks);
+    old_log.feed(&page_of(log, 0));
+    old_log.next_read().is_none() && lap_record::read(format_id, layout, floor).floor > 0
 }
 
 fn page_of(log: &Bytes, at: u64) -> Bytes {
@@ -32,6 +36,10 @@ pub(crate) struct StoredLaps {
     versions: PageVersions,
     /// The map pages that have been durable, whatever the presence bitmap says (W7).
     known_pages: BTreeSet<u64>,
+    /// The regions that the log makes dirty (W8).
+    dirty_regions: BTreeSet<u64>,
+    /// The checksum journal, by block (W10).
+    journal: BTreeMap<u64, u32>,
     /// The overwrites that may be unfinished, by block.
     intents: BTreeMap<u64, Expected>,
     torn: TornBlocks,
@@ -48,7 +56,7 @@ impl StoredLaps {
         let contents = lap_record::read(codec.format.id(), layout, |at| Some(page_of(log, at)));
         let versions = PageVersions::load(layout, &codec, |at| page_of(log, at));
         let mut intents: BTreeMap<u64, Expected> = BTreeMap::new();
-        for intent in contents.intents {
+        for intent in &contents.intents {
             let expected = intents.entry(intent.block).or_default();
             expected.unanswered.push(intent.checksum);
             expected.are_intents = true;
@@ -57,6 +65,11 @@ impl StoredLaps {
             codec,
             known_pages: versions.known_pages().collect(),
             versions,
+            dirty_regions: contents
+                .dirty_blocks()
+                .map(|block| block / REGION_BLOCKS)
+                .collect(),
+            journal: contents.checksums,
             intents,
             torn,
         };
@@ -76,20 +89,44 @@ impl StoredLaps {
         self.torn.contains(block) || self.intents.contains_key(&block)
     }
 
-    /// Decodes a map page. An outdated page counts as lost (W7), and a block whose data matches a
-    /// newer intent gets its checksum (W5). `checksum_of` reads a block's data.
+    pub(crate) fn is_dirty(&self, region: u64) -> bool {
+        self.dirty_regions.contains(&region)
+    }
+
+    /// Decodes a map page. An outdated page counts as lost (W7).
     pub(crate) fn decode_map(
         &self,
         bytes: &[u8],
         index: u64,
         is_dirty: impl Fn(u64) -> bool,
-        checksum_of: impl Fn(u64) -> Option<u32>,
     ) -> Box<MapPage> {
         let version = self.codec.map_version(bytes, index);
         let is_outdated = version.is_some_and(|version| self.versions.is_outdated(index, version));
         let bytes = if is_outdated { &[] } else { bytes };
-        let (mut map, _) = self.codec.decode_map_after_crash(bytes, index, is_dirty);
+        self.codec.decode_map_after_crash(bytes, index, is_dirty).0
+    }
+
+    /// Whether the journal has checksums of a map page's blocks.
+    pub(crate) fn has_journaled(&self, index: u64) -> bool {
         let first = index * MAP_BLOCKS;
+        self.journal
+            .range(first..first + MAP_BLOCKS)
+            .next()
+            .is_some()
+    }
+
+    /// Applies the journal to a map page (W10), and then each newer intent that its block's data
+    /// matches (W5). `checksum_of` reads that data.
+    pub(crate) fn update_map(
+        &self,
+        map: &mut MapPage,
+        index: u64,
+        checksum_of: impl Fn(u64) -> Option<u32>,
+    ) {
+        let first = index * MAP_BLOCKS;
+        for (block, checksum) in self.journal.range(first..first + MAP_BLOCKS) {
+            map.set((block - first) as usize, *checksum);
+        }
         for (block, expected) in self.intents.range(first..first + MAP_BLOCKS) {
             let at = (block - first) as usize;
             if !map.is_allocated(at) || map.is_marked_bad(at) {
@@ -106,6 +143,5 @@ impl StoredLaps {
                 map.set(at, actual);
             }
         }
-        map
     }
 }

@@ -147,8 +147,11 @@ impl OfflineReplica {
     fn read_log(&mut self) -> io::Result<LogContents> {
         let format = self.label.superblock.format;
         if let Some(torn) = self.label.superblock.torn.clone() {
-            let log = self.read(FileKind::Log, 0, LOG_PAGES * PAGE)?;
-            let (laps, data) = StoredLaps::decode(self.codec(), &self.layout, torn, &log.into());
+            let (log, has_gaps) =
+                read_around_errors(|offset, len| self.read(FileKind::Log, offset, len));
+            let (laps, mut data) =
+                StoredLaps::decode(self.codec(), &self.layout, torn, &log.into());
+            data.has_lost_writes |= has_gaps;
             self.laps = Some(laps);
             return Ok(data);
         }
@@ -297,7 +300,9 @@ impl OfflineReplica {
         let mut logged = self
             .logged
             .range(region * REGION_BLOCKS..(region + 1) * REGION_BLOCKS);
-        region < self.layout.regions && (is_set(&self.dirty, region) || logged.next().is_some())
+        let is_in_log =
+            logged.next().is_some() || self.laps.as_ref().is_some_and(|it| it.is_dirty(region));
+        region < self.layout.regions && (is_set(&self.dirty, region) || is_in_log)
     }
 
     /// A page of the block map; `None` if all its blocks are unallocated. The blocks of a damaged
@@ -313,14 +318,21 @@ impl OfflineReplica {
             let bytes = self
                 .read(FileKind::Meta, self.layout.map(index), PAGE)
                 .unwrap_or_default();
-            let checksum_of = |block| Some(block_sum(&self.read_blocks(block, 1).ok()?));
             match &self.laps {
-                Some(laps) => laps.decode_map(&bytes, index, |it| self.is_dirty(it), checksum_of),
+                Some(laps) => laps.decode_map(&bytes, index, |region| self.is_dirty(region)),
                 None => self.codec().decode_map(&bytes, index).0,
             }
+        } else if logged.clone().next().is_some()
+            || self.laps.as_ref().is_some_and(|it| it.has_journaled(index))
+        {
+            MapPage::empty()
         } else {
-            logged.clone().next().map(|_| MapPage::empty())?
+            return None;
         };
+        if let Some(laps) = &self.laps {
+            let checksum_of = |block| Some(block_sum(&self.read_blocks(block, 1).ok()?));
+            laps.update_map(&mut map, index, checksum_of);
+        }
         for (block, logged) in logged {
             map.set((block - first) as usize, logged.sum);
         }
@@ -345,6 +357,22 @@ impl OfflineReplica {
     }
 }
 
+/// Reads a whole log, with zeroes for its unreadable pages. Also returns whether there are any.
+fn read_around_errors(read: impl Fn(u64, u64) -> io::Result<Vec<u8>>) -> (Vec<u8>, bool) {
+    if let Ok(log) = read(0, LOG_PAGES * PAGE) {
+        return (log, false);
+    }
+    let mut log = vec![0; (LOG_PAGES * PAGE) as usize];
+    let mut has_gaps = false;
+    for (index, page) in (0..).zip(log.chunks_exact_mut(PAGE as usize)) {
+        match read(index * PAGE, PAGE) {
+            Ok(bytes) => page.copy_from_slice(&bytes),
+            Err(_) => has_gaps = true,
+        }
+    }
+    (log, has_gaps)
+}
+
 /// Every bit of a damaged page counts as set.
 fn is_set(bitmap: &[Option<Vec<u64>>], bit: u64) -> bool {
     let page = (bit / BITMAP_BITS) as usize;
@@ -352,4 +380,21 @@ fn is_set(bitmap: &[Option<Vec<u64>>], bit: u64) -> bool {
     bitmap[page]
         .as_ref()
         .is_none_or(|words| words[bit / 64] >> (bit % 64) & 1 == 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unreadable_sector_costs_one_page_of_the_log() {
+        let (log, has_gaps) = read_around_errors(|offset, len| {
+            if (offset..offset + len).contains(&(7 * PAGE)) {
+                return Err(io::Error::other("bad sector"));
+            }
+            Ok(vec![1; len as usize])
+        });
+        assert!(has_gaps);
+        assert_eq!([6, 7, 8].map(|page| log[page * PAGE as usize]), [1, 0, 1]);
+    }
 }

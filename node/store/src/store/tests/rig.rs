@@ -55,7 +55,7 @@ pub fn overwrite(path: &Path, offset: u64, bytes: &[u8]) {
 
 pub struct Replica {
     pub files: FilePair,
-    core: ReplicaCore,
+    pub core: ReplicaCore,
     attach: AttachId,
     flushes: u64,
 }
