@@ -15,7 +15,8 @@
 //! | `offline` | reading the log of layout 7 without a core |
 //! | `attach` | fencing (R1) |
 //! | `dirty_log` | dirty bits, and the metadata pass that makes them durable (R5) |
-//! | `extents` | which dirty bits are set on the disk ahead of scattered writes (R5) |
+//! | `deferral` | when a write need not wait for its dirty bit (W9) |
+//! | `recent` | the blocks that a recovery compares (W12) |
 //! | `changes` | when a dirty bit may be cleared (R6) |
 //! | `map` | the cache of allocation bits and checksums (R10) |
 //! | `journal` | allocations since the last flush |
@@ -64,9 +65,9 @@ mod block_mask;
 mod changes;
 mod conversion_state;
 mod coordinator;
+mod deferral;
 mod dirty_log;
 mod disk;
-mod extents;
 mod flush;
 pub mod format;
 mod growth;
@@ -85,6 +86,7 @@ mod open;
 mod ops;
 mod page_versions;
 mod phase;
+mod recent;
 mod requests;
 pub mod superblock;
 #[cfg(test)]

@@ -44,6 +44,7 @@ pub(super) fn stand_in(file: &File) -> Option<Superblock> {
         rebuilt: false,
         format: descriptor.format,
         history: None,
+        defers_marks: false,
         torn: Some(TornBlocks::default()),
     })
 }

@@ -7,6 +7,7 @@ use proto_frame::frame::block_sum;
 
 use super::rig::*;
 use crate::replica::layout::{Layout, MAP_BLOCKS};
+use crate::replica::{FileKind, lap_record};
 use crate::store::container::{self, DATA_OFFSET, PRESENCE, SUPERBLOCKS};
 use crate::store::medium::Medium;
 use crate::store::offline::{Label, OfflineReplica};
@@ -128,4 +129,38 @@ fn a_replica_without_superblocks_still_applies_its_log() {
     assert_eq!([4, 5].map(|block| replica.read(block)), [1, 2]);
     let superblock = Label::read(&path).unwrap().superblock;
     assert!(superblock.rebuilt && superblock.version() == 7);
+}
+
+#[test]
+fn an_offline_reader_applies_the_checksum_journal() {
+    // These writes fill more than one lap, and each changes another map page.
+    const PAGES: u64 = 300;
+    let dir = tempfile::tempdir().unwrap();
+    let spec = spec(PAGES * MAP_BLOCKS);
+    let files = open_in_directory(dir.path(), &spec, IoMode::Auto, Some(LayoutVersion::V5));
+    let mut replica = Replica::start(files.unwrap(), &spec).unwrap();
+    replica.core.set_cache_limit(4 * PAGES as usize);
+    replica.convert();
+    for page in 0..PAGES {
+        replica.write_unflushed(page * MAP_BLOCKS, 1, 2);
+    }
+    assert!(replica.files.has_laps().unwrap());
+    let path = file::container_path(dir.path(), spec.ids.replica);
+    let layout = Layout::new(spec.blocks);
+    let page = |at| {
+        Some(
+            page_at(
+                &path,
+                container::place(&layout, FileKind::Log, at * 4096, 4096),
+            )
+            .into(),
+        )
+    };
+    let log = lap_record::read(replica.files.disk_format().id(), &layout, page);
+    assert!(!log.checksums.is_empty());
+
+    let offline = OfflineReplica::open(&path, false).unwrap();
+    for page in 0..PAGES {
+        assert_eq!(read_offline(&offline, page * MAP_BLOCKS), Some(2), "{page}");
+    }
 }
