@@ -6,6 +6,7 @@
 //! - [`level`]: feature levels;
 //! - [`check`], [`json`]: validate names and identifiers, and decode JSON;
 //! - [`stats`], [`disk_health`]: the daemons' samples;
+//! - [`network`]: which daemon reaches which;
 //! - [`wall_clock`]: stored times that lie in the future.
 
 pub mod check;
@@ -13,6 +14,7 @@ pub mod cluster;
 pub mod disk_health;
 pub mod json;
 pub mod level;
+pub mod network;
 mod released;
 pub mod stats;
 pub mod wall_clock;

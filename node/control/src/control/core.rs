@@ -1341,6 +1341,7 @@ impl ControlCore {
             },
             sessions: sessions.collect(),
             hosts: Vec::new(),
+            network: Default::default(),
             answered_by: self.id,
             now_unix_ms: now.unix_ms,
             view,

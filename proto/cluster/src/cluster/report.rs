@@ -265,6 +265,9 @@ pub struct ClusterStatus {
     pub sessions: Vec<SessionStatus>,
     /// The daemons that have reported on their hosts to this leader in the last seconds.
     pub hosts: Vec<HostStatus>,
+    /// The results of the daemons' probes. Only a leader has them.
+    #[doc(hidden)]
+    pub network: crate::network::Network,
     /// The member that answered.
     pub answered_by: NodeId,
     /// The answering member's clock, which the other times are relative to.

@@ -248,6 +248,10 @@ impl TryFrom<pb::ClusterStatus> for ClusterStatus {
                 })
                 .collect::<Checked<Vec<_>>>()?,
             hosts: all(pb.hosts)?,
+            network: match pb.network.as_slice() {
+                [] => Default::default(),
+                json => proto_cluster::json::from_document("network", json)?,
+            },
             answered_by: NodeId(pb.answered_by),
             now_unix_ms: pb.now_unix_ms,
         })
@@ -292,6 +296,7 @@ impl From<ClusterStatus> for pb::ClusterStatus {
                 })
                 .collect(),
             hosts: into_all(s.hosts),
+            network: proto_cluster::json::to_document(&s.network),
             answered_by: s.answered_by.0,
             leader_since_unix_ms: s.leader_since_unix_ms.unwrap_or(0),
             now_unix_ms: s.now_unix_ms,
