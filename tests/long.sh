@@ -4,7 +4,7 @@
 # Without names they run in this order. `deployment` and `upgrade` install what `release` has made.
 LONG_TESTS=(release deployment upgrade arm64 rolling-upgrade released-examples api aws lvm disks healing snapshots multipath
     second-gateway remote-backup shutdown recovery libvirt proxmox nvme csi kubernetes read-scaling power-cuts power-cuts-lvm
-    chaos soak simulation backup-seeds model hostile shipped-binary)
+    network chaos soak simulation backup-seeds model hostile shipped-binary)
 # The releases from which a rolling upgrade must work.
 OLD_RELEASES=(a64ec05 455397e 7c33771)
 # One line for each run of a test: its name, result, commit and seconds, separated by tabs.
@@ -51,6 +51,11 @@ api() { build_program && CLUSTER=$program tests/api/check; }
 backup_seeds() {
     MD99_BACKUP_SEEDS=0..3000 cargo nextest run --cargo-profile suite "${EVERYTHING[@]}" --lib \
         -E 'package(client_backup) and test(random_)'
+}
+
+network() {
+    cargo nextest run --cargo-profile suite "${EVERYTHING[@]}" --run-ignored only --no-capture \
+        -E 'binary_id(tests::cluster) and test(/^(network|drill)::/)'
 }
 
 provide_cargo_deb() {
@@ -126,6 +131,7 @@ long_test() {
             ;;
         power-cuts) can_cut_power "$1" && step "$1" with_program tests/vm/power-cuts --cuts 20 ;;
         power-cuts-lvm) can_boot_debian "$1" && step "$1" with_program tests/vm/power-cuts --cuts 10 --pools lvm ;;
+        network) can "$1" root ip nft && step "$1" network ;;
         chaos) can "$1" root ip nft && step "$1" with_program tests/chaos --minutes 20 --seed $RANDOM ;;
         soak) can "$1" qemu-iscsi jq && step "$1" with_program tests/soak ;;
         simulation)

@@ -181,6 +181,8 @@ enum Command {
     ScrubVolume(commands::verify::ScrubArgs),
     /// List every problem in a configuration file, with its line and key
     CheckConfig(commands::check_config::CheckArgs),
+    /// Test every link between the hosts: reachability, round trip, packet size and clocks
+    CheckNetwork(commands::check_network::CheckNetworkArgs),
     /// Collect status, events, configuration and logs from every host into one archive, without
     /// secrets
     SupportBundle(commands::support::BundleArgs),
@@ -326,6 +328,7 @@ fn run(config: Option<&Path>, verb: Command) -> LocalBoxFuture<'_, Outcome> {
         Command::Bench(args) => cli_tools::run_bench(config, *args),
         Command::ScrubVolume(args) => Box::pin(commands::verify::scrub(config, args)),
         Command::CheckConfig(args) => Box::pin(async { commands::check_config::run(args) }),
+        Command::CheckNetwork(args) => Box::pin(commands::check_network::run(config, args)),
         Command::SupportBundle(args) => Box::pin(commands::support::run(config, args)),
         Command::VolumeSession(args) => Box::pin(commands::connect::session(args)),
         Command::Generate(args) => Box::pin(async { commands::generate::run(command(), args) }),

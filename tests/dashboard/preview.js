@@ -73,6 +73,7 @@ function snapshot() {
     stale: hasQuorum ? null : "the cluster has no quorum, so this is node-1's last known state",
     leader: hasQuorum ? "witness-1" : null, host_failures_survived: hasQuorum ? 1 : null, findings, notes: [], io: io(1500 * volumeCount, second),
     space: { capacity: nodeCount * 10000 * GIB, used: nodeCount * 4200 * GIB, allotted: nodeCount * 9000 * GIB },
+    network: { hosts: list(nodeCount, (index) => ({ name: `node-${index + 1}`, reporting: down !== `node-${index + 1}` })), broken: [] },
     members: [
       ...list(nodeCount, (index) => member(`node-${index + 1}`, "node", index)),
       member("witness-1", "witness", 100), member("witness-2", "witness", 101), member("gateway-1", "gateway", 102),

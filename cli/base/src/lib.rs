@@ -10,6 +10,7 @@
 //! - [`remote`]: commands on the host of a remote gateway;
 //! - [`daemon`], [`log`], [`metrics`]: the daemons' signals, their non-blocking log, and their
 //!   Prometheus endpoint;
+//! - [`network`]: tests the links between the hosts, and names their faults;
 //! - [`support`]: support bundles.
 
 pub mod access;
@@ -23,6 +24,7 @@ pub mod gateway;
 pub mod keys;
 pub mod log;
 pub mod metrics;
+pub mod network;
 pub mod output;
 pub mod remote;
 pub mod render;

@@ -38,8 +38,7 @@ pub struct DrillArgs {
     #[command(subcommand)]
     other: Option<OtherDrill>,
     /// The scenarios to run
-    /// [default: all that the cluster can survive, except lose-node, lose-gateway and
-    /// manage-volumes]
+    /// [default: all that the cluster can survive, from kill-node to restart-everything]
     #[arg(value_enum, value_name = "SCENARIO")]
     scenarios: Vec<Scenario>,
     /// List the scenarios and break nothing; with a back end, also show the victims or why one is
@@ -256,10 +255,19 @@ pub async fn run(config: Option<&Path>, args: DrillArgs) -> Outcome {
         scratch.add_partner(&status);
     }
     let facts = Facts::gather(&cluster, &status, &daemons, scratch.facts(&status.view)).await;
+    // `--list` plans each scenario as if it had been named.
+    let mut paired = facts.clone();
+    if args.list {
+        scratch.add_partner(&status);
+        paired.scratch = scratch.facts(&status.view);
+    }
     let plans: Vec<_> = args
         .wanted()
         .iter()
-        .map(|scenario| plan::plan(*scenario, backend.method(), &facts))
+        .map(|&scenario| match scenario {
+            Scenario::LoseGateway => plan::plan(scenario, backend.method(), &paired),
+            _ => plan::plan(scenario, backend.method(), &facts),
+        })
         .collect();
     if args.list {
         list(&args, Some(&plans));
@@ -272,6 +280,12 @@ pub async fn run(config: Option<&Path>, args: DrillArgs) -> Outcome {
         status.view.feature_level.check_feature(
             proto_cluster::level::FeatureLevel::DEGRADED_CREATION,
             "manage-volumes",
+        )?;
+    }
+    if let Some(scenario) = args.scenarios.iter().find(|it| it.needs_link_health()) {
+        status.view.feature_level.check_feature(
+            proto_cluster::level::FeatureLevel::LINK_HEALTH,
+            &scenario.to_string(),
         )?;
     }
     check_other_drills(&facts)?;

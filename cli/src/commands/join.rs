@@ -159,6 +159,9 @@ pub async fn run(config: Option<&Path>, mut args: JoinArgs) -> Outcome {
                 .next("join with --gateway and no --pool, or get a node token with `cluster create-token`"));
         }
     };
+    if !args.remote {
+        setup::check_links(&args.host, &installed).await;
+    }
     if args.host.json {
         render::json(&installed);
         return Ok(());

@@ -6,6 +6,7 @@ pub(crate) mod backups;
 #[doc(hidden)]
 pub mod changes;
 pub mod check_config;
+pub(crate) mod check_network;
 pub mod connect;
 pub(crate) mod csi;
 pub mod drill;

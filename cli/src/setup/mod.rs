@@ -8,7 +8,7 @@
 //! 4. Create the pools or adopt them (`kept`), and write the configuration (`files`). The node's or
 //!    gateway's own file comes last, and a repetition that finds it skips to the next step.
 //! 5. Start the daemons (`service`), wait until the cluster uses them (`ready`), and remove the
-//!    journal.
+//!    journal. A join then warns of broken links (`links`).
 //!
 //! A host with a node and a gateway takes these steps twice (`both`). A storage pod takes them
 //! without a user, and runs the daemons itself (`kubernetes`).
@@ -22,6 +22,7 @@ mod host;
 mod kept;
 pub(crate) mod kubernetes;
 mod layout;
+mod links;
 mod plan;
 pub mod pool;
 mod ready;
@@ -33,4 +34,5 @@ pub(crate) use self::both::{add_gateway, check_both};
 pub(crate) use self::enrol::{GatewayOptions, join_gateway, join_node, join_witness};
 pub(crate) use self::found::found;
 pub(crate) use self::host::{HostArgs, member_name};
+pub(crate) use self::links::check_links;
 pub(crate) use self::service::quote;

@@ -19,6 +19,8 @@ use crate::{gateway, render, status};
 const TIMEOUT: Duration = Duration::from_secs(90);
 /// How long the whole wait may last, even while the obstacle keeps changing.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(600);
+/// An obstacle that lasts this long may be a broken link.
+const CHECK_LINKS_AFTER: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A client with the identity of the host's own daemon, which may read the status.
@@ -61,6 +63,7 @@ pub(super) async fn wait(
     let began = Instant::now();
     let mut since = Instant::now();
     let mut last = String::new();
+    let mut has_checked_links = false;
     loop {
         let why = match control.status(false).await {
             Ok(status) => match obstacle(&status, name, daemons, &pools) {
@@ -82,6 +85,12 @@ pub(super) async fn wait(
         if why != last {
             since = Instant::now();
             last = why;
+        }
+        if !has_checked_links && since.elapsed() > CHECK_LINKS_AFTER {
+            has_checked_links = true;
+            progress.done();
+            super::links::warn(&host.layout, &host.daemon, daemons).await;
+            progress = render::Progress::new("waiting:");
         }
         if since.elapsed() > TIMEOUT || began.elapsed() > TOTAL_TIMEOUT {
             return Err(Failure::new(format!("{name} is configured and started, but {last}")).of_kind(ErrorKind::TimedOut).next(format!(

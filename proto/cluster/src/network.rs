@@ -1,9 +1,11 @@
 //! Which daemon reaches which, as the daemons' own probes have found.
 
+use std::net::IpAddr;
+
 use proto_base::id::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::Principal;
+use crate::cluster::{ClusterView, Principal, address_host};
 
 /// A port on which a daemon listens for other daemons.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -29,7 +31,7 @@ pub enum LinkFault {
     Unresolved,
     /// Connections open, but packets above `passes_bytes` vanish. Both hosts allow `mtu_bytes`.
     Mtu { passes_bytes: u32, mtu_bytes: u32 },
-    /// A fault that only a later release knows.
+    /// The probe could not run, or only a later release knows the fault.
     #[serde(other)]
     Other,
 }
@@ -69,4 +71,90 @@ impl Network {
             .filter(move |link| link.to.member_id() == Some(member) && link.port == port)
             .map(|link| &link.from)
     }
+}
+
+/// One port of one daemon.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Endpoint {
+    pub daemon: Principal,
+    pub port: Port,
+    /// `host:port`.
+    pub addr: String,
+}
+
+impl Endpoint {
+    /// The ports of the members, and then those of the gateways. A remote gateway has none.
+    pub fn all(view: &ClusterView) -> Vec<Self> {
+        let mut all = Vec::new();
+        let mut add = |daemon, port, addr: &str| {
+            if !addr.is_empty() {
+                let addr = addr.to_owned();
+                all.push(Self { daemon, port, addr });
+            }
+        };
+        for member in &view.members {
+            add(member.into(), Port::Control, &member.control_addr);
+            add(member.into(), Port::Data, &member.data_addr);
+        }
+        for gateway in view.gateways.iter().filter(|it| !it.is_remote()) {
+            let daemon = Principal::Gateway(gateway.name.clone());
+            add(daemon, Port::Control, &gateway.control_addr);
+        }
+        all
+    }
+
+    /// The ports that `from` should reach. The list is empty unless `from` has a port itself.
+    pub fn probed_by(view: &ClusterView, from: &Principal) -> Vec<Self> {
+        let mut all = Self::all(view);
+        if !all.iter().any(|it| it.daemon == *from) {
+            return Vec::new();
+        }
+        let is_one_host = all.iter().all(Self::is_loopback);
+        let uses_data = !matches!(from, Principal::Witness(_));
+        all.retain(|to| {
+            to.daemon != *from
+                && (uses_data || to.port == Port::Control)
+                && (is_one_host || !to.is_loopback())
+        });
+        all
+    }
+
+    /// Whether the address leads every host to itself.
+    pub fn is_loopback(&self) -> bool {
+        let host = address_host(&self.addr);
+        let is_own = |ip: IpAddr| ip.is_loopback() || ip.is_unspecified();
+        host == "localhost" || host.parse().is_ok_and(is_own)
+    }
+}
+
+/// The result of one probe.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Measurement {
+    pub to: Endpoint,
+    pub fault: Option<LinkFault>,
+    pub round_trip_us: Option<u64>,
+    /// The largest IP packet that arrived.
+    pub packet_bytes: Option<u32>,
+    pub bytes_per_second: Option<u64>,
+}
+
+/// A daemon's failing probes. Its times are ages, so the clocks may differ.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LinkReport {
+    pub from: Principal,
+    /// How long this process's reports have reached a leader without a gap.
+    pub reporting_ms: u64,
+    pub failing: Vec<FailingProbe>,
+}
+
+/// An unbroken series of failed probes of one port.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailingProbe {
+    pub to: Principal,
+    pub port: Port,
+    pub fault: LinkFault,
+    /// The time since the first probe began.
+    pub first_age_ms: u64,
+    /// The time since the latest probe ended.
+    pub last_age_ms: u64,
 }

@@ -3,6 +3,7 @@
 //! - [`tls`]: identities, the CA, admission, the policies of gRPC methods, and gRPC channels;
 //! - [`handshake`]: opens a data connection to a node;
 //! - [`status`]: a refusal as a gRPC status;
+//! - [`sink`]: discards the bytes of network probes;
 //! - [`host_check`]: a host's faults that will stop its daemon later.
 //!
 //! Everything that names tonic needs the feature `grpc`. The crates of the data path do not enable
@@ -14,6 +15,7 @@
 pub mod handshake;
 pub mod host_check;
 mod released;
+pub mod sink;
 #[cfg(feature = "grpc")]
 pub mod status;
 pub mod tls;

@@ -40,6 +40,7 @@ mod manual;
 mod membership;
 mod monitoring;
 mod nbd;
+mod network;
 mod notifiers;
 mod nvme;
 mod old_damage;

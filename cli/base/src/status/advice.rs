@@ -9,9 +9,11 @@ pub(super) fn start_member(view: &ClusterView, id: NodeId) -> String {
     let name = name(view, id);
     match view.member(id).map(|member| member.role) {
         Some(Role::Witness) => {
-            format!("run `systemctl start md99-witness@{name}` on its host, or check its network")
+            format!(
+                "run `systemctl start md99-witness@{name}` on its host, or `cluster check-network`"
+            )
         }
-        _ => format!("run `systemctl start md99-node` on {name}, or check its network"),
+        _ => format!("run `systemctl start md99-node` on {name}, or `cluster check-network`"),
     }
 }
 

@@ -274,7 +274,7 @@ fn clause(impacts: &[&(String, Impact)]) -> String {
 }
 
 /// Such as `a, b and c`, or `a, b, c and 9 more`.
-pub(super) fn list(names: &[&str]) -> String {
+pub(crate) fn list(names: &[&str]) -> String {
     match names {
         _ if names.len() > MAX_NAMES => {
             format!(

@@ -74,6 +74,7 @@ pub(super) fn examine_with(status: &ClusterStatus, areas: &Areas) -> Report {
     let mut report = Report::default();
     let parts = [
         quorum,
+        super::network::add,
         members,
         gateways,
         hosts::add,

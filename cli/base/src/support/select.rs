@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 /// The keys of `status --json`. Labels, key ids, key slots and CHAP users are left out.
 pub(super) const STATUS: &str = "health why findings stale cluster name revision leader leader_since_unix_ms term \
     applied answered_by now_unix_ms feature_level mixed_versions upgrade_next voters host_failures_survived \
-    storage_host_failures_survived quorum_host_failures_survived trash_ms \
+    storage_host_failures_survived quorum_host_failures_survived trash_ms network \
     survives_zone_loss tls ca members pools gateways healing snapshots backups repositories standbys \
     volumes.id volumes.name volumes.size volumes.replicas volumes.chunk_size volumes.min_in_sync volumes.write_cache \
     volumes.state volumes.mirrors volumes.export volumes.partner volumes.session volumes.protocol volumes.portals \

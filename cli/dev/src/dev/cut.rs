@@ -11,15 +11,20 @@
 //! directory. A request is a time limit in seconds (8 bytes, little-endian), and one byte confirms
 //! it. The cut ends at the limit or when the client closes the connection, so it cannot outlive the
 //! client.
+//!
+//! If the limit's top bit is set, a line of addresses follows it. The cut then affects only the
+//! connections that the daemon opens to them.
 
 use std::fs::File;
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
+use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use node_daemon::raft::transport::suspend_connecting;
+use proto_frame::runtime::redirect;
 
 /// Environment variable through which `cluster dev` tells a daemon its directory.
 pub(super) const HOME_VARIABLE: &str = "MD99_DEV_HOME";
@@ -28,6 +33,9 @@ const SOCKET: &str = "cut.sock";
 const SWEEP_INTERVAL: Duration = Duration::from_millis(10);
 /// How long either side waits for the other's message.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
+const HAS_ADDRESSES: u64 = 1 << 63;
+/// The rest of a longer line of addresses ends the cut.
+const MAX_LINE_BYTES: u64 = 64 << 10;
 const DROP_ALL: libc::c_int = 255;
 const DROP_NONE: libc::c_int = 0;
 
@@ -42,9 +50,27 @@ impl Cut {
     /// # Errors
     /// When the daemon does not take or confirm the request.
     pub fn begin(home: &Path, limit: Duration) -> io::Result<Self> {
+        Self::request(home, &limit.as_secs().to_le_bytes())
+    }
+
+    /// Cuts only the connections that the daemon opens to `addrs`.
+    pub(crate) fn begin_towards(
+        home: &Path,
+        addrs: &[SocketAddr],
+        limit: Duration,
+    ) -> io::Result<Self> {
+        let mut message = (limit.as_secs() | HAS_ADDRESSES).to_le_bytes().to_vec();
+        for addr in addrs {
+            write!(message, "{addr} ")?;
+        }
+        writeln!(message)?;
+        Self::request(home, &message)
+    }
+
+    fn request(home: &Path, message: &[u8]) -> io::Result<Self> {
         let mut request = at_socket(home, UnixStream::connect)?;
         request.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
-        request.write_all(&limit.as_secs().to_le_bytes())?;
+        request.write_all(message)?;
         request.read_exact(&mut [0])?;
         Ok(Self { _request: request })
     }
@@ -95,21 +121,38 @@ fn serve(mut request: UnixStream) -> io::Result<()> {
     let mut seconds = [0; 8];
     request.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
     request.read_exact(&mut seconds)?;
-    let limit = Duration::from_secs(u64::from_le_bytes(seconds));
-    tracing::warn!(limit_s = limit.as_secs(), "cut off the network by a drill");
-    suspend_connecting(true);
-    let held = hold(&mut request, limit);
+    let seconds = u64::from_le_bytes(seconds);
+    let limit = Duration::from_secs(seconds & !HAS_ADDRESSES);
+    let mut line = String::new();
+    if seconds & HAS_ADDRESSES != 0 {
+        BufReader::new((&request).take(MAX_LINE_BYTES)).read_line(&mut line)?;
+    }
+    let addrs = line.split_whitespace();
+    let ports: Vec<u16> = addrs
+        .clone()
+        .filter_map(proto_base::address::split)
+        .map(|(_, port)| port)
+        .collect();
+    tracing::warn!(
+        limit_s = limit.as_secs(),
+        ?ports,
+        "cut off the network by a drill"
+    );
+    suspend_connecting(ports.is_empty());
+    redirect::block(addrs.map(str::to_owned).collect());
+    let held = hold(&mut request, limit, &ports);
+    redirect::block(Vec::new());
     suspend_connecting(false);
     // Twice: a connection accepted during the first sweep may have inherited the option from its
     // listener.
-    let restored = sweep(DROP_NONE).and_then(|()| sweep(DROP_NONE));
+    let restored = sweep(DROP_NONE, &[]).and_then(|()| sweep(DROP_NONE, &[]));
     tracing::warn!("reconnected to the network");
     held.and(restored)
 }
 
-fn hold(request: &mut UnixStream, limit: Duration) -> io::Result<()> {
+fn hold(request: &mut UnixStream, limit: Duration, ports: &[u16]) -> io::Result<()> {
     let began = Instant::now();
-    sweep(DROP_ALL)?;
+    sweep(DROP_ALL, ports)?;
     request.write_all(&[1])?;
     request.set_read_timeout(Some(SWEEP_INTERVAL))?;
     while began.elapsed() < limit {
@@ -117,7 +160,7 @@ fn hold(request: &mut UnixStream, limit: Duration) -> io::Result<()> {
             Err(error)
                 if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) =>
             {
-                sweep(DROP_ALL)?
+                sweep(DROP_ALL, ports)?
             }
             _ => break,
         }
@@ -125,18 +168,34 @@ fn hold(request: &mut UnixStream, limit: Duration) -> io::Result<()> {
     Ok(())
 }
 
-/// Sets the minimum TTL on every IP socket of this process.
-fn sweep(min_ttl: libc::c_int) -> io::Result<()> {
+/// Sets the minimum TTL on the connections to `ports`, or without any on every IP socket.
+fn sweep(min_ttl: libc::c_int, ports: &[u16]) -> io::Result<()> {
     for entry in std::fs::read_dir("/proc/self/fd")?.flatten() {
         if let Some(fd) = entry
             .file_name()
             .to_str()
             .and_then(|name| name.parse().ok())
+            && (ports.is_empty() || peer_port(fd).is_some_and(|port| ports.contains(&port)))
         {
             set_min_ttl(fd, min_ttl);
         }
     }
     Ok(())
+}
+
+/// `None` unless the descriptor is a connected IPv4 socket.
+#[expect(
+    unsafe_code,
+    reason = "the safe calls need a descriptor that stays open"
+)]
+fn peer_port(fd: RawFd) -> Option<u16> {
+    // A `sockaddr_in` begins with the family and the port.
+    let mut addr = [0_u16; 8];
+    let mut length = size_of_val(&addr) as libc::socklen_t;
+    // SAFETY: the pointer and length describe `addr`, which outlives the call. The kernel validates
+    // `fd`.
+    let result = unsafe { libc::getpeername(fd, addr.as_mut_ptr().cast(), &raw mut length) };
+    (result == 0 && libc::c_int::from(addr[0]) == libc::AF_INET).then(|| u16::from_be(addr[1]))
 }
 
 /// Has no effect on a descriptor that is closed or is not an IP socket.

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use cli_tools::load::Load;
 use futures::future::join_all;
-use proto_cluster::cluster::{ClusterStatus, VolumeState};
+use proto_cluster::cluster::{ClusterStatus, Principal, VolumeState};
+use proto_cluster::network::LinkFault;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
@@ -31,6 +32,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_LEADER_CHANGES: usize = 3;
 /// How long the load may take to finish its requests before its connection is dropped.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often `flap-node` freezes its victim.
+const FLAPS: usize = 5;
 /// Flushes tried after a power cut everywhere. The first one reports the lost caches (R9).
 const MAX_FLUSH_ATTEMPTS: usize = 3;
 
@@ -207,8 +210,28 @@ impl Drill {
             );
             if scenario.is_restart() {
                 self.await_unreachable(wave).await?;
+            } else if fault.is_partial() {
+                self.await_named(load, wave, fault).await?;
+                event(
+                    recorder.mark(),
+                    EventKind::Operation,
+                    "status names the fault".into(),
+                );
+                self.await_io(load).await?;
+                self.measure(load, recorder).await?;
+                self.check_still_named(wave, fault).await?;
             } else {
                 self.await_evicted(load, wave).await?;
+                if scenario == Scenario::FlapNode {
+                    for _ in 1..FLAPS {
+                        self.resume(load, wave).await?;
+                        self.measure(load, recorder).await?;
+                        let frozen = recorder.mark();
+                        self.backend.inject(wave, fault, &self.waiter).await?;
+                        event(frozen, EventKind::Fault, format!("{names} frozen again"));
+                        self.await_evicted(load, wave).await?;
+                    }
+                }
                 self.await_io(load).await?;
                 self.measure(load, recorder).await?;
                 if scenario == Scenario::LoseNode {
@@ -361,6 +384,55 @@ impl Drill {
             }))
         };
         self.waiter.until("the fault to take effect", evicted).await
+    }
+
+    /// Waits until the probes show a fault that may leave its victim up.
+    async fn await_named(&self, load: &Load, wave: &[Victim], fault: Fault) -> Outcome {
+        let named = async || {
+            check(load)?;
+            Ok(match self.cluster.status(false).await {
+                Ok(status) if is_named(&status, wave, fault) => Poll::Ready(()),
+                Ok(_) => Poll::Pending(format!("no link of {} is broken", names(wave))),
+                Err(failure) => Poll::Pending(failure.to_string()),
+            })
+        };
+        self.waiter.until("the fault to take effect", named).await
+    }
+
+    /// Like [`Self::check_still_down`]. A new leader has no results of probes yet.
+    async fn check_still_named(&self, wave: &[Victim], fault: Fault) -> Outcome {
+        match self.cluster.status(false).await {
+            Ok(status) if !is_named(&status, wave, fault) && !crate::gateway::is_new(&status) => {
+                Err(Failure::new(format!(
+                    "the fault of {} ended before the drill removed it",
+                    names(wave)
+                ))
+                .next("make the fault last until it is mended, or raise --undo-after"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Ends one freeze of a flapping node, and restarts the undo timer for the next.
+    async fn resume(&mut self, load: &Load, wave: &[Victim]) -> Outcome {
+        self.await_io(load).await?;
+        self.backend.mend(wave, Fault::Freeze, &self.waiter).await?;
+        self.backend.disarm(wave, Fault::Freeze).await?;
+        self.backend.arm(wave, Fault::Freeze).await?;
+        let resumed = async || {
+            Ok(match self.cluster.status(false).await {
+                Ok(status)
+                    if wave
+                        .iter()
+                        .all(|it| self.presence(&status, &it.daemon).is_up) =>
+                {
+                    Poll::Ready(())
+                }
+                Ok(_) => Poll::Pending("it is still down".into()),
+                Err(failure) => Poll::Pending(failure.to_string()),
+            })
+        };
+        self.waiter.until("the node to resume", resumed).await
     }
 
     /// Waits until the cluster, with no command, has moved every replica off the victims.
@@ -548,6 +620,18 @@ impl Drill {
         }
         Ok(())
     }
+}
+
+/// Whether a link to a victim has this fault.
+fn is_named(status: &ClusterStatus, wave: &[Victim], fault: Fault) -> bool {
+    let is_victim = |daemon: &Principal| {
+        let name = daemon.member_id().map(|id| status::name(&status.view, id));
+        wave.iter().any(|it| Some(&it.daemon.name) == name.as_ref())
+    };
+    status.network.broken.iter().any(|link| {
+        is_victim(&link.to)
+            && matches!(link.fault, LinkFault::Mtu { .. }) == (fault == Fault::DropLarge)
+    })
 }
 
 fn check(load: &Load) -> Outcome {

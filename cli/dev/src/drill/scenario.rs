@@ -5,6 +5,9 @@ use std::fmt;
 use clap::ValueEnum;
 use serde::Serialize;
 
+/// [`Fault::DropLarge`] drops longer packets. Every usual MTU is larger.
+pub(crate) const LARGE_PACKET_BYTES: u32 = 1_300;
+
 /// One failure to rehearse.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
@@ -33,12 +36,22 @@ pub enum Scenario {
     LoseGateway,
     /// Kill a storage node, then create, snapshot, grow and delete a volume; runs only when named
     ManageVolumes,
+    /// Drop the packets that a storage node receives; runs only when named
+    DeafNode,
+    /// Drop the packets that a storage node sends; runs only when named
+    MuteNode,
+    /// Cut only the link between the gateway and one storage node; runs only when named
+    CutLink,
+    /// Drop a storage node's large packets, like a switch with a small MTU; runs only when named
+    DropLargePackets,
+    /// Freeze and resume a storage node five times; runs only when named
+    FlapNode,
 }
 
 impl Scenario {
     /// The scenarios of a full drill, in order. `lose-node` and `lose-gateway` are left out,
-    /// because they move replicas or owners for good, and `manage-volumes` because it needs feature
-    /// level 5.
+    /// because they move replicas or owners for good, and the later scenarios because older
+    /// clusters do not survive them.
     pub fn all() -> &'static [Self] {
         &Self::value_variants()[..Self::LoseNode as usize]
     }
@@ -53,10 +66,20 @@ impl Scenario {
     /// The fault that it injects.
     pub fn fault(self) -> Fault {
         match self {
-            Self::FreezeNode => Fault::Freeze,
+            Self::FreezeNode | Self::FlapNode => Fault::Freeze,
             Self::CutNode => Fault::Cut,
+            Self::DeafNode => Fault::Deaf,
+            Self::MuteNode => Fault::Mute,
+            Self::CutLink => Fault::CutLink,
+            Self::DropLargePackets => Fault::DropLarge,
             _ => Fault::Kill,
         }
+    }
+
+    /// Whether it needs the feature level at which the cluster handles partial failures.
+    #[doc(hidden)]
+    pub fn needs_link_health(self) -> bool {
+        self as usize >= Self::DeafNode as usize
     }
 
     /// Whether I/O is expected to stop until the victims are back.
@@ -84,15 +107,36 @@ pub enum Fault {
     Freeze,
     /// It keeps running but loses the network.
     Cut,
+    /// It sends, but receives nothing.
+    Deaf,
+    /// It receives, but its own packets are lost.
+    Mute,
+    /// It loses its link to one other host.
+    CutLink,
+    /// Only its small packets pass.
+    DropLarge,
 }
 
 impl Fault {
-    /// `kill`, `freeze` or `cut`.
+    pub(crate) fn drops_packets(self) -> bool {
+        !matches!(self, Self::Kill | Self::Freeze)
+    }
+
+    /// Whether the leader may still hear the victim.
+    pub(crate) fn is_partial(self) -> bool {
+        matches!(self, Self::CutLink | Self::DropLarge)
+    }
+
+    /// Its name in `MD99_DRILL_FAULT`, such as `kill`.
     pub fn word(self) -> &'static str {
         match self {
             Self::Kill => "kill",
             Self::Freeze => "freeze",
             Self::Cut => "cut",
+            Self::Deaf => "deaf",
+            Self::Mute => "mute",
+            Self::CutLink => "cut-link",
+            Self::DropLarge => "drop-large",
         }
     }
 
@@ -102,6 +146,10 @@ impl Fault {
             Self::Kill => "killed",
             Self::Freeze => "frozen",
             Self::Cut => "cut off",
+            Self::Deaf => "deaf",
+            Self::Mute => "mute",
+            Self::CutLink => "cut off from the gateway",
+            Self::DropLarge => "losing large packets",
         }
     }
 }

@@ -92,7 +92,8 @@ pub async fn run(portals: &[Portal], plan: &Plan<'_>) -> Outcome<Round> {
             io_queues: plan.sessions as u16,
             ..options
         };
-        let lanes = nvme::Lane::connect(portal.addr, &options, depth, bytes, &pattern).await;
+        let owner = portal.nvme_owner(&options).await?;
+        let lanes = nvme::Lane::connect(owner, &options, depth, bytes, &pattern).await;
         let lanes = lanes.map_err(|error| portal.nvme_failure(&error))?;
         let controllers: Vec<_> = lanes.iter().map(|lane| lane.controller().clone()).collect();
         let round = measure(lanes, plan);
@@ -115,7 +116,8 @@ pub async fn run(portals: &[Portal], plan: &Plan<'_>) -> Outcome<Round> {
 /// Connects once, and returns the number of the target's logical blocks and their size in bytes.
 pub(crate) async fn capacity(portal: &Portal) -> Outcome<(u64, u32)> {
     if let Some(options) = portal.nvme_options() {
-        let controller = nvme::Controller::connect(portal.addr, &options).await;
+        let owner = portal.nvme_owner(&options).await?;
+        let controller = nvme::Controller::connect(owner, &options).await;
         let controller = controller.map_err(|error| portal.nvme_failure(&error))?;
         let namespace = controller.namespace();
         controller

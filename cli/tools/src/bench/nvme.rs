@@ -1,9 +1,10 @@
 //! NVMe/TCP targets: the options in their URLs, and their errors.
 
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use client_nvme::initiator::{Error, Options};
+use client_nvme::initiator::{Error, Multipath, Options};
 use proto_cluster::cluster::{Chap, ChapSecret};
 use zeroize::Zeroizing;
 
@@ -12,6 +13,8 @@ use crate::failure::{Failure, Outcome};
 
 /// Longer than Linux's default, because the load may leave the runtime little CPU time.
 const KEEP_ALIVE: Duration = Duration::from_secs(30);
+/// How long a change of owner may take.
+const OWNER_TIMEOUT: Duration = Duration::from_secs(15);
 /// The status Connect Invalid Host.
 const INVALID_HOST: u16 = 0x184;
 
@@ -76,6 +79,21 @@ impl Portal {
             options.chap = Some(entry.chap);
         }
         Some(options)
+    }
+
+    pub(crate) fn nvme_paths(&self) -> Vec<SocketAddr> {
+        [self.addr].into_iter().chain(self.partner).collect()
+    }
+
+    /// The portal that serves I/O now.
+    pub(crate) async fn nvme_owner(&self, options: &Options) -> Outcome<SocketAddr> {
+        if self.partner.is_none() {
+            return Ok(self.addr);
+        }
+        let paths = Multipath::new(&self.nvme_paths(), options);
+        let usable = paths.path(OWNER_TIMEOUT).await;
+        paths.shut_down().await;
+        Ok(usable.map_err(|error| self.nvme_failure(&error))?.portal())
     }
 
     /// Converts a controller's error at this portal, adding the next step.

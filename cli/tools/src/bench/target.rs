@@ -27,6 +27,9 @@ pub struct Portal {
     /// Set for an NVMe/TCP target.
     #[doc(hidden)]
     pub nvme: Option<client_nvme::initiator::Options>,
+    /// The NVMe/TCP portal of the volume's partner, which may become its owner.
+    #[doc(hidden)]
+    pub partner: Option<SocketAddr>,
 }
 
 impl Portal {
@@ -85,6 +88,7 @@ impl Portal {
             lun,
             entry: None,
             nvme,
+            partner: None,
         })
     }
 }

@@ -33,7 +33,7 @@ pub(crate) async fn run(
     let initiators = match portal.nvme_options() {
         Some(options) => {
             let paths = Multipath::new(
-                &[portal.addr],
+                &portal.nvme_paths(),
                 &Options {
                     io_queues: sessions,
                     ..options
@@ -81,6 +81,11 @@ pub(crate) async fn run(
     load.log_out().await;
     match measured.reconnects {
         0 => Ok(measured.commands),
+        // A change of owner ends the controllers at both portals.
+        times if portal.partner.is_some() => {
+            crate::render::aside(format!("note: {times} connections were lost and reopened"));
+            Ok(measured.commands)
+        }
         times => Err(Failure::new(format!(
             "{}: the data is right, but {times} connections were lost",
             portal.url

@@ -579,9 +579,17 @@ fn portal_of(status: &ClusterStatus, name: &str) -> Outcome<Portal> {
             "`cluster export-volume {name} --gateway NAME` moves the volume; or give --direct"
         ))
     })?;
-    Portal::parse(&match protocol {
-        Protocol::Iscsi => crate::volume::target_url(portal, &target),
-        Protocol::Nvme => format!("nvme://{portal}/{target}/1"),
+    if protocol == Protocol::Iscsi {
+        return Portal::parse(&crate::volume::target_url(portal, &target));
+    }
+    let parse = |portal: &str| Portal::parse(&format!("nvme://{portal}/{target}/1"));
+    let partner = volume.partner().and_then(|name| {
+        let portal = status.view.gateway(name)?.portal_for(protocol)?;
+        Some(parse(portal).ok()?.addr)
+    });
+    Ok(Portal {
+        partner,
+        ..parse(portal)?
     })
 }
 

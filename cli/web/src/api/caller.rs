@@ -140,10 +140,10 @@ async fn authenticate(api: &Api, peer: &Peer, request: &Parts) -> Answer<Caller>
         ));
     }
     let admin = api.admin.with_token(secret);
-    // The live figures and a support bundle matter most when the quorum is lost, and no token can
+    // The live figures and the diagnostics matter most when the quorum is lost, and no token can
     // be revoked then.
-    let needs_no_quorum =
-        request.uri.path().starts_with("/live") || request.uri.path() == "/support-bundle";
+    let needs_no_quorum = request.uri.path().starts_with("/live")
+        || ["/support-bundle", "/network-check"].contains(&request.uri.path());
     let known = if needs_no_quorum {
         api.logins.last_accepted(&hash)
     } else {

@@ -26,6 +26,7 @@ mod jobs;
 mod keys;
 mod logins;
 mod membership;
+mod network;
 mod nodes;
 mod notifiers;
 mod page;
@@ -97,6 +98,7 @@ fn resources() -> Routes {
         disks::routes,
         settings::routes,
         support::routes,
+        network::routes,
         jobs::routes,
         events::routes,
         notifiers::routes,

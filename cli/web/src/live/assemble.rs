@@ -49,6 +49,7 @@ impl Observed {
         };
         snapshot.stale = self.staleness(status, now.duration_since(*received));
         let is_current = snapshot.stale.is_none();
+        snapshot.network = cli_base::network::Matrix::of(status);
 
         let hold = if gateway::is_new(status) {
             PROVISIONAL_AFTER_ELECTION

@@ -30,6 +30,7 @@ pub(crate) struct Snapshot {
     pub space: Space,
     /// Nodes, then witnesses, then gateways.
     pub members: Vec<Member>,
+    pub network: cli_base::network::Matrix,
     /// By name.
     pub volumes: Vec<Volume>,
     pub rebuilds: Vec<Rebuild>,

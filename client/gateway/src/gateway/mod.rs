@@ -305,11 +305,16 @@ async fn serve(
     let portal = tokio::spawn(portal.run(stopped(stopping.clone())));
     let nvme_ports = nvme_ports.map(|ports| tokio::spawn(ports.run(stopped(stopping.clone()))));
     let host_records = Arc::new(host_records::Exchange::new(shared.clone()));
+    let prober = proto_probe::Prober::new(principal.clone(), {
+        let shared = shared.clone();
+        move || shared.views.get().map(ViewReceiver::borrow)
+    });
     let routes = Routes::new(Enrol::server(tls.clone(), principal))
         .add_service(GatewayServer::new(service::Service::new(shared.clone())))
         .add_service(backups::Service::server(shared.backups.clone()))
         .add_service(GatewayStatisticsServer::new(Observer(shared.clone())))
         .add_service(proto_grpc::support::server())
+        .add_service(prober.clone().server())
         .add_service(host_records.server())
         .add_service(InitiatorsServer::from_arc(shared.access.clone()));
     // The servers own the CA, so they could pose as a remote gateway's partner and read its
@@ -341,6 +346,7 @@ async fn serve(
     let mut fronts = partner::Fronts::default();
     tokio::select! {
         () = follow(&shared, portal_addr, listen_addr, &mut owners, &mut fronts) => {}
+        () = prober.monitor(tls.clone()), if !shared.config.remote => {}
         () = host_records.run(), if !shared.config.remote => {}
         () = link_listener::follow_leases(&shared.link_listeners, &shared.leased) => {}
         () = remote::take_calls(&shared.control, &shared.config.name, portal_addr, listen_addr), if shared.config.remote => {}

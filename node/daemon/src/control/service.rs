@@ -10,6 +10,7 @@ mod healing;
 mod hosts;
 mod library;
 mod membership;
+mod network;
 mod notifiers;
 mod partners;
 mod recovery;
@@ -75,6 +76,7 @@ pub struct Services {
     sources: Arc<stats::Sources>,
     switchboard: remote::Switchboard,
     hosts: Arc<hosts::HostTable>,
+    links: Arc<std::sync::Mutex<proto_probe::table::LinkTable>>,
     notifiers: Arc<notifiers::NotifierTable>,
     pub(crate) raft_streams: InboundStreams,
 }
@@ -92,6 +94,7 @@ impl Services {
             sources: Default::default(),
             switchboard: Default::default(),
             hosts: Arc::default(),
+            links: Arc::default(),
             notifiers: Arc::default(),
             raft_streams: InboundStreams::default(),
         }

@@ -71,6 +71,7 @@ pub(super) async fn keep(
             record_mode(tls, handle),
             keys,
             tokens,
+            services.prober().monitor(tls.clone()),
             services.report_own_host()
         );
         std::future::pending().await

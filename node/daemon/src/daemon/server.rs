@@ -16,6 +16,7 @@ use proto_grpc::pb::events_server::EventsServer;
 use proto_grpc::pb::healing_server::HealingServer;
 use proto_grpc::pb::hosts_server::HostsServer;
 use proto_grpc::pb::library_server::LibraryServer;
+use proto_grpc::pb::links_server::LinksServer;
 use proto_grpc::pb::member_statistics_server::MemberStatisticsServer;
 use proto_grpc::pb::membership_server::MembershipServer;
 use proto_grpc::pb::notifiers_server::NotifiersServer;
@@ -78,6 +79,8 @@ pub(super) fn serve(
         .add_service(DisksServer::new(services.clone()))
         .add_service(MemberStatisticsServer::new(services.clone()))
         .add_service(proto_grpc::support::server())
+        .add_service(services.prober().server())
+        .add_service(Relay::new(LinksServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(AccessServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(
             ApiTokensServer::new(services.clone()),

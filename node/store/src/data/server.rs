@@ -116,11 +116,14 @@ fn log(peer: SocketAddr, error: &HandshakeError) {
 }
 
 async fn read_handshake(
-    socket: TcpStream,
+    mut socket: TcpStream,
     cluster: ClusterId,
     trust: &Trust,
     threads: &[mpsc::Sender<Command>],
 ) -> Result<(), HandshakeError> {
+    if proto_tls::sink::absorb_probe(&mut socket).await {
+        return Ok(());
+    }
     proto_frame::runtime::socket::tune(&socket)?;
     let (mut handshake, identity) = trust.tls.accept_for_frames(socket).await?;
     let (header, request) = loop {

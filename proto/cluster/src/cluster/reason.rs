@@ -51,6 +51,11 @@ words! {
         CaRotationMissed = "ca-rotation-missed",
         ClockSkew = "clock-skew",
 
+        // The network.
+        LinkBroken = "link-broken",
+        HostUnreachable = "host-unreachable",
+        MtuMismatch = "mtu-mismatch",
+
         // A pool.
         PoolFull = "pool-full",
         PoolNearlyFull = "pool-nearly-full",

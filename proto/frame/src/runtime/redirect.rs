@@ -2,7 +2,9 @@
 //! says. They apply to all of this process's connections. TLS still checks which server answers.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+
+use tokio::sync::watch;
 
 struct Substitute {
     addr: String,
@@ -33,6 +35,22 @@ pub fn set(substitutes: impl IntoIterator<Item = (String, String)>) {
         .collect();
 }
 
+static BLOCKED: LazyLock<watch::Sender<Vec<String>>> = LazyLock::new(watch::Sender::default);
+
+/// Replaces the addresses whose new connections get no answer. A drill cuts the links of a
+/// development cluster with this.
+#[doc(hidden)]
+pub fn block(addrs: Vec<String>) {
+    BLOCKED.send_replace(addrs);
+}
+
+/// Waits while [`block`] lists `addr`.
+#[doc(hidden)]
+pub async fn until_unblocked(addr: &str) {
+    let is_free = |blocked: &Vec<String>| blocked.iter().all(|it| it != addr);
+    let _ = BLOCKED.subscribe().wait_for(is_free).await;
+}
+
 /// Runs `connect` with the address to use for `addr`. After a failure the next call uses the other
 /// of the two addresses, because the server may have returned to its old one.
 ///
@@ -42,6 +60,7 @@ pub async fn with<T, E, F: Future<Output = Result<T, E>>>(
     addr: &str,
     connect: impl FnOnce(String) -> F,
 ) -> Result<T, E> {
+    until_unblocked(addr).await;
     let substitute = table()
         .get(addr)
         .filter(|substitute| substitute.is_used)

@@ -114,23 +114,21 @@ pub struct TcpStats {
     pub losses: u64,
 }
 
-/// Reads a connection's statistics. Those that the kernel is too old to report are zero.
-///
-/// # Errors
-/// A system error.
+// The C libraries' versions of `struct tcp_info` end early, so these are byte offsets in the
+// kernel's.
+const OPTIONS: usize = 5;
+const SND_MSS: usize = 16;
+const UNACKED: usize = 24;
+const RTT: usize = 68;
+const RTTVAR: usize = 72;
+const TOTAL_RETRANS: usize = 100;
+const MIN_RTT: usize = 148;
+const DSACK_DUPS: usize = 216;
+const RCV_OOOPACK: usize = 224;
+const SND_WND: usize = 228;
+
 #[expect(unsafe_code, reason = "neither rustix nor socket2 wraps TCP_INFO")]
-pub fn stats(socket: impl AsFd) -> io::Result<TcpStats> {
-    // The C libraries' versions of `struct tcp_info` end early, so these are byte offsets in the
-    // kernel's.
-    const SND_MSS: usize = 16;
-    const UNACKED: usize = 24;
-    const RTT: usize = 68;
-    const RTTVAR: usize = 72;
-    const TOTAL_RETRANS: usize = 100;
-    const MIN_RTT: usize = 148;
-    const DSACK_DUPS: usize = 216;
-    const RCV_OOOPACK: usize = 224;
-    const SND_WND: usize = 228;
+fn tcp_info(socket: impl AsFd) -> io::Result<[u32; SND_WND / 4 + 1]> {
     let mut info = [0_u32; SND_WND / 4 + 1];
     let fd = socket.as_fd().as_raw_fd();
     let mut length = size_of_val(&info) as libc::socklen_t;
@@ -147,6 +145,43 @@ pub fn stats(socket: impl AsFd) -> io::Result<TcpStats> {
     {
         return Err(io::Error::last_os_error());
     }
+    Ok(info)
+}
+
+/// What a network probe needs to know about its connection.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub struct PathFacts {
+    pub round_trip_us: u64,
+    /// The data in a full packet.
+    pub segment_bytes: u32,
+    pub tcp_header_bytes: u32,
+}
+
+#[doc(hidden)]
+pub fn path_facts(socket: impl AsFd) -> io::Result<PathFacts> {
+    const TIMESTAMPS: u8 = 1;
+    let info = tcp_info(socket)?;
+    let options = info[OPTIONS / 4].to_ne_bytes()[OPTIONS % 4];
+    Ok(PathFacts {
+        round_trip_us: info[RTT / 4].into(),
+        segment_bytes: info[SND_MSS / 4],
+        tcp_header_bytes: if options & TIMESTAMPS == 0 { 20 } else { 32 },
+    })
+}
+
+/// Makes closing the socket discard what it has not delivered.
+#[doc(hidden)]
+pub fn reset_on_close(socket: impl AsFd) {
+    let _ = sockopt::set_socket_linger(socket, Some(Duration::ZERO));
+}
+
+/// Reads a connection's statistics. Those that the kernel is too old to report are zero.
+///
+/// # Errors
+/// A system error.
+pub fn stats(socket: impl AsFd) -> io::Result<TcpStats> {
+    let info = tcp_info(&socket)?;
     let field = |offset: usize| u64::from(info[offset / 4]);
     let unacknowledged = unacknowledged(socket)?;
     let in_transit = field(UNACKED) > 0;

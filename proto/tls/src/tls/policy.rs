@@ -35,7 +35,9 @@ pub fn callers(path: &str) -> Callers {
         "ApiTokens/WhoAmI" => Callers::Identities,
         "Snapshots/GetCatalogue" | "Repositories/ListBackups" => Callers::Identities,
         // The handler binds the host's name to the certificate.
-        "Hosts/ReportHost" => Callers::Identities,
+        "Hosts/ReportHost" | "Links/ReportLinks" => Callers::Identities,
+        // A joining host may lack an admin identity. The handler requires one for the bandwidth.
+        "Probes/Probe" => Callers::Identities,
         // It only carries a TLS connection to a remote gateway, which authorises each call itself.
         "Remote/Call" => Callers::Identities,
 

@@ -25,6 +25,7 @@ const ROUTES: &[(&str, &str, &str, u16, Provisioner)] = &[
     ("GET", "/live/history", "", 200, Denied),
     ("GET", "/events", "", 200, Allowed),
     ("POST", "/support-bundle", "", 200, Denied),
+    ("POST", "/network-check", "", 200, Denied),
     ("GET", "/nodes", "", 200, Denied),
     ("GET", "/nodes/{node}", "", 200, Denied),
     ("GET", "/pools", "", 200, Denied),

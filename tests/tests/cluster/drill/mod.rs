@@ -207,7 +207,7 @@ fn bad_arguments_are_refused_before_a_cluster_is_contacted() {
         stdout(&output(program(&["drill", "--list"])))
             .lines()
             .count(),
-        12
+        17
     );
 }
 
@@ -481,4 +481,32 @@ fn a_volume_is_created_snapshotted_grown_and_deleted_while_a_node_is_dead() {
         ]
     );
     assert_eq!(volume_names(&cluster), Vec::<String>::new());
+}
+
+/// Runs the scenarios, and returns the texts of their events.
+fn pass(cluster: &TestCluster, scenarios: &[&str]) -> String {
+    let results = Running::start(drill(
+        cluster,
+        &[&["--dir", dir(cluster)], scenarios].concat(),
+    ))
+    .finish(0);
+    let ran = results["scenarios"].as_array().unwrap();
+    assert_eq!(
+        ran.iter().filter(|it| it["data_correct"] == true).count(),
+        scenarios.len()
+    );
+    ran.iter().map(|it| it["events"].to_string()).collect()
+}
+
+#[test]
+fn partial_faults_need_no_root() {
+    let events = pass(&healthy_cluster(), &["deaf-node", "mute-node", "cut-link"]);
+    says(&events, &["deaf", "mute", "status names the fault"]);
+}
+
+#[test]
+#[ignore = "part of the long test `network`"]
+fn a_flapping_node_returns_in_the_end() {
+    let events = pass(&healthy_cluster(), &["flap-node"]);
+    assert_eq!(events.matches("frozen").count(), 5, "{events}");
 }

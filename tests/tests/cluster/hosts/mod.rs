@@ -118,6 +118,11 @@ impl Hosts {
         pid
     }
 
+    /// The path of a host's network namespace.
+    pub fn network_of(&self, host: &str) -> String {
+        format!("/proc/{}/ns/net", self.hosts[host].id())
+    }
+
     /// Runs a shell script on a host.
     pub fn run(&self, host: &str, script: &str) -> Output {
         let pid = self.hosts[host].id().to_string();

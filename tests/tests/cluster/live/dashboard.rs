@@ -69,6 +69,7 @@ async fn the_page_follows_a_failure_a_resync_and_the_loss_of_quorum() {
         ("volumes/tank", "5,000 IOPS"),
         ("nodes/node-1", "pool-2"),
         ("events", "tank"),
+        ("network", "Up"),
         ("pools", "node-3"),
     ] {
         open(page);

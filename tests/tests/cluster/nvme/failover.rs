@@ -23,6 +23,12 @@ async fn drill_loses_a_gateway() {
     }
     cluster.wait_health("HEALTHY");
     let dir = cluster.dir().display();
+    let listed = run_json(cluster, &format!("drill --list --dir {dir}"));
+    let mut scenarios = listed["scenarios"].as_array().unwrap().iter();
+    let lose_gateway = scenarios
+        .find(|it| it["scenario"] == "lose-gateway")
+        .unwrap();
+    assert!(lose_gateway["refused"].is_null(), "{lose_gateway}");
     let results = run_json(
         cluster,
         &format!("drill lose-gateway --protocol nvme --yes --seconds 1 --size 8MiB --dir {dir}"),
@@ -167,4 +173,25 @@ async fn frozen_owner_lands_no_late_write() {
             .is_path_error()
     );
     assert_eq!(partner.read(LBA, 8).await.unwrap(), block(2));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bench_follows_a_change_of_owner() {
+    let cluster = &TestCluster::one_node(&SECURE_PAIR);
+    create_pair(cluster, 1).await;
+    std::thread::scope(|scope| {
+        let bench = scope.spawn(|| {
+            output(cluster.command(&["bench", VOLUME, "--verify", "--yes", "--seconds=4"]))
+        });
+        wait_for("the benchmark to connect", || {
+            let sessions = cluster.ok(&["list-sessions", "--json"]);
+            (sessions.contains("bench") || bench.is_finished()).then_some(())
+        });
+        cluster.ok(&["export-volume", VOLUME, "--gateway", "gateway-2"]);
+        let ended = bench.join().unwrap();
+        says(
+            &(stdout(&ended) + &stderr(&ended)),
+            &["every byte is right"],
+        );
+    });
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use proto_cluster::cluster::address_host;
 use tokio::process::Command;
 
 use super::{all_succeeded, process};
@@ -31,7 +32,7 @@ impl Commands {
     }
 
     async fn run(&self, flag: &str, script: &str, victims: &[Victim], fault: Fault) -> Outcome {
-        let runs = victims.iter().map(async |Victim { daemon, .. }| {
+        let runs = victims.iter().map(async |Victim { daemon, peer, .. }| {
             let mut command = Command::new("sh");
             command.arg("-c").arg(script).envs([
                 ("MD99_DRILL_NAME", daemon.name.as_str()),
@@ -39,6 +40,9 @@ impl Commands {
                 ("MD99_DRILL_ROLE", daemon.kind.word()),
                 ("MD99_DRILL_FAULT", fault.word()),
             ]);
+            if let Some(peer) = peer {
+                command.env("MD99_DRILL_PEER", address_host(&peer.control_addr));
+            }
             let ran = process::run(command, self.timeout).await;
             ran.map_err(|failure| {
                 failure.while_doing(&format!("the {flag} command failed for {}", daemon.name))

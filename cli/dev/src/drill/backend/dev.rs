@@ -11,11 +11,11 @@ use tokio::task::block_in_place;
 
 use super::all_succeeded;
 use crate::dev::cut::Cut;
-use crate::dev::layout::{Dev, Kind};
+use crate::dev::layout::{Dev, Kind, Part};
 use crate::dev::lifecycle;
 use crate::dev::process::Identity;
 use crate::drill::facts::Daemon;
-use crate::drill::plan::Victim;
+use crate::drill::plan::{Refusal, Victim};
 use crate::drill::scenario::Fault;
 use crate::failure::{Failure, Outcome};
 
@@ -64,7 +64,7 @@ impl DevCluster {
                 .next(restart));
             }
             if part.kind == Kind::Node
-                && faults.contains(&Fault::Cut)
+                && faults.iter().any(|fault| fault.drops_packets())
                 && let Err(error) = Cut::probe(&dev.home(part))
             {
                 return Err(
@@ -104,7 +104,19 @@ impl DevCluster {
                     self.killed.push(process);
                 }
                 Fault::Freeze => _ = process.signal(Signal::STOP)?,
-                Fault::Cut => {
+                Fault::DropLarge => return Err(Failure::new(Refusal::NoPacketFilter.to_string())),
+                Fault::Mute | Fault::CutLink => {
+                    let is_peer = |other: &&Part| match &victim.peer {
+                        Some(peer) => other.name == peer.name,
+                        None => other.name != part.name && dev.process(other).is_some(),
+                    };
+                    let peers: Vec<&Part> = dev.parts().iter().filter(is_peer).collect();
+                    self.cut_links(&dev, part, &peers)?;
+                    for peer in peers {
+                        self.cut_links(&dev, peer, &[part])?;
+                    }
+                }
+                Fault::Cut | Fault::Deaf => {
                     let cut = block_in_place(|| Cut::begin(&dev.home(part), self.undo_after));
                     self.cuts.push(cut.map_err(|error| {
                         Failure::new(format!("cannot cut {} off: {error}", part.name))
@@ -112,6 +124,19 @@ impl DevCluster {
                 }
             }
         }
+        Ok(())
+    }
+
+    fn cut_links(&mut self, dev: &Dev, from: &Part, to: &[&Part]) -> Outcome {
+        let addrs: Vec<_> = to
+            .iter()
+            .flat_map(|part| [Some(part.control), part.data])
+            .flatten()
+            .collect();
+        let cut = block_in_place(|| Cut::begin_towards(&dev.home(from), &addrs, self.undo_after));
+        self.cuts.push(cut.map_err(|error| {
+            Failure::new(format!("cannot cut the links of {}: {error}", from.name))
+        })?);
         Ok(())
     }
 

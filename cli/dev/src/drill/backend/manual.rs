@@ -4,7 +4,7 @@ use tokio::sync::mpsc;
 
 use crate::drill::plan::Victim;
 use crate::drill::say;
-use crate::drill::scenario::Fault;
+use crate::drill::scenario::{Fault, LARGE_PACKET_BYTES};
 use crate::drill::wait::Waiter;
 use crate::failure::{Failure, Outcome};
 
@@ -69,7 +69,23 @@ struct Instructions {
 fn instructions(victim: &Victim, fault: Fault) -> Instructions {
     let name = &victim.daemon.name;
     let host = format!("{name} (host {})", victim.daemon.host);
+    let filter = |packets: String| Instructions {
+        inject: format!("In a firewall or a switch, drop {packets}."),
+        restore: format!("Stop dropping {packets}."),
+    };
     match (fault, victim.whole_host) {
+        (Fault::Deaf, _) => filter(format!("the packets to {host}")),
+        (Fault::Mute, _) => filter(format!("the packets from {host}")),
+        (Fault::CutLink, _) => {
+            let peer = victim
+                .peer
+                .as_ref()
+                .map_or("the gateway", |peer| &peer.host);
+            filter(format!("the packets between {host} and {peer}"))
+        }
+        (Fault::DropLarge, _) => filter(format!(
+            "the packets above {LARGE_PACKET_BYTES} bytes to and from {host}"
+        )),
         (Fault::Kill, true) => Instructions {
             inject: format!("Pull the power plug of {host}."),
             restore: format!("Power on {host}."),

@@ -9,6 +9,7 @@ pub mod command;
 pub mod dev;
 pub mod manual;
 mod process;
+mod ruleset;
 pub mod ssh;
 
 use super::facts::Daemon;
@@ -45,8 +46,11 @@ impl Backend {
         match (self, fault) {
             (Self::Dev(_), Fault::Kill) => "SIGKILL",
             (Self::Dev(_), Fault::Freeze) => "SIGSTOP",
-            (Self::Dev(_), Fault::Cut) => {
+            (Self::Dev(_), Fault::Cut | Fault::Deaf) => {
                 "the kernel dropped every packet for the running node's sockets (IP_MINTTL)"
+            }
+            (Self::Dev(_), Fault::Mute | Fault::CutLink | Fault::DropLarge) => {
+                "the kernel dropped the replies on the affected connections (IP_MINTTL)"
             }
             (Self::Ssh(_), Fault::Kill) => {
                 "SIGKILL through systemd, with automatic restarts suspended"
@@ -54,6 +58,14 @@ impl Backend {
             (Self::Ssh(_), Fault::Freeze) => "SIGSTOP through systemd",
             (Self::Ssh(_), Fault::Cut) => {
                 "nftables dropped the cluster's traffic to and from the host"
+            }
+            (Self::Ssh(_), Fault::Deaf) => "nftables dropped the cluster's traffic to the host",
+            (Self::Ssh(_), Fault::Mute) => "nftables dropped the cluster's traffic from the host",
+            (Self::Ssh(_), Fault::CutLink) => {
+                "nftables dropped the cluster's traffic between the two hosts"
+            }
+            (Self::Ssh(_), Fault::DropLarge) => {
+                "nftables dropped the cluster's large packets to and from the host"
             }
             (Self::Command(_), _) => "the --break command",
             (Self::Manual(_), _) => "by the operator",

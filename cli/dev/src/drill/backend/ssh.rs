@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::process::Command;
 
+use super::ruleset::{TABLE, addresses_of, ruleset};
 use super::{all_succeeded, process};
 use crate::dev::layout::Kind;
 use crate::drill::facts::Daemon;
@@ -13,8 +14,6 @@ use crate::drill::plan::Victim;
 use crate::drill::scenario::Fault;
 use crate::failure::Outcome;
 
-/// The drill's own nftables table. No other table is touched.
-const TABLE: &str = "inet md99_drill";
 /// The share of the timeout that connecting may take, so that a dead host is reported early.
 const CONNECT_SHARE: u32 = 8;
 const MIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,7 +34,7 @@ impl Ssh {
     pub(super) async fn check(&self, daemons: &[Daemon], faults: &[Fault]) -> Outcome {
         let checked = self
             .on_hosts(daemons, |daemon| {
-                check_script(daemon, faults.contains(&Fault::Cut))
+                check_script(daemon, faults.iter().any(|fault| fault.drops_packets()))
             })
             .await;
         checked.map_err(|failure| {
@@ -56,8 +55,13 @@ impl Ssh {
     }
 
     pub(super) async fn inject(&self, victims: &[Victim], fault: Fault) -> Outcome {
+        let mut peers = Vec::new();
+        for peer in victims.iter().filter_map(|victim| victim.peer.as_ref()) {
+            peers.extend(addresses_of(peer).await?);
+        }
+        let rules = ruleset(fault, &self.ports, &peers);
         self.on_hosts(daemons(victims), |daemon| {
-            inject_script(daemon, fault, &self.ports)
+            inject_script(daemon, fault, &rules)
         })
         .await
     }
@@ -219,7 +223,7 @@ fn arm_script(daemon: &Daemon, fault: Fault, undo_after: Duration) -> String {
     script
 }
 
-fn inject_script(daemon: &Daemon, fault: Fault, ports: &BTreeSet<u16>) -> String {
+fn inject_script(daemon: &Daemon, fault: Fault, rules: &str) -> String {
     let action = match fault {
         Fault::Kill => format!(
             "systemctl kill --kill-who=main --signal=KILL {}",
@@ -229,7 +233,9 @@ fn inject_script(daemon: &Daemon, fault: Fault, ports: &BTreeSet<u16>) -> String
             "systemctl kill --kill-who=main --signal=STOP {}",
             unit(daemon)
         ),
-        Fault::Cut => format!("echo {} | nft -f -", quote(&ruleset(ports))),
+        Fault::Cut | Fault::Deaf | Fault::Mute | Fault::CutLink | Fault::DropLarge => {
+            format!("echo {} | nft -f -", quote(rules))
+        }
     };
     let armed = format!(
         "systemctl is-active {} >/dev/null",
@@ -237,26 +243,6 @@ fn inject_script(daemon: &Daemon, fault: Fault, ports: &BTreeSet<u16>) -> String
     );
     format!(
         "{armed} || {{ echo 'the undo timer has expired; raise --undo-after' >&2; exit 1; }}\n{action}"
-    )
-}
-
-/// Drops only the cluster's ports, so ssh keeps working on any port.
-fn ruleset(ports: &BTreeSet<u16>) -> String {
-    let ports = ports
-        .iter()
-        .map(u16::to_string)
-        .collect::<Vec<_>>()
-        .join(", ");
-    let chain = |hook: &str, interface: &str| {
-        format!(
-            "chain {hook} {{ type filter hook {hook} priority -300; policy accept; {interface} lo accept; \
-             tcp dport 22 accept; tcp sport 22 accept; tcp dport {{ {ports} }} drop; tcp sport {{ {ports} }} drop; }}"
-        )
-    };
-    format!(
-        "table {TABLE} {{\n{}\n{}\n}}",
-        chain("input", "iif"),
-        chain("output", "oif")
     )
 }
 
@@ -268,7 +254,9 @@ fn mend_script(daemon: &Daemon, fault: Fault) -> String {
         }
         Fault::Freeze => format!("systemctl kill --kill-who=main --signal=CONT {unit}"),
         // Adding the table first makes the deletion succeed when the table is already gone.
-        Fault::Cut => format!("nft add table {TABLE}; nft delete table {TABLE}"),
+        Fault::Cut | Fault::Deaf | Fault::Mute | Fault::CutLink | Fault::DropLarge => {
+            format!("nft add table {TABLE}; nft delete table {TABLE}")
+        }
     }
 }
 
@@ -279,7 +267,7 @@ fn revert_script(daemon: &Daemon, fault: Fault) -> String {
         Fault::Kill => {
             format!("rm -f {file}; rmdir {dir} 2>/dev/null || true; systemctl daemon-reload")
         }
-        Fault::Freeze | Fault::Cut => "true".into(),
+        _ => "true".into(),
     }
 }
 

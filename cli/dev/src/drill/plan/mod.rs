@@ -36,6 +36,9 @@ pub struct Victim {
     pub whole_host: bool,
     /// Every daemon that may go down, including `daemon`.
     pub affected: Vec<Daemon>,
+    /// With [`Fault::CutLink`], the other end of the link.
+    #[doc(hidden)]
+    pub peer: Option<Daemon>,
 }
 
 /// A scenario with its victims.
@@ -112,6 +115,9 @@ pub enum Refusal {
     /// A power cut everywhere could lose a user's unflushed writes.
     #[error("volume {0} is in use, and cutting power everywhere would lose its unflushed writes")]
     InUse(String),
+    /// The back end cannot tell packets apart by their size.
+    #[error("it needs a packet filter, which --dir lacks; use --ssh, --break or --manual")]
+    NoPacketFilter,
 }
 
 /// Where to look up a name, which a gateway and a member may share.
@@ -142,9 +148,21 @@ pub fn plan(scenario: Scenario, method: Method, facts: &Facts) -> Result<Plan, R
         Scenario::RestartEverything => return restart_everything(method, facts),
         // A new volume needs two replicas.
         Scenario::ManageVolumes if nodes.len() < 3 => return Err(Refusal::TooFewNodes(3)),
+        Scenario::DropLargePackets if method == Method::Dev => return Err(Refusal::NoPacketFilter),
+        Scenario::CutLink => {
+            let gateway = named(&facts.scratch.gateway, Among::Gateways, "gateway")?;
+            let apart = nodes
+                .iter()
+                .filter(|node| node.failure_domain != gateway.failure_domain);
+            (apart.map(|node| vec![*node]).collect(), 2)
+        }
         Scenario::KillNode
         | Scenario::FreezeNode
         | Scenario::CutNode
+        | Scenario::DeafNode
+        | Scenario::MuteNode
+        | Scenario::DropLargePackets
+        | Scenario::FlapNode
         | Scenario::LoseNode
         | Scenario::ManageVolumes => (nodes.iter().map(|node| vec![*node]).collect(), 1),
         Scenario::TwoAtOnce | Scenario::TwoInARow => {
@@ -230,14 +248,20 @@ fn preferred_nodes(scenario: Scenario, facts: &Facts) -> Vec<&Daemon> {
 fn victim(daemon: &Daemon, fault: Fault, method: Method, facts: &Facts) -> Victim {
     let whole_host = match method {
         Method::Dev => false,
-        Method::Ssh => fault == Fault::Cut,
+        Method::Ssh => fault.drops_packets(),
         Method::Command => true,
-        Method::Manual => fault == Fault::Cut || !daemon.beside_drill,
+        Method::Manual => fault.drops_packets() || !daemon.beside_drill,
     };
     let is_hit = |other: &&Daemon| {
         *other == daemon || whole_host && other.failure_domain == daemon.failure_domain
     };
+    let is_peer = |other: &&Daemon| {
+        fault == Fault::CutLink
+            && other.kind == Kind::Gateway
+            && Some(&other.name) == facts.scratch.gateway.as_ref()
+    };
     Victim {
+        peer: facts.daemons.iter().find(is_peer).cloned(),
         daemon: daemon.clone(),
         whole_host,
         affected: facts.daemons.iter().filter(is_hit).cloned().collect(),

@@ -275,3 +275,16 @@ fn managing_volumes_needs_two_nodes_besides_the_victim() {
         "it needs 3 storage nodes that fail separately"
     );
 }
+
+#[test]
+fn a_cut_link_joins_the_gateway_and_a_node_on_another_host() {
+    let facts = cluster("n1 g2 | n2 g1 | n3 g3 | drill");
+    let planned = plan(CutLink, Ssh, &facts).unwrap();
+    let victim = &planned.waves[0][0];
+    assert_eq!(victim.daemon.name, "n3");
+    assert_eq!(victim.peer.as_ref().unwrap().name, "g1");
+    assert_eq!(
+        plan(DropLargePackets, Dev, &facts),
+        Err(Refusal::NoPacketFilter)
+    );
+}

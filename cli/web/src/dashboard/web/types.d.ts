@@ -97,7 +97,17 @@ interface Initiator {
 
 interface ClusterEvent { unix_ms: number; severity: "info" | "warning" | "error"; volume: string | null; node: string | null; caller: string | null; message: string }
 
+interface HostLink { from: string; to: string; state: string; packet_bytes: number | null }
+
+interface NetworkCheck {
+  ok: boolean;
+  hosts: { name: string }[];
+  links: (HostLink & { port: string; address: string; round_trip_us: number | null })[];
+  findings: { cause: string }[];
+}
+
 interface Snapshot {
+  network: { hosts: { name: string; reporting: boolean }[]; broken: (HostLink & { addresses: string[] })[] };
   cluster: string;
   unix_ms: number;
   health: Health | "UNKNOWN";

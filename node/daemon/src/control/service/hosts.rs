@@ -55,7 +55,7 @@ impl HostTable {
     }
 }
 
-fn is_listed(view: &ClusterView, daemon: &Principal) -> bool {
+pub(super) fn is_listed(view: &ClusterView, daemon: &Principal) -> bool {
     match daemon {
         Principal::Gateway(name) => view.gateway(name).is_some(),
         _ => view
@@ -74,6 +74,7 @@ impl Services {
             .map(|(_, host)| host)
             .filter(|host| is_listed(&status.view, &host.daemon));
         status.hosts = listed.cloned().collect();
+        status.network = self.network();
         status
     }
 

@@ -18,6 +18,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tonic::codegen::tokio_stream;
 use tonic::transport::server::Connected;
 
+use crate::sink::absorb_probe;
 use crate::tls::{Peer, Stream, Tls};
 
 /// Most handshakes in progress. The oldest is then dropped.
@@ -70,7 +71,7 @@ async fn accept(tls: Tls, listener: TcpListener, ready: mpsc::Sender<Connection>
     let mut tasks = JoinSet::new();
     let mut by_age = VecDeque::<AbortHandle>::new();
     loop {
-        let Ok((tcp, from)) = listener.accept().await else {
+        let Ok((mut tcp, from)) = listener.accept().await else {
             tokio::time::sleep(ACCEPT_RETRY).await;
             continue;
         };
@@ -85,6 +86,9 @@ async fn accept(tls: Tls, listener: TcpListener, ready: mpsc::Sender<Connection>
         let guests = guests.clone();
         let ready = ready.clone();
         by_age.push_back(tasks.spawn(async move {
+            if tokio::time::timeout(HANDSHAKE_TIMEOUT, absorb_probe(&mut tcp)).await != Ok(false) {
+                return;
+            }
             match Connection::open(tls, tcp, guests).await {
                 Ok(connection) => drop(ready.send(connection).await),
                 Err(why) => tracing::debug!(%from, %why, "control connection refused"),

@@ -1,0 +1,198 @@
+//! Assembles the daemons' answers into the result of a check, without I/O.
+
+use std::time::Duration;
+
+use proto_cluster::cluster::{ClusterStatus, ClusterView, Principal, Reason, ReasonCode};
+use proto_cluster::network::{BrokenLink, Endpoint, Measurement, Port};
+use proto_cluster::wall_clock::MAX_CLOCK_SKEW_MS;
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use super::diagnosis::{Cause, fault_words};
+use super::{Hosts, diagnose};
+use crate::render;
+use crate::status::{daemon_name, list};
+
+pub(super) const OK: &str = "ok";
+pub(super) const UNKNOWN: &str = "unknown";
+
+/// The state of the links between all hosts.
+#[derive(Serialize, ToSchema)]
+pub struct NetworkCheck {
+    /// Every link was tested, and there is no finding.
+    pub ok: bool,
+    /// No quorum has confirmed the list of hosts.
+    pub stale: bool,
+    pub hosts: Vec<CheckedHost>,
+    pub links: Vec<CheckedLink>,
+    pub findings: Vec<NetworkFinding>,
+}
+
+#[derive(Serialize, ToSchema)]
+pub struct CheckedHost {
+    pub name: String,
+    pub daemons: Vec<String>,
+    /// How far its clock is ahead of that of the host that ran the check.
+    pub clock_ahead_ms: Option<i64>,
+}
+
+/// The connections from one daemon to one port of another.
+#[derive(Serialize, ToSchema)]
+pub struct CheckedLink {
+    /// The host that connects.
+    pub from: String,
+    pub to: String,
+    pub from_daemon: String,
+    pub to_daemon: String,
+    /// `control` or `data`.
+    #[schema(value_type = String)]
+    pub port: Port,
+    pub address: String,
+    /// `ok`, `timeout`, `refused`, `no-route`, `unresolved`, `mtu`, `failed` or `unknown`.
+    pub state: &'static str,
+    pub round_trip_us: Option<u64>,
+    /// The largest IP packet that arrived.
+    pub packet_bytes: Option<u32>,
+    /// Measured on request, for one link of each pair of hosts.
+    pub bytes_per_second: Option<u64>,
+}
+
+#[derive(Serialize, ToSchema)]
+pub struct NetworkFinding {
+    #[schema(value_type = String)]
+    pub code: ReasonCode,
+    pub cause: String,
+    pub next: Option<String>,
+}
+
+/// What one daemon has answered.
+pub(super) struct Answer {
+    pub from: Principal,
+    pub clock_ahead_ms: Option<i64>,
+    pub measurements: Vec<Measurement>,
+    /// Why something is missing.
+    pub error: Option<String>,
+}
+
+pub(super) fn broken_links(from: &Principal, measurements: &[Measurement]) -> Vec<BrokenLink> {
+    let broken = measurements.iter().filter_map(|it| {
+        Some(BrokenLink {
+            fault: it.fault?,
+            from: from.clone(),
+            to: it.to.daemon.clone(),
+            port: it.to.port,
+        })
+    });
+    broken.collect()
+}
+
+pub(super) fn summarise(status: &ClusterStatus, hosts: &Hosts, answers: &[Answer]) -> NetworkCheck {
+    let view = &status.view;
+    let mut links = Vec::new();
+    let mut broken = Vec::new();
+    let mut reasons = Vec::new();
+    for answer in answers {
+        let own = links_of(view, hosts, answer);
+        reasons.extend(gap(view, answer, &own));
+        broken.extend(broken_links(&answer.from, &answer.measurements));
+        links.extend(own);
+    }
+    for Cause {
+        mut reason, links, ..
+    } in diagnose(hosts, &broken)
+    {
+        let is_silent = |it: &Answer| it.clock_ahead_ms.is_none();
+        let to_silent =
+            |link: &&BrokenLink| answers.iter().any(|it| it.from == link.to && is_silent(it));
+        if reason.code != ReasonCode::MtuMismatch && links.iter().all(to_silent) {
+            reason.next = reason
+                .next
+                .map(|next| format!("start the daemons that are stopped, or {next}"));
+        }
+        reasons.push(reason);
+    }
+    let checked = hosts.list.iter().map(|host| CheckedHost {
+        name: host.name.clone(),
+        daemons: host
+            .daemons
+            .iter()
+            .map(|it| daemon_name(view, &it.daemon))
+            .collect(),
+        clock_ahead_ms: answers
+            .iter()
+            .filter(|it| hosts.name_of(&it.from) == Some(&host.name))
+            .find_map(|it| it.clock_ahead_ms),
+    });
+    let hosts: Vec<CheckedHost> = checked.collect();
+    reasons.extend(clock_skew(&hosts));
+    NetworkCheck {
+        // A member that has not received the metadata yet lists no host.
+        ok: reasons.is_empty() && !hosts.is_empty(),
+        stale: status.stale,
+        hosts,
+        links,
+        findings: reasons
+            .into_iter()
+            .map(|Reason { code, cause, next }| NetworkFinding { code, cause, next })
+            .collect(),
+    }
+}
+
+fn links_of(view: &ClusterView, hosts: &Hosts, answer: &Answer) -> Vec<CheckedLink> {
+    let links = Endpoint::probed_by(view, &answer.from)
+        .into_iter()
+        .map(|to| {
+            let found = answer.measurements.iter().find(|it| it.to == to);
+            CheckedLink {
+                from: hosts.name_of(&answer.from).unwrap_or_default().to_owned(),
+                to: hosts.name_of(&to.daemon).unwrap_or_default().to_owned(),
+                from_daemon: daemon_name(view, &answer.from),
+                to_daemon: daemon_name(view, &to.daemon),
+                port: to.port,
+                address: to.addr,
+                state: found.map_or(UNKNOWN, |it| it.fault.map_or(OK, fault_words)),
+                round_trip_us: found.and_then(|it| it.round_trip_us),
+                packet_bytes: found.and_then(|it| it.packet_bytes),
+                bytes_per_second: found.and_then(|it| it.bytes_per_second),
+            }
+        });
+    links.collect()
+}
+
+/// Why a daemon has not tested all its links.
+fn gap(view: &ClusterView, answer: &Answer, links: &[CheckedLink]) -> Option<Reason> {
+    let name = daemon_name(view, &answer.from);
+    let untested = links.iter().filter(|link| link.state == UNKNOWN);
+    let untested: Vec<&str> = untested.map(|link| link.address.as_str()).collect();
+    let (why, next) = match &answer.error {
+        Some(why) => (
+            why.clone(),
+            "if it is running, repeat the check on its host",
+        ),
+        None if untested.is_empty() => return None,
+        None => (
+            format!("its metadata lacks {}", list(&untested)),
+            "repeat the check when it has caught up with the leader",
+        ),
+    };
+    let cause = format!("{name} has not tested its links: {why}");
+    Some(Reason::new(ReasonCode::Unanswered, cause).with_next(next))
+}
+
+fn clock_skew(hosts: &[CheckedHost]) -> Option<Reason> {
+    let clocks = || {
+        hosts
+            .iter()
+            .filter_map(|host| Some((host.clock_ahead_ms?, &host.name)))
+    };
+    let (slow_ms, slow) = clocks().min()?;
+    let (fast_ms, fast) = clocks().max()?;
+    let skew_ms = fast_ms.abs_diff(slow_ms);
+    if skew_ms <= MAX_CLOCK_SKEW_MS {
+        return None;
+    }
+    let skew = render::span(Duration::from_millis(skew_ms));
+    let cause = format!("the clock of {fast} is {skew} ahead of that of {slow}");
+    let next = "correct the wrong clock, for example with `timedatectl set-ntp true`";
+    Some(Reason::new(ReasonCode::ClockSkew, cause).with_next(next))
+}

@@ -1,0 +1,91 @@
+//! Warns of the broken links of a joining host.
+
+use std::path::Path;
+use std::time::Duration;
+
+use cli_base::network::check_new_host;
+use client_control::control::{ControlClient, ControlConfig};
+use proto_cluster::cluster::{GatewayInfo, Principal};
+use proto_tls::tls::Tls;
+
+use super::host::{HostArgs, Installed};
+use super::layout::Layout;
+use super::service::Daemon;
+use crate::config::ClusterConfig;
+use crate::render;
+
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Checks the links of a host that has joined. Only daemons that systemd runs can be probed.
+pub async fn check_links(args: &HostArgs, installed: &Installed) {
+    let mut daemons = vec![
+        Daemon::Node,
+        Daemon::Gateway,
+        Daemon::Witness(installed.name.clone()),
+    ];
+    daemons.extend(installed.witnesses.iter().cloned().map(Daemon::Witness));
+    let running = if installed.start.is_empty() {
+        &daemons[..]
+    } else {
+        &[]
+    };
+    if let Ok(layout) = Layout::new(args.dir.as_deref())
+        && let Some(first) = daemons.iter().find(|it| layout.config(it.file()).exists())
+    {
+        warn(&layout, first, running).await;
+    }
+}
+
+pub(super) async fn warn(layout: &Layout, own: &Daemon, running: &[Daemon]) {
+    if try_warn(layout, own, running).await.is_none() {
+        render::aside("note: this host's links are untested; `cluster check-network` tests them");
+    }
+}
+
+async fn try_warn(layout: &Layout, own: &Daemon, running: &[Daemon]) -> Option<()> {
+    let identity_of = |daemon: &Daemon| identity(&layout.tls(daemon.file()));
+    let (tls, own) = identity_of(own)?;
+    let listening: Vec<Principal> = running
+        .iter()
+        .filter_map(identity_of)
+        .map(|(_, it)| it)
+        .collect();
+    let members = ClusterConfig::load(&layout.config("cluster")).ok()?.members;
+    let control = ControlClient::new(ControlConfig {
+        tls,
+        ..ControlConfig::new(members)
+    });
+    let mut status = tokio::time::timeout(STATUS_TIMEOUT, control.status(false))
+        .await
+        .ok()?
+        .ok()?;
+    // A gateway registers when it starts. Until then it needs only a name, because no peer dials it.
+    if let Principal::Gateway(name) = &own
+        && status
+            .view
+            .gateway(name)
+            .is_none_or(|it| it.control_addr.is_empty())
+    {
+        status.view.gateways.push(GatewayInfo {
+            name: name.clone(),
+            control_addr: "0.0.0.0:0".into(),
+            portal: String::new(),
+            nvme_portal: None,
+        });
+    }
+    for reason in check_new_host(&status, control.tls(), &own, &listening).await {
+        render::aside(format!(
+            "warning: {reason}; `cluster check-network` tests every link"
+        ));
+    }
+    Some(())
+}
+
+fn identity(dir: &Path) -> Option<(Tls, Principal)> {
+    if !dir.exists() {
+        return None;
+    }
+    let tls = Tls::open(dir).ok()?;
+    let principal = tls.identity()?.principal;
+    Some((tls, principal))
+}
