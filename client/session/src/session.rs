@@ -42,6 +42,8 @@ use self::scrub::Scrubber;
 
 /// Delay between attempts to get a definite result for a proposed in-sync set.
 const PROPOSE_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Deadline of one attempt to hear from the leader before a proposal.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Delay between attempts to release a session or to finish a recovery.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -298,7 +300,22 @@ fn propose(
     let volume = opened.volume.id;
     let definition = opened.volume.mirrors[mirror].id;
     let epoch = opened.epoch;
+    let owner = opened.volume.session.owner().unwrap_or_default().to_owned();
+    let replicas = opened.volume.mirrors[mirror].replicas.len();
     tokio::spawn(async move {
+        if decide::suspects_itself(members.len(), replicas) {
+            // An empty renewal changes nothing, and only a leader with a quorum answers it.
+            while control
+                .renew_leases(&owner, Vec::new(), CONTACT_TIMEOUT)
+                .await
+                .is_err()
+            {
+                if commands.is_closed() {
+                    return;
+                }
+                tokio::time::sleep(PROPOSE_RETRY_DELAY).await;
+            }
+        }
         let decision = decide_set(
             &control, volume, definition, epoch, expected, members, proposal, &commands,
         )

@@ -105,6 +105,8 @@ mutants! {
     AccountedUnseen: "R8", "replica/dirty_log", "regions that became suspect after a session listed them count as accounted for";
     AwaitedRemoved: "R8", "mirror/redefine, metadata/state/healing", "a replica is removed while blocked regions wait for it";
     StoreSetEarly: "R8", "mirror/in_sync", "members store a set version that raft has not committed";
+    DeafOwnerEvicts: "R2", "session/decide", "an owner that hears nothing evicts most of its replicas";
+    CutOffOwnerEvicts: "R2", "control/core/hand_over", "an owner evicts most of its replicas although its partner reaches them";
     OneLeftOut: "R8", "mirror/take_over/decide", "take-over drops a member that has lost nothing";
     SilentLoss: "R8", "mirror/coordinator", "the loss of every cache is not reported to initiators";
     FlushAtOnce: "R9", "replica/flush", "a flush is acknowledged without a sync";

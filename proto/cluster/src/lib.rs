@@ -4,6 +4,7 @@
 //! - [`cluster`]: the types, the rules about a volume's settings, and the codes of causes, refusals
 //!   and next steps;
 //! - [`level`]: feature levels;
+//! - [`flapping`]: how long a node that keeps going silent is distrusted;
 //! - [`check`], [`json`]: validate names and identifiers, and decode JSON;
 //! - [`stats`], [`disk_health`]: the daemons' samples;
 //! - [`network`]: which daemon reaches which;
@@ -12,6 +13,7 @@
 pub mod check;
 pub mod cluster;
 pub mod disk_health;
+pub mod flapping;
 pub mod json;
 pub mod level;
 pub mod network;

@@ -4,6 +4,7 @@
 //! - [`rooms`]: the space that the pools have left;
 //! - [`shortage`]: which pools lack room, and which entries of the trash would free it;
 //! - [`observed`]: what the leader knows about nodes, gateways and sessions;
+//! - [`reachability`]: what broken links mean for placement and for the quorum;
 //! - [`layout`]: how full the pools are, and where a replica fits best;
 //! - [`needs`]: the change that each mirror needs next;
 //! - [`rebalance`]: the moves that even out the cluster;
@@ -15,6 +16,7 @@ pub mod layout;
 pub mod needs;
 pub mod observed;
 pub mod progress;
+pub mod reachability;
 pub mod rebalance;
 pub mod rooms;
 pub mod shortage;

@@ -7,14 +7,19 @@ use proto_base::limits::LEASE_MS;
 use proto_cluster::cluster::*;
 use proto_cluster::level::FeatureLevel;
 
+use crate::reachability::{is_cut_off_for_data, separated_members};
+
 /// The metadata, and the liveness that only the leader knows.
 #[derive(Clone, Debug)]
 pub struct ObservedCluster<'a> {
     pub view: &'a ClusterView,
     /// The leader's wall clock. It times only the scrubs.
     pub unix_ms: u64,
-    /// The members that the leader hears.
+    /// The members that keep up with the log, less the nodes that cannot be reached for data.
     pub up: BTreeSet<NodeId>,
+    /// The pairs of members between which raft does not work, in both orders.
+    #[doc(hidden)]
+    pub separated: BTreeSet<(NodeId, NodeId)>,
     /// The gateways that the leader hears, and whether each supports changes of a mirror's
     /// definition.
     pub gateways: BTreeMap<String, bool>,
@@ -82,7 +87,9 @@ impl<'a> ObservedCluster<'a> {
                 .iter()
                 .filter(|member| member.up)
                 .map(|member| member.id)
+                .filter(|id| !is_cut_off_for_data(&status.view, &status.network, *id))
                 .collect(),
+            separated: separated_members(&status.network),
             gateways: gateways
                 .map(|gateway| (gateway.name.clone(), is_able(gateway)))
                 .collect(),

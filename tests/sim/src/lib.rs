@@ -40,6 +40,7 @@
 mod bottleneck;
 mod bounds;
 mod checker;
+mod connectivity;
 mod control;
 mod counters;
 mod coverage;
@@ -85,7 +86,7 @@ pub use net::Party;
 pub use oracle::history;
 use oracle::rng;
 pub use outages::Stop;
-pub use pair::{Outage, PairFault};
+pub use pair::{Dropped, Outage, PairFault, Partition};
 pub use relay::RelaySetup;
 pub use run::{Failure, Outcome, run_scenario, run_seed, run_story};
 pub use setup::Setup;

@@ -280,7 +280,7 @@ impl World {
     }
 
     /// The volume is served, with every replica in sync and nothing left to reconcile.
-    fn has_recovered(&mut self) -> bool {
+    pub(super) fn has_recovered(&mut self) -> bool {
         let ready = self
             .model
             .committed()

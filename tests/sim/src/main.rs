@@ -11,7 +11,7 @@ use std::time::Instant;
 use sim::{Counters, Coverage, Feature, Outcome, Setup, run_seed};
 
 const USAGE: &str = "usage: sim [--seeds N] [--from SEED] [--ops K] [--threads T] [--with FEATURE]... \
-                     [--fixed] [--layout-7] [--coverage] [--replay SEED [--trace]] [--mutants | --mutant NAME [--replay SEED [--healthy]]]";
+                     [--fixed] [--layout-7] [--partitions] [--coverage] [--replay SEED [--trace]] [--mutants | --mutant NAME [--replay SEED [--healthy]]]";
 #[cfg(not(feature = "mutants"))]
 const NO_MUTANTS: &str = "no faults are planted in this program; build and run one that has them:\n  \
                           cargo run --release -p sim --features mutants -- --mutants";
@@ -29,6 +29,8 @@ struct Args {
     fixed: bool,
     /// Some nodes convert their replicas to layout 7.
     layout_7: bool,
+    /// Every seed injects only partial partitions.
+    partitions: bool,
     /// List every pair of features and faults with its number of runs.
     coverage: bool,
     mutants: bool,
@@ -54,6 +56,7 @@ fn parse() -> Result<Args, String> {
         required: Vec::new(),
         fixed: false,
         layout_7: false,
+        partitions: false,
         coverage: false,
         mutants: false,
         mutant,
@@ -64,6 +67,10 @@ fn parse() -> Result<Args, String> {
         if word == "--mutant" {
             args.mutant = Some(words.next().ok_or_else(|| format!("{word} needs a name"))?);
             args.mutants = true;
+            continue;
+        }
+        if word == "--partitions" {
+            args.partitions = true;
             continue;
         }
         if word == "--with" {
@@ -241,15 +248,15 @@ fn run_all(args: &Args, seeds: Range<u64>, mut tell: impl FnMut(u64, Ran)) {
                     if seed >= seeds.end {
                         return;
                     }
-                    let draw = if args.fixed {
-                        Setup::with_features
+                    let mut setup = if args.partitions {
+                        Setup::three_hosts(seed)
+                    } else if args.fixed {
+                        Setup::with_features(seed, args.ops, &args.required)
                     } else {
-                        Setup::drawn
+                        Setup::drawn(seed, args.ops, &args.required)
+                            .with_drawn_network(args.required.is_empty())
                     };
-                    let mut setup = Setup {
-                        trace: args.trace,
-                        ..draw(seed, args.ops, &args.required)
-                    };
+                    setup.trace = args.trace;
                     if args.layout_7 {
                         setup = setup.with_layout_7();
                     }

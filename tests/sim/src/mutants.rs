@@ -15,7 +15,7 @@ use super::checker::Checker;
 use super::damage::GatewayFate;
 use super::faults::Fault;
 use super::outages::Stop;
-use super::pair::Outage;
+use super::pair::{Outage, Partition};
 use super::relay::RelaySetup;
 use super::run::{Failure, run_scenario, run_seed};
 use super::setup::Setup;
@@ -37,6 +37,8 @@ pub struct Plan {
     pub resizes: bool,
     /// A scripted scenario to run instead, for mutants that random faults almost never expose.
     pub story: Option<fn(&mut World)>,
+    /// The scenario runs on three hosts without witnesses.
+    pub three_hosts: bool,
     /// Members join and leave.
     pub churn: bool,
     /// Gateway 0 is remote.
@@ -58,6 +60,7 @@ impl Plan {
             only: false,
             often: false,
             story: None,
+            three_hosts: false,
             churn: false,
             moves: false,
             single: false,
@@ -116,6 +119,12 @@ impl Plan {
         Self {
             often: true,
             ..self
+        }
+    }
+    fn partition(self, story: fn(&mut World)) -> Self {
+        Self {
+            three_hosts: true,
+            ..self.scripted(story)
         }
     }
     fn scripted(self, story: fn(&mut World)) -> Self {
@@ -265,6 +274,14 @@ pub fn plan(mutant: Mutant) -> Plan {
             plan(&[Register, Entered]).scripted(|world| world.read_write_under_bad_map_page(true))
         }
         Mutant::StoreSetEarly => plan(&[MetadataOld]),
+        Mutant::DeafOwnerEvicts => plan(&[Waits]).partition(|world| {
+            world.setup.pair = false;
+            world.survive_partition(Partition::DEAF_OWNER);
+        }),
+        Mutant::CutOffOwnerEvicts => plan(&[Waits]).partition(|world| {
+            world.setup.pair = true;
+            world.survive_partition(Partition::OWNER_WITHOUT_DATA);
+        }),
         Mutant::OneLeftOut => plan(&[Quiet]).only(&[TakeOver]).single(),
         Mutant::SilentLoss => plan(&[Register]).only(&[PowerCutAll, TakeOver, KillGateway]),
         Mutant::FlushAtOnce | Mutant::FlushSkipsWrites => plan(&[Durable]),
@@ -594,6 +611,12 @@ fn faults_for(plan: Plan, seed: u64, ops: u64) -> Setup {
                 1
             },
             ..Setup::for_snapshots(seed)
+        };
+    }
+    if plan.three_hosts {
+        return Setup {
+            min_in_sync: 1,
+            ..Setup::three_hosts(seed)
         };
     }
     if plan.story.is_some() {

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use proto_cluster::network::Port;
 
 use super::bottleneck::Traffic;
 use super::env::Env;
@@ -84,6 +85,8 @@ pub struct Net {
     next: u64,
     /// The cut directions, each with the number of faults that cut it.
     cuts: BTreeMap<(Party, Party), u32>,
+    /// The connections that a firewall drops, by dialler and listener.
+    blocked: BTreeSet<(Party, Party, Port)>,
     slow: BTreeSet<Party>,
     /// How long the queue at each bottleneck is, in microseconds.
     queued: BTreeMap<Traffic, u64>,
@@ -112,9 +115,29 @@ impl Net {
         self.cuts.contains_key(&(from, to))
     }
 
+    pub(crate) fn block(&mut self, dialler: Party, listener: Party, port: Port) {
+        self.blocked.insert((dialler, listener, port));
+    }
+
+    pub(crate) fn is_blocked(&self, dialler: Party, listener: Party, port: Port) -> bool {
+        self.blocked.contains(&(dialler, listener, port))
+    }
+
+    /// Whether a new connection would work.
+    pub(crate) fn connects(&self, dialler: Party, listener: Party, port: Port) -> bool {
+        !self.is_cut(dialler, listener)
+            && !self.is_cut(listener, dialler)
+            && !self.is_blocked(dialler, listener, port)
+    }
+
+    /// Whether a control message is lost on a connection that its sender has opened.
+    pub(crate) fn loses_call(&self, from: Party, to: Party) -> bool {
+        self.cut_from_control(from, to) || self.is_blocked(from, to, Port::Control)
+    }
+
     /// Whether nothing is cut anywhere.
     pub(crate) fn is_healthy(&self) -> bool {
-        self.cuts.is_empty()
+        self.cuts.is_empty() && self.blocked.is_empty()
     }
 
     pub(crate) fn cut(&mut self, from: Party, to: Party) {
@@ -132,6 +155,7 @@ impl Net {
 
     pub(crate) fn heal_all(&mut self) {
         self.cuts.clear();
+        self.blocked.clear();
         self.slow.clear();
     }
 
@@ -172,9 +196,9 @@ impl Net {
 
     /// The next packet, if it gets through now.
     pub(crate) fn receive(&mut self, id: u64, direction: Direction) -> Option<Packet> {
-        let conn = self.conns.get_mut(&id)?;
+        let conn = self.conns.get(&id)?;
         let (from, to) = conn.ends(direction);
-        if self.cuts.contains_key(&(from, to)) {
+        if self.is_cut(from, to) || self.is_blocked(conn.dialler, conn.listener, Port::Data) {
             return None;
         }
         let conn = self.conns.get_mut(&id)?;

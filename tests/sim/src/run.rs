@@ -72,6 +72,9 @@ pub fn run_seed(setup: Setup) -> Result<Outcome, Box<Failure>> {
                 "no volume is ready although nothing has failed".to_owned(),
             );
         }
+        if world.setup.partitions {
+            return world.survive_partitions();
+        }
         if world.setup.has_multipath_hosts() {
             return world.run_pair(FAULTS_FOR);
         }

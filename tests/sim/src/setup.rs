@@ -43,6 +43,11 @@ pub struct Setup {
     pub classes: bool,
     /// Inject one fault at a time, and require full recovery before the next; see `liveness`.
     pub single_faults: bool,
+    /// Inject only partial partitions, and require progress under each; see `pair::partitions`.
+    pub partitions: bool,
+    /// Daemons probe their links, and an owner that loses most replicas suspects itself; see
+    /// `connectivity`. Earlier releases do neither.
+    pub reports_links: bool,
     /// The volume has two gateways; see `pair`.
     pub pair: bool,
     /// The faults to inject between the two gateways and their hosts.
@@ -119,6 +124,8 @@ impl Setup {
             classes: false,
             moves: false,
             single_faults: false,
+            partitions: false,
+            reports_links: false,
             pair: false,
             pair_faults: Vec::new(),
             nvme: false,
@@ -163,6 +170,8 @@ impl Setup {
             faults_at_once: false,
             moves: false,
             single_faults: false,
+            partitions: false,
+            reports_links: false,
             pair: false,
             pair_faults: Vec::new(),
             nvme: false,

@@ -66,6 +66,7 @@ use uuid::Uuid;
 
 use super::bottleneck::Bottlenecks;
 use super::checker::Checker;
+use super::connectivity::Probes;
 use super::control::{ControlPlane, OPERATOR_TICK};
 use super::counters::Counters;
 use super::env::Env;
@@ -100,6 +101,7 @@ pub struct World {
 
     // The network.
     pub(crate) net: Net,
+    pub(crate) probes: Probes,
     pub bottlenecks: Bottlenecks,
     pub relays: Relays,
 
@@ -129,6 +131,7 @@ impl World {
             counters: Counters::default(),
             env: Env::new(&setup),
             net: Net::default(),
+            probes: Probes::default(),
             bottlenecks: Bottlenecks::default(),
             relays: Relays::default(),
             control: ControlPlane::new(&setup),

@@ -125,6 +125,12 @@ pub(super) fn cause(
             Some(Origin::Member(member.id)),
         );
     }
+    if reported.code == ReasonCode::MemberFlapping {
+        let next = format!(
+            "find out why {node} stalls; `cluster maintenance {node} on` readmits it at once, and `off` follows the resync"
+        );
+        return (reported.with_next(next), None);
+    }
     if let (Some(gateway), ReasonCode::ConnectionLost | ReasonCode::NotReached) =
         (volume.session.owner(), reported.code)
     {

@@ -106,6 +106,7 @@ pub(super) fn swaps<'a>(
 fn inherent_risks(status: &ClusterStatus, member: NodeId) -> Vec<String> {
     let mut best = status.clone();
     best.sessions.clear();
+    best.network.broken.clear();
     for member in &mut best.members {
         member.up = true;
     }

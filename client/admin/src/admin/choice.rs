@@ -2,11 +2,13 @@
 //! them.
 
 use proto_base::host::is_this_host;
+use proto_cluster::cluster::Principal;
 use proto_cluster::cluster::{
     ClusterStatus, ClusterView, GatewayChoice, GatewayInfo, IpNet, NextStep, Objects, Protocol,
     Reach, RefusalCode, Unreachable, VolumeInfo,
 };
 use proto_cluster::level::FeatureLevel;
+use proto_cluster::network::Port;
 
 use super::error::require_level;
 use super::state::{is_up, may_be_up};
@@ -237,12 +239,33 @@ impl<'a> Chooser<'a> {
     /// The best running gateway to pair with `beside`, or else to own the volume alone.
     fn best(&self, beside: Option<&GatewayInfo>) -> Option<&'a GatewayInfo> {
         let view = &self.status.view;
-        let up: Vec<&str> = view
+        let mut up: Vec<&str> = view
             .gateways
             .iter()
             .map(|it| it.name.as_str())
             .filter(|it| self.is_usable(it))
             .collect();
+        // A gateway behind a broken link would start the volume with fewer replicas. A loopback
+        // portal is chosen for its host instead.
+        let unreached = |name: &str| {
+            let gateway = Principal::Gateway(name.to_owned());
+            let broken = self.status.network.broken.iter();
+            broken
+                .filter(|link| link.from == gateway && link.port == Port::Data)
+                .count()
+        };
+        let is_exchangeable = |name: &str| {
+            beside.is_none_or(|it| it.name != name)
+                && view
+                    .gateway(name)
+                    .is_some_and(|it| it.reach() == Reach::Network)
+        };
+        let fewest = up
+            .iter()
+            .filter(|it| is_exchangeable(it))
+            .map(|it| unreached(it))
+            .min();
+        up.retain(|it| !is_exchangeable(it) || Some(unreached(it)) == fewest);
         let here: Vec<&str> = self.host.gateways.iter().map(String::as_str).collect();
         let choice = GatewayChoice {
             view,

@@ -403,7 +403,9 @@ impl ControlClient {
         loop {
             let route = self.known().routes.leader(now_ms());
             let mut route = route.unwrap_or_else(|| Route::to(self.next_member()));
-            if route.member == failed {
+            // A request with a short deadline, such as a renewal, gets only one full timeout.
+            let failed_earlier = slept.is_zero() && self.known().routes.is_silent(&route.member);
+            if route.member == failed || failed_earlier && !route.relayed {
                 // Detecting a hung member costs a full timeout, so do not try the same one twice in
                 // a row.
                 route = Route::to(self.next_member());

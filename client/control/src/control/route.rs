@@ -54,6 +54,12 @@ impl<M: Clone + Ord> Routes<M> {
         self.leader.clone()
     }
 
+    /// Whether the member has lately failed to respond.
+    #[doc(hidden)]
+    pub fn is_silent(&self, member: &M) -> bool {
+        self.silent.contains_key(member)
+    }
+
     /// Records that the leader answered over this route.
     pub fn answered(&mut self, route: Route<M>) {
         self.heard(&route);

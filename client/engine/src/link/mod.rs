@@ -3,13 +3,15 @@
 //! `core` tells a silent node from a slow network, `task` owns the socket, and `shared` holds what
 //! the links of a process know together. A mirror's channel on a link is its index in the stripe,
 //! which is unambiguous because a node holds at most one replica of a mirror. `lanes` spreads a
-//! busy link over several connections, and `gauge` classifies its network.
+//! busy link over several connections, and `gauge` classifies its network. `trial` tests a path
+//! that has gone silent before the link uses it again.
 
 mod core;
 mod gauge;
 mod lanes;
 mod shared;
 mod task;
+mod trial;
 
 pub use core::{Due, Liveness, Network, SILENT_MS};
 #[doc(hidden)]

@@ -25,12 +25,14 @@ use tokio::time::Instant;
 use super::core::{Due, Liveness, SILENT_MS};
 use super::gauge::Gauge;
 use super::lanes::Lanes;
-use super::shared;
+use super::{shared, trial};
 use crate::clock::now_ms;
 use crate::mirror::{Congestion, Reach};
 
 /// Timeout for connecting to one address, including the handshake.
 const CONNECT: Duration = Duration::from_millis(1_500);
+/// What a trial adds to the node timeout, because it cannot measure a congested network.
+const TRIAL_GRACE: Duration = Duration::from_secs(4);
 /// The first and the longest delay between connection attempts. The delay doubles each time.
 const FIRST_RETRY: Duration = Duration::from_millis(50);
 const MAX_RETRY: Duration = Duration::from_millis(500);
@@ -163,7 +165,11 @@ pub trait LinkEvents {
 }
 
 #[derive(Debug, thiserror::Error)]
-enum LinkError {
+pub(super) enum LinkError {
+    #[error(transparent)]
+    Handshake(#[from] HandshakeError),
+    #[error("the node answers small packets but not large ones; check the MTU of the path")]
+    LargePacketsLost,
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error(transparent)]
@@ -196,13 +202,21 @@ pub async fn run_as(tls: &Tls, config: LinkConfig, queue: &LinkQueue, events: &d
     };
     let mut pause = FIRST_RETRY;
     let mut last_error = String::new();
+    let mut has_gone_silent = false;
     loop {
         queue.moved.set(false);
         let addr = queue.addr.borrow().clone();
         let handshake =
             async |socket| proto_tls::handshake::handshake(socket, tls, &expected, &hello).await;
         let connect = async || dial::connect(&addr, CONNECT, &handshake).await;
-        match connect().await {
+        let tried = async {
+            if has_gone_silent {
+                let silence = Duration::from_millis(events.node_timeout_ms()) + TRIAL_GRACE;
+                trial::carry_large_packets(connect().await?.wire, silence).await?;
+            }
+            Ok::<_, LinkError>(connect().await?)
+        };
+        match tried.await {
             Ok(Connected {
                 wire,
                 node,
@@ -233,6 +247,7 @@ pub async fn run_as(tls: &Tls, config: LinkConfig, queue: &LinkQueue, events: &d
                     Err(error) = spread(config.node, &connect, queue, events) => error,
                 };
                 queue.up.set(false);
+                has_gone_silent = matches!(error, LinkError::Silent(_));
                 queue.lanes.take();
                 tracing::warn!(node = %config.node, volume = %config.volume, %error, "link lost");
             }

@@ -191,6 +191,10 @@ impl Mirror {
         self.dirty.use_small_extents();
     }
 
+    pub(crate) fn limit_hold_outs(&mut self, longest_ms: u64) {
+        self.replicas.limit_hold_outs(longest_ms);
+    }
+
     /// Sets how near a replica is, which affects only later reads.
     pub(crate) fn set_proximity(&mut self, slot: usize, proximity: Proximity) {
         self.foreground.set_proximity(slot, proximity);
@@ -816,6 +820,8 @@ impl Mirror {
         self.equaliser
             .throttle_mut()
             .set_rebuild_limit(step.now, desired.rebuild_limit);
+        self.replicas
+            .set_maintenance(desired.in_maintenance.clone());
         self.redefiner.desire(desired);
         step.request_recheck();
     }

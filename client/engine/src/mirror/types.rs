@@ -66,6 +66,9 @@ pub struct Desired {
     pub min_in_sync: usize,
     /// The mirror's share of the cluster's rebuild limit, in bytes compared per second.
     pub rebuild_limit: Option<u64>,
+    /// The nodes whose outages are planned, and so do not count as flapping.
+    #[doc(hidden)]
+    pub in_maintenance: Vec<NodeId>,
 }
 
 /// A volume request, in this mirror's blocks.
@@ -469,6 +472,11 @@ pub enum FaultReason {
     #[doc(hidden)]
     #[error("has layout 3, which cannot hold the volume's snapshots")]
     OldLayout,
+    #[doc(hidden)]
+    #[error(
+        "its node is flapping, so it is held out until the node has answered for {hold_secs} s"
+    )]
+    Flapping { hold_secs: u16 },
 }
 
 /// A replica's state, for operators.

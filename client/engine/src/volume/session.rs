@@ -1111,6 +1111,13 @@ impl VolumeSession {
         self.mirrors.iter_mut().for_each(Mirror::use_small_extents);
     }
 
+    /// Holds a flapping replica out for at most this long, so that a test need not wait minutes.
+    pub fn limit_hold_outs(&mut self, longest_ms: u64) {
+        for mirror in &mut self.mirrors {
+            mirror.limit_hold_outs(longest_ms);
+        }
+    }
+
     /// Makes every change durable until the previous owner's lease ends (R9).
     #[must_use]
     pub fn after_lease(self, old_lease_until: u64) -> Self {

@@ -11,6 +11,7 @@ use client_engine::volume::VolumeCommand;
 use proto_base::catalogue::Report;
 use proto_base::id::{Epoch, MirrorId, ReplicaId, SetVersion, VolumeId};
 use proto_base::limits::{BLOCK_SIZE, CLOCK_DRIFT_PERMILLE};
+use proto_base::mutant::{self, Mutant};
 use proto_cluster::cluster::{
     ClusterView, InSyncSet, MirrorInfo, OpenedSession, Refusal, VolumeInfo, VolumeSession,
     VolumeState,
@@ -235,6 +236,7 @@ pub fn desired(view: &ClusterView, volume: VolumeId, epoch: Epoch) -> Option<Vec
             .rebuild_limit
             .filter(|_| is_filling(mirror))
             .map(share),
+        in_maintenance: view.healing.maintenance.iter().copied().collect(),
     });
     Some(mirrors.collect())
 }
@@ -268,6 +270,14 @@ pub fn report_answer(report: &Report) -> Option<VolumeCommand> {
 /// request.
 pub fn ends_report(refusal: &Refusal) -> bool {
     !matches!(refusal, Refusal::Forgotten { .. })
+}
+
+/// Whether the owner must hear from the leader before it proposes a set of so many `members`. An
+/// owner that has lost half of its `replicas` may itself be deaf, and its proposal would still get
+/// out (R2).
+#[doc(hidden)]
+pub fn suspects_itself(members: usize, replicas: usize) -> bool {
+    (members == 1 || 2 * members <= replicas) && !mutant::is(Mutant::DeafOwnerEvicts)
 }
 
 /// Interprets the response to a proposed in-sync set. `None` means that the same request must be

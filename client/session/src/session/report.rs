@@ -218,6 +218,7 @@ fn describe(fault: FaultReason) -> Reason {
         ),
         FaultReason::Nonsense => plain(ReasonCode::InvalidReply),
         FaultReason::Retired => plain(ReasonCode::ReplicaRetired),
+        FaultReason::Flapping { .. } => plain(ReasonCode::MemberFlapping),
         FaultReason::OldLayout => plain(ReasonCode::ReplicaOldLayout),
     }
 }

@@ -5,6 +5,8 @@
 //! Each request has a ticket and is answered exactly once, within [`REQUEST_MS`].
 
 mod backups;
+mod hand_over;
+mod leadership;
 mod members;
 mod refusals;
 mod snapshots;
@@ -23,12 +25,16 @@ use proto_base::mutant::{self, Mutant};
 use proto_cluster::check::BadMessage;
 use proto_cluster::cluster::*;
 use proto_cluster::level::{FeatureLevel, Software};
+use proto_cluster::network::Network;
+use proto_placement::reachability::is_cut_off_for_data;
 use proto_placement::rooms::Rooms;
 use raft::prelude::Message;
 use uuid::Uuid;
 
+use self::hand_over::HandOvers;
 use self::members::is_reconfiguration;
 use self::snapshots::SnapshotLeader;
+use super::contacts::Contacts;
 use super::lease::{BootMs, Borrowers, LeaseTable};
 use super::upgrade::{Versions, init_request};
 
@@ -43,8 +49,6 @@ pub const MAX_WAITING: usize = 4096;
 /// The time for which one follower campaigns alone after the leader's stream has ended.
 #[doc(hidden)]
 pub const TURN_MS: u64 = 25;
-/// A member that is silent for this long counts as down.
-const DOWN_AFTER_MS: u64 = 1_500;
 /// A session report is truncated to this many mirrors, the most that a volume can have.
 const MAX_REPORT_MIRRORS: usize = proto_base::limits::MAX_MIRRORS;
 
@@ -189,6 +193,9 @@ pub enum Input {
     /// The member is about to stop, and passes on its leadership.
     #[doc(hidden)]
     HandOver,
+    /// The results of the daemons' probes have changed.
+    #[doc(hidden)]
+    Network(Network),
 }
 
 /// An action for the driver. Actions must be performed in order.
@@ -254,12 +261,6 @@ enum AfterRound {
     Catalogue(VolumeId, Option<Epoch>),
 }
 
-struct Heard {
-    at: BootMs,
-    up: bool,
-    since: Option<BootMs>,
-}
-
 struct Report {
     epoch: Epoch,
     heard: BootMs,
@@ -295,7 +296,11 @@ pub struct ControlCore {
     snapshots: SnapshotLeader,
     waiting: BTreeMap<Ticket, (BootMs, Waiting)>,
     by_request: BTreeMap<Uuid, BTreeSet<Ticket>>,
-    heard: BTreeMap<u64, Heard>,
+    contacts: Contacts,
+    network: Network,
+    hand_overs: HandOvers,
+    /// Since when another voter has reached more members than this leader.
+    outmatched_since: Option<BootMs>,
     gateways_heard: BTreeMap<String, BootMs>,
     reports: BTreeMap<VolumeId, Report>,
     proposed_init: Option<u64>,
@@ -351,7 +356,10 @@ impl ControlCore {
             snapshots: SnapshotLeader::default(),
             waiting: BTreeMap::new(),
             by_request: BTreeMap::new(),
-            heard: BTreeMap::new(),
+            contacts: Contacts::default(),
+            network: Network::default(),
+            hand_overs: HandOvers::default(),
+            outmatched_since: None,
             gateways_heard: BTreeMap::new(),
             reports: BTreeMap::new(),
             proposed_init: None,
@@ -429,11 +437,13 @@ impl ControlCore {
                 self.versions
                     .member_reported(&self.machine, NodeId(id), software)
             }
-            Input::Disconnected(id) => self.raft.disconnected(id),
+            Input::Disconnected(id) => {
+                self.contacts.on_disconnected(id);
+                self.raft.disconnected(id);
+            }
             Input::Turn => self.raft.next_turn(),
-            Input::HandOver => self
-                .raft
-                .hand_over(|id| self.heard.get(&id).is_some_and(|heard| heard.up)),
+            Input::HandOver => self.raft.hand_over(|id| self.contacts.is_up(id)),
+            Input::Network(network) => self.network = network,
         }
         self.drain_raft(now, out)?;
         self.answer_groups(now, out);
@@ -441,16 +451,13 @@ impl ControlCore {
     }
 
     fn tick(&mut self, now: Now, out: &mut Vec<Output>) {
-        let heard = &self.heard;
-        self.raft
-            .tick(|id| heard.get(&id).is_some_and(|heard| heard.up));
+        self.raft.tick(|id| self.contacts.is_up(id));
         self.leases.tick(now.boot_ms);
-        for heard in self.heard.values_mut() {
-            if heard.up && now.boot_ms.saturating_sub(heard.at) > DOWN_AFTER_MS {
-                heard.up = false;
-                heard.since = Some(now.boot_ms);
-            }
+        self.contacts.tick(now.boot_ms, self.leases.leading_since());
+        for member in self.machine.in_maintenance() {
+            self.contacts.forget_outages(member.0);
         }
+        self.yield_to_better_leader(now);
         let late: Vec<Ticket> = self
             .waiting
             .iter()
@@ -544,16 +551,9 @@ impl ControlCore {
             Err(bad) => out.push(Output::BadMessage(bad)),
             Ok(()) if !self.raft.roster().members.contains(&from) => {}
             Ok(()) => {
-                let heard = self.heard.entry(from).or_insert(Heard {
-                    at: 0,
-                    up: false,
-                    since: None,
-                });
-                heard.at = now.boot_ms;
-                if !heard.up {
-                    heard.up = true;
-                    heard.since = Some(now.boot_ms);
-                }
+                let behind_at = Some(self.raft.matched(from))
+                    .filter(|matched| self.raft.leads() && *matched < self.machine.applied());
+                self.contacts.on_message(now.boot_ms, from, kind, behind_at);
             }
         }
     }
@@ -724,6 +724,7 @@ impl ControlCore {
                 .check_raise(&self.machine, level, |id| self.is_up(id))?;
         }
         self.machine.check_level(&command)?;
+        self.check_eviction(now, &command)?;
         if is_reconfiguration(&command) {
             return Err(Malformed::ChangeOfVoters.into());
         }
@@ -746,9 +747,9 @@ impl ControlCore {
         Ok(())
     }
 
-    /// Whether this peer was heard recently.
+    /// Whether this peer answers and keeps up with the log.
     fn is_up(&self, id: NodeId) -> bool {
-        self.heard.get(&id.0).is_some_and(|heard| heard.up)
+        self.contacts.is_up(id.0)
     }
 
     fn plan(&self, now: Now, request: RequestId, spec: VolumeSpec) -> Result<Command, Refused> {
@@ -793,6 +794,7 @@ impl ControlCore {
         let view = self.machine.view_without_volumes();
         let mut up = all.clone();
         up.retain(|node, _| *node == self.id || self.is_up(*node));
+        up.retain(|node, _| !is_cut_off_for_data(&view, &self.network, *node));
         let plans = self.machine.place_by_class(spec, all, &up, &view)?;
         let mirrors = plans
             .into_iter()
@@ -826,6 +828,10 @@ impl ControlCore {
         take_over: bool,
     ) -> Result<(), Refused> {
         let known = self.machine.volumes().get(&volume);
+        let take_over = take_over
+            || known.is_some_and(|it| {
+                it.export.as_ref() == Some(&gateway) && self.is_handed_over(now, it)
+            });
         let session = &known
             .ok_or_else(|| Refused::not_found(ObjectKind::Volume, volume))?
             .session;
@@ -877,18 +883,15 @@ impl ControlCore {
             {
                 continue;
             }
-            if !mutant::is(Mutant::GrantNotNoted) {
-                // A session that is not applied yet may turn out to have the longest lease.
-                let lease_ms = if epoch == known.session.epoch {
-                    known.session.lease_ms()
-                } else {
-                    REMOTE_LEASE_MS
-                };
-                self.leases
-                    .received_for(volume, epoch, lease_ms, now.boot_ms);
-            }
+            let is_current = epoch == known.session.epoch;
+            // A session that is not applied yet may turn out to have the longest lease.
+            let lease_ms = if is_current {
+                known.session.lease_ms()
+            } else {
+                REMOTE_LEASE_MS
+            };
             if let Some(mut report) = report
-                && epoch == known.session.epoch
+                && is_current
             {
                 report.mirrors.truncate(MAX_REPORT_MIRRORS);
                 self.reports.insert(
@@ -906,6 +909,13 @@ impl ControlCore {
                 .filter(|known| known.epoch == epoch)
             {
                 known.heard = now.boot_ms;
+            }
+            if is_current && self.review_owner(now, volume) {
+                // The successor may have to wait for this lease, so it is not extended (R3).
+                asked.pop();
+            } else if !mutant::is(Mutant::GrantNotNoted) {
+                self.leases
+                    .received_for(volume, epoch, lease_ms, now.boot_ms);
             }
         }
         self.start_round(
@@ -1036,6 +1046,7 @@ impl ControlCore {
                 self.leases.follow();
                 self.gateways_heard.clear();
                 self.reports.clear();
+                self.hand_overs = HandOvers::default();
             }
             self.confirmed.clear();
             // ReadIndex rounds and gatherings end with leadership. Proposed commands may still be
@@ -1141,6 +1152,8 @@ impl ControlCore {
         if self.reports.len() > self.machine.volumes().len() {
             self.reports
                 .retain(|volume, _| self.machine.volumes().contains_key(volume));
+            self.hand_overs
+                .retain(|volume| self.machine.volumes().contains_key(volume));
         }
         if let Some((volume, epoch)) = closing
             && answer == Answer::Done
@@ -1289,24 +1302,30 @@ impl ControlCore {
     fn status(&self, now: Now, view: ClusterView) -> ClusterStatus {
         let leads = self.leases.leading_since().is_some();
         let members = self.machine.members().values().map(|member| {
-            match (member.id == self.id, self.heard.get(&member.id.0)) {
-                (true, _) => MemberStatus {
-                    id: member.id,
+            let id = member.id;
+            if id == self.id {
+                return MemberStatus {
+                    id,
                     up: true,
                     since_unix_ms: None,
                     matched: self.raft.log().last(),
                     software: Some(Software::current()),
-                },
-                (false, heard) => MemberStatus {
-                    id: member.id,
-                    up: heard.is_some_and(|heard| heard.up),
-                    since_unix_ms: heard
-                        .and_then(|heard| heard.since)
-                        .map(|since| now.wall(since)),
-                    matched: self.raft.matched(member.id.0),
-                    software: self.versions.member(member.id).cloned(),
-                },
+                };
             }
+            MemberStatus {
+                id,
+                up: self.is_up(id),
+                since_unix_ms: self.contacts.changed_at(id.0).map(|at| now.wall(at)),
+                matched: self.raft.matched(id.0),
+                software: self.versions.member(id).cloned(),
+            }
+        });
+        let hosts = self.machine.members().values().filter_map(|member| {
+            Some(HostStatus {
+                daemon: member.into(),
+                clock_ahead_ms: 0,
+                reasons: vec![self.contacts.problem(now.boot_ms, member.id.0)?],
+            })
         });
         let gateways = self.machine.gateways().keys().map(|name| GatewayStatus {
             name: name.clone(),
@@ -1340,8 +1359,12 @@ impl ControlCore {
                 Vec::new()
             },
             sessions: sessions.collect(),
-            hosts: Vec::new(),
-            network: Default::default(),
+            hosts: if leads { hosts.collect() } else { Vec::new() },
+            network: if leads {
+                self.network.clone()
+            } else {
+                Network::default()
+            },
             answered_by: self.id,
             now_unix_ms: now.unix_ms,
             view,

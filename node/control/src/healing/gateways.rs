@@ -3,7 +3,8 @@
 //! | The lost gateway is | It is replaced after |
 //! |---|---|
 //! | the owner of a volume that admits no host, or whose hosts use a floating address | [`LOST_AFTER_MS`] |
-//! | the owner of another iSCSI volume; it redirects its hosts when it returns | `rebuild-after` |
+//! | the owner of an iSCSI volume that admits any host; it redirects its hosts when it returns | [`LOST_AFTER_MS`] |
+//! | the owner of another iSCSI volume | `rebuild-after` |
 //! | the owner of another NVMe volume, because NVMe has no redirect | never |
 //! | the partner of an owner that is up | `rebuild-after` |
 //!
@@ -81,13 +82,13 @@ impl GatewayReplacer {
             volume.partner()
         };
         let lost = kept.unwrap_or(owner);
-        let needs_its_gateway =
-            volume.options.encryption.is_encrypted() || volume.snapshots.restore.is_some();
-        if !self.is_down_for(lost, LOST_AFTER_MS) || needs_its_gateway {
+        if !self.is_down_for(lost, LOST_AFTER_MS) || needs_its_gateway(volume) {
             return None;
         }
         let lost = view.gateway(lost).filter(|gateway| !gateway.is_remote())?;
-        let is_overdue = !is_in_maintenance(view, lost)
+        let is_planned = is_in_maintenance(view, lost);
+        let is_unlisted = !is_planned && volume.access.entries.is_empty();
+        let is_overdue = !is_planned
             && view
                 .healing
                 .settings
@@ -97,7 +98,7 @@ impl GatewayReplacer {
             volume
                 .partner()
                 .is_none_or(|partner| self.is_down_for(partner, LOST_AFTER_MS))
-                && (ties_no_host(volume) || is_overdue && volume.protocol() == Protocol::Iscsi)
+                && (ties_no_host(volume) || (is_unlisted || is_overdue) && hosts_can_follow(volume))
         } else {
             is_overdue
         };
@@ -107,7 +108,8 @@ impl GatewayReplacer {
         let able = view
             .gateways
             .iter()
-            .filter(|it| self.can_succeed(status, volume, lost, it));
+            .filter(|it| !self.down_ms.contains_key(&it.name))
+            .filter(|it| can_take_hosts(status, volume, lost, it));
         let up: Vec<&str> = able.map(|gateway| gateway.name.as_str()).collect();
         let choice = GatewayChoice {
             view,
@@ -127,36 +129,44 @@ impl GatewayReplacer {
             successor: successor.name.clone(),
         })
     }
+}
 
-    /// Whether `gateway` can serve the volume to exactly the hosts that `lost` has served.
-    fn can_succeed(
-        &self,
-        status: &ClusterStatus,
-        volume: &VolumeInfo,
-        lost: &GatewayInfo,
-        gateway: &GatewayInfo,
-    ) -> bool {
-        let software = status
-            .gateways
-            .iter()
-            .find(|it| it.name == gateway.name)
-            .and_then(|it| it.software.as_ref());
-        let has_same_reach = match (lost.reach(), gateway.reach()) {
-            (Reach::Network, Reach::Network) => true,
-            (Reach::HostOf(_), Reach::HostOf(_)) => lost.host() == gateway.host(),
-            _ => false,
-        };
-        !self.down_ms.contains_key(&gateway.name)
-            && !volume.is_served_by(&gateway.name)
-            && software.is_some_and(|software| software.level >= volume.gateway_level())
-            && gateway.portal_for(volume.protocol()).is_some()
-            && has_same_reach
-            && volume
-                .options
-                .failover
-                .floating_ip
-                .is_none_or(|net| can_float(net, lost, gateway))
-    }
+/// Whether `gateway` can serve the volume to exactly the hosts that `lost` has served.
+pub(crate) fn can_take_hosts(
+    status: &ClusterStatus,
+    volume: &VolumeInfo,
+    lost: &GatewayInfo,
+    gateway: &GatewayInfo,
+) -> bool {
+    let software = status
+        .gateways
+        .iter()
+        .find(|it| it.name == gateway.name)
+        .and_then(|it| it.software.as_ref());
+    let has_same_reach = match (lost.reach(), gateway.reach()) {
+        (Reach::Network, Reach::Network) => true,
+        (Reach::HostOf(_), Reach::HostOf(_)) => lost.host() == gateway.host(),
+        _ => false,
+    };
+    !volume.is_served_by(&gateway.name)
+        && software.is_some_and(|software| software.level >= volume.gateway_level())
+        && gateway.portal_for(volume.protocol()).is_some()
+        && has_same_reach
+        && volume
+            .options
+            .failover
+            .floating_ip
+            .is_none_or(|net| can_float(net, lost, gateway))
+}
+
+/// No gateway can pass on a key or a repository.
+pub(crate) fn needs_its_gateway(volume: &VolumeInfo) -> bool {
+    volume.options.encryption.is_encrypted() || volume.snapshots.restore.is_some()
+}
+
+/// Whether the volume's hosts find a new owner while the old one runs.
+pub(crate) fn hosts_can_follow(volume: &VolumeInfo) -> bool {
+    volume.protocol() == Protocol::Iscsi || ties_no_host(volume)
 }
 
 /// Whether no host depends on the address of the volume's owner.
@@ -241,9 +251,22 @@ mod tests {
     }
 
     #[test]
-    fn an_owner_is_replaced_at_once_only_if_no_host_depends_on_its_address() {
+    fn an_iscsi_volume_moves_at_once_only_if_its_access_list_is_empty() {
         let mut status = cluster("a");
+        assert_eq!(outcome(&status).unwrap(), "a to b at 10 s");
+        let mut planned = status.clone();
+        planned.view.members[0].control_addr = "10.9.0.1:7400".into();
+        planned.view.healing.maintenance.insert(NodeId(1));
+        assert_eq!(outcome(&planned), None);
+        let access = &mut status.view.volumes[0].access;
+        access.restricted = true;
+        access.entries.push(Default::default());
         assert_eq!(outcome(&status).unwrap(), "a to b at 60 s");
+    }
+
+    #[test]
+    fn an_nvme_volume_moves_only_if_it_admits_no_host() {
+        let mut status = cluster("a");
         status.view.volumes[0].options.protocol = Protocol::Nvme;
         assert_eq!(outcome(&status), None);
         status.view.volumes[0].access.restricted = true;
@@ -271,7 +294,7 @@ mod tests {
         status.view.gateways[2].portal = "127.0.0.1:3280".into();
         assert_eq!(outcome(&status), None);
         status.view.gateways[2].control_addr = "10.9.0.1:7430".into();
-        assert_eq!(outcome(&status).unwrap(), "a to c at 60 s");
+        assert_eq!(outcome(&status).unwrap(), "a to c at 10 s");
     }
 
     #[test]

@@ -13,7 +13,7 @@
 //! | `scheduler` | [`Scheduler`], the state machine that starts and ends changes |
 
 pub(crate) mod flattening;
-mod gateways;
+pub(crate) mod gateways;
 pub(crate) mod schedule;
 mod scheduler;
 mod upkeep;

@@ -91,6 +91,12 @@ impl Metadata {
             .zones_of(self.members.iter(), &self.healing.view().zones)
     }
 
+    /// The members whose absence is planned.
+    #[doc(hidden)]
+    pub fn in_maintenance(&self) -> impl Iterator<Item = NodeId> {
+        self.healing.view().maintenance.iter().copied()
+    }
+
     /// The voters, hosts and former members.
     pub fn membership(&self) -> &MembershipView {
         self.members.view()

@@ -27,6 +27,8 @@ words! {
         // The cluster and its daemons.
         NoQuorum = "no-quorum",
         MemberDown = "member-down",
+        MemberLagging = "member-lagging",
+        MemberFlapping = "member-flapping",
         MemberLeaving = "member-leaving",
         MemberRemoved = "member-removed",
         Maintenance = "maintenance",

@@ -230,11 +230,8 @@ impl ControlPlane {
             let a = self.party(from);
             let b = self.party(to);
             let faulty = injector.is_injecting();
-            let lost = net.is_cut(a, b)
-                || net.is_cut(a, Party::Control)
-                || net.is_cut(Party::Control, b)
-                || self.members[to].is_down()
-                || faulty && env.rng.chance(10);
+            let lost =
+                net.loses_call(a, b) || self.members[to].is_down() || faulty && env.rng.chance(10);
             env.fold(&(
                 message.from,
                 message.to,
@@ -462,6 +459,9 @@ impl World {
         }
         self.env.after(TICK, Event::MemberTick { member, life });
         self.member_step(member, Input::Tick);
+        if self.setup.reports_links && self.leaders().contains(&member) {
+            self.report_probes(member);
+        }
     }
 
     /// Delivers a remote request, which is answered once.
@@ -630,6 +630,7 @@ impl World {
             || moves
             || pair
             || nvme
+            || self.setup.partitions
             || self.setup.snapshots.is_some();
         let count = if is_needed && self.setup.founders == 0 {
             self.control.members.len()

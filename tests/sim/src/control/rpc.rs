@@ -39,6 +39,8 @@ pub enum Purpose {
         expected: SetVersion,
         members: Vec<ReplicaId>,
     },
+    /// Hears from the leader before this proposal is sent.
+    Contact(Box<(Purpose, Request)>),
     /// Finds the outcome of a proposal whose reply raft no longer remembers.
     Decided {
         volume: VolumeId,
@@ -240,9 +242,13 @@ impl World {
         };
         let count = self.control.members.len();
         let now = self.env.now() / MS;
+        let skips_silent = self.setup.reports_links;
         let contact = self.contact(from);
         let route = contact.routes.leader(now).unwrap_or_else(|| {
             contact.next += 1;
+            if skips_silent && contact.routes.is_silent(&(contact.next % count)) {
+                contact.next += 1;
+            }
             Route::to(contact.next % count)
         });
         let rpc = self.control.rpcs.open.get_mut(&id).expect("found above");
@@ -252,7 +258,7 @@ impl World {
         rpc.heard = false;
         let attempt = rpc.attempt;
         let to = self.member_party(route.member);
-        let lost = self.net.cut_from_control(from, to)
+        let lost = self.net.loses_call(from, to)
             || self.injector.is_injecting() && self.env.rng.chance(20);
         if !lost {
             let delay = self.net.delay(from, to, &mut self.env.rng);
@@ -292,7 +298,7 @@ impl World {
         if let Some(leader) = leader {
             let from = self.member_party(member);
             let to = self.member_party(leader);
-            if !self.net.cut_from_control(from, to) {
+            if !self.net.loses_call(from, to) {
                 self.control
                     .rpcs
                     .open

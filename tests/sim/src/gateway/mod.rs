@@ -28,6 +28,7 @@ use proto::limits::LEASE_RENEW_MS;
 use self::owner::VolumeTask;
 use self::snapshots::Followed;
 use crate::checker::Checker;
+use crate::connectivity::session_report;
 use crate::control::{Contact, Purpose, Rpc};
 use crate::event::Event;
 use crate::model::Model;
@@ -43,6 +44,8 @@ const RENEW_AGAIN_MS: u64 = 200;
 const VIEW_EVERY: u64 = 200 * MS;
 /// How long the observed member may lag behind revisions that others reported.
 const LAG: u64 = 2_000 * MS;
+/// Keeps a flapping replica's return within the deadlines for a recovery.
+const LONGEST_HOLD_MS: u64 = 60_000;
 /// Interval for checking on a forced recovery.
 const RECOVERY_MS: u64 = 500;
 
@@ -351,7 +354,7 @@ impl World {
         let member = self.gateways[gateway].follows % count;
         let party = Party::Gateway(gateway);
         let from = self.member_party(member);
-        let cut = self.net.cut_from_control(party, from) || self.net.cut_from_control(from, party);
+        let cut = self.net.loses_call(party, from) || self.net.cut_from_control(from, party);
         let core = if cut || self.env.is_frozen(from) {
             None
         } else {
@@ -579,7 +582,10 @@ impl World {
             .map(|s| SessionRenewal {
                 volume: s.volume,
                 epoch: s.epoch,
-                report: None,
+                report: self
+                    .setup
+                    .reports_links
+                    .then(|| session_report(now, &s.core.status())),
             })
             .collect();
         let request = ControlRequest::Renew {
@@ -871,6 +877,8 @@ impl World {
         let mirror_id = self.model.mirror_id(volume, mirror);
         self.model
             .note_proposed(&self.replicas, volume, mirror, &members);
+        let suspects_itself =
+            self.setup.reports_links && decide::suspects_itself(members.len(), self.setup.replicas);
         let command = Command::ChangeSet {
             volume,
             mirror: mirror_id,
@@ -886,11 +894,17 @@ impl World {
             expected,
             members,
         };
-        self.call(
-            Party::Gateway(gateway),
-            purpose,
-            ControlRequest::Lead(request, command),
-        );
+        let proposal = ControlRequest::Lead(request, command);
+        if suspects_itself {
+            let renewal = ControlRequest::Renew {
+                gateway: Gateway::name(gateway),
+                sessions: Vec::new(),
+            };
+            let contact = Purpose::Contact(Box::new((purpose, proposal)));
+            self.call(Party::Gateway(gateway), contact, with_software(renewal));
+        } else {
+            self.call(Party::Gateway(gateway), purpose, proposal);
+        }
     }
 
     // ----
@@ -920,6 +934,10 @@ impl World {
                 g.registered = answer.is_ok();
             }
             Purpose::Open { volume } => self.open_answered(gateway, volume, answer),
+            Purpose::Contact(next) => {
+                let (purpose, proposal) = *next;
+                self.call(rpc.from, purpose, proposal);
+            }
             Purpose::Renew => {
                 g.renewing = false;
                 g.renew_at = now + LEASE_RENEW_MS;
@@ -1126,6 +1144,7 @@ impl World {
             core.with_workers(self.setup.tuning.worker_bytes),
             VolumeSession::with_catalogue,
         );
+        core.limit_hold_outs(LONGEST_HOLD_MS);
         if self.setup.tuning.skips_extents {
             core.use_small_extents();
         }

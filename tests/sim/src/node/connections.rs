@@ -10,6 +10,7 @@ use node::replica::{ConnId, CopyError, CopyToken, Input};
 use proto::flow::{COPYING_TAG, Heartbeat, KEEPALIVE_TAG};
 use proto::frame::{Code, CopyTarget, HEADER_LEN, Header, Kind, PeerRole, Reply, Request};
 use proto::id::{AttachId, NodeId, ReplicaId, VolumeId};
+use proto_cluster::network::Port;
 
 use super::show::show_request;
 use super::{Copy, Node, Peer, Replica, Served, decode_header, node_of};
@@ -35,7 +36,7 @@ pub(crate) fn dial(
     node: usize,
 ) -> (u64, bool) {
     let to = Party::Node(node);
-    let cut = net.is_cut(from, to) || net.is_cut(to, from);
+    let cut = !net.connects(from, to, Port::Data);
     let delay = 2 * net.delay(from, to, &mut env.rng);
     match (cut, nodes[node].is_down()) {
         (true, _) => (DIAL_TIMEOUT, false),

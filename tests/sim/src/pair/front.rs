@@ -4,13 +4,15 @@ use std::collections::BTreeMap;
 
 use client::forward::{
     Call, Forwarder, Initiator, Input, Output, Reply, Request, Return, Standby, TakeOver,
+    is_unheard,
 };
-use node::control::core::Request as ControlRequest;
+use node::control::core::{Now, Request as ControlRequest};
 use node::metadata::Command;
 use node::metadata::state::partners::PartnersCommand;
 use proto::cluster::VolumeInfo;
 use proto::id::VolumeId;
 use proto::limits::LEASE_MS;
+use proto_cluster::network::Port;
 
 use super::back::Back;
 use super::initiator::MultipathHosts;
@@ -20,12 +22,14 @@ use crate::checker::Checker;
 use crate::control::Purpose;
 use crate::gateway::Gateway;
 use crate::net::Party;
-use crate::world::{SECOND, World};
+use crate::world::{MS, SECOND, World};
 
 const PING_MS: u64 = 2_000;
 const REDIAL_MS: u64 = 100;
 /// How long an owner lets a link wait for the volume before it refuses the link.
 const REFUSAL_MS: u64 = 1_000;
+/// How long a link is unhealthy before the partner asks the leader.
+const STATUS_MS: u64 = 1_000;
 /// Interval between two rounds of questions to the nodes.
 const ROUND_MS: u64 = 50;
 /// After this long with a working connection, a partner must know that the owner is alive. In
@@ -91,9 +95,7 @@ impl Front {
     fn reaches_other(&self, world: &World) -> bool {
         let here = Party::Gateway(self.gateway);
         let there = Party::Gateway(1 - self.gateway);
-        !world.net.is_cut(here, there)
-            && !world.net.is_cut(there, here)
-            && !world.env.is_frozen(there)
+        world.net.connects(here, there, Port::Control) && !world.env.is_frozen(there)
     }
 
     fn now(&self, world: &World) -> u64 {
@@ -262,6 +264,9 @@ impl Front {
         let other = 1 - self.gateway;
         while let Some((socket, to)) = &self.link
             && !world.net.is_cut(Party::Gateway(*to), Party::Gateway(this))
+            && !world
+                .net
+                .is_blocked(Party::Gateway(this), Party::Gateway(*to), Port::Control)
             && let Some(arrived) = socket.receive()
         {
             self.input(world, arrived.map_or(Input::Unlinked, Input::Reply));
@@ -301,7 +306,7 @@ impl Front {
         let this = Party::Gateway(self.gateway);
         let answers = |node: &usize| {
             let party = Party::Node(*node);
-            let is_cut = world.net.is_cut(this, party) || world.net.is_cut(party, this);
+            let is_cut = !world.net.connects(this, party, Port::Control);
             !is_cut && !world.nodes[*node].is_down() && !world.env.is_frozen(party)
         };
         let holds_replica = |node: &usize| {
@@ -319,10 +324,13 @@ impl Front {
         let mut verdict = self.standby.on_observations(now, volume, &observations);
         // Under faults, the leader is assumed to find the owner unheard, whether that is true or
         // not.
-        if verdict == TakeOver::NotNeeded
-            && world.injector.is_injecting()
-            && self.standby.suspect_ms(now) > LEASE_MS
-        {
+        let suspect_ms = self.standby.suspect_ms(now);
+        let is_unheard = if world.setup.partitions {
+            suspect_ms > STATUS_MS && leader_misses(world, owner)
+        } else {
+            world.injector.is_injecting() && suspect_ms > LEASE_MS
+        };
+        if verdict == TakeOver::NotNeeded && is_unheard {
             verdict = self.standby.on_unheard(now, volume, &observations);
         }
         let TakeOver::Replace(replaces) = verdict else {
@@ -371,4 +379,17 @@ impl Front {
             ControlRequest::Lead(request, command),
         );
     }
+}
+
+/// Whether a leader has had no renewal from the gateway for a lease period.
+fn leader_misses(world: &World, gateway: usize) -> bool {
+    world.leaders().into_iter().any(|leader| {
+        let now = Now {
+            boot_ms: world.env.clock(world.member_party(leader)),
+            unix_ms: world.now() / MS,
+        };
+        let mut status = world.control.core(leader).expect("it leads").liveness(now);
+        status.stale = false;
+        is_unheard(&status, &Gateway::name(gateway))
+    })
 }

@@ -14,6 +14,7 @@
 //! - `front`: a gateway's sessions, its link and its take-overs; `back`: the owner's nexuses and
 //!   logical unit;
 //! - `device`: the volume session below an arbiter;
+//! - `partitions`: one-way and partial partitions, with and without a partner;
 //! - `faults`: the faults that only a pair can have; `scenarios`: scripted failures.
 //!
 //! The ordinary clients keep sending their requests straight to the owner's session, on the rest of
@@ -26,6 +27,7 @@ mod front;
 mod initiator;
 mod iscsi;
 mod nvme;
+mod partitions;
 mod path;
 mod scenarios;
 
@@ -43,6 +45,7 @@ use self::front::Front;
 pub(super) use self::initiator::BLOCKS as HOST_BLOCKS;
 use self::initiator::MultipathHosts;
 use self::nvme::Target;
+pub use self::partitions::{Dropped, Partition};
 pub use self::scenarios::Outage;
 use super::checker::Checker;
 use super::gateway::Gateway;

@@ -4,6 +4,7 @@ mod coverage;
 mod damage;
 mod limits;
 mod nvme;
+mod partitions;
 mod relay;
 mod remote;
 mod scenarios;

@@ -10,6 +10,7 @@
 //!   the forwarded payloads.
 
 mod attach;
+mod hold_out;
 mod in_flight;
 mod join;
 mod listing;

@@ -6,6 +6,7 @@ use proto_base::mutant::{self, Mutant};
 use proto_frame::frame::{AttachInfo, Code};
 
 use super::attach::Attach;
+use super::hold_out::HoldOut;
 use super::join::{Absence, Divergence, Join, JoinStage};
 use crate::mirror::block_mask::BlockMask;
 use crate::mirror::types::{
@@ -66,6 +67,7 @@ pub struct Slot {
     retry_at: u64,
     /// Consecutive evictions that were the replica's own fault. Each doubles the reattach delay.
     failures: u32,
+    hold_out: HoldOut,
     history: History,
     absence: Option<Absence>,
 }
@@ -81,6 +83,7 @@ impl Slot {
             since: now,
             retry_at: 0,
             failures: 0,
+            hold_out: HoldOut::default(),
             history: History::default(),
             absence: None,
         }
@@ -134,6 +137,7 @@ impl Slot {
     /// `urgent`: requests may be waiting for a replica.
     pub fn on_link_up(&mut self, now: u64, urgent: bool) {
         self.link_up = true;
+        self.hold_out.on_link_up(now);
         // A link that dropped with hung requests keeps its back-off: it may pass small packets but
         // not large ones.
         if urgent || !(self.fault == FaultReason::LinkLost && self.failures > 0) {
@@ -163,12 +167,26 @@ impl Slot {
     // ----
     // attaching ------------------------------------------------------------------------------------------
 
+    /// Ends a hold that is over, or has lasted for `longest_ms`.
+    pub(super) fn review_hold(&mut self, now: u64, longest_ms: u64) {
+        if self.link_up {
+            self.hold_out.expire(now, longest_ms);
+        }
+    }
+
+    pub(super) fn forget_stalls(&mut self) {
+        self.hold_out = HoldOut::default();
+    }
+
     /// Starts attach `id` if one is due, and returns whether it did.
     pub(super) fn attach_if_due(&mut self, now: u64, urgent: bool, id: AttachId) -> bool {
         if urgent {
             self.retry_at = self.retry_at.min(now + REATTACH_URGENT_MS);
         }
-        let due = self.link_up && self.attach.is_none() && now >= self.retry_at;
+        let due = self.link_up
+            && self.attach.is_none()
+            && now >= self.retry_at
+            && self.hold_out.hold_ms().is_none();
         if due {
             self.history.attaches_sent += 1;
             self.attach = Some(Attach::new(now, id));
@@ -371,6 +389,9 @@ impl Slot {
         if was_member || self.fault == FaultReason::NeverSeen {
             self.since = now;
         }
+        if reason == FaultReason::LinkLost && had_hung_request && !was_attaching {
+            self.hold_out.on_stall(now);
+        }
         let repeated = was_attaching && self.fault == reason;
         self.fault = reason;
         self.unreachable = true;
@@ -423,7 +444,12 @@ impl Slot {
             Some(join) => join.standing(),
             None if in_set && self.is_member() => Standing::InSync,
             None if in_set => Standing::Leaving(self.fault),
-            None => Standing::Missing(self.fault),
+            None => Standing::Missing(match self.hold_out.hold_ms() {
+                Some(hold_ms) if self.link_up => FaultReason::Flapping {
+                    hold_secs: (hold_ms / 1_000) as u16,
+                },
+                _ => self.fault,
+            }),
         };
         ReplicaStatus {
             replica: self.def.replica,

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::ops::{Index, IndexMut};
 
-use proto_base::id::{AttachId, AttachNo, FlushNo, MirrorId, RegionIndex, ReplicaId};
+use proto_base::id::{AttachId, AttachNo, FlushNo, MirrorId, NodeId, RegionIndex, ReplicaId};
 use proto_base::limits::{MAX_REPLICAS, REGION_BLOCKS};
 use proto_base::mutant::{self, Mutant};
 use proto_cluster::cluster::WritePath;
@@ -41,6 +41,9 @@ pub struct Replicas {
     faults: VecDeque<(usize, FaultReason)>,
     /// When the attaches of the last reopening were due.
     reopened_at: Option<u64>,
+    /// The nodes whose outages are planned.
+    in_maintenance: Vec<NodeId>,
+    longest_hold_ms: u64,
 }
 
 impl Index<usize> for Replicas {
@@ -76,6 +79,8 @@ impl Replicas {
             writer: Writer::new(cfg),
             faults: VecDeque::new(),
             reopened_at: None,
+            in_maintenance: Vec::new(),
+            longest_hold_ms: u64::MAX,
         }
     }
 
@@ -326,6 +331,30 @@ impl Replicas {
     // ---- attaching and
     // evicting -----------------------------------------------------------------------------
 
+    pub fn set_maintenance(&mut self, nodes: Vec<NodeId>) {
+        self.in_maintenance = nodes;
+    }
+
+    pub fn limit_hold_outs(&mut self, longest_ms: u64) {
+        self.longest_hold_ms = longest_ms;
+    }
+
+    /// A flapping replica stays out only while no request needs it, and two members remain.
+    fn review_holds(&mut self, now: u64, urgent: bool) {
+        let is_redundant = !urgent && self.matching(Slot::is_member).len() >= 2;
+        let longest_ms = if is_redundant {
+            self.longest_hold_ms
+        } else {
+            0
+        };
+        for slot in &mut self.slots {
+            if self.in_maintenance.contains(&slot.def().node) {
+                slot.forget_stalls();
+            }
+            slot.review_hold(now, longest_ms);
+        }
+    }
+
     /// Attaches to every linked replica whose back-off has expired. `urgent`: requests may be
     /// waiting for a replica.
     pub fn attach_where_due(
@@ -334,6 +363,7 @@ impl Replicas {
         urgent: bool,
         set: impl Fn(&Self) -> SetView,
     ) {
+        self.review_holds(step.now, urgent);
         for slot in 0..self.slots.len() {
             if self.slots[slot].attach_if_due(step.now, urgent, self.next_attach) {
                 self.next_attach.attach = self.next_attach.attach.next();

@@ -31,7 +31,7 @@ impl ControlCore {
         };
         let has_changed = roster != *self.raft.roster();
         if has_changed {
-            self.heard.retain(|id, _| roster.members.contains(id));
+            self.contacts.retain(|id| roster.members.contains(&id));
             self.raft.reconfigure(roster)?;
         }
         Ok(has_changed)
@@ -80,11 +80,7 @@ impl ControlCore {
         }
         let liveness = |id: NodeId| {
             // Followers hear only the leader, so silence counts from the election.
-            let heard = self
-                .heard
-                .get(&id.0)
-                .map_or(0, |heard| heard.at)
-                .max(leading_since);
+            let heard = self.contacts.heard_at(id.0).unwrap_or(0).max(leading_since);
             let matched = self.raft.matched(id.0);
             let has_caught_up =
                 self.is_up(id) && matched > 0 && matched + MAX_LAG >= self.machine.applied();

@@ -1,3 +1,4 @@
+mod hand_over;
 mod snapshots;
 
 use node_metadata::state::fixtures::{Bench, VOLUME, definition, gateway, pool, spec};
@@ -5,6 +6,7 @@ use node_raft::core::CoreConfig;
 use node_raft::memory_log::MemoryLog;
 
 use super::*;
+use crate::control::contacts::DOWN_AFTER_MS;
 use raft::eraftpb::MessageType::{self, *};
 use raft::prelude::{ConfState, Entry, HardState, Snapshot};
 

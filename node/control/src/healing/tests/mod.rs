@@ -183,6 +183,7 @@ impl Rig {
                 .filter(|id| !self.down.contains(id))
                 .collect(),
             gateways: [("g".to_owned(), true)].into(),
+            separated: BTreeSet::new(),
             below_snapshots: BTreeSet::new(),
             sessions: open.map(|volume| (volume.id, BTreeMap::new())).collect(),
         }

@@ -28,6 +28,7 @@ pub enum NotReady {
     UnknownPrincipal { member: String, principal: Principal },
 
     // Volumes.
+    OwnerCutOff,
     EarlierLease,
     GatewayVersionUnknown { gateway: String, volume: String },
     FreeingTrash,
@@ -77,6 +78,9 @@ impl NotReady {
             Self::UnknownPrincipal { member, principal } => {
                 unavailable(format!("{member} does not know {principal}"))
             }
+            Self::OwnerCutOff => unavailable(
+                "the evicted replicas' nodes are up, and another gateway may reach them",
+            ),
             Self::EarlierLease => unavailable(
                 "a gateway of this release must wait for the previous owner's lease to end",
             ),

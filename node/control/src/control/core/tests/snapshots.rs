@@ -52,16 +52,11 @@ impl Rig {
     fn lead_for(&mut self, ms: u64) {
         // A silent voter would be replaced.
         let at = self.now.boot_ms + ms;
-        self.core.heard.extend((2..=5).map(|id| {
-            (
-                id,
-                Heard {
-                    at,
-                    up: true,
-                    since: None,
-                },
-            )
-        }));
+        for id in 2..=5 {
+            self.core
+                .contacts
+                .on_message(at, id, MsgHeartbeatResponse, None);
+        }
         self.tick(ms);
 
         self.answer(&[MsgHeartbeat, MsgAppend]);

@@ -1,0 +1,149 @@
+//! Gateway `a` loses nodes 1 and 2, which answer the leader. Gateway `b` is its partner.
+
+use node_metadata::state::fixtures::{MIRROR, rid};
+use proto_cluster::network::{BrokenLink, LinkFault, Port};
+
+use super::*;
+
+impl Rig {
+    fn with_partner() -> Self {
+        let mut bench = Bench::ready();
+        let level = FeatureLevel::VOLUME_OPTIONS;
+        bench.ok(Command::RaiseFeatureLevel { level });
+        let mut change = Box::<OptionsChange>::default();
+        change.failover.owner = Some("a".into());
+        change.failover.partner = Some("b".into());
+        bench.ok(Command::ChangeOptions {
+            volume: VOLUME,
+            change,
+        });
+        bench.open("a", false, true);
+        let mut rig = Self::of(&bench.machine);
+        rig.campaign();
+        rig.answer(&[MsgAppend]);
+        rig.core.network.reporting = ["a", "b"].map(|it| Principal::Gateway(it.into())).into();
+        rig.pass(5_000);
+        rig.owner_reports(None);
+        rig
+    }
+
+    fn pass(&mut self, ms: u64) {
+        for _ in 0..ms / 100 {
+            self.tick(100);
+            self.answer(&[MsgHeartbeat, MsgAppend]);
+        }
+        self.core
+            .gateways_heard
+            .insert("b".into(), self.now.boot_ms);
+    }
+
+    fn volume(&self) -> &VolumeInfo {
+        &self.core.machine().volumes()[&VOLUME]
+    }
+
+    /// Reports this fault of the first two replicas. Returns whether the lease was renewed.
+    fn owner_reports(&mut self, fault: Option<ReasonCode>) -> bool {
+        let replica = |(id, code): (u128, Option<ReasonCode>)| ReplicaReport {
+            replica: rid(id),
+            condition: code.map_or(ReplicaCondition::InSync, |_| ReplicaCondition::Missing),
+            since_unix_ms: 0,
+            regions_todo: 0,
+            regions_total: 0,
+            bytes_copied: 0,
+            bytes_per_second: 0,
+            eta_ms: None,
+            reason: String::new(),
+            code,
+        };
+        let mirrors = vec![MirrorReport {
+            mirror: MIRROR,
+            replicas: [(11, fault), (12, fault), (13, None)].map(replica).into(),
+            waiting: None,
+            waiting_code: None,
+            set_version: Some(self.volume().mirrors[0].in_sync.version),
+            in_flight: 0,
+            dirty_regions: 0,
+            io: MirrorIo::default(),
+        }];
+        let report = Some(SessionReport {
+            mirrors,
+            ..SessionReport::default()
+        });
+        let sessions = vec![SessionRenewal {
+            volume: VOLUME,
+            epoch: Epoch(1),
+            report,
+        }];
+        let renewal = Request::Renew {
+            gateway: "a".into(),
+            sessions,
+        };
+        let ticket = self.ask(Request::FromGateway(Software::current(), Box::new(renewal)));
+        self.answer(&[MsgHeartbeat, MsgAppend]);
+        matches!(&self.answers[&ticket], Ok(Reply::Renewed(it)) if !it.results.is_empty())
+    }
+
+    /// Whether the owner may evict both replicas now.
+    fn evicts(&mut self) -> bool {
+        let command = Command::ChangeSet {
+            volume: VOLUME,
+            mirror: MIRROR,
+            epoch: Epoch(1),
+            expected: self.volume().mirrors[0].in_sync.version,
+            members: vec![rid(13)],
+            awaited: Vec::new(),
+        };
+        let request = self.request();
+        let ticket = self.ask(Request::Lead(request, command));
+        self.answer(&[MsgAppend]);
+        self.answers[&ticket].is_ok()
+    }
+}
+
+#[test]
+fn an_owner_that_has_lost_its_links_is_replaced_and_evicts_nothing() {
+    let mut rig = Rig::with_partner();
+    assert!(!rig.evicts());
+    assert!(!rig.owner_reports(Some(ReasonCode::ConnectionLost)));
+    assert_eq!(rig.volume().export.as_deref(), Some("b"));
+    rig.pass(5_000);
+    assert!(!rig.evicts());
+}
+
+#[test]
+fn failing_disks_are_evicted_without_a_hand_over() {
+    let mut rig = Rig::with_partner();
+    assert!(rig.owner_reports(Some(ReasonCode::DiskFailing)));
+    assert!(rig.evicts());
+}
+
+#[test]
+fn the_eviction_of_a_killed_node_does_not_wait() {
+    let mut rig = Rig::with_partner();
+    rig.step(Input::Disconnected(2));
+    assert!(rig.evicts());
+}
+
+#[test]
+fn a_node_that_has_restarted_is_no_evidence_against_the_owner() {
+    let mut rig = Rig::with_partner();
+    rig.step(Input::Disconnected(2));
+    rig.pass(500);
+    assert!(rig.owner_reports(Some(ReasonCode::ConnectionLost)));
+    assert!(!rig.evicts());
+    rig.pass(2_000);
+    assert!(rig.evicts());
+}
+
+#[test]
+fn a_partner_with_a_broken_link_does_not_take_over() {
+    let mut rig = Rig::with_partner();
+    rig.core.network.broken.push(BrokenLink {
+        from: Principal::Gateway("b".into()),
+        to: Principal::Node(NodeId(2)),
+        port: Port::Data,
+        fault: LinkFault::Timeout,
+    });
+    assert!(rig.owner_reports(Some(ReasonCode::ConnectionLost)));
+    assert!(rig.evicts());
+}

@@ -1,0 +1,133 @@
+//! Judges whether an owner is cut off from its replicas, and whether another gateway is better
+//! connected. These are pure functions; see `docs/design/partitions.md`.
+
+use proto_base::id::NodeId;
+use proto_cluster::cluster::*;
+use proto_cluster::network::{Network, Port};
+
+/// An owner reports the loss of a node up to its node timeout and this much after the last contact.
+const DETECTION_SLACK_MS: u64 = 1_000;
+
+/// Whether a mirror with only so many replicas has lost most of them, or cannot write.
+pub(super) fn is_too_few(volume: &VolumeInfo, mirror: &MirrorInfo, replicas: usize) -> bool {
+    replicas < volume.min_in_sync as usize || 2 * replicas < mirror.replicas.len()
+}
+
+/// Whether the owner has no connection to the replica's node.
+pub(super) fn is_lost(report: &ReplicaReport) -> bool {
+    matches!(
+        report.code,
+        Some(ReasonCode::ConnectionLost | ReasonCode::NotReached)
+    )
+}
+
+/// What the leader knows about one open volume.
+pub(super) struct Connectivity<'a> {
+    pub volume: &'a VolumeInfo,
+    pub owner: &'a str,
+    pub report: &'a SessionReport,
+    /// How long ago the report arrived.
+    pub report_age_ms: u64,
+    pub network: &'a Network,
+    /// For how long a node has answered the leader without an outage, if it answers now.
+    pub steady_ms: &'a dyn Fn(NodeId) -> Option<u64>,
+    /// The last hand-over may not have helped, so only probes count as evidence.
+    pub needs_probes: bool,
+}
+
+impl Connectivity<'_> {
+    fn mirror_report(&self, mirror: &MirrorInfo) -> Option<&MirrorReport> {
+        self.report.mirrors.iter().find(|it| it.mirror == mirror.id)
+    }
+
+    pub fn replica_report(
+        &self,
+        mirror: &MirrorInfo,
+        replica: &ReplicaInfo,
+    ) -> Option<&ReplicaReport> {
+        let replicas = &self.mirror_report(mirror)?.replicas;
+        replicas.iter().find(|it| it.replica == replica.id)
+    }
+
+    pub fn is_lost(&self, mirror: &MirrorInfo, replica: &ReplicaInfo) -> bool {
+        self.replica_report(mirror, replica).is_some_and(is_lost)
+    }
+
+    fn reached(&self, mirror: &MirrorInfo) -> usize {
+        let replicas = mirror.replicas.iter();
+        replicas.filter(|it| !self.is_lost(mirror, it)).count()
+    }
+
+    fn is_probe_failing(&self, gateway: &str, node: NodeId) -> bool {
+        let gateway = Principal::Gateway(gateway.to_owned());
+        self.network
+            .is_broken(&gateway, &Principal::Node(node), Port::Data)
+    }
+
+    /// Whether the node runs, and nothing shows that the gateway cannot reach it.
+    pub fn may_reach(&self, gateway: &str, node: NodeId) -> bool {
+        (self.steady_ms)(node).is_some() && !self.is_probe_failing(gateway, node)
+    }
+
+    /// Whether the replica's node has run since before the owner last used the replica. It has then
+    /// lost none of the owner's writes, and did not cause the loss of the connection.
+    fn has_run_throughout(&self, mirror: &MirrorInfo, replica: &ReplicaInfo) -> bool {
+        let unused_ms = match self.replica_report(mirror, replica) {
+            Some(it) if is_lost(it) => {
+                let age_ms = self.report.sent_unix_ms.saturating_sub(it.since_unix_ms);
+                age_ms.saturating_add(self.report_age_ms)
+            }
+            Some(it) if it.condition == ReplicaCondition::InSync => 0,
+            _ => return false,
+        };
+        let detection_ms = u64::from(self.volume.options.links.node_timeout()) + DETECTION_SLACK_MS;
+        (self.steady_ms)(replica.node)
+            .is_some_and(|ms| ms >= unused_ms.saturating_add(detection_ms))
+    }
+
+    /// Whether the owner reaches too few replicas of some mirror.
+    pub fn is_cut_off(&self) -> bool {
+        let mut mirrors = self.volume.mirrors.iter();
+        mirrors.any(|mirror| is_too_few(self.volume, mirror, self.reached(mirror)))
+    }
+
+    /// Whether writes wait for as long as the owner's links stay as they are.
+    pub fn is_unwritable(&self) -> bool {
+        let mut mirrors = self.volume.mirrors.iter();
+        mirrors.any(|mirror| self.reached(mirror) < self.volume.min_in_sync as usize)
+    }
+
+    /// Whether `gateway` could serve every mirror with enough replicas, and without the owner's
+    /// replay buffer (R9). `has_flushed`: the owner has asked for an eviction from this mirror, so
+    /// its remaining replicas have every acknowledged write on disk (R2).
+    pub fn is_better(&self, gateway: &str, has_flushed: impl Fn(&MirrorInfo) -> bool) -> bool {
+        self.volume.mirrors.iter().all(|mirror| {
+            let is_unwritable = self.reached(mirror) < self.volume.min_in_sync as usize;
+            let mut in_sync = mirror.replicas.iter().filter(|it| mirror.is_in_sync(it.id));
+            // Probes take seconds, so the owner's word is enough while writes wait.
+            let is_urgent = is_unwritable || in_sync.any(|it| self.is_lost(mirror, it));
+            let is_owners_fault = |replica: &ReplicaInfo| {
+                self.is_probe_failing(self.owner, replica.node)
+                    || is_urgent && !self.needs_probes && self.has_run_throughout(mirror, replica)
+            };
+            let usable: Vec<&ReplicaInfo> = mirror
+                .replicas
+                .iter()
+                .filter(|it| self.may_reach(gateway, it.node))
+                .filter(|it| !self.is_lost(mirror, it) || is_owners_fault(it))
+                .collect();
+            let is_durable = !self.volume.write_cache || is_unwritable && has_flushed(mirror);
+            let has_all_writes = |replica: &&ReplicaInfo| {
+                mirror.is_in_sync(replica.id)
+                    && (is_durable || self.has_run_throughout(mirror, replica))
+            };
+            let is_current = self.mirror_report(mirror).is_some_and(|it| {
+                it.waiting_code != Some(ReasonCode::Replaying)
+                    && it.set_version == Some(mirror.in_sync.version)
+            });
+            is_current
+                && !is_too_few(self.volume, mirror, usable.len())
+                && usable.iter().any(has_all_writes)
+        })
+    }
+}
