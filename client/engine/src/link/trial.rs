@@ -40,3 +40,74 @@ pub(super) async fn carry_large_packets(wire: Wire, silence: Duration) -> Result
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::io::{Read, Write};
+    use std::net::{TcpListener, TcpStream};
+
+    use proto_base::id::NodeId;
+    use proto_frame::frame::{Header, Reply};
+    use tokio::sync::Notify;
+
+    use super::*;
+    use crate::link::{LinkConfig, LinkEvents, LinkQueue, run};
+
+    /// Answers the handshake and so many pings. The connection stays open.
+    fn answer(listener: &TcpListener, pings: usize) -> TcpStream {
+        let (mut socket, _) = listener.accept().unwrap();
+        for _ in 0..=pings {
+            let mut head = [0; HEADER_LEN];
+            socket.read_exact(&mut head).unwrap();
+            let header = Header::decode(&head).unwrap();
+            socket
+                .read_exact(&mut vec![0; header.body_len as usize])
+                .unwrap();
+            let reply = Reply::Done(header.kind).encode(0, AttachId::default(), header.tag);
+            socket.write_all(&reply.head).unwrap();
+        }
+        socket
+    }
+
+    #[derive(Default)]
+    struct Events {
+        downs: Cell<u32>,
+        returned: Notify,
+    }
+
+    impl LinkEvents for Events {
+        fn up(&self, _: NodeId) {
+            if self.downs.get() > 0 {
+                self.returned.notify_one();
+            }
+        }
+        fn down(&self, _: NodeId) {
+            self.downs.set(self.downs.get() + 1);
+        }
+        fn replies(&self, _: NodeId, _: &mut Vec<(Header, Reply)>) {}
+    }
+
+    #[tokio::test]
+    async fn a_silent_link_returns_only_once_its_path_has_carried_a_whole_burst() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let queue = LinkQueue::to(listener.local_addr().unwrap().to_string());
+        // The link, a trial of which 1,500 bytes pass, a trial that passes, and the link again.
+        let _node = std::thread::spawn(move || {
+            [0, 1_500 / HEADER_LEN, PINGS, 0].map(|pings| answer(&listener, pings))
+        });
+        let config = LinkConfig {
+            node: NodeId(1),
+            cluster: Default::default(),
+            volume: Default::default(),
+            name: "gateway".into(),
+        };
+        let events = Events::default();
+        tokio::select! {
+            () = run(config, &queue, &events) => unreachable!("a link never ends"),
+            () = events.returned.notified() => {}
+            () = tokio::time::sleep(Duration::from_secs(60)) => panic!("the link did not return"),
+        }
+        assert_eq!(events.downs.get(), 2);
+    }
+}
