@@ -15,7 +15,7 @@ use super::checker::Checker;
 use super::damage::GatewayFate;
 use super::faults::Fault;
 use super::outages::Stop;
-use super::pair::{Outage, Partition};
+use super::pair::{self, Outage};
 use super::relay::RelaySetup;
 use super::run::{Failure, run_scenario, run_seed};
 use super::setup::Setup;
@@ -276,11 +276,11 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::StoreSetEarly => plan(&[MetadataOld]),
         Mutant::DeafOwnerEvicts => plan(&[Waits]).partition(|world| {
             world.setup.pair = false;
-            world.survive_partition(Partition::DEAF_OWNER);
+            world.survive_partition(pair::Partition::DEAF_OWNER);
         }),
         Mutant::CutOffOwnerEvicts => plan(&[Waits]).partition(|world| {
             world.setup.pair = true;
-            world.survive_partition(Partition::OWNER_WITHOUT_DATA);
+            world.survive_partition(pair::Partition::OWNER_WITHOUT_DATA);
         }),
         Mutant::OneLeftOut => plan(&[Quiet]).only(&[TakeOver]).single(),
         Mutant::SilentLoss => plan(&[Register]).only(&[PowerCutAll, TakeOver, KillGateway]),

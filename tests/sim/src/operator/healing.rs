@@ -205,6 +205,7 @@ impl World {
             ))
         };
         let facts = Facts {
+            separated: Default::default(),
             view,
             unix_ms: self.env.now() / MS,
             up: nodes.map(|node| NodeId(node as u64 + 1)).collect(),
