@@ -56,6 +56,7 @@ pub enum DriverError {
 
 #[allow(clippy::large_enum_variant, reason = "control requests are rare")]
 enum Event {
+    Network(proto_cluster::network::Network),
     Messages(Vec<Message>),
     Request(Request, oneshot::Sender<Result<Reply, Refused>>),
     Software(u64, Software),
@@ -159,6 +160,11 @@ impl ControlHandle {
     pub async fn peer_software(&self, from: u64, software: Software) {
         // It fails only once the driver has ended, which `messages` reports.
         let _ = self.events.send(Event::Software(from, software)).await;
+    }
+
+    /// Gives the core the results of the probes.
+    pub(crate) async fn set_network(&self, network: proto_cluster::network::Network) {
+        let _ = self.events.send(Event::Network(network)).await;
     }
 
     /// Returns a guard that reports the end of the stream from this peer when it is dropped.
@@ -439,6 +445,7 @@ impl Driver {
                 None => return Ok(()),
                 Some(Event::Messages(messages)) => Input::Messages(messages),
                 Some(Event::Software(id, software)) => Input::Software(id, software),
+                Some(Event::Network(network)) => Input::Network(network),
                 Some(Event::Disconnected(id)) => Input::Disconnected(id),
                 Some(Event::Request(request, answer)) => {
                     self.last_ticket += 1;

@@ -76,7 +76,7 @@ pub struct Services {
     sources: Arc<stats::Sources>,
     switchboard: remote::Switchboard,
     hosts: Arc<hosts::HostTable>,
-    links: Arc<std::sync::Mutex<proto_probe::table::LinkTable>>,
+    links: Arc<network::LinkReports>,
     notifiers: Arc<notifiers::NotifierTable>,
     pub(crate) raft_streams: InboundStreams,
 }

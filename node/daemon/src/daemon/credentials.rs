@@ -72,6 +72,7 @@ pub(super) async fn keep(
             keys,
             tokens,
             services.prober().monitor(tls.clone()),
+            services.publish_network(handle),
             services.report_own_host()
         );
         std::future::pending().await
@@ -145,9 +146,10 @@ async fn revoke_future_dated_tokens(services: &Services, handle: &ControlHandle)
         if !view.security.tokens.iter().any(is_suspect) {
             continue;
         }
-        let Some(ClusterStatus { view, hosts, .. }) = services.status_if_leading().await else {
+        let Some(ClusterStatus { view, .. }) = services.status_if_leading().await else {
             continue;
         };
+        let hosts = services.reported_hosts(&view);
         let agreeing = hosts
             .iter()
             .filter(|host| host.daemon.member_id().is_some() && !host.has_clock_skew());

@@ -68,14 +68,25 @@ pub(super) fn is_listed(view: &ClusterView, daemon: &Principal) -> bool {
 impl Services {
     /// Adds the hosts' reports to a status of the core.
     pub(super) fn with_hosts(&self, mut status: ClusterStatus) -> ClusterStatus {
-        let reports = self.hosts.current();
-        let listed = reports
-            .values()
-            .map(|(_, host)| host)
-            .filter(|host| is_listed(&status.view, &host.daemon));
-        status.hosts = listed.cloned().collect();
-        status.network = self.network();
+        let mut hosts = self.reported_hosts(&status.view);
+        for found in status.hosts {
+            match hosts.iter_mut().find(|host| host.daemon == found.daemon) {
+                Some(host) => host.reasons.extend(found.reasons),
+                None => hosts.push(found),
+            }
+        }
+        status.hosts = hosts;
         status
+    }
+
+    /// The daemons' own reports. Only these tell their clocks.
+    pub(crate) fn reported_hosts(&self, view: &ClusterView) -> Vec<HostStatus> {
+        let reports = self.hosts.current();
+        let hosts = reports.values().map(|(_, host)| host);
+        hosts
+            .filter(|host| is_listed(view, &host.daemon))
+            .cloned()
+            .collect()
     }
 
     /// Reports on this member's host to the leader. Never returns.

@@ -1,6 +1,7 @@
 //! The `Links` gRPC service, with which the leader collects the daemons' failing probes.
 
-use std::sync::{MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use proto_cluster::json::from_document;
 use proto_cluster::network::{LinkReport, Network};
@@ -12,6 +13,17 @@ use super::hosts::is_listed;
 use super::*;
 use crate::control::driver::now;
 
+/// Old reports are dropped this often, even if no new one arrives.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(2);
+/// Reports within this time are judged together.
+const PAUSE: Duration = Duration::from_millis(100);
+
+#[derive(Default)]
+pub(super) struct LinkReports {
+    table: Mutex<LinkTable>,
+    arrived: tokio::sync::Notify,
+}
+
 impl Services {
     pub(crate) fn prober(&self) -> Prober {
         let formed = self.formed.clone();
@@ -21,12 +33,25 @@ impl Services {
         })
     }
 
-    pub(super) fn network(&self) -> Network {
-        self.link_table().network(now().boot_ms)
+    /// Tells the core of each change. Never returns.
+    pub(crate) async fn publish_network(&self, handle: &ControlHandle) {
+        let mut published = Network::default();
+        loop {
+            let _ = tokio::time::timeout(EXPIRY_INTERVAL, self.links.arrived.notified()).await;
+            let network = self.link_table().network(now().boot_ms);
+            if network != published {
+                published.clone_from(&network);
+                handle.set_network(network).await;
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
     }
 
     fn link_table(&self) -> MutexGuard<'_, LinkTable> {
-        self.links.lock().unwrap_or_else(PoisonError::into_inner)
+        self.links
+            .table
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -52,6 +77,7 @@ impl Links for Services {
         let is_remote = matches!(&report.from, Principal::Gateway(name) if view.is_remote(name));
         if is_listed(view, &report.from) && !is_remote {
             self.link_table().record(now().boot_ms, report);
+            self.links.arrived.notify_one();
         }
         let leader = self.config.id.0;
         Ok(Response::new(pb::LinksReply { leader }))
