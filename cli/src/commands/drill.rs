@@ -173,6 +173,7 @@ impl DrillArgs {
         } else if let Some(user) = self.ssh.clone() {
             Backend::Ssh(backend::ssh::Ssh {
                 user,
+                members: status.view.members.clone(),
                 ports: facts::cluster_ports(&status.view),
                 timeout,
                 undo_after,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use cli_tools::load::Load;
 use futures::future::join_all;
 use proto_cluster::cluster::{ClusterStatus, Principal, VolumeState};
-use proto_cluster::network::LinkFault;
+use proto_cluster::network::{LinkFault, Port};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
@@ -392,7 +392,10 @@ impl Drill {
             check(load)?;
             Ok(match self.cluster.status(false).await {
                 Ok(status) if is_named(&status, wave, fault) => Poll::Ready(()),
-                Ok(_) => Poll::Pending(format!("no link of {} is broken", names(wave))),
+                Ok(_) => Poll::Pending(format!(
+                    "the data port of {} is still reachable",
+                    names(wave)
+                )),
                 Err(failure) => Poll::Pending(failure.to_string()),
             })
         };
@@ -622,7 +625,7 @@ impl Drill {
     }
 }
 
-/// Whether a link to a victim has this fault.
+/// Whether a link to a victim's data port has this fault.
 fn is_named(status: &ClusterStatus, wave: &[Victim], fault: Fault) -> bool {
     let is_victim = |daemon: &Principal| {
         let name = daemon.member_id().map(|id| status::name(&status.view, id));
@@ -630,6 +633,7 @@ fn is_named(status: &ClusterStatus, wave: &[Victim], fault: Fault) -> bool {
     };
     status.network.broken.iter().any(|link| {
         is_victim(&link.to)
+            && link.port == Port::Data
             && matches!(link.fault, LinkFault::Mtu { .. }) == (fault == Fault::DropLarge)
     })
 }

@@ -102,6 +102,7 @@ impl Shell {
     pub(super) fn new(user: String, timeout: Duration) -> Self {
         let ssh = Ssh {
             user,
+            members: Vec::new(),
             ports: BTreeSet::new(),
             timeout: SSH_TIMEOUT,
             undo_after: Duration::ZERO,

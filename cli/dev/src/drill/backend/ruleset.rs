@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use proto_cluster::cluster::{Member, address_host};
+
 use crate::drill::facts::Daemon;
 use crate::drill::scenario::{Fault, LARGE_PACKET_BYTES};
 use crate::failure::{Failure, Outcome};
@@ -10,18 +12,20 @@ use crate::failure::{Failure, Outcome};
 /// The drill's own nftables table. No other table is touched.
 pub(super) const TABLE: &str = "inet md99_drill";
 
-pub(super) async fn addresses_of(daemon: &Daemon) -> Outcome<Vec<IpAddr>> {
-    let Daemon {
-        name, control_addr, ..
-    } = daemon;
-    let found = tokio::net::lookup_host(control_addr)
-        .await
-        .map_err(|error| {
-            Failure::new(format!(
-                "cannot resolve {control_addr}, the address of {name}: {error}"
-            ))
-        })?;
-    Ok(found.map(|addr| addr.ip()).collect())
+/// The control and data addresses of the daemon's host.
+pub(super) async fn addresses_of(daemon: &Daemon, members: &[Member]) -> Outcome<BTreeSet<IpAddr>> {
+    let host = address_host(&daemon.control_addr);
+    let nodes = members
+        .iter()
+        .filter(|it| address_host(&it.control_addr) == host && !it.data_addr.is_empty());
+    let mut ips = BTreeSet::new();
+    for addr in nodes.map(|it| &it.data_addr).chain([&daemon.control_addr]) {
+        let found = tokio::net::lookup_host(addr).await;
+        let found =
+            found.map_err(|error| Failure::new(format!("cannot resolve {addr}: {error}")))?;
+        ips.extend(found.map(|addr| addr.ip()));
+    }
+    Ok(ips)
 }
 
 /// Drops only the cluster's ports, so ssh keeps working on any port. `peers` is the other end of a

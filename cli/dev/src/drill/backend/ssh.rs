@@ -24,6 +24,9 @@ pub struct Ssh {
     pub user: String,
     /// The TCP ports that a cut blocks.
     pub ports: BTreeSet<u16>,
+    /// They tell which data addresses a host has.
+    #[doc(hidden)]
+    pub members: Vec<proto_cluster::cluster::Member>,
     /// How long one script may take.
     pub timeout: Duration,
     /// When a host removes a fault by itself.
@@ -57,7 +60,7 @@ impl Ssh {
     pub(super) async fn inject(&self, victims: &[Victim], fault: Fault) -> Outcome {
         let mut peers = Vec::new();
         for peer in victims.iter().filter_map(|victim| victim.peer.as_ref()) {
-            peers.extend(addresses_of(peer).await?);
+            peers.extend(addresses_of(peer, &self.members).await?);
         }
         let rules = ruleset(fault, &self.ports, &peers);
         self.on_hosts(daemons(victims), |daemon| {
