@@ -27,6 +27,8 @@ words! {
         // The cluster and its daemons.
         NoQuorum = "no-quorum",
         MemberDown = "member-down",
+        MemberLagging = "member-lagging",
+        MemberFlapping = "member-flapping",
         MemberLeaving = "member-leaving",
         MemberRemoved = "member-removed",
         Maintenance = "maintenance",
@@ -50,6 +52,11 @@ words! {
         CaRotating = "ca-rotating",
         CaRotationMissed = "ca-rotation-missed",
         ClockSkew = "clock-skew",
+
+        // The network.
+        LinkBroken = "link-broken",
+        HostUnreachable = "host-unreachable",
+        MtuMismatch = "mtu-mismatch",
 
         // A pool.
         PoolFull = "pool-full",
