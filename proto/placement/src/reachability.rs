@@ -10,14 +10,22 @@ use proto_cluster::network::{Network, Port};
 /// known not to.
 pub fn is_cut_off_for_data(view: &ClusterView, network: &Network, node: NodeId) -> bool {
     let failing: Vec<&Principal> = network.cut_off_from(node, Port::Data).collect();
+    if failing.is_empty() {
+        return false;
+    }
     let host_of = |id| view.member(id).map(|it| address_host(&it.control_addr));
     let is_elsewhere = |daemon: &&Principal| match daemon {
         Principal::Node(id) => host_of(*id) != host_of(node),
         Principal::Gateway(name) => view.gateway(name).and_then(|it| it.host()) != host_of(node),
         Principal::Witness(_) | Principal::Admin(_) => false,
     };
-    let mut others = network.reporting.iter().filter(is_elsewhere);
-    !failing.is_empty() && others.all(|daemon| failing.contains(&daemon))
+    let mut others: Vec<&Principal> = network.reporting.iter().filter(is_elsewhere).collect();
+    if others.is_empty() {
+        // In a development cluster, each node stands for a host.
+        let is_other_node = |it: &&Principal| matches!(it, Principal::Node(id) if *id != node);
+        others.extend(network.reporting.iter().filter(is_other_node));
+    }
+    others.iter().all(|daemon| failing.contains(daemon))
 }
 
 /// The pairs of members between which raft does not work, in both orders. Raft needs a connection

@@ -32,6 +32,9 @@ struct Contact {
     /// The index at which its log is stuck behind the leader's, and since when.
     stuck: Option<(u64, BootMs)>,
     flaps: Flaps,
+    /// The present outage is one of `flaps`.
+    is_outage_counted: bool,
+    flapping_until: BootMs,
 }
 
 impl Contact {
@@ -44,6 +47,9 @@ impl Contact {
         if self.is_up != is_up {
             self.is_up = is_up;
             self.changed_at = Some(now);
+        }
+        if is_up && std::mem::take(&mut self.is_outage_counted) {
+            self.flapping_until = now + self.flaps.hold_ms().min(MAX_FLAPPING_MS);
         }
     }
 }
@@ -94,6 +100,7 @@ impl Contacts {
                 peer.set_up(now, false);
                 if leading_since.is_some() && peer.steady_since.is_some() && !was_paused {
                     peer.flaps.record(now);
+                    peer.is_outage_counted = true;
                 }
             }
         }
@@ -102,6 +109,7 @@ impl Contacts {
     pub fn forget_outages(&mut self, id: u64) {
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.flaps = Flaps::default();
+            peer.flapping_until = 0;
         }
     }
 
@@ -129,14 +137,6 @@ impl Contacts {
             .filter(|_| now <= peer.heard_at + ANSWERING_WITHIN_MS)
     }
 
-    /// Whether the peer is up, but has not been for long enough after repeated outages.
-    pub fn is_flapping(&self, now: BootMs, id: u64) -> bool {
-        self.peers.get(&id).is_some_and(|peer| {
-            let hold_ms = peer.flaps.hold_ms().min(MAX_FLAPPING_MS);
-            peer.is_up && peer.changed_at.is_some_and(|at| now < at + hold_ms)
-        })
-    }
-
     /// What is wrong with a peer that answers.
     pub fn problem(&self, now: BootMs, id: u64) -> Option<Reason> {
         let peer = self.peers.get(&id)?;
@@ -146,7 +146,7 @@ impl Contacts {
             let next = "run `cluster check-network`, and check the disk of its state directory";
             return Some(Reason::new(ReasonCode::MemberLagging, cause).with_next(next));
         }
-        self.is_flapping(now, id).then(|| {
+        (peer.is_up && now < peer.flapping_until).then(|| {
             let outages = peer.flaps.outages();
             let cause = format!("it is flapping, and has gone silent {outages} times");
             Reason::new(ReasonCode::MemberFlapping, cause)
@@ -221,6 +221,11 @@ mod tests {
             assert_eq!(leader.verdict(), (true, code));
             leader.run(100, Some(MsgHeartbeatResponse), None);
             assert_eq!(leader.verdict(), (true, None));
+
+            leader.contacts.on_disconnected(PEER);
+            leader.run(3_000, None, None);
+            leader.run(100, Some(MsgHeartbeatResponse), None);
+            assert_eq!(leader.verdict(), (true, None), "after a later restart");
         }
     }
 }

@@ -1,5 +1,7 @@
 //! Scripted failures of a volume with two gateways.
 
+use proto_cluster::network::Port;
+
 use super::Pair;
 use crate::checker::Checker;
 use crate::net::Party;
@@ -23,6 +25,8 @@ pub enum Outage {
     NetworkDown,
     /// The owner reaches only its partner, until long after the nodes are back.
     OwnerCutOff,
+    /// The nodes return with their data ports closed to the owner, which keeps its lease.
+    OwnerFirewalled,
     /// The owner does not return, so the partner must take over in the end.
     OwnerDies,
 }
@@ -64,16 +68,21 @@ impl World {
         }
 
         let away = POWER_CUT
-            + if outage == Outage::OwnerCutOff {
+            + if matches!(outage, Outage::OwnerCutOff | Outage::OwnerFirewalled) {
                 40 * SECOND
             } else {
                 3 * SECOND
             };
         for party in nodes.clone().map(Party::Node).chain([Party::Control]) {
-            pair.cut(self, Party::Gateway(owner), party, away);
+            if outage == Outage::OwnerFirewalled {
+                self.net.block(Party::Gateway(owner), party, Port::Data);
+            } else {
+                pair.cut(self, Party::Gateway(owner), party, away);
+            }
         }
         match outage {
             Outage::OwnerReconnectsLate | Outage::OwnerCutOff => {}
+            Outage::OwnerFirewalled => self.setup.reports_links = true,
             Outage::LeaderMissesOwner => self.start_faults(),
             Outage::NetworkDown => {
                 pair.cut_link(self, away);
@@ -84,6 +93,11 @@ impl World {
         pair.run_for(self, POWER_CUT);
         for node in nodes {
             self.start_node(node);
+        }
+        if outage == Outage::OwnerFirewalled {
+            pair.run_for(self, away - POWER_CUT);
+            self.net.heal_all();
+            self.net.resume_delivery(&mut self.env);
         }
         let writes = pair.hosts.writes;
         pair.expect(

@@ -23,6 +23,7 @@ fn a_live_owner_replays_its_writes_after_all_nodes_lose_power() {
         Outage::LeaderMissesOwner,
         Outage::NetworkDown,
         Outage::OwnerCutOff,
+        Outage::OwnerFirewalled,
     ] {
         for seed in 1..=2 {
             assert_eq!(power_cut(seed, outage).power_ons, 0, "{outage:?}");
