@@ -89,6 +89,7 @@ pub(crate) const GROUPS: &[Group] = &[
         commands: &[
             "add-repository",
             "list-repositories",
+            "move-repository",
             "remove-repository",
             "backup-volume",
             "list-backups",

@@ -15,6 +15,7 @@ mod local_members;
 mod notify;
 #[cfg(test)]
 mod parity;
+mod purges;
 mod released;
 mod repository;
 pub mod setup;
@@ -62,6 +63,8 @@ struct Cli {
     log_format: log::Format,
     #[command(subcommand)]
     command: Command,
+    #[arg(skip)]
+    may_purge: bool,
 }
 
 #[derive(Debug, Subcommand)]
@@ -216,7 +219,9 @@ fn parse(args: &[OsString]) -> Result<Cli, clap::Error> {
     if help::wants_json(&matches) {
         output::select_json();
     }
-    Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
+    let mut cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
+    cli.may_purge = matches.subcommand_name().is_some_and(purges::may_purge);
+    Ok(cli)
 }
 
 /// Runs the command line of this process.
@@ -253,7 +258,11 @@ pub fn main() -> ExitCode {
             if daemon {
                 daemon::ignore_hangups()?;
             }
-            run(cli.config.as_deref(), cli.command).await
+            let config = cli.config.as_deref();
+            if cli.may_purge {
+                return purges::reporting(config, run(config, cli.command)).await;
+            }
+            run(config, cli.command).await
         });
         // Everything that needs a clean shutdown is closed, so do not wait for the remaining tasks.
         runtime.shutdown_background();

@@ -102,7 +102,9 @@ impl RepositoryArgs {
     pub async fn open(&self, location: &Location) -> Outcome<Repository> {
         let access = self.access(location)?;
         let key = self.key_file.as_deref().map(Key::from_file).transpose()?;
-        Ok(Repository::open(location, &access, key.as_ref()).await?)
+        Ok(Repository::open(location, &access, key.as_ref())
+            .await?
+            .without_sentinels())
     }
 }
 

@@ -81,6 +81,17 @@ pub(crate) fn replace_result(result: Option<String>) -> Option<String> {
     std::mem::replace(&mut held, result)
 }
 
+/// Adds a key to the result that [`finish`] prints.
+pub fn extend_result(key: &str, value: Value) {
+    let mut result = replace_result(None)
+        .and_then(|text| serde_json::from_str(&text).ok())
+        .unwrap_or_else(|| json!({}));
+    if result.is_object() {
+        result[key] = value;
+    }
+    replace_result(Some(format!("{result:#}")));
+}
+
 /// Prints the document for arguments that do not parse.
 pub fn usage_as_json(error: &clap::Error) {
     let text = error.to_string();

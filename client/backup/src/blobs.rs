@@ -8,6 +8,7 @@ use futures::{FutureExt, StreamExt, stream};
 use proto_base::id::ClusterId;
 
 use crate::cache::Cache;
+use crate::evidence::Proof;
 use crate::format::names::{self, DAMAGED, Name};
 use crate::format::pack::{self, MAX_TABLE_BYTES, PackId, Table};
 use crate::format::page::{Page, Pointer};
@@ -17,15 +18,18 @@ use crate::{Error, PARALLEL_REQUESTS, Repository, compute};
 pub(crate) const CACHED_PAGES: usize = 256;
 /// Tables of compacted packs in memory, of about 20 KiB at most.
 const CACHED_TABLES: usize = 128;
-/// A pack is missing after this many searches for its compacted copy. Pruning may replace a copy
-/// during a search.
-const SEARCHES: usize = 3;
+/// A blob is damaged or missing after this many reads (B15). A download may be bad, and pruning may
+/// replace a compacted copy during a read.
+const READS: usize = 4;
+/// Missing packs that are remembered, so that their further blobs are read only once.
+const CACHED_LOSSES: usize = 128;
 
 pub(crate) struct Blobs {
     pub repository: Repository,
     pub cluster: ClusterId,
     pages: Cache<Pointer, Arc<Page>>,
     copies: Cache<PackId, Arc<CompactedCopy>>,
+    lost: Cache<PackId, ()>,
 }
 
 struct CompactedCopy {
@@ -49,6 +53,7 @@ impl Blobs {
             cluster,
             pages,
             copies,
+            lost: Cache::new(CACHED_LOSSES),
         }
     }
 
@@ -91,12 +96,37 @@ impl Blobs {
     /// Reads adjacent blobs of one pack with one request. Damage to one blob does not affect the
     /// others.
     async fn read_run(&self, run: Vec<Pointer>) -> Result<Vec<Result<Bytes, Error>>, Error> {
+        let pack = run[0].pack;
+        let mut read = self.read_once(run.clone(), Proof::Unneeded).await;
+        for _ in 1..READS {
+            let is_suspect = match &read {
+                Ok(blobs) => blobs.iter().any(Result::is_err),
+                Err(Error::Missing(_)) => !self.lost.cell(pack).initialized(),
+                Err(error) => error.is_damage(),
+            };
+            if !is_suspect || planted!(FirstReadTrusted) {
+                return read;
+            }
+            self.copies.remove(&pack);
+            read = self.read_once(run.clone(), Proof::IfWritable).boxed().await;
+        }
+        if matches!(read, Err(Error::Missing(_))) {
+            _ = self.lost.cell(pack).set(());
+        }
+        read
+    }
+
+    async fn read_once(
+        &self,
+        run: Vec<Pointer>,
+        proof: Proof,
+    ) -> Result<Vec<Result<Bytes, Error>>, Error> {
         assert!(
             run.is_sorted_by(Pointer::precedes),
             "the blobs of a run must be adjacent"
         );
         let len = run.iter().map(|pointer| u64::from(pointer.len)).sum();
-        let (path, sealed) = self.fetch(&run, len).await?;
+        let (path, sealed) = self.fetch(&run, len, proof).await?;
         let keys = self.repository.keys.clone();
         compute(move || {
             let mut rest = &sealed[..];
@@ -116,8 +146,13 @@ impl Blobs {
     ///
     /// Tries the original pack unless it is known to be compacted, and then its copies (B4).
     /// Pruning stores a copy before it deletes the object that the copy replaces. If the chosen
-    /// copy disappears too, another search therefore finds its successor.
-    async fn fetch(&self, run: &[Pointer], len: u64) -> Result<(String, Bytes), Error> {
+    /// copy disappears too, another read therefore finds its successor.
+    async fn fetch(
+        &self,
+        run: &[Pointer],
+        len: u64,
+        proof: Proof,
+    ) -> Result<(String, Bytes), Error> {
         let first = run[0];
         let store = &self.repository.store;
         let original = Name::Pack(first.pack).path(self.cluster);
@@ -133,34 +168,38 @@ impl Blobs {
                 read => return Ok((original, read?)),
             }
         }
-        for _ in 0..SEARCHES {
-            let read = async {
-                let cell = self.copies.cell(first.pack);
-                let mut copy = cell.get_or_try_init(|| self.find_copy(run)).await?.clone();
-                if !copy.has(run) {
-                    self.copies.remove(&first.pack);
-                    copy = self.find_copy(run).await?;
-                }
-                let start = copy.table[&first.slot].start;
-                Ok((
-                    copy.path.clone(),
-                    store.get(&copy.path, start..start + len).await?,
-                ))
-            };
-            match read.await {
-                Err(Error::Missing(_)) => self.copies.remove(&first.pack),
-                read => return read,
+
+        let read = async {
+            let cell = self.copies.cell(first.pack);
+            let mut copy = cell
+                .get_or_try_init(|| self.find_copy(run, proof))
+                .await?
+                .clone();
+            if !copy.has(run) {
+                self.copies.remove(&first.pack);
+                copy = self.find_copy(run, proof).await?;
             }
+            let start = copy.table[&first.slot].start;
+            Ok((
+                copy.path.clone(),
+                store.get(&copy.path, start..start + len).await?,
+            ))
+        };
+        match read.await {
+            Err(Error::Missing(_)) => {
+                self.copies.remove(&first.pack);
+                Err(Error::Missing(original))
+            }
+            read => read,
         }
-        Err(Error::Missing(original))
     }
 
     /// The smallest copy that has the whole run. Pruning keeps the smallest. An add-only copy of
     /// the repository also has the larger ones, which deleted backups need.
-    async fn find_copy(&self, run: &[Pointer]) -> Result<Arc<CompactedCopy>, Error> {
+    async fn find_copy(&self, run: &[Pointer], proof: Proof) -> Result<Arc<CompactedCopy>, Error> {
         let store = &self.repository.store;
         let folder = names::copies(self.cluster, run[0].pack);
-        let mut objects = store.list(&folder).await?;
+        let mut objects = self.repository.list_folder(&folder, proof).await?;
         objects.retain(|object| object.size > 0 && Name::parse(&object.path).is_some());
         objects.sort_by(|a, b| (a.size, &a.path).cmp(&(b.size, &b.path)));
         let mut error = Error::Missing(folder);

@@ -13,9 +13,10 @@ pub fn failure(error: &Error) -> JobFailure {
         Error::NoCredentials(_) | Error::Denied(_) | Error::ClockSkew => FailureKind::Denied,
         Error::KeyNeeded | Error::WrongKey | Error::KeyUnexpected => FailureKind::Denied,
         Error::Full(_) => FailureKind::NoSpace,
-        Error::NoBucket(_) | Error::NoRepository(_) | Error::UnknownBackup(_) => {
-            FailureKind::NotFound
-        }
+        Error::NoBucket(_)
+        | Error::NoRepository(_)
+        | Error::Vanished { .. }
+        | Error::UnknownBackup(_) => FailureKind::NotFound,
         Error::NewerFormat(_) => FailureKind::NeedsUpgrade,
         Error::Promoted { .. } => FailureKind::Promoted,
         Error::NotPromotable(NotPromotable::Behind | NotPromotable::Empty) => FailureKind::Behind,
@@ -81,7 +82,8 @@ pub fn backup_list(listing: &Listing) -> BackupList {
 }
 
 /// What a backup records about a volume. Like a clone, it has nothing about hosts.
-pub fn record(volume: &VolumeInfo, lineage: Lineage, snapshot: &HeldSnapshot) -> VolumeRecord {
+pub fn record(view: &ClusterView, volume: &VolumeInfo, snapshot: &HeldSnapshot) -> VolumeRecord {
+    let lineage = view.backups.lineage(volume.id);
     let mut spec = volume.inherited_spec(snapshot.size);
     // The cluster that restores the backup may have other pools.
     spec.options.class = Default::default();
@@ -94,6 +96,7 @@ pub fn record(volume: &VolumeInfo, lineage: Lineage, snapshot: &HeldSnapshot) ->
         id: volume.id,
         lineage: lineage.first,
         promotion: lineage.promotion,
+        owner: view.owner_token(volume.id).map(str::to_owned),
         spec,
         snapshot,
     }

@@ -107,8 +107,9 @@ impl Repository {
     }
 }
 
-/// The cluster's jobs at one moment.
-struct Jobs {
+/// The cluster's jobs at one moment, for work that keeps no checkpoint.
+#[derive(Default)]
+pub(crate) struct Jobs {
     running: BTreeSet<BackupId>,
     holds: BTreeSet<(BackupId, Uuid)>,
 }
@@ -119,7 +120,7 @@ impl Coordinator for Jobs {
     }
 
     fn save<'a>(&'a self, _: Option<&'a str>, _: &'a str) -> Reply<'a, ()> {
-        Box::pin(async { Err(Error::permanent("a dry run has no checkpoint")) })
+        Box::pin(async { Ok(()) })
     }
 
     fn running(&self) -> Reply<'_, BTreeSet<BackupId>> {

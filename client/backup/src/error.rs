@@ -8,6 +8,11 @@ pub enum Error {
     /// The store is unreachable, or throttles requests.
     #[error("the repository is unavailable: {0}")]
     Unavailable(String),
+    /// The listing of this folder lacks an object that the store has (B14).
+    #[error(
+        "the store's listing of {0} is incomplete or out of date; check the store and any proxy or cache before it"
+    )]
+    UnreliableListing(String),
     /// A failure of the caller's [`Source`](crate::Source), [`Destination`](crate::Destination) or
     /// [`Coordinator`](crate::Coordinator).
     #[error("{message}")]
@@ -36,6 +41,12 @@ pub enum Error {
         "{0} holds no repository; check the location, or create one with `cluster add-repository`"
     )]
     NoRepository(String),
+    /// A repository that the cluster has used is no longer at its location.
+    #[error(
+        "{location} no longer holds repository {name}; mount it or put its contents back, name its new location with \
+         `cluster move-repository`, or start an empty one with `cluster add-repository --recreate`"
+    )]
+    Vanished { name: String, location: String },
     #[error("the repository is encrypted; pass its key with --key-file")]
     KeyNeeded,
     #[error("the key does not open this repository; use the key file that created it")]
@@ -107,6 +118,7 @@ impl Error {
         matches!(
             self,
             Self::Unavailable(_)
+                | Self::UnreliableListing(_)
                 | Self::Caller {
                     transient: true,
                     ..

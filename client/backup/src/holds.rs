@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use proto_base::id::ClusterId;
 use uuid::Uuid;
 
+use crate::evidence::{Proof, read_twice};
 use crate::format::names::{HOLDS, Holder, Name};
 use crate::listing::MAX_MARKER_BYTES;
 use crate::{Backup, BackupId, Coordinator, Error, Reply, Repository};
@@ -211,7 +212,7 @@ impl Repository {
             )));
         }
         let path = Name::Marker(id).path(cluster);
-        let marker = match self.store.get(&path, 0..MAX_MARKER_BYTES).await {
+        let marker = match read_twice(|| self.store.get(&path, 0..MAX_MARKER_BYTES)).await {
             Err(Error::Missing(_)) => return Ok(()),
             read => read?,
         };
@@ -246,7 +247,7 @@ impl Repository {
             _ => None,
         };
         Ok(self
-            .objects(HOLDS, cluster)
+            .proven_objects(HOLDS, cluster, Proof::IfWritable)
             .await?
             .into_iter()
             .filter_map(holder)

@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use proto_base::id::{ClusterId, VolumeId};
 use proto_base::text::printable;
-use proto_cluster::cluster::short_id;
+use proto_cluster::cluster::{Namesakes, short_id};
 use proto_cluster::wall_clock::utc;
 
 use crate::format::names::{BACKUPS, COMPACTED, HOLDS, Name, PACKS};
-use crate::{Backup, Error, Repository, VolumeRecord};
+use crate::{Backup, Error, Listing, Repository, VolumeRecord};
 
 /// A refusal lists no more volumes than this, the most recent first.
 const MAX_LISTED_VOLUMES: usize = 8;
@@ -72,7 +72,7 @@ pub(crate) fn lineage_of(name: &str, entries: &[Entry<'_>]) -> Result<Option<Vol
 
 /// Whether the volume of this first backup has taken over the name of an older volume. A marker
 /// does not say where a volume came from, so the volume must be in the same cluster, and have the
-/// key, the block size and the room of a restored copy.
+/// key, the block size and the room of a restored copy. A provisioner replaces only its own volumes.
 fn replaces(first: Entry<'_>, older: &[Entry<'_>]) -> bool {
     let new = &first.2.spec;
     let may_be_source = |entry: &Entry<'_>| {
@@ -81,14 +81,40 @@ fn replaces(first: Entry<'_>, older: &[Entry<'_>]) -> bool {
             && old.options.encryption.key_id == new.options.encryption.key_id
             && old.options.scsi.block_bytes() == new.options.scsi.block_bytes()
     };
-    older
-        .last()
-        .is_some_and(|entry| entry.0.cluster == first.0.cluster)
-        && older.iter().any(may_be_source)
+    older.last().is_some_and(|entry| {
+        entry.0.cluster == first.0.cluster && !has_other_owner(first.2, entry.2)
+    }) && older.iter().any(may_be_source)
+}
+
+/// Whether `volume` is a provisioner's, and `other` is not that provisioner's.
+fn has_other_owner(volume: &VolumeRecord, other: &VolumeRecord) -> bool {
+    volume.owner.is_some() && volume.owner != other.owner
+}
+
+impl Listing {
+    /// Whether other volumes have the name of the volume at this position of a backup.
+    pub fn namesakes(&self, backup: &Backup, position: usize) -> Namesakes {
+        let volume = &backup.volumes[position];
+        let mut namesakes = Namesakes::Unique;
+        let mut seen = BTreeSet::from([volume.lineage]);
+        for (other, _, record) in self.volumes().rev() {
+            if record.spec.name != volume.spec.name || !seen.insert(record.lineage) {
+                continue;
+            }
+            if other.cluster == backup.cluster && has_other_owner(volume, record) {
+                return Namesakes::OtherOwner;
+            }
+            namesakes = Namesakes::Shared;
+        }
+        namesakes
+    }
 }
 
 fn describe((backup, position, record): Entry<'_>) -> String {
-    let volume = short_id(record.id.0);
+    let mut volume = short_id(record.id.0);
+    if let Some(owner) = &record.owner {
+        volume = format!("{volume} of provisioner {}", printable(owner));
+    }
     let taken = utc(record.snapshot.unix_ms);
     format!(
         "{volume} in cluster {} (newest backup {} of {taken})",

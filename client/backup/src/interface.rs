@@ -81,6 +81,11 @@ pub trait Coordinator: Send + Sync {
     fn reader_holds(&self) -> Reply<'_, BTreeSet<(BackupId, Uuid)>> {
         Box::pin(async { Ok(BTreeSet::new()) })
     }
+
+    /// The cluster's record of its volumes' last backups. A round asks for each by its name (B14).
+    fn last_backups(&self) -> Reply<'_, BTreeSet<BackupId>> {
+        Box::pin(async { Ok(BTreeSet::new()) })
+    }
 }
 
 /// The counters of one attempt, which another task may read at any time.

@@ -1,11 +1,13 @@
 //! Backup repositories, in a directory or in S3. The crate knows neither raft nor volumes: see
 //! [`Source`], [`Destination`] and [`Coordinator`]. `docs/design/backup-format.md` describes the
-//! format, and the rules B1 to B13.
+//! format, and the rules B1 to B15.
 //!
 //! - `format`: object names, keys, packs, pages and markers, without I/O;
 //! - `store`: the directory and S3 back ends, views of deleted backups, and the bandwidth limit;
 //! - `repository`, `listing`, `holds`, `locks`: opening a repository, finding backups, and
 //!   protecting or deleting them;
+//! - `evidence`: proves that a listing is complete, and that damage lasts;
+//! - `relocation`: whether another location has the same repository;
 //! - `identity`: which volume a name stands for;
 //! - `blobs`, `tree`: reading blobs from packs, and the tree that maps a volume's segments to
 //!   blobs;
@@ -34,6 +36,7 @@ mod cache;
 pub mod convert;
 mod dry_run;
 mod error;
+mod evidence;
 mod format;
 mod holds;
 mod identity;
@@ -43,6 +46,7 @@ mod listing;
 mod locks;
 mod prune;
 mod reader;
+mod relocation;
 mod repository;
 mod restore;
 mod rounds;

@@ -1,17 +1,18 @@
 //! Reads markers, and finds backups by name.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures::{FutureExt, StreamExt, stream};
 use proto_base::id::{ClusterId, VolumeId};
 use proto_base::text::printable;
 
+use crate::evidence::{Proof, read_twice};
 use crate::format::names::{BACKUPS, Claim, Name};
 use crate::format::pack::MAX_BLOB_BYTES;
 use crate::identity::{Entry, lineage_of};
 use crate::repository::{Identified, Markers};
-use crate::{Backup, BackupId, Error, PARALLEL_REQUESTS, Repository, VolumeRecord, tree};
+use crate::{Backup, BackupId, Error, PARALLEL_REQUESTS, Reply, Repository, VolumeRecord, tree};
 
 /// No more of a marker is read.
 pub(crate) const MAX_MARKER_BYTES: u64 = 2 * MAX_BLOB_BYTES as u64;
@@ -36,11 +37,61 @@ impl Repository {
     /// # Errors
     /// Those of the store.
     pub async fn list(&self) -> Result<Listing, Error> {
-        let objects = self.store.list(BACKUPS).await?;
-        let names: BTreeSet<_> = objects
+        self.read_listing(self.marker_names(Proof::Unneeded, &[]).await?)
+            .await
+    }
+
+    /// Like [`Self::list`], but also asks by name for those `known` backups that the store's
+    /// listing omits (B14).
+    ///
+    /// # Errors
+    /// Those of the store.
+    pub fn list_with<'a>(&'a self, known: &'a [(ClusterId, BackupId)]) -> Reply<'a, Listing> {
+        Box::pin(async move {
+            self.read_listing(self.marker_names(Proof::Unneeded, known).await?)
+                .await
+        })
+    }
+
+    /// Like [`Self::list`], for a caller that deletes or promotes (B14).
+    ///
+    /// # Errors
+    /// [`Error::UnreliableListing`], and those of the store.
+    pub fn list_proven(&self) -> Reply<'_, Listing> {
+        Box::pin(async move {
+            self.read_listing(self.marker_names(Proof::Required, &[]).await?)
+                .await
+        })
+    }
+
+    /// The markers, tombstones and claims of every cluster.
+    pub(crate) async fn marker_names(
+        &self,
+        proof: Proof,
+        known: &[(ClusterId, BackupId)],
+    ) -> Result<BTreeSet<(ClusterId, Name)>, Error> {
+        let objects = self.list_folder(BACKUPS, proof).await?;
+        let mut names: BTreeSet<_> = objects
             .iter()
             .filter_map(|object| Name::parse(&object.path))
             .collect();
+        let mut unlisted: BTreeMap<ClusterId, BTreeSet<Name>> = BTreeMap::new();
+        for &(cluster, id) in known {
+            if !names.contains(&(cluster, Name::Marker(id))) {
+                unlisted
+                    .entry(cluster)
+                    .or_default()
+                    .extend([Name::Marker(id), Name::Tombstone(id)]);
+            }
+        }
+        for (cluster, wanted) in unlisted {
+            let found = self.existing(cluster, wanted).await?;
+            names.extend(found.into_iter().map(|name| (cluster, name)));
+        }
+        Ok(names)
+    }
+
+    async fn read_listing(&self, names: BTreeSet<(ClusterId, Name)>) -> Result<Listing, Error> {
         let cached = self
             .markers
             .lock()
@@ -132,6 +183,10 @@ impl Repository {
 
     /// Reads a marker, whether or not the backup is deleted.
     pub(crate) async fn marker(&self, cluster: ClusterId, id: BackupId) -> Result<Backup, Error> {
+        read_twice(|| self.read_marker(cluster, id)).await
+    }
+
+    async fn read_marker(&self, cluster: ClusterId, id: BackupId) -> Result<Backup, Error> {
         let path = Name::Marker(id).path(cluster);
         let sealed = self.store.get(&path, 0..MAX_MARKER_BYTES).await?;
         let json = self

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use proto_base::id::ClusterId;
 use uuid::Uuid;
 
+use crate::evidence::Proof;
 use crate::format::config::{self, LOCKED_FORMAT};
 use crate::format::names::{CONFIG, HOLDS, Name};
 use crate::{BackupId, Error, Reply, Repository, now_unix_ms};
@@ -27,7 +28,7 @@ impl Repository {
     pub fn lock(&self, cluster: ClusterId, id: BackupId, until_unix_ms: u64) -> Reply<'_, ()> {
         Box::pin(async move {
             self.published(cluster, id).await?;
-            let known = self.lock_end(cluster, id).await?;
+            let known = self.lock_end(cluster, id, Proof::Unneeded).await?;
             if let Some(known) = known.filter(|known| *known > until_unix_ms) {
                 return Err(Error::Locked {
                     backup: id,
@@ -65,9 +66,14 @@ impl Repository {
         })
     }
 
-    async fn lock_end(&self, cluster: ClusterId, id: BackupId) -> Result<Option<u64>, Error> {
+    async fn lock_end(
+        &self,
+        cluster: ClusterId,
+        id: BackupId,
+        proof: Proof,
+    ) -> Result<Option<u64>, Error> {
         let mut end = None;
-        for (name, _) in self.objects(HOLDS, cluster).await? {
+        for (name, _) in self.proven_objects(HOLDS, cluster, proof).await? {
             match name {
                 Name::Lock(locked, until_unix_ms) if locked == id => {
                     end = end.max(Some(until_unix_ms))
@@ -84,7 +90,7 @@ impl Repository {
         cluster: ClusterId,
         id: BackupId,
     ) -> Result<(), Error> {
-        let Some(until_unix_ms) = self.lock_end(cluster, id).await? else {
+        let Some(until_unix_ms) = self.lock_end(cluster, id, Proof::Required).await? else {
             return Ok(());
         };
         if self.has_passed(cluster, until_unix_ms, &mut None).await? || planted!(LockIgnored) {

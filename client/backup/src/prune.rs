@@ -10,7 +10,8 @@ use proto_base::id::ClusterId;
 
 use crate::Reply;
 use crate::blobs::Blobs;
-use crate::format::names::{BACKUPS, COMPACTED, DAMAGED, HOLDS, Holder, Name, PACKS};
+use crate::evidence::{Proof, read_twice};
+use crate::format::names::{self, BACKUPS, COMPACTED, DAMAGED, HOLDS, Holder, Name, PACKS};
 use crate::format::pack::{self, MAX_PACK_BYTES, PackId, Usage};
 use crate::format::page::Pointer;
 use crate::inventory::Inventory;
@@ -67,6 +68,8 @@ struct Survey {
     /// files.
     obsolete: Vec<String>,
     damaged: Vec<PackId>,
+    /// The markers, tombstones and claims.
+    names: BTreeSet<Name>,
 }
 
 /// What the trees of the published and the held backups need.
@@ -94,21 +97,22 @@ impl Repository {
         self.prune_packs(cluster, coordinator, progress, Compaction::Perform)
     }
 
-    /// Whether the cluster has packs, but neither a marker nor a tombstone. Pruning would delete
-    /// all those packs.
+    /// One of the cluster's `known` backups that has neither a marker nor a tombstone. Pruning would
+    /// delete its data, although no command has deleted the backup (B14).
     ///
     /// # Errors
     /// Those of the store.
-    pub fn has_only_packs(&self, cluster: ClusterId) -> Reply<'_, bool> {
+    pub fn find_vanished<'a>(
+        &'a self,
+        known: &'a [(ClusterId, BackupId)],
+    ) -> Reply<'a, Option<BackupId>> {
         Box::pin(async move {
-            let listed = self.objects(BACKUPS, cluster).await?;
-            if listed
-                .iter()
-                .any(|(name, _)| matches!(name, Name::Marker(_) | Name::Tombstone(_)))
-            {
-                return Ok(false);
-            }
-            Ok(!self.objects(PACKS, cluster).await?.is_empty())
+            let names = self.marker_names(Proof::Unneeded, known).await?;
+            let vanished = known.iter().find(|&&(cluster, id)| {
+                !names.contains(&(cluster, Name::Marker(id)))
+                    && !names.contains(&(cluster, Name::Tombstone(id)))
+            });
+            Ok(vanished.map(|(_, id)| *id))
         })
     }
 
@@ -117,6 +121,7 @@ impl Repository {
     /// 1. Surveys the store, and deletes nothing if a running job holds a backup whose marker is
     ///    gone (B3).
     /// 2. Walks the tree of every published or held backup. An error ends the run here (B4).
+    ///    So does a marker that the listing has omitted (B14).
     /// 3. Deletes ended holds, then obsolete markers and tombstones, and then unused packs.
     /// 4. Writes the tombstones that did not fit during the survey.
     /// 5. Compacts each sparse pack: stores the copy, and then deletes the object that it replaces.
@@ -143,6 +148,7 @@ impl Repository {
                 usage,
                 damaged_markers: mut damaged_objects,
             } = self.mark(&blobs, &mut survey).await?;
+            self.confirm_unused(cluster, &survey, &usage).await?;
             let lost = survey.inventory.take_lost(&blobs).await?;
             if !lost.is_empty() {
                 // A newer pruning job may have deleted these packs.
@@ -239,6 +245,11 @@ impl Repository {
                             }
                             written => written?,
                         }
+                        // A reader finds a copy only in a listing. A later run deletes the original.
+                        let listed = self.store.list(&names::copies(cluster, pack)).await?;
+                        if listed.iter().all(|object| object.path != path) {
+                            continue;
+                        }
                         self.store.delete(&object.path).await?;
                         pruned.compacted_packs += 1;
                         pruned.freed_bytes += object.size - size;
@@ -272,7 +283,13 @@ impl Repository {
         // known to have ended.
         let mut objects = Vec::new();
         for kind in [DAMAGED, PACKS, COMPACTED, HOLDS] {
-            objects.append(&mut self.objects(kind, cluster).await?);
+            // An unlisted record of damage merely stays.
+            let proof = if kind == DAMAGED {
+                Proof::Unneeded
+            } else {
+                Proof::Required
+            };
+            objects.append(&mut self.proven_objects(kind, cluster, proof).await?);
         }
         let running = coordinator.running().await?;
         let has_ended = |job: BackupId| !running.contains(&job);
@@ -307,7 +324,15 @@ impl Repository {
             }
         }
 
-        let listed = self.objects(BACKUPS, cluster).await?;
+        // The whole folder is listed, so that its abandoned sentinels go too.
+        let mut listed = Vec::new();
+        for object in self.list_folder(BACKUPS, Proof::Required).await? {
+            if let Some((owner, name)) = Name::parse(&object.path)
+                && owner == cluster
+            {
+                listed.push((name, object));
+            }
+        }
         let mut names: BTreeSet<Name> = listed.iter().map(|(name, _)| *name).collect();
         // One object with a wrong date must not end every hold.
         let local_unix_s = now_unix_ms() / 1_000;
@@ -323,6 +348,8 @@ impl Repository {
             .filter(|(_, object)| is_older(object, HOLD_SECONDS))
             .map(|(name, _)| *name)
             .collect();
+        let unlisted = unlisted_markers(ended_jobs.iter().copied(), &names);
+        names.append(&mut self.existing(cluster, unlisted).await?);
         // The marker of a cancelled job may still arrive.
         for job in ended_jobs {
             let needs_tombstone =
@@ -352,7 +379,7 @@ impl Repository {
         let mut held = BTreeSet::new();
         let mut parents = BTreeSet::new();
         let mut store_unix_ms = None;
-        for (name, object) in self.objects(HOLDS, cluster).await? {
+        for (name, object) in self.proven_objects(HOLDS, cluster, Proof::Required).await? {
             if let Name::Lock(id, until_unix_ms) = name {
                 if self
                     .has_passed(cluster, until_unix_ms, &mut store_unix_ms)
@@ -384,6 +411,19 @@ impl Repository {
                     }
                 }
                 _ => {}
+            }
+        }
+        // B14: the listing alone does not end a hold that the cluster needs.
+        let mut unlisted = BTreeSet::new();
+        for &(id, reader) in &needed_holds {
+            if !held.contains(&id) {
+                unlisted.insert(Name::Hold(id, Holder::Reader(reader)));
+            }
+        }
+        for name in self.existing(cluster, unlisted).await? {
+            confirmations.remove(&name);
+            if let Name::Hold(id, _) = name {
+                held.insert(id);
             }
         }
         survey.obsolete.extend(confirmations.into_values());
@@ -423,7 +463,30 @@ impl Repository {
                 survey.obsolete.push(object.path);
             }
         }
+        survey.names = names;
         Ok(survey)
+    }
+
+    /// Asks by name for the unlisted marker of each job whose packs would be deleted or compacted,
+    /// and fails if one exists (B14).
+    async fn confirm_unused(
+        &self,
+        cluster: ClusterId,
+        survey: &Survey,
+        usage: &BTreeMap<PackId, Usage>,
+    ) -> Result<(), Error> {
+        let mut jobs = BTreeSet::new();
+        for (pack, copies) in &survey.packs {
+            let used_bytes = usage.get(pack).map_or(0, |usage| usage.bytes);
+            if copies.iter().any(|copy| used_bytes * 2 < copy.size) {
+                jobs.insert(pack.job());
+            }
+        }
+        let unlisted = unlisted_markers(jobs.into_iter(), &survey.names);
+        if self.existing(cluster, unlisted).await?.is_empty() {
+            return Ok(());
+        }
+        Err(Error::UnreliableListing(BACKUPS.to_owned()))
     }
 
     /// Finds the blobs of the published and the held backups. Pruning stops unless it finds all of
@@ -505,23 +568,24 @@ impl Repository {
         copy: &Object,
         usage: &Usage,
     ) -> Result<Option<Vec<u8>>, Error> {
-        let bytes = match self.store.get(&copy.path, 0..MAX_PACK_BYTES).await {
-            // An earlier run has replaced it meanwhile.
-            Err(Error::Missing(_)) => return Ok(None),
-            read => read?,
+        let compact = || async {
+            let bytes = self.store.get(&copy.path, 0..MAX_PACK_BYTES).await?;
+            let keys = self.keys.clone();
+            let usage = usage.clone();
+            let compacted = compute(move || pack::compact(&keys, id, &bytes, &usage)).await?;
+            compacted.ok_or_else(|| Error::damaged(&copy.path, "it lacks a blob"))
         };
-        let keys = self.keys.clone();
-        let usage = usage.clone();
-        let compacted = compute(move || pack::compact(&keys, id, &bytes, &usage)).await?;
-        if compacted.is_none() {
-            tracing::warn!(
-                object = copy.path,
-                "pack is damaged, so it is not compacted"
-            );
-            self.put_flag_if_writable(blobs.cluster, Name::Damaged(id))
-                .await?;
+        match read_twice(compact).await {
+            // An earlier run has replaced it meanwhile.
+            Err(Error::Missing(_)) => Ok(None),
+            Err(Error::Damaged { object, .. }) => {
+                tracing::warn!(object, "pack is damaged, so it is not compacted");
+                self.put_flag_if_writable(blobs.cluster, Name::Damaged(id))
+                    .await?;
+                Ok(None)
+            }
+            compacted => compacted.map(Some),
         }
-        Ok(compacted)
     }
 
     async fn delete_all(&self, paths: Vec<String>) -> Result<(), Error> {
@@ -533,4 +597,15 @@ impl Repository {
         }
         Ok(())
     }
+}
+
+/// The markers of those jobs that have neither a marker nor a tombstone among `names`.
+fn unlisted_markers(
+    jobs: impl Iterator<Item = BackupId>,
+    names: &BTreeSet<Name>,
+) -> BTreeSet<Name> {
+    jobs.filter(|&job| !names.contains(&Name::Tombstone(job)))
+        .map(Name::Marker)
+        .filter(|marker| !names.contains(marker))
+        .collect()
 }

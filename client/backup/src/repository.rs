@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use proto_base::id::ClusterId;
 
+use crate::evidence::{Proof, read_twice};
 use crate::format::config::{self, Geometry, MAX_CONFIG_BYTES};
 use crate::format::keys::Keys;
 use crate::format::names::{self, CONFIG, Name};
@@ -31,8 +32,9 @@ pub struct Repository {
     pub(crate) markers: Arc<Mutex<Markers>>,
     /// What the checkpoints say about the damaged markers that the last listing found.
     pub(crate) identified: Arc<Mutex<Identified>>,
+    pub(crate) writes_sentinels: bool,
     /// For messages.
-    location: String,
+    pub(crate) location: String,
     /// Starts at a random value, so that no two processes use one number.
     next_number: Arc<AtomicU64>,
 }
@@ -121,6 +123,7 @@ impl Repository {
             geometry,
             markers: Arc::default(),
             identified: Arc::default(),
+            writes_sentinels: true,
             location: String::new(),
             next_number: Arc::new(random.into()),
         }
@@ -132,6 +135,14 @@ impl Repository {
     /// # Errors
     /// As for [`Self::open`].
     pub async fn check_config(&self) -> Result<(), Error> {
+        match self.read_config().await {
+            // B15: one bad download looks like a wrong key.
+            Err(error) if !error.is_transient() => self.read_config().await,
+            checked => checked,
+        }
+    }
+
+    async fn read_config(&self) -> Result<(), Error> {
         match self.store.get(CONFIG, 0..MAX_CONFIG_BYTES).await {
             Err(Error::Missing(_)) => Err(Error::NoRepository(self.location.clone())),
             read => config::check(&read?, &self.keys),
@@ -141,6 +152,20 @@ impl Repository {
     /// A public fingerprint of the key; `None` if the repository has no key.
     pub fn key_id(&self) -> Option<String> {
         self.keys.id()
+    }
+
+    /// The [`Self::key_id`] of any repository that has this key.
+    pub fn id_of_key(key: Option<&Key>) -> Option<String> {
+        Keys::derive(key).id()
+    }
+
+    /// A handle for a program that only reads. It cannot prove a listing (B14).
+    #[must_use]
+    pub fn without_sentinels(self) -> Self {
+        Self {
+            writes_sentinels: false,
+            ..self
+        }
     }
 
     /// A handle whose uploads and downloads together average at most this many bytes per second.
@@ -183,27 +208,36 @@ impl Repository {
         }
     }
 
-    /// A full store gets an empty tombstone, for which a file system needs no block. Returns false
-    /// if that fails too.
+    /// Returns false if the store has no room for it.
     pub(crate) async fn put_tombstone(
         &self,
         cluster: ClusterId,
         id: BackupId,
     ) -> Result<bool, Error> {
-        let name = Name::Tombstone(id);
-        match self.put_flag(cluster, name).await {
+        self.put_even_if_full(&Name::Tombstone(id).path(cluster))
+            .await
+    }
+
+    /// Writes a flag. A full store gets an empty one, for which a file system needs no block.
+    /// Returns false if that fails too.
+    pub(crate) async fn put_even_if_full(&self, path: &str) -> Result<bool, Error> {
+        match self.store.put(path, Bytes::from_static(b"\n")).await {
             Err(Error::Full(_)) => {}
             written => return written.map(|()| true),
         }
-        match self.store.put(&name.path(cluster), Bytes::new()).await {
-            // The store may drop an empty object, or have an earlier tombstone.
-            Ok(()) | Err(Error::Full(_)) => self.exists(cluster, name).await,
+        match self.store.put(path, Bytes::new()).await {
+            // The store may drop an empty object, or have an earlier one.
+            Ok(()) | Err(Error::Full(_)) => self.has(path).await,
             Err(error) => Err(error),
         }
     }
 
     pub(crate) async fn exists(&self, cluster: ClusterId, name: Name) -> Result<bool, Error> {
-        match self.store.get(&name.path(cluster), 0..1).await {
+        self.has(&name.path(cluster)).await
+    }
+
+    async fn has(&self, path: &str) -> Result<bool, Error> {
+        match read_twice(|| self.store.get(path, 0..1)).await {
             Err(Error::Missing(_)) => Ok(false),
             found => found.map(|_| true),
         }
@@ -215,7 +249,19 @@ impl Repository {
         kind: &str,
         cluster: ClusterId,
     ) -> Result<Vec<(Name, Object)>, Error> {
-        let objects = self.store.list(&names::folder(kind, cluster)).await?;
+        self.proven_objects(kind, cluster, Proof::Unneeded).await
+    }
+
+    /// Like [`Self::objects`], for a caller that acts on an absence (B14).
+    pub(crate) async fn proven_objects(
+        &self,
+        kind: &str,
+        cluster: ClusterId,
+        proof: Proof,
+    ) -> Result<Vec<(Name, Object)>, Error> {
+        let objects = self
+            .list_folder(&names::folder(kind, cluster), proof)
+            .await?;
         Ok(objects
             .into_iter()
             .filter_map(|object| Some((Name::parse(&object.path)?.1, object)))

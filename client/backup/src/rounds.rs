@@ -15,7 +15,9 @@ use proto_cluster::cluster::{BackupFinding, MAX_DAMAGE_MARKS, RepositoryMarks, V
 use uuid::Uuid;
 
 use crate::blobs::Blobs;
-use crate::format::names::{BACKUPS, COMPACTED, Name, PACKS};
+use crate::dry_run::Jobs;
+use crate::evidence::Proof;
+use crate::format::names::{COMPACTED, Name, PACKS};
 use crate::format::pack::{self, MAX_PACK_BYTES, PackId, Usage};
 use crate::format::page::Pointer;
 use crate::inventory::Inventory;
@@ -42,6 +44,10 @@ pub struct VerifiedRound {
     /// The round may have missed the packs of this date or a later one, by the store's clock. It is
     /// `None` if damage could not be recorded, so that the round's share must be read again.
     pub fresh_unix_s: Option<u64>,
+    /// The number of backups that were checked.
+    pub checked: usize,
+    /// The number of each other cluster's backups, unless they were checked too.
+    pub unchecked: BTreeMap<ClusterId, usize>,
     /// The backups of every cluster that were not deleted when the round began.
     listed: BTreeSet<BackupId>,
     /// The cluster's backups with readable markers, oldest first.
@@ -118,7 +124,9 @@ impl Repository {
                 position: 0,
                 fresh_unix_s: first_fresh_unix_s(&packs, &running),
             });
-            let mut result = self.read_markers(cluster).await?;
+            let last = coordinator.last_backups().await?;
+            let known: Vec<_> = last.into_iter().map(|id| (cluster, id)).collect();
+            let mut result = self.read_markers(cluster, &known).await?;
 
             let mut usage: BTreeMap<PackId, Usage> = BTreeMap::new();
             let mut suspects = BTreeSet::new();
@@ -182,6 +190,37 @@ impl Repository {
         })
     }
 
+    /// Adds another cluster's backups to the result of a round. That cluster pays for reading its
+    /// data on a schedule, so a scheduled round checks only their structure.
+    ///
+    /// # Errors
+    /// Those of the store.
+    pub async fn extend_round(
+        &self,
+        result: &mut VerifiedRound,
+        cluster: ClusterId,
+        round: VerificationRound,
+        progress: &Progress,
+    ) -> Result<(), Error> {
+        let reads_data = !round.scheduled && round.ends_pass();
+        let mut other = self
+            .verify_round(
+                cluster,
+                VerificationRound::manual(reads_data),
+                &Jobs::default(),
+                progress,
+            )
+            .await?;
+        result.unchecked.remove(&cluster);
+        result.checked += other.checked;
+        result.damaged.append(&mut other.damaged);
+        result.damaged_objects.append(&mut other.damaged_objects);
+        if reads_data {
+            result.backups.append(&mut other.backups);
+        }
+        Ok(())
+    }
+
     async fn list_packs(
         &self,
         cluster: ClusterId,
@@ -189,7 +228,10 @@ impl Repository {
         let mut inventory = Inventory::default();
         let mut packs: BTreeMap<PackId, Stored> = BTreeMap::new();
         for kind in [PACKS, COMPACTED] {
-            for (name, object) in self.objects(kind, cluster).await? {
+            for (name, object) in self
+                .proven_objects(kind, cluster, Proof::IfWritable)
+                .await?
+            {
                 inventory.add(name, &object);
                 let is_better = |known: &Stored| {
                     !known.is_original
@@ -217,12 +259,12 @@ impl Repository {
     }
 
     /// Reads every marker again, because the cache would hide new damage.
-    async fn read_markers(&self, cluster: ClusterId) -> Result<VerifiedRound, Error> {
-        let objects = self.store.list(BACKUPS).await?;
-        let names: BTreeSet<(ClusterId, Name)> = objects
-            .iter()
-            .filter_map(|it| Name::parse(&it.path))
-            .collect();
+    async fn read_markers(
+        &self,
+        cluster: ClusterId,
+        known: &[(ClusterId, BackupId)],
+    ) -> Result<VerifiedRound, Error> {
+        let names = self.marker_names(Proof::IfWritable, known).await?;
         let mut result = VerifiedRound::default();
         let mut reads = Vec::new();
         for &(owner, name) in &names {
@@ -233,14 +275,16 @@ impl Repository {
             result.listed.insert(id);
             if owner == cluster {
                 reads.push(async move { (id, self.marker(cluster, id).await) }.boxed());
+            } else {
+                *result.unchecked.entry(owner).or_default() += 1;
             }
         }
         let mut reads = stream::iter(reads).buffered(PARALLEL_REQUESTS);
         while let Some((id, read)) = reads.next().await {
             match read {
                 Ok(backup) => result.backups.push(backup),
-                // It was deleted and pruned meanwhile.
-                Err(Error::Missing(_)) => {}
+                // It was pruned meanwhile, or the listing is stale.
+                Err(Error::Missing(_)) => _ = result.listed.remove(&id),
                 Err(Error::Damaged { object, .. }) => {
                     self.markers
                         .lock()
@@ -253,6 +297,7 @@ impl Repository {
             }
         }
         result.backups.sort_by_key(|backup| backup.sequence);
+        result.checked = result.backups.len() + result.damaged.len();
         Ok(result)
     }
 

@@ -368,7 +368,7 @@ impl Repository {
             }
         }
         if !force && !planted!(ClaimUnchecked) {
-            self.list()
+            self.list_proven()
                 .await?
                 .plan_promotion(group, PromotionMode::Planned)?;
         }

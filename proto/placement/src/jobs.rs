@@ -21,11 +21,23 @@ pub fn subjects<'a>(
 ) -> Vec<(&'a VolumeInfo, &'a MirrorInfo, &'a ReplicaInfo)> {
     let replicas = mirrors(view)
         .flat_map(|(volume, mirror)| mirror.replicas.iter().map(move |r| (volume, mirror, r)));
-    // A drain moves what the trash holds if it can, but does not wait for it.
+    // The trash never blocks a drain. `progress` counts the part of it that can move.
     let is_awaited =
         |volume: &VolumeInfo| !volume.lifecycle.reclaimable || !matches!(goal, Goal::Drain { .. });
     replicas
         .filter(|(volume, _, replica)| is_subject(goal, replica) && is_awaited(volume))
+        .collect()
+}
+
+/// The replicas that a drain has yet to replace, and that only the trash needs.
+pub(crate) fn trashed_subjects<'a>(
+    view: &'a ClusterView,
+    goal: &Goal,
+) -> Vec<(&'a VolumeInfo, &'a MirrorInfo, &'a ReplicaInfo)> {
+    mirrors(view)
+        .filter(|(volume, _)| volume.lifecycle.reclaimable && matches!(goal, Goal::Drain { .. }))
+        .flat_map(|(volume, mirror)| mirror.replicas.iter().map(move |it| (volume, mirror, it)))
+        .filter(|(.., replica)| is_subject(goal, replica))
         .collect()
 }
 
@@ -83,6 +95,9 @@ pub fn accept(cluster: &ObservedCluster, goals: Vec<Goal>) -> Result<Vec<Job>, R
                 .iter()
                 .map(|it| it.size)
                 .sum();
+        }
+        for (_, mirror, _) in trashed_subjects(cluster.view, &job.goal) {
+            job.total_bytes += mirror.size;
         }
         for (volume, mirror, replica) in subjects(cluster.view, &job.goal) {
             let after = projected(mirror);

@@ -1,9 +1,10 @@
 //! How far changes and jobs have come, and what they wait for (R12).
 
+use proto_base::limits::MAX_REPLICAS;
 use proto_cluster::cluster::*;
 use proto_cluster::wall_clock;
 
-use super::jobs::{MAX_ESTIMATED_MOVES, name, subjects};
+use super::jobs::{MAX_ESTIMATED_MOVES, name, subjects, trashed_subjects};
 use super::layout::Layout;
 use super::observed::{ObservedCluster, Presence, mirrors};
 use super::{needs, rebalance};
@@ -114,6 +115,14 @@ pub fn of_job(status: &ClusterStatus, cluster: &ObservedCluster, job: &Job) -> P
             )
         };
         parts.push((volume, mirror.size, part));
+    }
+    for (volume, mirror, replica) in trashed_subjects(view, &job.goal) {
+        let can_begin = mirror.replicas.len() < MAX_REPLICAS
+            && layout.target_for(&job.goal, mirror, replica).is_some();
+        let part = of_change(status, cluster, volume, mirror);
+        if part.waits.is_none() && (can_begin || mirror.healing.change.is_some()) {
+            parts.push((volume, mirror.size, part));
+        }
     }
     if job.goal == Goal::Rebalance {
         let moving = mirrors(view).filter(|(_, m)| {

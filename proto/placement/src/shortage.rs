@@ -12,16 +12,22 @@ use proto_base::limits::BLOCK_SIZE;
 use proto_base::pool::footprint::container_bytes;
 use proto_cluster::cluster::{ClusterView, Pool, ReasonCode, VolumeInfo, VolumeState, trash_among};
 
-use super::rooms::{area_bytes, is_charged, is_thick, new_area_bytes};
+use super::rooms::{Rooms, area_bytes, is_charged, is_thick, new_area_bytes};
 
 /// The share of a pool that the trash leaves free for volumes that can grow into it. `status` asks
 /// for the same reserve.
 const RESERVE_PERCENT: u64 = 15;
+/// The share of a pool that a drill leaves free beside the trash. It exceeds that reserve, and the
+/// free share at which a thin pool is nearly full.
+const DRILL_RESERVE_PERCENT: u64 = 25;
+/// [`Shortage::needless`] examines no more entries than this.
+const MAX_EXAMINED: usize = 64;
 
 /// The bytes that a replica of `size` bytes needs in a pool.
 type Need = fn(&VolumeInfo, u64, &Pool) -> u64;
 
 /// The bytes that each pool lacks.
+#[derive(Clone)]
 pub struct Shortage {
     pools: BTreeMap<NodeId, BTreeMap<String, (Pool, u64)>>,
     /// What the deletion of a replica returns.
@@ -49,12 +55,7 @@ impl Shortage {
         volumes: impl Iterator<Item = &'a VolumeInfo>,
     ) -> Self {
         let lack = |pool: &Pool, growth: u64| {
-            let physical = pool
-                .detail
-                .as_ref()
-                .map(|detail| detail.physical_bytes)
-                .filter(|bytes| *bytes > 0);
-            let reserve = physical.unwrap_or(pool.capacity) / 100 * RESERVE_PERCENT;
+            let reserve = physical_bytes(pool) / 100 * RESERVE_PERCENT;
             let mut problems = pool
                 .detail
                 .iter()
@@ -141,6 +142,71 @@ impl Shortage {
     pub fn credit(&mut self, volume: &VolumeInfo) {
         self.update(volume, self.freed, u64::saturating_sub);
     }
+
+    /// The entries that a purge from the oldest on would take, although the later entries that it
+    /// also takes make enough room without them.
+    pub fn needless(&self, oldest_first: &[&VolumeInfo]) -> BTreeSet<VolumeId> {
+        let mut left = self.clone();
+        let mut taken = Vec::new();
+        for entry in oldest_first {
+            if left.is_eased_by(entry) {
+                left.credit(entry);
+                taken.push(*entry);
+            }
+        }
+        let mut needless = BTreeSet::new();
+        for entry in taken.iter().rev().take(MAX_EXAMINED) {
+            let mut left = self.clone();
+            for other in &taken {
+                if other.id != entry.id && !needless.contains(&other.id) {
+                    left.credit(other);
+                }
+            }
+            if !left.is_eased_by(entry) {
+                needless.insert(entry.id);
+            }
+        }
+        needless
+    }
+}
+
+/// The size of a thin pool's disks, or any other pool's capacity.
+fn physical_bytes(pool: &Pool) -> u64 {
+    let reported = pool.detail.as_ref().map(|detail| detail.physical_bytes);
+    reported.filter(|bytes| *bytes > 0).unwrap_or(pool.capacity)
+}
+
+/// The part of `rooms` that a drill can fill without causing a purge.
+pub fn rooms_sparing_trash<'a>(
+    rooms: &Rooms,
+    pools: &[Pool],
+    volumes: impl Iterator<Item = &'a VolumeInfo>,
+) -> Rooms {
+    let is_trash = |it: &&VolumeInfo| {
+        it.lifecycle.trash.is_some()
+            || it.lifecycle.reclaimable && it.state != VolumeState::Deleting
+    };
+    let trash: Vec<&VolumeInfo> = volumes.filter(is_trash).collect();
+    let used: BTreeSet<(NodeId, &str)> = trash
+        .iter()
+        .flat_map(|it| replicas(it))
+        .map(|(node, name, _)| (node, name))
+        .collect();
+    // `rooms` already counts the origin of a live clone.
+    let uncounted = trash.iter().copied().filter(|it| it.lifecycle.reclaimable);
+    let held = Shortage::new(pools, uncounted, charge, &|_, bytes| bytes, charge);
+    let mut rooms = rooms.clone();
+    for (pool, held_bytes) in held.pools.values().flat_map(BTreeMap::values) {
+        if used.contains(&(pool.node, pool.name.as_str()))
+            && let Some(room) = rooms
+                .get_mut(&pool.node)
+                .and_then(|pools| pools.get_mut(&pool.name))
+        {
+            let unused = room.bytes.saturating_sub(*held_bytes).min(pool.free);
+            room.bytes = unused.saturating_sub(physical_bytes(pool) / 100 * DRILL_RESERVE_PERCENT);
+        }
+    }
+    rooms
 }
 
 /// The node, the pool and the size of each replica. A growing replica has its new size.

@@ -40,7 +40,7 @@ const SCRIPTS: &[Script] = &[
         during: &[
             "disconnect-initiator busy {host}",
             "create-volume new --size 4MiB --stripes 1",
-            "bench new --seconds 1 --shape randread1 --yes",
+            "bench new --seconds 1 --shape randread1 --yes --fill",
         ],
     },
     Script {

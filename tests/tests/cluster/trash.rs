@@ -1,5 +1,6 @@
 //! The trash and the space that volumes use, on real pools.
 
+use crate::encryption::shell;
 use crate::snapshots::{Disk, MIB, assert_same, exported, refused, run, run_json};
 use crate::support::{TestCluster, wait_until};
 
@@ -74,8 +75,52 @@ async fn trash_keeps_data_and_snapshots_until_their_room_is_needed() {
         "create-volume big --size 224MiB --replicas 1 --stripes 1",
     );
     assert_eq!(trash(&cluster), ["old"]);
-    run(&cluster, "resize-volume big --size 256MiB");
+    let resized = run_json(&cluster, "resize-volume big --size 256MiB");
+    assert_eq!(resized["purged_from_trash"][0], "old");
     assert!(trash(&cluster).is_empty());
     wait_event(&cluster, "deleted volume old was purged from the trash");
     cluster.wait_health("HEALTHY");
+}
+
+#[test]
+fn only_a_command_that_needs_the_room_destroys_a_recoverable_volume() {
+    let cluster = TestCluster::one_node(&["--pool-size", "256MiB"]);
+    let script = r#"
+        create() { cluster create-volume "$1" --size "$2" --replicas 1 --stripes 1; }
+        cluster set-cluster --trash 1h
+        create db 32MiB
+        cluster add-repository nas "$PWD/nas" --no-key
+        cluster backup-volume db --to nas
+        create small 8MiB
+        create large 200MiB
+        cluster delete-volume small --yes
+        cluster delete-volume large --yes
+        refused "never purges the trash" cluster drill restore db
+        create new 64MiB 2>&1 | grep "purged from the trash.*: large$"
+
+        cluster set-volume db --protect on
+        url=$(cluster show-volume db | grep -o 'iscsi://[^ ]*' | tail -n 1)
+        refused protected cluster bench --url "$url" --yes --shape seqwrite
+        cluster bench --url "$url" --yes --shape seqread --total 1MiB --json | grep '"filled": false'
+        refused protected cluster remove-node node-1 --force --yes"#;
+    shell(&cluster, script);
+    assert_eq!(trash(&cluster), ["small"]);
+}
+
+#[test]
+fn drain_moves_the_trash_before_its_node_can_be_removed() {
+    let cluster = TestCluster::three_nodes(&[]);
+    let script = r#"
+        cluster set-cluster --trash 1h
+        head -c 1M /dev/urandom >data
+        cluster import-image data db --replicas 1 --stripes 1
+        node=$(cluster show-volume db | grep -o 'node-[0-9]' | tail -n 1)
+        cluster delete-volume db --yes
+        refused "in the trash" cluster remove-node "$node"
+        cluster drain-node "$node" | grep "is empty"
+        cluster remove-node "$node"
+        cluster undelete-volume db
+        cluster export-image db copy
+        cmp data copy"#;
+    shell(&cluster, script);
 }

@@ -6,8 +6,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use client_engine::crypt::VolumeKey;
-use client_gateway::gateway::RepositorySettings;
 use client_gateway::gateway::local::{self, Reply, Request, SOCKET_FILE};
+use client_gateway::gateway::{RepositoryIntent, RepositorySettings};
 use proto_cluster::cluster::{Reason, ReasonCode, VolumeInfo};
 
 use crate::config::Cluster;
@@ -243,13 +243,23 @@ impl LocalGateways {
 
     /// Has each gateway open the repository whose name was given to [`Self::find`]. Returns the id
     /// of its key.
-    pub async fn add_repository(&self, settings: RepositorySettings) -> Outcome<Option<String>> {
+    pub async fn add_repository(
+        &self,
+        settings: RepositorySettings,
+        intent: RepositoryIntent,
+    ) -> Outcome<Option<String>> {
         let request = Request::AddRepository {
             name: self.volume.clone(),
             settings: Box::new(settings),
+            intent,
+        };
+        let doing = if intent == RepositoryIntent::Move {
+            "moving repository"
+        } else {
+            "adding repository"
         };
         Ok(self
-            .ask_all("adding repository", &request)
+            .ask_all(doing, &request)
             .await?
             .and_then(|reply| reply.repository_key))
     }

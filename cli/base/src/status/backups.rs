@@ -35,6 +35,7 @@ pub fn lines(status: &ClusterStatus, volume: &VolumeInfo) -> Vec<(&'static str, 
             _ if standby.state == StandbyPhase::Demoting => "being demoted".to_owned(),
             _ if standby.is_final => "holds the final backup".to_owned(),
             Some(lag_ms) => format!("lag {}", span(lag_ms)),
+            None if standby.backup.is_some() => "lag unknown".to_owned(),
             None => "holds no backup yet".to_owned(),
         };
         lines.push((
@@ -50,6 +51,8 @@ pub fn lines(status: &ClusterStatus, volume: &VolumeInfo) -> Vec<(&'static str, 
         age_ms,
         scheduled,
         damage,
+        missing,
+        last_id,
         proven_age_ms,
         ..
     } in BackupState::of_volume(status, volume)
@@ -68,7 +71,11 @@ pub fn lines(status: &ClusterStatus, volume: &VolumeInfo) -> Vec<(&'static str, 
             None if damage.is_some() => {
                 format!("its last backup in {repository} is damaged{on_schedule}")
             }
-            None => format!("no backup in {repository} yet{on_schedule}"),
+            None if missing => format!("its backup in {repository} is missing{on_schedule}"),
+            None if last_id.is_some() => {
+                format!("its last backup in {repository} is dated in the future{on_schedule}")
+            }
+            None => format!("no backup in {repository} is on record{on_schedule}"),
         };
         lines.push(("backup", words));
     }
@@ -156,12 +163,29 @@ fn add_backups(state: BackupState, report: &mut Report) {
                  {repository}/{volume} {volume}`; if it was discarded, run `cluster promote-volume --force {volume}`"
             ),
         ),
+        Some(cause) if state.missing => (
+            Health::Degraded,
+            ReasonCode::BackupFailing,
+            format!("has no confirmed backup in {repository}"),
+            cause,
+            format!(
+                "repair the store, and run `cluster verify-repository {repository} --structure-only`; make new backups \
+                 if the old ones are lost"
+            ),
+        ),
         Some(cause) => (
             if state.scheduled { Health::Degraded } else { Health::Healthy },
             ReasonCode::BackupFailing,
             format!("cannot be backed up to {repository}"),
             cause,
             "remove that cause; `cluster list-jobs` shows the jobs, and `cluster backup-volume` starts one".to_owned(),
+        ),
+        None if state.last_id.is_some() && state.age_ms.is_none() => (
+            if state.late { Health::Degraded } else { Health::Healthy },
+            ReasonCode::BackupLate,
+            format!("has a backup of unknown age in {repository}"),
+            "the last one is dated in the future".to_owned(),
+            "check the servers' clocks, and make a new backup".to_owned(),
         ),
         None if state.late => (
             Health::Degraded,
@@ -310,14 +334,22 @@ pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
         .iter()
         .filter_map(|it| Some((it.lag_ms?, &it.volume)))
         .max();
+    let unknown = states.iter().filter(|it| it.age_ms.is_none()).count();
+    let unproven = states
+        .iter()
+        .filter(|it| it.proven_age_ms.is_none())
+        .count();
     let parts = [
         oldest.map(|(age_ms, volume)| format!("greatest age {} ({volume})", span(age_ms))),
+        (oldest.is_some() && unknown > 0).then(|| format!("{unknown} without a good backup")),
         least_proven.map(|(age_ms, volume)| {
             format!(
                 "least recently proven restorable {} ago ({volume})",
                 span(age_ms)
             )
         }),
+        (least_proven.is_some() && unproven > 0)
+            .then(|| format!("{unproven} not proven restorable")),
         furthest
             .map(|(lag_ms, volume)| format!("greatest standby lag {} ({volume})", span(lag_ms))),
         (running > 0).then(|| format!("{} in progress", count(running as u32, "job"))),

@@ -242,7 +242,7 @@ async fn measure(
     let different_blocks = comparison.await.map_err(|failure| {
         failure
             .while_doing("comparing")
-            .next("if a newer backup has replaced the snapshot meanwhile, repeat the drill")
+            .next("if the backup's snapshot is gone, make a new backup, and repeat the drill")
     })?;
     Ok(Measured {
         first_read,

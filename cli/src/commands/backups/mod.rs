@@ -22,6 +22,8 @@ pub(crate) enum Verb {
     AddRepository(Box<repositories::AddArgs>),
     /// List backup repositories
     ListRepositories(repositories::ListArgs),
+    /// Change a repository's location, after checking that the same repository is there
+    MoveRepository(Box<repositories::MoveArgs>),
     /// Forget a repository; its backups stay in the store
     RemoveRepository(repositories::RemoveArgs),
     /// Back up a volume while it is in use, or several at one moment
@@ -32,7 +34,7 @@ pub(crate) enum Verb {
     RestoreVolume(restore::RestoreArgs),
     /// Download and check a backup; exit 1 if it is damaged
     VerifyBackup(jobs::VerifyArgs),
-    /// Check all of this cluster's backups in a repository; exit 1 if any is damaged
+    /// Check the backups that this cluster has made or depends on; exit 1 if any is damaged
     VerifyRepository(verification::VerifyArgs),
     /// Show or change when a repository is verified, and when restores are rehearsed
     SetVerification(verification::SetArgs),
@@ -57,6 +59,7 @@ pub(crate) async fn run(config: Option<&Path>, verb: Verb) -> Outcome {
     match verb {
         Verb::AddRepository(args) => repositories::add(&cluster()?, *args).await,
         Verb::ListRepositories(args) => repositories::list(&cluster()?.admin(), args).await,
+        Verb::MoveRepository(args) => repositories::relocate(&cluster()?, *args).await,
         Verb::RemoveRepository(args) => repositories::remove(&cluster()?.admin(), args).await,
         Verb::BackupVolume(args) => jobs::backup(&cluster()?.admin(), args).await,
         Verb::ListBackups(args) => list::run(config, *args).await,

@@ -1,16 +1,19 @@
-//! `cluster add-repository`, `list-repositories` and `remove-repository`.
+//! `cluster add-repository`, `list-repositories`, `move-repository` and `remove-repository`.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
 use client_admin::admin::Admin;
-use client_backup::Key;
-use client_gateway::gateway::RepositorySettings;
+use client_backup::{Key, Location};
+use client_gateway::gateway::{RepositoryIntent, RepositorySettings};
 use proto_cluster::level::FeatureLevel;
+use proto_cluster::wall_clock;
 use serde_json::json;
 use zeroize::Zeroizing;
 
+use super::jobs::watch;
 use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
 use crate::keys::LocalGateways;
@@ -32,6 +35,22 @@ pub(crate) struct AddArgs {
     /// The repository has no key, so its backups are not encrypted; this only silences the warning
     #[arg(long, conflicts_with = "key_file")]
     no_key: bool,
+    /// Start an empty repository in place of a known one whose contents are lost
+    #[arg(long)]
+    recreate: bool,
+    /// Give it only to this gateway [default: every gateway on this host]
+    #[arg(long)]
+    gateway: Option<String>,
+    #[command(flatten)]
+    repository: RepositoryArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct MoveArgs {
+    /// The repository
+    name: String,
+    /// Where its objects are now: s3://BUCKET/PREFIX, or a directory on the gateway's host
+    location: String,
     /// Give it only to this gateway [default: every gateway on this host]
     #[arg(long)]
     gateway: Option<String>,
@@ -61,18 +80,23 @@ fn read_key(path: &Path) -> Outcome<Zeroizing<Vec<u8>>> {
     Ok(bytes)
 }
 
+fn settings(args: &RepositoryArgs, location: &Location) -> Outcome<RepositorySettings> {
+    let access = args.access(location)?;
+    let key = args.key_file.as_deref().map(read_key).transpose()?;
+    Ok(RepositorySettings::new(
+        location,
+        access,
+        key.as_ref().map(|key| &key[..]),
+    ))
+}
+
 pub(super) async fn add(cluster: &Cluster, args: AddArgs) -> Outcome {
     let name = &args.name;
     proto_cluster::check::check_name("name", name)
         .map_err(|bad| Failure::usage(bad.to_string()))?;
     let location = args.repository.location(&args.location)?;
-    let access = args.repository.access(&location)?;
-    let key = args
-        .repository
-        .key_file
-        .as_deref()
-        .map(read_key)
-        .transpose()?;
+    let settings = settings(&args.repository, &location)?;
+    let is_encrypted = args.repository.key_file.is_some();
     let admin = cluster.admin();
     let place = location.to_string();
     let view = admin.status().await?.view;
@@ -83,8 +107,12 @@ pub(super) async fn add(cluster: &Cluster, args: AddArgs) -> Outcome {
     let local = LocalGateways::find(cluster, name)
         .await
         .require(args.gateway.as_deref())?;
-    let settings = RepositorySettings::new(&location, access, key.as_ref().map(|key| &key[..]));
-    let key_id = local.add_repository(settings).await?;
+    let intent = if args.recreate {
+        RepositoryIntent::Recreate
+    } else {
+        RepositoryIntent::Add
+    };
+    let key_id = local.add_repository(settings, intent).await?;
     let gateways = local.names();
     admin
         .add_repository(
@@ -94,20 +122,24 @@ pub(super) async fn add(cluster: &Cluster, args: AddArgs) -> Outcome {
             gateways.iter().map(|gateway| gateway.to_string()).collect(),
         )
         .await?;
+    if args.recreate && view.feature_level >= FeatureLevel::BACKUP_VERIFICATION {
+        // The round makes the cluster forget the lost backups.
+        admin.verify_repository(name, false, None).await?;
+    }
     let listed = tokio::time::timeout(COUNT_TIMEOUT, admin.list_backups(name))
         .await
         .ok()
         .and_then(Result::ok);
     let count = listed.map(|list| list.backups.len() + list.unreadable.len());
     render::result(&json!({
-        "name": name, "location": place, "encrypted": key.is_some(), "gateways": gateways, "backups": count,
+        "name": name, "location": place, "encrypted": is_encrypted, "gateways": gateways, "backups": count,
     }));
     render::line(format!(
         "repository {name} is at {place}, and is used from {}",
         gateways.join(", ")
     ));
     match count {
-        Some(0) => render::line(format!(
+        Some(0) if !args.recreate => render::line(format!(
             "it is new or empty; if you expected backups, run `cluster remove-repository {name}` and check the location"
         )),
         Some(count) => render::line(format!("backups in it: {count}")),
@@ -115,7 +147,7 @@ pub(super) async fn add(cluster: &Cluster, args: AddArgs) -> Outcome {
             "its backups were not counted; `cluster list-backups {name}` lists them"
         )),
     }
-    if key.is_some() {
+    if is_encrypted {
         render::aside(
             "keep a copy of the key file outside this cluster: no backup can be read without it",
         );
@@ -124,6 +156,54 @@ pub(super) async fn add(cluster: &Cluster, args: AddArgs) -> Outcome {
             "warning: without --key-file, anyone who can read the repository can read its backups",
         );
     }
+    Ok(())
+}
+
+pub(super) async fn relocate(cluster: &Cluster, args: MoveArgs) -> Outcome {
+    let name = &args.name;
+    proto_cluster::check::check_name("name", name)
+        .map_err(|bad| Failure::usage(bad.to_string()))?;
+    let location = args.repository.location(&args.location)?;
+    if matches!(location, Location::Past(..)) {
+        return Err(
+            Failure::usage("a repository cannot move to a read-only view")
+                .next("add the view under another name with `cluster add-repository`"),
+        );
+    }
+    let settings = settings(&args.repository, &location)?;
+    let admin = cluster.admin();
+    let place = location.to_string();
+    let view = admin.status().await?.view;
+    view.feature_level
+        .check_feature(FeatureLevel::REPOSITORY_EVIDENCE, "moving a repository")?;
+    view.backups.check_move(name, &place)?;
+
+    let local = LocalGateways::find(cluster, name)
+        .await
+        .require(args.gateway.as_deref())?;
+    local
+        .add_repository(settings, RepositoryIntent::Move)
+        .await?;
+    let gateways: BTreeSet<String> = local.names().iter().map(ToString::to_string).collect();
+    let dropped = &view.backups.repositories[name].gateways - &gateways;
+    admin
+        .move_repository(name, &place, gateways.clone())
+        .await?;
+    render::line(format!("repository {name} is now at {place}"));
+    for gateway in &dropped {
+        render::aside(format!(
+            "warning: {gateway} lacks the repository until you run `cluster add-repository {name} {place}` on its host"
+        ));
+    }
+    let job = admin.verify_repository(name, false, None).await?;
+    let result =
+        json!({"name": name, "location": place, "gateways": gateways, "dropped_gateways": dropped});
+    watch(&admin, job, false, result)
+        .await
+        .map_err(|failure| failure.while_doing("checking the new location"))?;
+    render::line(format!(
+        "its structure is checked; run `cluster verify-repository {name}` before you delete the old copy"
+    ));
     Ok(())
 }
 
@@ -136,14 +216,21 @@ pub(super) async fn list(admin: &Admin, args: ListArgs) -> Outcome {
     }
     render::warn_stale(status.stale);
     let rows = repositories.into_iter().map(|it| {
-        let ago = |then: Option<u64>| {
-            then.map_or("-".to_owned(), |it| {
-                format!("{} ago", render::ago(status.now_unix_ms, it))
-            })
+        let ago = |then: Option<u64>| match then
+            .map(|it| wall_clock::age_ms(status.now_unix_ms, it))
+        {
+            Some(Some(age_ms)) => format!("{} ago", render::span(Duration::from_millis(age_ms))),
+            Some(None) => "in the future".to_owned(),
+            None => "-".to_owned(),
         };
-        let verified = ago(it
-            .verification
-            .and_then(|verification| verification.last_unix_ms));
+        let mut verified = ago(it.verification.as_ref().and_then(|it| it.last_unix_ms));
+        if it.missing {
+            verified.push_str(", MISSING");
+        } else if !it.damaged_backups.is_empty() {
+            verified.push_str(", DAMAGED");
+        } else if it.verification.is_some_and(|it| it.failure.is_some()) {
+            verified.push_str(", FAILING");
+        }
         let encrypted = if it.encrypted { "yes" } else { "no" };
         [
             it.name,

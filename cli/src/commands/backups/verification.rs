@@ -64,11 +64,16 @@ pub(super) async fn verify(admin: &Admin, args: VerifyArgs) -> Outcome {
         .verify_repository(name, !args.structure_only, args.job.limit)
         .await?;
     if let Some(job) = watch(admin, id, args.job.no_wait, json!({"repository": name})).await? {
+        let read_bytes = job.progress.transferred_bytes;
         render::line(if args.structure_only {
-            format!("this cluster's backups in {name} have no missing data")
+            format!("no missing data was found in {name}")
+        } else if read_bytes == 0 {
+            format!("no backup data was read from {name}")
         } else {
-            let read = size::show(job.progress.transferred_bytes);
-            format!("this cluster's backups in {name} are intact; {read} downloaded")
+            format!(
+                "the checked backups in {name} are intact; {} downloaded",
+                size::show(read_bytes)
+            )
         });
     }
     Ok(())

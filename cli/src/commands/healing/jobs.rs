@@ -2,7 +2,8 @@
 //! `upgrade-volume`.
 
 use clap::Args;
-use client_admin::admin::{Admin, CancelledJobs, Change, JobRequest, Jobs};
+use client_admin::admin::{Admin, CancelledJobs, Change, JobRequest, Jobs, trash_in};
+use proto_cluster::cluster::Goal;
 use proto_placement::jobs::MAX_ESTIMATED_MOVES;
 use serde_json::json;
 
@@ -257,10 +258,21 @@ async fn run(admin: &Admin, request: JobRequest, flags: &JobArgs) -> Outcome {
     render::aside(format!(
         "{title} has started; it continues if this command is interrupted, and --cancel stops it"
     ));
-    admin
+    let after = admin
         .wait_applied(Change::Jobs(&jobs, &SchedulerEstimator))
         .await?;
     result(&jobs, "complete");
+    if let [Goal::Drain { from, .. }] = &jobs.goals[..] {
+        let left = trash_in(&after.view, from);
+        if !left.is_empty() {
+            render::result(&json!({"job": title, "state": "complete", "left_in_trash": left}));
+            render::line(format!(
+                "{title} has left only volumes in the trash, which cannot move now: {}; `cluster empty-trash` destroys them",
+                left.join(", ")
+            ));
+            return Ok(());
+        }
+    }
     render::line(completion(&request, &jobs));
     Ok(())
 }

@@ -2,7 +2,8 @@
 
 use clap::Args;
 use client_admin::admin::{
-    Admin, Loss, MirrorLoss, RemoveNode, damaged_volumes, removable_member, reported_losses,
+    Admin, Loss, MirrorLoss, RemoveNode, check_protection, damaged_volumes, removable_member,
+    reported_losses,
 };
 use proto_base::id::NodeId;
 use proto_cluster::cluster::ReplicaInfo;
@@ -44,6 +45,7 @@ pub(super) async fn run(admin: &Admin, args: RemoveArgs) -> Outcome {
         .map(|loss| describe(&facts, id, loss))
         .collect();
     effects.iter().for_each(render::aside);
+    check_protection(&losses)?;
     let question = format!("Remove {name}, and lose data of {}?", damaged.join(", "));
     let accept_data_loss = args.yes || !damaged.is_empty() && render::confirmed(&question);
     let after = admin

@@ -119,6 +119,9 @@ pub struct BenchArgs {
     /// Do not prefill the region; reads may then hit unallocated space
     #[arg(long)]
     no_fill: bool,
+    /// Prefill the region even if every shape only reads; this overwrites it
+    #[arg(long, conflicts_with_all = ["no_fill", "verify"])]
+    fill: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -244,7 +247,10 @@ pub async fn run(config: Option<&Path>, args: BenchArgs) -> Outcome {
         return Ok(());
     }
     let shapes = args.shapes()?;
-    let writes = args.verify || shapes.iter().any(Shape::writes) || args.yes && !args.no_fill;
+    let writes = args.verify || shapes.iter().any(Shape::writes) || args.fill;
+    if writes && !args.url.is_empty() {
+        check_urls_unprotected(config, &args.url).await?;
+    }
     if let Some(name) = args.volume.as_ref()
         && writes
     {
@@ -276,6 +282,44 @@ pub async fn run(config: Option<&Path>, args: BenchArgs) -> Outcome {
         entry.remove(&cluster, volume).await;
     }
     outcome
+}
+
+/// Refuses a URL with the target name of one of this cluster's protected volumes. A gateway has many
+/// addresses, so they are not compared. A host without a cluster file is an initiator like any other.
+async fn check_urls_unprotected(config: Option<&Path>, urls: &[String]) -> Outcome {
+    let portals = urls
+        .iter()
+        .map(|url| Portal::parse(url))
+        .collect::<Outcome<Vec<_>>>()?;
+    if !config
+        .unwrap_or(Path::new(crate::config::DEFAULT_PATH))
+        .exists()
+    {
+        return Ok(());
+    }
+    let status = async { Cluster::find(config)?.status(true).await };
+    let view = match status.await {
+        Ok(status) => status.view,
+        Err(failure) => {
+            let failure = failure.while_doing("checking whether a target is a protected volume");
+            if portals.iter().any(|portal| portal.target.contains(".md99")) {
+                return Err(failure);
+            }
+            // Another product's target needs no cluster.
+            render::aside(format!("warning: {failure}"));
+            return Ok(());
+        }
+    };
+    for volume in &view.volumes {
+        let target = view.target_name(volume);
+        if portals
+            .iter()
+            .any(|portal| portal.target.eq_ignore_ascii_case(&target))
+        {
+            volume.check_unprotected()?;
+        }
+    }
+    Ok(())
 }
 
 /// `own` is the portal of the volume that `args` names, unless the volume is opened directly.
@@ -587,9 +631,9 @@ fn portal_of(status: &ClusterStatus, name: &str) -> Outcome<Portal> {
 
 /// Asks for confirmation before overwriting data. Returns whether to prefill the regions.
 fn confirm_writes(args: &BenchArgs, shapes: &[Shape], targets: &[Target]) -> Outcome<bool> {
-    if !shapes.iter().any(Shape::writes) && (args.no_fill || !args.yes) {
+    if !shapes.iter().any(Shape::writes) && !args.fill {
         if !args.no_fill {
-            eprintln!("read-only run: unwritten space may read faster; --yes prefills the region");
+            eprintln!("read-only run: unwritten space may read faster; --fill prefills the region");
         }
         return Ok(false);
     }

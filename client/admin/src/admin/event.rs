@@ -172,6 +172,8 @@ pub enum Warning {
     ReplicasNotInformed { volume: String },
     /// The space that the volume's snapshots use could not be measured.
     SpaceUnknown { volume: String, cause: String },
+    /// `@latest` has chosen among several volumes that have had this name.
+    SharedName { volume: String, chosen_id: String },
     /// A forced promotion goes ahead although the repository may have a newer backup.
     PromotedWithoutUpdate { volume: String, cause: String },
     /// The volume's gateway has not taken it back after an import or an export of its image, or
@@ -192,6 +194,10 @@ impl fmt::Display for Warning {
             Self::IoBlocked { volume } => write!(
                 f,
                 "volume {volume} is exported, but its I/O waits; {SEE_STATUS}"
+            ),
+            Self::SharedName { volume, chosen_id } => write!(
+                f,
+                "another volume in the repository also has the name {volume}; this backup is of volume {chosen_id}"
             ),
             Self::Degraded { volume, cause } => {
                 write!(

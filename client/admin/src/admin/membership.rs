@@ -8,6 +8,7 @@ use proto_cluster::cluster::*;
 use proto_cluster::level::FeatureLevel;
 
 use super::error::require_level;
+use super::trash::check_no_trash;
 use super::{Admin, Change, Error, ErrorKind, Operation, Result, state};
 
 /// How long the members may take to carry out a committed change.
@@ -51,7 +52,7 @@ pub fn losses(view: &ClusterView, node: NodeId) -> Vec<MirrorLoss<'_>> {
     for volume in view
         .volumes
         .iter()
-        .filter(|it| it.state == VolumeState::Ready && !it.lifecycle.reclaimable)
+        .filter(|it| it.state == VolumeState::Ready)
     {
         for (index, mirror) in volume.mirrors.iter().enumerate() {
             let (here, mut others): (Vec<_>, Vec<_>) =
@@ -126,6 +127,16 @@ pub fn damaged_volumes(losses: &[MirrorLoss<'_>]) -> Vec<String> {
     names
 }
 
+/// Refuses if a protected volume may lose acknowledged writes.
+pub fn check_protection(losses: &[MirrorLoss<'_>]) -> Result {
+    for mirror in losses {
+        if !matches!(mirror.loss, Loss::Redundancy { .. }) {
+            mirror.volume.check_unprotected()?;
+        }
+    }
+    Ok(())
+}
+
 /// The member of this name, in a cluster whose members and pools can change.
 pub fn removable_member<'a>(view: &'a ClusterView, name: &str) -> Result<&'a Member> {
     require_level(view, FeatureLevel::MEMBERSHIP, "this command")?;
@@ -168,7 +179,19 @@ impl Admin {
             } = request;
             let status = self.status().await?;
             let id = removable_member(&status.view, &name)?.id;
-            let damaged = damaged_volumes(&reported_losses(&status, id));
+            let losses = reported_losses(&status, id);
+            if force {
+                check_protection(&losses)?;
+            } else {
+                check_no_trash(
+                    &status.view,
+                    &Place {
+                        node: id,
+                        pool: None,
+                    },
+                )?;
+            }
+            let damaged = damaged_volumes(&losses);
             if force && !accept_data_loss && !damaged.is_empty() {
                 return Err(ErrorKind::NeedsConfirmation
                     .error(format!("{name} was not removed, because {} would lose data", damaged.join(", ")))

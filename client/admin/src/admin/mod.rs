@@ -86,10 +86,10 @@ pub use self::import::{
 };
 pub use self::jobs::{IfEnded, JobId, ListedJob, job_obstacle, job_words, restore_words};
 pub use self::keys::{free_key_slot, remaining_key_slots};
-pub use self::membership::reported_losses;
 pub use self::membership::{
     Loss, MirrorLoss, RemoveNode, damaged_volumes, losses, removable_member,
 };
+pub use self::membership::{check_protection, reported_losses};
 pub use self::pools::{AddPool, AddedPool};
 pub use self::recover::DataAtRisk;
 pub use self::recover_cluster::{
@@ -101,6 +101,7 @@ pub use self::snapshots::{
     CloneVolume, CreateSnapshot, ListedSnapshot, NewName, PlannedClone, PlannedSnapshot,
     SnapshotName,
 };
+pub use self::trash::trash_in;
 pub use self::upgrade::{Upgraded, complete_software, highest_level};
 pub use self::verify::{Difference, Found, volume_byte};
 pub use self::volumes::CreateVolume;

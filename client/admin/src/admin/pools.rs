@@ -4,12 +4,13 @@ mod classes;
 
 use proto_base::id::NodeId;
 use proto_cluster::cluster::{
-    ClusterStatus, ClusterView, NextStep, Pool, PoolClass, PoolSettings, Reason, ReasonCode,
+    ClusterStatus, ClusterView, NextStep, Place, Pool, PoolClass, PoolSettings, Reason, ReasonCode,
 };
 use proto_cluster::level::FeatureLevel;
 
 use super::error::require_level;
 use super::membership::{TIMEOUT, failed, removable_member};
+use super::trash::check_no_trash;
 use super::volumes::DOWN_TIMEOUT;
 use super::{Admin, Change, Error, ErrorKind, Operation, Result, state};
 
@@ -114,6 +115,13 @@ impl Admin {
         Box::pin(async move {
             let view = self.status().await?.view;
             let id = removable_member(&view, node)?.id;
+            check_no_trash(
+                &view,
+                &Place {
+                    node: id,
+                    pool: Some(pool.to_owned()),
+                },
+            )?;
             let Err(error) = self.control.remove_pool(id, pool).await else {
                 return Ok(());
             };

@@ -462,6 +462,28 @@ fn removing_a_node_damages_only_volumes_without_another_in_sync_replica() {
 }
 
 #[test]
+fn removal_spares_the_trash_and_the_last_copy_of_a_protected_volume() {
+    let mut view = cluster(&[]).view;
+    view.volumes[0].lifecycle.protected = true;
+    assert!(check_protection(&losses(&view, NodeId(1))).is_ok());
+    view.volumes[0].mirrors[0].replicas.truncate(1);
+    assert!(check_protection(&losses(&view, NodeId(1))).is_err());
+
+    view.volumes[0].lifecycle.reclaimable = true;
+    let check = |node| {
+        trash::check_no_trash(
+            &view,
+            &Place {
+                node: NodeId(node),
+                pool: None,
+            },
+        )
+    };
+    assert!(check(1).is_err() && check(4).is_ok());
+    assert_eq!(damaged_volumes(&losses(&view, NodeId(1))), ["tank"]);
+}
+
+#[test]
 fn a_stale_replica_is_needed_while_regions_are_blocked() {
     let mut status = cluster(&[]);
     status.view.volumes[0].mirrors[0]

@@ -225,6 +225,40 @@ impl Admin {
     }
 }
 
+/// The names of the volumes in `place` that only the trash needs.
+pub fn trash_in(view: &ClusterView, place: &Place) -> Vec<String> {
+    let is_here = |volume: &&VolumeInfo| {
+        let mut replicas = volume.mirrors.iter().flat_map(|mirror| mirror.kept());
+        volume.lifecycle.reclaimable
+            && volume.state != VolumeState::Deleting
+            && replicas.any(|replica| place.covers(replica.node, &replica.pool))
+    };
+    view.volumes
+        .iter()
+        .filter(is_here)
+        .map(|volume| volume.name.clone())
+        .collect()
+}
+
+/// Refuses the removal of a node or a pool, if that would purge volumes from the trash.
+pub(super) fn check_no_trash(view: &ClusterView, place: &Place) -> Result {
+    let volumes = trash_in(view, place);
+    if volumes.is_empty() {
+        return Ok(());
+    }
+    let cause = format!(
+        "{} holds replicas of volumes in the trash: {}",
+        super::state::place_words(view, place),
+        volumes.join(", ")
+    );
+    let next = if place.pool.is_some() {
+        "drain it, or empty the trash"
+    } else {
+        "drain it, empty the trash, or force the removal, which keeps their other replicas"
+    };
+    Err(ErrorKind::InUse.error(cause).next(next))
+}
+
 fn is_called(volume: &VolumeInfo, name: &str) -> bool {
     volume.name == name || volume.id.to_string() == name || volume.alias().as_deref() == Some(name)
 }

@@ -50,6 +50,9 @@ pub struct VolumeRecord {
     pub lineage: VolumeId,
     /// The number of promotions in the lineage.
     pub promotion: u64,
+    /// The name of the provisioner that owned the volume. md99 0.5.0 and earlier record none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
     /// The name, geometry and key slots. The size is the snapshot's.
     pub spec: VolumeSpec,
     pub snapshot: SnapshotRecord,

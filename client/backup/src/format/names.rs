@@ -13,6 +13,7 @@ pub(crate) const PACKS: &str = "packs";
 pub(crate) const COMPACTED: &str = "compacted";
 pub(crate) const HOLDS: &str = "holds";
 pub(crate) const DAMAGED: &str = "damaged";
+const SENTINEL: &str = "/zz-sentinel.";
 
 /// An object in one cluster's part of the repository.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,6 +63,15 @@ pub(crate) fn folder(kind: &str, cluster: ClusterId) -> String {
 /// The compacted copies of one pack.
 pub(crate) fn copies(cluster: ClusterId, pack: PackId) -> String {
     format!("{}/{pack}", folder(COMPACTED, cluster))
+}
+
+/// A sentinel sorts after every other object in its folder (B14).
+pub(crate) fn sentinel(folder: &str, number: u64) -> String {
+    format!("{folder}{SENTINEL}{number:016x}")
+}
+
+pub(crate) fn is_sentinel(path: &str) -> bool {
+    path.contains(SENTINEL)
 }
 
 impl Name {

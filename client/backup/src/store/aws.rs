@@ -153,6 +153,8 @@ pub(super) fn resolve(
         "region",
     )
     .unwrap_or("us-east-1".into());
+    check_no_comment("the region", Some(&region))?;
+    check_no_comment("the endpoint", endpoint.as_deref())?;
     if region.is_empty()
         || region.len() > 64
         || !region
@@ -192,12 +194,15 @@ pub(super) fn resolve(
                 "sso_session",
                 "sso_start_url",
             ];
-            let keys = [
+            let names = [
                 "aws_access_key_id",
                 "aws_secret_access_key",
                 "aws_session_token",
-            ]
-            .map(setting);
+            ];
+            let keys = names.map(setting);
+            for (name, value) in names.iter().zip(&keys) {
+                check_no_comment(&format!("{name} in {place}"), value.as_deref())?;
+            }
             match unsupported.iter().find(|key| profile.contains_key(**key)) {
                 Some(key) if keys[0].is_none() || *key == "role_arn" => {
                     return Err(Error::NoCredentials(format!(
@@ -221,6 +226,17 @@ pub(super) fn resolve(
         path_style: access.path_style.or(style.map(|style| style == "path")),
         credentials,
     })
+}
+
+/// A secret may contain `#` and `;`, so what looks like a comment is refused instead of removed.
+fn check_no_comment(what: &str, value: Option<&str>) -> Result<(), Error> {
+    let mut later_words = value.unwrap_or_default().split_whitespace().skip(1);
+    if later_words.any(|word| word.starts_with(['#', ';'])) {
+        return Err(Error::Invalid(format!(
+            "{what} is followed by a comment, which would become part of the value; move it to a line of its own"
+        )));
+    }
+    Ok(())
 }
 
 fn static_credentials(values: [Option<String>; 3], place: &str) -> Result<Credentials, Error> {
@@ -334,7 +350,7 @@ fn section(text: &str, name: &str) -> Profile {
         {
             inside = header.split_whitespace().eq(name.split_whitespace());
             parent = None;
-        } else if let Some((key, value)) = line.split_once('=')
+        } else if let Some((key, value)) = line.split_once(['=', ':'])
             && inside
         {
             let key = key.trim().to_ascii_lowercase();
@@ -471,5 +487,34 @@ mod tests {
             check_endpoint("https://[::1]/s3/").unwrap(),
             "https://[::1]/s3"
         );
+    }
+
+    #[test]
+    fn trailing_comment_is_named_without_the_secret() {
+        let with_secret = |line: &str| {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            std::fs::write(
+                &file,
+                format!("[default] # lab\naws_access_key_id: id\naws_secret_access_key = {line}"),
+            )
+            .unwrap();
+            resolved(
+                &Access {
+                    credentials_file: Some(file.path().into()),
+                    ..Access::default()
+                },
+                &[],
+            )
+        };
+        for line in ["hunter2 # old", "hunter2\t;old"] {
+            let text = with_secret(line).unwrap_err().to_string();
+            assert!(
+                text.starts_with(
+                    "aws_secret_access_key in profile default is followed by a comment"
+                )
+            );
+            assert!(!text.contains("hunter2"));
+        }
+        assert_eq!(key_id(&with_secret("#a#b;c:d").unwrap()), "id");
     }
 }

@@ -3,14 +3,14 @@
 //! - `directory`, `s3`: the two back ends;
 //! - `aws`: finds the endpoint, the region and the credentials as AWS's tools do;
 //! - `past`: read-only views that offer deleted backups;
-//! - `ranges`: tolerates a wrong status code;
+//! - `responses`: corrects the answers that `object_store` would misread;
 //! - `paced`: the bandwidth limit.
 
 mod aws;
 mod directory;
 mod paced;
 mod past;
-mod ranges;
+mod responses;
 mod s3;
 
 use std::fmt;
@@ -33,7 +33,7 @@ use crate::{Error, Reply};
 /// A longer location is refused. S3 allows keys of 1,024 bytes, and object names need the rest.
 const MAX_LOCATION_BYTES: usize = 800;
 
-/// A store must show every completed write to later reads and listings. It needs no conditional
+/// A store must show every completed write to later reads (B14). It needs no conditional
 /// writes, and a request that failed may still take effect at any later time.
 pub(crate) trait Store: Send + Sync {
     /// Writes a whole object atomically and durably.

@@ -1,5 +1,6 @@
 //! A repository in an S3 bucket. `versions` reads it as it was at an earlier time.
 
+mod pages;
 mod versions;
 
 use std::error::Error as _;
@@ -12,13 +13,15 @@ use futures::StreamExt;
 use object_store::aws::{AmazonS3, AmazonS3Builder, Checksum};
 use object_store::path::Path;
 use object_store::{
-    BackoffConfig, Certificate, ClientOptions, ObjectStore, ObjectStoreExt, RetryConfig,
+    BackoffConfig, Certificate, ClientOptions, ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig,
 };
 use proto_base::text::printable;
 
 pub(super) use self::versions::Versions;
 use super::aws::{Credentials, Settings};
+use super::responses::{Connector, NO_TOKEN};
 use super::{Object, Store};
+use crate::format::names::CONFIG;
 use crate::{Error, Reply};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -73,7 +76,7 @@ impl S3 {
             .with_virtual_hosted_style_request(!path_style)
             // TLS already protects the payload.
             .with_unsigned_payload(!plaintext)
-            .with_http_connector(super::ranges::Connector)
+            .with_http_connector(Connector)
             .with_disable_bulk_delete(true)
             .with_retry(RetryConfig {
                 backoff,
@@ -168,6 +171,15 @@ impl S3 {
             .map_err(|error| Error::Invalid(printable(&error.to_string())))
     }
 
+    /// `None` for an object outside the repository.
+    fn object(&self, listed: &ObjectMeta) -> Option<Object> {
+        Some(Object {
+            path: listed.location.as_ref().strip_prefix(&self.prefix)?.into(),
+            size: listed.size,
+            unix_s: listed.last_modified.timestamp().try_into().unwrap_or(0),
+        })
+    }
+
     /// `object_store` does not expose a response, so S3's error code is taken from the XML in the
     /// error's text.
     fn classify(&self, path: &str, error: &object_store::Error) -> Error {
@@ -194,6 +206,13 @@ impl S3 {
             }
             "RequestTimeout" | "IncompleteBody" | "BadDigest" | "XAmzContentSHA256Mismatch" => {
                 Error::Unavailable(cause)
+            }
+            // B15: only the store's own answer says that an object is missing.
+            "" if matches!(error, object_store::Error::NotFound { .. }) => {
+                Error::Unavailable(format!(
+                    "{}: status 404 without an S3 error; check the endpoint and any proxy",
+                    self.server
+                ))
             }
             _ if matches!(error, object_store::Error::NotFound { .. }) => {
                 Error::Missing(path.into())
@@ -225,7 +244,7 @@ fn invalid_settings(error: &object_store::Error) -> Error {
     Error::Invalid(format!("invalid S3 settings: {}", root_cause(error)))
 }
 
-fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
+pub(super) fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
     Some(xml.split_once(&format!("<{name}>"))?.1.split_once('<')?.0)
 }
 
@@ -272,12 +291,9 @@ impl Store for S3 {
                     .put(&key, bytes.into())
                     .await;
             }
-            match written {
-                Ok(_) => Ok(()),
-                Err(object_store::Error::NotFound { .. }) => {
-                    Err(Error::NoBucket(self.bucket.clone()))
-                }
-                Err(error) => Err(self.classify(path, &error)),
+            match written.map_err(|error| self.classify(path, &error)) {
+                Err(Error::Missing(_)) => Err(Error::NoBucket(self.bucket.clone())),
+                written => written.map(drop),
             }
         })
     }
@@ -289,6 +305,16 @@ impl Store for S3 {
                 Ok(bytes) => return Ok(bytes),
                 Err(error) => self.classify(path, &error),
             };
+            // B15: objects are not missing merely because the server has lost its disk for now.
+            if matches!(error, Error::Missing(_)) && path != CONFIG {
+                return Err(match self.get(CONFIG, 0..1).await {
+                    Ok(_) => error,
+                    Err(Error::Missing(_)) => {
+                        Error::Unavailable(format!("{}: object {CONFIG} is missing", self.server))
+                    }
+                    Err(other) => other,
+                });
+            }
             // Servers differ in how they refuse a range that starts beyond a truncated object.
             let refused = matches!(&error, Error::Unavailable(cause) if cause.to_ascii_lowercase().contains("range"));
             if refused
@@ -309,14 +335,12 @@ impl Store for S3 {
             let mut listing = self.client.list(Some(&self.key(folder)?));
             let mut objects = Vec::new();
             while let Some(object) = listing.next().await {
-                let object = object.map_err(|error| self.classify(folder, &error))?;
-                if let Some(path) = object.location.as_ref().strip_prefix(&self.prefix) {
-                    let unix_s = object.last_modified.timestamp().try_into().unwrap_or(0);
-                    objects.push(Object {
-                        path: path.into(),
-                        size: object.size,
-                        unix_s,
-                    });
+                match object {
+                    Ok(object) => objects.extend(self.object(&object)),
+                    Err(error) if element(&error.to_string(), "Code") == Some(NO_TOKEN) => {
+                        return self.list_by_marker(folder).await;
+                    }
+                    Err(error) => return Err(self.classify(folder, &error)),
                 }
             }
             Ok(objects)

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use proto_base::id::{ClusterId, VolumeId};
+use proto_cluster::cluster::Namesakes;
 use uuid::Uuid;
 
 use super::support::{CLUSTER, Cluster, id, record, run};
@@ -102,4 +103,20 @@ fn cluster_is_found_by_its_first_digits_and_a_mistyped_id_is_refused() {
     assert!(run(cluster.repository.find_cluster(&Uuid::max().to_string())).is_err());
     run(cluster.neighbour().backup(&[2; 100]));
     assert!(run(cluster.repository.find_cluster("00000000")).is_err());
+}
+
+#[test]
+fn provisioner_does_not_inherit_the_name_of_another_owner() {
+    let mut listing = listing(&[(1, 0xa, 9), (1, 0xb, 9)]);
+    assert_eq!(listing.namesakes(&listing.backups[1], 0), Namesakes::Shared);
+    Arc::make_mut(&mut listing.backups[1]).volumes[0].owner = Some("ci".into());
+    assert_eq!(
+        listing.namesakes(&listing.backups[1], 0),
+        Namesakes::OtherOwner
+    );
+    let refusal = listing.find("volume@latest").unwrap_err().to_string();
+    assert!(
+        refusal.contains("00000000000b of provisioner ci"),
+        "{refusal}"
+    );
 }

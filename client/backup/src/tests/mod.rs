@@ -7,12 +7,14 @@
 //! - `memory`: the memory of a large job;
 //! - `rules`: one scenario per rule of the format, and the planted faults;
 //! - `damage`, `space`: lost objects and copied repositories; full stores and lost readers;
+//! - `evidence`: wrong listings, bad downloads, and another location of a repository;
 //! - `rounds`, `locks`: the verification of a repository; locked backups;
 //! - `simulation`, `standbys`: seeded runs of concurrent jobs in two clusters, and of switches
 //!   among three.
 
 mod damage;
 mod directory;
+mod evidence;
 mod fixture;
 mod identity;
 mod locks;
@@ -45,6 +47,9 @@ pub enum Fault {
     LostPackUnnoticed,
     AlteredPackUnnoticed,
     LockIgnored,
+    ListingTrusted,
+    AbsenceUnconfirmed,
+    FirstReadTrusted,
     FailedCopyIgnored,
     StandbyGoesBack,
     PromotedWithoutDemotion,

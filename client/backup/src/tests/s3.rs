@@ -422,3 +422,52 @@ async fn missing_credentials_cause_no_request() {
     listener.set_nonblocking(true).unwrap();
     assert!(listener.accept().is_err());
 }
+
+/// An open repository whose server then gives these answers.
+async fn scripted(answers: &[(u16, String)]) -> Repository {
+    let config = (206, r#"{"format":1,"key_id":null}"#.to_owned());
+    open_scripted([&[config], answers].concat()).await.unwrap()
+}
+
+fn page(key: &str, is_truncated: bool) -> (u16, String) {
+    let date = "<LastModified>2026-01-01T00:00:00.000Z</LastModified>";
+    let entry = format!("<Contents><Key>{key}</Key><Size>1</Size>{date}</Contents>");
+    (
+        200,
+        format!(
+            "<ListBucketResult><IsTruncated>{is_truncated}</IsTruncated>{entry}</ListBucketResult>"
+        ),
+    )
+}
+
+#[tokio::test]
+async fn truncated_listing_without_a_token_is_continued_or_refused() {
+    let first = page("packs/a", true);
+    let web_page = (200, "<html></html>".to_owned());
+    let repository = scripted(&[
+        web_page,
+        first.clone(),
+        first.clone(),
+        page("packs/b", false),
+        first,
+    ])
+    .await;
+    let listed = repository.store.list(PACKS).await.unwrap();
+    assert_eq!(
+        Vec::from_iter(listed.iter().map(|it| it.path.as_str())),
+        ["packs/a", "packs/b"]
+    );
+    assert!(matches!(
+        repository.store.list(PACKS).await,
+        Err(Error::UnreliableListing(_))
+    ));
+}
+
+#[tokio::test]
+async fn object_is_not_missing_if_a_proxy_says_so_or_the_whole_repository_is() {
+    for answer in [(404, "no back end".to_owned()), refusal(404, "NoSuchKey")] {
+        let repository = scripted(&[answer]).await;
+        let error = repository.store.get("packs/a", 0..1).await.unwrap_err();
+        assert!(error.is_transient(), "{error}");
+    }
+}

@@ -1,7 +1,8 @@
 //! Seeded runs of backups, restores, deletions and pruning in two clusters, which share a
 //! repository and a volume name. Jobs crash, are cancelled, and keep running after they are
 //! superseded. The store fails requests, and completes them late. In some seeds it also loses and
-//! alters objects, or fills up. The checks are:
+//! alters objects, or fills up. In half of the seeds, its listings are cut, late or stale, and its
+//! reads have passing errors. No check excuses those. The checks are:
 //!
 //! 1. Every published backup restores to its snapshot's bytes, and so does a deleted backup that a
 //!    reader holds.
@@ -27,6 +28,7 @@ use uuid::Uuid;
 use super::store::Memory;
 use super::support::{Cluster, Random, noise, poll, run, schedule_of};
 use super::{Fault, assert_detected, run_seed, seeds};
+use crate::evidence::SENTINEL_SECONDS;
 use crate::format::names::Name;
 use crate::{Backup, BackupId, Error, Progress};
 
@@ -182,11 +184,12 @@ impl Simulation {
 
     fn advance(&mut self, task: Task) {
         let attempt = self.tasks.get_mut(&task).unwrap();
-        let polls = self.random.below(32);
+        // Pruning makes about twice the requests of the other tasks.
+        let polls = self.random.below(if task == Task::Prune { 64 } else { 32 });
         let mut advance = || (0..=polls).find_map(|_| poll(attempt.as_mut()));
         // A round makes too many requests to end between two failures.
         let result = if task == Task::Verify {
-            self.store.reliably(advance)
+            self.store.without_failures(advance)
         } else {
             advance()
         };
@@ -318,8 +321,8 @@ impl Simulation {
                     true,
                 );
                 assert!(matches!(
-                    self.store.reliably(|| run(deletion)),
-                    Err(Error::Locked { .. })
+                    self.store.without_failures(|| run(deletion)),
+                    Err(Error::Locked { .. } | Error::UnreliableListing(_))
                 ));
             }
             (9..=11, _, Some(number)) => {
@@ -540,6 +543,7 @@ fn simulate(seed: u64) -> usize {
     let (mut cluster, store) = Cluster::in_memory();
     cluster.repository.geometry.pack_bytes = [256, 1024, 4096][seed as usize % 3];
     store.state().flaky = Some(Random(!seed));
+    store.state().lies = (seed & 8 != 0).then_some(Random(seed << 32));
     let hazard = [
         Hazard::None,
         Hazard::LosesPacks,
@@ -569,6 +573,7 @@ fn simulate(seed: u64) -> usize {
     simulation.stop();
     neighbour.stop();
     store.state().flaky = None;
+    store.state().lies = None;
     simulation.prune();
     neighbour.prune();
     store.state().capacity = None;
@@ -588,6 +593,7 @@ fn simulate(seed: u64) -> usize {
     neighbour.check();
     neighbour.empty();
     assert_eq!(store.pack_bytes(), 0);
+    store.state().unix_s += SENTINEL_SECONDS + 1;
     store.state().is_over_quota = false;
     simulation.prune();
     neighbour.prune();
@@ -621,6 +627,8 @@ fn seeds_detect_planted_faults() {
         (ReadErrorIgnored, 0),
         (DamagedPackReused, 3),
         (LostPackUnnoticed, 26),
+        (ListingTrusted, 8),
+        (FirstReadTrusted, 8),
     ];
     for (fault, first) in faults {
         assert_detected(fault, || {

@@ -10,6 +10,7 @@ use std::task::Poll;
 use bytes::Bytes;
 
 use super::support::Random;
+use crate::format::names::is_sentinel;
 use crate::store::{Object, Store};
 use crate::{Error, Reply};
 
@@ -38,6 +39,14 @@ pub struct State {
     /// The objects that a test has altered.
     pub altered: BTreeSet<String>,
     pub read_bytes: usize,
+    /// If set, one listing in 4 is wrong, and one read in 8 of an object that has
+    /// not been misread before.
+    pub lies: Option<Random>,
+    misread: BTreeSet<String>,
+    /// An earlier listing of each folder.
+    earlier: BTreeMap<String, Vec<Object>>,
+    /// Listings omit the paths for which this is true.
+    pub unlisted: Option<fn(&str) -> bool>,
 }
 
 impl State {
@@ -55,6 +64,47 @@ impl State {
             return Err(Error::Unavailable("injected failure".into()));
         }
         Ok(())
+    }
+
+    /// Cuts a listing short, omits its newest objects, or replaces it with an earlier one.
+    fn falsify(&mut self, folder: &str, mut objects: Vec<Object>) -> Vec<Object> {
+        objects.retain(|object| {
+            !self
+                .unlisted
+                .is_some_and(|is_unlisted| is_unlisted(&object.path))
+        });
+        let Some(random) = &mut self.lies else {
+            return objects;
+        };
+        match random.below(12) {
+            0 => objects.truncate(random.below(objects.len().max(1))),
+            1 => {
+                let lag_s = random.below(100) as u64;
+                objects.retain(|object| object.unix_s + lag_s < self.unix_s);
+            }
+            2 => return self.earlier.get(folder).cloned().unwrap_or_default(),
+            3..=5 => _ = self.earlier.insert(folder.to_owned(), objects.clone()),
+            _ => {}
+        }
+        objects
+    }
+
+    /// Denies that the object exists, or alters or shortens its download.
+    fn misread(&mut self, path: &str, bytes: Bytes) -> Result<Bytes, Error> {
+        let Some(random) = &mut self.lies else {
+            return Ok(bytes);
+        };
+        if bytes.is_empty() || random.below(8) > 0 || !self.misread.insert(path.to_owned()) {
+            return Ok(bytes);
+        }
+        let mut bytes = bytes.to_vec();
+        let at = random.below(bytes.len());
+        match random.below(3) {
+            0 => return Err(Error::Missing(path.into())),
+            1 => bytes.truncate(at),
+            _ => bytes[at] ^= 1,
+        }
+        Ok(bytes.into())
     }
 
     fn apply(&mut self, path: String, bytes: Option<Bytes>) {
@@ -116,7 +166,7 @@ impl Memory {
         self.state()
             .objects
             .iter()
-            .filter(|(path, _)| is_pack(path))
+            .filter(|(path, _)| is_pack(path) && !is_sentinel(path))
             .map(|(_, bytes)| bytes.len())
             .sum()
     }
@@ -138,8 +188,16 @@ impl Memory {
         state.objects.insert(path.into(), bytes);
     }
 
-    /// Runs `check` while no request fails.
+    /// Runs `check` while every request gets a true answer.
     pub fn reliably<T>(&self, check: impl FnOnce() -> T) -> T {
+        let lies = self.state().lies.take();
+        let result = self.without_failures(check);
+        self.state().lies = lies;
+        result
+    }
+
+    /// Runs `check` while no request fails.
+    pub fn without_failures<T>(&self, check: impl FnOnce() -> T) -> T {
         let flaky = self.state().flaky.take();
         let result = check();
         self.state().flaky = flaky;
@@ -193,7 +251,7 @@ impl Store for Memory {
             let bytes = bytes
                 .slice(bytes.len().min(range.start as usize)..bytes.len().min(range.end as usize));
             state.read_bytes += bytes.len();
-            Ok(bytes)
+            state.misread(path, bytes)
         })
     }
 
@@ -215,7 +273,8 @@ impl Store for Memory {
                     unix_s,
                 }
             };
-            Ok(listed.map(object).collect())
+            let objects = listed.map(object).collect();
+            Ok(state.falsify(folder, objects))
         })
     }
 

@@ -264,6 +264,7 @@ pub fn record(volume: VolumeId, size: u64, layer: usize) -> VolumeRecord {
         id: volume,
         lineage: volume,
         promotion: 0,
+        owner: None,
         spec,
         snapshot,
     }

@@ -129,7 +129,7 @@ impl Attempt {
                     });
                 }
                 Err(Error::Superseded) => return None,
-                Err(error) if error.is_transient() || is_follower => error,
+                Err(error) if decide::is_retried(&self.job.work, &error) => error,
                 Err(error) => {
                     tracing::error!(job, %error, "job failed");
                     return Some(JobStep::Failed(convert::failure(&error)));
@@ -271,13 +271,20 @@ impl Attempt {
         Ok((view, checkpoint))
     }
 
+    /// Opens the job's repository, or reports that it has vanished.
     pub async fn repository(&self) -> Result<Repository, Error> {
-        Ok(self
-            .context
-            .repositories
-            .open(&self.job.repository)
-            .await?
-            .with_limit(self.job.limit))
+        let opened = self.context.repositories.open(&self.job.repository).await;
+        if matches!(opened, Err(Error::Vanished { .. } | Error::NoBucket(_)))
+            && self.keeps_evidence()
+        {
+            self.report(JobStep::RepositoryMissing).await?;
+        }
+        Ok(opened?.with_limit(self.job.limit))
+    }
+
+    /// Whether the cluster's level lets it record missing and deleted backups.
+    pub fn keeps_evidence(&self) -> bool {
+        self.context.views.borrow().feature_level >= FeatureLevel::REPOSITORY_EVIDENCE
     }
 
     /// The library client through which the attempt uses volumes.
@@ -320,6 +327,14 @@ impl Coordinator for Attempt {
                 .into_iter()
                 .map(|hold| (BackupId(hold.backup), hold.holder))
                 .collect())
+        })
+    }
+
+    fn last_backups(&self) -> Reply<'_, BTreeSet<BackupId>> {
+        Box::pin(async move {
+            let (view, _) = self.read().await?;
+            let ids = view.backups.last_backups(&self.job.repository);
+            Ok(ids.into_iter().map(BackupId).collect())
         })
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use client_backup::{BackupId, Error};
 use proto_base::id::{ClusterId, VolumeId};
 use proto_cluster::cluster::*;
 use uuid::Uuid;
@@ -43,10 +44,12 @@ pub(super) fn startable<'a>(
         };
         let is_ready =
             backups.predecessor(job).is_none() && job.work.targets().iter().all(is_created);
-        let alike = busy
-            .iter()
-            .filter(|other| other.work.kind() == job.work.kind())
-            .count();
+        // A job that is retrying holds a slot only against the jobs of its own repository.
+        let is_beside = |other: &BackupJob| other.repository == job.repository;
+        let mut alike = busy.clone();
+        alike.retain(|other| {
+            other.work.kind() == job.work.kind() && (other.failure.is_none() || is_beside(other))
+        });
         // One more job may run for an owner that has none, so that a provisioner's slow jobs do not
         // hold up all others.
         let owner = |job: &BackupJob| {
@@ -55,15 +58,46 @@ pub(super) fn startable<'a>(
                 .first()
                 .and_then(|volume| view.owner_token(*volume))
         };
-        let is_own =
-            |other: &&BackupJob| other.work.kind() == job.work.kind() && owner(other) == owner(job);
-        let most = MAX_RUNNING_PER_KIND + usize::from(!busy.iter().any(is_own));
-        let has_room = alike < most || matches!(job.work, JobWork::Follow { .. });
+        let most = MAX_RUNNING_PER_KIND
+            + usize::from(alike.iter().all(|other| owner(other) != owner(job)));
+        // A job on a hung mount reports no failure, so every repository may run one job.
+        let has_room = alike.len() < most
+            || !alike.iter().any(|other| is_beside(other))
+            || matches!(job.work, JobWork::Follow { .. });
         if is_free && is_able && is_ready && has_room && has_repository(&job.repository) {
             busy.push(job);
         }
     }
     busy.split_off(already)
+}
+
+/// Whether a job tries again after this error, instead of failing.
+pub(super) fn is_retried(work: &JobWork, error: &Error) -> bool {
+    match (work, error) {
+        (JobWork::Follow { .. }, _) => true,
+        // The listing has had its time already, and a waiting job would block every deletion.
+        (JobWork::Prune { .. }, Error::UnreliableListing(_)) => false,
+        (_, Error::Caller { .. } | Error::UnknownBackup(_)) => error.is_transient(),
+        // A restore keeps its progress while the operator corrects the credentials or the store.
+        (JobWork::Restore { drill: None, .. }, _) => !error.is_damage(),
+        _ => error.is_transient(),
+    }
+}
+
+/// The volumes' last backups in a repository.
+pub(super) fn last_backups(view: &ClusterView, repository: &str) -> Vec<(ClusterId, BackupId)> {
+    let ids = view.backups.last_backups(repository);
+    ids.into_iter().map(|id| (view.id, BackupId(id))).collect()
+}
+
+/// Those, and the backups that restores and standbys read.
+pub(super) fn known_backups(view: &ClusterView, repository: &str) -> Vec<(ClusterId, BackupId)> {
+    let held = holds(view)
+        .into_iter()
+        .filter(|hold| hold.repository == repository);
+    held.map(|hold| (hold.cluster, BackupId(hold.backup)))
+        .chain(last_backups(view, repository))
+        .collect()
 }
 
 /// A reader's hold on a backup (B5).
@@ -196,5 +230,43 @@ mod tests {
         assert_eq!(holds(&view).len(), 1);
         view.backups.jobs[0].state = JobState::Cancelled;
         assert!(holds(&view).is_empty());
+    }
+
+    #[test]
+    fn dead_repository_holds_up_only_its_own_jobs() {
+        let mut view = view((1..=6).map(|number| verify(number, None)).collect());
+        let repository = view.backups.repositories["offsite"].clone();
+        view.backups.repositories.insert("nas".into(), repository);
+        for job in &mut view.backups.jobs[3..] {
+            job.repository = "nas".into();
+        }
+        let running = [1, 2].map(Uuid::from_u128).into();
+        let started = |view: &ClusterView| -> Vec<u128> {
+            let jobs = startable(view, "a", &running, |_| true, |_| false);
+            jobs.iter().map(|job| job.id.as_u128()).collect()
+        };
+        assert_eq!(started(&view), [4], "the running jobs may be hung");
+        for job in &mut view.backups.jobs[..2] {
+            job.failure = Some(JobFailure {
+                kind: FailureKind::Unavailable,
+                message: "502".into(),
+            });
+        }
+        assert_eq!(started(&view), [4, 5]);
+    }
+
+    #[test]
+    fn restore_outlasts_an_expired_token_but_not_damage() {
+        let verification = verify(1, None).work;
+        let restore = JobWork::Restore {
+            backup: verification.backup().unwrap().clone(),
+            volume: VolumeId::default(),
+            gateways: Vec::new(),
+            drill: None,
+        };
+        let expired = Error::Denied("ExpiredToken".into());
+        assert!(is_retried(&restore, &expired) && !is_retried(&verification, &expired));
+        assert!(!is_retried(&restore, &Error::Missing("pack".into())));
+        assert!(!is_retried(&restore, &Error::permanent("medium error")));
     }
 }

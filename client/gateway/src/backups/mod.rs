@@ -32,8 +32,8 @@ use tokio::sync::watch;
 
 pub(super) use self::live::LiveOrigin;
 use self::repositories::Repositories;
-pub use self::repositories::RepositorySettings;
 pub(super) use self::repositories::add_repository;
+pub use self::repositories::{RepositoryIntent, RepositorySettings};
 pub(super) use self::runner::start;
 pub(super) use self::service::Service;
 

@@ -12,16 +12,34 @@ use client_backup::{Access, Error, Key, Location, Repository};
 use client_control::control::ViewReceiver;
 use client_engine::crypt::forbid_core_dumps;
 use proto_cluster::check::check_name;
-use proto_cluster::cluster::{Reason, ReasonCode, Refused};
+use proto_cluster::cluster::{ClusterView, Reason, ReasonCode, Refused};
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 use zeroize::{Zeroize, Zeroizing};
 
-use super::BackupHost;
+use super::{BackupHost, decide};
 
 /// How long a store may take to answer when a repository is added. The local socket's timeout is
 /// longer.
 const ADD_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A repository's old location counts as lost if it does not open in this time.
+const OLD_LOCATION_TIMEOUT: Duration = Duration::from_secs(10);
+/// If comparing the packs of two locations takes longer, it is left to the verification that follows
+/// a move.
+const PACKS_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// What a gateway expects at the location of a repository that it is given.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RepositoryIntent {
+    /// The repository, unless it is new to the cluster.
+    #[default]
+    Add,
+    /// Possibly nothing, although the cluster has used the repository.
+    Recreate,
+    /// The repository that the cluster knows at another location or endpoint.
+    Move,
+}
 
 /// Everything that opens a repository, including its secrets.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -132,10 +150,11 @@ impl Repositories {
                 .get(name)
                 .is_some_and(|it| it.location != settings.location)
         }) {
-            return Err(lacking(format!(
-                " (it has an earlier repository of that name, at {})",
+            // A move reaches the gateway a moment before it reaches the cluster.
+            return Err(Error::transient(lacking(format!(
+                " (it has a repository of that name at {})",
                 settings.location
-            )));
+            ))));
         }
         Ok(settings)
     }
@@ -157,7 +176,8 @@ impl Repositories {
             }
         }
         let (location, key) = settings.parse()?;
-        let repository = Repository::open(&location, &settings.access, key.as_ref()).await?;
+        let opened = Repository::open(&location, &settings.access, key.as_ref()).await;
+        let repository = opened.map_err(|error| of_known(name, error))?;
         self.handles()
             .insert(name.to_owned(), (settings, repository.clone()));
         Ok(repository)
@@ -173,6 +193,17 @@ impl Repositories {
         {
             tracing::warn!(repository = name, %error, "cannot remove the key and the credentials");
         }
+    }
+}
+
+/// The error of opening a repository that the cluster has used at this location.
+fn of_known(name: &str, error: Error) -> Error {
+    match error {
+        Error::NoRepository(location) => Error::Vanished {
+            name: name.to_owned(),
+            location,
+        },
+        other => other,
     }
 }
 
@@ -198,6 +229,8 @@ pub(crate) enum AddError {
     // Correct the host.
     #[error("{cause}")]
     NotWritable { cause: String, location: Location },
+    #[error("{0} holds no repository")]
+    NotCopied(Location),
     #[error("{0} holds no repository on this host")]
     NotMounted(Location),
     #[error("cannot write {}: {error}", path.display())]
@@ -210,7 +243,8 @@ impl AddError {
             (Error::Denied(cause) | Error::Unavailable(cause), Location::Directory(_)) => {
                 Self::NotWritable { cause, location }
             }
-            (Error::NoRepository(_), Location::Directory(_)) => Self::NotMounted(location),
+            (Error::Vanished { .. }, Location::Directory(_)) => Self::NotMounted(location),
+            (Error::NoRepository(_), _) => Self::NotCopied(location),
             (error, _) => Self::Repository(error),
         }
     }
@@ -226,7 +260,12 @@ impl From<AddError> for Reason {
                 "let the gateway's user write to {location}; the packaged unit also needs \
                  `ReadWritePaths={location}` (`systemctl edit md99-gateway`)"
             )),
-            AddError::NotMounted(_) => reason.with_next("mount the shared directory here"),
+            AddError::NotMounted(_) => reason.with_next(
+                "mount the shared directory here; if its contents are lost, add --recreate",
+            ),
+            AddError::NotCopied(_) => {
+                reason.with_next("check the location, or copy the repository there first")
+            }
             AddError::Settings { .. } => Self {
                 code: ReasonCode::StateUnwritable,
                 ..reason
@@ -244,21 +283,34 @@ pub(crate) async fn add_repository(
     host: &BackupHost,
     name: &str,
     settings: &RepositorySettings,
+    intent: RepositoryIntent,
 ) -> Result<Option<String>, AddError> {
     forbid_core_dumps();
     let path = host.repositories.path(name).ok_or(AddError::InvalidName)?;
     let view = host.views.get().ok_or(AddError::Starting)?.borrow();
-    view.backups
-        .check_repository(name, &settings.location)
-        .map_err(AddError::Refused)?;
+    let allowed = if intent == RepositoryIntent::Move {
+        view.backups.check_move(name, &settings.location)
+    } else {
+        view.backups.check_repository(name, &settings.location)
+    };
+    allowed.map_err(AddError::Refused)?;
     let (location, key) = settings.parse()?;
     let known = view.backups.repositories.get(name);
+    let has_other_key =
+        known.is_some_and(|known| known.key_id != Repository::id_of_key(key.as_ref()));
+    if has_other_key && intent == RepositoryIntent::Recreate {
+        return Err(AddError::OtherKey);
+    }
     let opening = async {
-        match known {
+        let open = Repository::open(&location, &settings.access, key.as_ref());
+        match intent {
+            RepositoryIntent::Move => check_moved(host, &view, name, open.await?).await,
             // A second host must see the first one's repository, and not an empty directory of the
             // same name.
-            Some(_) => Repository::open(&location, &settings.access, key.as_ref()).await,
-            None => Repository::create(&location, &settings.access, key.as_ref()).await,
+            RepositoryIntent::Add if known.is_some() => {
+                open.await.map_err(|error| of_known(name, error))
+            }
+            _ => Repository::create(&location, &settings.access, key.as_ref()).await,
         }
     };
     let opened = tokio::time::timeout(ADD_TIMEOUT, opening)
@@ -267,7 +319,7 @@ pub(crate) async fn add_repository(
     let key_id = opened
         .map_err(|error| AddError::of_opening(error, location))?
         .key_id();
-    if known.is_some_and(|known| known.key_id != key_id) {
+    if has_other_key {
         return Err(AddError::OtherKey);
     }
     let text = Zeroizing::new(serde_json::to_vec(settings).expect("plain values"));
@@ -278,4 +330,23 @@ pub(crate) async fn add_repository(
     spawn_blocking(write).await.map_err(Error::transient)??;
     host.repository_asked.send_replace(());
     Ok(key_id)
+}
+
+/// Returns `new` if it is the repository that the cluster knows as `name`.
+async fn check_moved(
+    host: &BackupHost,
+    view: &ClusterView,
+    name: &str,
+    new: Repository,
+) -> Result<Repository, Error> {
+    let old = tokio::time::timeout(OLD_LOCATION_TIMEOUT, host.repositories.open(name)).await;
+    let old = old.ok().and_then(Result::ok);
+    new.check_same(view.id, &decide::known_backups(view, name), old.as_ref())
+        .await?;
+    if let Some(old) = &old
+        && let Ok(compared) = tokio::time::timeout(PACKS_TIMEOUT, new.check_packs_of(old)).await
+    {
+        compared?;
+    }
+    Ok(new)
 }

@@ -7,11 +7,11 @@ use std::time::Duration;
 use client_backup::{BackupId, Error, Listing, Repository, convert};
 use proto_base::id::VolumeId;
 use proto_cluster::cluster::retention::{BackupRules, expired_backups, expired_backups_of};
-use proto_cluster::cluster::{BackupFinding, ClusterView, ListedBackup, RepositoryMarks};
+use proto_cluster::cluster::{BackupFinding, ClusterView, JobWork, ListedBackup, RepositoryMarks};
 use uuid::Uuid;
 
-use super::Repositories;
 use super::attempt::Attempt;
+use super::{Repositories, decide};
 
 /// How long pruning waits for the listing of a repository to which a schedule has moved.
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -83,7 +83,7 @@ async fn moved_times(
     }
     let mut times: BTreeMap<VolumeId, Vec<u64>> = BTreeMap::new();
     for (other, volumes) in moved {
-        let list = Box::pin(async { repositories.open(&other).await?.list().await });
+        let list = Box::pin(async { repositories.open(&other).await?.list_proven().await });
         let Ok(Ok(listing)) = tokio::time::timeout(LIST_TIMEOUT, list).await else {
             tracing::warn!(
                 repository = other,
@@ -124,22 +124,28 @@ fn sparing_intact(
     expired
 }
 
-/// Refuses to prune if the cluster's markers have vanished, because pruning would then delete every
-/// pack. `view` must be older than this call.
+/// Refuses to prune if the marker of a volume's last backup has vanished, because pruning would then
+/// delete its data (B14). `view` must be older than this call.
 pub(super) async fn check_markers(
     view: &ClusterView,
     name: &str,
     repository: &Repository,
 ) -> Result<(), Error> {
-    let has_backups = view
-        .backups
-        .records
-        .iter()
-        .any(|record| record.repository == name && record.last.is_some());
-    if has_backups && repository.has_only_packs(view.id).await? {
-        return Err(Error::permanent(format!(
-            "repository {name} has this cluster's data, but its folder `backups` lists none of its backups; put that folder \
-             back, or if it is lost, run `cluster verify-repository {name}` or make a new backup"
+    let mut known = decide::last_backups(view, name);
+    // In a full store, a deletion leaves no tombstone.
+    for job in view.backups.active_jobs() {
+        if let JobWork::Prune {
+            delete: Some(deleted),
+            ..
+        } = &job.work
+        {
+            known.retain(|(_, id)| id.0 != deleted.id);
+        }
+    }
+    if let Some(id) = repository.find_vanished(&known).await? {
+        return Err(Error::Invalid(format!(
+            "backup {id} has vanished from repository {name} without being deleted; put the folder `backups` back, or if \
+             it is lost, run `cluster verify-repository {name}` or make a new backup"
         )));
     }
     Ok(())
@@ -153,7 +159,8 @@ pub(super) async fn delete_expired(
 ) -> Result<bool, Error> {
     let (view, _) = attempt.read().await?;
     let name = attempt.job.repository.as_str();
-    let listing = repository.list().await?;
+    // A deleted backup in a stale listing would displace one that exists.
+    let listing = repository.list_proven().await?;
     let mut deleted = Vec::new();
     for id in expired(
         &view,

@@ -33,7 +33,9 @@ impl Service {
 
     async fn list(&self, request: ListBackupsRequest) -> Result<BackupList, Error> {
         let repository = self.0.repositories.open(&request.repository).await?;
-        let listing = repository.list().await?;
+        let views = self.0.views.get();
+        let known = views.map(|views| decide::known_backups(&views.borrow(), &request.repository));
+        let listing = repository.list_with(&known.unwrap_or_default()).await?;
         let locks = repository.locks().await?;
         let Some(name) = request.name else {
             return Ok(BackupList {
@@ -48,6 +50,7 @@ impl Service {
                 backups: vec![convert::listed(&backup, index)],
                 unreadable: Vec::new(),
                 locks,
+                namesakes: listing.namesakes(&backup, index),
             });
         }
         // Only `delete-backup` accepts this answer. It can thus remove a lost reader's hold on a
@@ -57,9 +60,9 @@ impl Service {
             repository.check_held(cluster, id).await?;
         }
         Ok(BackupList {
-            backups: Vec::new(),
             unreadable: vec![convert::unreadable((cluster, id))],
             locks,
+            ..BackupList::default()
         })
     }
 

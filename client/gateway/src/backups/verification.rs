@@ -3,15 +3,15 @@
 
 use client_backup::{BackupId, Error, Reader, Repository};
 use client_session::api::{self, SnapshotHandle, VolumeHandle};
-use proto_base::id::VolumeId;
+use proto_base::id::{ClusterId, VolumeId};
 use proto_base::limits::BLOCK_SIZE;
 use proto_base::size;
 use proto_cluster::cluster::{
-    BackupFinding, BackupRef, ClusterView, HeldSnapshot, RepositoryMarks, VerificationRound,
+    BackupFinding, BackupRef, HeldSnapshot, RepositoryMarks, VerificationRound,
 };
-use uuid::Uuid;
 
 use super::attempt::{Attempt, Outcome};
+use super::decide;
 use super::volumes::classify;
 use super::work::{fill, open_reader, release};
 
@@ -70,15 +70,24 @@ pub(super) async fn run_round(
     // A backup that the cluster knows now has its marker in the round's listing, unless it is gone.
     let (view, _) = attempt.read().await?;
     let name = &attempt.job.repository;
-    let result = repository
+    let mut result = repository
         .verify_round(view.id, round, attempt, &attempt.progress)
         .await?;
+    // A standby's site depends on the backups of other clusters.
+    let known = decide::known_backups(&view, name);
+    let mut others: Vec<ClusterId> = result.unchecked.keys().copied().collect();
+    others.retain(|other| result.checked == 0 || known.iter().any(|(cluster, _)| cluster == other));
+    for other in others {
+        repository
+            .extend_round(&mut result, other, round, &attempt.progress)
+            .await?;
+    }
     let (later, _) = attempt.read().await?;
     let marks = view.repository_marks(name);
-    let mut findings = result.findings(&round, &marks, &last_backups(&view, name));
+    let mut findings = result.findings(&round, &marks, &view.backups.last_backups(name));
     drop_outdated_proofs(&mut findings, &marks, &later.repository_marks(name));
     attempt.report_findings(&findings).await?;
-    let damage = result.damaged_objects.first().map(|object| {
+    let mut damage = result.damaged_objects.first().map(|object| {
         format!(
             "some backups cannot be restored, and the list of backups in {name} marks them (missing or damaged objects: \
              {}, such as {object}); {}",
@@ -86,8 +95,26 @@ pub(super) async fn run_round(
             remedy(result.fresh_unix_s.is_some())
         )
     });
+    if damage.is_none()
+        && let Some(id) = repository
+            .find_vanished(&decide::last_backups(&later, name))
+            .await?
+    {
+        damage = Some(format!(
+            "backup {id} has vanished from {name} without being deleted; make new backups"
+        ));
+    }
+    let unchecked: usize = result.unchecked.values().sum();
+    let warning = if round.scheduled {
+        None
+    } else if result.checked == 0 {
+        Some(format!("{name} holds no backup, so nothing was checked"))
+    } else {
+        (unchecked > 0).then(|| format!("backups of other clusters were not checked: {unchecked}"))
+    };
     Ok(Outcome {
         damage,
+        warning,
         ..Outcome::default()
     })
 }
@@ -106,17 +133,6 @@ fn drop_outdated_proofs(
     });
 }
 
-fn last_backups(view: &ClusterView, repository: &str) -> Vec<Uuid> {
-    let records = view
-        .backups
-        .records
-        .iter()
-        .filter(|record| record.repository == repository);
-    records
-        .filter_map(|record| Some(record.last.as_ref()?.id))
-        .collect()
-}
-
 /// Restores the backup of `held` to the volume `scratch`, and compares the two as the replicas
 /// store them.
 pub(super) async fn drill(
@@ -128,7 +144,13 @@ pub(super) async fn drill(
 ) -> Result<Outcome, Error> {
     let opened = open_reader(repository, backup, attempt.job.id).await;
     if matches!(opened, Err(Error::UnknownBackup(_)))
-        && !last_backups(&attempt.read().await?.0, &attempt.job.repository).contains(&backup.id)
+        && !attempt
+            .read()
+            .await?
+            .0
+            .backups
+            .last_backups(&attempt.job.repository)
+            .contains(&backup.id)
     {
         return Ok(Outcome {
             warning: Some("the backup was deleted before it began".into()),
@@ -260,6 +282,8 @@ async fn count_differences(
 
 #[cfg(test)]
 mod tests {
+    use uuid::Uuid;
+
     use super::*;
 
     #[test]

@@ -7,7 +7,7 @@ use client_backup::{
 };
 use client_session::api::VolumeHandle;
 use proto_base::id::{ClusterId, VolumeId};
-use proto_cluster::cluster::{BackupRef, HeldSnapshot, JobWork};
+use proto_cluster::cluster::{BackupRef, HeldSnapshot, JobStep, JobWork, LastBackup};
 use uuid::Uuid;
 
 use super::attempt::{Attempt, Outcome};
@@ -98,10 +98,7 @@ async fn back_up(
     for held in snapshots {
         let volume = volumes::find(&view, held.volume)?;
         let source: Arc<dyn Source> = Arc::new(SnapshotSource::open(attempt, volume, held).await?);
-        volumes.push((
-            convert::record(volume, view.backups.lineage(volume.id), held),
-            source,
-        ));
+        volumes.push((convert::record(&view, volume, held), source));
     }
     let request = BackupRequest {
         id: BackupId(attempt.job.id),
@@ -211,6 +208,9 @@ async fn prune(
                 ..Outcome::default()
             });
         }
+        if attempt.keeps_evidence() {
+            report_deletion(attempt, repository, backup.id).await?;
+        }
         if readers > 0 {
             warnings.push(
                 "its data stays for as long as a restore or a standby reads it; if that reader is lost, repeat the \
@@ -220,9 +220,16 @@ async fn prune(
         }
     }
     let own_cluster = attempt.context.views.borrow().id;
-    if delete.is_none() && cluster == own_cluster {
+    if cluster == own_cluster {
         let (view, _) = attempt.read().await?;
-        retention::check_markers(&view, &attempt.job.repository, repository).await?;
+        match retention::check_markers(&view, &attempt.job.repository, repository).await {
+            Err(error @ Error::Invalid(_)) if delete.is_some() => {
+                return Ok(not_freed(warnings, &error));
+            }
+            checked => checked?,
+        }
+    }
+    if delete.is_none() && cluster == own_cluster {
         match retention::delete_expired(attempt, repository, None).await {
             // Pruning may make the room that a deletion needs.
             Err(error @ Error::Full(_)) => {
@@ -232,14 +239,10 @@ async fn prune(
         }
     }
     let pruned = match repository.prune(cluster, attempt, &attempt.progress).await {
-        // The deletion itself is done.
-        Err(error @ Error::PruningBlocked { .. }) if delete.is_some() => {
-            warnings.push(format!("its space is not freed yet: {error}"));
-            return Ok(Outcome {
-                warning: joined(&warnings),
-                freed_bytes: Some(0),
-                ..Outcome::default()
-            });
+        Err(error @ (Error::PruningBlocked { .. } | Error::UnreliableListing(_)))
+            if delete.is_some() =>
+        {
+            return Ok(not_freed(warnings, &error));
         }
         pruned => pruned?,
     };
@@ -268,4 +271,48 @@ async fn prune(
         freed_bytes: Some(pruned.freed_bytes),
         ..Outcome::default()
     })
+}
+
+/// The outcome of a deletion that is done, but whose pruning has stopped.
+fn not_freed(mut warnings: Vec<String>, error: &Error) -> Outcome {
+    warnings.push(format!("its space is not freed yet: {error}"));
+    Outcome {
+        warning: joined(&warnings),
+        freed_bytes: Some(0),
+        ..Outcome::default()
+    }
+}
+
+/// Tells the cluster which backups take the place of a deleted last backup.
+async fn report_deletion(
+    attempt: &Attempt,
+    repository: &Repository,
+    deleted: Uuid,
+) -> Result<(), Error> {
+    let (view, _) = attempt.read().await?;
+    let listing = repository.list_proven().await?;
+    let mut remaining = Vec::new();
+    for record in &view.backups.records {
+        if record.last.as_ref().is_none_or(|last| last.id != deleted) {
+            continue;
+        }
+        let own = listing
+            .volumes()
+            .filter(|(backup, _, it)| backup.cluster == view.id && it.id == record.volume);
+        if let Some((backup, _, newest)) = own.max_by_key(|(.., it)| it.snapshot.unix_ms) {
+            let snapshot = HeldSnapshot {
+                volume: newest.id,
+                name: newest.snapshot.name.clone(),
+                layer: newest.snapshot.layer,
+                size: newest.spec.size,
+                unix_ms: newest.snapshot.unix_ms,
+                is_temporary: false,
+            };
+            remaining.push(LastBackup {
+                id: backup.id.0,
+                snapshot,
+            });
+        }
+    }
+    attempt.report(JobStep::Deleted(remaining)).await
 }

@@ -65,6 +65,8 @@ pub enum Request {
     AddRepository {
         name: String,
         settings: Box<RepositorySettings>,
+        #[serde(default)]
+        intent: backups::RepositoryIntent,
     },
 }
 
@@ -239,8 +241,18 @@ async fn serve(shared: Arc<Shared>, mut stream: UnixStream) -> io::Result<()> {
             force,
             forget,
         } => (name, lock(&shared, name, *force, *forget).await),
-        Request::AddRepository { name, settings } => {
-            let added = Box::pin(backups::add_repository(&shared.backups, name, settings)).await;
+        Request::AddRepository {
+            name,
+            settings,
+            intent,
+        } => {
+            let added = Box::pin(backups::add_repository(
+                &shared.backups,
+                name,
+                settings,
+                *intent,
+            ))
+            .await;
             (
                 name,
                 added

@@ -68,7 +68,7 @@ use self::decide::Want;
 use crate::backups::{self, BackupHost};
 
 #[doc(hidden)]
-pub use crate::backups::RepositorySettings;
+pub use crate::backups::{RepositoryIntent, RepositorySettings};
 #[doc(hidden)]
 pub use client_backup::convert::backup_list;
 pub use config::{GatewayConfig, GatewayError};

@@ -791,9 +791,11 @@ impl ControlCore {
         }
         // Use nodes that are down only if the others are too few or too full.
         let view = self.machine.view_without_volumes();
-        let mut up = all.clone();
-        up.retain(|node, _| *node == self.id || self.is_up(*node));
-        let plans = self.machine.place_by_class(spec, all, &up, &view)?;
+        let plans = self.sparing_trash_in_drill(spec, all, &view.pools, |all| {
+            let mut up = all.clone();
+            up.retain(|node, _| *node == self.id || self.is_up(*node));
+            self.machine.place_by_class(spec, all, &up, &view)
+        })?;
         let mirrors = plans
             .into_iter()
             .enumerate()

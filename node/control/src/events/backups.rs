@@ -17,6 +17,9 @@ pub(super) fn describe(request: &BackupRequest, view: &ClusterView) -> ClusterEv
                 Vec::from_iter(gateways.clone()).join(", ")
             )
         }
+        BackupRequest::MoveRepository { name, location, .. } => {
+            format!("moved repository {name} to {location}")
+        }
         BackupRequest::RemoveRepository { name } => format!("removed repository {name}"),
         BackupRequest::SetSchedule {
             volumes,

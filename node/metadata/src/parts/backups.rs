@@ -69,6 +69,35 @@ impl BackupState {
         Ok(())
     }
 
+    /// Changes a repository's location, and supersedes the attempts at the old one (B2). Returns
+    /// their jobs as they were.
+    pub(crate) fn move_repository(
+        &mut self,
+        name: &str,
+        location: String,
+        gateways: BTreeSet<String>,
+        registered: &Gateways,
+    ) -> Result<Vec<BackupJob>, Refused> {
+        self.repository(name)?;
+        check_text("location", &location)?;
+        registered.require(&gateways)?;
+        self.state.check_move(name, &location)?;
+        if let Some(repository) = self.state.repositories.get_mut(name) {
+            repository.location = location;
+            repository.gateways = gateways;
+        }
+        let mut superseded = Vec::new();
+        for job in &mut self.state.jobs {
+            if job.repository == name && job.state == JobState::Running {
+                superseded.push(job.clone());
+                job.state = JobState::Waiting;
+                job.epoch = job.epoch.saturating_add(1);
+                job.gateway = None;
+            }
+        }
+        Ok(superseded)
+    }
+
     /// Removes a repository that nothing but its verification schedule uses. Returns the snapshots
     /// that its records held.
     pub(crate) fn remove_repository(

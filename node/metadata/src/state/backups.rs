@@ -63,6 +63,14 @@ impl BackupCommand {
             }
             | Self::StartRound { .. }
             | Self::StartDrill(_) => FeatureLevel::BACKUP_VERIFICATION,
+            Self::Report {
+                report:
+                    JobReport {
+                        step: JobStep::RepositoryMissing | JobStep::Deleted(_),
+                        ..
+                    },
+                ..
+            } => FeatureLevel::REPOSITORY_EVIDENCE,
             Self::Report { .. } => FeatureLevel::BACKUPS,
         }
     }
@@ -108,6 +116,18 @@ impl Metadata {
                         gateways,
                         &self.gateways,
                     )?;
+                }
+                BackupRequest::MoveRepository {
+                    name,
+                    location,
+                    gateways,
+                } => {
+                    let superseded =
+                        self.backups
+                            .move_repository(&name, location, gateways, &self.gateways)?;
+                    for job in &superseded {
+                        self.end_sessions_of(job, change);
+                    }
                 }
                 BackupRequest::RemoveRepository { name } => {
                     let held = self.backups.remove_repository(&name, &self.volumes)?;

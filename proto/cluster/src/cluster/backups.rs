@@ -86,6 +86,10 @@ pub struct BackupRecord {
     pub proof: Option<RestoreProof>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub drill: Option<LastDrill>,
+    /// A job has found no repository at its location, and no job has seen the last backup since.
+    /// Needs feature level 6.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_missing: bool,
 }
 
 impl BackupRecord {
@@ -100,6 +104,7 @@ impl BackupRecord {
             rules: None,
             proof: None,
             drill: None,
+            is_missing: false,
         }
     }
 }
@@ -164,6 +169,9 @@ impl Backups {
             standbys,
             lineages: _,
         } = self;
+        if records.iter().any(|it| it.is_missing) {
+            return FeatureLevel::REPOSITORY_EVIDENCE;
+        }
         if repositories
             .values()
             .any(|it| !is_default(&it.verification) || !is_default(&it.marks))
@@ -215,6 +223,36 @@ impl Backups {
             }
             None => Ok(()),
         }
+    }
+
+    /// Checks that a repository may move to `location`.
+    ///
+    /// # Errors
+    /// The repository is unknown, or the location belongs to another one.
+    pub fn check_move(&self, name: &str, location: &str) -> Result<(), Refused> {
+        if !self.repositories.contains_key(name) {
+            return Err(Refused::not_found(ObjectKind::Repository, name));
+        }
+        let mut others = self.repositories.iter().filter(|(other, _)| *other != name);
+        match others.find(|(_, it)| it.location == location) {
+            Some((other, _)) => Err(Conflict::LocationIsRepository {
+                location: location.to_owned(),
+                repository: other.clone(),
+            }
+            .into()),
+            None => Ok(()),
+        }
+    }
+
+    /// The ids of the volumes' last backups in a repository.
+    pub fn last_backups(&self, repository: &str) -> Vec<Uuid> {
+        let records = self
+            .records
+            .iter()
+            .filter(|record| record.repository == repository);
+        records
+            .filter_map(|record| Some(record.last.as_ref()?.id))
+            .collect()
     }
 
     pub fn job(&self, id: Uuid) -> Option<&BackupJob> {

@@ -82,7 +82,7 @@ async fn schedule_drills_a_restore_and_marks_damage_until_the_store_is_repaired(
         cluster backup-volume db --to plain
         cp -r plain vault
         mv plain/backups markers
-        refused "lists none of its backups" cluster prune-repository plain
+        refused "without being deleted" cluster prune-repository plain
         mv markers plain/backups
         cluster delete-backup plain/db@latest
         cp -r plain/backups vault
@@ -91,4 +91,35 @@ async fn schedule_drills_a_restore_and_marks_damage_until_the_store_is_repaired(
         cluster restore-volume vault/db@latest copy --no-export"#;
     shell(&cluster, script);
     assert_same("copy", &exported(&cluster, "copy"), &data);
+}
+
+#[test]
+fn status_follows_a_deleted_backup_and_a_moved_or_emptied_repository() {
+    let cluster = TestCluster::one_node(&[]);
+    Files::new().import(&cluster, &image(1, MIB, BLOCK), "db --replicas 1");
+    let script = r#"
+        shows() { cluster show-volume db >shown; grep -F "$1" shown; }
+        cluster add-repository nas "$PWD/old" --no-key
+        cluster verify-repository nas 2>&1 | grep -F "nothing was checked"
+        cp -r old other
+        cluster backup-volume db --to nas
+        cluster backup-volume db --to nas
+        cluster delete-backup nas/db@latest
+        shows "backed up to nas"
+        cluster verify-repository nas
+
+        mv old new
+        refused "no longer holds repository nas" cluster verify-repository nas
+        shows "backup in nas is missing"
+        refused "another repository" cluster move-repository nas "$PWD/other"
+        cluster move-repository nas "$PWD/new"
+        shows "not proven restorable"
+        cluster verify-backup nas/db@latest
+
+        rm -r new
+        refused --recreate cluster add-repository nas "$PWD/new" --no-key
+        cluster add-repository nas "$PWD/new" --no-key --recreate
+        cluster backup-volume db --to nas
+        cluster verify-backup nas/db@latest"#;
+    shell(&cluster, script);
 }

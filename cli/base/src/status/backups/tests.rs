@@ -469,3 +469,69 @@ fn a_standbys_own_threshold_replaces_the_default() {
         Vec::<String>::new()
     );
 }
+
+#[test]
+fn no_backup_verdict_is_good_without_its_evidence() {
+    type Fault = fn(&mut BackupRecord);
+    let faults: [(Fault, &str); 4] = [
+        (|it| it.is_missing = true, "no repository at the location"),
+        (|it| it.last = None, "no recent backup"),
+        (
+            |it| {
+                it.last = None;
+                it.schedule = None;
+                it.failure = Some(JobFailure {
+                    kind: FailureKind::NotFound,
+                    message: "vanished".into(),
+                });
+            },
+            "no confirmed backup",
+        ),
+        (
+            |it| it.last.as_mut().unwrap().snapshot.unix_ms += 9 * HOUR_MS,
+            "dated in the future",
+        ),
+    ];
+    for (fault, words) in faults {
+        let [mut status, ..] = examples();
+        fault(&mut status.view.backups.records[0]);
+        finds(&status, Health::Degraded, &[words]);
+        assert!(
+            as_json(&status)["backups"][0]["age_ms"].is_null(),
+            "{words}"
+        );
+        assert!(!summary(&status).contains("backed up to"), "{words}");
+    }
+}
+
+#[test]
+fn a_date_in_the_future_proves_no_restore_verification_or_lag() {
+    let [mut status, mut following, _] = examples();
+    let future = status.now_unix_ms + HOUR_MS;
+    status.view.backups.records[0]
+        .proof
+        .as_mut()
+        .unwrap()
+        .unix_ms = future;
+    assert!(as_json(&status)["backups"][0]["proven_unix_ms"].is_null());
+    offsite(&mut status).verification.done_unix_ms = Some(future);
+    finds(
+        &status,
+        Health::Healthy,
+        &["verification of repository offsite"],
+    );
+
+    let member = &mut following.view.backups.standbys[0].members[0];
+    member.applied.as_mut().unwrap().unix_ms = future;
+    finds(&following, Health::Degraded, &["its lag is unknown"]);
+    assert!(as_json(&following)["standbys"][0]["lag_ms"].is_null());
+}
+
+#[test]
+fn a_standby_whose_gateway_is_silent_is_not_following() {
+    let mut status = standby(0, false);
+    for gateway in &mut status.gateways {
+        gateway.heard_unix_ms = Some(0);
+    }
+    assert!(as_json(&status)["standbys"][0]["failure"].is_string());
+}

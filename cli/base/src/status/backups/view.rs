@@ -8,6 +8,7 @@ use proto_cluster::cluster::{
     VerificationPlan, VolumeInfo,
 };
 use proto_cluster::level::FeatureLevel;
+use proto_cluster::wall_clock::age_ms;
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -15,6 +16,15 @@ use super::obstacle;
 
 /// A scheduled backup or verification is late once the last one is older than two intervals and this.
 const LATE_MS: u64 = 60_000;
+
+/// Whether periodic work is late, given when it last ended and when it was scheduled. A time in the
+/// future is no evidence.
+fn is_late(status: &ClusterStatus, times_unix_ms: [Option<u64>; 2], every_ms: u64) -> bool {
+    let limit_ms = every_ms.saturating_mul(2).saturating_add(LATE_MS);
+    let is_recent =
+        |then: &u64| age_ms(status.now_unix_ms, *then).is_some_and(|age_ms| age_ms <= limit_ms);
+    times_unix_ms != [None; 2] && !times_unix_ms.iter().flatten().any(is_recent)
+}
 
 /// A place that holds backups.
 #[derive(Serialize, ToSchema)]
@@ -30,6 +40,8 @@ pub struct Repository {
     pub pruning_failure: Option<String>,
     /// The ids of the backups in which a job of this cluster has found damage.
     pub damaged_backups: Vec<String>,
+    /// A job has found no repository at the location, and none has seen the last backups since.
+    pub missing: bool,
     /// It is null below feature level 5.
     pub verification: Option<Verification>,
 }
@@ -86,6 +98,11 @@ impl Repository {
             pruned_unix_ms: info.pruned_unix_ms,
             pruning_failure: failure.map(|failure| failure.message.clone()),
             damaged_backups: damaged.into_iter().collect(),
+            missing: view
+                .backups
+                .records
+                .iter()
+                .any(|it| it.repository == name && it.is_missing),
             verification: is_verified.then(|| Verification::of(status, name, info)),
         }
     }
@@ -105,12 +122,8 @@ impl Verification {
             .backups
             .active_jobs()
             .find(|job| job.repository == name && job.work.is_scheduled_round());
-        let is_late = every_ms
-            .zip(state.done_unix_ms.max(state.since_unix_ms))
-            .is_some_and(|(every_ms, then)| {
-                status.now_unix_ms.saturating_sub(then)
-                    > every_ms.saturating_mul(2).saturating_add(LATE_MS)
-            });
+        let times = [state.done_unix_ms, state.since_unix_ms];
+        let is_late = every_ms.is_some_and(|every_ms| is_late(status, times, every_ms));
         let failure = job
             .and_then(|job| obstacle(status, job))
             .or_else(|| {
@@ -187,7 +200,7 @@ pub struct BackupState {
     pub last_id: Option<String>,
     /// When that backup's snapshot was taken.
     pub last_unix_ms: Option<u64>,
-    /// The time since then.
+    /// The time since then. It is null if that time is in the future.
     pub age_ms: Option<u64>,
     /// The schedule has made no backup for more than two intervals.
     pub late: bool,
@@ -195,6 +208,8 @@ pub struct BackupState {
     pub failure: Option<String>,
     /// Says that a verification or a restore has found damage in the last backup, which then does not count as good.
     pub damage: Option<String>,
+    /// The last backup or its whole repository has vanished, so it does not count as good.
+    pub missing: bool,
     /// When a verification, a restore or a drill last found all data of one of its backups intact.
     pub proven_unix_ms: Option<u64>,
     /// The time since then.
@@ -238,8 +253,11 @@ impl BackupState {
             .schedule
             .zip(volume.snapshots.schedule.as_ref())
             .is_some_and(|(backups, snapshots)| {
-                let since = last_unix_ms.unwrap_or(0).max(backups.since_unix_ms);
-                status.now_unix_ms.saturating_sub(since) > 2 * snapshots.plan.every_ms + LATE_MS
+                is_late(
+                    status,
+                    [last_unix_ms, Some(backups.since_unix_ms)],
+                    snapshots.plan.every_ms,
+                )
             });
         // The first backup copies everything, and may take many intervals.
         let is_seeding = last_unix_ms.is_none() && job.is_some() && failure.is_none();
@@ -256,8 +274,23 @@ impl BackupState {
                 cluster::short_id(last.id)
             )
         });
-        let proven_unix_ms = record.proof.map(|proof| proof.unix_ms);
-        let good = if damage.is_none() {
+        let age_ms = |then: u64| age_ms(status.now_unix_ms, then);
+        let has_vanished = record.last.is_none()
+            && record
+                .failure
+                .as_ref()
+                .is_some_and(|it| it.kind == FailureKind::NotFound);
+        let absence = record.is_missing.then(|| {
+            format!(
+                "a job has found no repository at the location of {}",
+                record.repository
+            )
+        });
+        let proof = record
+            .proof
+            .filter(|proof| record.last.is_some() && age_ms(proof.unix_ms).is_some());
+        let proven_unix_ms = proof.map(|proof| proof.unix_ms);
+        let good = if damage.is_none() && !record.is_missing {
             record.last.as_ref()
         } else {
             None
@@ -269,12 +302,13 @@ impl BackupState {
             scheduled: record.schedule.is_some(),
             last_id: good.map(|last| cluster::short_id(last.id)),
             last_unix_ms,
-            age_ms: last_unix_ms.map(|then| status.now_unix_ms.saturating_sub(then)),
+            age_ms: last_unix_ms.and_then(age_ms),
             late: is_overdue && !is_seeding,
-            failure: failure.or_else(|| damage.clone()),
+            failure: failure.or(absence).or_else(|| damage.clone()),
+            missing: record.is_missing || has_vanished,
             damage,
             proven_unix_ms,
-            proven_age_ms: proven_unix_ms.map(|then| status.now_unix_ms.saturating_sub(then)),
+            proven_age_ms: proven_unix_ms.and_then(age_ms),
             drill_failure: record
                 .drill
                 .as_ref()
@@ -338,22 +372,24 @@ impl Standby {
             None => Some("no job updates it".to_owned()),
         };
         let applied = member.applied.as_ref();
+        let lag_ms = applied.and_then(|it| {
+            if it.is_final {
+                Some(0)
+            } else {
+                age_ms(status.now_unix_ms, it.unix_ms)
+            }
+        });
+        let undated = (applied.is_some() && lag_ms.is_none()).then(|| "its backup is dated in the future, so its lag is unknown; check both clusters' clocks".to_owned());
         Some(Self {
             volume: volume.name.clone(),
             repository: group.repository.clone(),
             source: member.source.clone(),
             state,
             backup: applied.map(|applied| applied.backup.name.clone()),
-            lag_ms: applied.map(|it| {
-                if it.is_final {
-                    0
-                } else {
-                    status.now_unix_ms.saturating_sub(it.unix_ms)
-                }
-            }),
+            lag_ms,
             max_lag_ms: group.max_lag_ms,
             is_final: applied.is_some_and(|applied| applied.is_final),
-            failure,
+            failure: failure.or(undated),
         })
     }
 }

@@ -8,7 +8,7 @@ use proto_cluster::cluster::*;
 use super::BackupName;
 use super::locks::locked;
 use super::repositories::Question;
-use crate::admin::{Admin, Error, ErrorKind, Operation, Result};
+use crate::admin::{Admin, Error, ErrorKind, Event, Operation, Result, Warning};
 
 impl Admin {
     /// The backup of this name. `@latest` is refused if the name fits several volumes, even if one
@@ -16,10 +16,9 @@ impl Admin {
     pub fn find_backup<'a>(&'a self, name: &'a BackupName) -> Operation<'a, ListedBackup> {
         Box::pin(async move {
             let status = self.backup_status().await?;
-            readable(
-                self.ask_for(&status, &name.repository, &name.name).await?,
-                name,
-            )
+            let list = self.ask_for(&status, &name.repository, &name.name).await?;
+            self.check_namesakes(&list, name)?;
+            readable(list, name)
         })
     }
 
@@ -37,6 +36,7 @@ impl Admin {
             mut backups,
             mut unreadable,
             locks,
+            ..
         } = self.look_up(&status, name).await?;
         let backup = match backups.pop() {
             Some(found) => {
@@ -71,6 +71,42 @@ impl Admin {
 
     /// A list of one backup, which may be unreadable.
     async fn look_up(&self, status: &ClusterStatus, name: &BackupName) -> Result<BackupList> {
+        let list = self.ask_preferring_own(status, name).await?;
+        self.check_namesakes(&list, name)?;
+        Ok(list)
+    }
+
+    /// Refuses `NAME@latest` if a provisioner has taken over another owner's name, and warns if the
+    /// name fits several volumes.
+    fn check_namesakes(&self, list: &BackupList, name: &BackupName) -> Result {
+        let Some((volume, found)) = name.name.strip_suffix("@latest").zip(list.backups.first())
+        else {
+            return Ok(());
+        };
+        if list.namesakes == Namesakes::Unique || is_id_of(volume, found) {
+            return Ok(());
+        }
+        let chosen_id = short_id(found.volume.0);
+        if list.namesakes == Namesakes::OtherOwner {
+            let cause = format!(
+                "volumes of different owners have had the name {volume}, and {chosen_id} is a provisioner's"
+            );
+            return Err(ErrorKind::Invalid
+                .error(cause)
+                .next("list the backups, and write a volume's id in place of its name"));
+        }
+        self.emit(Event::Warning(Warning::SharedName {
+            volume: volume.to_owned(),
+            chosen_id,
+        }));
+        Ok(())
+    }
+
+    async fn ask_preferring_own(
+        &self,
+        status: &ClusterStatus,
+        name: &BackupName,
+    ) -> Result<BackupList> {
         let backups = &status.view.backups;
         let repository = name.repository.as_str();
         let named = self.ask_for(status, repository, &name.name).await;
@@ -171,11 +207,15 @@ fn is_of(backups: &Backups, volume: &VolumeInfo, found: &ListedBackup) -> bool {
     found.volume == volume.id || found.lineage.first == backups.lineage(volume.id).first
 }
 
+fn is_id_of(text: &str, found: &ListedBackup) -> bool {
+    abbreviates(text, found.volume.0) || abbreviates(text, found.lineage.first.0)
+}
+
 fn check_deletable(view: &ClusterView, name: &BackupName, found: &ListedBackup) -> Result {
     let Some(volume) = name.name.strip_suffix("@latest") else {
         return Ok(());
     };
-    if abbreviates(volume, found.volume.0) || abbreviates(volume, found.lineage.first.0) {
+    if is_id_of(volume, found) {
         return Ok(());
     }
     let owner = if found.backup.cluster != view.id {

@@ -52,6 +52,26 @@ impl Admin {
         })
     }
 
+    /// Records the location at which these gateways have found a repository. Its other gateways
+    /// no longer have it, and its jobs resume there.
+    pub fn move_repository<'a>(
+        &'a self,
+        name: &'a str,
+        location: &'a str,
+        gateways: BTreeSet<String>,
+    ) -> Operation<'a> {
+        Box::pin(async move {
+            let request = BackupRequest::MoveRepository {
+                name: name.into(),
+                location: location.into(),
+                gateways,
+            };
+            self.change_backups(request)
+                .await
+                .map_err(|error| error.while_doing(&format!("moving repository {name}")))
+        })
+    }
+
     /// Forgets a repository that nothing uses. Its backups stay in the store, and the gateways
     /// delete its key.
     pub fn remove_repository<'a>(&'a self, name: &'a str) -> Operation<'a> {

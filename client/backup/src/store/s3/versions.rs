@@ -5,13 +5,11 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::Bytes;
-use object_store::aws::AwsAuthorizer;
-use object_store::client::{
-    HttpClient, HttpConnector, HttpRequest, HttpRequestBody, ReqwestConnector,
-};
+use object_store::client::HttpClient;
 use object_store::{GetOptions, ObjectStore};
 
-use super::{READ_TIMEOUT, S3, element, invalid_settings, shorten};
+use super::pages::{MAX_PAGES, escape, unescape};
+use super::{S3, element};
 use crate::cache::Cache;
 use crate::store::past::read_only;
 use crate::store::{Object, Store};
@@ -20,8 +18,6 @@ use crate::{Error, Reply};
 /// The versions of this many objects are remembered, so that further reads of a pack need no
 /// listing.
 const CACHED_VERSIONS: usize = 256;
-/// A listing with more pages of 1,000 versions fails.
-const MAX_PAGES: usize = 100_000;
 /// The length of a time without its fraction and its zone.
 const SECONDS_LEN: usize = "2031-01-31T12:00:00".len();
 
@@ -44,10 +40,7 @@ struct Version {
 
 impl Versions {
     pub fn new(s3: S3, time: String) -> Result<Self, Error> {
-        let options = s3.options.clone().with_read_timeout(READ_TIMEOUT);
-        let http = ReqwestConnector::default()
-            .connect(&options)
-            .map_err(|error| invalid_settings(&error))?;
+        let http = s3.http_client()?;
         Ok(Self {
             s3,
             http,
@@ -65,7 +58,7 @@ impl Versions {
         let mut versions = BTreeMap::new();
         let mut after = String::new();
         for _ in 0..MAX_PAGES {
-            let xml = self.page(&format!("{query}{after}")).await?;
+            let xml = self.s3.page(&self.http, &format!("{query}{after}")).await?;
             add_versions(&xml, &self.time, &mut versions);
             if element(&xml, "IsTruncated") != Some("true") {
                 return Ok(versions);
@@ -82,48 +75,6 @@ impl Versions {
             "{}: the list of versions does not end",
             self.s3.server
         )))
-    }
-
-    async fn page(&self, query: &str) -> Result<String, Error> {
-        let s3 = &self.s3;
-        let cause = |text: String| format!("{}: {}", s3.server, shorten(&text));
-        let credential = s3
-            .client
-            .credentials()
-            .get_credential()
-            .await
-            .map_err(|error| s3.classify("", &error))?;
-        let mut request = HttpRequest::new(HttpRequestBody::empty());
-        let url = format!("{}?{query}", s3.bucket_url);
-        *request.uri_mut() = url
-            .parse()
-            .map_err(|_| Error::Invalid(cause("the bucket's URL is invalid".into())))?;
-        let signed =
-            AwsAuthorizer::new(&credential, "s3", &s3.region).try_authorize(&mut request, None);
-        signed.map_err(|error| invalid_settings(&error))?;
-        let response = self
-            .http
-            .execute(request)
-            .await
-            .map_err(|error| Error::Unavailable(cause(error.to_string())))?;
-        let status = response.status().as_u16();
-        let body = response
-            .into_body()
-            .bytes()
-            .await
-            .map_err(|error| Error::Unavailable(cause(error.to_string())))?;
-        let xml = String::from_utf8_lossy(&body).into_owned();
-        let message = cause(format!(
-            "listing versions: {}",
-            element(&xml, "Message").unwrap_or("no answer")
-        ));
-        match status {
-            200 => Ok(xml),
-            401 | 403 => Err(Error::Denied(message)),
-            404 => Err(Error::NoBucket(s3.bucket.clone())),
-            301 | 400 | 405 | 501 => Err(Error::Invalid(message)),
-            _ => Err(Error::Unavailable(message)),
-        }
     }
 
     async fn version(&self, path: &str) -> Result<Version, Error> {
@@ -162,38 +113,6 @@ fn add_versions(xml: &str, time: &str, versions: &mut BTreeMap<String, Version>)
             );
         }
     }
-}
-
-/// Encodes a value of a URL's query.
-fn escape(text: &str) -> String {
-    let mut escaped = String::new();
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            escaped.push(char::from(byte));
-        } else {
-            escaped.push('%');
-            escaped.push_str(&hex::encode_upper([byte]));
-        }
-    }
-    escaped
-}
-
-/// Decodes XML's entities. A location has no control character.
-fn unescape(text: &str) -> String {
-    const ENTITIES: [(&str, &str); 7] = [
-        ("&lt;", "<"),
-        ("&gt;", ">"),
-        ("&quot;", "\""),
-        ("&#34;", "\""),
-        ("&apos;", "'"),
-        ("&#39;", "'"),
-        ("&amp;", "&"),
-    ];
-    ENTITIES
-        .into_iter()
-        .fold(text.to_owned(), |text, (entity, plain)| {
-            text.replace(entity, plain)
-        })
 }
 
 impl Store for Versions {

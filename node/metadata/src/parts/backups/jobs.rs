@@ -122,6 +122,7 @@ impl BackupState {
                 for snapshot in snapshots {
                     let record = self.record(snapshot.volume, &job.repository);
                     record.failure = None;
+                    record.is_missing = false;
                     replaced.extend(record.last.replace(LastBackup {
                         id: job.id,
                         snapshot: snapshot.clone(),

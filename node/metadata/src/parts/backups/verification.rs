@@ -93,6 +93,64 @@ impl BackupState {
     pub(crate) fn record_proof(&mut self, volume: VolumeId, repository: &str, proof: RestoreProof) {
         if let Some(record) = self.record_mut(volume, repository) {
             record.proof = Some(proof);
+            if record
+                .last
+                .as_ref()
+                .is_some_and(|last| last.id == proof.backup)
+            {
+                record.is_missing = false;
+            }
+        }
+    }
+
+    fn records_in(&mut self, repository: &str) -> impl Iterator<Item = &mut BackupRecord> {
+        self.state
+            .records
+            .iter_mut()
+            .filter(move |it| it.repository == repository)
+    }
+
+    /// The last backups and their snapshots stay, because the store may only be unmounted.
+    pub(crate) fn mark_missing(&mut self, repository: &str) {
+        for record in self.records_in(repository) {
+            record.is_missing = record.last.is_some();
+            record.proof = None;
+        }
+    }
+
+    /// Replaces the backup that `job` has deleted by each volume's newest `remaining` one. Returns
+    /// the snapshots that the records no longer hold.
+    pub(crate) fn replace_deleted(
+        &mut self,
+        job: &BackupJob,
+        remaining: &[LastBackup],
+    ) -> Vec<HeldSnapshot> {
+        let JobWork::Prune {
+            delete: Some(deleted),
+            ..
+        } = &job.work
+        else {
+            return Vec::new();
+        };
+        let mut released = Vec::new();
+        for record in self.records_in(&job.repository) {
+            record.proof.take_if(|proof| proof.backup == deleted.id);
+            if let Some(last) = record.last.take_if(|last| last.id == deleted.id) {
+                released.push(last.snapshot);
+                record.last = remaining
+                    .iter()
+                    .find(|it| it.snapshot.volume == record.volume)
+                    .cloned();
+                record.is_missing = false;
+            }
+        }
+        released
+    }
+
+    /// A volume's earlier backups may have vanished with its last one.
+    pub(crate) fn withdraw_proofs_of_vanished(&mut self, repository: &str) {
+        for record in self.records_in(repository).filter(|it| it.last.is_none()) {
+            record.proof = None;
         }
     }
 
@@ -129,6 +187,10 @@ impl BackupState {
                         repository
                             .verification
                             .complete(round, fresh_unix_s, unix_ms);
+                    }
+                    // The round has reported every last backup that it could not find.
+                    for record in self.records_in(&job.repository) {
+                        record.is_missing = false;
                     }
                 }
             }

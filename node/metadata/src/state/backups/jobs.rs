@@ -263,6 +263,17 @@ impl Metadata {
                 }
                 let released = self.backups.apply_findings(&known, findings, now.unix_ms);
                 self.release_snapshots(released, now, change);
+                if self.feature_level >= FeatureLevel::REPOSITORY_EVIDENCE {
+                    self.backups.withdraw_proofs_of_vanished(&known.repository);
+                }
+            }
+            JobStep::RepositoryMissing => self.backups.mark_missing(&known.repository),
+            JobStep::Deleted(remaining) => {
+                for last in &remaining {
+                    check_text("snapshot name", &last.snapshot.name)?;
+                }
+                let released = self.backups.replace_deleted(&known, &remaining);
+                self.release_snapshots(released, now, change);
             }
             JobStep::Done {
                 progress,
@@ -342,7 +353,7 @@ impl Metadata {
     }
 
     /// B2: an attempt that is superseded or cancelled writes no more.
-    fn end_sessions_of(&mut self, job: &BackupJob, change: &mut Change) {
+    pub(super) fn end_sessions_of(&mut self, job: &BackupJob, change: &mut Change) {
         let client = job.client_name();
         for &id in job.work.targets() {
             if self

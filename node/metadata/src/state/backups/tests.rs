@@ -1,5 +1,6 @@
 //! The jobs' commands, applied to the real metadata.
 
+mod evidence;
 mod verification;
 
 use uuid::Uuid;

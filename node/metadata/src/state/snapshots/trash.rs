@@ -226,7 +226,16 @@ impl Metadata {
             &pools,
             self.volumes.iter().filter(|volume| !is_purged(volume)),
         );
-        for entry in self.trash() {
+        let mut entries = self.trash();
+        if self.feature_level >= FeatureLevel::REPOSITORY_EVIDENCE {
+            let volumes = entries.iter().map(|entry| &self.volumes[entry]);
+            let reclaimable: Vec<&VolumeInfo> =
+                volumes.filter(|it| it.lifecycle.reclaimable).collect();
+            // They go last, because an entry with clones frees less than its size.
+            let needless = shortage.needless(&reclaimable);
+            entries.sort_by_key(|entry| needless.contains(entry));
+        }
+        for entry in entries {
             if self
                 .held_by(entry)
                 .any(|volume| shortage.is_eased_by(volume))

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{
-    BackupFinding, BackupRef, FollowedVolume, JobFailure, JobProgress, Lineage, Standby,
-    VerificationPlan,
+    BackupFinding, BackupRef, FollowedVolume, JobFailure, JobProgress, LastBackup, Lineage,
+    Standby, VerificationPlan,
 };
 use crate::cluster::{SnapshotRef, VolumeSpec, is_default};
 use crate::level::FeatureLevel;
@@ -26,6 +26,13 @@ pub enum BackupRequest {
     },
     RemoveRepository {
         name: String,
+    },
+    /// Changes a repository's location. These gateways have found the same repository there, and
+    /// become its only ones.
+    MoveRepository {
+        name: String,
+        location: String,
+        gateways: BTreeSet<String>,
     },
     /// Backs up the volumes' scheduled snapshots to this repository and no other.
     SetSchedule {
@@ -78,6 +85,7 @@ impl BackupRequest {
     /// The lowest feature level that understands this request.
     pub fn needed_level(&self) -> FeatureLevel {
         match self {
+            Self::MoveRepository { .. } => FeatureLevel::REPOSITORY_EVIDENCE,
             Self::SetVerification { .. }
             | Self::RecordDrill { .. }
             | Self::SetMaxLag { .. }
@@ -172,6 +180,11 @@ pub enum JobStep {
     Applied(Vec<ListedBackup>),
     /// Needs feature level 5. It may be repeated.
     Found(Vec<BackupFinding>),
+    /// The store answers, and has no repository at its location. Needs feature level 6.
+    RepositoryMissing,
+    /// The job has deleted its backup. These are the newest remaining backups of the volumes whose
+    /// last backup it was. Needs feature level 6.
+    Deleted(Vec<LastBackup>),
     Done {
         progress: JobProgress,
         warning: Option<String>,
@@ -225,4 +238,17 @@ pub struct BackupList {
     /// The end of each backup's lock, which may have passed.
     #[serde(default, skip_serializing_if = "is_default")]
     pub locks: BTreeMap<Uuid, u64>,
+    /// In the answer about one backup, whether other volumes in the repository have its name.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub namesakes: Namesakes,
+}
+
+/// Whether a backup's volume shares its name with other volumes in the repository.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Namesakes {
+    #[default]
+    Unique,
+    Shared,
+    /// The volume is a provisioner's, and another owner in its cluster has used the name.
+    OtherOwner,
 }

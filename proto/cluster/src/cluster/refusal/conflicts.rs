@@ -42,6 +42,7 @@ pub enum Conflict {
     OtherUpdate,
     LocationIsRepository { location: String, repository: String },
     RepositoryKeyChanged { repository: String },
+    DrillNeedsTrash,
 
     // Notifiers.
     NotifierRemoved,
@@ -187,6 +188,11 @@ impl Conflict {
                 WrongState,
                 format!("repository {repository}"),
                 "has another key than before; remove it with `cluster remove-repository`, and add it again",
+            ),
+            Self::DrillNeedsTrash => refuse(
+                WrongState,
+                "the drill",
+                "has no room for its scratch volume, and never purges the trash; add space, or empty the trash",
             ),
             Self::NotifierRemoved => refuse(NotFound, "the notifier", "was removed"),
             Self::NotifierExists { name } => refuse(

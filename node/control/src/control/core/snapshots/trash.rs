@@ -1,6 +1,9 @@
 //! The leader's part in the trash: it purges the entries that have expired, and those whose space
 //! is needed.
 
+use node_metadata::state::backups::BackupCommand;
+use proto_placement::shortage::rooms_sparing_trash;
+
 use super::*;
 
 /// The time for the nodes to free purged replicas and to report their pools. Until then no further
@@ -22,13 +25,85 @@ impl ControlCore {
             self.machine.expired_trash(self.stamp(now)),
             PurgeCause::Expired,
         );
-        self.propose_purge(now, self.machine.crowding_trash(), PurgeCause::NeedsRoom);
+        let crowding = self.machine.crowding_trash();
+        let mut filling = Vec::new();
         if now.boot_ms >= self.snapshots.freeing_until {
-            let entries = self
+            filling = self
                 .machine
                 .trash_in_full_pools(&|node| node == self.id || self.is_up(node));
-            self.free_space(now, entries);
         }
+        if crowding.is_empty() && filling.is_empty() || self.end_drill(now) {
+            return;
+        }
+        self.propose_purge(now, crowding, PurgeCause::NeedsRoom);
+        self.free_space(now, filling);
+    }
+
+    /// Ends the scheduled drill, whose scratch volume goes before any entry. Returns false if no
+    /// drill is running.
+    fn end_drill(&mut self, now: Now) -> bool {
+        let drill = self
+            .machine
+            .backups()
+            .active_jobs()
+            .find(|job| job.work.drill().is_some());
+        let Some(job) = drill else {
+            return false;
+        };
+        let stamp = self.stamp(now);
+        let command = match job.gateway.clone() {
+            Some(gateway) => {
+                let step = JobStep::Failed(JobFailure {
+                    kind: FailureKind::NoSpace,
+                    message: Refused::from(Conflict::DrillNeedsTrash).to_string(),
+                });
+                BackupCommand::Report {
+                    report: JobReport {
+                        job: job.id,
+                        gateway,
+                        epoch: job.epoch,
+                        step,
+                    },
+                    now: stamp,
+                }
+            }
+            None => BackupCommand::Change {
+                request: BackupRequest::Cancel { job: job.id },
+                placed: None,
+                now: stamp,
+            },
+        };
+        let request = RequestId {
+            id: Uuid::new_v5(&job.id, format!("end {}", job.epoch).as_bytes()),
+            since: self.machine.revision(),
+        };
+        self.snapshots.freeing_until = now.boot_ms + FREEING_MS;
+        self.propose_own(&Proposal {
+            request,
+            command: Command::Backups(command),
+        });
+        true
+    }
+
+    /// Runs `place` on the rooms. A drill's scratch volume gets only what the trash leaves of them.
+    pub(in crate::control::core) fn sparing_trash_in_drill<T>(
+        &self,
+        spec: &VolumeSpec,
+        rooms: &Rooms,
+        pools: &[Pool],
+        place: impl Fn(&Rooms) -> Result<T, Refused>,
+    ) -> Result<T, Refused> {
+        let volumes = self.machine.volumes();
+        if !spec.name.starts_with(DRILL_PREFIX) || trash_among(volumes.values()).is_empty() {
+            return place(rooms);
+        }
+        // `make_room` would answer a plain lack of space with a purge.
+        place(&rooms_sparing_trash(rooms, pools, volumes.values())).map_err(|_| {
+            match place(rooms) {
+                Err(refusal) if !matches!(refusal.stored(), Refusal::NoSpace { .. }) => refusal,
+                _ => Conflict::DrillNeedsTrash.into(),
+            }
+        })
     }
 
     /// Purges entries if they may have caused the refusal, which then becomes one that clients
@@ -45,6 +120,12 @@ impl ControlCore {
         else {
             return refusal;
         };
+        let mut volumes = snapshotted
+            .iter()
+            .filter_map(|id| self.machine.volumes().get(id));
+        if volumes.any(|volume| volume.name.starts_with(DRILL_PREFIX)) {
+            return refusal;
+        }
         if snapshotted.is_empty() {
             self.free_oldest(
                 now,

@@ -3,7 +3,10 @@
 //! A replica's storage is removed only after raft has taken the replica out of its in-sync set. The
 //! last in-sync replica never leaves that set (R2), so a replacement cannot destroy an acknowledged
 //! write. Even a stale replica is the last copy once the in-sync ones are lost, so one of those
-//! must be open on its node.
+//! must be open on its node. A stale replica also stays while its mirror has blocked regions, because
+//! it may hold the only good copy of a block (R10).
+
+mod stale;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -400,7 +403,7 @@ impl Disks {
                  of that volume, or recover or delete it",
                 sources.volume_name
             )),
-            None => Ok(()),
+            None => self.check_stale(view, removed).await,
         }
     }
 
