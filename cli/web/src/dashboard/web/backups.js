@@ -98,7 +98,8 @@ const editVerification = (repository, plan) => ({
 });
 
 /** @param {Repository} repository */
-function verified({ verification }) {
+function verified({ verification, missing }) {
+  if (missing) return "Repository missing";
   if (verification?.last_unix_ms) return format.moment(verification.last_unix_ms);
   return verification?.every_ms ? "Not yet" : "Off";
 }

@@ -206,6 +206,7 @@ interface Repository {
   gateways: string[];
   pruning_failure: string | null;
   damaged_backups: string[];
+  missing: boolean;
   verification: Verification | null;
 }
 

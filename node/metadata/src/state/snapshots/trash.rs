@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use proto_base::catalogue::MAX_ORIGINS;
 use proto_base::id::NodeId;
+use proto_cluster::level::FeatureLevel;
 use proto_placement::rooms::{is_thick, new_area_bytes};
 use proto_placement::shortage::Shortage;
 

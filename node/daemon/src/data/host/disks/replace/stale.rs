@@ -93,8 +93,9 @@ mod tests {
     fn stale_replica_stays_while_regions_are_blocked_or_the_owner_is_silent() {
         let mut volume = Bench::ready().machine.view(false).volumes.remove(0);
         assert_eq!(check_spare(&volume, None), Ok(()));
-        volume.session.state = SessionState::Open;
-        volume.session.gateway = Some("a".into());
+        volume.session.state = SessionState::Open {
+            gateway: "a".into(),
+        };
         assert!(
             check_spare(&volume, None)
                 .unwrap_err()
