@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream};
 use proto_base::id::ClusterId;
 
 use crate::cache::Cache;
-use crate::evidence::Proof;
+use crate::evidence::{Proof, pause};
 use crate::format::names::{self, DAMAGED, Name};
 use crate::format::pack::{self, MAX_TABLE_BYTES, PackId, Table};
 use crate::format::page::{Page, Pointer};
@@ -30,6 +31,8 @@ pub(crate) struct Blobs {
     pages: Cache<Pointer, Arc<Page>>,
     copies: Cache<PackId, Arc<CompactedCopy>>,
     lost: Cache<PackId, ()>,
+    /// Damage has outlasted the pauses between reads, so further reads do not pause.
+    has_damage: AtomicBool,
 }
 
 struct CompactedCopy {
@@ -54,6 +57,7 @@ impl Blobs {
             pages,
             copies,
             lost: Cache::new(CACHED_LOSSES),
+            has_damage: AtomicBool::new(false),
         }
     }
 
@@ -98,7 +102,7 @@ impl Blobs {
     async fn read_run(&self, run: Vec<Pointer>) -> Result<Vec<Result<Bytes, Error>>, Error> {
         let pack = run[0].pack;
         let mut read = self.read_once(run.clone(), Proof::Unneeded).await;
-        for _ in 1..READS {
+        for done in 1..=READS {
             let is_suspect = match &read {
                 Ok(blobs) => blobs.iter().any(Result::is_err),
                 Err(Error::Missing(_)) => !self.lost.cell(pack).initialized(),
@@ -107,9 +111,16 @@ impl Blobs {
             if !is_suspect || planted!(FirstReadTrusted) {
                 return read;
             }
+            if done == READS {
+                break;
+            }
+            if done > 1 && !self.has_damage.load(Ordering::Relaxed) {
+                pause(self.repository.reread_pause).await;
+            }
             self.copies.remove(&pack);
             read = self.read_once(run.clone(), Proof::IfWritable).boxed().await;
         }
+        self.has_damage.store(true, Ordering::Relaxed);
         if matches!(read, Err(Error::Missing(_))) {
             _ = self.lost.cell(pack).set(());
         }

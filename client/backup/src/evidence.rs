@@ -20,6 +20,16 @@ const FIRST_PAUSE: Duration = Duration::from_millis(100);
 /// A sentinel of this age by the store's clock belongs to a process that has crashed.
 pub(crate) const SENTINEL_SECONDS: u64 = 3600;
 
+/// The pause before a late read of damage in S3, so that a server's fault can pass (B15).
+pub(crate) const REREAD_PAUSE: Duration = Duration::from_secs(3);
+
+/// The simulation has no runtime, and does not wait.
+pub(crate) async fn pause(time: Duration) {
+    if !time.is_zero() && tokio::runtime::Handle::try_current().is_ok() {
+        tokio::time::sleep(time).await;
+    }
+}
+
 /// How far a listing must be proven.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Proof {
@@ -75,9 +85,8 @@ impl Repository {
     /// Lists the folder until the sentinel appears, and removes abandoned sentinels.
     async fn list_through(&self, folder: &str, sentinel: &str) -> Result<Vec<Object>, Error> {
         for attempt in 0..LISTINGS {
-            // The simulation has no runtime.
-            if attempt > 0 && tokio::runtime::Handle::try_current().is_ok() {
-                tokio::time::sleep(FIRST_PAUSE * (1 << (attempt - 1))).await;
+            if attempt > 0 {
+                pause(FIRST_PAUSE * (1 << (attempt - 1))).await;
             }
             let listed = self.store.list(folder).await?;
             let (sentinels, objects): (Vec<Object>, Vec<Object>) = listed

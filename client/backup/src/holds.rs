@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use proto_base::id::ClusterId;
 use uuid::Uuid;
 
-use crate::evidence::{Proof, read_twice};
+use crate::evidence::{Proof, pause, read_twice};
 use crate::format::names::{HOLDS, Holder, Name};
 use crate::listing::MAX_MARKER_BYTES;
 use crate::{Backup, BackupId, Coordinator, Error, Reply, Repository};
@@ -39,7 +39,12 @@ impl Repository {
 
     /// Reads the marker of a backup that may be deleted. Pruning removes a marker before its data.
     pub(crate) async fn unpruned(&self, cluster: ClusterId, id: BackupId) -> Result<Backup, Error> {
-        match self.marker(cluster, id).await {
+        let mut read = self.marker(cluster, id).await;
+        if read.as_ref().is_err_and(Error::is_damage) {
+            pause(self.reread_pause).await;
+            read = self.marker(cluster, id).await;
+        }
+        match read {
             Err(Error::Missing(_)) => Err(Error::UnknownBackup(id.to_string())),
             read => read,
         }

@@ -82,7 +82,7 @@ pub trait Coordinator: Send + Sync {
         Box::pin(async { Ok(BTreeSet::new()) })
     }
 
-    /// The cluster's record of its volumes' last backups. A round asks for each by its name (B14).
+    /// The cluster's record of its volumes' last backups. Each is asked for by its name (B14).
     fn last_backups(&self) -> Reply<'_, BTreeSet<BackupId>> {
         Box::pin(async { Ok(BTreeSet::new()) })
     }

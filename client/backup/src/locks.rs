@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use proto_base::id::ClusterId;
 use uuid::Uuid;
 
-use crate::evidence::Proof;
+use crate::evidence::{Proof, read_twice};
 use crate::format::config::{self, LOCKED_FORMAT};
 use crate::format::names::{CONFIG, HOLDS, Name};
 use crate::{BackupId, Error, Reply, Repository, now_unix_ms};
@@ -19,7 +19,7 @@ impl Repository {
     ///
     /// 1. Raises the repository's format. A crash can therefore leave the new format without a
     ///    lock, but never a lock that an older release would ignore (B13).
-    /// 2. Writes the lock.
+    /// 2. Writes the lock, and then the pointer to it.
     /// 3. Looks for the tombstone, and withdraws a new lock if a deletion came first. After a crash
     ///    before that, the lock remains as a hold on the deleted backup until it ends.
     ///
@@ -40,6 +40,10 @@ impl Repository {
                 .put(CONFIG, config::encode(&self.keys, LOCKED_FORMAT).into())
                 .await?;
             self.put_flag(cluster, name).await?;
+            let pointer = Name::LockPointer(id).path(cluster);
+            self.store
+                .put(&pointer, until_unix_ms.to_le_bytes().to_vec().into())
+                .await?;
             // B5: pruning sees the tombstone, and then looks for locks.
             let published = self.published(cluster, id).await.map(drop);
             if matches!(published, Err(Error::UnknownBackup(_))) && known != Some(until_unix_ms) {
@@ -66,13 +70,28 @@ impl Repository {
         })
     }
 
+    /// The end of the lock that the backup's pointer names.
+    async fn pointed_lock(&self, cluster: ClusterId, id: BackupId) -> Result<u64, Error> {
+        let path = Name::LockPointer(id).path(cluster);
+        let bytes = self.store.get(&path, 0..size_of::<u64>() as u64).await?;
+        if let Ok(end) = bytes[..].try_into().map(u64::from_le_bytes)
+            && self.exists(cluster, Name::Lock(id, end)).await?
+        {
+            return Ok(end);
+        }
+        Err(Error::damaged(path, "it names no lock"))
+    }
+
     async fn lock_end(
         &self,
         cluster: ClusterId,
         id: BackupId,
         proof: Proof,
     ) -> Result<Option<u64>, Error> {
-        let mut end = None;
+        let mut end = match read_twice(|| self.pointed_lock(cluster, id)).await {
+            Err(error) if error.is_damage() => None,
+            found => Some(found?),
+        };
         for (name, _) in self.proven_objects(HOLDS, cluster, proof).await? {
             match name {
                 Name::Lock(locked, until_unix_ms) if locked == id => {

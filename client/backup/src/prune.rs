@@ -348,7 +348,11 @@ impl Repository {
             .filter(|(_, object)| is_older(object, HOLD_SECONDS))
             .map(|(name, _)| *name)
             .collect();
-        let unlisted = unlisted_markers(ended_jobs.iter().copied(), &names);
+        // B14: a listing may also have a gap, which no sentinel shows.
+        let mut expected = coordinator.last_backups().await?;
+        expected.extend(&ended_jobs);
+        expected.extend(self.seen_backups(cluster));
+        let unlisted = unlisted_markers(expected.into_iter(), &names);
         names.append(&mut self.existing(cluster, unlisted).await?);
         // The marker of a cancelled job may still arrive.
         for job in ended_jobs {
@@ -380,6 +384,12 @@ impl Repository {
         let mut parents = BTreeSet::new();
         let mut store_unix_ms = None;
         for (name, object) in self.proven_objects(HOLDS, cluster, Proof::Required).await? {
+            if let Name::LockPointer(id) = name
+                && names.contains(&Name::Tombstone(id))
+            {
+                survey.obsolete.push(object.path);
+                continue;
+            }
             if let Name::Lock(id, until_unix_ms) = name {
                 if self
                     .has_passed(cluster, until_unix_ms, &mut store_unix_ms)
@@ -465,6 +475,13 @@ impl Repository {
         }
         survey.names = names;
         Ok(survey)
+    }
+
+    /// The cluster's markers in this handle's last listing.
+    fn seen_backups(&self, cluster: ClusterId) -> Vec<BackupId> {
+        let markers = self.markers.lock().expect("no holder of the lock panics");
+        let own = markers.keys().filter(|(owner, _)| *owner == cluster);
+        own.map(|(_, id)| *id).collect()
     }
 
     /// Asks by name for the unlisted marker of each job whose packs would be deleted or compacted,

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use bytes::Bytes;
 use proto_base::id::ClusterId;
 
-use crate::evidence::{Proof, read_twice};
+use crate::evidence::{Proof, REREAD_PAUSE, read_twice};
 use crate::format::config::{self, Geometry, MAX_CONFIG_BYTES};
 use crate::format::keys::Keys;
 use crate::format::names::{self, CONFIG, Name};
@@ -33,6 +34,7 @@ pub struct Repository {
     /// What the checkpoints say about the damaged markers that the last listing found.
     pub(crate) identified: Arc<Mutex<Identified>>,
     pub(crate) writes_sentinels: bool,
+    pub(crate) reread_pause: Duration,
     /// For messages.
     pub(crate) location: String,
     /// Starts at a random value, so that no two processes use one number.
@@ -106,6 +108,11 @@ impl Repository {
         let store = crate::compute(move || store::connect(&place, &access)).await??;
         Ok(Self {
             location: location.to_string(),
+            reread_pause: if location.is_directory() {
+                Duration::ZERO
+            } else {
+                REREAD_PAUSE
+            },
             ..Self::new(store, key, Geometry::STANDARD, store::random())
         })
     }
@@ -124,6 +131,7 @@ impl Repository {
             markers: Arc::default(),
             identified: Arc::default(),
             writes_sentinels: true,
+            reread_pause: Duration::ZERO,
             location: String::new(),
             next_number: Arc::new(random.into()),
         }

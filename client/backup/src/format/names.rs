@@ -34,6 +34,8 @@ pub(crate) enum Name {
     Confirmation(BackupId, Uuid),
     /// The backup must not be deleted before this time, in Unix milliseconds (B13).
     Lock(BackupId, u64),
+    /// Holds the time of the backup's newest lock, so that it is found without a listing (B14).
+    LockPointer(BackupId),
     /// It is written only to read the store's clock from its date.
     Clock,
     /// New backups must not use the pack (B6).
@@ -109,6 +111,7 @@ impl Name {
                 HOLDS,
                 format!("{}.locked.{until_unix_ms:016x}", id.0.simple()),
             ),
+            Self::LockPointer(id) => (HOLDS, format!("{}.locked", id.0.simple())),
             Self::Clock => (HOLDS, "clock".to_owned()),
             Self::Damaged(pack) => (DAMAGED, pack.to_string()),
         };
@@ -142,6 +145,7 @@ impl Name {
                 Self::Confirmation(id(backup)?, uuid(reader)?)
             }
             (HOLDS, [backup, "locked", until]) => Self::Lock(id(backup)?, number(until)?),
+            (HOLDS, [backup, "locked"]) => Self::LockPointer(id(backup)?),
             (HOLDS, ["clock"]) => Self::Clock,
             (DAMAGED, [pack]) => Self::Damaged(PackId::parse(pack)?),
             _ => return None,

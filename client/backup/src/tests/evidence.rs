@@ -2,7 +2,7 @@
 
 use proto_cluster::cluster::VerificationRound;
 
-use super::support::{CLUSTER, Cluster, Random, id, noise, run};
+use super::support::{Attempt, CLUSTER, Cluster, Random, id, noise, run};
 use super::{Fault, assert_detected};
 use crate::format::names::Name;
 use crate::{Error, Progress};
@@ -34,7 +34,7 @@ fn pruning_spares_a_backup_that_only_the_listing_lacks() {
 }
 
 #[test]
-fn empty_listing_ends_no_lock() {
+fn wrong_listing_ends_no_lock() {
     let (mut cluster, store) = Cluster::in_memory();
     run(cluster.backup(&noise(1, 300)));
     run(cluster.lock(0, u64::MAX / 2)).unwrap();
@@ -45,6 +45,29 @@ fn empty_listing_ends_no_lock() {
         Err(Error::UnreliableListing(_))
     ));
     assert_eq!(store.paths(""), before);
+    store.state().unlisted = Some(|path| path.contains(".locked"));
+    assert!(matches!(
+        run(cluster.delete_in_job(0, true)),
+        Err(Error::Locked { .. })
+    ));
+}
+
+#[test]
+fn pruning_spares_a_backup_that_only_the_cluster_knows() {
+    let (mut cluster, store) = Cluster::in_memory();
+    for _ in 0..2 {
+        run(cluster.backup(&noise(1, 3000)));
+    }
+    run(cluster.delete(0));
+    store.state().unlisted = Some(|path| path.contains(&id(1).0.simple().to_string()));
+    let mut attempt = Attempt::pruning(&cluster.jobs);
+    attempt.last_backups.insert(id(1));
+    run(cluster
+        .repository
+        .prune(CLUSTER, &attempt, &Progress::default()))
+    .unwrap();
+    store.state().unlisted = None;
+    run(cluster.check(1)).unwrap();
 }
 
 #[test]
@@ -63,7 +86,7 @@ fn every_planted_fault_fails_its_scenario() {
         Fault::AbsenceUnconfirmed,
         pruning_spares_a_backup_that_only_the_listing_lacks,
     );
-    assert_detected(Fault::ListingTrusted, empty_listing_ends_no_lock);
+    assert_detected(Fault::ListingTrusted, wrong_listing_ends_no_lock);
     assert_detected(Fault::FirstReadTrusted, bad_downloads_are_not_damage);
 }
 

@@ -44,6 +44,7 @@ async fn check_operations(server: &Server) {
             .await
             .unwrap(),
     );
+    cluster.repository.reread_pause = Duration::ZERO;
     let shared = noise(1, SEGMENT);
     cluster
         .backup(&[&noise(2, 3 * SEGMENT)[..], &shared].concat())

@@ -112,7 +112,8 @@ impl State {
             Some(bytes) => {
                 let old = self.objects.insert(path.clone(), bytes.clone());
                 // Only the name of a flag matters.
-                let may_differ = bytes.len() <= 1 || self.altered.contains(&path);
+                let may_differ =
+                    bytes.len() <= 1 || path.ends_with(".locked") || self.altered.contains(&path);
                 assert!(
                     may_differ || old.is_none_or(|old| old == bytes),
                     "{path} was overwritten with other bytes (B1)"

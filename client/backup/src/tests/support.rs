@@ -175,6 +175,7 @@ pub struct Attempt {
     id: BackupId,
     epoch: u64,
     pub needed_holds: BTreeSet<(BackupId, Uuid)>,
+    pub last_backups: BTreeSet<BackupId>,
 }
 
 impl Attempt {
@@ -189,6 +190,7 @@ impl Attempt {
             id,
             epoch,
             needed_holds: BTreeSet::new(),
+            last_backups: BTreeSet::new(),
         }
     }
 
@@ -239,6 +241,10 @@ impl Coordinator for Attempt {
 
     fn reader_holds(&self) -> Reply<'_, BTreeSet<(BackupId, Uuid)>> {
         Box::pin(async move { Ok(self.needed_holds.clone()) })
+    }
+
+    fn last_backups(&self) -> Reply<'_, BTreeSet<BackupId>> {
+        Box::pin(async move { Ok(self.last_backups.clone()) })
     }
 }
 
