@@ -13,6 +13,7 @@ pub(crate) const PACKS: &str = "packs";
 pub(crate) const COMPACTED: &str = "compacted";
 pub(crate) const HOLDS: &str = "holds";
 pub(crate) const DAMAGED: &str = "damaged";
+const SENTINEL: &str = "/zz-sentinel.";
 
 /// An object in one cluster's part of the repository.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,6 +34,8 @@ pub(crate) enum Name {
     Confirmation(BackupId, Uuid),
     /// The backup must not be deleted before this time, in Unix milliseconds (B13).
     Lock(BackupId, u64),
+    /// Holds the time of the backup's newest lock, so that it is found without a listing (B14).
+    LockPointer(BackupId),
     /// It is written only to read the store's clock from its date.
     Clock,
     /// New backups must not use the pack (B6).
@@ -62,6 +65,15 @@ pub(crate) fn folder(kind: &str, cluster: ClusterId) -> String {
 /// The compacted copies of one pack.
 pub(crate) fn copies(cluster: ClusterId, pack: PackId) -> String {
     format!("{}/{pack}", folder(COMPACTED, cluster))
+}
+
+/// A sentinel sorts after every other object in its folder (B14).
+pub(crate) fn sentinel(folder: &str, number: u64) -> String {
+    format!("{folder}{SENTINEL}{number:016x}")
+}
+
+pub(crate) fn is_sentinel(path: &str) -> bool {
+    path.contains(SENTINEL)
 }
 
 impl Name {
@@ -99,6 +111,7 @@ impl Name {
                 HOLDS,
                 format!("{}.locked.{until_unix_ms:016x}", id.0.simple()),
             ),
+            Self::LockPointer(id) => (HOLDS, format!("{}.locked", id.0.simple())),
             Self::Clock => (HOLDS, "clock".to_owned()),
             Self::Damaged(pack) => (DAMAGED, pack.to_string()),
         };
@@ -132,6 +145,7 @@ impl Name {
                 Self::Confirmation(id(backup)?, uuid(reader)?)
             }
             (HOLDS, [backup, "locked", until]) => Self::Lock(id(backup)?, number(until)?),
+            (HOLDS, [backup, "locked"]) => Self::LockPointer(id(backup)?),
             (HOLDS, ["clock"]) => Self::Clock,
             (DAMAGED, [pack]) => Self::Damaged(PackId::parse(pack)?),
             _ => return None,
