@@ -109,6 +109,9 @@ pub(crate) const GROUPS: &[Group] = &[
             "list-notifiers",
             "test-notifier",
             "remove-notifier",
+            "list-findings",
+            "mute-finding",
+            "unmute-finding",
         ],
     },
     Group {
@@ -228,6 +231,7 @@ const UNCHANGING: &[&str] = &[
     "list-repositories",
     "list-backups",
     "list-jobs",
+    "list-findings",
     "list-notifiers",
     "list-nodes",
     "show-node",

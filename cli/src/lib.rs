@@ -3,7 +3,6 @@
 //!
 //! Most shared modules live in the crates `cli_*`, so that a change to one verb recompiles little.
 
-mod areas;
 pub mod commands;
 mod daemon_config;
 mod daemon_report;
@@ -33,9 +32,10 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use cli_base::{admin, keys, log, metrics, output};
+use cli_base::{admin, areas, keys, log, metrics, output};
 use futures::future::LocalBoxFuture;
 
+use commands::status::check;
 use failure::{Failure, Outcome};
 
 /// md99: replicated block volumes from ordinary servers, over iSCSI or NVMe/TCP.
@@ -162,6 +162,8 @@ enum Command {
     #[command(flatten)]
     Notifiers(commands::notifiers::Verb),
     #[command(flatten)]
+    Findings(commands::findings::Verb),
+    #[command(flatten)]
     Encryption(commands::encryption::Verb),
     #[command(flatten)]
     Image(commands::image::Verb),
@@ -221,8 +223,12 @@ fn parse(args: &[OsString]) -> Result<Cli, clap::Error> {
 
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
-    let cli = match parse(&std::env::args_os().collect::<Vec<_>>()) {
+    let args = Vec::from_iter(std::env::args_os());
+    let cli = match parse(&args) {
         Ok(cli) => cli,
+        Err(usage) if usage.use_stderr() && check::is_requested(&args) => {
+            check::exit(Err(check::usage_failure(&usage)))
+        }
         Err(usage) if usage.use_stderr() => usage.exit(),
         Err(help) => {
             output::record(help.print());
@@ -259,8 +265,13 @@ pub fn main() -> ExitCode {
         runtime.shutdown_background();
         outcome
     });
-    log::finish();
-    output::finish(outcome)
+    match outcome {
+        Err(failure) if check::is_requested(&args) => check::exit(Err(failure)),
+        outcome => {
+            log::finish();
+            output::finish(outcome)
+        }
+    }
 }
 
 /// Each verb's future is boxed. One future for all verbs would be slow to compile.
@@ -316,6 +327,7 @@ fn run(config: Option<&Path>, verb: Command) -> LocalBoxFuture<'_, Outcome> {
         Command::Monitoring(verb) => cli_web::run(config, verb),
         Command::Events(verb) => Box::pin(commands::events::run(config, verb)),
         Command::Notifiers(verb) => Box::pin(commands::notifiers::run(config, verb)),
+        Command::Findings(verb) => Box::pin(commands::findings::run(config, verb)),
         Command::Encryption(verb) => Box::pin(commands::encryption::run(config, verb)),
         Command::Image(verb) => Box::pin(commands::image::run(config, verb)),
         Command::Snapshots(verb) => Box::pin(commands::snapshots::run(config, verb)),

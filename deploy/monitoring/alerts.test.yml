@@ -120,6 +120,21 @@ tests:
           - {labels: '{alertname="Md99ChecksumErrors",pool="bad"}', value: 1}
           - {labels: '{alertname="Md99DiskSlow",pool="bad"}', value: 1}
 
+  - name: a node that stops resolves no alert about its disks, and revives none
+    interval: 1m
+    input_series:
+      - {series: 'up{instance="a"}', values: 1x5 0x20}
+      - {series: 'md99_pool_problems{instance="a",pool="bad"}', values: 1x5 stale}
+      - {series: 'md99_pool_problems{instance="a",pool="repaired"}', values: 1 1 1 0 0 0 stale}
+      - {series: 'md99_disk_finding{instance="a",pool="bad"}', values: 1x5 stale}
+      - {series: 'md99_disk_finding{instance="a",pool="repaired"}', values: 1 1 1 stale}
+    promql_expr_test:
+      - expr: count by (alertname, pool) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="Md99PoolProblem",pool="bad"}', value: 1}
+          - {labels: '{alertname="Md99DiskUnhealthy",pool="bad"}', value: 1}
+
   - name: an overprovisioned pool is judged by its physical size
     interval: 1m
     input_series:

@@ -222,14 +222,18 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Pool {{ $labels.pool }} of {{ $labels.node }} is over 95 % full. A replica that cannot grow is evicted."
+      # These two keep firing for a day while their node cannot be scraped.
       - alert: Md99PoolProblem
-        expr: md99_pool_problems > 0
+        expr: md99_pool_problems > 0 or (last_over_time(md99_pool_problems[1d]) > 0 and on (job, instance) up == 0)
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "Pool {{ $labels.pool }} of {{ $labels.node }} has a problem. `cluster show-node` describes it."
       - alert: Md99DiskUnhealthy
-        expr: md99_disk_finding == 1
+        expr: >
+          md99_disk_finding == 1
+          or (last_over_time(md99_disk_finding[1d]) and on (job, instance) up == 0
+              and ignoring (alertname, alertstate, severity) ALERTS{alertname="Md99DiskUnhealthy"})
         for: 1m
         labels: {severity: warning}
         annotations:

@@ -50,6 +50,7 @@ function snapshot() {
     return {
       name: `${["postgres", "vm-images", "mail", "build-cache"][index % 4]}-${index + 1}`, size: 50 * GIB * (1 + index % 9), chunk_size: 262144,
       replicas: 3, state: !hasQuorum ? "unknown" : isSound ? "healthy" : "degraded", gateway: "gateway-1", io: io(3000 * noise(index + 1), second),
+      classes: ["ssd"], backups: index % 2 ? [] : [{ repository: "offsite", unix_ms: now - now % 3_600_000, problem: null }],
       used_bytes: 40 * GIB * noise(index + 3),
       claim: index % 4 ? null : `default/data-${index + 1}`, p99_latency_us: 1900, queue_depth: 12, mirrors, findings: isSound ? [] : findings,
       snapshots: index % 2 ? { count: 0, damaged: 0, bytes: 0, origin: null, schedule: null } : {
@@ -63,6 +64,10 @@ function snapshot() {
   const member = (name, role, index) => ({
     name, role, address: `192.0.2.${index + 1}:7400`, state: name === down ? "down" : "up", zone: role === "node" ? `rack-${index % 4 + 1}` : null,
     in_maintenance: false, draining: false, io: role === "witness" || name === down ? null : io(1500, second + index),
+    disks: list(role === "node" ? 5 : 0, (disk) => ({
+      pool: `pool-${disk + 1}`, device: `/dev/nvme${disk}n1`, serial: `S${index}0${disk}`, model: "Example 2TB", has_smart: name !== down,
+      used_percent: 3 + disk, uncorrected_errors: 0, celsius: 34 + disk, findings: [],
+    })),
     pools: list(role === "node" ? 5 : 0, (pool) => ({
       name: `pool-${pool + 1}`, kind: "lvm", class: "ssd", replicas: 9, has_problem: false, io: io(300, second + pool),
       space: { capacity: 2000 * GIB, used: 1700 * GIB * noise(index + 1), allotted: 1800 * GIB },

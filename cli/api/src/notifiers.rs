@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::page;
-use crate::values::{HeartbeatMs, Name, NotifierDelayMs};
+use crate::values::{HeartbeatMs, MuteMs, Name, NotifierDelayMs};
 
 /// A receiver of messages about the cluster's health.
 #[derive(Serialize, ToSchema)]
@@ -23,6 +23,12 @@ pub struct Notifier {
     pub open: Vec<String>,
     /// Why its last message did not arrive, or null.
     pub failure: Option<String>,
+    /// `ok`, `failing`, or `untested` before its first message.
+    pub state: String,
+    /// It has CA certificates of its own.
+    pub has_ca: bool,
+    /// It sends only heartbeats, as GET requests.
+    pub get: bool,
 }
 
 impl From<ListedNotifier> for Notifier {
@@ -36,6 +42,9 @@ impl From<ListedNotifier> for Notifier {
             heartbeat_ms,
             open,
             failure,
+            state,
+            has_ca,
+            get,
         } = listed;
         Self {
             name,
@@ -46,6 +55,9 @@ impl From<ListedNotifier> for Notifier {
             heartbeat_ms,
             open,
             failure,
+            state: state.to_string(),
+            has_ca,
+            get,
         }
     }
 }
@@ -73,4 +85,15 @@ pub struct NewNotifier {
     pub delay_ms: Option<NotifierDelayMs>,
     /// Without it, no heartbeat is sent.
     pub heartbeat_ms: Option<HeartbeatMs>,
+    /// The certificates to trust instead of the hosts' own, as at most 16 KiB of PEM.
+    pub ca: Option<String>,
+    /// Send only the heartbeat, as a GET request.
+    pub get: Option<bool>,
+}
+
+/// A mute to set.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewMute {
+    pub for_ms: MuteMs,
 }

@@ -71,6 +71,7 @@ numbers! {
     QuotaBytes: 0..=(1 << 53) - 1, 1, "A quota in bytes.";
     LockMs: 0..=cluster::MAX_API_TOKEN_TTL_MS, 1, "The longest snapshot lock. 0 forbids locks.";
     NotifierDelayMs: cluster::NOTIFIER_DELAYS_MS, 1, "How long a fault or a recovery lasts before it is reported.";
+    MuteMs: cluster::MUTE_DURATIONS_MS, 1, "How long a finding is muted.";
     HeartbeatMs: cluster::NOTIFIER_HEARTBEATS_MS, 1, "The time between two heartbeats.";
     UnixMs: 0..=MAX_UNIX_MS, 1, "Milliseconds since 1970 in UTC.";
 }

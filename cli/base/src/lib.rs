@@ -4,7 +4,7 @@
 //! - [`admin`], [`advice`]: show the events of `client_admin` on the terminal, and word a
 //!   `NextStep` as commands and flags;
 //! - [`config`], [`keys`], [`setup`]: the cluster file, secrets, and the host's network;
-//! - [`status`]: findings with their causes and next steps, and the views of `status`;
+//! - [`status`], [`areas`]: findings with their causes and next steps, and the views of `status`;
 //! - [`volume`], [`access`], [`gateway`], [`verify`], [`versions`], [`backup_list`]: steps that
 //!   several commands share;
 //! - [`remote`]: commands on the host of a remote gateway;
@@ -15,6 +15,7 @@
 pub mod access;
 pub mod admin;
 pub mod advice;
+pub mod areas;
 pub mod backup_list;
 pub mod config;
 pub mod daemon;

@@ -88,6 +88,15 @@ pub fn ago(now_unix_ms: u64, then_unix_ms: u64) -> String {
     ))
 }
 
+/// Such as `5 s ago`. A time that a wrong clock has left in the future is not shown as recent.
+#[doc(hidden)]
+pub fn when(now_unix_ms: u64, then_unix_ms: u64) -> String {
+    match proto_cluster::wall_clock::age_ms(now_unix_ms, then_unix_ms) {
+        Some(age_ms) => format!("{} ago", span(Duration::from_millis(age_ms))),
+        None => "at a time in the future".to_owned(),
+    }
+}
+
 /// Asks a yes-or-no question on the terminal. The default is no, as is the answer without a
 /// terminal.
 pub fn confirmed(question: &str) -> bool {

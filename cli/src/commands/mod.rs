@@ -11,6 +11,7 @@ pub(crate) mod csi;
 pub mod drill;
 pub mod encryption;
 pub mod events;
+pub(crate) mod findings;
 pub mod finish_upgrade;
 pub mod gateway;
 pub mod generate;

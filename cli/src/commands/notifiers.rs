@@ -11,8 +11,8 @@ use clap::{ArgGroup, Args, Subcommand};
 use cli_base::failure::ErrorKind;
 use node_daemon::daemon::config::NodeConfig;
 use proto_cluster::cluster::{
-    DEFAULT_NOTIFIER_DELAY_MS, ListedNotifier, MAX_WEBHOOK_URL_BYTES, NOTIFIER_HEARTBEATS_MS,
-    NotifierSpec, NotifierTarget, WebhookFormat, WebhookUrl,
+    DEFAULT_NOTIFIER_DELAY_MS, ListedNotifier, MAX_WEBHOOK_CA_BYTES, MAX_WEBHOOK_URL_BYTES,
+    NOTIFIER_HEARTBEATS_MS, NotifierSpec, NotifierTarget, WebhookFormat, WebhookUrl,
 };
 use serde_json::json;
 use uuid::Uuid;
@@ -20,7 +20,7 @@ use uuid::Uuid;
 use super::security::parse_lifetime;
 use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
-use crate::notify::program_file;
+use crate::notify::{check_ca, program_file};
 use crate::{local_members, render};
 
 /// The systemd units hide these directories from a daemon.
@@ -68,6 +68,12 @@ pub(crate) struct AddArgs {
     /// Also send a heartbeat this often, so that an outside service notices when all hosts are down
     #[arg(long, value_name = "DURATION", value_parser = parse_ms)]
     heartbeat: Option<u64>,
+    /// Send only the heartbeat, as a GET request without a body
+    #[arg(long, requires = "heartbeat", conflicts_with_all = ["command", "format", "delay"])]
+    get: bool,
+    /// Trust only the CA certificates in this PEM file; the cluster stores a copy
+    #[arg(long, conflicts_with = "command", value_name = "FILE")]
+    ca_file: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
@@ -140,6 +146,8 @@ async fn add(cluster: &Cluster, args: AddArgs) -> Outcome {
         target,
         delay_ms,
         heartbeat_ms: args.heartbeat,
+        ca: args.ca_file.as_deref().map(read_ca).transpose()?,
+        get: args.get,
     };
     let added = cluster
         .admin()
@@ -161,6 +169,20 @@ async fn add(cluster: &Cluster, args: AddArgs) -> Outcome {
     ));
     render::result(&added);
     Ok(())
+}
+
+fn read_ca(file: &Path) -> Outcome<String> {
+    let bytes = proto_base::file::read_at_most(file, MAX_WEBHOOK_CA_BYTES as u64)
+        .map_err(|error| Failure::path(file, "cannot read", error))?;
+    let pem = String::from_utf8_lossy(&bytes).into_owned();
+    check_ca(&pem).map_err(|why| {
+        Failure::usage(format!(
+            "{} has an invalid certificate: {why}",
+            file.display()
+        ))
+        .next("give the receiver's CA certificate in PEM")
+    })?;
+    Ok(pem)
 }
 
 fn read_url(mut url: String) -> Outcome<WebhookUrl> {
@@ -222,7 +244,7 @@ async fn list(cluster: &Cluster, as_json: bool) -> Outcome {
         .security
         .notifiers
         .iter()
-        .map(|notifier| notifier.listed(view))
+        .map(|notifier| notifier.listed(&status))
         .collect();
     if as_json {
         render::json(&json!({"stale": status.stale, "notifiers": listed}));
@@ -239,13 +261,18 @@ async fn list(cluster: &Cluster, as_json: bool) -> Outcome {
             notifier.name,
             notifier.kind.to_owned(),
             notifier.target,
-            notifier.format.to_string(),
+            if notifier.get {
+                "GET".to_owned()
+            } else {
+                notifier.format.to_string()
+            },
             span(notifier.delay_ms),
             notifier.heartbeat_ms.map_or_else(|| "-".to_owned(), span),
             notifier.open.len().to_string(),
-            notifier
-                .failure
-                .map_or_else(|| "ok".to_owned(), |why| proto_base::text::printable(&why)),
+            notifier.failure.map_or_else(
+                || notifier.state.to_string(),
+                |why| proto_base::text::printable(&why),
+            ),
         ]
     });
     render::line(render::table(

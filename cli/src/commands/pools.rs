@@ -28,7 +28,7 @@ pub(crate) async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
         let allotted = status::allotted(view, |node, it| node == pool.node && it == pool.name);
         let problems = status::pools::problems(view, pool);
         let state = match status::member_state(&status, pool.node).0 {
-            "up" if !problems.is_empty() => "faulty",
+            "up" if !problems.is_empty() || pool.has_failing_disk() => "faulty",
             "up" if view.healing.drain_of(pool.node, &pool.name).is_some() => "drain",
             state => state,
         };

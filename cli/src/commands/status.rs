@@ -1,6 +1,6 @@
 //! `cluster status`.
 
-mod check;
+pub(crate) mod check;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -46,11 +46,8 @@ pub struct StatusArgs {
 /// If no member answers.
 pub async fn run(config: Option<&Path>, args: StatusArgs) -> Outcome {
     if args.check {
-        let (code, line) = check::verdict(read_alerts(config).await);
-        render::line(line);
-        crate::log::finish();
-        // A `Failure` has only the statuses 1 and 2, and is printed to standard error.
-        std::process::exit(code);
+        let read = read_alerts(config).await;
+        check::exit(read.map(|(status, alerts)| check::Facts::of(&status, alerts)));
     }
     let cluster = Cluster::with_patience(config, QUORUM_TIMEOUT)?;
     let sampler = Sampler::new(cluster.control.tls().clone());
@@ -84,11 +81,12 @@ pub async fn run(config: Option<&Path>, args: StatusArgs) -> Outcome {
     }
 }
 
-async fn read_alerts(config: Option<&Path>) -> Outcome<Vec<Alert>> {
+pub(super) async fn read_alerts(config: Option<&Path>) -> Outcome<(ClusterStatus, Vec<Alert>)> {
     let cluster = Cluster::with_patience(config, QUORUM_TIMEOUT)?;
     let status = fetch(&cluster).await?;
     let areas = areas::sample(&Sampler::new(cluster.control.tls().clone()), &status).await;
-    Ok(cli_base::status::alerts(&status, &areas))
+    let alerts = cli_base::status::alerts(&status, &areas);
+    Ok((status, alerts))
 }
 
 /// Asks again while a finding is provisional, so that an election or an export raises no false

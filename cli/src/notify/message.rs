@@ -1,12 +1,42 @@
 //! A notification and its formats. `docs/monitoring.md` documents the JSON.
 
+use cli_base::status::shortened;
 use proto_cluster::cluster::{Alert, AlertHealth, WebhookFormat};
 use serde_json::{Value, json};
 
 use super::tracker::Changes;
 
-/// A longer text is truncated. ntfy turns a body above 4 KiB into an attachment.
-const MAX_TEXT_BYTES: usize = 3_800;
+/// The room for the lines that count the rest and name the sender.
+const TAIL_BYTES: usize = 180;
+
+/// The limits of one form of a message.
+#[derive(Clone, Copy)]
+pub(super) struct Size {
+    text_bytes: usize,
+    /// In each list of the JSON.
+    alerts: usize,
+}
+
+/// A receiver that refuses one size gets the next. ntfy takes 4 KiB of text, Discord 2,000
+/// characters, and Pushover 1,024.
+pub(super) const SIZES: [Size; 4] = [
+    Size {
+        text_bytes: 3_800,
+        alerts: usize::MAX,
+    },
+    Size {
+        text_bytes: 1_800,
+        alerts: 8,
+    },
+    Size {
+        text_bytes: 850,
+        alerts: 2,
+    },
+    Size {
+        text_bytes: 300,
+        alerts: 0,
+    },
+];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -25,6 +55,7 @@ impl Kind {
     }
 }
 
+#[derive(Clone, Copy)]
 pub(super) struct Message<'a> {
     pub kind: Kind,
     pub cluster: &'a str,
@@ -34,12 +65,24 @@ pub(super) struct Message<'a> {
     /// What the receiver knew before this message.
     pub open: &'a [Alert],
     pub changes: &'a Changes,
+    pub size: Size,
 }
 
 /// The parts of a webhook's request.
 pub(super) struct Request {
     pub headers: Vec<(&'static str, String)>,
     pub body: String,
+}
+
+fn alert_json(alert: &Alert) -> Value {
+    json!({
+        "id": alert.id(),
+        "key": alert.key,
+        "health": alert.health,
+        "code": alert.code,
+        "cause": alert.cause,
+        "next": alert.next,
+    })
 }
 
 fn worst(alerts: &[Alert]) -> AlertHealth {
@@ -67,30 +110,53 @@ impl Message<'_> {
         }
     }
 
+    /// The changes that fit, the worst first, and the number of the others.
     pub fn text(&self) -> String {
-        let mut lines = Vec::new();
-        for alert in &self.changes.raised {
+        let Changes { raised, resolved } = self.changes;
+        let faults = raised.iter().map(|alert| {
             let label = if alert.health == AlertHealth::Healthy {
                 "Warning"
             } else {
                 "Problem"
             };
-            lines.push(format!("{label}: {}", alert.cause));
-            lines.extend(alert.next.iter().map(|next| format!("Next: {next}")));
+            match &alert.next {
+                Some(next) => format!("{label}: {}\nNext: {next}", alert.cause),
+                None => format!("{label}: {}", alert.cause),
+            }
+        });
+        let recoveries = resolved
+            .iter()
+            .map(|alert| format!("Resolved: {}", alert.cause));
+        let mut room = self.size.text_bytes - TAIL_BYTES;
+        let mut entries = Vec::new();
+        for entry in faults.chain(recoveries) {
+            let bytes = entry.len() + 1;
+            if bytes > room && !entries.is_empty() {
+                break;
+            }
+            entries.push(shortened(entry, room));
+            room = room.saturating_sub(bytes);
         }
-        lines.extend(
-            self.changes
-                .resolved
-                .iter()
-                .map(|alert| format!("Resolved: {}", alert.cause)),
-        );
-        lines.push(format!("Sent by {}", self.sender));
-        let mut text = lines.join("\n");
-        text.truncate(text.floor_char_boundary(MAX_TEXT_BYTES));
-        text
+        let faults = raised.len().saturating_sub(entries.len());
+        let recoveries = raised.len() + resolved.len() - entries.len() - faults;
+        if faults + recoveries > 0 {
+            // One alert may stand for several findings.
+            entries.push(format!("Not shown: at least {faults} more raised, {recoveries} more resolved; run `cluster status --all`"));
+        }
+        entries.push(format!("Sent by {}", self.sender));
+        entries.join("\n")
     }
 
     pub fn json(&self) -> Value {
+        let open = self.changes.applied_to(self.open);
+        let listed = |alerts: &[Alert]| -> Value {
+            alerts
+                .iter()
+                .take(self.size.alerts)
+                .map(alert_json)
+                .collect()
+        };
+        let lists = [&self.changes.raised, &self.changes.resolved, &open];
         json!({
             "kind": self.kind.word(),
             "cluster": self.cluster,
@@ -100,9 +166,10 @@ impl Message<'_> {
             "previous_health": worst(self.open),
             "title": self.title(),
             "text": self.text(),
-            "raised": self.changes.raised,
-            "resolved": self.changes.resolved,
-            "open": self.changes.applied_to(self.open),
+            "raised": listed(&self.changes.raised),
+            "resolved": listed(&self.changes.resolved),
+            "open": listed(&open),
+            "truncated": lists.iter().any(|list| list.len() > self.size.alerts),
         })
     }
 
@@ -165,6 +232,7 @@ mod tests {
             unix_ms: 1,
             open: &[],
             changes,
+            size: SIZES[0],
         };
 
         let json: Value = serde_json::from_str(&message.request(WebhookFormat::Json).body).unwrap();
@@ -190,5 +258,39 @@ mod tests {
                 .contains(&("title", "md99 cluster a??b is NO QUORUM".into()))
         );
         assert!(ntfy.headers.contains(&("priority", "urgent".into())));
+    }
+
+    #[test]
+    fn a_long_message_keeps_whole_words_and_counts_the_rest() {
+        let alert = Alert {
+            cause: ["größer"; 30].join(" "),
+            next: None,
+            ..Alert::no_quorum()
+        };
+        let changes = &Changes {
+            raised: vec![alert.clone(); 30],
+            resolved: vec![alert; 5],
+        };
+        let sender = &"n".repeat(64);
+        for size in SIZES {
+            let message = Message {
+                kind: Kind::Change,
+                cluster: "c",
+                sender,
+                unix_ms: 1,
+                open: &[],
+                changes,
+                size,
+            };
+            let text = message.text();
+            let shown = text.matches("Problem:").count();
+            assert!(shown > 0 && text.len() <= size.text_bytes, "{text}");
+            assert!(
+                text.contains(&format!("{} more raised, 5 more resolved", 30 - shown)),
+                "{text}"
+            );
+            assert_eq!(text.matches(" g").count(), text.matches(" größer").count());
+            assert_eq!(message.json()["truncated"], size.alerts < 30);
+        }
     }
 }

@@ -25,6 +25,8 @@ use std::time::Duration;
 use node_daemon::control::service::Services;
 use uuid::Uuid;
 
+pub(crate) use self::deliver::check_ca;
+
 /// How often a member without a cluster checks whether it has one.
 const FORMED_POLL: Duration = Duration::from_secs(1);
 

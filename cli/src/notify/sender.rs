@@ -4,16 +4,20 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use cli_base::status::alerts;
+use cli_base::status::{Evidence, alerts};
 use client_control::stats::Sampler;
 use node_daemon::control::driver::{self, Shown};
 use node_daemon::control::service::Services;
-use proto_cluster::cluster::{Alert, ClusterView, Notifier, NotifierReport, NotifierTarget};
+use proto_cluster::cluster::{
+    Alert, AlertScope, ClusterStatus, ClusterView, Notifier, NotifierReport, NotifierSpec,
+    NotifierTarget,
+};
+use proto_cluster::level::FeatureLevel;
 use tokio::task::JoinHandle;
 use uuid::Uuid;
 
-use super::deliver;
-use super::message::{Kind, Message};
+use super::deliver::{self, Remedy, Undelivered};
+use super::message::{Kind, Message, SIZES};
 use super::outage::{self, Decision, Leaderless};
 use super::tracker::{Changes, Observation, Tracker};
 
@@ -25,6 +29,8 @@ const REPORTS_COMPLETE_MS: u64 = 15_000;
 /// The pause after a failed delivery doubles from the first value to the second.
 const MIN_RETRY_MS: u64 = 5_000;
 const MAX_RETRY_MS: u64 = 120_000;
+/// From the third failure in a row, any refusal may be about the message's length.
+const SHORTEN_FROM_RETRY_MS: u64 = 2 * MIN_RETRY_MS;
 /// A longer description of a failure is truncated.
 const MAX_FAILURE_CHARS: usize = 300;
 
@@ -152,27 +158,13 @@ impl Sender {
             spec: local.spec.clone(),
             ..current.clone()
         };
-        let led_ms = status
-            .leader_since_unix_ms
-            .map_or(0, |since| status.now_unix_ms.saturating_sub(since));
-        let areas = crate::areas::sample(&self.sampler, &status).await;
-        // Judging thousands of volumes must not delay raft, which shares this thread.
-        let Ok(mut found) = tokio::task::spawn_blocking(move || alerts(&status, &areas)).await
-        else {
-            return;
+        let due = if notifier.spec.get {
+            None
+        } else {
+            self.due_changes(status, &notifier).await
         };
-        // A receiver that is reached has no use for the news that it was not.
-        let own_id = self.id.to_string();
-        found.retain(|alert| !alert.key.ends_with(&own_id));
-
         let now_ms = self.now_ms();
-        let seen = Observation {
-            alerts: &found,
-            is_complete: led_ms >= REPORTS_COMPLETE_MS,
-        };
-        let due = self
-            .tracker
-            .step(now_ms, notifier.spec.delay_ms, &seen, &notifier.open);
+        let has_level_6 = view.feature_level >= FeatureLevel::FINDING_EVIDENCE;
         if now_ms < self.next_attempt_ms {
             return;
         }
@@ -185,8 +177,18 @@ impl Sender {
                     .into_iter()
                     .map(|alert| alert.key)
                     .collect();
+                let stored = |alert: Alert| {
+                    if has_level_6 {
+                        alert.bounded()
+                    } else {
+                        Alert {
+                            scope: AlertScope::default(),
+                            ..alert
+                        }
+                    }
+                };
                 return self.record(NotifierReport::Delivered {
-                    raised: changes.raised,
+                    raised: changes.raised.into_iter().map(stored).collect(),
                     resolved,
                 });
             }
@@ -204,9 +206,35 @@ impl Sender {
         } else {
             return;
         };
-        if failure != notifier.failure {
+        let is_first_success = has_level_6 && failure.is_none() && !notifier.has_delivered;
+        if failure != notifier.failure || is_first_success {
             self.record(NotifierReport::Attempted { failure, test: 0 });
         }
+    }
+
+    async fn due_changes(&mut self, status: ClusterStatus, notifier: &Notifier) -> Option<Changes> {
+        let led_ms = status
+            .leader_since_unix_ms
+            .map_or(0, |since| status.now_unix_ms.saturating_sub(since));
+        let mutes = Vec::from_iter(status.mutes().cloned());
+        let areas = crate::areas::sample(&self.sampler, &status).await;
+        let judge = move || {
+            let found = alerts(&status, &areas);
+            (Evidence::of(&status, &areas, &found), found)
+        };
+        // Judging thousands of volumes must not delay raft, which shares this thread.
+        let (evidence, mut found) = tokio::task::spawn_blocking(judge).await.ok()?;
+        // A receiver that is reached has no use for the news that it was not.
+        let own_id = self.id.to_string();
+        found.retain(|alert| !alert.key.ends_with(&own_id));
+        let seen = Observation {
+            alerts: &found,
+            evidence: &evidence,
+            mutes: &mutes,
+            is_complete: led_ms >= REPORTS_COMPLETE_MS,
+        };
+        self.tracker
+            .step(self.now_ms(), notifier.spec.delay_ms, &seen, &notifier.open)
     }
 
     async fn step_without_leader(&mut self, view: &ClusterView, notifier: &Notifier) {
@@ -220,7 +248,7 @@ impl Sender {
                 .open
                 .iter()
                 .any(|alert| alert.key == Alert::NO_QUORUM);
-        if self.outage.is_some() || is_recorded {
+        if self.outage.is_some() || is_recorded || notifier.spec.get {
             return;
         }
         let peers = match notifier.spec.target {
@@ -287,24 +315,48 @@ impl Sender {
             unix_ms,
             open: &notifier.open,
             changes,
+            size: SIZES[0],
         };
-        let sent = match &notifier.spec.target {
-            NotifierTarget::Webhook { url, format } => {
-                deliver::post(url.expose(), message.request(*format)).await
-            }
-            NotifierTarget::Command { .. } => {
-                deliver::run_program(&self.program_file, &message).await
-            }
+        let Err(Undelivered { why, remedy }) = self.deliver(&notifier.spec, message).await else {
+            self.retry_ms = 0;
+            self.next_attempt_ms = 0;
+            return Ok(());
         };
-        let sent = sent.map_err(|why| format!("{sender}: {why:.MAX_FAILURE_CHARS$}"));
-        match &sent {
-            Ok(()) => self.retry_ms = 0,
-            Err(why) => {
-                tracing::warn!(notifier = %notifier.spec.name, %why, "cannot deliver a notification");
-                self.retry_ms = (self.retry_ms * 2).clamp(MIN_RETRY_MS, MAX_RETRY_MS);
+        let why = format!("{sender}: {why:.MAX_FAILURE_CHARS$}");
+        tracing::warn!(notifier = %notifier.spec.name, %why, "cannot deliver a notification");
+        self.retry_ms = (self.retry_ms * 2).clamp(MIN_RETRY_MS, MAX_RETRY_MS);
+        let asked_ms = match remedy {
+            Remedy::Wait { ms } => ms,
+            Remedy::Shorten | Remedy::Unknown => 0,
+        };
+        self.next_attempt_ms = self.now_ms() + self.retry_ms.max(asked_ms);
+        Err(why)
+    }
+
+    /// Tries ever shorter forms of the message, while its length may be the obstacle.
+    async fn deliver(&self, spec: &NotifierSpec, message: Message<'_>) -> Result<(), Undelivered> {
+        let mut forms = Vec::from(SIZES.map(|size| Message { size, ..message }));
+        forms.dedup_by_key(|form| match spec.target {
+            NotifierTarget::Webhook { format, .. } => form.request(format).body,
+            NotifierTarget::Command { .. } => form.text(),
+        });
+        let mut sent = Ok(());
+        for form in forms {
+            sent = match &spec.target {
+                NotifierTarget::Webhook { url, format } => {
+                    let request = (!spec.get).then(|| form.request(*format));
+                    deliver::call(url.expose(), spec.ca.as_deref(), request).await
+                }
+                NotifierTarget::Command { .. } => {
+                    deliver::run_program(&self.program_file, &form).await
+                }
+            };
+            match sent.as_ref().map_err(|failed| failed.remedy) {
+                Err(Remedy::Shorten) => {}
+                Err(Remedy::Unknown) if self.retry_ms >= SHORTEN_FROM_RETRY_MS => {}
+                _ => break,
             }
         }
-        self.next_attempt_ms = self.now_ms() + self.retry_ms;
         sent
     }
 

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use proto_cluster::cluster::{Alert, AlertHealth, ReasonCode};
+use cli_base::status::Evidence;
+use proto_cluster::cluster::{Alert, AlertHealth, AlertScope, Mute, ReasonCode};
 
 /// While a fault is absent, the time counted towards its delay drains this many times more slowly
 /// than it grew. A fault that comes and goes is therefore reported in the end.
@@ -11,18 +12,24 @@ const DRAIN_DIVISOR: u64 = 4;
 const FLAP_WINDOW_MS: u64 = 3_600_000;
 /// Each return doubles the wait for the recovery, at most this many times.
 const MAX_DOUBLINGS: u32 = 6;
+/// Further faults are counted in one alert, which has the key [`MORE`].
+const MAX_ALERTS: usize = 32;
+const MORE: &str = "more";
 
 /// The content of one message.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Changes {
-    /// New faults, and known ones whose health has changed.
+    /// New faults, and known faults that have changed or spread.
     pub raised: Vec<Alert>,
     pub resolved: Vec<Alert>,
 }
 
 /// The cluster as the leader sees it.
 pub(super) struct Observation<'a> {
+    /// The worst come first.
     pub alerts: &'a [Alert],
+    pub evidence: &'a Evidence,
+    pub mutes: &'a [Mute],
     /// False while a new leader may lack the reports of gateways and hosts.
     pub is_complete: bool,
 }
@@ -36,6 +43,8 @@ pub(super) struct Tracker {
     absent_since_ms: BTreeMap<String, u64>,
     /// By key.
     recoveries: BTreeMap<String, Recoveries>,
+    /// By key, the latest scope of each open fault. Raft has at most a part of an earlier scope.
+    scopes: BTreeMap<String, AlertScope>,
 }
 
 /// The recent recoveries from one fault.
@@ -55,7 +64,84 @@ fn is_about_member(alert: &Alert) -> bool {
     alert.key.starts_with("member/")
 }
 
+/// The alerts that may be reported. An open alert keeps its place among the [`MAX_ALERTS`].
+fn reportable(seen: &Observation<'_>, open: &[Alert]) -> Vec<Alert> {
+    let is_open = |alert: &Alert| open.iter().any(|old| old.key == alert.key);
+    let audible = seen
+        .alerts
+        .iter()
+        .filter(|alert| !alert.is_planned && !seen.mutes.iter().any(|mute| mute.covers(alert)));
+    let mut room = MAX_ALERTS.saturating_sub(audible.clone().filter(|it| is_open(it)).count());
+    let mut alerts = Vec::new();
+    let mut rest = Vec::new();
+    for alert in audible {
+        if is_open(alert) {
+            alerts.push(alert.clone());
+        } else if room > 0 {
+            room -= 1;
+            alerts.push(alert.clone());
+        } else {
+            rest.push(alert);
+        }
+    }
+    if let Some(worst) = rest.first() {
+        let mut scope = AlertScope::default();
+        for alert in &rest {
+            scope.marks.insert(AlertScope::mark(&alert.key));
+            scope.marks.extend(&alert.scope.marks);
+            scope.sources.extend(alert.scope.sources.iter().cloned());
+        }
+        alerts.push(Alert {
+            key: MORE.into(),
+            health: worst.health,
+            code: ReasonCode::Other.to_string(),
+            cause: format!(
+                "there are {} more findings, such as: {}",
+                rest.len(),
+                worst.cause
+            ),
+            next: Some("run `cluster status --all`".into()),
+            scope,
+            is_planned: false,
+        });
+        alerts.sort_by_key(|alert| std::cmp::Reverse(alert.health));
+    }
+    alerts
+}
+
 impl Tracker {
+    /// The open alerts that have vanished, and whose end is proven.
+    fn ended<'a>(
+        &mut self,
+        seen: &Observation<'_>,
+        reportable: &[Alert],
+        open: &'a [Alert],
+    ) -> Vec<&'a Alert> {
+        self.scopes
+            .retain(|key, _| open.iter().any(|old| old.key == *key));
+        let mut ended = Vec::new();
+        for old in open {
+            let scope = self
+                .scopes
+                .entry(old.key.clone())
+                .or_insert_with(|| old.scope.clone());
+            if let Some(present) = reportable
+                .iter()
+                .chain(seen.alerts)
+                .find(|it| it.key == old.key)
+            {
+                scope.marks.clone_from(&present.scope.marks);
+                scope.sources.extend(present.scope.sources.iter().cloned());
+            } else if seen.evidence.has_ended(&Alert {
+                scope: scope.clone(),
+                ..old.clone()
+            }) {
+                ended.push(old);
+            }
+        }
+        ended
+    }
+
     /// Observations have stopped. The time until the next one counts for nothing.
     pub fn pause(&mut self) {
         self.last_step_ms = None;
@@ -79,18 +165,13 @@ impl Tracker {
             .retain(|_, recent| now_ms.saturating_sub(recent.last_ms) < FLAP_WINDOW_MS);
 
         let is_known = |alert: &Alert| {
-            open.iter()
-                .any(|old| old.key == alert.key && old.health == alert.health)
+            open.iter().any(|old| {
+                old.key == alert.key && old.health == alert.health && !alert.adds_to(old)
+            })
         };
-        let mut new: Vec<&Alert> = seen
-            .alerts
-            .iter()
-            .filter(|alert| !is_known(alert))
-            .collect();
-        let mut gone: Vec<&Alert> = open
-            .iter()
-            .filter(|old| seen.alerts.iter().all(|it| it.key != old.key))
-            .collect();
+        let reportable = reportable(seen, open);
+        let mut new: Vec<&Alert> = reportable.iter().filter(|alert| !is_known(alert)).collect();
+        let mut gone = self.ended(seen, &reportable, open);
         let holds_replicas =
             |alert: &Alert| is_about_member(alert) || alert.key.starts_with("pool/");
         if gone.iter().any(|old| holds_replicas(old))
@@ -186,6 +267,7 @@ mod tests {
             code: "other".into(),
             cause: key.into(),
             next: None,
+            ..Alert::no_quorum()
         }
     }
 
@@ -196,6 +278,7 @@ mod tests {
         open: Vec<Alert>,
         now_ms: u64,
         is_leader_new: bool,
+        mutes: Vec<Mute>,
     }
 
     impl Rig {
@@ -206,6 +289,8 @@ mod tests {
                 self.now_ms += 1_000;
                 let seen = Observation {
                     alerts,
+                    evidence: &Evidence::default(),
+                    mutes: &self.mutes,
                     is_complete: !self.is_leader_new,
                 };
                 if let Some(changes) = self.tracker.step(self.now_ms, DELAY_MS, &seen, &self.open) {
@@ -306,5 +391,60 @@ mod tests {
             .is_empty()
         );
         assert_eq!(rig.run(100, &[]), ["-member/3"]);
+    }
+
+    #[test]
+    fn a_fault_that_spreads_or_changes_is_news_but_a_shrinking_fault_is_not() {
+        let on = |code: &str, marks: &[u32]| {
+            let mut alert = fault("a");
+            alert.code = code.into();
+            alert.scope.marks.extend(marks);
+            [alert]
+        };
+        let mut rig = Rig::default();
+        assert_eq!(rig.run(100, &on("pool-full", &[1])), ["+a"]);
+        assert_eq!(rig.run(100, &on("pool-full", &[1, 2])), ["+a"]);
+        assert!(rig.run(100, &on("pool-full", &[2])).is_empty());
+        assert_eq!(rig.run(100, &on("disk-failing", &[2])), ["+a"]);
+    }
+
+    #[test]
+    fn a_muted_or_planned_fault_is_neither_raised_nor_resolved() {
+        let mute = |key| Mute {
+            alert: fault(key),
+            since_unix_ms: 0,
+            for_ms: 1_000,
+        };
+        let mut rig = Rig {
+            open: vec![fault("a")],
+            mutes: vec![mute("a"), mute("b")],
+            ..Rig::default()
+        };
+        let faults = [
+            fault("a"),
+            fault("b"),
+            Alert {
+                is_planned: true,
+                ..fault("c")
+            },
+        ];
+        assert!(rig.run(100, &faults).is_empty());
+        rig.mutes.clear();
+        assert_eq!(rig.run(100, &faults), ["+b"]);
+    }
+
+    #[test]
+    fn a_flood_resolves_no_open_fault_and_hides_no_new_fault() {
+        let mut rig = Rig {
+            open: vec![fault("49")],
+            ..Rig::default()
+        };
+        let flood = Vec::from_iter((0..51).map(|number| fault(&number.to_string())));
+        let messages = rig.run(100, &flood[..50]);
+        assert!(
+            messages.len() == 1 && messages[0].ends_with("+30 +more"),
+            "{messages:?}"
+        );
+        assert_eq!(rig.run(100, &flood), ["+more"]);
     }
 }

@@ -48,7 +48,7 @@ impl Command {
                 .unwrap_or_default(),
             Self::SetIqnPrefix { .. } => FeatureLevel::IQN_PREFIX,
             Self::Events(command) => command.needed_level(),
-            Self::Notifiers(_) => FeatureLevel::NOTIFIERS,
+            Self::Notifiers(command) => command.needed_level(),
             Self::Reservations(_) => FeatureLevel::RESERVATIONS,
             Self::Partners(command) => command.needed_level(),
             Self::Backups(command) => command.needed_level(),

@@ -9,10 +9,11 @@
 //! - Nodes without room for all remaining mirrors are used last.
 //!
 //! `classes` chooses the pools to which these rules apply, and `width` the number of mirrors if the
-//! request leaves it open.
+//! request leaves it open. `failing` leaves out the pools on failing disks.
 
 mod areas;
 mod classes;
+mod failing;
 mod outage;
 mod width;
 

@@ -253,7 +253,7 @@ impl Metadata {
             Command::Events(command) => self.apply_events(command, change),
             Command::Notifiers(command) => self
                 .notifiers
-                .apply(command, &self.members, change)
+                .apply(command, &self.members, self.feature_level, change)
                 .map(done),
             Command::Reservations(command) => self.apply_reservations(command, change),
             Command::Partners(command) => self.apply_partners(command, change),
@@ -318,6 +318,7 @@ impl Metadata {
             trash_ms: self.settings.trash_ms(),
             security: SecurityView {
                 notifiers: self.notifiers.view(),
+                mutes: self.notifiers.mutes(),
                 ..self
                     .security
                     .view(&self.members, &self.gateways, &self.api_tokens)

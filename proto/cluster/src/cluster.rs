@@ -2,6 +2,7 @@
 //! converts them to and from gRPC messages.
 
 mod access;
+mod alerts;
 mod api_tokens;
 mod backups;
 mod classes;
@@ -15,6 +16,7 @@ mod labels;
 mod library;
 mod lifecycle;
 mod links;
+mod maintenance;
 mod membership;
 mod names;
 mod next_step;
@@ -75,6 +77,8 @@ pub use self::{
     unverified::*,
 };
 
+#[doc(hidden)]
+pub use self::alerts::*;
 pub use self::volume::*;
 pub use self::write_path::*;
 use crate::level::FeatureLevel;
@@ -172,6 +176,11 @@ pub struct PoolDetail {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "is_default")]
     pub spare_areas: Vec<ReplicaId>,
+    /// A disk under it fails its own health check. Only the first pool on that disk has the
+    /// problem. Reported only from [`FeatureLevel::FINDING_EVIDENCE`].
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub on_failing_disk: bool,
 }
 
 /// A gateway that has registered.

@@ -190,6 +190,13 @@ impl Pool {
     /// A field from a later level raises the result whenever it is set, and is left out of the JSON
     /// otherwise.
     pub fn needed_level(&self) -> FeatureLevel {
+        if self
+            .detail
+            .as_ref()
+            .is_some_and(|detail| detail.on_failing_disk)
+        {
+            return FeatureLevel::FINDING_EVIDENCE;
+        }
         if self.detected_class().name().is_some() {
             return FeatureLevel::POOL_CLASSES;
         }

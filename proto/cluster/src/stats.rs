@@ -154,6 +154,8 @@ pub struct MemberSample {
     pub uptime_us: u64,
     pub pools: Vec<PoolSample>,
     pub replicas: Vec<ReplicaSample>,
+    #[doc(hidden)]
+    pub disks: Vec<crate::disk_health::DiskHealth>,
 }
 
 /// Disk operations on data and metadata, for initiators and for resyncs.

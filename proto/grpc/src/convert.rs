@@ -225,6 +225,7 @@ impl TryFrom<pb::PoolDetail> for PoolDetail {
         Ok(Self {
             extent_bytes: pb.extent_bytes,
             closed: pb.closed,
+            on_failing_disk: pb.on_failing_disk,
             problems: texts("pool problem", pb.problems)?,
             notes: texts("pool note", pb.notes)?,
             reasons: pb.reasons.into_iter().map(Into::into).collect(),
@@ -248,6 +249,7 @@ impl From<PoolDetail> for pb::PoolDetail {
             reasons,
             physical_bytes,
             spare_areas,
+            on_failing_disk,
             class,
         } = d;
         let reasons = into_all(reasons);
@@ -261,6 +263,7 @@ impl From<PoolDetail> for pb::PoolDetail {
             physical_bytes,
             spare_areas,
             pool_class: write_class(class),
+            on_failing_disk,
         }
     }
 }

@@ -163,7 +163,8 @@ impl<'a> Layout<'a> {
                 },
                 room: rooms[&pool.node][&pool.name],
                 class: view.pool_class(pool),
-                has_problems: detail.is_some_and(|detail| !detail.problems.is_empty()),
+                has_problems: detail
+                    .is_some_and(|detail| detail.on_failing_disk || !detail.problems.is_empty()),
             };
             layout
                 .nodes
@@ -196,6 +197,11 @@ impl<'a> Layout<'a> {
         pool.map_or(0, |pool| {
             pool.area_bytes(self.layered.get(&mirror.id).copied())
         })
+    }
+
+    pub(crate) fn has_failing_disk(&self, node: NodeId, pool: &str) -> bool {
+        let known = self.nodes.get(&node).and_then(|pools| pools.get(pool));
+        known.is_some_and(|known| known.has_problems && known.pool.has_failing_disk())
     }
 
     /// `None` if the pool takes no replicas.
@@ -343,7 +349,7 @@ impl<'a> Layout<'a> {
             self.is_in_class(mirror, node, pool) && neighbours(node) <= neighbours(leaving.node)
         };
         let near = self.target(mirror, Some(leaving), |node, pool| {
-            node == leaving.node && suits(node, pool)
+            node == leaving.node && suits(node, pool) && !self.has_failing_disk(node, pool)
         });
         near.or_else(|| self.target(mirror, Some(leaving), suits))
     }
@@ -389,8 +395,12 @@ impl<'a> Layout<'a> {
                     Some(leaving),
                     keeps_class,
                 ));
-                choices
-                    .min_by_key(|(node, pool)| self.home(mirror).distance(self.class(*node, pool)))
+                choices.min_by_key(|(node, pool)| {
+                    (
+                        self.home(mirror).distance(self.class(*node, pool)),
+                        self.has_failing_disk(*node, pool),
+                    )
+                })
             }
         }
     }

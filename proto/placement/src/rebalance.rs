@@ -117,7 +117,9 @@ fn next_move(
             let neighbours = |node| layout.neighbours(mirror, Some(from), node);
             let class = layout.class(from.node, &from.pool);
             let to = layout.target(mirror, Some(from), |node, pool| {
-                (node == from.node) == (scope == Scope::Pools) && layout.class(node, pool) == class
+                (node == from.node) == (scope == Scope::Pools)
+                    && layout.class(node, pool) == class
+                    && !layout.has_failing_disk(node, pool)
             })?;
             let is_emptier =
                 fill(to.0, &to.1)?.with(mirror.size) * 100 < before * (100 - TOLERANCE_PERCENT);

@@ -20,6 +20,7 @@ mod encryption;
 mod external;
 mod failover;
 mod fencing;
+mod findings;
 mod floating;
 mod healing;
 mod health;

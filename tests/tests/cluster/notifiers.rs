@@ -13,7 +13,7 @@ use crate::support::*;
 const SECRET: &str = "s3cret-of-the-hook";
 const MAX_REQUESTS: usize = 1000;
 
-/// Accepts messages at any path but `/broken`.
+/// Accepts messages at any path but `/broken`. At `/small`, it refuses a list of faults.
 struct Receiver {
     origin: String,
     messages: Arc<Mutex<Vec<Value>>>,
@@ -46,7 +46,9 @@ impl Receiver {
         let mut body = vec![0; length];
         reader.read_exact(&mut body).ok()?;
         let mut status = "500 Internal Server Error";
-        if !head[0].contains("/broken") {
+        if head[0].contains("/small") && String::from_utf8_lossy(&body).contains(r#""key""#) {
+            status = "413 Content Too Large";
+        } else if !head[0].contains("/broken") {
             received
                 .lock()
                 .unwrap()
@@ -181,4 +183,16 @@ fn a_dead_node_and_a_lost_quorum_give_one_message_each_and_so_do_their_recoverie
     }
     shown.extend(["node-1", "node-2", "node-3", "gateway-1"].map(|part| cluster.log(part)));
     assert!(!shown.contains(SECRET), "{shown}");
+}
+
+#[test]
+fn a_receiver_with_a_low_limit_gets_a_summary() {
+    let cluster = TestCluster::one_node(&[]);
+    let receiver = Receiver::start();
+    let url = format!("{}/small", receiver.origin);
+    cluster.ok(&["add-notifier", "ops", "--webhook", &url, "--delay", "3s"]);
+    cluster.kill("gateway-1");
+    let message = wait_for("a message", || receiver.messages.lock().unwrap().pop());
+    assert_eq!(message["truncated"], true);
+    says(message["text"].as_str().unwrap(), &["gateway-1 is silent"]);
 }

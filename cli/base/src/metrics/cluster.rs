@@ -272,6 +272,7 @@ fn add_replicas(page: &mut Page, status: &ClusterStatus, volume: &VolumeInfo, mi
                 .find(|report| report.replica == replica.id)
         });
         let state = match report.map(|report| report.condition) {
+            None if status::member_state(status, replica.node).0 == "down" => "missing".into(),
             Some(ReplicaCondition::InSync) | None if is_in_sync(mirror, replica) => {
                 "in-sync".into()
             }

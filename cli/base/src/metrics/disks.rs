@@ -25,6 +25,22 @@ pub(super) fn add(page: &mut Page, labels: &Labels, disks: &[DiskHealth]) {
                 used,
             );
         }
+        if let Some(errors) = disk.uncorrected_errors {
+            page.counter(
+                "disk_uncorrected_errors_total",
+                "The errors in the disk's life that it could not correct.",
+                labels,
+                errors,
+            );
+        }
+        if let Some(celsius) = disk.celsius {
+            page.gauge(
+                "disk_temperature_celsius",
+                "The disk's temperature.",
+                labels,
+                Value::Real(celsius as f64),
+            );
+        }
         for code in &disk.findings {
             page.gauge(
                 "disk_finding",
@@ -51,6 +67,7 @@ mod tests {
             has_smart: true,
             used_percent: Some(95),
             findings: vec![ReasonCode::DiskWorn],
+            ..DiskHealth::default()
         };
         let mut page = Page::new("dev");
         add(&mut page, &Labels::default(), &[disk]);

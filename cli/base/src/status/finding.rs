@@ -6,7 +6,8 @@ use std::fmt::{self, Display};
 
 use proto_base::id::NodeId;
 use proto_base::text::printable;
-use proto_cluster::cluster::{Reason, ReasonCode};
+use proto_cluster::cluster::{AlertScope, AlertSource, Pool, Reason, ReasonCode};
+use proto_cluster::wall_clock::utc;
 use serde_json::{Value, json};
 
 use super::Health;
@@ -73,6 +74,15 @@ pub(super) struct Finding {
     pub objects: Option<&'static str>,
     /// It may only mean that a report is still on its way.
     pub is_provisional: bool,
+    /// Tells it from other findings with its code and its volumes.
+    subject: Option<String>,
+    /// Its sources, and the marks of the findings that it has absorbed.
+    scope: AlertScope,
+    /// Its source is down, so it repeats the last report.
+    pub is_last_known: bool,
+    /// A node's maintenance explains it.
+    pub is_planned: bool,
+    pub muted_until_unix_ms: Option<u64>,
 }
 
 /// Findings with equal causes are merged.
@@ -92,6 +102,11 @@ impl Finding {
             key: None,
             objects: None,
             is_provisional: false,
+            subject: None,
+            scope: AlertScope::default(),
+            is_last_known: false,
+            is_planned: false,
+            muted_until_unix_ms: None,
         }
     }
 
@@ -120,9 +135,65 @@ impl Finding {
         self
     }
 
+    /// Names the reports that it rests on. A finding that follows from raft's state alone has none.
+    pub fn resting_on(&mut self, sources: impl IntoIterator<Item = AlertSource>) -> &mut Self {
+        self.scope.sources.extend(sources);
+        self
+    }
+
+    /// Names its object, so that a new wording is not taken for a recovery.
+    pub fn about(&mut self, subject: impl Display) -> &mut Self {
+        self.subject = Some(subject.to_string());
+        self
+    }
+
+    pub fn about_pool(&mut self, pool: &Pool) -> &mut Self {
+        self.about(format!("{}/{}", pool.node, pool.name))
+            .resting_on([AlertSource::Member(pool.node)])
+    }
+
+    /// Makes every change of its cause news. The cause must have no figure that changes often.
+    pub fn mark_cause(&mut self) {
+        self.scope
+            .marks
+            .insert(AlertScope::mark(&self.reason.cause));
+    }
+
+    pub fn planned_if(&mut self, is_planned: bool) -> &mut Self {
+        self.is_planned = is_planned;
+        self
+    }
+
+    /// Its sources, and a mark for its object and for each of its volumes.
+    pub fn scope(&self) -> AlertScope {
+        let mut scope = self.scope.clone();
+        let fault = first_stage(self.reason.code);
+        let origin = self.origin.as_ref().and_then(|_| self.identity());
+        let subject = self.subject.clone().or(origin).unwrap_or_default();
+        let mut objects = volumes(&self.impacts);
+        // A node's finding about one volume says nothing about its other volumes.
+        if !subject.is_empty() && (objects.is_empty() || self.origin.is_some()) {
+            objects.push("");
+        }
+        for object in objects {
+            scope
+                .marks
+                .insert(AlertScope::mark(&format!("{fault} {subject} {object}")));
+        }
+        scope
+    }
+
     /// The finding as people read it: what is affected and the cause, and the next step. Paths and
     /// initiator names in it can neither break the line nor control the terminal.
     pub fn worded(&self) -> Reason {
+        let mut reason = self.worded_without_mute();
+        if let Some(until) = self.muted_until_unix_ms {
+            reason.cause = format!("muted until {}: {}", utc(until), reason.cause);
+        }
+        reason
+    }
+
+    pub fn worded_without_mute(&self) -> Reason {
         let mut clauses: Vec<Vec<&(String, Impact)>> = Vec::new();
         for impact in &self.impacts {
             match clauses
@@ -142,10 +213,15 @@ impl Finding {
             .into_iter()
             .filter(|part| !part.is_empty())
             .collect();
+        let age = if self.is_last_known {
+            " (last known state)"
+        } else {
+            ""
+        };
         let next = self.reason.next.as_deref().map(printable);
         Reason {
             code: self.reason.code,
-            cause: printable(&parts.join(": ")),
+            cause: printable(&parts.join(": ")) + age,
             next,
         }
     }
@@ -163,7 +239,15 @@ impl Finding {
     pub fn as_json(&self) -> Value {
         let Reason { code, cause, next } = self.worded();
         let volumes = volumes(&self.impacts);
-        json!({ "health": self.health.to_string(), "code": code, "cause": cause, "next": next, "volumes": volumes })
+        json!({
+            "id": super::alerts::alert(self).id(),
+            "health": self.health.to_string(),
+            "code": code,
+            "cause": cause,
+            "next": next,
+            "volumes": volumes,
+            "muted_until_unix_ms": self.muted_until_unix_ms,
+        })
     }
 
     /// Takes over the volumes of a later finding with the same cause.
@@ -171,12 +255,29 @@ impl Finding {
         self.health = self.health.max(other.health);
         self.impacts.extend(other.impacts.iter().cloned());
         self.objects = None;
+        if other.impacts.is_empty() {
+            self.scope.marks.extend(other.scope().marks);
+        }
     }
 }
 
 impl Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.worded().fmt(f)
+    }
+}
+
+/// The mildest code of a fault that has several. Its next stage is no recovery.
+fn first_stage(code: ReasonCode) -> ReasonCode {
+    use ReasonCode::*;
+    match code {
+        StateDiskFull | StateUnwritable => StateDiskNearlyFull,
+        CertificateExpiring => CertificateNotRenewed,
+        PoolNearlyFull | PoolFull => PoolFilling,
+        SnapshotSpaceFull => SnapshotSpaceLow,
+        IoStalled => IoSlow,
+        BlocksDamaged => BlocksRepaired,
+        other => other,
     }
 }
 
@@ -213,6 +314,11 @@ fn merge_group(first: &Finding, rest: &[&Finding]) -> Finding {
     let mut merged = first.clone();
     for other in rest.iter() {
         merged.absorb(other);
+        // A daemon or a pool recovers whatever is known about its volumes.
+        if !first.impacts.is_empty() {
+            merged.resting_on(other.scope.sources.iter().cloned());
+            merged.is_planned &= other.is_planned;
+        }
     }
     // Only a volume's own finding tells the gateway's role, and that the volume can be moved.
     if let (Some(Origin::Gateway(_)), Some(effect), true) =

@@ -37,6 +37,7 @@ pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
         let next = format!("run `cluster maintenance {node} off` when the work is done");
         report
             .problem(Health::Healthy, ReasonCode::Maintenance, what, next)
+            .planned_if(true)
             .counted_as("nodes");
     }
     let outage: Vec<String> = cluster
@@ -51,7 +52,9 @@ pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
             outage.join(", ")
         );
         let next = "bring them back, or give one up with `cluster drain-node NODE`";
-        report.problem(Health::Degraded, ReasonCode::RebuildsHeld, what, next);
+        report
+            .problem(Health::Degraded, ReasonCode::RebuildsHeld, what, next)
+            .about("cluster");
     }
     for volume in &volumes {
         add_redundancy(status, &cluster, volume, outage.is_empty(), report);
@@ -146,6 +149,10 @@ pub(super) fn add_too_few(status: &ClusterStatus, volume: &VolumeInfo, report: &
     ));
     report
         .problem(Health::Degraded, ReasonCode::TooFewReplicas, why, next)
+        .planned_if(
+            down.is_some_and(|node| view.is_member_in_maintenance(node))
+                && short.replicas.len() + 1 == wanted,
+        )
         .affecting(&volume.name, impact);
 }
 
@@ -307,9 +314,10 @@ fn add_scrubs(status: &ClusterStatus, volumes: &[&VolumeInfo], report: &mut Repo
         )
     };
     let result = |scrub: &Scrub| {
-        let when = age_ms(scrub).map_or("at a time in the future".into(), |age_ms| {
-            format!("{} ago", span(age_ms))
-        });
+        let when = render::when(
+            status.now_unix_ms,
+            scrub.finished_unix_ms.unwrap_or_default(),
+        );
         match scrub.damaged {
             0 => format!("{when}, no damage"),
             damaged => format!(

@@ -71,7 +71,10 @@ pub(super) fn examine(status: &ClusterStatus) -> Report {
 }
 
 pub(super) fn examine_with(status: &ClusterStatus, areas: &Areas) -> Report {
-    let mut report = Report::default();
+    let mut report = Report {
+        mutes: status.mutes().cloned().collect(),
+        ..Report::default()
+    };
     let parts = [
         quorum,
         members,
@@ -97,7 +100,7 @@ pub(super) fn examine_with(status: &ClusterStatus, areas: &Areas) -> Report {
 }
 
 /// How long the answering member has been the leader.
-fn led_ms(status: &ClusterStatus) -> u64 {
+pub(super) fn led_ms(status: &ClusterStatus) -> u64 {
     status
         .leader_since_unix_ms
         .map_or(u64::MAX, |since| status.now_unix_ms.saturating_sub(since))
@@ -146,6 +149,7 @@ fn members(status: &ClusterStatus, report: &mut Report) {
         finding
             .with_origin(Origin::Member(member.id))
             .counted_as("members")
+            .planned_if(status.view.is_member_in_maintenance(member.id))
             .provisional_if(status.is_leader_new());
     }
 }
@@ -176,6 +180,12 @@ fn gateways(status: &ClusterStatus, report: &mut Report) {
         finding
             .with_origin(Origin::Gateway(name.clone()))
             .counted_as("gateways")
+            .planned_if(
+                status
+                    .view
+                    .gateway(name)
+                    .is_some_and(|it| status.view.is_gateway_in_maintenance(it)),
+            )
             .provisional_if(awaits_gateways(status));
     }
 }

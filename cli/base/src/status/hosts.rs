@@ -3,14 +3,19 @@
 use std::time::Duration;
 
 use proto_cluster::cluster::{
-    ClusterStatus, ClusterView, HostStatus, Principal, Reason, ReasonCode,
+    AlertSource, ClusterStatus, ClusterView, HostStatus, Principal, Reason, ReasonCode,
 };
+use proto_cluster::level::FeatureLevel;
 use proto_cluster::wall_clock::MAX_CLOCK_SKEW_MS;
 
 use super::finding::list;
+use super::health::led_ms;
 use super::report::Report;
 use super::{Health, name};
 use crate::render;
+
+/// A member that has been up for this long under one leader has reported on its host many times.
+const REPORT_OVERDUE_MS: u64 = 60_000;
 
 pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
     for host in &status.hosts {
@@ -34,10 +39,51 @@ pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
             };
             report
                 .relay(health, reason, "read its log with `journalctl`")
+                .about(host.daemon.path())
+                .resting_on([AlertSource::Host(host.daemon.clone())])
                 .counted_as("daemons");
         }
     }
     add_clocks(status, report);
+    add_unreported(status, report);
+}
+
+/// A member's check of its host waits for as long as its state disk hangs.
+fn add_unreported(status: &ClusterStatus, report: &mut Report) {
+    if status.stale
+        || status.view.feature_level < FeatureLevel::FINDING_EVIDENCE
+        || led_ms(status) < REPORT_OVERDUE_MS
+    {
+        return;
+    }
+    for member in status
+        .members
+        .iter()
+        .filter(|it| it.up && it.software.is_some())
+    {
+        let up_ms = status
+            .now_unix_ms
+            .saturating_sub(member.since_unix_ms.unwrap_or(0));
+        let has_reported = status
+            .hosts
+            .iter()
+            .any(|host| host.daemon.member_id() == Some(member.id));
+        if has_reported || up_ms < REPORT_OVERDUE_MS {
+            continue;
+        }
+        let name = name(&status.view, member.id);
+        let cause = format!("{name} does not report on its state disk, certificate and clock");
+        let next = "look for a disk that hangs with `dmesg` there";
+        report
+            .problem(Health::Healthy, ReasonCode::HostUnreported, cause, next)
+            .resting_on(
+                status
+                    .view
+                    .member(member.id)
+                    .map(|it| AlertSource::Host(it.into())),
+            )
+            .counted_as("daemons");
+    }
 }
 
 pub(crate) fn daemon_name(view: &ClusterView, daemon: &Principal) -> String {
@@ -75,6 +121,12 @@ fn add_clocks(status: &ClusterStatus, report: &mut Report) {
         let next = "correct the wrong clock, for example with `timedatectl set-ntp true`";
         report
             .problem(Health::Healthy, ReasonCode::ClockSkew, what, next)
+            .about("cluster")
+            .resting_on(
+                hosts
+                    .iter()
+                    .map(|host| AlertSource::Host(host.daemon.clone())),
+            )
             .counted_as("clocks");
     }
 }

@@ -25,6 +25,7 @@ pub fn volume_json(status: &ClusterStatus, volume: &VolumeInfo) -> Value {
         .as_ref()
         .and_then(|name| status.view.gateway(name));
     value["portal"] = json!(exporter.and_then(|gateway| gateway.portal_for(volume.protocol())));
+    value["owner_token"] = json!(status.view.owner_token(volume.id));
     value["labels"] = json!(volume.labels());
     value["partner"] = json!(volume.partner());
     value["borrowed_by"] = json!(volume.borrower());

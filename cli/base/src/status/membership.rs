@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use proto_base::id::NodeId;
-use proto_cluster::cluster::{ClusterStatus, ReasonCode, Role, failures_survived};
+use proto_cluster::cluster::{AlertSource, ClusterStatus, ReasonCode, Role, failures_survived};
 use serde_json::json;
 
 use super::report::Report;
@@ -147,7 +147,10 @@ pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
         report.line(survival_line(status));
     }
     for duplicate in status.duplicate_members() {
-        report.add(Health::Degraded, duplicate.reason(&status.view));
+        report
+            .add(Health::Degraded, duplicate.reason(&status.view))
+            .about(duplicate.node)
+            .resting_on([AlertSource::Member(duplicate.observer)]);
     }
     for id in &status.view.membership.leaving {
         let what = format!("{} is being removed", name(&status.view, *id));

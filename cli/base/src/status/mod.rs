@@ -2,13 +2,15 @@
 //!
 //! `health` runs the parts that judge the answer, and each adds its findings to a `report`.
 //! `finding` merges those with one cause. `summary`, `text` and `json` render the result. The parts
-//! decide by reason codes, never by texts.
+//! decide by reason codes, never by texts. `alerts` prepares the findings for notifiers, and
+//! `evidence` decides whether a finding that has vanished has ended.
 
 mod advice;
 mod alerts;
 pub mod backups;
 mod claim;
 mod classes;
+mod evidence;
 mod finding;
 mod flattening;
 pub mod healing;
@@ -31,9 +33,10 @@ mod tokens;
 mod volumes;
 mod zones;
 
-pub use alerts::alerts;
+pub use alerts::{ListedFinding, alerts, shortened};
 pub use claim::Claim;
 pub use client_admin::admin::state::{is_serving, name, owner_words, place, place_of};
+pub use evidence::Evidence;
 pub use health::last_report;
 pub use health::{Health, Owner, SILENT_AFTER_MS, Verdict, is_provisional, judge, owner};
 pub(crate) use hosts::daemon_name;

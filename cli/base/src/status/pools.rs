@@ -14,14 +14,10 @@ const NEARLY_FULL: u64 = 20;
 
 pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
     let view = &status.view;
-    // The last report of a node that is down may no longer hold.
-    for pool in view
-        .pools
-        .iter()
-        .filter(|pool| member_state(status, pool.node).0 != "down")
-    {
+    for pool in &view.pools {
+        let is_down = member_state(status, pool.node).0 == "down";
         let problems = pool_problems(view, pool);
-        if problems.is_empty() && is_nearly_full(view, pool) {
+        if !is_down && problems.is_empty() && is_nearly_full(view, pool) {
             let node = status::name(view, pool.node);
             let free = size::show(pool.free);
             let what = format!("pool {} of {node} is nearly full: {free} left", pool.name);
@@ -30,23 +26,41 @@ pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
             );
             report
                 .problem(Health::Degraded, ReasonCode::PoolNearlyFull, what, next)
+                .about_pool(pool)
                 .counted_as("pools");
         }
         let log = advice::node_log(view, pool.node);
         // The first problem explains the pool's missing replicas.
         let mut origin = Some(Origin::Pool(pool.node, pool.name.clone()));
-        for problem in problems {
-            report
-                .relay(Health::Degraded, problem, &log)
-                .with_origin(origin.take())
+        let problems = problems
+            .into_iter()
+            .map(|problem| (Health::Degraded, problem, origin.take()));
+        let notes = note_reasons(view, pool)
+            .into_iter()
+            .map(|note| (Health::Healthy, note, None));
+        for (health, reason, origin) in problems.chain(notes) {
+            let code = reason.code;
+            // A disk does not heal while its node is down, but the rest of the last report may no
+            // longer hold.
+            if is_down && !is_disk_damage(code) {
+                continue;
+            }
+            let finding = report.relay(health, reason, &log);
+            finding
+                .with_origin(origin)
+                .about_pool(pool)
                 .counted_as("pools");
-        }
-        for note in note_reasons(view, pool) {
-            report
-                .relay(Health::Healthy, note, &log)
-                .counted_as("pools");
+            finding.is_last_known = is_down;
+            if matches!(code, ReasonCode::DiskErrors | ReasonCode::DiskFailing) {
+                finding.mark_cause();
+            }
         }
     }
+}
+
+fn is_disk_damage(code: ReasonCode) -> bool {
+    use ReasonCode::{DiskErrors, DiskFailing, DiskMissing, DiskWorn};
+    matches!(code, DiskFailing | DiskErrors | DiskWorn | DiskMissing)
 }
 
 /// A pool whose replicas are fully written needs no more space.

@@ -83,6 +83,13 @@ impl<'a> Standing<'a> {
         }
     }
 
+    /// Whether the replica looks sound only because no owner has tried to reach its node.
+    pub(super) fn is_absent(&self, status: &ClusterStatus, replica: &ReplicaInfo) -> bool {
+        matches!(self, Self::InSync(false) | Self::Ready)
+            && !status.is_leader_new()
+            && member_state(status, replica.node).0 == "down"
+    }
+
     /// The reason that the owner or the node gave. Its text may be empty.
     fn reason(&self) -> Reason {
         match *self {

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::fmt::Display;
 
-use proto_cluster::cluster::{Reason, ReasonCode};
+use proto_cluster::cluster::{AlertSource, Mute, Reason, ReasonCode};
 use serde_json::{Map, Value};
 
 use super::Health;
@@ -17,6 +17,8 @@ pub(super) struct Report {
     pub lines: Vec<String>,
     pub details: Vec<String>,
     pub keys: Map<String, Value>,
+    /// The mutes that have not expired.
+    pub mutes: Vec<Mute>,
 }
 
 impl Report {
@@ -57,6 +59,15 @@ impl Report {
         self.findings.last_mut().expect("pushed above")
     }
 
+    /// Runs `add`, whose findings all rest on `source`.
+    pub fn resting_on(&mut self, source: &AlertSource, add: impl FnOnce(&mut Self)) {
+        let first = self.findings.len();
+        add(self);
+        for finding in &mut self.findings[first..] {
+            finding.resting_on([source.clone()]);
+        }
+    }
+
     /// Adds a line under the header of every view.
     pub fn line(&mut self, text: impl Display) {
         self.lines.push(text.to_string());
@@ -84,7 +95,19 @@ impl Report {
     /// One finding for each cause, the worst first.
     pub fn causes(&self) -> Vec<Finding> {
         let mut causes = finding::merge(&self.findings);
-        causes.sort_by_key(|finding| Reverse(finding.health));
+        if !self.mutes.is_empty() {
+            for finding in &mut causes {
+                let alert = super::alerts::alert(finding);
+                let mute = self.mutes.iter().find(|mute| mute.covers(&alert));
+                finding.muted_until_unix_ms = mute.map(Mute::until_unix_ms);
+            }
+        }
+        causes.sort_by_key(|finding| {
+            (
+                Reverse(finding.health),
+                finding.muted_until_unix_ms.is_some(),
+            )
+        });
         causes
     }
 
@@ -96,9 +119,14 @@ impl Report {
             return causes;
         }
         let kind = |finding: &Finding| {
-            finding
-                .objects
-                .map(|objects| (objects, finding.health, finding.reason.code))
+            finding.objects.map(|objects| {
+                (
+                    objects,
+                    finding.health,
+                    finding.reason.code,
+                    finding.muted_until_unix_ms,
+                )
+            })
         };
         let mut groups: Vec<(Finding, usize)> = Vec::new();
         for finding in causes {

@@ -42,15 +42,19 @@ fn add_rotation(status: &ClusterStatus, rotation: &CaRotation, report: &mut Repo
             format!("; not switched yet: {names}")
         };
         let cause = format!("the old CA is still accepted{waiting}");
-        report.problem(
-            Health::Healthy,
-            ReasonCode::CaRotating,
-            cause,
-            "finish the rotation with `cluster rotate-ca`",
-        );
+        report
+            .problem(
+                Health::Healthy,
+                ReasonCode::CaRotating,
+                cause,
+                "finish the rotation with `cluster rotate-ca`",
+            )
+            .about("cluster");
     } else if !paths.is_empty() {
         let cause = format!("the CA was replaced without {names}");
         let next = "run `cluster renew-identity` on each host, or remove the identity";
-        report.problem(Health::Healthy, ReasonCode::CaRotationMissed, cause, next);
+        report
+            .problem(Health::Healthy, ReasonCode::CaRotationMissed, cause, next)
+            .about("cluster");
     }
 }

@@ -28,7 +28,11 @@ const MAX_NAMES: usize = 3;
 
 /// The snapshot areas of the nodes that have answered. Raft does not record them.
 #[derive(Debug, Default)]
-pub struct Areas(BTreeMap<ReplicaId, Area>);
+pub struct Areas {
+    known: BTreeMap<ReplicaId, Area>,
+    /// The nodes that were asked in vain.
+    pub(crate) unanswered: Vec<NodeId>,
+}
 
 #[derive(Debug)]
 struct Area {
@@ -50,11 +54,18 @@ impl<'a> FromIterator<&'a ReplicaSample> for Areas {
             is_full: it.area_full,
             sweep_lacks_space: it.sweep_lacks_space,
         };
-        Self(open.map(|it| (it.replica, area(it))).collect())
+        Self {
+            known: open.map(|it| (it.replica, area(it))).collect(),
+            unanswered: Vec::new(),
+        }
     }
 }
 
 impl Areas {
+    pub(super) fn knows(&self, replica: ReplicaId) -> bool {
+        self.known.contains_key(&replica)
+    }
+
     /// The space that one copy of a volume takes, without its snapshots. `None` if no replica of
     /// some mirror is known.
     pub fn data_bytes(&self, volume: &VolumeInfo) -> Option<u64> {
@@ -62,7 +73,7 @@ impl Areas {
             let largest = mirror
                 .replicas
                 .iter()
-                .filter_map(|it| Some(self.0.get(&it.id)?.data_bytes))
+                .filter_map(|it| Some(self.known.get(&it.id)?.data_bytes))
                 .max();
             Some(sum.saturating_add(largest.filter(|bytes| *bytes > 0)?))
         })
@@ -75,7 +86,7 @@ impl Areas {
             mirror
                 .replicas
                 .iter()
-                .filter_map(|it| Some(self.0.get(&it.id)?.used_bytes))
+                .filter_map(|it| Some(self.known.get(&it.id)?.used_bytes))
                 .max()
         };
         volume
@@ -246,6 +257,7 @@ pub(super) fn add_pools(status: &ClusterStatus, report: &mut Report) {
         );
         report
             .problem(health, ReasonCode::SnapshotSpaceLow, what, next)
+            .about_pool(pool)
             .counted_as("pools");
     }
 }
@@ -290,6 +302,7 @@ pub(super) fn add_volume(status: &ClusterStatus, volume: &VolumeInfo, report: &m
         // The obstacle itself has a finding that degrades the health.
         report
             .problem(Health::Healthy, ReasonCode::SnapshotPending, cause, next)
+            .resting_on([AlertSource::Owner(volume.id)])
             .affecting(name, Impact::State(state));
     }
 }
@@ -344,20 +357,25 @@ fn obstacle(status: &ClusterStatus, volume: &VolumeInfo) -> Option<Obstacle> {
     }
 }
 
-/// Lists the pools in which an area of the volume `is_affected`, if there are any.
+/// Lists the pools in which an area of the volume `is_affected`, if there are any, and returns
+/// those areas too.
 fn places(
     view: &ClusterView,
     volume: &VolumeInfo,
     areas: &Areas,
     is_affected: fn(&Area) -> bool,
-) -> Option<String> {
+) -> Option<(String, Vec<AlertSource>)> {
     let replicas = volume.mirrors.iter().flat_map(|mirror| &mirror.replicas);
-    let affected = replicas.filter(|replica| areas.0.get(&replica.id).is_some_and(is_affected));
+    let affected = replicas.filter(|replica| areas.known.get(&replica.id).is_some_and(is_affected));
+    let sources = affected
+        .clone()
+        .map(|replica| AlertSource::Area(replica.id))
+        .collect();
     let mut places: Vec<String> = affected.map(|replica| place(view, replica)).collect();
     places.sort();
     places.dedup();
     let places: Vec<&str> = places.iter().map(String::as_str).collect();
-    (!places.is_empty()).then(|| list(&places))
+    (!places.is_empty()).then(|| (list(&places), sources))
 }
 
 /// Warns if the deletion of a snapshot waits for space. That may have been the volume's last
@@ -368,12 +386,12 @@ pub(super) fn add_waiting_sweep(
     areas: &Areas,
     report: &mut Report,
 ) {
-    if let Some(places) = places(view, volume, areas, |area| area.sweep_lacks_space) {
+    if let Some((places, sources)) = places(view, volume, areas, |area| area.sweep_lacks_space) {
         let cause = format!("the remaining free space in {places} is kept for the hosts' writes");
         let next =
             "free or add space there, or move replicas; the deletion then continues by itself";
         let finding = report.problem(Health::Healthy, ReasonCode::SnapshotSpaceLow, cause, next);
-        finding.affecting(
+        finding.resting_on(sources).affecting(
             &volume.name,
             Impact::state("cannot finish deleting a snapshot"),
         );
@@ -387,12 +405,14 @@ pub(super) fn add_full(
     areas: &Areas,
     report: &mut Report,
 ) {
-    if let Some(places) = places(view, volume, areas, |area| area.is_full) {
+    if let Some((places, sources)) = places(view, volume, areas, |area| area.is_full) {
         let cause = format!("there is no free space in {places}, so new writes fail there");
         let next =
             "run `cluster delete-snapshot VOLUME@NAME`, which works in a full pool, or add space";
         let finding = report.problem(Health::Degraded, ReasonCode::SnapshotSpaceFull, cause, next);
-        finding.affecting(&volume.name, Impact::state("has a full snapshot area"));
+        finding
+            .resting_on(sources)
+            .affecting(&volume.name, Impact::state("has a full snapshot area"));
     }
 }
 
@@ -401,6 +421,13 @@ pub(super) fn add_usage(status: &ClusterStatus, areas: &Areas, report: &mut Repo
     let view = &status.view;
     for volume in view.volumes.iter().filter(|volume| volume.is_needed()) {
         add_waiting_sweep(view, volume, areas, report);
+    }
+    if !areas.unanswered.is_empty() && !status.stale {
+        let nodes = Vec::from_iter(areas.unanswered.iter().map(|node| name(view, *node)));
+        let nodes = list(&Vec::from_iter(nodes.iter().map(String::as_str)));
+        report.line(format!(
+            "snapshot space on {nodes} is unknown: this host gets no figures"
+        ));
     }
     let is_listed = |volume: &&VolumeInfo| {
         let snapshots = &volume.snapshots;
@@ -440,9 +467,7 @@ pub(super) fn add_usage(status: &ClusterStatus, areas: &Areas, report: &mut Repo
                     render::span(Duration::from_millis(it.plan.every_ms))
                 )
             }),
-            last.map_or("-".into(), |last| {
-                format!("{} ago", render::ago(status.now_unix_ms, last))
-            }),
+            last.map_or("-".into(), |last| render::when(status.now_unix_ms, last)),
             schedule.map_or("-".into(), |schedule| schedule.missed.to_string()),
         ]);
         if snapshots.count > 0 {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use proto_cluster::cluster::*;
 
-use super::health::{examine_with, heard, last_report};
+use super::health::{Owner, examine_with, heard, last_report, owner};
 use super::replicas::{Standing, cause, standing};
 use super::report::Report;
 use super::{Areas, allotted, member_state, name, owner_words, place, snapshots};
@@ -27,6 +27,9 @@ pub(super) fn standing_words(
     match standing {
         Standing::Failed(failure) => format!("cannot be created: {failure}"),
         Standing::Creating => "being created".into(),
+        Standing::InSync(_) if standing.is_absent(status, replica) => {
+            "in sync (last committed), but its node is down".into()
+        }
         Standing::Ready => "ready".into(),
         Standing::InSync(true) => "in sync".into(),
         Standing::InSync(false) => "in sync (last committed)".into(),
@@ -57,6 +60,7 @@ pub(super) fn standing_words(
 /// The mirrors of a volume, a row for each replica.
 pub fn mirror_table(status: &ClusterStatus, volume: &VolumeInfo) -> String {
     let session = last_report(status, volume);
+    let is_silent = matches!(owner(status, volume), Owner::Silent(_));
     let rows = volume
         .mirrors
         .iter()
@@ -75,6 +79,7 @@ pub fn mirror_table(status: &ClusterStatus, volume: &VolumeInfo) -> String {
                     ..
                 }) => format!("waiting: {waiting}"),
                 Some(report) if report.io.is_stalled() => "stalled".into(),
+                Some(_) if is_silent => "unknown".into(),
                 Some(_) => "serving".into(),
                 None => "-".into(),
             };

@@ -32,7 +32,9 @@ fn add_expiry(token: &ApiToken, now_unix_ms: u64, report: &mut Report) {
     let next = format!(
         "renew it with `cluster create-api-token {name} --role provisioner --replace`, or revoke it"
     );
-    report.problem(Health::Healthy, ReasonCode::TokenExpiring, cause, next);
+    report
+        .problem(Health::Healthy, ReasonCode::TokenExpiring, cause, next)
+        .about(name);
 }
 
 /// Warns about each provisioner that holds more than one of its quotas allows, or that a quota has
@@ -79,7 +81,9 @@ pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
                 size::show(used),
                 size::show(quota)
             );
-            report.problem(Health::Healthy, ReasonCode::OverQuota, cause, raise(flag));
+            report
+                .problem(Health::Healthy, ReasonCode::OverQuota, cause, raise(flag))
+                .about(format!("{name} {flag}"));
         }
         if let Some(quota) = shown.pool_quota_bytes.filter(|quota| allotted <= *quota)
             && let Some(volume) = token.volume_without_pool_room(view)
@@ -90,12 +94,14 @@ pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
                 size::show(shown.pool_used_bytes),
                 size::show(quota)
             );
-            report.problem(
-                Health::Healthy,
-                ReasonCode::OverQuota,
-                cause,
-                raise("--pool-quota"),
-            );
+            report
+                .problem(
+                    Health::Healthy,
+                    ReasonCode::OverQuota,
+                    cause,
+                    raise("--pool-quota"),
+                )
+                .about(format!("{name} --pool-quota"));
         }
     }
 }

@@ -8,7 +8,7 @@ use proto_cluster::cluster::*;
 
 use super::finding::{Impact, Origin};
 use super::health::{Health, Owner, awaits_gateways, is_caretaker_opening, last_report, owner};
-use super::replicas::{cause, standing};
+use super::replicas::{Standing, cause, standing};
 use super::report::Report;
 use super::{advice, backups, library, place, snapshots};
 use crate::{gateway, render};
@@ -40,7 +40,8 @@ pub(super) fn add_volume(status: &ClusterStatus, volume: &VolumeInfo, report: &m
     if volume.state == VolumeState::Deleting || is_opening_first_time(status, volume) {
         return;
     }
-    match owner(status, volume) {
+    let source = AlertSource::Owner(volume.id);
+    report.resting_on(&source, |report| match owner(status, volume) {
         // A stale answer has no reports, and the missing quorum is a finding already.
         _ if status.stale => {}
         _ if is_caretaker_opening(status, volume) => {}
@@ -53,12 +54,12 @@ pub(super) fn add_volume(status: &ClusterStatus, volume: &VolumeInfo, report: &m
             .or(volume.session.library_client())
             .is_some() => {}
         _ => add_unserved(status, volume, report),
-    }
+    });
     add_unverified(volume, report);
     library::add_volume(&status.view, volume, report);
     add_partner(status, volume, report);
     add_reach(&status.view, volume, report);
-    add_replicas(status, volume, report);
+    report.resting_on(&source, |report| add_replicas(status, volume, report));
     snapshots::add_volume(status, volume, report);
     super::flattening::add_volume(status, volume, report);
     backups::add_volume(status, volume, report);
@@ -374,25 +375,43 @@ fn add_slow(
 /// One finding for each state and cause.
 fn add_replicas(status: &ClusterStatus, volume: &VolumeInfo, report: &mut Report) {
     let session = last_report(status, volume);
+    let trouble = |replica: &ReplicaInfo, standing: &Standing<'_>| {
+        standing
+            .trouble()
+            .or(standing.is_absent(status, replica).then_some("missing"))
+    };
     let mut counts = BTreeMap::<_, usize>::new();
     for mirror in &volume.mirrors {
         // A replica that comes or goes in a planned change costs no redundancy.
-        let is_sound =
-            |replica: &&ReplicaInfo| standing(mirror, replica, session).trouble().is_none();
+        let is_sound = |replica: &&ReplicaInfo| {
+            trouble(replica, &standing(mirror, replica, session)).is_none()
+        };
         if mirror.replicas.iter().filter(is_sound).count() >= volume.replicas as usize {
             continue;
         }
         for replica in &mirror.replicas {
             let standing = standing(mirror, replica, session);
-            if let Some(trouble) = standing.trouble() {
+            if let Some(trouble) = trouble(replica, &standing) {
                 *counts
-                    .entry((trouble, cause(status, volume, replica, &standing)))
+                    .entry((
+                        trouble,
+                        cause(status, volume, replica, &standing),
+                        replica.node,
+                    ))
                     .or_default() += 1;
             }
         }
     }
     let total = replicas(volume).count();
-    for ((state, (reason, origin)), count) in counts {
+    for ((state, (reason, origin), node), count) in counts {
+        let follows_stop = reason.code.is_symptom_of_dead_node()
+            || matches!(
+                reason.code,
+                ReasonCode::Resyncing
+                    | ReasonCode::ReplicaStale
+                    | ReasonCode::ReplicaRestarted
+                    | ReasonCode::ReplicaNotOpen
+            );
         let impact = Impact::Replicas {
             state,
             count,
@@ -401,6 +420,9 @@ fn add_replicas(status: &ClusterStatus, volume: &VolumeInfo, report: &mut Report
         report
             .add(Health::Degraded, reason)
             .affecting(&volume.name, impact)
+            .about(node)
+            .resting_on([AlertSource::Member(node)])
+            .planned_if(follows_stop && status.view.is_member_in_maintenance(node))
             .with_origin(origin);
     }
 }

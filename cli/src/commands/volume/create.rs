@@ -262,6 +262,20 @@ pub(crate) fn print_created(status: &ClusterStatus, volume: &VolumeInfo) {
             "volume {name} is on pools of several classes: {mixture}"
         ));
     }
+    for pool in status
+        .view
+        .pools
+        .iter()
+        .filter(|pool| pool.has_failing_disk())
+    {
+        let mut replicas = volume.mirrors.iter().flat_map(|mirror| &mirror.replicas);
+        if let Some(replica) = replicas.find(|it| it.node == pool.node && it.pool == pool.name) {
+            let place = status::place(&status.view, replica);
+            render::aside(format!(
+                "warning: volume {name} uses {place}, whose disk is failing; see `cluster status`"
+            ));
+        }
+    }
     if volume.export.is_some() {
         print_target(status, volume);
     } else {

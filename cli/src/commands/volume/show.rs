@@ -69,6 +69,9 @@ pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
     let has_claims = volumes
         .iter()
         .any(|volume| status::Claim::of(volume).is_some());
+    let has_owners = volumes
+        .iter()
+        .any(|volume| status.view.owner_token(volume.id).is_some());
     let rows = volumes.iter().map(|volume| {
         let in_sync: usize = volume
             .mirrors
@@ -111,6 +114,9 @@ pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
         if has_claims {
             row.push(status::Claim::of(volume).map_or("-".into(), |claim| claim.to_string()));
         }
+        if has_owners {
+            row.push(status.view.owner_token(volume.id).unwrap_or("-").to_owned());
+        }
         row.push(areas.data_bytes(volume).map_or("-".into(), size::show));
         if has_snapshots {
             row.push(areas.used_bytes(volume).map_or("-".into(), size::show));
@@ -132,6 +138,9 @@ pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
     }
     if has_claims {
         header.push("CLAIM");
+    }
+    if has_owners {
+        header.push("OWNED BY");
     }
     header.push("USED");
     if has_snapshots {
@@ -217,7 +226,7 @@ fn snapshot_lines(
         }
     }
     if let Some(schedule) = &snapshots.schedule {
-        let ago = |unix_ms| format!("{} ago", render::ago(status.now_unix_ms, unix_ms));
+        let ago = |unix_ms| render::when(status.now_unix_ms, unix_ms);
         lines.push(("schedule", schedule_words(&schedule.plan)));
         lines.extend(
             schedule
@@ -328,6 +337,9 @@ pub async fn show(config: Option<&Path>, args: ShowArgs) -> Outcome {
             "used",
             size::show(data)
         ));
+    }
+    if let Some(token) = status.view.owner_token(volume.id) {
+        render::line(format!("  {:<12} API token {token}", "owned by"));
     }
     if volume.lifecycle.protected {
         render::line(format!("  {:<12} on", "protection"));

@@ -64,6 +64,7 @@ pub async fn list_trash(config: Option<&Path>, args: ListTrashArgs) -> Outcome {
                 "alias": volume.alias(),
                 "size": volume.size,
                 "used_bytes": areas.data_bytes(volume),
+                "snapshot_bytes": areas.used_bytes(volume),
                 "snapshots": volume.snapshots.count,
                 "deleted_unix_ms": entry.deleted_unix_ms,
                 "expires_unix_ms": entry.until_unix_ms(),
@@ -76,10 +77,14 @@ pub async fn list_trash(config: Option<&Path>, args: ListTrashArgs) -> Outcome {
     }
     render::warn_stale(status.stale);
     let rows = entries.iter().map(|(volume, entry)| {
+        // What was written after a snapshot lies in the snapshot area.
+        let used = areas.data_bytes(volume).zip(areas.used_bytes(volume));
         [
             entry.name.clone(),
             size::show(volume.size),
-            areas.data_bytes(volume).map_or("-".into(), size::show),
+            used.map_or("-".into(), |(data, snapshots)| {
+                size::show(data.saturating_add(snapshots))
+            }),
             volume.snapshots.count.to_string(),
             utc(entry.deleted_unix_ms),
             utc(entry.until_unix_ms()),

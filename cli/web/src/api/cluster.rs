@@ -51,9 +51,9 @@ struct HistoryQuery {
 
 /// Show the cluster's health
 #[utoipa::path(get, path = "/status", tag = "cluster", responses((status = 200, description = "The health", body = Status)))]
-async fn get_status(caller: Caller) -> Answer<Json<Status>> {
+async fn get_status(State(api): State<Arc<Api>>, caller: Caller) -> Answer<Json<Status>> {
     let status = caller.admin.status().await?;
-    let overview = Overview::of_cluster(&status, &status::Areas::default(), false);
+    let overview = Overview::of_cluster(&status, &api.areas(&status).await, false);
     Ok(Json(Status {
         id: status.view.id.to_string(),
         name: status.view.name.clone(),

@@ -21,6 +21,7 @@ mod disks;
 mod document;
 mod events;
 mod exports;
+mod findings;
 mod input;
 mod jobs;
 mod keys;
@@ -100,6 +101,7 @@ fn resources() -> Routes {
         jobs::routes,
         events::routes,
         notifiers::routes,
+        findings::routes,
     ];
     resources
         .into_iter()

@@ -27,12 +27,13 @@ async fn list_notifiers(
     ClusterCaller(admin): ClusterCaller,
     Query(paging): Query<Paging>,
 ) -> Answer<Json<NotifierPage>> {
-    let view = admin.status().await?.view;
-    let notifiers = view
+    let status = admin.status().await?;
+    let notifiers = status
+        .view
         .security
         .notifiers
         .iter()
-        .map(|notifier| Notifier::from(notifier.listed(&view)));
+        .map(|notifier| Notifier::from(notifier.listed(&status)));
     let (items, next) = paging.select(notifiers, |notifier| notifier.name.clone())?;
     Ok(Json(NotifierPage { items, next }))
 }
@@ -58,6 +59,8 @@ async fn add_notifier(
         },
         delay_ms: body.delay_ms.map_or(DEFAULT_NOTIFIER_DELAY_MS, |ms| ms.0),
         heartbeat_ms: body.heartbeat_ms.map(|ms| ms.0),
+        ca: body.ca,
+        get: body.get.unwrap_or(false),
     };
     spec.check().map_err(client_admin::admin::Error::from)?;
     Ok((

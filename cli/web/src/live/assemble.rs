@@ -229,13 +229,21 @@ impl Observed {
                         },
                         replicas,
                         has_problem: !status::pools::problems(view, pool).is_empty()
-                            || status::pools::is_nearly_full(view, pool),
+                            || status::pools::is_nearly_full(view, pool)
+                            || pool.has_failing_disk(),
                         io: answer.and_then(|(_, meter)| meter.io),
                     }
                 });
             let pools: Vec<Pool> = pools.collect();
             let is_heard = status::member_state(status, member.id).0 == "up";
             let verdict = leader_verdict(status, is_current, is_heard);
+            let mut disks = self.disks.get(&member.id).cloned().unwrap_or_default();
+            if daemon.and_then(Daemon::answer).is_none() {
+                for disk in &mut disks {
+                    disk.has_smart = false;
+                    disk.celsius = None;
+                }
+            }
             let described = Member {
                 name: member.name.clone(),
                 role: if member.role == cluster::Role::Node {
@@ -250,6 +258,7 @@ impl Observed {
                 draining: view.healing.is_draining(member.id),
                 io: Io::sum(pools.iter().map(|pool| pool.io)),
                 pools,
+                disks,
             };
             (member.id, described)
         };
@@ -284,6 +293,7 @@ impl Observed {
                     }
                 }),
                 pools: Vec::new(),
+                disks: Vec::new(),
             }
         };
         status.view.gateways.iter().map(describe).collect()

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use client_control::stats::NoSample;
 use proto_base::id::{NodeId, VolumeId};
 use proto_cluster::cluster::{ClusterEvent, ClusterStatus};
+use proto_cluster::disk_health::DiskHealth;
 use proto_cluster::stats::{GatewaySample, MemberSample, PoolSample, VolumeSample};
 
 use super::rates::{Meter, Reading};
@@ -57,6 +58,8 @@ pub(super) struct Observed {
     pub gateways: BTreeMap<String, Daemon<Volumes>>,
     /// From the members' latest answers.
     pub areas: Areas,
+    /// From the last answer of each node, however old.
+    pub disks: BTreeMap<NodeId, Vec<DiskHealth>>,
     /// The oldest come first.
     pub events: Vec<ClusterEvent>,
     /// Since when there have been provisional findings.
@@ -88,6 +91,12 @@ impl Observed {
         now: Instant,
         answers: BTreeMap<NodeId, Result<MemberSample, NoSample>>,
     ) {
+        self.disks.retain(|node, _| answers.contains_key(node));
+        for (node, answer) in &answers {
+            if let Ok(sample) = answer {
+                self.disks.insert(*node, sample.disks.clone());
+            }
+        }
         self.areas = answers
             .values()
             .flatten()

@@ -2,10 +2,12 @@
 //! are repeated in `dashboard/web/types.d.ts`. `None` means that a figure is unknown.
 
 use proto_base::id::VolumeId;
+use proto_cluster::disk_health::DiskHealth;
 use serde::{Serialize, Serializer};
 
 pub(crate) use super::rates::Io;
 use crate::status::Health;
+use crate::status::backups::view::BackupState;
 pub(crate) use crate::status::overview::{Finding, ReplicaState};
 
 #[derive(Clone, Debug, Default, Serialize)]
@@ -123,6 +125,8 @@ pub(crate) struct Member {
     /// The sum over a node's pools, or over a gateway's volumes.
     pub io: Option<Io>,
     pub pools: Vec<Pool>,
+    /// While the node does not answer, its disks keep their findings but have no SMART.
+    pub disks: Vec<DiskHealth>,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -172,9 +176,32 @@ pub(crate) struct Volume {
     pub queue_depth: Option<u64>,
     pub limits: Vec<Limit>,
     pub snapshots: VolumeSnapshots,
+    /// The classes of the pools that hold it, the fastest first.
+    pub classes: Vec<&'static str>,
+    /// One entry for each repository.
+    pub backups: Vec<LastBackup>,
     pub findings: Vec<Finding>,
     /// In stripe order.
     pub mirrors: Vec<Mirror>,
+}
+
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct LastBackup {
+    pub repository: String,
+    pub unix_ms: Option<u64>,
+    /// Why it is not a good and recent backup.
+    pub problem: Option<String>,
+}
+
+impl From<BackupState> for LastBackup {
+    fn from(state: BackupState) -> Self {
+        let late = state.late.then(|| "the next backup is late".to_owned());
+        Self {
+            repository: state.repository,
+            unix_ms: state.last_unix_ms,
+            problem: state.damage.or(state.failure).or(late),
+        }
+    }
 }
 
 #[derive(Clone, Debug, Serialize)]

@@ -13,6 +13,7 @@ use proto_placement::progress::{self, Progress};
 use super::observed::{Daemon, Volumes};
 use super::rates::Meter;
 use super::snapshot::*;
+use crate::status::backups::view::BackupState;
 use crate::status::overview::{Overview, replica_state};
 use crate::status::{self, Areas, Claim, Health, snapshots};
 
@@ -35,6 +36,7 @@ struct CopyProgress {
 pub(super) struct Context<'a> {
     status: &'a ClusterStatus,
     facts: ObservedCluster<'a>,
+    classes: cluster::PoolClasses<'a>,
     gateways: &'a BTreeMap<String, Daemon<Volumes>>,
     areas: &'a Areas,
     nodes: BTreeMap<NodeId, MemberState>,
@@ -55,6 +57,7 @@ impl<'a> Context<'a> {
         Self {
             status,
             facts: ObservedCluster::of(status),
+            classes: status.view.pool_classes(),
             gateways,
             areas,
             nodes,
@@ -129,6 +132,16 @@ impl<'a> Context<'a> {
             queue_depth: sample.map(|sample| sample.queue_depth),
             limits: limits(volume, meter),
             snapshots: self.snapshots(volume),
+            classes: self
+                .classes
+                .counts(volume)
+                .into_keys()
+                .filter_map(cluster::PoolClass::name)
+                .collect(),
+            backups: BackupState::of_volume(self.status, volume)
+                .into_iter()
+                .map(Into::into)
+                .collect(),
             findings: overview.findings,
             mirrors,
         });

@@ -1,4 +1,4 @@
-//! Adds, removes and tests notifiers.
+//! Adds, removes and tests notifiers, and mutes findings.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,12 @@ impl Admin {
         Box::pin(async move {
             spec.check().map_err(Error::usage)?;
             let status = self.notifier_status().await?;
-            let listed = Notifier::new(spec.clone()).listed(&status.view);
+            require_level(
+                &status.view,
+                spec.needed_level(),
+                "a CA file or a GET heartbeat",
+            )?;
+            let listed = Notifier::new(spec.clone()).listed(&status);
             self.change_notifier("adding a notifier", NotifierRequest::Add(spec))
                 .await?;
             Ok(listed)
@@ -51,7 +56,7 @@ impl Admin {
                     .iter()
                     .any(|known| known.id == member && known.up)
             {
-                let host = before.listed(&status.view).target;
+                let host = before.listed(&status).target;
                 let error = ErrorKind::Unavailable
                     .error(format!("notifier {name} runs on {host}, which is down"));
                 return Err(error.next("start that member, or add the notifier on another host"));
@@ -83,6 +88,51 @@ impl Admin {
         })
     }
 
+    /// Mutes the finding among `alerts` that `wanted` selects: by its id, its key or its code.
+    pub fn mute_finding<'a>(
+        &'a self,
+        alerts: &'a [Alert],
+        wanted: &'a str,
+        for_ms: u64,
+    ) -> Operation<'a, Mute> {
+        Box::pin(async move {
+            let status = self.mute_status().await?;
+            let mute = Mute {
+                alert: select(alerts.iter(), wanted, "finding")?.clone().bounded(),
+                since_unix_ms: status.now_unix_ms,
+                for_ms,
+            };
+            mute.check().map_err(Error::usage)?;
+            self.change_notifier("muting a finding", NotifierRequest::Mute(mute.clone()))
+                .await?;
+            Ok(mute)
+        })
+    }
+
+    /// Returns the finding as it was when it was muted.
+    pub fn unmute_finding<'a>(&'a self, wanted: &'a str) -> Operation<'a, Alert> {
+        Box::pin(async move {
+            let status = self.mute_status().await?;
+            let alert = select(
+                status.mutes().map(|mute| &mute.alert),
+                wanted,
+                "muted finding",
+            )?
+            .clone();
+            let key = alert.key.clone();
+            self.change_notifier("unmuting a finding", NotifierRequest::Unmute { key })
+                .await?;
+            Ok(alert)
+        })
+    }
+
+    async fn mute_status(&self) -> Result<ClusterStatus> {
+        self.require_role(ApiRole::Admin, "mute findings").await?;
+        let status = self.status().await?;
+        require_level(&status.view, FeatureLevel::FINDING_EVIDENCE, "a mute")?;
+        Ok(status)
+    }
+
     async fn notifier_status(&self) -> Result<ClusterStatus> {
         self.require_role(ApiRole::Admin, "manage notifiers")
             .await?;
@@ -98,6 +148,24 @@ impl Admin {
             .map(drop)
             .map_err(|error| Error::control(attempt, &error))
     }
+}
+
+fn select<'a>(
+    alerts: impl Iterator<Item = &'a Alert>,
+    wanted: &str,
+    noun: &str,
+) -> Result<&'a Alert> {
+    let matching = alerts.filter(|it| it.id() == wanted || it.key == wanted || it.code == wanted);
+    let error = match Vec::from_iter(matching).as_slice() {
+        [only] => return Ok(only),
+        [] => ErrorKind::NotFound
+            .error(format!("there is no {noun} {wanted:.64}"))
+            .because(RefusalCode::NotFound),
+        several => {
+            ErrorKind::WrongState.error(format!("{} {noun}s have the code {wanted}", several.len()))
+        }
+    };
+    Err(error.next("list the findings, and give one of their ids"))
 }
 
 fn named<'a>(status: &'a ClusterStatus, name: &str) -> Result<&'a Notifier> {

@@ -13,6 +13,12 @@ use super::state::is_member_up;
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Admin {
+    /// Asks daemons for their figures with this identity.
+    #[doc(hidden)]
+    pub fn sampler(&self) -> Sampler {
+        Sampler::new(self.control.tls().clone())
+    }
+
     /// The replicas of the nodes that answer. It needs no quorum.
     pub async fn sample_replicas(&self, status: &ClusterStatus) -> Vec<ReplicaSample> {
         let is_asked = |member: &&Member| {
@@ -29,9 +35,7 @@ impl Admin {
             members,
             ..ClusterView::default()
         };
-        let samples = Sampler::new(self.control.tls().clone())
-            .members(&view, SAMPLE_TIMEOUT)
-            .await;
+        let samples = self.sampler().members(&view, SAMPLE_TIMEOUT).await;
         samples
             .into_values()
             .flatten()

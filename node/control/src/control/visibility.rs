@@ -18,6 +18,7 @@ pub fn restrict_status(status: &mut ClusterStatus, token: &ApiToken) {
     view.security.admins.clear();
     view.security.revoked.clear();
     view.security.notifiers.clear();
+    view.security.mutes.clear();
     view.security
         .api_tokens
         .retain(|known| known.hash == token.hash);

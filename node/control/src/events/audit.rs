@@ -217,9 +217,23 @@ impl Names<'_> {
     }
 
     fn notifier(&self, request: &proto_cluster::cluster::NotifierRequest) -> Option<ClusterEvent> {
-        use proto_cluster::cluster::NotifierRequest::{Add, Remove, Test};
+        use proto_cluster::cluster::NotifierRequest::{Add, Mute, Remove, Test, Unmute};
         Some(did(match request {
             Add(spec) => format!("added notifier {}", spec.name),
+            Mute(mute) => format!(
+                "muted a finding until {}: {}",
+                proto_cluster::wall_clock::utc(mute.until_unix_ms()),
+                mute.alert.cause
+            ),
+            Unmute { key } => {
+                let mute = self
+                    .0
+                    .security
+                    .mutes
+                    .iter()
+                    .find(|it| it.alert.key == *key)?;
+                format!("unmuted a finding: {}", mute.alert.cause)
+            }
             Remove { id } => format!("removed notifier {}", self.0.notifier(*id)?.spec.name),
             Test { id } => format!("tested notifier {}", self.0.notifier(*id)?.spec.name),
         }))

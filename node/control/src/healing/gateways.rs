@@ -87,7 +87,7 @@ impl GatewayReplacer {
             return None;
         }
         let lost = view.gateway(lost).filter(|gateway| !gateway.is_remote())?;
-        let is_overdue = !is_in_maintenance(view, lost)
+        let is_overdue = !view.is_gateway_in_maintenance(lost)
             && view
                 .healing
                 .settings
@@ -172,16 +172,6 @@ fn can_float(net: IpNet, lost: &GatewayInfo, gateway: &GatewayInfo) -> bool {
         return false;
     };
     net.contains(&portal.ip()) && lost.portal.ends_with(&format!(":{}", portal.port()))
-}
-
-/// Whether a member on the gateway's host is in maintenance, so that its absence is planned.
-fn is_in_maintenance(view: &ClusterView, gateway: &GatewayInfo) -> bool {
-    let mut members = view
-        .healing
-        .maintenance
-        .iter()
-        .filter_map(|id| view.member(*id));
-    members.any(|member| gateway.host() == Some(address_host(&member.control_addr)))
 }
 
 #[cfg(test)]

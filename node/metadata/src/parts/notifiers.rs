@@ -1,4 +1,4 @@
-//! The notifiers, and what was reported to their receivers.
+//! The notifiers, what was reported to their receivers, and the muted findings.
 
 use proto_cluster::cluster::*;
 use proto_cluster::level::FeatureLevel;
@@ -20,37 +20,76 @@ pub enum NotifierCommand {
     Report { id: Uuid, report: NotifierReport },
 }
 
-/// By name.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(transparent)]
-pub(crate) struct Notifiers(Vec<Notifier>);
+impl NotifierCommand {
+    pub(crate) fn needed_level(&self) -> FeatureLevel {
+        match self {
+            Self::Change(NotifierRequest::Add(spec)) => spec.needed_level(),
+            Self::Change(NotifierRequest::Mute(_) | NotifierRequest::Unmute { .. }) => {
+                FeatureLevel::FINDING_EVIDENCE
+            }
+            Self::Report {
+                report: NotifierReport::Delivered { raised, .. },
+                ..
+            } if has_scopes(raised) => FeatureLevel::FINDING_EVIDENCE,
+            Self::Change(NotifierRequest::Remove { .. } | NotifierRequest::Test { .. })
+            | Self::Report { .. } => FeatureLevel::NOTIFIERS,
+        }
+    }
+}
+
+fn has_scopes(alerts: &[Alert]) -> bool {
+    alerts.iter().any(|alert| !is_default(&alert.scope))
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Notifiers {
+    /// By name.
+    all: Vec<Notifier>,
+    /// The oldest first. An expired mute stays until the next mute is added.
+    mutes: Vec<Mute>,
+}
 
 impl Notifiers {
+    pub(crate) fn restore(all: Vec<Notifier>, mutes: Vec<Mute>) -> Self {
+        Self { all, mutes }
+    }
+
+    pub(crate) fn mutes(&self) -> Vec<Mute> {
+        self.mutes.clone()
+    }
+
     /// With their secrets, which the conversion to a message removes.
     pub(crate) fn view(&self) -> Vec<Notifier> {
-        self.0.clone()
+        self.all.clone()
     }
 
     pub(crate) fn apply(
         &mut self,
         command: NotifierCommand,
         members: &Members,
+        level: FeatureLevel,
         change: &mut Change,
     ) -> Result<(), Refused> {
         match command {
             NotifierCommand::Change(NotifierRequest::Add(spec)) => self.add(spec, members)?,
             NotifierCommand::Change(NotifierRequest::Remove { id }) => {
                 let at = self.position(id)?;
-                self.0.remove(at);
+                self.all.remove(at);
             }
             NotifierCommand::Change(NotifierRequest::Test { id }) => {
                 let at = self.position(id)?;
-                self.0[at].tests_asked = self.0[at].tests_asked.saturating_add(1);
+                self.all[at].tests_asked = self.all[at].tests_asked.saturating_add(1);
+            }
+            NotifierCommand::Change(NotifierRequest::Mute(mute)) => self.mute(mute)?,
+            NotifierCommand::Change(NotifierRequest::Unmute { key }) => {
+                self.mutes.retain(|mute| mute.alert.key != key)
             }
             NotifierCommand::Report { id, report } => {
                 let at = self.position(id)?;
-                let updated = with_report(self.0[at].clone(), report);
-                change.set(&mut self.0[at], updated);
+                let mut updated = with_report(self.all[at].clone(), report);
+                updated.has_delivered |=
+                    level >= FeatureLevel::FINDING_EVIDENCE && updated.failure.is_none();
+                change.set(&mut self.all[at], updated);
                 return Ok(());
             }
         }
@@ -58,8 +97,20 @@ impl Notifiers {
         Ok(())
     }
 
+    fn mute(&mut self, mute: Mute) -> Result<(), Refused> {
+        mute.check()?;
+        let stays =
+            |old: &Mute| old.alert.key != mute.alert.key && old.is_active(mute.since_unix_ms);
+        if self.mutes.iter().filter(|old| stays(old)).count() >= MAX_MUTES {
+            return Err(OverLimit::Mutes { most: MAX_MUTES }.into());
+        }
+        self.mutes.retain(stays);
+        self.mutes.push(mute);
+        Ok(())
+    }
+
     fn position(&self, id: Uuid) -> Result<usize, Refused> {
-        let found = self.0.iter().position(|notifier| notifier.spec.id == id);
+        let found = self.all.iter().position(|notifier| notifier.spec.id == id);
         found.ok_or_else(|| Conflict::NotifierRemoved.into())
     }
 
@@ -67,13 +118,13 @@ impl Notifiers {
         spec.check()?;
 
         if self
-            .0
+            .all
             .iter()
             .any(|known| known.spec.name == spec.name || known.spec.id == spec.id)
         {
             return Err(Conflict::NotifierExists { name: spec.name }.into());
         }
-        if self.0.len() >= MAX_NOTIFIERS {
+        if self.all.len() >= MAX_NOTIFIERS {
             return Err(OverLimit::Notifiers {
                 name: spec.name,
                 most: MAX_NOTIFIERS,
@@ -84,8 +135,10 @@ impl Notifiers {
         {
             return Err(Conflict::NotifierOfUnknownMember { name: spec.name }.into());
         }
-        let at = self.0.partition_point(|known| known.spec.name < spec.name);
-        self.0.insert(at, Notifier::new(spec));
+        let at = self
+            .all
+            .partition_point(|known| known.spec.name < spec.name);
+        self.all.insert(at, Notifier::new(spec));
         Ok(())
     }
 
@@ -96,7 +149,18 @@ impl Notifiers {
         } else {
             0
         };
-        if self.0.len() > most || self.0.iter().any(|notifier| notifier.spec.check().is_err()) {
+        let needs_level_6 = !self.mutes.is_empty()
+            || self
+                .all
+                .iter()
+                .any(|it| it.has_delivered || has_scopes(&it.open));
+        let is_invalid = |it: &Notifier| it.spec.check().is_err() || it.spec.needed_level() > level;
+        if self.all.len() > most
+            || self.all.iter().any(is_invalid)
+            || self.mutes.len() > MAX_MUTES
+            || self.mutes.iter().any(|mute| mute.check().is_err())
+            || needs_level_6 && level < FeatureLevel::FINDING_EVIDENCE
+        {
             return Err(BadSnapshot::senseless(format!(
                 "notifiers that feature level {level} does not allow"
             )));
@@ -154,6 +218,8 @@ mod tests {
             target,
             delay_ms: 3_000,
             heartbeat_ms: None,
+            ca: None,
+            get: false,
         }
     }
 
@@ -194,5 +260,51 @@ mod tests {
                 .open
                 .is_empty()
         );
+    }
+
+    #[test]
+    fn expired_mutes_make_room_for_a_new_mute() {
+        let mute = |key: usize, since_unix_ms| Mute {
+            alert: Alert {
+                key: key.to_string(),
+                health: AlertHealth::Degraded,
+                ..Alert::no_quorum()
+            },
+            since_unix_ms,
+            for_ms: 1_000,
+        };
+        let mut notifiers = Notifiers::default();
+        for key in 0..MAX_MUTES {
+            notifiers.mute(mute(key, 0)).unwrap();
+        }
+        assert!(notifiers.mute(mute(MAX_MUTES, 999)).is_err());
+        notifiers.mute(mute(0, 999)).unwrap();
+        notifiers.mute(mute(MAX_MUTES, 1_000)).unwrap();
+        assert_eq!(notifiers.mutes.len(), 2);
+    }
+
+    #[test]
+    fn commands_and_state_of_level_6_keep_their_stored_form() {
+        let stored = include_str!("../../../../tests/fixtures/raft-level-6-findings.json");
+        let stored: serde_json::Value = serde_json::from_str(stored).unwrap();
+        let mut bench = Bench::ready();
+        bench.ok(Command::RaiseFeatureLevel {
+            level: FeatureLevel::FINDING_EVIDENCE,
+        });
+        for json in stored["commands"].as_array().unwrap() {
+            let command: Command =
+                proto_cluster::json::from_stored(json.to_string().as_bytes()).unwrap();
+            assert_eq!(&serde_json::to_value(&command).unwrap(), json);
+            assert_eq!(command.needed_level(), FeatureLevel(6), "{json}");
+            bench.ok(command);
+        }
+        let mut bytes = bench.machine.encode();
+        let state: serde_json::Value = serde_json::from_slice(&bytes[1..]).unwrap();
+        for (pointer, expected) in stored["state"].as_object().unwrap() {
+            assert_eq!(state.pointer(pointer), Some(expected), "{pointer}");
+        }
+        assert_eq!(Metadata::decode(&bytes).unwrap(), bench.machine);
+        bytes[0] = 5;
+        assert!(Metadata::decode(&bytes).is_err());
     }
 }

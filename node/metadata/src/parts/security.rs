@@ -71,6 +71,7 @@ impl SecurityState {
                 .collect(),
             api_tokens: api_tokens.iter().cloned().collect(),
             notifiers: Vec::new(),
+            mutes: Vec::new(),
             admins: self.admins().cloned().collect(),
             revoked: self.revoked.clone(),
         }

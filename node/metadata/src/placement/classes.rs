@@ -3,7 +3,7 @@
 use proto_base::limits::MAX_MIRRORS;
 use proto_cluster::cluster::{ClusterView, PoolClass, PoolClasses, Refusal, Refused, VolumeSpec};
 
-use super::{MirrorPlan, Rooms, check_spec, width};
+use super::{MirrorPlan, Rooms, check_spec, failing, width};
 use crate::Metadata;
 
 /// The sets of classes to try, in order: the requested class alone; or else each class from the
@@ -63,7 +63,7 @@ impl Metadata {
         let mut last_refusal = None;
         for rooms in [up, all] {
             for set in &sets {
-                match width::place(spec, &restricted(rooms, &classes, set), &view.healing) {
+                match failing::place(spec, &restricted(rooms, &classes, set), view) {
                     Ok(plans) => return Ok(plans),
                     Err(refusal) => last_refusal = Some(refusal),
                 }

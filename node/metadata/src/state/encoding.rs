@@ -48,7 +48,9 @@ struct Everything {
     #[serde(default, skip_serializing_if = "is_default")]
     events: EventLog,
     #[serde(default, skip_serializing_if = "is_default")]
-    notifiers: crate::parts::Notifiers,
+    notifiers: Vec<proto_cluster::cluster::Notifier>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    mutes: Vec<proto_cluster::cluster::Mute>,
     #[serde(default, skip_serializing_if = "is_default")]
     backups: Backups,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -81,7 +83,8 @@ impl Metadata {
             api_tokens: self.api_tokens.clone(),
             backups: self.backups().clone(),
             events: self.events.clone(),
-            notifiers: self.notifiers.clone(),
+            notifiers: self.notifiers.view(),
+            mutes: self.notifiers.mutes(),
             snapshots: self.catalogues.clone(),
             answers,
             forgotten,
@@ -128,7 +131,7 @@ impl Metadata {
             api_tokens: all.api_tokens,
             backups: BackupState::restore(all.backups),
             events: all.events,
-            notifiers: all.notifiers,
+            notifiers: crate::parts::Notifiers::restore(all.notifiers, all.mutes),
             catalogues: all.snapshots,
             answers: Answers::restore(known, all.forgotten),
         };

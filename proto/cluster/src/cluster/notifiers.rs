@@ -9,9 +9,10 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::events::words;
-use super::{BadValue, ClusterView, Refused};
+use super::{Alert, BadValue, ClusterStatus, ClusterView, Mute, Refused, is_default};
 use crate::check::BadMessage;
 use crate::check::check_name;
+use crate::level::FeatureLevel;
 
 /// A further notifier is refused.
 pub const MAX_NOTIFIERS: usize = 8;
@@ -22,6 +23,20 @@ pub const DEFAULT_NOTIFIER_DELAY_MS: u64 = 20_000;
 pub const NOTIFIER_HEARTBEATS_MS: RangeInclusive<u64> = 1_000..=7 * 86_400_000;
 /// A longer URL is refused.
 pub const MAX_WEBHOOK_URL_BYTES: usize = 2048;
+/// A longer CA file is refused.
+pub const MAX_WEBHOOK_CA_BYTES: usize = 16 << 10;
+
+words! {
+    /// Whether a notifier's messages arrive.
+    NotifierState {
+        Ok = "ok",
+        Failing = "failing",
+        /// It has not sent anything yet.
+        Untested = "untested",
+        /// There is no quorum.
+        Unknown = "unknown",
+    }
+}
 
 words! {
     /// The body of a webhook's requests.
@@ -29,16 +44,6 @@ words! {
         Json = "json",
         Slack = "slack",
         Ntfy = "ntfy",
-    }
-}
-
-words! {
-    /// The health that an alert implies, from best to worst. A warning leaves the cluster healthy.
-    AlertHealth {
-        Healthy = "HEALTHY",
-        Degraded = "DEGRADED",
-        Waiting = "WAITING",
-        NoQuorum = "NO QUORUM",
     }
 }
 
@@ -140,16 +145,40 @@ pub struct NotifierSpec {
     pub delay_ms: u64,
     /// Within [`NOTIFIER_HEARTBEATS_MS`].
     pub heartbeat_ms: Option<u64>,
+    /// The certificates, in PEM, that an HTTPS webhook trusts instead of the host's. The text is
+    /// empty in a view that has left a member.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub ca: Option<String>,
+    /// The webhook sends only heartbeats, as GET requests.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub get: bool,
 }
 
 impl NotifierSpec {
+    pub fn needed_level(&self) -> FeatureLevel {
+        if self.ca.is_some() || self.get {
+            FeatureLevel::FINDING_EVIDENCE
+        } else {
+            FeatureLevel::NOTIFIERS
+        }
+    }
+
     /// # Errors
     /// The first invalid setting.
     pub fn check(&self) -> Result<(), Refused> {
         check_name("notifier name", &self.name)?;
+        let mut scheme = None;
         if let NotifierTarget::Webhook { url, .. } = &self.target {
-            url.parse()
+            let parts = url
+                .parse()
                 .map_err(|why| BadMessage::new("the webhook's URL", why))?;
+            scheme = Some(parts.0);
+        }
+        if self.get && (scheme.is_none() || self.heartbeat_ms.is_none()) {
+            return Err(BadValue::NotifierGet.into());
+        }
+        if let Some(ca) = &self.ca {
+            check_ca(ca, scheme).map_err(|why| BadMessage::new("the CA file", why))?;
         }
         if !NOTIFIER_DELAYS_MS.contains(&self.delay_ms) {
             return Err(BadValue::NotifierDelay.into());
@@ -164,35 +193,22 @@ impl NotifierSpec {
     }
 }
 
-/// One cause among the findings of `status`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Alert {
-    /// Stays the same while the fault lasts, even if the wording changes.
-    pub key: String,
-    pub health: AlertHealth,
-    /// A reason code. It is text, so that a member stores the codes of later releases unchanged.
-    pub code: String,
-    pub cause: String,
-    pub next: Option<String>,
-}
-
-impl Alert {
-    /// The key and the code of [`Self::no_quorum`].
-    pub const NO_QUORUM: &str = "no-quorum";
-
-    /// Raft stores this text when it applies [`NotifierReport::Outage`], so a new wording needs a
-    /// new feature level.
-    pub fn no_quorum() -> Self {
-        Self {
-            key: Self::NO_QUORUM.into(),
-            health: AlertHealth::NoQuorum,
-            code: Self::NO_QUORUM.into(),
-            cause: "the quorum is lost, so I/O and cluster changes are blocked".into(),
-            next: Some(
-                "run `systemctl start md99-node` on stopped nodes, start the witnesses, and check the network".into(),
-            ),
-        }
+fn check_ca(pem: &str, scheme: Option<&str>) -> Result<(), &'static str> {
+    if scheme != Some("https") {
+        return Err("needs a webhook whose URL begins with https://");
     }
+    if pem.len() > MAX_WEBHOOK_CA_BYTES {
+        return Err("is longer than 16 KiB; give only the receiver's CA");
+    }
+    let certificates = pem.matches("-----BEGIN CERTIFICATE-----").count();
+    if certificates == 0
+        || ["-----BEGIN ", "-----END "]
+            .iter()
+            .any(|line| pem.matches(line).count() != certificates)
+    {
+        return Err("must hold certificates in PEM, and no key");
+    }
+    Ok(())
 }
 
 /// A notifier with its state.
@@ -207,6 +223,9 @@ pub struct Notifier {
     pub failure: Option<String>,
     pub tests_asked: u64,
     pub tests_done: u64,
+    /// The receiver has accepted a message. It is recorded from feature level 6.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_delivered: bool,
 }
 
 impl Notifier {
@@ -218,6 +237,7 @@ impl Notifier {
             failure: None,
             tests_asked: 0,
             tests_done: 0,
+            has_delivered: false,
         }
     }
 
@@ -227,11 +247,15 @@ impl Notifier {
         if let NotifierTarget::Webhook { url, .. } = &mut self.spec.target {
             *url = WebhookUrl(url.origin());
         }
+        if let Some(ca) = &mut self.spec.ca {
+            ca.clear();
+        }
         self
     }
 
     /// The description that lists give.
-    pub fn listed(&self, view: &ClusterView) -> ListedNotifier {
+    pub fn listed(&self, status: &ClusterStatus) -> ListedNotifier {
+        let view = &status.view;
         let (kind, target, format) = match &self.spec.target {
             NotifierTarget::Webhook { url, format } => ("webhook", url.origin(), *format),
             NotifierTarget::Command { member } => {
@@ -241,6 +265,16 @@ impl Notifier {
                 ("command", name.to_owned(), WebhookFormat::Json)
             }
         };
+        let failure = self.problem(status);
+        let state = if failure.is_some() {
+            NotifierState::Failing
+        } else if status.stale {
+            NotifierState::Unknown
+        } else if self.has_delivered || self.tests_done > 0 || !self.open.is_empty() {
+            NotifierState::Ok
+        } else {
+            NotifierState::Untested
+        };
         ListedNotifier {
             name: self.spec.name.clone(),
             kind,
@@ -249,18 +283,26 @@ impl Notifier {
             delay_ms: self.spec.delay_ms,
             heartbeat_ms: self.spec.heartbeat_ms,
             open: self.open.iter().map(|alert| alert.key.clone()).collect(),
-            failure: self.problem(view),
+            failure,
+            state,
+            has_ca: self.spec.ca.is_some(),
+            get: self.spec.get,
         }
     }
 
     /// Why its messages do not arrive.
-    pub fn problem(&self, view: &ClusterView) -> Option<String> {
-        match self.spec.target {
-            NotifierTarget::Command { member } if view.member(member).is_none() => {
-                Some("the member that ran its command was removed".into())
+    pub fn problem(&self, status: &ClusterStatus) -> Option<String> {
+        if let NotifierTarget::Command { member } = self.spec.target {
+            let Some(member) = status.view.member(member) else {
+                return Some("the member that ran its command was removed".into());
+            };
+            if !status.is_leader_new()
+                && status.members.iter().any(|it| it.id == member.id && !it.up)
+            {
+                return Some(format!("{}, which runs its command, is down", member.name));
             }
-            _ => self.failure.clone(),
         }
+        self.failure.clone()
     }
 }
 
@@ -278,14 +320,26 @@ pub struct ListedNotifier {
     /// The keys of the open alerts.
     pub open: Vec<String>,
     pub failure: Option<String>,
+    pub state: NotifierState,
+    pub has_ca: bool,
+    pub get: bool,
 }
 
 /// An admin's request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NotifierRequest {
     Add(NotifierSpec),
-    Remove { id: Uuid },
-    Test { id: Uuid },
+    Remove {
+        id: Uuid,
+    },
+    Test {
+        id: Uuid,
+    },
+    /// It replaces a mute with the same key.
+    Mute(Mute),
+    Unmute {
+        key: String,
+    },
 }
 
 /// What a member did for a notifier.
@@ -329,6 +383,8 @@ mod tests {
             target,
             delay_ms: 3_000,
             heartbeat_ms: None,
+            ca: None,
+            get: false,
         }
     }
 
@@ -345,7 +401,7 @@ mod tests {
         ] {
             let notifier = Notifier::new(spec(url));
             assert_eq!(notifier.spec.check(), Ok(()));
-            assert_eq!(notifier.listed(&ClusterView::default()).target, origin);
+            assert_eq!(WebhookUrl::new(url.into()).origin(), origin);
             let shown = format!("{notifier:?}")
                 + &serde_json::to_string(&notifier.without_secret()).unwrap();
             assert!(!shown.contains("SECRET"), "{shown}");
@@ -368,6 +424,21 @@ mod tests {
                 refusal.contains("URL") && !refusal.contains("SECRET"),
                 "{refusal}"
             );
+        }
+    }
+
+    #[test]
+    fn a_ca_file_holds_only_certificates_and_needs_https() {
+        let pem = |kind: &str| format!("-----BEGIN {kind}-----\nAA==\n-----END {kind}-----\n");
+        let certificate = pem("CERTIFICATE");
+        assert_eq!(check_ca(&certificate, Some("https")), Ok(()));
+        assert!(check_ca(&certificate, Some("http")).is_err());
+        for wrong in [
+            String::new(),
+            certificate.repeat(1000),
+            certificate + &pem("PRIVATE KEY"),
+        ] {
+            assert!(check_ca(&wrong, Some("https")).is_err());
         }
     }
 }

@@ -50,6 +50,7 @@ words! {
         CaRotating = "ca-rotating",
         CaRotationMissed = "ca-rotation-missed",
         ClockSkew = "clock-skew",
+        HostUnreported = "host-unreported",
 
         // A pool.
         PoolFull = "pool-full",
@@ -70,6 +71,8 @@ words! {
         DiskFailing = "disk-failing",
         DiskMissing = "disk-missing",
         DiskWorn = "disk-worn",
+        DiskErrors = "disk-errors",
+        DiskHot = "disk-hot",
         DiskSlow = "disk-slow",
         DiskUnmonitored = "disk-unmonitored",
         DiskReplacing = "disk-replacing",
@@ -252,6 +255,9 @@ impl PoolDetail {
     pub fn restrict_to(&mut self, level: FeatureLevel) {
         if level < FeatureLevel::POOL_CLASSES {
             self.class = super::PoolClass::Auto;
+        }
+        if level < FeatureLevel::FINDING_EVIDENCE {
+            self.on_failing_disk = false;
         }
         let mut sent = std::mem::take(&mut self.reasons);
         if level < FeatureLevel::REASON_CODES {

@@ -26,6 +26,10 @@ pub struct SecurityView {
     #[doc(hidden)]
     #[serde(skip)]
     pub notifiers: Vec<super::Notifier>,
+    /// The muted findings. Some may have expired.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub mutes: Vec<super::Mute>,
     /// `None` while the cluster has its first CA.
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -21,6 +21,11 @@ impl TryFrom<pb::SecurityView> for SecurityView {
                 .map(|it| Notifier::from_document("notifier", it))
                 .collect::<Checked<_>>()?,
             api_tokens,
+            mutes: pb
+                .mutes
+                .iter()
+                .map(|it| proto_cluster::json::from_document("mute", it))
+                .collect::<Checked<_>>()?,
             rotation: pb.rotation.map(TryInto::try_into).transpose()?,
             tokens: all(pb.tokens)?,
             admins: pb.admins,
@@ -45,6 +50,7 @@ impl From<SecurityView> for pb::SecurityView {
                 .map(|it| to_document(&it.without_secret()))
                 .collect(),
             api_tokens,
+            mutes: v.mutes.iter().map(to_document).collect(),
             rotation: v.rotation.map(Into::into),
             tokens: into_all(v.tokens),
             admins: v.admins,

@@ -1,6 +1,8 @@
 //! Conversion of the messages in `stats.proto`, whose fields have the names of those in
 //! [`proto_cluster::stats`].
 
+use proto_cluster::disk_health::DiskHealth;
+use proto_cluster::json::from_document;
 use proto_cluster::stats::*;
 
 use super::*;
@@ -34,6 +36,7 @@ fields! {
     NodeId as u64: |NodeId(id)| id, |_, id| Ok(NodeId(id));
     VolumeId as Vec<u8>: Vec::from, |name, id: Vec<u8>| volume_id(name, &id);
     ReplicaId as Vec<u8>: Vec::from, |name, id: Vec<u8>| replica_id(name, &id);
+    DiskHealth as Vec<u8>: |disk| to_document(&disk), |name, json: Vec<u8>| from_document(name, &json);
     LimitUnit as i32: |unit| unit as i32, |name, at| variant(name, at, &[LimitUnit::Operations, LimitUnit::Bytes]);
     LimitScope as i32: |scope| scope as i32,
         |name, at| variant(name, at, &[LimitScope::All, LimitScope::Read, LimitScope::Write]);
@@ -97,7 +100,7 @@ messages! {
     ThrottleSample { delayed, delayed_us, waiting, limits }
     LimitSample { unit, scope, limit, permitted, charged, burst_balance, burst_capacity }
     InitiatorSample { name, alias, address, read_only, age_ms }
-    MemberSample { id, name, started_unix_ms, uptime_us, pools, replicas }
+    MemberSample { id, name, started_unix_ms, uptime_us, pools, replicas, disks }
     DiskStats { read, write, sync, checksum_errors }
     PoolSample { name, capacity, free, disk }
     ReplicaSample {

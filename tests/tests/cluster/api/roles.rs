@@ -63,6 +63,15 @@ const ROUTES: &[(&str, &str, &str, u16, Provisioner)] = &[
     ("GET", "/notifiers", "", 200, Denied),
     ("DELETE", "/notifiers/{notifier}", "", 204, Denied),
     ("POST", "/notifiers/{notifier}/test", "", 404, Denied),
+    ("GET", "/findings", "", 200, Denied),
+    (
+        "PUT",
+        "/findings/{finding}/mute",
+        r#"{"for_ms": 1000}"#,
+        404,
+        Denied,
+    ),
+    ("DELETE", "/findings/{finding}/mute", "", 404, Denied),
     ("GET", "/settings", "", 200, Denied),
     (
         "PATCH",
@@ -376,6 +385,7 @@ fn path_for(template: &str, volume: &str) -> String {
         .replace("{node}", "node-1")
         .replace("{token}", "made")
         .replace("{notifier}", "ops")
+        .replace("{finding}", "missing")
         .replace("{pool}", "missing")
         .replace("{gateway}", "missing")
 }

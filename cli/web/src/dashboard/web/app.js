@@ -7,6 +7,7 @@ import { openForm } from "./dialog.js";
 import { h, onClick, patch } from "./dom.js";
 import * as format from "./format.js";
 import { jobsPage } from "./jobs.js";
+import { disksPage } from "./disks.js";
 import { nodePage, nodesPage, poolsPage } from "./nodes.js";
 import { notifiersPage } from "./notifiers.js";
 import { overview } from "./overview.js";
@@ -29,6 +30,7 @@ const PAGES = {
   volumes: (view, name) => (name ? volumePage(view, name) : volumesPage(view)),
   nodes: (view, name) => (name ? nodePage(view, name) : nodesPage(view)),
   pools: poolsPage,
+  disks: disksPage,
   initiators: (view) => initiators(view, view.snapshot.initiators),
   backups: backupsPage,
   jobs: jobsPage,

@@ -3,24 +3,26 @@
 import { findings, mentions, rebuilds, recentEvents } from "./activity.js";
 import { call, path } from "./api.js";
 import { action } from "./dialog.js";
+import { diskCard } from "./disks.js";
 import { h } from "./dom.js";
 import * as format from "./format.js";
 import { jobsCard, nodeActions } from "./jobs.js";
 import { classField } from "./settings.js";
 import { volumeList } from "./volumes.js";
 import {
-  IO_COLUMNS, badge, card, empty, fact, fullness, gauge, href, iops, link, listing, meter, numberColumn, stateName, table, tone,
-  urgency, usedShare,
+  IO_COLUMNS, badge, card, condition, empty, fact, fullness, gauge, href, iops, link, listing, meter, numberColumn, stateName, table,
+  tone, urgency, usedShare,
 } from "./widgets.js";
 
 /** With more members than this, a tile shows only the name and the space. */
 const MAX_LARGE_TILES = 12;
 
 /** @param {Member} member */
-const stateOf = ({ state, in_maintenance, draining, pools }) => {
+const stateOf = (member) => {
+  const { state, in_maintenance, draining, pools } = member;
   if (state !== "up") return state;
   if (draining) return pools.some((pool) => pool.replicas > 0) ? "draining" : "drained";
-  return in_maintenance ? "maintenance" : state;
+  return in_maintenance ? "maintenance" : condition(member);
 };
 
 /** @param {Member} member @returns {Space} */
@@ -133,6 +135,7 @@ export function nodePage(view, name) {
       jobsCard(view, (job) => job.kind === "drain" && job.id.split(":")[1] === name),
       rebuilds(view, snapshot.rebuilds.filter((rebuild) => rebuild.node === name))),
     pools.length > 0 && card("Pools", null, table(POOL_COLUMNS.slice(1), pools)),
+    members.map(diskCard),
     volumeList(view, volumes, "No volume depends on it."),
     recentEvents(view, name),
   ];

@@ -17,6 +17,18 @@ interface Finding { health: Health; cause: string; next: string | null }
 interface Space { capacity: number; used: number | null; allotted: number }
 interface Pool { name: string; kind: string; class: string | null; space: Space; replicas: number; has_problem: boolean; io: Io | null }
 
+interface Disk {
+  pool: string;
+  device: string;
+  serial: string;
+  model: string | null;
+  has_smart: boolean;
+  used_percent: number | null;
+  uncorrected_errors: number | null;
+  celsius: number | null;
+  findings: string[];
+}
+
 interface Member {
   name: string;
   role: "node" | "witness" | "gateway";
@@ -27,6 +39,7 @@ interface Member {
   draining: boolean;
   io: Io | null;
   pools: Pool[];
+  disks: Disk[];
 }
 
 interface Replica {
@@ -70,6 +83,8 @@ interface Volume {
   queue_depth: number | null;
   limits: Limit[];
   snapshots: VolumeSnapshots;
+  classes: string[];
+  backups: { repository: string; unix_ms: number | null; problem: string | null }[];
   findings: Finding[];
   mirrors: Mirror[];
 }
@@ -170,6 +185,19 @@ interface VolumeSettings {
   labels: Record<string, string>;
 }
 
+interface Notifier {
+  name: string;
+  kind: string;
+  target: string;
+  format: string;
+  get: boolean;
+  heartbeat_ms: number | null;
+  open: string[];
+  state: string;
+  failure: string | null;
+}
+
+interface ListedFinding { id: string; health: Health; cause: string; present: boolean; muted_until_unix_ms: number | null }
 interface NodeSettings { name: string; maintenance: boolean; draining: boolean; stop_risks: string[] }
 interface Connection { iqn: string; nqn: string | null; portals: { gateway: string; address: string; role: string }[]; url: string | null; command: string }
 interface AccessEntry { initiator: string; networks: string[]; read_only: boolean; chap_user: string | null; mutual_chap_user: string | null }

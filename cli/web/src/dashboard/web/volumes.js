@@ -14,7 +14,7 @@ import { selectionActions, selectionColumn } from "./selection.js";
 import { editLabels, editSettings, flatten, lock, rename, unlock } from "./settings.js";
 import { snapshotCard } from "./snapshots.js";
 import { protect, trashCard } from "./trash.js";
-import { IO_COLUMNS, badge, card, empty, fact, gauge, link, listing, numberColumn, stateName, table, tone, urgency } from "./widgets.js";
+import { IO_COLUMNS, badge, card, condition, empty, fact, gauge, link, listing, numberColumn, stateName, table, tone, urgency } from "./widgets.js";
 
 /** The small picture shows at most this many mirrors, those with problems first. */
 const THUMBNAIL_MIRRORS = 16;
@@ -61,7 +61,8 @@ export function layout(view, { mirrors }) {
       mirror.replicas.map((replica) => replicaBox(replica, [link("nodes", replica.node), h("span.faint", `/${replica.pool}`)])))));
   }
   const rows = nodes.sort((a, b) => a.localeCompare(b, "en", { numeric: true })).map((node) => {
-    const state = view.snapshot.members.find((member) => member.name === node)?.state ?? "unknown";
+    const member = view.snapshot.members.find((member) => member.name === node);
+    const state = member ? condition(member) : "unknown";
     return h("tr",
       h("th", { scope: "row" }, h(`i.dot.${tone(state)}`, { title: stateName(state) }), link("nodes", node)),
       mirrors.map(({ replicas }) => h("td", replicas.map((replica) => replica.node === node && replicaBox(replica, replica.pool)))));
@@ -103,15 +104,33 @@ function snapshotCell({ snapshots: { count, bytes, schedule } }) {
   ];
 }
 
+/** @param {Volume} volume */
+const classOf = ({ classes }) => classes.join(", ") || format.UNKNOWN;
+
+/** 0 without a backup. @param {Volume} volume */
+const lastBackupMs = ({ backups }) => Math.max(0, ...backups.map((backup) => backup.unix_ms ?? 0));
+
+/** @param {Volume} volume */
+function backupCell(volume) {
+  const faulty = volume.backups.find((backup) => backup.problem !== null);
+  const last = lastBackupMs(volume);
+  return [
+    faulty && h("i.dot.warn.beside", { title: `${faulty.repository}: ${faulty.problem}` }),
+    last > 0 ? format.moment(last) : h("span.faint", "None"),
+  ];
+}
+
 /** @type {import("./widgets.js").Column<Volume>[]} */
 export const VOLUME_COLUMNS = [
   { title: "Volume", key: (volume) => volume.name, cell: nameCell },
   { title: "State", key: (volume) => urgency(volume.state), cell: (volume) => badge(volume.state) },
   { title: "Replicas", cell: thumbnail },
   { title: "Gateway", key: (volume) => volume.gateway ?? "", cell: (volume) => volume.gateway ?? format.UNKNOWN },
+  { title: "Class", key: classOf, cell: classOf },
   numberColumn("Size", (volume) => volume.size, format.bytes),
   numberColumn("Used", (volume) => volume.used_bytes, format.bytes),
   { title: "Snapshots", style: "number", key: (volume) => volume.snapshots.bytes, cell: snapshotCell },
+  { title: "Last backup", style: "number", key: lastBackupMs, cell: backupCell },
   ...IO_COLUMNS,
   {
     title: "Limit in use",
@@ -151,6 +170,8 @@ export function volumePage(view, name) {
           volume.claim !== null && fact("Claim", h("bdi", volume.claim)),
           fact("Size", format.bytes(volume.size)),
           fact("Used", format.bytes(volume.used_bytes)),
+          fact("Class", classOf(volume)),
+          fact("Last backup", backupCell(volume)),
           settings?.protected && fact("Protection", "On"),
           fact("Gateway", volume.gateway ? link("nodes", volume.gateway) : format.UNKNOWN),
           fact("99th percentile", format.latency(volume.p99_latency_us)),

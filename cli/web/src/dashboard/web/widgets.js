@@ -13,10 +13,18 @@ const TONES = {
   "waiting": "bad", "no quorum": "bad", "down": "bad", "missing": "bad", "failed": "bad", "error": "bad", "damaged": "bad",
   "resyncing": "busy", "creating": "busy", "maintenance": "busy", "running": "busy", "updating": "busy", "demoting": "busy",
   "draining": "busy", "drained": "busy",
+  "failing": "bad", "errors": "warn", "worn": "warn", "hot": "warn", "slow": "warn", "unmonitored": "warn",
 };
 
 /** @param {string} state */
 export const tone = (state) => TONES[state.toLowerCase()] ?? "idle";
+
+/** A member's state, or that of its storage if it is up. @param {Member} member */
+export function condition({ state, pools, disks }) {
+  if (state !== "up") return state;
+  if (pools.some((pool) => pool.has_problem)) return "degraded";
+  return disks.some((disk) => disk.findings.length > 0) ? "warning" : state;
+}
 
 /** Sorts the worst state first. @param {string} state */
 export const urgency = (state) => ({ bad: 0, warn: 1, busy: 2, good: 3, idle: 4 })[tone(state)];

@@ -85,6 +85,7 @@ impl Services {
             uptime_us: self.sources.started.elapsed().as_micros() as u64,
             pools,
             replicas,
+            disks: self.disk_health(),
         })
     }
 }

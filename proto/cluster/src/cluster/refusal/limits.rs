@@ -20,6 +20,7 @@ pub enum OverLimit {
     AssignedClasses { node: String, pool: String, most: usize },
     Settings { most: usize },
     Notifiers { name: String, most: usize },
+    Mutes { most: usize },
     HealingJobs { most: usize },
 
     // Identities and tokens.
@@ -81,6 +82,10 @@ impl OverLimit {
             Self::Notifiers { name, most } => limit(
                 format!("notifier {name}"),
                 format!("a cluster has at most {most} notifiers; remove one first"),
+            ),
+            Self::Mutes { most } => limit(
+                "the mute",
+                format!("at most {most} findings can be muted; unmute one first"),
             ),
             Self::HealingJobs { most } => limit("jobs", format!("at most {most} are allowed"))
                 .step(NextStep::RemoveSome {

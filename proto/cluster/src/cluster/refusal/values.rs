@@ -88,6 +88,9 @@ pub enum BadValue {
     Voters { most: usize },
     NotifierDelay,
     NotifierHeartbeat,
+    NotifierGet,
+    MuteDuration,
+    MutedFinding,
     JoinTokenUses,
     JoinTokenLifetime,
     ServerNameCount { count: usize, most: usize },
@@ -316,6 +319,15 @@ impl BadValue {
             Self::Voters { most } => invalid("voters", format!("must be 1 to {most} members")),
             Self::NotifierDelay => invalid("the delay", "must be from 3 seconds to 1 hour"),
             Self::NotifierHeartbeat => invalid("the heartbeat", "must be from 1 second to 7 days"),
+            Self::NotifierGet => invalid(
+                "a GET heartbeat",
+                "needs a webhook and the time between two heartbeats",
+            ),
+            Self::MuteDuration => invalid("a mute's duration", "must be from 1 second to 366 days"),
+            Self::MutedFinding => invalid(
+                "the finding",
+                "cannot be muted, because it is a lost quorum or is too long",
+            ),
             Self::JoinTokenUses => invalid(
                 "token uses",
                 format!("must be from 1 to {}", TokenSpec::MAX_USES),

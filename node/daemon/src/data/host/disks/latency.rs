@@ -19,7 +19,7 @@ const MIN_LATENCY_US: u64 = 20_000;
 const PERIODS: u32 = 5;
 
 /// The kinds of disks that are expected to perform alike. Nodes exchange the numbers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(super) enum Kind {
     Rotating = 1,
     Flash = 2,
@@ -67,9 +67,10 @@ impl Load {
 }
 
 /// Whether one disk counts as slow.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub(super) struct Pace {
     pub is_slow: bool,
+    #[serde(skip)]
     contradictions: u32,
 }
 

@@ -1,17 +1,19 @@
 //! The physical disks under a node's pools: their health, and their replacement.
 //!
-//! - `watch` finds the disks with `sysfs`, reads them with `smart`, and compares them with
-//!   `latency`;
+//! - `watch` finds the disks with `sysfs`, reads them with `smart` and `verdict`, compares them
+//!   with `latency`, and keeps their findings in `memory`;
 //! - `request` accepts a replacement, `records` stores it, and `replace` carries it out;
 //! - `peers` asks the other nodes on behalf of both.
 
 mod latency;
+mod memory;
 mod peers;
 mod records;
 mod replace;
 mod request;
 mod smart;
 mod sysfs;
+mod verdict;
 mod watch;
 
 use std::path::Path;
@@ -23,6 +25,7 @@ use proto_cluster::level::FeatureLevel;
 use proto_grpc::pb;
 use proto_tls::tls::Tls;
 
+use self::memory::Memory;
 use self::records::Records;
 use self::watch::Watched;
 use super::Replicas;
@@ -32,6 +35,7 @@ use crate::daemon::agent::PoolUsage;
 pub struct Disks {
     replicas: Arc<Replicas>,
     watched: Mutex<Vec<Watched>>,
+    memory: Memory,
     /// The latest period, for the other nodes.
     loads: Mutex<pb::DiskLoads>,
     tls: Tls,
@@ -46,6 +50,7 @@ impl Disks {
         Self {
             replicas,
             watched: Mutex::default(),
+            memory: Memory::load(dir),
             loads: Mutex::default(),
             tls,
             records: Records::load(dir),
@@ -64,6 +69,12 @@ impl Disks {
         let level = self.replicas.view().feature_level;
         let mut findings = self.health_findings(&node);
         findings.extend(self.replacement_findings(pools));
+        let known = self.known();
+        for pool in pools.iter_mut() {
+            pool.detail.on_failing_disk = known
+                .iter()
+                .any(|it| it.pool == pool.name && it.is_failing());
+        }
         for Finding {
             pool,
             mut reason,
@@ -72,6 +83,11 @@ impl Disks {
         {
             // An older member would store an unknown code as `other`, and all members must store
             // the same.
+            if level < FeatureLevel::FINDING_EVIDENCE
+                && matches!(reason.code, ReasonCode::DiskErrors | ReasonCode::DiskHot)
+            {
+                reason.code = ReasonCode::DiskWorn;
+            }
             if level < FeatureLevel::DISK_HEALTH
                 && !matches!(
                     reason.code,

@@ -1,12 +1,16 @@
-//! Runs `smartctl --json` with a time limit, and judges its output for SATA, SAS and NVMe disks.
+//! Runs `smartctl --json` with a time limit, and says why it gives no verdict.
 
 use std::io;
 use std::process::Stdio;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::io::AsyncReadExt;
 use tokio::process::{Child, Command};
+
+use super::sysfs::is_virtual_model;
+use super::verdict::{EXIT_FAILING, Report, Smart};
 
 /// A `smartctl` that runs for longer is killed.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -14,50 +18,14 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_OUTPUT_BYTES: u64 = 1 << 20;
 /// Most characters that are kept of a text from the disk.
 const MAX_TEXT_CHARS: usize = 64;
-/// A disk is worn once it has used this much of its rated endurance.
-const WORN_PERCENT: u64 = 90;
-/// A disk is worn once it has remapped this many sectors. Many sound disks have a few.
-const WORN_REMAPPED_SECTORS: u64 = 100;
-/// The bits of NVMe's Critical Warning, from bit 0 (NVM Express Base Specification, SMART / Health
-/// Information).
-const NVME_WARNINGS: [&str; 5] = [
-    "its spare blocks are running out",
-    "its temperature is out of range",
-    "its reliability is degraded",
-    "it has become read-only",
-    "its power-loss protection has failed",
-];
-/// That bit of the Critical Warning calls for cooling, and not for a new disk.
-const NVME_TEMPERATURE: u64 = 1 << 1;
 /// The bits of `smartctl`'s exit status for a device that cannot be opened, and for a command that
 /// failed.
 const EXIT_UNANSWERED: u64 = 0b110;
-/// WD's and SanDisk's Media_Wearout_Indicator has this number, and counts up from 0.
-const ATA_WEAR_COUNTING_UP: u64 = 230;
-/// The ATA attributes whose normalised value is the percentage of endurance that is left. Their
-/// numbers vary by vendor.
-const ATA_LIFE_LEFT: [&str; 4] = [
-    "Wear_Leveling_Count",
-    "Media_Wearout_Indicator",
-    "SSD_Life_Left",
-    "Percent_Lifetime_Remain",
-];
+/// `smartctl` names one of these device types when it finds a RAID controller.
+const CONTROLLERS: [&str; 5] = ["megaraid", "cciss", "aacraid", "3ware", "areca"];
 
-/// What a disk says about itself.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Smart {
-    pub serial: Option<String>,
-    /// Why it is failing.
-    pub failure: Option<String>,
-    /// Why it is worn.
-    pub wear: Option<String>,
-    /// The part of its rated endurance that it has used. It can exceed 100.
-    pub used_percent: Option<u64>,
-    pub has_temperature_warning: bool,
-}
-
-/// Why a disk's health is unknown, although `smartctl` is installed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+/// Why a disk's health is unknown.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub(super) enum Unread {
     #[error("smartctl does not finish in time")]
     Slow,
@@ -67,14 +35,21 @@ pub(super) enum Unread {
         "smartctl gets no data from it; the node needs root, with CAP_SYS_RAWIO and CAP_SYS_ADMIN"
     )]
     Denied,
-    #[error("it no longer answers smartctl")]
+    #[error("it does not answer smartctl")]
     Unanswered,
     #[error("smartctl cannot be run: {0}")]
     NotRun(String),
+    #[error("smartctl is not installed")]
+    NotInstalled,
+    #[error("smartctl does not know its type")]
+    UnknownType,
+    #[error("a RAID controller hides its health")]
+    Controller,
+    #[error("its SMART is off, absent or hidden by a controller")]
+    NoVerdict,
 }
 
-/// `None` if there is nothing to read: the disk has no SMART or sleeps, or `smartctl` is not
-/// installed.
+/// `None` if there is nothing to read: the disk is virtual, or sleeps.
 pub(super) type Reading = Result<Option<Smart>, Unread>;
 
 /// Reads one disk.
@@ -92,12 +67,17 @@ impl Reader {
             "--info",
             "--health",
             "--attributes",
+            "--log=error",
+            "--log=selftest",
+            "--log=devstat",
             "--nocheck=standby,0",
             device,
         ]);
         match self.run(command, TIMEOUT).await {
             // A development cluster is not expected to read its host's disks.
-            Err(Unread::Denied) if !rustix::process::geteuid().is_root() => Ok(None),
+            Err(Unread::Denied | Unread::NotInstalled) if !rustix::process::geteuid().is_root() => {
+                Ok(None)
+            }
             reading => reading,
         }
     }
@@ -118,7 +98,9 @@ impl Reader {
             .kill_on_drop(true);
         let mut child = match command.spawn() {
             Ok(child) => child,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return Err(Unread::NotInstalled);
+            }
             Err(error) => return Err(Unread::NotRun(error.to_string())),
         };
         let mut output = Vec::new();
@@ -154,41 +136,30 @@ pub(super) fn plain(text: &str) -> String {
 }
 
 fn parse(output: &[u8]) -> Reading {
-    let report: Value = serde_json::from_slice(output).map_err(|_| Unread::Invalid)?;
-    if !report["smartctl"].is_object() {
+    let json: Value = serde_json::from_slice(output).map_err(|_| Unread::Invalid)?;
+    let passed = &json["smart_status"]["passed"];
+    if !json["smartctl"].is_object() || !(passed.is_boolean() || passed.is_null()) {
         return Err(Unread::Invalid);
     }
-    let serial = report["serial_number"]
-        .as_str()
-        .map(plain)
-        .filter(|serial| !serial.is_empty());
-    let has_passed = match &report["smart_status"]["passed"] {
-        Value::Bool(has_passed) => *has_passed,
-        // Some controllers pass on the attributes, but not the verdict.
-        Value::Null if attributes(&report).next().is_some() => true,
-        Value::Null if is_denied(&report) => return Err(Unread::Denied),
-        Value::Null
-            if report["smartctl"]["exit_status"].as_u64().unwrap_or(0) & EXIT_UNANSWERED != 0 =>
-        {
-            return Err(Unread::Unanswered);
-        }
-        Value::Null => return Ok(None),
-        _ => return Err(Unread::Invalid),
-    };
-    let used_percent = used_percent(&report);
-    Ok(Some(Smart {
-        serial,
-        failure: failure(&report, has_passed),
-        wear: wear(&report, used_percent),
-        used_percent,
-        has_temperature_warning: critical_warning(&report) & NVME_TEMPERATURE != 0,
-    }))
-}
-
-fn critical_warning(report: &Value) -> u64 {
-    report["nvme_smart_health_information_log"]["critical_warning"]
-        .as_u64()
-        .unwrap_or(0)
+    let report = Report(&json);
+    // Some controllers pass on the attributes, but not the verdict. Others have no SMART, and call
+    // their logical drives sound whatever the disks say.
+    let has_verdict =
+        passed == false || passed == true && json["smart_support"]["available"] != false;
+    if has_verdict || report.has_attributes() || report.has_exit_bit(EXIT_FAILING) {
+        return Ok(Some(report.judge()));
+    }
+    let messages = json["smartctl"]["messages"].to_string();
+    let is_asleep = messages.contains("Device is in ");
+    match report.model() {
+        _ if is_denied(&json) => Err(Unread::Denied),
+        _ if is_asleep => Ok(None),
+        _ if CONTROLLERS.iter().any(|name| messages.contains(name)) => Err(Unread::Controller),
+        Some(model) if is_virtual_model(&model) => Ok(None),
+        Some(_) => Err(Unread::NoVerdict),
+        None if report.has_exit_bit(EXIT_UNANSWERED) => Err(Unread::Unanswered),
+        None => Err(Unread::UnknownType),
+    }
 }
 
 /// Without CAP_SYS_RAWIO, `smartctl` opens the device and then says nothing, not even why.
@@ -204,70 +175,6 @@ fn is_denied(report: &Value) -> bool {
     texts.any(|text| text.contains("Permission denied") || text.contains("Operation not permitted"))
 }
 
-fn attributes(report: &Value) -> impl Iterator<Item = &Value> {
-    report["ata_smart_attributes"]["table"]
-        .as_array()
-        .into_iter()
-        .flatten()
-}
-
-fn failure(report: &Value, has_passed: bool) -> Option<String> {
-    let warning = critical_warning(report);
-    if warning == NVME_TEMPERATURE {
-        return None;
-    }
-    if let Some(cause) = NVME_WARNINGS.get((warning & !NVME_TEMPERATURE).trailing_zeros() as usize)
-    {
-        return Some((*cause).to_owned());
-    }
-    let has_failed = |attribute: &&Value| {
-        attribute["when_failed"] == "now" && attribute["flags"]["prefailure"] == true
-    };
-    if let Some(attribute) = attributes(report).find(has_failed) {
-        let name = plain(attribute["name"].as_str().unwrap_or("?"));
-        return Some(format!("its attribute {name} has reached its threshold"));
-    }
-    let cause = report["smart_status"]["scsi"]["ie_string"].as_str();
-    (!has_passed).then(|| cause.map_or_else(|| "its own health check fails".to_owned(), plain))
-}
-
-fn used_percent(report: &Value) -> Option<u64> {
-    let nvme = report["nvme_smart_health_information_log"]["percentage_used"].as_u64();
-    let counting_down = attributes(report)
-        .filter(|attribute| attribute["id"].as_u64() != Some(ATA_WEAR_COUNTING_UP));
-    let mut life = counting_down
-        .filter(|attribute| ATA_LIFE_LEFT.iter().any(|name| attribute["name"] == *name));
-    // Some disks that do not count give 0.
-    let ata = life.find_map(|attribute| {
-        attribute["value"]
-            .as_u64()
-            .filter(|left| (1..=100).contains(left))
-    });
-    nvme.or(report["scsi_percentage_used_endurance_indicator"].as_u64())
-        .or(ata.map(|left| 100 - left))
-}
-
-fn wear(report: &Value, used_percent: Option<u64>) -> Option<String> {
-    // Some vendors keep other counters in the upper bytes of a raw value.
-    let count = |name: &str| {
-        let attribute = attributes(report).find(|attribute| attribute["name"] == name)?;
-        Some(attribute["raw"]["value"].as_u64()? & 0xffff)
-    };
-    let remapped = count("Reallocated_Sector_Ct")
-        .or(report["scsi_grown_defect_list"].as_u64())
-        .unwrap_or(0);
-    if count("Current_Pending_Sector").is_some_and(|sectors| sectors > 0) {
-        Some("it has unreadable sectors".to_owned())
-    } else if remapped >= WORN_REMAPPED_SECTORS {
-        Some(format!(
-            "it has remapped at least {WORN_REMAPPED_SECTORS} sectors"
-        ))
-    } else {
-        let used = used_percent.filter(|used| *used >= WORN_PERCENT)?;
-        Some(format!("it has used {used} % of its rated endurance"))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -280,177 +187,36 @@ mod tests {
     const VIRTIO: &str = include_str!("reports/qemu-virtio.json");
     const WITHOUT_RAWIO: &str = include_str!("reports/qemu-sata-without-rawio.json");
 
-    /// The verdict on a report in which one value was replaced.
-    fn verdict(report: &str, pointer: &str, value: Value) -> String {
-        let mut report: Value = serde_json::from_str(report).unwrap();
-        *report.pointer_mut(pointer).unwrap() = value;
-        let Smart { failure, wear, .. } = parse(report.to_string().as_bytes()).unwrap().unwrap();
-        match (failure, wear) {
-            (Some(failure), _) => format!("failing: {failure}"),
-            (None, Some(wear)) => format!("worn: {wear}"),
-            (None, None) => "sound".to_owned(),
-        }
-    }
-
     #[test]
     fn qemus_disks_are_sound() {
-        let sound = |serial: &str| Smart {
-            serial: Some(serial.into()),
-            ..Smart::default()
-        };
-        assert_eq!(parse(SATA.as_bytes()), Ok(Some(sound("sata"))));
-        assert_eq!(
-            parse(NVME.as_bytes()),
-            Ok(Some(Smart {
-                used_percent: Some(0),
-                ..sound("nvme")
-            }))
-        );
-        assert_eq!(parse(VIRTIO.as_bytes()), Ok(None));
+        for (report, serial) in [(SATA, "sata"), (NVME, "nvme")] {
+            let smart = parse(report.as_bytes()).unwrap().unwrap();
+            assert_eq!(smart.serial.unwrap(), serial);
+            assert_eq!(smart.failure.or(smart.errors).or(smart.wear), None);
+            assert!(!smart.is_hot);
+        }
+        assert_eq!(parse(VIRTIO.as_bytes()), Err(Unread::UnknownType));
         assert_eq!(parse(WITHOUT_RAWIO.as_bytes()), Err(Unread::Denied));
     }
 
     #[test]
-    fn each_kind_of_disk_can_be_failing_or_worn() {
-        let sas = r#"{"smartctl": {}, "smart_status": {"passed": true}, "scsi_grown_defect_list": 3,
-            "scsi_percentage_used_endurance_indicator": 5}"#;
-        let predicted = json!({"passed": false, "scsi": {"ie_string": "FAILURE PREDICTION\nTHRESHOLD EXCEEDED"}});
-        let first = "/ata_smart_attributes/table/0";
-        let log = "/nvme_smart_health_information_log";
-        let attribute = |name: &str, value: u64, raw: u64| json!({"name": name, "value": value, "raw": {"value": raw}});
-        for (report, pointer, value, expected) in [
+    fn only_a_sleeping_or_virtual_disk_may_lack_a_verdict() {
+        for (status, message, model, expected) in [
+            (0, "Device is in STANDBY mode, exit(0)", None, Ok(None)),
+            (4, "", Some("QEMU HARDDISK"), Ok(None)),
             (
-                SATA,
-                "/smart_status/passed",
-                json!(false),
-                "failing: its own health check fails",
+                2,
+                "try adding '-d megaraid,N'",
+                None,
+                Err(Unread::Controller),
             ),
-            (
-                SATA,
-                "/ata_smart_attributes/table/0/when_failed",
-                json!("now"),
-                "failing: its attribute Raw_Read",
-            ),
-            (
-                SATA,
-                "/ata_smart_attributes/table/0/when_failed",
-                json!("past"),
-                "sound",
-            ),
-            (
-                SATA,
-                first,
-                attribute("Current_Pending_Sector", 100, 1),
-                "worn: it has unreadable sectors",
-            ),
-            (
-                SATA,
-                first,
-                attribute("Reallocated_Sector_Ct", 100, 100),
-                "worn: it has remapped",
-            ),
-            (
-                SATA,
-                first,
-                attribute("Reallocated_Sector_Ct", 100, 0x7_0000_0008),
-                "sound",
-            ),
-            (
-                SATA,
-                first,
-                attribute("Wear_Leveling_Count", 4, 2900),
-                "worn: it has used 96 %",
-            ),
-            (
-                NVME,
-                log,
-                json!({"critical_warning": 4}),
-                "failing: its reliability is degraded",
-            ),
-            (
-                SATA,
-                first,
-                attribute("Wear_Leveling_Count", 1, 2981),
-                "worn: it has used 99 %",
-            ),
-            (SATA, first, attribute("SSD_Life_Left", 0, 0), "sound"),
-            (
-                SATA,
-                first,
-                attribute("Seek_Error_Rate", 78, 66_939_600),
-                "sound",
-            ),
-            (
-                SATA,
-                first,
-                json!({"id": 230, "name": "Media_Wearout_Indicator", "value": 1}),
-                "sound",
-            ),
-            (
-                NVME,
-                log,
-                json!({"critical_warning": 6}),
-                "failing: its reliability is degraded",
-            ),
-            (
-                NVME,
-                log,
-                json!({"percentage_used": 90}),
-                "worn: it has used 90 %",
-            ),
-            (
-                NVME,
-                log,
-                json!({"percentage_used": 89, "critical_warning": "strange"}),
-                "sound",
-            ),
-            (
-                sas,
-                "/smart_status",
-                predicted,
-                "failing: FAILURE PREDICTION?THRESHOLD",
-            ),
-            (
-                sas,
-                "/scsi_grown_defect_list",
-                json!(500),
-                "worn: it has remapped",
-            ),
-            (
-                sas,
-                "/scsi_percentage_used_endurance_indicator",
-                json!(120),
-                "worn: it has used 120 %",
-            ),
+            (4, "", Some("AVAGO MR9361-8i"), Err(Unread::NoVerdict)),
+            (2, "No such device", None, Err(Unread::Unanswered)),
         ] {
-            let found = verdict(report, pointer, value);
-            assert!(found.starts_with(expected), "{expected}: {found}");
+            let smartctl = json!({"exit_status": status, "messages": [{"string": message}]});
+            let report = json!({"smartctl": smartctl, "model_name": model});
+            assert_eq!(parse(report.to_string().as_bytes()), expected, "{report}");
         }
-    }
-
-    #[test]
-    fn a_hot_disk_is_not_failing() {
-        let hot = br#"{"smartctl": {"exit_status": 8}, "smart_status": {"passed": false},
-            "nvme_smart_health_information_log": {"critical_warning": 2}}"#;
-        assert_eq!(
-            parse(hot),
-            Ok(Some(Smart {
-                has_temperature_warning: true,
-                ..Smart::default()
-            }))
-        );
-    }
-
-    #[test]
-    fn a_failed_command_differs_from_a_sleeping_disk() {
-        let exited = |status: u8| {
-            let report = json!({"smartctl": {"exit_status": status, "messages": [{"string": "no verdict"}]}});
-            parse(report.to_string().as_bytes())
-        };
-        assert_eq!(
-            [exited(0), exited(2), exited(4)],
-            [Ok(None), Err(Unread::Unanswered), Err(Unread::Unanswered)]
-        );
     }
 
     #[test]
@@ -475,7 +241,7 @@ mod tests {
             reader
                 .run(Command::new("/nonexistent/smartctl"), TIMEOUT)
                 .await,
-            Ok(None)
+            Err(Unread::NotInstalled)
         );
         assert_eq!(
             reader.run(Command::new("yes"), TIMEOUT).await,

@@ -6,15 +6,35 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{major, minor};
+use serde::{Deserialize, Serialize};
 
 use super::latency::{Kind, Load};
 use super::smart::plain;
 
 /// A disk under more layers of devices is not found.
 const MAX_LAYERS: usize = 16;
+/// Parts of the vendors and models of emulated disks. Their provider watches the real disks.
+const VIRTUAL_MODELS: [&str; 12] = [
+    "QEMU",
+    "VMware",
+    "VBOX",
+    "Msft",
+    "MSFT",
+    "Google",
+    "nvme_card",
+    "Amazon",
+    "BlockVolume",
+    "NUTANIX",
+    "LIO-ORG",
+    "scsi_debug",
+];
+
+pub(super) fn is_virtual_model(model: &str) -> bool {
+    VIRTUAL_MODELS.iter().any(|part| model.contains(part))
+}
 
 /// A physical disk.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Disk {
     /// The kernel's name, such as `sdc`.
     pub name: String,
@@ -25,6 +45,21 @@ pub(super) struct Disk {
 impl Disk {
     pub(super) fn device(&self) -> String {
         format!("/dev/{}", self.name)
+    }
+
+    pub(super) fn is_virtual(&self) -> bool {
+        let dir = Path::new("/sys/class/block").join(&self.name);
+        let mut names = ["device/vendor", "device/model"]
+            .into_iter()
+            .filter_map(|name| attribute(&dir, name));
+        self.name.starts_with("vd")
+            || self.name.starts_with("xvd")
+            || names.any(|name| is_virtual_model(&name))
+    }
+
+    /// A restart of the host can give a disk another name.
+    pub(super) fn is_same_hardware(&self, other: &Self) -> bool {
+        self.serial == other.serial && (self.serial.is_some() || self.name == other.name)
     }
 
     pub(super) fn load(&self) -> Option<Load> {

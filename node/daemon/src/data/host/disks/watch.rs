@@ -12,11 +12,13 @@ use node_store::data::pool::LvmPool;
 use node_store::lvm::replacement::mapper_name;
 use proto_cluster::cluster::{Reason, ReasonCode};
 use proto_cluster::disk_health::DiskHealth;
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::latency::{DiskLoad, Kind, Load, Pace};
-use super::smart::{Reader, Smart, Unread};
+use super::smart::{Reader, Unread};
 use super::sysfs::{Disk, disks_under};
+use super::verdict::Smart;
 use super::{Disks, Finding};
 
 /// The pause between two searches for the pools' disks.
@@ -26,7 +28,7 @@ const LATENCY_PERIOD: Duration = Duration::from_secs(60);
 const SMART_INTERVAL: Duration = Duration::from_secs(600);
 
 /// A disk under a pool. A disk under several pools is listed for each.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Watched {
     pub pool: String,
     /// The UUID of the physical volume on it, in an LVM pool.
@@ -37,7 +39,7 @@ pub(super) struct Watched {
     health: Health,
 }
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Health {
     /// The latest reading that had a verdict. A disk that stops answering is not sound for that.
     smart: Option<Smart>,
@@ -56,11 +58,12 @@ struct Probe {
 }
 
 impl Probe {
-    fn new(disk: Disk) -> Self {
+    fn new(disk: Disk, known: &[Watched]) -> Self {
+        let earlier = known.iter().find(|it| it.disk.is_same_hardware(&disk));
         Self {
             load: disk.load(),
             disk,
-            health: Health::default(),
+            health: earlier.map(|it| it.health.clone()).unwrap_or_default(),
             reader: Reader::default(),
             read_at: None,
         }
@@ -72,12 +75,16 @@ impl Probe {
         }
         self.read_at = Some(Instant::now());
         let reading = self.reader.read(&self.disk.device()).await;
-        // A disk that has never had a verdict may simply lack SMART.
-        let had_verdict = self.health.smart.is_some();
-        self.health.unread = reading
-            .clone()
-            .err()
-            .filter(|why| had_verdict || *why != Unread::Unanswered);
+        let may_lack_smart = self.health.smart.is_none() && self.disk.is_virtual();
+        self.health.unread = match &reading {
+            Err(Unread::NotInstalled | Unread::UnknownType | Unread::Unanswered)
+                if may_lack_smart =>
+            {
+                None
+            }
+            Err(why) => Some(why.clone()),
+            Ok(_) => None,
+        };
         if let Ok(Some(smart)) = reading {
             self.health.smart = Some(smart);
         }
@@ -93,6 +100,7 @@ impl Disks {
             tokio::time::sleep(SEARCH_INTERVAL).await;
             let plane = self.replicas.plane.clone();
             let before = self.watched().clone();
+            let mut known = self.known();
             let view = self.replicas.view();
             let own = view
                 .pools
@@ -104,7 +112,11 @@ impl Disks {
                 })
                 .collect();
             let search = tokio::task::spawn_blocking(move || search(&plane, &directories, &before));
-            let Ok(mut found) = search.await else {
+            let Ok(Search {
+                mut found,
+                searched,
+            }) = search.await
+            else {
                 continue;
             };
             probes.retain(|_, probe| {
@@ -115,7 +127,7 @@ impl Disks {
             for Watched { disk, .. } in found.iter().filter(|it| !it.is_missing) {
                 probes
                     .entry(disk.name.clone())
-                    .or_insert_with(|| Probe::new(disk.clone()));
+                    .or_insert_with(|| Probe::new(disk.clone(), &known));
             }
             if period_start.elapsed() >= LATENCY_PERIOD {
                 period_start = Instant::now();
@@ -137,7 +149,17 @@ impl Disks {
                     watched.health = probe.health.clone();
                 }
             }
-            *self.watched() = found;
+            known.retain(|it| {
+                let is_listed = view
+                    .pools
+                    .iter()
+                    .any(|pool| pool.node == self.replicas.node && pool.name == it.pool);
+                is_listed && it.has_findings() && !searched.iter().any(|pool| it.is_under(pool))
+            });
+            self.publish(found, known);
+            let mut faulty = self.known();
+            faulty.retain(Watched::has_findings);
+            self.memory.store(&faulty).await;
         }
     }
 
@@ -145,12 +167,24 @@ impl Disks {
         self.watched.lock().expect("not poisoned")
     }
 
+    fn publish(&self, found: Vec<Watched>, unseen: Vec<Watched>) {
+        let mut watched = self.watched();
+        *watched = found;
+        *self.memory.unseen() = unseen;
+    }
+
+    /// The watched disks, and the faulty disks that the node cannot see at present.
+    pub(super) fn known(&self) -> Vec<Watched> {
+        let watched = self.watched();
+        [watched.as_slice(), self.memory.unseen().as_slice()].concat()
+    }
+
     /// Each disk once, so that one fault gives one finding.
     fn distinct(&self) -> Vec<Watched> {
         let mut distinct: Vec<Watched> = Vec::new();
-        for watched in self.watched().iter() {
+        for watched in self.known() {
             if distinct.iter().all(|known| known.disk != watched.disk) {
-                distinct.push(watched.clone());
+                distinct.push(watched);
             }
         }
         distinct
@@ -158,21 +192,23 @@ impl Disks {
 
     /// The health of every disk under a pool.
     pub fn health(&self) -> Vec<DiskHealth> {
-        let health = |watched: Watched| DiskHealth {
-            device: watched.disk.device(),
-            serial: watched.serial().unwrap_or_default().to_owned(),
-            has_smart: watched.health.smart.is_some() && watched.health.unread.is_none(),
-            used_percent: watched
-                .health
-                .smart
-                .as_ref()
-                .and_then(|smart| smart.used_percent),
-            findings: watched
-                .findings("")
-                .iter()
-                .map(|finding| finding.reason.code)
-                .collect(),
-            pool: watched.pool,
+        let health = |watched: Watched| {
+            let smart = watched.health.smart.clone().unwrap_or_default();
+            DiskHealth {
+                device: watched.disk.device(),
+                serial: watched.serial().unwrap_or_default().to_owned(),
+                has_smart: watched.health.smart.is_some() && watched.health.unread.is_none(),
+                model: smart.model,
+                used_percent: smart.used_percent,
+                uncorrected_errors: smart.uncorrected_errors,
+                celsius: smart.celsius.filter(|_| watched.health.unread.is_none()),
+                findings: watched
+                    .findings("")
+                    .iter()
+                    .map(|finding| finding.reason.code)
+                    .collect(),
+                pool: watched.pool,
+            }
         };
         self.distinct().into_iter().map(health).collect()
     }
@@ -186,6 +222,27 @@ impl Disks {
 }
 
 impl Watched {
+    pub(super) fn is_failing(&self) -> bool {
+        self.health
+            .smart
+            .as_ref()
+            .is_some_and(|smart| smart.failure.is_some())
+    }
+
+    fn has_findings(&self) -> bool {
+        !self.findings("").is_empty()
+    }
+
+    /// The disks of a volume group are the pools `NAME.1`, `NAME.2` and so on.
+    fn is_under(&self, pool: &str) -> bool {
+        self.pool == pool
+            || self.volume.is_some()
+                && self
+                    .pool
+                    .rsplit_once('.')
+                    .is_some_and(|(name, _)| name == pool)
+    }
+
     pub(super) fn serial(&self) -> Option<&str> {
         self.health
             .smart
@@ -225,35 +282,37 @@ impl Watched {
             )];
         }
         let mut findings = Vec::new();
-        match &self.health.smart {
-            Some(Smart {
-                failure: Some(why), ..
-            }) => {
-                findings.push(finding(
-                    ReasonCode::DiskFailing,
-                    format!("is failing: {why}"),
-                    &replace,
-                ));
-            }
-            Some(Smart {
-                wear: Some(why), ..
-            }) => {
-                findings.push(finding(
-                    ReasonCode::DiskWorn,
-                    format!("is worn: {why}"),
-                    &replace,
-                ));
-            }
-            _ => {}
+        let smart = self.health.smart.clone().unwrap_or_default();
+        if let Some(why) = smart.failure {
+            findings.push(finding(
+                ReasonCode::DiskFailing,
+                format!("is failing: {why}"),
+                &replace,
+            ));
         }
-        if self
-            .health
-            .smart
-            .as_ref()
-            .is_some_and(|smart| smart.has_temperature_warning)
-        {
+        if let Some(signs) = smart.errors {
+            let next = format!(
+                "repair its volumes with `cluster scrub-volume`; if the errors grow, {replace}"
+            );
+            findings.push(finding(
+                ReasonCode::DiskErrors,
+                format!("has errors: {signs}"),
+                &next,
+            ));
+        }
+        if let Some(why) = smart.wear {
+            let next = format!("order a new disk; then {replace}");
+            findings.push(finding(
+                ReasonCode::DiskWorn,
+                format!("is worn: {why}"),
+                &next,
+            ));
+        }
+        if smart.is_hot {
             let state = "is outside its temperature range".to_owned();
-            findings.push(finding(ReasonCode::DiskWorn, state, "check its cooling"));
+            let next =
+                format!("check its cooling; `smartctl --xall {device}` shows its temperatures");
+            findings.push(finding(ReasonCode::DiskHot, state, &next));
         }
         if self.health.pace.is_slow {
             let state = "is much slower than other disks of its kind".to_owned();
@@ -264,7 +323,11 @@ impl Watched {
             ));
         }
         if let Some(why) = &self.health.unread {
-            let next = format!("try `smartctl --json --health {device}` on {node}");
+            let next = match why {
+    Unread::NotInstalled => format!("install `smartmontools` on {node}"),
+    Unread::Controller => "watch it with the controller's tool or `smartd`, and run `cluster mute-finding`".to_owned(),
+    _ => format!("try `smartctl --json --health {device}` on {node}"),
+};
             findings.push(finding(
                 ReasonCode::DiskUnmonitored,
                 format!("is not monitored: {why}"),
@@ -322,24 +385,32 @@ fn compare(probes: &mut BTreeMap<String, Probe>, loads: &[DiskLoad], remote: &[(
     }
 }
 
+struct Search {
+    found: Vec<Watched>,
+    /// The configured pools whose disks could be listed.
+    searched: Vec<String>,
+}
+
 /// Finds the disks of all pools. It blocks.
-fn search(
-    plane: &DataPlane,
-    directories: &[(String, PathBuf)],
-    before: &[Watched],
-) -> Vec<Watched> {
+fn search(plane: &DataPlane, directories: &[(String, PathBuf)], before: &[Watched]) -> Search {
     let mut found = Vec::new();
-    for pool in plane.lvm_pools() {
+    let mut searched = Vec::new();
+    for pool in plane
+        .lvm_pools()
+        .filter(|pool| pool.known_report().is_some())
+    {
+        searched.push(pool.settings().name.clone());
         search_lvm(pool, before, &mut found);
     }
-    for (pool, dir) in directories {
+    for (pool, dir) in directories.iter().filter(|(_, dir)| dir.exists()) {
+        searched.push(pool.clone());
         found.extend(
             disks_under(dir)
                 .into_iter()
                 .map(|disk| present(pool, None, disk)),
         );
     }
-    found
+    Search { found, searched }
 }
 
 fn search_lvm(pool: &LvmPool, before: &[Watched], found: &mut Vec<Watched>) {
@@ -410,7 +481,7 @@ mod tests {
                 serial: None,
                 kind: Kind::Flash,
             };
-            let mut probes = BTreeMap::from([(disk.name.clone(), Probe::new(disk))]);
+            let mut probes = BTreeMap::from([(disk.name.clone(), Probe::new(disk, &[]))]);
             for _ in 0..10 {
                 compare(
                     &mut probes,

@@ -11,7 +11,7 @@ use crate::status::{Areas, member_state};
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Asks the nodes that are up for their snapshot areas, if any volume has one.
-pub(crate) async fn sample(sampler: &Sampler, status: &ClusterStatus) -> Areas {
+pub async fn sample(sampler: &Sampler, status: &ClusterStatus) -> Areas {
     // An area outlasts the last snapshot until its sweep has ended.
     let has_areas =
         |volume: &VolumeInfo| volume.snapshots.catalogue > 0 || volume.snapshots.schedule.is_some();
@@ -36,9 +36,12 @@ pub(crate) async fn sample(sampler: &Sampler, status: &ClusterStatus) -> Areas {
             SAMPLE_TIMEOUT,
         )
         .await;
-    samples
+    let mut areas: Areas = samples
         .values()
         .flatten()
         .flat_map(|sample| &sample.replicas)
-        .collect()
+        .collect();
+    let silent = samples.iter().filter(|(_, sample)| sample.is_err());
+    areas.unanswered = silent.map(|(node, _)| *node).collect();
+    areas
 }
