@@ -3,6 +3,8 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
+use crate::live::browser::Browser;
+use crate::live::dashboard::dashboard;
 use crate::support::*;
 
 const SMARTCTL: &str = r#"#!/bin/sh
@@ -40,6 +42,14 @@ fn a_failing_disk_outlasts_a_restart_and_can_be_muted() {
     let created =
         output(cluster.command(&["create-volume", "db", "--size", "4M", "--replicas", "1"]));
     says(&stderr(&created), &["whose disk is failing"]);
+    if have("chromedriver") {
+        let (_server, address) = dashboard(&cluster, &[]);
+        let browser = Browser::start();
+        browser.open(&format!("http://{address}"));
+        browser.wait("all('.tile.warn[data-state=degraded]').length === 1");
+        browser.open(&format!("http://{address}#/disks"));
+        browser.wait("text('[aria-label=Disks] .badge.bad') === 'Failing'");
+    }
 
     says(
         &cluster.fails(&["mute-finding", "disk-hot", "--for", "1h"], 1),

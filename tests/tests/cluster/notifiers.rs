@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use serde_json::Value;
 
+use crate::live::dashboard::dashboard;
 use crate::support::*;
 
 const SECRET: &str = "s3cret-of-the-hook";
@@ -195,4 +196,32 @@ fn a_receiver_with_a_low_limit_gets_a_summary() {
     let message = wait_for("a message", || receiver.messages.lock().unwrap().pop());
     assert_eq!(message["truncated"], true);
     says(message["text"].as_str().unwrap(), &["gateway-1 is silent"]);
+}
+
+#[test]
+fn a_get_heartbeat_reaches_a_private_server_only_with_its_ca_file() {
+    let cluster = TestCluster::one_node(&["--tls"]);
+    let [ca, key] = ["state/tls/ca.crt", "state/tls/identity.key"]
+        .map(|name| cluster.home("node-1").join(name).display().to_string());
+    // The dashboard serves its files only to GET requests.
+    let (_server, address) = dashboard(&cluster, &["--tls"]);
+    let url = format!("https://{address}icon.svg");
+    let add = [
+        "add-notifier",
+        "--webhook",
+        &url,
+        "--heartbeat",
+        "1h",
+        "--get",
+    ];
+    cluster.ok(&[&add[..], &["public"]].concat());
+    cluster.fails(&["test-notifier", "public"], 1);
+    says(
+        &cluster.fails(&[&add[..], &["key", "--ca-file", &key]].concat(), 2),
+        &["certificate"],
+    );
+    cluster.ok(&[&add[..], &["private", "--ca-file", &ca]].concat());
+    wait_for("the first heartbeat", || {
+        (cluster.json(&["list-notifiers", "--json"])["notifiers"][0]["state"] == "ok").then_some(())
+    });
 }

@@ -316,3 +316,23 @@ fn a_provisional_finding_is_shown_only_if_it_lasts() {
     assert_eq!(scene.snapshot().health, Some(Health::Healthy));
     assert_eq!(scene.at(2_000).snapshot().health, Some(Health::Waiting));
 }
+
+#[test]
+fn the_disks_of_a_silent_node_keep_their_findings_but_not_their_good_health() {
+    let disk = proto_cluster::disk_health::DiskHealth {
+        has_smart: true,
+        findings: vec![proto_cluster::cluster::ReasonCode::DiskWorn],
+        ..Default::default()
+    };
+    let sample = MemberSample {
+        disks: vec![disk.clone()],
+        ..MemberSample::default()
+    };
+    let mut scene = Scene::new(status());
+    scene
+        .observed
+        .record_members(scene.now(), [(NodeId(1), Ok(sample))].into());
+    assert_eq!(scene.snapshot().members[0].disks[0], disk);
+    let shown = scene.silent_nodes(&[1]).snapshot().members[0].disks[0].clone();
+    assert_eq!((shown.has_smart, shown.findings), (false, disk.findings));
+}

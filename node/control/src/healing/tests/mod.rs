@@ -2,6 +2,7 @@
 
 mod changes;
 mod classes;
+mod disks;
 mod jobs;
 mod rebuilds;
 mod snapshots;

@@ -121,7 +121,8 @@ impl<'a> Attribute<'a> {
         // Some firmware counts up under a name that counts down. A standard figure of 0 may be a
         // constant, so the raw value must confirm it.
         let counts_up = standard.is_some_and(|used| {
-            used.abs_diff(value) <= 2 && (used > 0 || value.saturating_add(self.raw) == 100)
+            used.abs_diff(value) <= 2
+                && (used > 0 || matches!(value.saturating_add(self.raw), 99..=101))
         });
         if counts_up {
             return standard;
@@ -280,10 +281,7 @@ impl Report<'_> {
     fn errors(&self) -> Option<String> {
         let unreadable = self
             .count(PENDING, &["Current_Pending_Sector", "Pending_Sector_Count"])
-            .max(self.count(
-                OFFLINE_UNCORRECTABLE,
-                &["Offline_Uncorr", "Uncorrectable_Sector"],
-            ))
+            .max(self.count(OFFLINE_UNCORRECTABLE, &["Offline_Uncorr"]))
             .max(self.0["scsi_pending_defects"]["count"].as_u64());
         let remapped = self
             .count(REMAPPED, &["Realloc", "Retired"])
@@ -317,17 +315,23 @@ impl Report<'_> {
     }
 
     fn used_percent(&self) -> Option<u64> {
+        // Some hard disks fill in the figure for flash.
+        if self.0["rotation_rate"].as_u64().is_some_and(|rpm| rpm > 0) {
+            return None;
+        }
         let standard = items(&self.0["ata_device_statistics"]["pages"])
             .flat_map(|page| items(&page["table"]))
             .find(|entry| entry["name"] == "Percentage Used Endurance Indicator")
             .and_then(|entry| entry["value"].as_u64())
             .filter(|used| *used < ATA_ENDURANCE_UNKNOWN);
+        // A share of the life outranks a wear counter. An attribute that shows no wear may be a
+        // constant.
         let vendors = self
             .attributes()
             .filter(Attribute::is_life)
-            .filter_map(|it| it.used_percent(standard))
-            .max();
-        // An attribute that shows no wear may be a constant.
+            .filter_map(|it| Some((it.used_percent(standard)?, it.mentions(&["Life"]))))
+            .max_by_key(|&(used, is_share)| (used > 0 && is_share, used))
+            .map(|(used, _)| used);
         let ata = vendors.filter(|used| *used > 0).or(standard).or(vendors);
         self.nvme("percentage_used")
             .or(self.0["scsi_percentage_used_endurance_indicator"].as_u64())
@@ -382,6 +386,7 @@ mod tests {
             (197, "Current_Pending_Sector", 100, 1, "errors"),
             (197, "Current_Pending_ECC_Cnt", 100, 1, ""),
             (198, "Offline_Uncorrectable", 98, 200, "errors"),
+            (198, "Uncorrectable_Sector_Ct", 120, 5_000_000, ""),
             (198, "Host_Reads_GiB", 100, 200, ""),
             (187, "Reported_Uncorrect", 1, 500, "errors"),
             (187, "Reported_Uncorrect", 99, 1, ""),
@@ -407,6 +412,7 @@ mod tests {
     fn device_statistics_decide_where_an_attribute_is_ambiguous() {
         for (value, raw, used, expected) in [
             (2, 98, 1, ""),
+            (1, 100, 0, ""),
             (2, 98, 98, "worn"),
             (0, 0, 100, "worn"),
             (100, 0, 120, "worn"),
@@ -416,6 +422,8 @@ mod tests {
             let entry = json!({"name": "Percentage Used Endurance Indicator", "value": used});
             report["ata_device_statistics"] = json!({"pages": [{"table": [entry]}]});
             finds(&report, expected);
+            report["rotation_rate"] = json!(7200);
+            finds(&report, "");
         }
     }
 
