@@ -110,6 +110,9 @@ pub(crate) const GROUPS: &[Group] = &[
             "list-notifiers",
             "test-notifier",
             "remove-notifier",
+            "list-findings",
+            "mute-finding",
+            "unmute-finding",
         ],
     },
     Group {
@@ -230,6 +233,7 @@ const UNCHANGING: &[&str] = &[
     "list-repositories",
     "list-backups",
     "list-jobs",
+    "list-findings",
     "list-notifiers",
     "list-nodes",
     "show-node",

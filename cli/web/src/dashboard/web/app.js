@@ -8,6 +8,7 @@ import { h, onClick, patch } from "./dom.js";
 import * as format from "./format.js";
 import { jobsPage } from "./jobs.js";
 import { networkPage } from "./network.js";
+import { disksPage } from "./disks.js";
 import { nodePage, nodesPage, poolsPage } from "./nodes.js";
 import { notifiersPage } from "./notifiers.js";
 import { overview } from "./overview.js";
@@ -31,6 +32,7 @@ const PAGES = {
   nodes: (view, name) => (name ? nodePage(view, name) : nodesPage(view)),
   pools: poolsPage,
   network: networkPage,
+  disks: disksPage,
   initiators: (view) => initiators(view, view.snapshot.initiators),
   backups: backupsPage,
   jobs: jobsPage,
