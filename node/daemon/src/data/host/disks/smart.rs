@@ -16,6 +16,8 @@ use super::verdict::{EXIT_FAILING, Report, Smart};
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Longer output is cut off, and is then invalid.
 const MAX_OUTPUT_BYTES: u64 = 1 << 20;
+/// After a whole report, a sleeping disk skips at most this many readings, those of a day.
+const MAX_SKIPS: u32 = 144;
 /// Most characters that are kept of a text from the disk.
 const MAX_TEXT_CHARS: usize = 64;
 /// The bits of `smartctl`'s exit status for a device that cannot be opened, and for a command that
@@ -47,6 +49,8 @@ pub(super) enum Unread {
     Controller,
     #[error("its SMART is off, absent or hidden by a controller")]
     NoVerdict,
+    #[error("smartctl gets only a part of its data")]
+    Partial,
 }
 
 /// `None` if there is nothing to read: the disk is virtual, or sleeps.
@@ -57,10 +61,12 @@ pub(super) type Reading = Result<Option<Smart>, Unread>;
 pub(super) struct Reader {
     /// A process that was killed. A hung disk can keep it alive, and gets no further one meanwhile.
     killed: Option<Child>,
+    /// How many more readings a sleeping disk may skip.
+    skips_left: u32,
 }
 
 impl Reader {
-    pub(super) async fn read(&mut self, device: &str) -> Reading {
+    pub(super) async fn read(&mut self, device: &str, earlier: Option<&Smart>) -> Reading {
         let mut command = Command::new("smartctl");
         command.args([
             "--json",
@@ -70,10 +76,18 @@ impl Reader {
             "--log=error",
             "--log=selftest",
             "--log=devstat",
-            "--nocheck=standby,0",
-            device,
         ]);
-        match self.run(command, TIMEOUT).await {
+        if self.skips_left > 0 {
+            command.arg("--nocheck=standby,0");
+        }
+        command.arg(device);
+        let reading = self.run(command, TIMEOUT, earlier).await;
+        self.skips_left = match &reading {
+            Ok(Some(smart)) if !smart.is_partial => MAX_SKIPS,
+            Ok(None) => self.skips_left.saturating_sub(1),
+            _ => 0,
+        };
+        match reading {
             // A development cluster is not expected to read its host's disks.
             Err(Unread::Denied | Unread::NotInstalled) if !rustix::process::geteuid().is_root() => {
                 Ok(None)
@@ -82,7 +96,12 @@ impl Reader {
         }
     }
 
-    async fn run(&mut self, mut command: Command, timeout: Duration) -> Reading {
+    async fn run(
+        &mut self,
+        mut command: Command,
+        timeout: Duration,
+        earlier: Option<&Smart>,
+    ) -> Reading {
         if self
             .killed
             .as_mut()
@@ -116,7 +135,7 @@ impl Reader {
         };
         let finished = tokio::time::timeout(timeout, finish).await;
         match finished {
-            Ok(Ok(_)) => parse(&output),
+            Ok(Ok(_)) => parse(&output, earlier),
             Ok(Err(error)) => Err(Unread::NotRun(error.to_string())),
             Err(_) => {
                 let _ = child.start_kill();
@@ -135,7 +154,7 @@ pub(super) fn plain(text: &str) -> String {
         .collect()
 }
 
-fn parse(output: &[u8]) -> Reading {
+fn parse(output: &[u8], earlier: Option<&Smart>) -> Reading {
     let json: Value = serde_json::from_slice(output).map_err(|_| Unread::Invalid)?;
     let passed = &json["smart_status"]["passed"];
     if !json["smartctl"].is_object() || !(passed.is_boolean() || passed.is_null()) {
@@ -147,7 +166,7 @@ fn parse(output: &[u8]) -> Reading {
     let has_verdict =
         passed == false || passed == true && json["smart_support"]["available"] != false;
     if has_verdict || report.has_attributes() || report.has_exit_bit(EXIT_FAILING) {
-        return Ok(Some(report.judge()));
+        return Ok(Some(report.judge(earlier)));
     }
     let messages = json["smartctl"]["messages"].to_string();
     let is_asleep = messages.contains("Device is in ");
@@ -190,13 +209,13 @@ mod tests {
     #[test]
     fn qemus_disks_are_sound() {
         for (report, serial) in [(SATA, "sata"), (NVME, "nvme")] {
-            let smart = parse(report.as_bytes()).unwrap().unwrap();
+            let smart = parse(report.as_bytes(), None).unwrap().unwrap();
             assert_eq!(smart.serial.unwrap(), serial);
             assert_eq!(smart.failure.or(smart.errors).or(smart.wear), None);
             assert!(!smart.is_hot);
         }
-        assert_eq!(parse(VIRTIO.as_bytes()), Err(Unread::UnknownType));
-        assert_eq!(parse(WITHOUT_RAWIO.as_bytes()), Err(Unread::Denied));
+        assert_eq!(parse(VIRTIO.as_bytes(), None), Err(Unread::UnknownType));
+        assert_eq!(parse(WITHOUT_RAWIO.as_bytes(), None), Err(Unread::Denied));
     }
 
     #[test]
@@ -215,7 +234,11 @@ mod tests {
         ] {
             let smartctl = json!({"exit_status": status, "messages": [{"string": message}]});
             let report = json!({"smartctl": smartctl, "model_name": model});
-            assert_eq!(parse(report.to_string().as_bytes()), expected, "{report}");
+            assert_eq!(
+                parse(report.to_string().as_bytes(), None),
+                expected,
+                "{report}"
+            );
         }
     }
 
@@ -230,7 +253,11 @@ mod tests {
             &SATA[..SATA.len() / 2],
             strange_verdict,
         ] {
-            assert_eq!(parse(output.as_bytes()), Err(Unread::Invalid), "{output}");
+            assert_eq!(
+                parse(output.as_bytes(), None),
+                Err(Unread::Invalid),
+                "{output}"
+            );
         }
     }
 
@@ -239,18 +266,18 @@ mod tests {
         let mut reader = Reader::default();
         assert_eq!(
             reader
-                .run(Command::new("/nonexistent/smartctl"), TIMEOUT)
+                .run(Command::new("/nonexistent/smartctl"), TIMEOUT, None)
                 .await,
             Err(Unread::NotInstalled)
         );
         assert_eq!(
-            reader.run(Command::new("yes"), TIMEOUT).await,
+            reader.run(Command::new("yes"), TIMEOUT, None).await,
             Err(Unread::Invalid)
         );
         let mut hung = Command::new("sleep");
         hung.arg("600");
         assert_eq!(
-            reader.run(hung, Duration::from_millis(50)).await,
+            reader.run(hung, Duration::from_millis(50), None).await,
             Err(Unread::Slow)
         );
     }

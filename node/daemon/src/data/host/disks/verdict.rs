@@ -2,6 +2,8 @@
 //!
 //! The texts hold no figure that changes often, because raft stores each change.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -11,7 +13,8 @@ use super::smart::plain;
 const WORN_PERCENT: u64 = 90;
 /// Many sound disks have remapped fewer sectors than this.
 const MANY_REMAPPED: u64 = 100;
-/// The count of uncorrected errors never falls, and a power cut can add a few.
+/// The count of uncorrected errors never falls, and a power cut can add a few. Fewer than this
+/// count only once the node has seen their number grow.
 const MANY_UNCORRECTED: u64 = 10;
 /// The bits of NVMe's Critical Warning, from bit 0 (NVM Express Base Specification, SMART / Health
 /// Information).
@@ -27,6 +30,17 @@ const NVME_TEMPERATURE: u64 = 1 << 1;
 /// The bits of `smartctl`'s exit status for a failed health check, and for a pre-failure attribute
 /// at its threshold. Bit 5 is about the past, and bit 6 also counts bad cables and unknown commands.
 pub(super) const EXIT_FAILING: u64 = 0b1_1000;
+const EXIT_COMMAND_FAILED: u64 = 1 << 2;
+/// The parts of a report that findings rest on. Each comes from a command that can fail by itself.
+const SECTIONS: [&str; 7] = [
+    "smart_status",
+    "ata_smart_attributes",
+    "ata_smart_self_test_log",
+    "ata_device_statistics",
+    "nvme_smart_health_information_log",
+    "scsi_error_counter_log",
+    "scsi_grown_defect_list",
+];
 /// The bit for a failed self-test that no later extended test has outdated.
 const EXIT_SELF_TEST: u64 = 1 << 7;
 /// The ASC and ASCQ of WARNING - SPECIFIED TEMPERATURE EXCEEDED.
@@ -50,6 +64,7 @@ const WEAR_COUNTING_UP: u64 = 230;
 
 /// What a disk says about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub(super) struct Smart {
     pub serial: Option<String>,
     pub model: Option<String>,
@@ -63,6 +78,12 @@ pub(super) struct Smart {
     /// The part of its rated endurance that it has used. It can exceed 100.
     pub used_percent: Option<u64>,
     pub uncorrected_errors: Option<u64>,
+    /// The node has seen that count grow.
+    pub has_new_errors: bool,
+    /// The [`SECTIONS`] that its reports have had.
+    pub sections: BTreeSet<String>,
+    /// The latest report lacked a section.
+    pub is_partial: bool,
     #[serde(skip)]
     pub celsius: Option<i64>,
 }
@@ -145,27 +166,52 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-/// A count that is rounded down to a power of ten.
+/// Rounds a count down to its first digit.
 fn at_least(count: u64, noun: &str) -> String {
-    match 10_u64.pow(count.max(1).ilog10()) {
-        1 => format!("at least 1 {noun}"),
-        rounded => format!("at least {rounded} {noun}s"),
-    }
+    let unit = 10_u64.pow(count.max(1).ilog10());
+    format!("{noun} (at least {})", count - count % unit)
 }
 
 impl Report<'_> {
-    pub(super) fn judge(&self) -> Smart {
-        Smart {
-            serial: self.text("serial_number"),
+    /// `earlier` is the last verdict on this device. Its findings stay if this report lacks a
+    /// section that it had.
+    pub(super) fn judge(&self, earlier: Option<&Smart>) -> Smart {
+        let serial = self.text("serial_number");
+        let earlier = earlier
+            .filter(|it| serial.is_none() || it.serial == serial)
+            .cloned()
+            .unwrap_or_default();
+        let uncorrected_errors = self.uncorrected_errors().or(earlier.uncorrected_errors);
+        let has_new_errors = earlier.has_new_errors
+            || earlier.uncorrected_errors.is_some()
+                && uncorrected_errors > earlier.uncorrected_errors;
+        let lacks_attributes = self.0["device"]["protocol"] == "ATA"
+            && self.has_exit_bit(EXIT_COMMAND_FAILED)
+            && !self.has_attributes();
+        let sections = SECTIONS.into_iter().filter(|name| !self.0[*name].is_null());
+        let mut smart = Smart {
+            serial: serial.or(earlier.serial),
             model: self.model(),
             failure: self.failure(),
-            errors: self.errors(),
+            errors: self.errors(if has_new_errors { 1 } else { MANY_UNCORRECTED }),
             wear: self.wear(),
             is_hot: self.warns_of_heat() || self.exceeds_temperature_limit(),
             used_percent: self.used_percent(),
-            uncorrected_errors: self.uncorrected_errors(),
+            uncorrected_errors,
+            has_new_errors,
+            sections: sections.map(str::to_owned).collect(),
+            is_partial: lacks_attributes,
             celsius: self.celsius(),
+        };
+        if !earlier.sections.is_subset(&smart.sections) {
+            smart.is_partial = true;
+            smart.sections.extend(earlier.sections);
+            smart.failure = smart.failure.or(earlier.failure);
+            smart.errors = smart.errors.or(earlier.errors);
+            smart.wear = smart.wear.or(earlier.wear);
+            smart.is_hot |= earlier.is_hot;
         }
+        smart
     }
 
     pub(super) fn model(&self) -> Option<String> {
@@ -278,7 +324,7 @@ impl Report<'_> {
             .or(self.count(UNCORRECTED, &["Uncorr", "_UE_"]))
     }
 
-    fn errors(&self) -> Option<String> {
+    fn errors(&self, least_uncorrected: u64) -> Option<String> {
         let unreadable = self
             .count(PENDING, &["Current_Pending_Sector", "Pending_Sector_Count"])
             .max(self.count(OFFLINE_UNCORRECTABLE, &["Offline_Uncorr"]))
@@ -288,13 +334,13 @@ impl Report<'_> {
             .or(self.0["scsi_grown_defect_list"].as_u64());
         let mut signs = Vec::new();
         for (count, least, noun) in [
-            (unreadable, 1, "unreadable sector"),
+            (unreadable, 1, "unreadable sectors"),
             (
                 self.uncorrected_errors(),
-                MANY_UNCORRECTED,
-                "uncorrected error",
+                least_uncorrected,
+                "uncorrected errors",
             ),
-            (remapped, MANY_REMAPPED, "remapped sector"),
+            (remapped, MANY_REMAPPED, "remapped sectors"),
         ] {
             if let Some(count) = count
                 && count >= least
@@ -361,7 +407,7 @@ mod tests {
     /// Asserts the kinds of findings, such as `errors worn`.
     #[track_caller]
     fn finds(report: &Value, expected: &str) {
-        let smart = Report(report).judge();
+        let smart = Report(report).judge(None);
         let kinds = [
             ("failing", smart.failure.is_some()),
             ("errors", smart.errors.is_some()),
@@ -507,5 +553,29 @@ mod tests {
     fn a_disks_own_words_stay_on_one_line() {
         let report = json!({"smart_status": {"passed": false, "scsi": {"ie_string": "A\nB"}}});
         assert_eq!(Report(&report).failure().unwrap(), "A?B");
+    }
+
+    #[test]
+    fn only_a_whole_report_ends_a_finding() {
+        let pending = |count| ata(197, "Current_Pending_Sector", 100, count);
+        let mut smart = Report(&pending(1999)).judge(None);
+        for _ in 0..2 {
+            smart = Report(&json!({"smartctl": {"exit_status": 4}})).judge(Some(&smart));
+            assert!(smart.is_partial);
+            assert_eq!(
+                smart.errors.as_deref(),
+                Some("unreadable sectors (at least 1000)")
+            );
+        }
+        assert_eq!(Report(&pending(0)).judge(Some(&smart)).errors, None);
+    }
+
+    #[test]
+    fn a_few_errors_count_once_they_have_grown() {
+        let mut smart = Smart::default();
+        for (count, is_found) in [(2, false), (2, false), (3, true), (3, true)] {
+            smart = Report(&ata(187, "Reported_Uncorrect", 99, count)).judge(Some(&smart));
+            assert_eq!(smart.errors.is_some(), is_found, "{count}");
+        }
     }
 }

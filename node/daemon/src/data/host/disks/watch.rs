@@ -74,7 +74,10 @@ impl Probe {
             return;
         }
         self.read_at = Some(Instant::now());
-        let reading = self.reader.read(&self.disk.device()).await;
+        let reading = self
+            .reader
+            .read(&self.disk.device(), self.health.smart.as_ref())
+            .await;
         let may_lack_smart = self.health.smart.is_none() && self.disk.is_virtual();
         self.health.unread = match &reading {
             Err(Unread::NotInstalled | Unread::UnknownType | Unread::Unanswered)
@@ -83,6 +86,7 @@ impl Probe {
                 None
             }
             Err(why) => Some(why.clone()),
+            Ok(Some(smart)) if smart.is_partial => Some(Unread::Partial),
             Ok(_) => None,
         };
         if let Ok(Some(smart)) = reading {
