@@ -173,8 +173,8 @@ fn qemu_copies_an_image_while_two_nodes_die() {
         ])
         .spawn()
         .expect("qemu-img is there");
-    // Kill the nodes while the copy is writing.
-    let written = || cluster.conditions(VOLUME).len() == 15 && taken(&cluster) > 8 << 20;
+    // Kill the nodes while the copy is writing. The logs of five replicas take 20 MiB.
+    let written = || cluster.conditions(VOLUME).len() == 15 && taken(&cluster) > 28 << 20;
     wait_for("the copy to be under way", || written().then_some(()));
     cluster.kill("node-2");
     let at = taken(&cluster);

@@ -183,7 +183,7 @@ async fn status_names_what_is_wrong_with_a_directory_pool() {
         (cluster.json(&["status", "--json"])["why"] == json!([])).then_some(())
     });
     cluster.ok(&["create-volume", "tank", "--size", "32MiB", "--stripes", "1"]);
-    fs::write(required.join("other"), vec![1; 36 << 20]).unwrap();
+    fs::write(required.join("other"), vec![1; 32 << 20]).unwrap();
     let load = Load::idle(cluster.load_spec("tank", 29)).await.unwrap();
     load.write(0..8 << 20).await.unwrap();
     await_finding(&cluster, "DEGRADED", &["volume tank", "node-2", "is full"]);

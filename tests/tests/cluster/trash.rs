@@ -51,8 +51,9 @@ async fn trash_keeps_data_and_snapshots_until_their_room_is_needed() {
     run(&cluster, "create-snapshot db --name first");
     disk.write(2, MIB, MIB).await;
     let current = disk.close().await;
+    // The write log takes another 4 MiB.
     assert!(
-        wait_space(&cluster, "used_bytes", 4 * MIB) < 32 * MIB,
+        wait_space(&cluster, "used_bytes", 8 * MIB) < 32 * MIB,
         "unwritten blocks take no space"
     );
     wait_space(&cluster, "snapshot_bytes", 1);

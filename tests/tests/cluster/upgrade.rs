@@ -258,6 +258,43 @@ async fn writes_that_are_only_in_the_logs_of_layout_5_are_read_offline_and_repla
     );
 }
 
+/// The same writes as in `tests/fixtures/make-cluster-layout-7`.
+#[test]
+fn a_crashed_cluster_of_layout_7_is_read_offline_and_replayed() {
+    let image = |len: usize, writes: &[(u8, usize, usize)]| {
+        let mut image = vec![0; len];
+        for (byte, offset_kib, len_kib) in writes {
+            image[offset_kib << 10..][..len_kib << 10].fill(*byte);
+        }
+        image
+    };
+    let one = vec![1; MIB];
+    let db = image(MIB, &[(1, 0, 1024), (2, 4, 8)]);
+    let writes = [
+        (1, 0, 3584),
+        (2, 3072, 4),
+        (3, 4, 12),
+        (4, 4092, 4),
+        (5, 1024, 128),
+    ];
+    let logged = image(4 * MIB, &writes);
+    let cluster = unpack_fixture("layout-7");
+    assert_eq!(layouts(&cluster), [7].into());
+    let compare = || {
+        assert!(read_offline(&cluster, &["--volume=logged"]) == logged);
+        assert!(read_offline(&cluster, &["--volume=db"]) == db);
+        assert!(read_offline(&cluster, &["--volume=db", "--snapshot=one"]) == one);
+    };
+    compare();
+    cluster.dev_up(&[]);
+    for volume in ["db", "logged"] {
+        cluster.wait_in_sync(volume);
+        cluster.verify(volume);
+    }
+    cluster.down();
+    compare();
+}
+
 /// The layouts of all replicas, as their superblocks have them. An unreadable one counts as 0.
 fn layouts(cluster: &TestCluster) -> BTreeSet<u32> {
     let entries = |dir: std::path::PathBuf| dir.read_dir().unwrap().map(|it| it.unwrap().path());
