@@ -7,6 +7,7 @@ mod access;
 mod adoption;
 mod api;
 mod api_tokens;
+mod appends;
 mod backups;
 mod bad_input;
 mod bench;

@@ -15,6 +15,7 @@
 
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut};
+use std::ops::Range;
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -34,14 +35,16 @@ use super::medium::Medium;
 use super::open::{IfMissing, IoMode, open_private};
 use super::tamper::Observed;
 use super::{container, device};
-use crate::replica::layout::Layout;
+use crate::replica::layout::{Layout, PAGE};
 use crate::replica::{DiskData, DiskIo, FileKind, FileLengths, Format, ReplicaIds};
 
 /// How long to wait for another process's lock, so that a killed process's last I/O can complete.
 pub(super) const LOCK_WAIT: Duration = Duration::from_secs(2);
 
-/// The `statfs` type of tmpfs.
+/// The `statfs` types of file systems.
 const TMPFS: u64 = 0x0102_1994;
+const EXT4: u64 = 0xef53;
+const XFS: u64 = 0x5846_5342;
 
 /// Extensions of a layout 4 container, of its snapshot area, and of the descriptor of a layout 3
 /// replica.
@@ -780,6 +783,24 @@ impl FilePair {
         self.in_memory
     }
 
+    /// The first blocks of this range of the data extent, as far as they are a hole in a container
+    /// file with direct I/O. A write in flight may not show yet.
+    pub(crate) fn hole_in(&self, range: Range<u64>) -> Option<Range<u64>> {
+        let is_sparse_file = self.container.as_ref().is_some_and(|it| it.in_directory);
+        if !is_sparse_file
+            || !self.direct
+            || self.is_block_device()
+            || !is_on_ext4_or_xfs(&self.data)
+        {
+            return None;
+        }
+        let start = container::DATA_OFFSET + range.start;
+        let next_data = rustix::fs::seek(&self.data, SeekFrom::Data(start)).ok()?;
+        let hole_end = range.start + next_data.checked_sub(start)? / PAGE * PAGE;
+        let end = hole_end.min(range.end).min(self.layout.data_len());
+        (range.start < end).then_some(range.start..end)
+    }
+
     /// Copies a write into the page cache. Returns `None` if it needs direct I/O. Only the data
     /// thread may call this; see `log_cache`.
     pub(crate) fn write_cached(
@@ -813,6 +834,12 @@ impl FilePair {
             }
         }
     }
+}
+
+/// These file systems overwrite in place, report holes exactly, and keep buffered and direct I/O
+/// coherent.
+pub(super) fn is_on_ext4_or_xfs(file: &File) -> bool {
+    rustix::fs::fstatfs(file).is_ok_and(|fs| matches!(u64::try_from(fs.f_type), Ok(EXT4 | XFS)))
 }
 
 /// Writes with `RWF_DSYNC`, which syncs only this range, and uses FUA where the disk has it.

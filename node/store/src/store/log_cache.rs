@@ -13,13 +13,12 @@ use std::fs::File;
 use std::os::fd::AsRawFd;
 use std::sync::OnceLock;
 
+use super::file::is_on_ext4_or_xfs;
 use crate::replica::layout::PAGE;
 
 /// The largest write that is cached. A larger one fills the log, and must find out at once whether
 /// the pool has space.
 pub(super) const MAX_CACHED_BYTES: usize = 512 << 10;
-/// The `statfs` types of ext4 and XFS, which overwrite in place and keep both kinds of I/O coherent.
-const FILE_SYSTEMS: [u64; 2] = [0xef53, 0x5846_5342];
 
 /// A second descriptor of the container, without `O_DIRECT`. The first cached record opens it.
 #[derive(Debug, Default)]
@@ -29,10 +28,7 @@ impl LogCache {
     /// `None` if the records must use direct I/O too.
     pub(super) fn open(&self, container: &File, is_device: bool) -> Option<&File> {
         let reopen = || {
-            let is_suitable = is_device
-                || rustix::fs::fstatfs(container).is_ok_and(|fs| {
-                    u64::try_from(fs.f_type).is_ok_and(|kind| FILE_SYSTEMS.contains(&kind))
-                });
+            let is_suitable = is_device || is_on_ext4_or_xfs(container);
             if !is_suitable || rustix::param::page_size() as u64 != PAGE {
                 return None;
             }

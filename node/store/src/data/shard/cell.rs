@@ -15,6 +15,7 @@ use proto_cluster::stats::ReplicaSample;
 use proto_frame::frame::Code;
 use tokio::sync::oneshot;
 
+use super::appends::Appends;
 use super::command::{Failed, How, OpenWaiter};
 use super::counters::DiskCounters;
 use super::sweeps::Sweeping;
@@ -41,6 +42,7 @@ pub(in crate::data) struct ReplicaCell {
     spec: ReplicaSpec,
     inner: RefCell<Inner>,
     counters: RefCell<DiskCounters>,
+    appends: RefCell<Appends>,
     sweeping: RefCell<Option<Sweeping>>,
     intactness: Arc<Intactness>,
 }
@@ -146,6 +148,7 @@ impl ReplicaCell {
             spec,
             inner: RefCell::new(inner),
             counters: RefCell::default(),
+            appends: RefCell::default(),
             sweeping: RefCell::default(),
             intactness,
         }
@@ -153,6 +156,10 @@ impl ReplicaCell {
 
     pub(super) fn counters(&self) -> RefMut<'_, DiskCounters> {
         self.counters.borrow_mut()
+    }
+
+    pub(super) fn appends(&self) -> RefMut<'_, Appends> {
+        self.appends.borrow_mut()
     }
 
     pub(super) fn sweeping(&self) -> RefMut<'_, Option<Sweeping>> {

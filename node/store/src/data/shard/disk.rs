@@ -1,6 +1,7 @@
 //! A data thread's disk operations, from a core's request to its completion.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::rc::Rc;
 
 use rustc_hash::FxHashMap;
@@ -8,15 +9,39 @@ use tokio::sync::Notify;
 
 use super::cell::ReplicaCell;
 use super::counters::Counted;
-use crate::replica::{DiskData, DiskError, DiskIo, OpId};
+use crate::replica::{DiskData, DiskError, DiskIo, FileKind, OpId};
 use crate::store::{Engine, Finished, ReplicaFiles};
 
 type Completion = (Rc<ReplicaCell>, OpId, Result<DiskData, DiskError>);
 
+/// An operation in the engine.
+struct Running {
+    cell: Rc<ReplicaCell>,
+    op: OpId,
+    counted: Counted,
+    /// The bytes of the data extent that it writes; empty for any other operation.
+    written: Range<u64>,
+}
+
+/// A write of zeroes into a hole; see [`super::appends`]. It changes no contents, provided that no
+/// other write of its range is in flight with it. The core does not know of it.
+struct Fill {
+    number: u64,
+    cell: Rc<ReplicaCell>,
+    range: Range<u64>,
+    /// The core's writes of that range. Its limit on requests bounds their number (R11).
+    waiting: Vec<(OpId, DiskIo)>,
+}
+
+fn overlaps(a: &Range<u64>, b: &Range<u64>) -> bool {
+    a.start < b.end && b.start < a.end
+}
+
 pub(super) struct DiskQueue {
     engine: Engine,
     /// Operations in the engine, by the number that they were submitted with.
-    running: FxHashMap<u64, (Rc<ReplicaCell>, OpId, Counted)>,
+    running: FxHashMap<u64, Running>,
+    fill: Option<Fill>,
     last_number: u64,
     /// Completions that the cores have not received yet.
     completed: VecDeque<Completion>,
@@ -33,6 +58,7 @@ impl DiskQueue {
         Self {
             engine,
             running: FxHashMap::default(),
+            fill: None,
             last_number: 0,
             completed: VecDeque::new(),
             finished: Vec::new(),
@@ -52,6 +78,25 @@ impl DiskQueue {
     }
 
     fn start(&mut self, cell: &Rc<ReplicaCell>, op: OpId, io: DiskIo) {
+        let mut written = 0..0;
+        match &io {
+            DiskIo::Write {
+                file: FileKind::Data,
+                offset,
+                bytes,
+            } => written = *offset..offset + bytes.len() as u64,
+            DiskIo::Sync { .. } | DiskIo::Commit { .. } => cell.appends().on_sync(),
+            _ => {}
+        }
+        if let Some(fill) = &mut self.fill
+            && Rc::ptr_eq(&fill.cell, cell)
+            && overlaps(&fill.range, &written)
+        {
+            return fill.waiting.push((op, io));
+        }
+        if !written.is_empty() {
+            self.fill_ahead(cell, &written);
+        }
         let files = cell.core_files();
         let counted = cell.counters().begin(&io);
         if let Some(result) = self.engine.run_inline(&files, &io) {
@@ -63,9 +108,63 @@ impl DiskQueue {
             unreachable!("I/O on memory always runs inline")
         };
         self.last_number += 1;
-        self.running
-            .insert(self.last_number, (cell.clone(), op, counted));
+        let running = Running {
+            cell: cell.clone(),
+            op,
+            counted,
+            written,
+        };
+        self.running.insert(self.last_number, running);
         self.engine.submit(self.last_number, pair, io);
+    }
+
+    /// Starts a fill behind a write, if that continues a growing log.
+    fn fill_ahead(&mut self, cell: &Rc<ReplicaCell>, written: &Range<u64>) {
+        let Some(wanted) = cell.appends().on_write(written) else {
+            return;
+        };
+        let conflicts = |it: &Running| Rc::ptr_eq(&it.cell, cell) && overlaps(&it.written, &wanted);
+        if self.fill.is_some() || self.running.values().any(conflicts) {
+            return;
+        }
+        let Some(ReplicaFiles::File(pair)) = cell.files() else {
+            return;
+        };
+        let Some(range) = pair.hole_in(wanted) else {
+            return;
+        };
+        let zeroes = DiskIo::Write {
+            file: FileKind::Data,
+            offset: range.start,
+            bytes: vec![0; (range.end - range.start) as usize].into(),
+        };
+        cell.io_started();
+        self.last_number += 1;
+        self.engine.submit(self.last_number, &pair, zeroes);
+        self.fill = Some(Fill {
+            number: self.last_number,
+            cell: cell.clone(),
+            range,
+            waiting: Vec::new(),
+        });
+    }
+
+    /// Starts the writes that have waited, if the fill has ended. A failed fill only leaves a hole.
+    fn end_fill(&mut self) {
+        let has_ended = |fill: &mut Fill| {
+            self.finished
+                .iter()
+                .any(|(number, _)| *number == fill.number)
+        };
+        let Some(fill) = self.fill.take_if(has_ended) else {
+            return;
+        };
+        self.finished.retain(|(number, _)| *number != fill.number);
+        for (op, io) in fill.waiting {
+            self.start(&fill.cell, op, io);
+        }
+        fill.cell.io_completed();
+        fill.cell.finish_close();
     }
 
     /// Collects completions, and returns whether there are any.
@@ -74,13 +173,16 @@ impl DiskQueue {
     /// runs, and only then may a sync block the thread.
     pub(super) fn poll(&mut self, send_replies: impl FnOnce()) -> bool {
         self.engine.reap(&mut self.finished);
+        self.end_fill();
         if self.completed.is_empty() && self.finished.is_empty() {
             self.engine.kick();
             send_replies();
             self.engine.sync_here(&mut self.finished);
         }
         for (number, result) in self.finished.drain(..) {
-            let (cell, op, counted) = self
+            let Running {
+                cell, op, counted, ..
+            } = self
                 .running
                 .remove(&number)
                 .expect("a completed operation was submitted");
@@ -122,7 +224,8 @@ impl DiskQueue {
     pub(super) fn is_idle_except_for_areas(&self) -> bool {
         self.running
             .values()
-            .all(|(.., counted)| counted.is_area_change())
+            .all(|running| running.counted.is_area_change())
+            && self.fill.is_none()
             && self.completed.is_empty()
             && self.background.is_empty()
     }

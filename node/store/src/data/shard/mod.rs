@@ -12,9 +12,11 @@
 //! - `relay`: relayed writes;
 //! - `disk`: disk operations in flight;
 //! - `counters`: their statistics;
+//! - `appends`: where to allocate file space ahead of a growing log;
 //! - `growth`: growing the storage under a paused core;
 //! - `sweeps`: the pool space that a deleted snapshot's sweep may hold.
 
+mod appends;
 mod cell;
 mod command;
 mod connections;

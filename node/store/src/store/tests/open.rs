@@ -371,6 +371,8 @@ async fn a_block_device_is_exclusive_returns_space_and_has_a_cache_generation_pe
             ),
             Err(FileProblem::Locked { .. })
         ));
+        replica.convert();
+        replica.write(5, 1, 1);
         replica.write(256, 256, 2);
         let taken = || backing.metadata().unwrap().blocks() * 512;
         let before = taken();
