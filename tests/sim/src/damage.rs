@@ -25,12 +25,19 @@ pub enum GatewayFate {
 }
 
 impl World {
+    /// A violation stops the run, perhaps without a session. This and the next then do nothing.
     pub(crate) fn write_and_wait(&mut self, block: u64, count: u64, fua: bool) {
+        if self.failure().is_some() {
+            return;
+        }
         self.write(0, 0, block, count, fua);
         self.await_replies();
     }
 
     pub(crate) fn read_and_wait(&mut self, block: u64, count: u64) {
+        if self.failure().is_some() {
+            return;
+        }
         self.read(1, 0, block, count);
         self.await_replies();
     }

@@ -357,7 +357,8 @@ pub fn plan(mutant: Mutant) -> Plan {
             world.restart_the_only_replica(Stop::PowerCut, GatewayFate::IsKilled)
         }),
         Mutant::LapBypassed | Mutant::JournalNotReplayed => {
-            plan(LOST).scattered(World::cut_power_after_a_retired_lap)
+            plan(&[Register, Durable, Medium, CleanMeansEqual, OldContents])
+                .scattered(World::cut_power_after_a_retired_lap)
         }
         Mutant::TornBlockUnlisted => {
             plan(&[Medium, Register]).scattered(World::tear_large_overwrites)

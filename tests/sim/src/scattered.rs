@@ -42,20 +42,25 @@ impl World {
     }
 
     fn recover_and_read(&mut self) {
-        self.await_full_redundancy();
+        self.until("it serves again", |w| w.is_serving());
         self.read_and_wait(0, 128);
         self.read_and_wait(FAR, 64);
+        self.await_full_redundancy();
     }
 
     /// W4, W8, W10: the power fails after a lap has gone to the checksum journal, and again after a
-    /// large write has replaced logged blocks.
+    /// write of zeroes has replaced logged blocks.
     pub fn cut_power_after_a_retired_lap(&mut self) {
         self.open_with_data();
         for is_replaced in [false, true] {
             self.write_and_wait(5, 1, true);
             self.write_and_wait(FAR + 5, 1, true);
+            if self.failure().is_some() {
+                return;
+            }
             if is_replaced {
-                self.write_and_wait(0, 128, true);
+                self.zero(0, 0, 0, 64, true, false);
+                self.await_replies();
             } else {
                 self.until("the lap is journaled", |w| {
                     w.replicas
@@ -75,6 +80,8 @@ impl World {
         self.kill_node(1, false);
         self.kill_node(2, false);
         self.until("only node 0 is left", |w| w.in_sync() == [0]);
+        // The other replicas must have no copy that matches the stored checksums.
+        self.write_and_wait(0, 128, true);
         let replica = self.replicas_of(0)[0];
         let old = self.replicas[replica].block(32, false).cloned();
         self.write(0, 0, 32, 64, false);
@@ -107,6 +114,24 @@ impl World {
         self.boot(&[0, 1, 2]);
         self.recover_and_read();
         self.read_and_wait(lost, 1);
+    }
+
+    /// W8: one node loses the only record of a durable write, and so has no suspect region.
+    pub fn damage_the_only_record(&mut self) {
+        self.open_with_data();
+        let block = FAR + 100;
+        self.write_and_wait(block, 1, true);
+        self.cut_power_with_the_gateway();
+        let replica = self.replicas_of(0)[0];
+        let disk = &mut self.replicas[replica].disk;
+        let data = disk.log_page_of(block).expect("the block is logged");
+        assert!(
+            disk.flip_in_log(data - 1, &mut self.env.rng),
+            "the record is at rest"
+        );
+        self.boot(&[0, 1, 2]);
+        self.recover_and_read();
+        self.read_and_wait(block, 1);
     }
 
     /// W8: a replica is away while the others retire the record of a write, and then lose power.

@@ -214,6 +214,7 @@ mod tests {
             history: None,
             torn: None,
             defers_marks: false,
+            min_dirty: 0,
         };
         let label = Label {
             superblock,

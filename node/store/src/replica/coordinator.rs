@@ -39,6 +39,7 @@ use super::journal::Journal;
 use super::layout::Layout;
 use super::log::Log;
 use super::map::MapCache;
+use super::mark_count::MarkCount;
 use super::open::{Opener, Opening};
 use super::ops::{Body, FoldOp, Next, RecomputeOp, RelocateOp, Repairs};
 use super::phase::Phase;
@@ -68,6 +69,7 @@ pub struct ReplicaCore {
     changes: Changes,
     dirty: DirtyLog,
     deferral: Deferral,
+    mark_count: MarkCount,
     recent: Recent,
     map: MapCache,
     flush: Flusher,
@@ -133,6 +135,7 @@ impl ReplicaCore {
             history: None,
             torn: None,
             defers_marks: false,
+            min_dirty: 0,
         };
         Self {
             config,
@@ -153,6 +156,7 @@ impl ReplicaCore {
             changes: Changes::default(),
             dirty: DirtyLog::new(&layout),
             deferral: Deferral::default(),
+            mark_count: MarkCount::default(),
             recent: Recent::default(),
             map: MapCache::new(config.map_cache_pages, layout.map_pages),
             flush: Flusher::default(),
@@ -342,6 +346,12 @@ impl ReplicaCore {
             let may_log = pass.is_some() && self.log.has_laps();
             self.flushed(pass, out);
             let may_sweep = self.advance_history(out);
+            self.mark_count.advance(
+                self.now,
+                self.is_ending,
+                &mut self.superblock,
+                &mut self.dirty,
+            );
             self.deferral.advance(
                 self.now,
                 self.is_ending,

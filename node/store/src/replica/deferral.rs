@@ -13,7 +13,7 @@ use super::superblock::Superblock;
 const MIN_MISSES: u32 = 3;
 const MISS_WINDOW_MS: u64 = 3_000;
 /// It ends after this long without a write that needs it.
-const IDLE_MS: u64 = 10_000;
+const IDLE_MS: u64 = 3_000;
 /// Scattered writes soon make all of a replica of up to this size dirty, so it never defers.
 const SMALL_REGIONS: u64 = 64;
 

@@ -224,6 +224,10 @@ impl DirtyLog {
         &self.regions.suspect
     }
 
+    pub(super) fn durable_marks(&self) -> u64 {
+        self.regions.durable.ones()
+    }
+
     pub(super) fn is_durable(&self, region: u64) -> bool {
         self.regions.durable.get(region)
     }

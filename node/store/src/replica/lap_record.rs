@@ -73,6 +73,11 @@ impl Position {
     }
 }
 
+/// Whether this page of the log belongs to a lap.
+pub(super) fn is_lap_page(layout: &Layout, page: u64) -> bool {
+    (LAPS_START..LAPS_START + 2 * half_pages(layout)).contains(&page)
+}
+
 /// Most pages in one lap. A larger replica needs more of the log for its page versions.
 pub(super) fn half_pages(layout: &Layout) -> u64 {
     (FLOOR_PAGES[1] - LAPS_START - table_pages(layout)) / 2
@@ -339,13 +344,13 @@ pub struct LapContents {
     /// The checksum journal. These blocks are allocated and have their data in place, whatever the
     /// block map says. An entry in `blocks` is newer.
     pub checksums: BTreeMap<u64, u32>,
-    /// The blocks of the overwrites that have finished, with their records.
+    /// The blocks that need no replay, with their records: finished overwrites, and torn data.
     settled: Vec<(Position, u64)>,
     pub(super) floor: u64,
 }
 
 impl LapContents {
-    /// The blocks that the records name, without the overwrites that finished and have a record
+    /// The blocks that the records name, without those that need no replay and have a record
     /// before `from`.
     pub(super) fn named_blocks(&self, from: Position) -> impl Iterator<Item = u64> {
         let settled = self
@@ -411,6 +416,8 @@ pub fn read(format_id: Uuid, layout: &Layout, page: impl Fn(u64) -> Option<Bytes
                     data,
                 };
                 contents.blocks.insert(block, logged);
+            } else {
+                contents.settled.push((header.position, block));
             }
         }
         if header.position >= settled {

@@ -16,6 +16,7 @@
 //! | `attach` | fencing (R1) |
 //! | `dirty_log` | dirty bits, and the metadata pass that makes them durable (R5) |
 //! | `deferral` | when a write need not wait for its dirty bit (W9) |
+//! | `mark_count` | noticing a lost write of the dirty bitmap (W7) |
 //! | `recent` | the blocks that a recovery compares (W12) |
 //! | `changes` | when a dirty bit may be cleared (R6) |
 //! | `map` | the cache of allocation bits and checksums (R10) |
@@ -81,6 +82,7 @@ pub mod layout;
 mod log;
 pub mod log_record;
 mod map;
+mod mark_count;
 pub(crate) mod offline;
 mod open;
 mod ops;

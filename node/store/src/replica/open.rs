@@ -81,6 +81,9 @@ pub(super) struct Opening {
     log: Option<LogReader>,
     /// The pages of a log of layout 7 that have been read, and then its intents.
     lap_pages: Vec<Bytes>,
+    /// A longer read has failed, so the pages below this one are read singly.
+    single_pages_until: u64,
+    has_unread_log_page: bool,
     intents: Vec<Intent>,
     /// With the results of its reads in flight.
     history: Option<(Loader, Vec<ReadResult>)>,
@@ -153,6 +156,8 @@ impl Opening {
             keeps_map: false,
             log: None,
             lap_pages: Vec::new(),
+            single_pages_until: 0,
+            has_unread_log_page: false,
             intents: Vec::new(),
             history: None,
             report,
@@ -299,6 +304,7 @@ impl Opener<'_> {
                     .as_mut()
                     .expect("it is being read")
                     .feed(&bytes.into()),
+                Err(_) if self.superblock.torn.is_some() && self.skip_unread_log_page() => {}
                 other => {
                     let error = other.err().unwrap_or(DiskError::Io);
                     return self.fail(OpenError::Disk {
@@ -699,6 +705,22 @@ impl Opener<'_> {
         );
     }
 
+    /// A read of the log of layout 7 has failed. Returns whether opening can go on, by reading single
+    /// pages or by taking one for damaged. A lap can have records unless the replica stopped cleanly.
+    fn skip_unread_log_page(&mut self) -> bool {
+        let page = self.state.lap_pages.len() as u64;
+        if page >= self.state.single_pages_until {
+            self.state.single_pages_until = page + PIECE_PAGES;
+            return true;
+        }
+        self.state.has_unread_log_page = true;
+        self.state
+            .lap_pages
+            .push(Bytes::from_static(&[0; PAGE as usize]));
+        !lap_record::is_lap_page(self.disk.layout(), page)
+            || self.state.clean_stop == Some(self.superblock.generation)
+    }
+
     /// Reads the next part of a log of layout 7. After the last part, it takes the records and the
     /// page versions.
     fn read_laps(&mut self, out: &mut Vec<Output>) {
@@ -706,7 +728,12 @@ impl Opener<'_> {
         if read < LOG_PAGES {
             self.state.stage = Stage::Log;
             self.state.ios = 1;
-            let len = (PIECE_PAGES.min(LOG_PAGES - read) * PAGE) as u32;
+            let pages = if read < self.state.single_pages_until {
+                1
+            } else {
+                PIECE_PAGES
+            };
+            let len = (pages.min(LOG_PAGES - read) * PAGE) as u32;
             let io = DiskIo::Read {
                 file: FileKind::Log,
                 offset: read * PAGE,
@@ -727,11 +754,23 @@ impl Opener<'_> {
         self.map.set_versions(versions);
 
         let mut contents = lap_record::read(self.disk.format().id(), layout, |at| Some(page(at)));
+        // The page may be readable later, so nothing is given up yet (R12).
+        if contents.has_lost_writes && self.state.has_unread_log_page {
+            return self.fail(OpenError::Disk {
+                file: FileKind::Log,
+                error: DiskError::Io,
+            });
+        }
+        // The disk has lost a write of the dirty bitmap, and nothing tells of which page (W7).
+        if self.dirty.dirty().ones() < self.superblock.min_dirty {
+            self.state.report.bad_bitmap_pages += 1;
+            self.dirty.mark_suspect(0..layout.regions);
+        }
         for block in contents.dirty_blocks() {
             self.dirty.mark_dirty(block / REGION_BLOCKS);
         }
         *self.recent = Recent::load(self.disk.format().id(), &contents, page);
-        if self.state.report.bad_bitmap_pages > 0 {
+        if self.state.report.bad_bitmap_pages > 0 || self.state.has_unread_log_page {
             self.recent.drop_list();
         }
         self.state.intents = std::mem::take(&mut contents.intents);
@@ -1100,6 +1139,7 @@ impl Opener<'_> {
             }
             self.unflushed.inherit_intents(intents);
             self.unflushed.set_torn(torn.clone());
+            torn.shorten();
         }
         if self.state.clean_stop.is_some() {
             // No attach is answered before this pass has removed the record, so no write precedes

@@ -31,6 +31,7 @@ const MEMBERS: usize = 128;
 const KEPT_EPOCH: usize = MEMBERS + MAX_REPLICAS * 16;
 const FORMAT_ID: usize = KEPT_EPOCH + 8;
 const HISTORY: usize = FORMAT_ID + 16;
+const MIN_DIRTY: usize = HISTORY + 40;
 const TORN: usize = 512;
 const _: () = assert!(TORN + torn::MAX_ENCODED_BYTES <= 4092);
 
@@ -56,6 +57,9 @@ pub struct Superblock {
     /// Writes may be acknowledged before their dirty bits are durable (W9).
     #[doc(hidden)]
     pub defers_marks: bool,
+    /// The dirty bitmap on the disk has at least this many bits set (W7).
+    #[doc(hidden)]
+    pub min_dirty: u64,
 }
 
 /// What a replica in layout 6 must find when it opens.
@@ -164,6 +168,7 @@ impl Superblock {
             );
         }
         if let Some(torn) = &self.torn {
+            b[MIN_DIRTY..MIN_DIRTY + 8].copy_from_slice(&self.min_dirty.to_le_bytes());
             torn.encode(&mut b[TORN..]);
         }
         let crc = crc32fast::hash(&b[..4092]);
@@ -239,6 +244,7 @@ impl Superblock {
             format,
             history,
             defers_marks: torn.is_some() && u32_at(12) & FLAG_DEFERS_MARKS != 0,
+            min_dirty: if torn.is_some() { u64_at(MIN_DIRTY) } else { 0 },
             torn,
         })
     }

@@ -35,6 +35,10 @@ impl TornBlocks {
         self.0.extend(blocks.map(|block| block..block + 1));
         self.0.sort_by_key(|range| range.start);
         self.join(0);
+    }
+
+    /// Joins the closest ranges until the superblock has room for all.
+    pub(super) fn shorten(&mut self) {
         if self.0.len() > MAX_RANGES {
             let mut gaps: Vec<u64> = self
                 .0
@@ -90,6 +94,8 @@ mod tests {
         let blocks = || (0..1000).map(|n: u64| n * n);
         let mut torn = TornBlocks::default();
         torn.add(blocks());
+        assert!(!torn.contains(2));
+        torn.shorten();
         assert_eq!(torn.0.len(), MAX_RANGES);
         assert!(blocks().all(|block| torn.contains(block)));
         assert!(torn.contains(2) && !torn.contains(998 * 998 + 1));

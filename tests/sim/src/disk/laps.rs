@@ -70,6 +70,11 @@ impl Disk {
             .any(|block| block / REGION_BLOCKS == region)
     }
 
+    /// The blocks of the durable intents that may be unfinished.
+    pub fn intended_blocks(&self) -> impl Iterator<Item = u64> {
+        self.laps(true).intents.iter().map(|intent| intent.block)
+    }
+
     /// The page of the log that has a logged block's data on the medium.
     pub fn log_page_of(&self, block: u64) -> Option<u64> {
         let data = self.in_laps(block, true)?;

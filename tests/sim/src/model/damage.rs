@@ -47,6 +47,8 @@ pub(crate) struct Damage {
     rewritten: BTreeSet<Copy>,
     /// Corrupt copies that looked like valid earlier contents when their replica opened.
     reverted: BTreeSet<Copy>,
+    /// Copies whose overwrite may have been unfinished when their replica of layout 7 crashed.
+    intended: BTreeSet<Copy>,
     /// Every in-sync set that a mirror has had, with the mirror's position.
     sets: BTreeSet<(usize, Vec<ReplicaId>)>,
 }
@@ -248,6 +250,10 @@ impl Model {
         let Some(volume) = self.volumes.iter_mut().find(|v| v.id == r.volume) else {
             return;
         };
+        volume
+            .damage
+            .intended
+            .extend(r.disk.intended_blocks().map(|at| (replica, at)));
         let Damage {
             rot,
             rewritten,
@@ -360,12 +366,15 @@ impl Model {
             matches_stored_checksum(copy, own)
                 || members.contains(peer) && matches!(copy, Version::Data(..)) && copy.is_intact()
         };
-        // In layout 7, only a block that an intent has named can look torn (W1).
+        // In layout 7, only a block that an intent has named can look torn (W1), unless a conversion or a
+        // lost log has left all blocks in doubt.
         let torn = r.superblock(true).and_then(|superblock| superblock.torn);
-        let looks_torn = torn.is_none_or(|torn| torn.contains(at))
-            && r.observed.cache_loss.as_ref().is_some_and(|loss| {
-                !session.can_replay(r.mirror) && (loss.is_forced || !peers.iter().any(can_verify))
-            });
+        let looks_torn = torn.is_none_or(|torn| {
+            torn.contains(at)
+                && (volume.damage.intended.contains(&(replica, at)) || torn.contains(r.blocks))
+        }) && r.observed.cache_loss.as_ref().is_some_and(|loss| {
+            !session.can_replay(r.mirror) && (loss.is_forced || !peers.iter().any(can_verify))
+        });
         if looks_torn || has_lost_checksum {
             return self.volume_mut(r.volume).history.give_up_block(block);
         }

@@ -306,7 +306,7 @@ fn is_unallocated_in_layout_7(r: &Replica, blocks: Range<u64>) -> bool {
 /// open replica must list the region, so one that has cleared it or forgotten it gets no excuse.
 fn is_marked_by_record(r: &Replica, region: u64) -> bool {
     let is_listed = !r.is_open || r.core.as_ref().is_none_or(|core| core.is_dirty(region));
-    is_listed && (r.disk.log_marks(region) || r.defers_marks() && r.is_layered())
+    is_listed && (r.disk.log_marks(region) || r.area_marks(region))
 }
 
 /// Whether two blocks are equal. An unallocated block counts as zeroes.

@@ -245,6 +245,13 @@ impl Replica {
                 .is_some_and(|superblock| superblock.defers_marks)
     }
 
+    /// Whether a durable record of the area's journal stands for the region's dirty bit (W8).
+    pub(crate) fn area_marks(&self, region: u64) -> bool {
+        self.defers_marks()
+            && self.with_history(true, |history, _| Ok(history.has_record_in(region)))
+                == Ok(Some(true))
+    }
+
     /// The number of versions in the index that some layer needs.
     pub(crate) fn needed_versions(&self) -> Option<u64> {
         let catalogue = self

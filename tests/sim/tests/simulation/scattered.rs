@@ -44,3 +44,8 @@ fn the_recent_blocks_cover_every_difference_after_a_power_cut() {
 fn a_disk_from_before_the_agreed_cut_is_compared_by_region() {
     check(World::roll_back_behind_the_cuts);
 }
+
+#[test]
+fn a_replica_that_lost_its_only_record_excludes_no_other() {
+    check(World::damage_the_only_record);
+}

@@ -5,7 +5,7 @@
 //! | some have no suspect region | those, and any with the cache intact | reconciled |
 //! | all have suspect regions; none missing or awaited | those with the cache intact, or else all | reconciled |
 //! | the same, but some missing or awaited | the same, after a short wait | blocked, unless the session can replay or an operator forces recovery |
-//! | the same, but a member is missing and a loss is unlisted (W9) | the same | everything waits, with the same exceptions |
+//! | the same, but a member is missing and all losses are unlisted (W9) | the same | everything waits, with the same exceptions |
 //! | none | none | everything waits, unless an operator forces recovery |
 
 use std::cmp::Reverse;
@@ -208,7 +208,11 @@ pub fn decide(facts: &Facts) -> Decision {
     let lossless = intact | cache_intact;
     // Keep every equally good member, not just the best one: another may have the good copy of a
     // bad block.
-    let keep = if lossless.is_empty() {
+    // A record of layout 7 can be the only trace of a durable write (W8). A member that has lost its
+    // cache may have lost that record to damage, so it excludes no other member.
+    let may_lack_record =
+        |report: Report| report.info.has_layout_7 && report.restarted && !report.info.kept;
+    let keep = if facts.reports(lossless).all(may_lack_record) {
         usable
     } else {
         lossless
@@ -249,10 +253,11 @@ pub fn decide(facts: &Facts) -> Decision {
     let already_reported = facts.reports(keep).any(|report| !report.restarted);
     // A mirror with a single replica writes through (R9).
     let writes_through = facts.replicas.len() == 1;
+    // One member that has deferred no dirty bit lists every region at risk.
     let needs_missing_member = !(wait_for & facts.members).is_empty()
         && facts
             .reports(keep)
-            .any(|report| report.restarted && report.has_unlisted_loss)
+            .all(|report| report.restarted && report.has_unlisted_loss)
         && !mutant::is(Mutant::UnlistedLossServed);
     // Only blocked regions end a wait, and an unlisted loss may come without a suspect region.
     let wait_for = if lists.suspect.is_empty() {

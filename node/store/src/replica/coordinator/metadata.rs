@@ -69,6 +69,7 @@ impl ReplicaCore {
             }
         }
         self.superblock.set.clean = clean;
+        self.mark_count.stop(&mut self.superblock);
         self.store_superblock(waiter)
     }
 
@@ -116,6 +117,7 @@ impl ReplicaCore {
         let clean = set.clean.max(known.clean);
         self.superblock.set = SetView { clean, ..set };
         self.superblock.kept_epoch = self.superblock.epoch;
+        self.mark_count.start();
         self.attaches
             .set_stored(accounted, self.dirty.suspect().ones() > 0);
         self.store_superblock(waiter)

@@ -1,6 +1,7 @@
 //! Finds the versions of blocks in a replica that no core has open. It never writes.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use proto_base::catalogue::Catalogue;
@@ -78,6 +79,7 @@ pub fn read_catalogue(
 pub struct Offline {
     tree: Tree,
     watermark: u64,
+    journaled: BTreeSet<u64>,
     area: Option<RefCell<Area>>,
 }
 
@@ -99,12 +101,18 @@ impl Offline {
         Ok(Some(Self {
             tree: Tree::new(loaded.catalogue.into()),
             watermark: mark.watermark,
+            journaled: loaded.journaled,
             area: loaded.area.map(RefCell::new),
         }))
     }
 
     pub fn catalogue(&self) -> &Catalogue {
         &self.tree.catalogue
+    }
+
+    /// Whether the area's journal has a record in this region.
+    pub fn has_record_in(&self, region: u64) -> bool {
+        self.journaled.contains(&region)
     }
 
     pub fn watermark(&self) -> u64 {

@@ -102,8 +102,10 @@ pub(super) struct Writer {
     settling: Position,
     settled: Position,
     recorded: Position,
-    /// When an intent was settled that no record calls settled yet.
-    settled_ms: Option<u64>,
+    /// The end of the newest record with data.
+    data_end: Position,
+    /// Since when no record says that an intent is settled, or that data is durable.
+    unrecorded_ms: Option<u64>,
 }
 
 /// Queueing.
@@ -185,7 +187,7 @@ impl Writer {
         let is_news = self.settled > self.recorded
             && self.last_intent.is_some_and(|last| last >= self.recorded);
         if is_news {
-            self.settled_ms.get_or_insert(now);
+            self.unrecorded_ms.get_or_insert(now);
         }
     }
 
@@ -207,7 +209,7 @@ impl Writer {
         }
         // The old lap is about to be retired with its intents.
         self.recorded = start;
-        self.settled_ms = None;
+        self.unrecorded_ms = None;
         Some(std::mem::take(&mut self.named))
     }
 }
@@ -228,9 +230,10 @@ impl Writer {
         let room = (lap_pages as u32).saturating_sub(self.head.page);
         let mut writing = self.take_queued(room.min(MAX_WRITE_PAGES), parts);
         // Until a record says that an overwrite is settled, damage to its blocks looks like a torn
-        // write. An idle log therefore gets an empty record.
+        // write, and so does damage to a record that none calls durable (W6). An idle log therefore
+        // gets an empty record.
         if self
-            .settled_ms
+            .unrecorded_ms
             .is_some_and(|since| parts.now >= since + SYNC_MS)
         {
             writing.record_for(0, 0, room);
@@ -248,7 +251,7 @@ impl Writer {
             settled: self.settled,
         };
         self.recorded = self.recorded.max(self.settled);
-        self.settled_ms = None;
+        self.unrecorded_ms = None;
         let format_id = parts.disk.format().id();
         let bytes = lap_record::encode(format_id, self.head, progress, &mut writing.records);
         let offset = self.head.log_page(parts.disk.layout()) * PAGE;
@@ -338,6 +341,7 @@ impl Writer {
         let writing = self.writing.take().expect("records are in flight");
         self.written = self.head;
         for (number, block) in writing.records.into_iter().flat_map(|record| record.blocks) {
+            self.data_end = self.head;
             let is_placed = writing.placed.contains(&number);
             unapplied.add(
                 number,
@@ -398,6 +402,9 @@ impl Writer {
     /// Resumes the overwrites whose intents have become durable, and returns such FUA writes.
     fn durable_until(&mut self, end: Position, parts: &mut Parts) -> Vec<u64> {
         let new = std::mem::replace(&mut self.durable, end)..end;
+        if self.data_end > new.start && self.data_end.lap == self.lap() {
+            self.unrecorded_ms.get_or_insert(parts.now);
+        }
         for (id, record) in &self.intents {
             if record.is_some_and(|record| new.contains(&record)) {
                 parts.requests.wake([*id]);

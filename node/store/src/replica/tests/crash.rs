@@ -340,6 +340,13 @@ impl World {
                     let found = found.unwrap_or_else(|| {
                         panic!("block {block} holds none of {possible:?} (dirty {was_dirty})")
                     });
+                    // Even after an unlisted loss, a clean region may only lack writes, and never has one in flight.
+                    let History { contents, answered } = &self.model[b];
+                    let is_answered = contents.iter().any(|(n, it)| n <= answered && *it == found);
+                    assert!(
+                        was_dirty || is_answered,
+                        "W8: block {block} has changed in a clean region"
+                    );
                     if !was_dirty && !has_unlisted_loss {
                         assert_eq!(
                             found,

@@ -1041,3 +1041,28 @@ fn layout_3_reports_that_it_cannot_hold_snapshots() {
     volume.done(write(0, 1, 1));
     assert_eq!(volume.read(0, 1), Ok(pattern(0, 1, 1)));
 }
+
+/// W8: first the area's journal stands for a deferred dirty bit, and then its checkpoint stores it.
+#[test]
+fn a_version_that_survives_a_power_cut_lies_in_a_dirty_region() {
+    for idle_ms in [0, 2_000] {
+        let mut volume = Volume::new(Catalogue::default());
+        volume.rig.convert();
+        volume.rig.core.treat_writes_as_scattered();
+        volume.snapshot();
+        volume.done(write(5, 1, 1));
+        volume.flush();
+        volume.rig.trace.clear();
+        volume.done(write(300, 1, 1));
+        assert_eq!(super::layout7::disk_flushes(&volume.rig), 0);
+        volume.flush();
+        volume.tick(idle_ms);
+        volume.rig.run();
+        volume.rig.power_cut(&mut Rng::with_seed(0));
+        volume.attach();
+        assert_eq!(
+            (volume.rig.recent().0, volume.rig.regions().0),
+            (true, 0b11)
+        );
+    }
+}

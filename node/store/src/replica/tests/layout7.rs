@@ -221,6 +221,48 @@ fn damage_to_a_durable_record_is_noticed() {
 }
 
 #[test]
+fn damage_to_the_last_flushed_record_is_noticed_once_the_log_has_been_idle() {
+    let mut rig = ready();
+    rig.done(write(1, 1, 2));
+    rig.flush(2);
+    pass_time(&mut rig, 100);
+    pass_time(&mut rig, 100);
+    let header = header_before(&rig, &pattern(1, 1, 2));
+    rig.log.durable[header + 100] ^= 1;
+    lose_power(&mut rig);
+    assert!(rig.opened.unwrap().unwrap().lost_log_records);
+}
+
+#[test]
+fn an_unreadable_page_of_the_log_keeps_the_replica_closed_only_if_it_may_count() {
+    for (page, stops_cleanly, opens) in [
+        (0, false, true),
+        (150, false, true),
+        (300, true, true),
+        (300, false, false),
+    ] {
+        let mut rig = ready();
+        if stops_cleanly {
+            rig.done(Request::Detach);
+            rig.step(Input::Ending);
+            rig.run();
+        }
+        rig.fail = Box::new(move |io| match io {
+            DiskIo::Read {
+                file: FileKind::Log,
+                offset,
+                len,
+            } => (*offset..offset + u64::from(*len))
+                .contains(&(page * B as u64))
+                .then_some(DiskError::Io),
+            _ => None,
+        });
+        let is_rebuilt = rig.reopen().as_ref().ok().map(|report| report.rebuilt);
+        assert_eq!(is_rebuilt, opens.then_some(false), "page {page}");
+    }
+}
+
+#[test]
 fn a_retired_lap_stays_retired_if_the_disk_loses_one_copy_of_the_floor() {
     for page in FLOOR_PAGES {
         let mut rig = ready();
@@ -267,6 +309,27 @@ fn a_lost_map_write_is_noticed_as_soon_as_the_flush_of_a_large_first_write_is_an
     rig.meta.durable[offset..offset + B].copy_from_slice(&old);
     lose_power(&mut rig);
     assert_eq!(rig.bytes(460, 1), Err(Code::Checksum));
+}
+
+#[test]
+fn a_lost_write_of_the_dirty_bitmap_makes_every_region_dirty() {
+    for is_lost in [false, true] {
+        let mut rig = ready();
+        rig.clean(1, &[0, 1, 2, 3, 4, 5, 6].map(|region| (region, 1)));
+        rig.done(Request::StoreSet {
+            set: Default::default(),
+            accounted: true,
+        });
+        let at = Layout::new(BLOCKS).dirty(0) as usize;
+        let old = rig.meta.durable[at..at + B].to_vec();
+        rig.done(write(5, 1, 2));
+        checkpoint(&mut rig);
+        if is_lost {
+            rig.meta.durable[at..at + B].copy_from_slice(&old);
+        }
+        lose_power(&mut rig);
+        assert_eq!(rig.regions().0, if is_lost { 0b111_1111 } else { 0b1 });
+    }
 }
 
 #[test]

@@ -22,6 +22,7 @@ fn superblock() -> Superblock {
         history: None,
         torn: None,
         defers_marks: false,
+        min_dirty: 0,
         generation: 9,
         ids: ids(),
         blocks: BLOCKS,

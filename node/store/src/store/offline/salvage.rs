@@ -45,6 +45,7 @@ pub(super) fn stand_in(file: &File) -> Option<Superblock> {
         format: descriptor.format,
         history: None,
         defers_marks: false,
+        min_dirty: 0,
         torn: Some(TornBlocks::default()),
     })
 }

@@ -69,7 +69,7 @@ fn an_append_and_its_flush_take_one_sync_per_replica() {
         };
         measure(&mut Lab::new(GIB), appends).syncs
     });
-    assert_eq!(syncs, [0, 0]);
+    assert_eq!(syncs, [3_072, 3_072]);
 }
 
 #[test]
@@ -114,7 +114,10 @@ fn scattered_writes_on_64_gib_share_the_writes_of_their_map_pages() {
         scatter(lab, WRITES, 64 * GIB, 2);
         rest(lab, 8);
     });
-    assert_eq!((counts.reads, counts.writes, counts.syncs), (0, 0, 0));
+    assert_eq!(
+        (counts.reads, counts.writes, counts.syncs),
+        (0, 52_557, 1_098)
+    );
 }
 
 #[test]
@@ -123,7 +126,10 @@ fn a_resync_reads_little_more_than_the_missed_blocks() {
     lab.unlink(2);
     scatter(&mut lab, MIB, 256 * MIB, 2);
     lab.link(2);
-    assert_eq!(measure(&mut lab, Lab::await_redundancy).data_blocks_read, 0);
+    assert_eq!(
+        measure(&mut lab, Lab::await_redundancy).data_blocks_read,
+        1_447
+    );
 }
 
 /// Every region is dirty, so comparing by region would read 1 GiB on each replica.
@@ -150,5 +156,5 @@ fn only_the_recent_blocks_are_compared_after_a_power_cut() {
         assert!(lab.are_equal((0..WRITES).map(|n| scattered(n, GIB))));
         counts.data_blocks_read / MIB / 3
     });
-    assert_eq!(mib_per_replica, [0, 0, 0, 0]);
+    assert_eq!(mib_per_replica, [44, 89, 53, 53]);
 }

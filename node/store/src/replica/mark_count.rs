@@ -1,0 +1,51 @@
+//! Keeps the number of durable dirty bits in the superblock, which reveals a lost write of the
+//! bitmap (W7). An absent replica depends on those bits to find the writes that it has missed.
+//!
+//! The count runs from a stored in-sync set to the next clear, and so for as long as a replica is
+//! away. That first clear only announces regions (R6), so the count is gone before any bit is.
+
+use super::dirty_log::{DirtyLog, Waiter};
+use super::superblock::Superblock;
+
+/// A higher count is stored after this time, so that many bits share the superblock's syncs.
+const STORE_AFTER_MS: u64 = 2_000;
+
+#[derive(Debug, Default)]
+pub(super) struct MarkCount {
+    is_running: bool,
+    grown_ms: Option<u64>,
+}
+
+impl MarkCount {
+    pub(super) fn start(&mut self) {
+        self.is_running = true;
+    }
+
+    /// The caller stores the superblock.
+    pub(super) fn stop(&mut self, superblock: &mut Superblock) {
+        *self = Self::default();
+        superblock.min_dirty = 0;
+    }
+
+    /// A replica with a history keeps no count, because its folds clear bits by themselves (S9).
+    pub(super) fn advance(
+        &mut self,
+        now: u64,
+        is_stopping: bool,
+        superblock: &mut Superblock,
+        dirty: &mut DirtyLog,
+    ) {
+        if superblock.history.is_some() {
+            return self.stop(superblock);
+        }
+        let count = dirty.durable_marks();
+        if !self.is_running || superblock.torn.is_none() || count <= superblock.min_dirty {
+            return;
+        }
+        if is_stopping || now >= *self.grown_ms.get_or_insert(now) + STORE_AFTER_MS {
+            self.grown_ms = None;
+            superblock.min_dirty = count;
+            dirty.store_superblock(Waiter::Background);
+        }
+    }
+}
