@@ -26,6 +26,8 @@ const RETRY: Duration = Duration::from_secs(1);
 const GATHER: Duration = Duration::from_millis(50);
 /// One in this many probes of a port also sends a full-size packet.
 const SIZE_EVERY: u64 = 4;
+/// One in this many also looks up the host name again, and so does a probe after a failed connection.
+const RESOLVE_EVERY: u64 = 32;
 
 #[derive(Clone, Copy)]
 struct Failure {
@@ -116,6 +118,9 @@ async fn watch_port(
         let before = *failure.borrow();
         let known = before.map(|failure| failure.fault);
         let began = Instant::now();
+        if count.is_multiple_of(RESOLVE_EVERY) {
+            resolved = None;
+        }
         let fault = match Path::open(&to.addr, resolved.take()).await {
             Ok(path) => {
                 resolved = Some(path.peer);

@@ -119,10 +119,8 @@ impl Path {
         let header_bytes = ip_header_bytes + self.facts.tcp_header_bytes;
         let full = self.facts.segment_bytes;
         let slack = Duration::from_micros(self.facts.round_trip_us * ROUND_TRIPS);
-        if within(PACKET_TIMEOUT + slack, self.deliver(full))
-            .await
-            .is_some()
-        {
+        if let Some(delivered) = within(PACKET_TIMEOUT + slack, self.deliver(full)).await {
+            delivered.map_err(|_| LinkFault::Refused)?;
             // A router may have told the kernel of a smaller MTU, which is no fault.
             let now = socket::path_facts(&self.tcp).unwrap_or(self.facts);
             return Ok(full.min(now.segment_bytes) + header_bytes);
@@ -132,11 +130,8 @@ impl Path {
         }
         let peer = self.peer;
         let passes = |bytes| async move {
-            let attempt = async {
-                Self::connect(peer).await.ok()?.deliver(bytes).await;
-                Some(())
-            };
-            within(SEARCH_TIMEOUT + slack, attempt).await == Some(Some(()))
+            let attempt = async { Self::connect(peer).await?.deliver(bytes).await };
+            matches!(within(SEARCH_TIMEOUT + slack, attempt).await, Some(Ok(())))
         };
         let largest = largest_passing(full, passes).await;
         // The kernel has kept retransmitting the first packet.
@@ -152,18 +147,22 @@ impl Path {
         })
     }
 
-    /// Completes once the peer has a segment of this length.
-    async fn deliver(&mut self, bytes: u32) {
-        if self.tcp.write_all(&filler(bytes as usize)).await.is_ok() {
-            while !self.is_delivered() {
-                sleep(ACK_POLL).await;
+    /// Completes once the peer has a segment of this length, or has reset the connection.
+    async fn deliver(&mut self, bytes: u32) -> io::Result<()> {
+        self.tcp.write_all(&filler(bytes as usize)).await?;
+        loop {
+            // An older daemon resets the connection after its kernel has acknowledged the bytes.
+            let connected = self.tcp.peer_addr();
+            if self.is_delivered() {
+                return Ok(());
             }
+            connected?;
+            sleep(ACK_POLL).await;
         }
     }
 
-    /// An older daemon resets the connection when the bytes arrive.
     fn is_delivered(&self) -> bool {
-        matches!(socket::unacknowledged(&self.tcp), Ok(0)) || self.tcp.peer_addr().is_err()
+        matches!(socket::unacknowledged(&self.tcp), Ok(0))
     }
 
     /// The bytes per second that one connection delivers. `None` if the peer ends it early.

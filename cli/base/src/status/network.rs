@@ -1,6 +1,6 @@
 //! What `status` says about broken links.
 
-use proto_cluster::cluster::{ClusterStatus, ClusterView, Principal, VolumeInfo};
+use proto_cluster::cluster::{AlertSource, ClusterStatus, ClusterView, Principal, VolumeInfo};
 use proto_cluster::network::BrokenLink;
 use serde_json::json;
 
@@ -17,6 +17,8 @@ pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
         } else {
             Health::Healthy
         };
+        // A link leaves the list when either end stops reporting, which is no repair.
+        let ends = || cause.links.iter().flat_map(|link| [&link.from, &link.to]);
         let mut reason = cause.reason;
         reason.next = reason
             .next
@@ -24,6 +26,12 @@ pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
         report
             .add(health, reason)
             .with_key(cause.hosts.join("/"))
+            .resting_on(ends().cloned().map(AlertSource::Host))
+            .resting_on(
+                ends()
+                    .filter_map(Principal::member_id)
+                    .map(AlertSource::Member),
+            )
             .counted_as("links");
     }
 }
