@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proto_cluster::cluster::{Alert, AlertHealth, AlertSource, ClusterStatus, Principal};
+use proto_cluster::level::FeatureLevel;
 
 use super::{Areas, Owner, member_state, owner};
 
@@ -60,7 +61,14 @@ fn missing(status: &ClusterStatus, areas: &Areas) -> BTreeSet<AlertSource> {
         missing.insert(AlertSource::Host(Principal::Gateway(gateway.name.clone())));
     }
     for host in &status.hosts {
-        missing.remove(&AlertSource::Host(host.daemon.clone()));
+        // A daemon's report on its links expires before the report on its host.
+        let is_remote = matches!(&host.daemon, Principal::Gateway(name) if view.is_remote(name));
+        let probes_links = view.feature_level >= FeatureLevel::LINK_HEALTH
+            && !is_remote
+            && !is_old_gateway(status, &host.daemon);
+        if !probes_links || status.network.reporting.contains(&host.daemon) {
+            missing.remove(&AlertSource::Host(host.daemon.clone()));
+        }
     }
     for volume in view.volumes.iter().filter(|volume| volume.is_needed()) {
         let lacks_report = match owner(status, volume) {
@@ -78,6 +86,17 @@ fn missing(status: &ClusterStatus, areas: &Areas) -> BTreeSet<AlertSource> {
         }
     }
     missing
+}
+
+/// A gateway may run an older release than the cluster's level.
+fn is_old_gateway(status: &ClusterStatus, daemon: &Principal) -> bool {
+    status.gateways.iter().any(|gateway| {
+        matches!(daemon, Principal::Gateway(name) if *name == gateway.name)
+            && gateway
+                .software
+                .as_ref()
+                .is_some_and(|it| it.level < FeatureLevel::LINK_HEALTH)
+    })
 }
 
 #[cfg(test)]

@@ -196,11 +196,12 @@ pub(crate) struct LastBackup {
 
 impl From<BackupState> for LastBackup {
     fn from(state: BackupState) -> Self {
+        let missing = state.missing.then(|| "the backup is missing".to_owned());
         let late = state.late.then(|| "the next backup is late".to_owned());
         Self {
             repository: state.repository,
             unix_ms: state.last_unix_ms,
-            problem: state.damage.or(state.failure).or(late),
+            problem: state.damage.or(state.failure).or(missing).or(late),
         }
     }
 }

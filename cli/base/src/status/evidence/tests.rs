@@ -34,6 +34,7 @@ impl Scene {
             clock_ahead_ms: 0,
             reasons: Vec::new(),
         });
+        status.network.reporting.push(Principal::Node(NODE));
         let volume = &mut status.view.volumes[0];
         volume.snapshots.catalogue = 1;
         volume.snapshots.layers = 1;
@@ -170,6 +171,13 @@ fn a_failing_disk_is_listed_until_its_stopped_node_is_removed() {
     scene.status.view.members.remove(1);
     scene.status.view.pools.clear();
     assert!(scene.resolves(&failing));
+}
+
+#[test]
+fn a_host_whose_probes_are_missing_proves_no_recovery() {
+    let skewed = Scene::with(|it| it.status.hosts[0].clock_ahead_ms = 3_600_000);
+    let silent = Scene::with(|it| it.status.network.reporting.clear());
+    assert!(!silent.resolves(&skewed.alerts()[0]));
 }
 
 #[test]
