@@ -157,6 +157,7 @@ impl Md99 {
             lun: 0,
             entry: None,
             nvme: None,
+            partner: None,
         };
         let mut own = Self {
             program: program.to_owned(),

@@ -49,7 +49,10 @@ fn areas(is_full: bool) -> Areas {
             },
         )
     };
-    Areas((1..=3).map(area).collect())
+    Areas {
+        known: (1..=3).map(area).collect(),
+        unanswered: Vec::new(),
+    }
 }
 
 #[test]

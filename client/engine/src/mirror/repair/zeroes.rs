@@ -130,6 +130,7 @@ mod tests {
         let region = Region {
             first_block: BlockIndex(0),
             blocks: BlockMask::of_offsets(0..1),
+            past_end: BlockMask::default(),
             compare_only: false,
             reconciling: false,
             checksums_may_lag: false,
