@@ -9,11 +9,10 @@ use proto_base::mutant::{self, Mutant};
 use super::dirty_log::{DirtyLog, Waiter};
 use super::superblock::Superblock;
 
-/// Deferral starts once this many scattered writes have waited within [`MISS_WINDOW_MS`].
-const MIN_MISSES: u32 = 3;
-const MISS_WINDOW_MS: u64 = 3_000;
-/// It ends after this long without a write that needs it.
-const IDLE_MS: u64 = 3_000;
+/// Bits are deferred for [`WINDOW_MS`] whenever this many scattered writes have missed one within
+/// that time. An unlisted loss can hold up the whole mirror, which a lighter load is not worth.
+const MIN_MISSES: u32 = 8;
+const WINDOW_MS: u64 = 3_000;
 /// Scattered writes soon make all of a replica of up to this size dirty, so it never defers.
 const SMALL_REGIONS: u64 = 64;
 
@@ -65,15 +64,18 @@ impl Deferral {
 
     /// A scattered write has met a region without a durable bit, in a replica of `regions`.
     pub(super) fn on_miss(&mut self, now: u64, regions: u64) {
-        self.needed_until_ms = now + IDLE_MS;
-        if self.stage != Stage::Off || regions <= SMALL_REGIONS && !self.is_eager {
+        if regions <= SMALL_REGIONS && !self.is_eager {
             return;
         }
         if now >= self.window_ends_ms {
             self.misses = 0;
-            self.window_ends_ms = now + MISS_WINDOW_MS;
+            self.window_ends_ms = now + WINDOW_MS;
         }
-        self.misses += if self.is_eager { MIN_MISSES } else { 1 };
+        self.misses += 1;
+        if self.misses == MIN_MISSES || self.is_eager {
+            self.window_ends_ms = 0;
+            self.needed_until_ms = now + WINDOW_MS;
+        }
     }
 
     /// Starts or ends the deferral if that is due. The flag outlasts an unlisted loss, so that the
@@ -86,9 +88,10 @@ impl Deferral {
         dirty: &mut DirtyLog,
     ) {
         match self.stage {
-            Stage::Off if self.misses >= MIN_MISSES && !is_stopping => {
+            Stage::Off
+                if now < self.needed_until_ms && !is_stopping && dirty.dirty().ones() > 0 =>
+            {
                 self.stage = Stage::Starting;
-                self.misses = 0;
                 superblock.defers_marks = true;
                 dirty.store_superblock(Waiter::DeferralStart);
             }

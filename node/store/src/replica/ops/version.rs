@@ -183,7 +183,7 @@ impl VersionOp {
         match self.stage {
             Stage::Writing(_) => return self.apply_write(op, cx),
             _ if op.ended => return Err(Next::Wait),
-            Stage::MarkingDirty if !cx.deferred_or_wait(op, self.pattern) => {
+            Stage::MarkingDirty if !self.marked_or_wait(op, cx) => {
                 return Err(Next::Wait);
             }
             Stage::MarkingDirty => self.stage = Stage::Admitting(self.change.blocks.start),
@@ -220,6 +220,15 @@ impl VersionOp {
             0
         };
         self.answer(end, op, cx)
+    }
+
+    /// A write with FUA awaits a sync anyway, so it is not worth the risk of an unlisted loss (W9).
+    fn marked_or_wait(&self, op: &OpState, cx: &mut Context) -> bool {
+        if self.change.fua {
+            cx.dirty_or_wait(op, self.pattern)
+        } else {
+            cx.deferred_or_wait(op, self.pattern)
+        }
     }
 
     /// The records of a change without data, within one region.

@@ -77,7 +77,7 @@ fn four_scattered_writes_a_second_await_no_sync() {
     let mut lab = Lab::new(4 * GIB);
     scatter(&mut lab, 128, 4 * GIB, 1);
     rest(&mut lab, 20);
-    let awaited = [0..3, 3..240].map(|writes| {
+    let awaited = [0..8, 8..240].map(|writes| {
         lab.awaited_syncs = 0;
         for n in writes {
             lab.run([write(scattered(n, 4 * GIB), 1, 2, false)]);
@@ -85,7 +85,7 @@ fn four_scattered_writes_a_second_await_no_sync() {
         }
         lab.awaited_syncs
     });
-    assert_eq!(awaited, [3, 0], "the first three start the deferral");
+    assert_eq!(awaited, [8, 0], "the first eight start the deferral");
 }
 
 #[test]
