@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use proto_cluster::cluster::{ClusterStatus, ClusterView, Principal, Reason, ReasonCode};
-use proto_cluster::network::{BrokenLink, Endpoint, Measurement, Port};
+use proto_cluster::network::{BrokenLink, Endpoint, LinkFault, Measurement, Port};
 use proto_cluster::wall_clock::MAX_CLOCK_SKEW_MS;
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -13,6 +13,8 @@ use super::{Hosts, diagnose};
 use crate::render;
 use crate::status::{daemon_name, list};
 
+/// TCP repeats a lost connection request after this long.
+const RETRANSMISSION_US: u64 = 1_000_000;
 pub(super) const OK: &str = "ok";
 pub(super) const UNKNOWN: &str = "unknown";
 
@@ -26,6 +28,8 @@ pub struct NetworkCheck {
     pub hosts: Vec<CheckedHost>,
     pub links: Vec<CheckedLink>,
     pub findings: Vec<NetworkFinding>,
+    /// Oddities that break no link, such as different MTUs.
+    pub notes: Vec<String>,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -93,9 +97,19 @@ pub(super) fn summarise(status: &ClusterStatus, hosts: &Hosts, answers: &[Answer
     let mut reasons = Vec::new();
     for answer in answers {
         let own = links_of(view, hosts, answer);
-        reasons.extend(gap(view, answer, &own));
+        if is_stopped(answer, answers) {
+            let name = daemon_name(view, &answer.from);
+            let cause = format!("{name} is probably stopped: it refuses every connection");
+            let next = "start it; if it is running, check the firewall of its host";
+            reasons.push(Reason::new(ReasonCode::Unanswered, cause).with_next(next));
+        } else {
+            reasons.extend(gap(view, answer, &own));
+        }
         broken.extend(broken_links(&answer.from, &answer.measurements));
         links.extend(own);
+    }
+    for stopped in answers.iter().filter(|it| is_stopped(it, answers)) {
+        broken.retain(|link: &BrokenLink| link.to != stopped.from);
     }
     for Cause {
         mut reason, links, ..
@@ -129,6 +143,7 @@ pub(super) fn summarise(status: &ClusterStatus, hosts: &Hosts, answers: &[Answer
         // A member that has not received the metadata yet lists no host.
         ok: reasons.is_empty() && !hosts.is_empty(),
         stale: status.stale,
+        notes: notes(&links),
         hosts,
         links,
         findings: reasons
@@ -136,6 +151,36 @@ pub(super) fn summarise(status: &ClusterStatus, hosts: &Hosts, answers: &[Answer
             .map(|Reason { code, cause, next }| NetworkFinding { code, cause, next })
             .collect(),
     }
+}
+
+/// Whether a daemon has not answered the command, and has refused all probes.
+fn is_stopped(daemon: &Answer, answers: &[Answer]) -> bool {
+    let all = answers.iter().flat_map(|it| &it.measurements);
+    let mut probes = all.filter(|it| it.to.daemon == daemon.from).peekable();
+    daemon.clock_ahead_ms.is_none()
+        && probes.peek().is_some()
+        && probes.all(|it| it.fault == Some(LinkFault::Refused))
+}
+
+fn notes(links: &[CheckedLink]) -> Vec<String> {
+    let working = || links.iter().filter(|it| it.state == OK && it.from != it.to);
+    let data = || working().filter(|it| it.port == Port::Data);
+    let mut notes = Vec::new();
+    if let Some(narrowest) = data().min_by_key(|it| it.packet_bytes)
+        && let Some(least) = narrowest.packet_bytes
+        && let Some(most) = data().filter_map(|it| it.packet_bytes).max()
+        && least < most
+    {
+        let CheckedLink { from, to, .. } = narrowest;
+        notes.push(format!("the MTUs differ: {from} sends {to} packets of {least} bytes, and other data links carry {most}"));
+    }
+    if let Some(slow) = working().find(|it| it.round_trip_us >= Some(RETRANSMISSION_US)) {
+        let CheckedLink { from, to, .. } = slow;
+        notes.push(format!(
+            "{from} took over a second to connect to {to}, so that link may be losing packets"
+        ));
+    }
+    notes
 }
 
 fn links_of(view: &ClusterView, hosts: &Hosts, answer: &Answer) -> Vec<CheckedLink> {

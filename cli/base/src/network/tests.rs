@@ -131,3 +131,35 @@ fn untested_links_and_distant_clocks_fail_the_check() {
     );
     assert!(!found.ok && found.links.iter().all(|link| link.state == "unknown"));
 }
+
+#[test]
+fn a_stopped_daemon_and_different_mtus_are_no_broken_links() {
+    let status = servers();
+    let measure = |to: Endpoint| Measurement {
+        fault: (to.daemon == gateway(2)).then_some(LinkFault::Refused),
+        round_trip_us: Some(50),
+        packet_bytes: Some(if to.daemon == node(3) { 1_500 } else { 9_000 }),
+        bytes_per_second: None,
+        to,
+    };
+    let probed = Endpoint::probed_by(&status.view, &node(1));
+    let running = Answer {
+        from: node(1),
+        clock_ahead_ms: Some(0),
+        measurements: probed.into_iter().map(measure).collect(),
+        error: None,
+    };
+    let stopped = Answer {
+        from: gateway(2),
+        clock_ahead_ms: None,
+        measurements: Vec::new(),
+        error: Some("refused".into()),
+    };
+    let found = summarise(&status, &Hosts::of(&status.view), &[running, stopped]);
+    let causes: Vec<&str> = found.findings.iter().map(|it| it.cause.as_str()).collect();
+    assert_eq!(
+        causes,
+        ["s2-gw is probably stopped: it refuses every connection"]
+    );
+    assert!(found.notes[0].contains("s1 sends s3 packets of 1500 bytes"));
+}

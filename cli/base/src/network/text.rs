@@ -40,6 +40,7 @@ impl NetworkCheck {
         } else {
             findings.collect::<Vec<_>>().join("\n")
         });
+        parts.extend(self.notes.iter().map(|note| format!("note: {note}")));
         parts.join("\n\n")
     }
 

@@ -34,7 +34,7 @@ enum Traffic {
     GatewayPort,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 struct Cut(Place, Traffic);
 
 fn next(server: u8) -> u8 {
@@ -54,6 +54,7 @@ impl Cut {
                 all.extend([Packets, AllPorts, ControlPort, DataPort].map(|it| Self(side, it)));
             }
             all.push(Self(Place::Link(server, next(server)), LargePackets));
+            all.push(Self(Place::Into(server), LargePackets));
         }
         all
     }
@@ -112,6 +113,9 @@ impl Cut {
                     from.max(to)
                 )]
             }
+            Place::Into(server) if self.1 == Traffic::LargePackets => {
+                vec![format!("the links of server{server} to")]
+            }
             Place::Into(server) | Place::OutOf(server) => {
                 let mut names = vec![format!("server{server} is cut off")];
                 if self.strands(server) {
@@ -151,7 +155,7 @@ async fn start_volumes(servers: &Servers, cut: Cut) -> Vec<Volume> {
             let mut paths = vec![owner, next(owner)];
             if has_partner {
                 create += &format!(" --gateway server{}-gw", next(owner));
-                if cut.strands(owner) {
+                if cut.strands(owner) || cut == Cut(Place::Into(owner), Traffic::LargePackets) {
                     paths.reverse();
                 }
             } else {
