@@ -80,9 +80,15 @@ impl Notifiers {
                 let at = self.position(id)?;
                 self.all[at].tests_asked = self.all[at].tests_asked.saturating_add(1);
             }
+            NotifierCommand::Change(NotifierRequest::Mute(mute)) if self.mutes.contains(&mute) => {
+                return Ok(());
+            }
             NotifierCommand::Change(NotifierRequest::Mute(mute)) => self.mute(mute)?,
             NotifierCommand::Change(NotifierRequest::Unmute { key }) => {
-                self.mutes.retain(|mute| mute.alert.key != key)
+                let Some(at) = self.mutes.iter().position(|mute| mute.alert.key == key) else {
+                    return Ok(());
+                };
+                self.mutes.remove(at);
             }
             NotifierCommand::Report { id, report } => {
                 let at = self.position(id)?;

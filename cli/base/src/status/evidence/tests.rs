@@ -225,7 +225,10 @@ fn maintenance_explains_a_stop_but_neither_a_failing_disk_nor_blocked_io() {
     assert!(unplanned(&scene).is_empty());
     scene.pool().add_problem(reason(DiskFailing));
     scene.stop_gateway();
-    assert_eq!(unplanned(&scene), ["gateway-silent", "disk-failing"]);
+    assert_eq!(
+        unplanned(&scene),
+        ["gateway-silent", "disk-failing", "snapshot-pending"]
+    );
 }
 
 #[test]
