@@ -134,8 +134,8 @@ struct Volume {
     load: Load,
 }
 
-/// Gives each gateway one volume of every kind, with a load on the path that will survive.
-async fn start_volumes(servers: &Servers, cut: Cut) -> Vec<Volume> {
+/// Gives each owner one volume of every kind, with a load on the path that will survive.
+async fn start_volumes(servers: &Servers, cut: Cut, owners: &[u8]) -> Vec<Volume> {
     let client = cli::config::Cluster::find(Some(&servers.client_config())).unwrap();
     let kinds = [
         ("single", 1, Protocol::Iscsi),
@@ -145,7 +145,7 @@ async fn start_volumes(servers: &Servers, cut: Cut) -> Vec<Volume> {
         ("paired", 2, Protocol::Nvme),
     ];
     let mut volumes = Vec::new();
-    for owner in SERVERS {
+    for &owner in owners {
         for (kind, min_in_sync, protocol) in kinds {
             let name = format!("s{owner}-{kind}-min{min_in_sync}-{protocol}");
             let has_partner = kind == "paired";
@@ -163,6 +163,12 @@ async fn start_volumes(servers: &Servers, cut: Cut) -> Vec<Volume> {
             }
             servers.ok(1, &create);
             let view = client.status(false).await.unwrap().view;
+            let export = view.volume_named(&name).unwrap().export.clone();
+            assert_eq!(
+                export,
+                Some(format!("server{owner}-gw")),
+                "{name} moved before the cut"
+            );
             let (port, target) = match protocol {
                 Protocol::Iscsi => (3260, view.iqn(&name)),
                 Protocol::Nvme => (4420, view.nqn(&name)),
@@ -220,13 +226,13 @@ fn wait_writes(servers: &Servers, cut: Cut, volumes: &[Volume]) {
 }
 
 /// Returns the longest stall in milliseconds of each volume that has a surviving path.
-fn rehearse(cut: Cut, hold: Duration) -> Vec<(String, f64)> {
+fn rehearse(cut: Cut, owners: &[u8], hold: Duration) -> Vec<(String, f64)> {
     let Some(servers) = Servers::up() else {
         return Vec::new();
     };
     // Its threads inherit the client's network.
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let volumes = runtime.block_on(start_volumes(&servers, cut));
+    let volumes = runtime.block_on(start_volumes(&servers, cut, owners));
     servers.wait_healthy();
 
     cut.apply(&servers);
@@ -259,12 +265,12 @@ fn rehearse(cut: Cut, hold: Duration) -> Vec<(String, f64)> {
 
 #[test]
 fn volumes_survive_a_deaf_leader() {
-    rehearse(Cut(Place::Into(1), Traffic::Packets), Duration::ZERO);
+    rehearse(Cut(Place::Into(1), Traffic::Packets), &[1], Duration::ZERO);
 }
 
 #[test]
 fn volumes_survive_a_firewalled_follower() {
-    rehearse(Cut(Place::Into(2), Traffic::AllPorts), Duration::ZERO);
+    rehearse(Cut(Place::Into(2), Traffic::AllPorts), &[1], Duration::ZERO);
 }
 
 /// `MD99_CUTS` selects cuts by parts of their names, such as `Into(2);DataPort`.
@@ -285,7 +291,7 @@ fn writes_resume_within_ten_seconds_of_every_cut() {
         for cut in std::iter::from_fn(|| cuts.lock().unwrap().next()) {
             let thread = std::thread::Builder::new().name(format!("{cut:?}"));
             let case = thread.spawn(move || {
-                let mut stalls = rehearse(cut, HOLD);
+                let mut stalls = rehearse(cut, &SERVERS, HOLD);
                 let longest_ms = stalls.iter().map(|(_, ms)| *ms).fold(0.0, f64::max);
                 eprintln!("{cut:?}: longest stall {longest_ms:.0} ms");
                 stalls.retain(|(_, ms)| *ms > MAX_STALL_MS);
