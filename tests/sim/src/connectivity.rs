@@ -99,9 +99,12 @@ fn replica_report(replica: &ReplicaStatus) -> ReplicaReport {
         Standing::InSync => (ReplicaCondition::InSync, None),
         Standing::Joining { .. } => (ReplicaCondition::Joining, None),
         Standing::Leaving(fault) | Standing::Missing(fault) => {
-            let is_lost = !replica.is_attached
-                && matches!(fault, FaultReason::LinkLost | FaultReason::NeverSeen);
-            let code = is_lost.then_some(ReasonCode::ConnectionLost);
+            let code = match fault {
+                _ if replica.is_attached => None,
+                FaultReason::LinkLost => Some(ReasonCode::ConnectionLost),
+                FaultReason::NeverSeen => Some(ReasonCode::NotReached),
+                _ => None,
+            };
             (ReplicaCondition::Missing, code)
         }
     };

@@ -99,8 +99,8 @@ fn replica_that_receives_only_small_packets_is_retried_with_backoff() {
     let attaches = rig.count(2, Kind::Attach) - 1;
     assert!((3..12).contains(&attaches), "{attaches} attaches in 90 s");
     rig.must_heal();
-    // Repeated node restarts get no such backoff.
-    rig.run(61_000);
+    // Once those stalls are forgotten, repeated node restarts get no such backoff.
+    rig.run(480_000);
     for _ in 0..8 {
         rig.hold(2, Kind::Write);
         rig.write(7, 8);

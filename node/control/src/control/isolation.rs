@@ -3,10 +3,12 @@
 
 use proto_base::id::NodeId;
 use proto_cluster::cluster::*;
-use proto_cluster::network::{Network, Port};
+use proto_cluster::network::{LinkFault, Network, Port};
 
 /// An owner reports the loss of a node up to its node timeout and this much after the last contact.
 const DETECTION_SLACK_MS: u64 = 1_000;
+/// A connection that was only reset is back in the owner's report within this time.
+const RECONNECT_MS: u64 = 700;
 
 /// Whether a mirror with only so many replicas has lost most of them, or cannot write.
 pub(super) fn is_too_few(volume: &VolumeInfo, mirror: &MirrorInfo, replicas: usize) -> bool {
@@ -14,7 +16,7 @@ pub(super) fn is_too_few(volume: &VolumeInfo, mirror: &MirrorInfo, replicas: usi
 }
 
 /// Whether the owner has no connection to the replica's node.
-pub(super) fn is_lost(report: &ReplicaReport) -> bool {
+fn is_lost(report: &ReplicaReport) -> bool {
     matches!(
         report.code,
         Some(ReasonCode::ConnectionLost | ReasonCode::NotReached)
@@ -49,8 +51,33 @@ impl Connectivity<'_> {
         replicas.iter().find(|it| it.replica == replica.id)
     }
 
+    /// An owner notices a wrong MTU only when a large write reaches it, so the probes count too.
     pub fn is_lost(&self, mirror: &MirrorInfo, replica: &ReplicaInfo) -> bool {
-        self.replica_report(mirror, replica).is_some_and(is_lost)
+        let drops_large_packets = self.network.broken.iter().any(|link| {
+            matches!(link.fault, LinkFault::Mtu { .. })
+                && link.port == Port::Data
+                && link.to == Principal::Node(replica.node)
+                && matches!(&link.from, Principal::Gateway(name) if name == self.owner)
+        });
+        drops_large_packets || self.replica_report(mirror, replica).is_some_and(is_lost)
+    }
+
+    /// How long ago the replica entered or left service.
+    fn age_ms(&self, report: &ReplicaReport) -> u64 {
+        let reported_ms = self
+            .report
+            .sent_unix_ms
+            .saturating_sub(report.since_unix_ms);
+        reported_ms.saturating_add(self.report_age_ms)
+    }
+
+    /// Whether the owner has lost its connection to a running node, and does not get it back. A
+    /// replica that it has not reached yet proves nothing, because every session starts that way.
+    fn stays_disconnected(&self, mirror: &MirrorInfo, replica: &ReplicaInfo) -> bool {
+        let is_lasting = self.replica_report(mirror, replica).is_some_and(|it| {
+            it.code == Some(ReasonCode::ConnectionLost) && self.age_ms(it) >= RECONNECT_MS
+        });
+        is_lasting && self.has_run_throughout(mirror, replica)
     }
 
     fn reached(&self, mirror: &MirrorInfo) -> usize {
@@ -73,10 +100,7 @@ impl Connectivity<'_> {
     /// lost none of the owner's writes, and did not cause the loss of the connection.
     fn has_run_throughout(&self, mirror: &MirrorInfo, replica: &ReplicaInfo) -> bool {
         let unused_ms = match self.replica_report(mirror, replica) {
-            Some(it) if is_lost(it) => {
-                let age_ms = self.report.sent_unix_ms.saturating_sub(it.since_unix_ms);
-                age_ms.saturating_add(self.report_age_ms)
-            }
+            Some(it) if is_lost(it) => self.age_ms(it),
             Some(it) if it.condition == ReplicaCondition::InSync => 0,
             _ => return false,
         };
@@ -108,7 +132,7 @@ impl Connectivity<'_> {
             let is_urgent = is_unwritable || in_sync.any(|it| self.is_lost(mirror, it));
             let is_owners_fault = |replica: &ReplicaInfo| {
                 self.is_probe_failing(self.owner, replica.node)
-                    || is_urgent && !self.needs_probes && self.has_run_throughout(mirror, replica)
+                    || is_urgent && !self.needs_probes && self.stays_disconnected(mirror, replica)
             };
             let usable: Vec<&ReplicaInfo> = mirror
                 .replicas

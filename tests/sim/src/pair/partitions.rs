@@ -156,6 +156,10 @@ impl<'a> Site<'a> {
             owner: 0,
         };
         site.recover();
+        if site.world.counters.sessions > 1 {
+            let what = "the volume has changed its owner without a fault".to_owned();
+            site.world.env.fail(Checker::Quiet, what);
+        }
         site
     }
 

@@ -11,6 +11,8 @@ use crate::mirror::types::Congestion;
 
 /// A request in flight for this long at disconnect counts as hung.
 const HUNG_MS: u64 = 1_000;
+/// One that has waited for this long has stalled the volume. It is below every node timeout.
+const STALLED_MS: u64 = 150;
 
 /// Why a request was sent. It selects the part that receives the reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -250,6 +252,12 @@ impl InFlight {
 
     pub fn reads_per_slot(&self) -> [u32; MAX_REPLICAS] {
         self.reads
+    }
+
+    pub fn has_stalled_request(&self, now: u64, slot: usize) -> bool {
+        self.sent
+            .values()
+            .any(|sent| sent.slot == slot && sent.age_ms(now) >= STALLED_MS)
     }
 
     pub fn has_hung_request(&self, now: u64, slot: usize) -> bool {

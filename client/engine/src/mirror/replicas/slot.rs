@@ -174,6 +174,13 @@ impl Slot {
         }
     }
 
+    /// The link was lost while requests waited for the replica.
+    pub(super) fn on_stall(&mut self, now: u64) {
+        if self.is_answered() {
+            self.hold_out.on_stall(now);
+        }
+    }
+
     pub(super) fn forget_stalls(&mut self) {
         self.hold_out = HoldOut::default();
     }
@@ -233,6 +240,7 @@ impl Slot {
         if info.held == AttachId::default() {
             // A new process does not inherit its predecessor's back-off.
             self.failures = 0;
+            self.forget_stalls();
         }
         let attach = self
             .attach
@@ -388,9 +396,6 @@ impl Slot {
         }
         if was_member || self.fault == FaultReason::NeverSeen {
             self.since = now;
-        }
-        if reason == FaultReason::LinkLost && had_hung_request && !was_attaching {
-            self.hold_out.on_stall(now);
         }
         let repeated = was_attaching && self.fault == reason;
         self.fault = reason;

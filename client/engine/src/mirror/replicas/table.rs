@@ -439,6 +439,9 @@ impl Replicas {
             slot,
             attach: self.slots[slot].attach()?.id(),
         });
+        if reason == FaultReason::LinkLost && self.in_flight.has_stalled_request(step.now, slot) {
+            self.slots[slot].on_stall(step.now);
+        }
         let hung = self.in_flight.has_hung_request(step.now, slot);
         if self.slots[slot].evict(step.now, reason, hung, serving, in_doubt, dirty)
             && reason != FaultReason::Retired

@@ -67,6 +67,7 @@ impl Rig {
         }];
         let report = Some(SessionReport {
             mirrors,
+            sent_unix_ms: 1_000,
             ..SessionReport::default()
         });
         let sessions = vec![SessionRenewal {
@@ -146,4 +147,30 @@ fn a_partner_with_a_broken_link_does_not_take_over() {
     });
     assert!(rig.owner_reports(Some(ReasonCode::ConnectionLost)));
     assert!(rig.evicts());
+}
+
+#[test]
+fn an_owner_that_is_still_attaching_keeps_its_volume() {
+    let mut rig = Rig::with_partner();
+    assert!(rig.owner_reports(Some(ReasonCode::NotReached)));
+    assert_eq!(rig.volume().export.as_deref(), Some("a"));
+}
+
+#[test]
+fn an_owner_behind_a_wrong_mtu_is_replaced_before_it_notices() {
+    let mut rig = Rig::with_partner();
+    for node in [1, 2] {
+        assert!(rig.owner_reports(None));
+        rig.core.network.broken.push(BrokenLink {
+            from: Principal::Gateway("a".into()),
+            to: Principal::Node(NodeId(node)),
+            port: Port::Data,
+            fault: LinkFault::Mtu {
+                passes_bytes: 1_500,
+                mtu_bytes: 9_000,
+            },
+        });
+    }
+    assert!(!rig.owner_reports(None));
+    assert_eq!(rig.volume().export.as_deref(), Some("b"));
 }
