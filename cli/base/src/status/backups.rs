@@ -185,7 +185,7 @@ fn add_backups(state: BackupState, report: &mut Report) {
             ReasonCode::BackupLate,
             format!("has a backup of unknown age in {repository}"),
             "the last one is dated in the future".to_owned(),
-            "check the servers' clocks, and make a new backup".to_owned(),
+            "check the servers' clocks, and run `cluster backup-volume`".to_owned(),
         ),
         None if state.late => (
             Health::Degraded,

@@ -622,12 +622,12 @@ fn seeds_detect_planted_faults() {
     // Each search starts at a seed that detects the fault, to save time.
     let faults = [
         (FailedUploadIgnored, 0),
-        (RunningPacksPruned, 1),
-        (JobHoldsIgnored, 24),
-        (ReadErrorIgnored, 0),
-        (DamagedPackReused, 3),
-        (LostPackUnnoticed, 26),
-        (ListingTrusted, 8),
+        (RunningPacksPruned, 3),
+        (JobHoldsIgnored, 42),
+        (ReadErrorIgnored, 1),
+        (DamagedPackReused, 19),
+        (LostPackUnnoticed, 71),
+        (ListingTrusted, 25),
         (FirstReadTrusted, 8),
     ];
     for (fault, first) in faults {
