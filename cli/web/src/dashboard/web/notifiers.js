@@ -88,7 +88,7 @@ const unmute = ({ id, cause }) => ({
 /** @type {import("./widgets.js").Column<ListedFinding>[]} */
 const FINDING_COLUMNS = [
   { title: "State", cell: (it) => badge(it.present ? it.health.replace("HEALTHY", "warning") : "absent") },
-  { title: "Cause", style: "wide", cell: (it) => prose(it.cause) },
+  { title: "Cause", style: "widest", cell: (it) => prose(it.cause) },
   { title: "Muted until", cell: (it) => (it.muted_until_unix_ms === null ? h("span.faint", "Not muted") : format.moment(it.muted_until_unix_ms)) },
   {
     title: "",
