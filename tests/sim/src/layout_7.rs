@@ -6,7 +6,7 @@ use proto::frame::block_sum;
 use crate::checker::Checker;
 use crate::disk::PAGE;
 use crate::env::Env;
-use crate::model::{Version, home_versions};
+use crate::model::{Model, Version, home_versions};
 use crate::node::Replica;
 use crate::rng::Rng;
 use crate::setup::Setup;
@@ -36,8 +36,15 @@ impl Setup {
 }
 
 /// W2: a block that is intact on the medium is overwritten only if a durable record names it, with
-/// its data or with its new checksum.
-pub(crate) fn check_named_before_overwrite(env: &mut Env, r: &Replica, io: &DiskIo) {
+/// its data or with its new checksum. A synced version hides the block of a fold, unless the disk has
+/// spoiled that version.
+pub(crate) fn check_named_before_overwrite(
+    env: &mut Env,
+    model: &Model,
+    r: &Replica,
+    replica: usize,
+    io: &DiskIo,
+) {
     let DiskIo::Write {
         file: FileKind::Data,
         offset,
@@ -61,6 +68,7 @@ pub(crate) fn check_named_before_overwrite(env: &mut Env, r: &Replica, io: &Disk
             && old.is_intact()
             && !torn.contains(block)
             && !r.is_home_unused(block..block + 1)
+            && !model.has_corrupt_version(r, replica, block)
         {
             let what = format!(
                 "W2: node {} overwrites block {block}, which no durable record names",

@@ -550,6 +550,7 @@ pub fn first_seed(mutant: Mutant) -> u64 {
         Mutant::FlushPastLog => 8,
         Mutant::JoinIgnoresItsOwn => 22,
         Mutant::StaleReservation => 11,
+        Mutant::TornBlockUnlisted => 4,
         Mutant::TornRecordReplayed => 8,
         _ => 1,
     }

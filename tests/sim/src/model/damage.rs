@@ -509,6 +509,15 @@ impl Model {
             || self.may_inherit_damage(replicas, volume, block)
     }
 
+    /// Whether a disk may have silently dropped or corrupted a version of the block.
+    pub(crate) fn has_corrupt_version(&self, r: &Replica, replica: usize, at: u64) -> bool {
+        r.is_layered()
+            && self
+                .volumes
+                .iter()
+                .any(|v| v.id == r.volume && v.damage.is_corrupt(replica, at))
+    }
+
     /// Whether disk faults may have cost the volume, or its origin, every in-sync copy of a block
     /// at some time.
     pub(crate) fn may_lack_block(&self, replicas: &Replicas, id: VolumeId, block: u64) -> bool {

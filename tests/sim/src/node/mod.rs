@@ -336,7 +336,7 @@ impl Replicas {
         self.check_not_growing(env, replica);
         env.log(|| format!("  replica {replica} disk {} {}", op.0, show_io(&io)));
         model.check_dirty_before_version(env, self, replica, &io);
-        check_named_before_overwrite(env, &self.all[replica], &io);
+        check_named_before_overwrite(env, model, &self.all[replica], replica, &io);
         let r = &mut self.all[replica];
         let faults = &mut nodes[r.node].faults;
         let (micros, changed) = r.disk.begin(op, io, faults, &mut env.rng);

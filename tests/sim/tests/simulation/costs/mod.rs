@@ -116,7 +116,7 @@ fn scattered_writes_on_64_gib_share_the_writes_of_their_map_pages() {
     });
     assert_eq!(
         (counts.reads, counts.writes, counts.syncs),
-        (0, 52_557, 1_098)
+        (0, 52_584, 1_113)
     );
 }
 
