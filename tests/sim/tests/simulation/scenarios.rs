@@ -898,10 +898,11 @@ fn a_restart_of_an_idle_cluster_copies_nothing() {
 
 #[test]
 fn an_attach_waits_for_the_writes_that_the_disk_has() {
-    scenario(|w| {
-        w.open();
-        fill(w, 64);
-        for round in 0..10 {
+    // Each round has its own cluster, because a replica that keeps stalling is not attached again.
+    for round in 0..10 {
+        scenario_of(99 + round, |w| {
+            w.open();
+            fill(w, 64);
             w.nodes[1].faults.slow = 200;
             w.write(0, 0, 0, 16, false);
             w.run_for(2 * MS);
@@ -916,8 +917,8 @@ fn an_attach_waits_for_the_writes_that_the_disk_has() {
             w.until("b is back", |w| w.in_sync() == [0, 1, 2]);
             w.read(2, 0, 0, 32);
             w.await_replies();
-        }
-    });
+        });
+    }
 }
 
 #[test]
