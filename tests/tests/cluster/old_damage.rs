@@ -23,7 +23,7 @@ const MIB: u64 = 1 << 20;
 /// The damaged block. Its region also holds [`NEIGHBOUR`], which is written until the crash.
 const DAMAGED: u64 = MIB + 16 * BLOCK;
 const NEIGHBOUR: u64 = MIB;
-/// A damaged block that is far from every write, but in the same held extent.
+/// A damaged block that is far from every write.
 const DISTANT: u64 = 700 * MIB;
 /// In a replica of 8 MiB.
 const FIRST_MAP_PAGE: u64 = DATA_OFFSET + 8 * MIB;
@@ -149,7 +149,7 @@ async fn keep_dirty(session: Session) -> JoinHandle<()> {
     })
 }
 
-/// Three replicas, of which the one on node-1 is damaged in a dirty region and in a held extent.
+/// Three replicas, of which the one on node-1 is damaged in a dirty region and far from every write.
 async fn three_replicas_under_scattered_writes(flags: &[&str]) -> (TestCluster, JoinHandle<()>) {
     let cluster = TestCluster::up(&["--pools", "1"]);
     create_damaged(
