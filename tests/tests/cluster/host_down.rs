@@ -18,7 +18,8 @@ const COMMAND_TIMEOUT_SECS: &str = "60";
 
 /// Commands that depend on each other. In a line, `{dir}` is a scratch directory, `{dev}` the
 /// cluster's directory, `{node}` a running node, `{port}` begins a run of free ports, and `{host}`
-/// is [`HOST`]. `{token}` and `{id}` come from the script's last `create-token`.
+/// is [`HOST`]. `{token}` and `{id}` come from the script's last `create-token`. `{finding}` is the
+/// id of a finding about the fault.
 struct Script {
     /// Each is exported on gateway-1 and admits [`HOST`], so it stays on that gateway when the
     /// gateway dies.
@@ -122,6 +123,7 @@ const SCRIPTS: &[Script] = &[
             "delete-backup pruned/pruned@latest",
             "prune-repository pruned --yes",
             "add-repository unused {dir}/unused --no-key",
+            "move-repository unused {dir}/alias/unused",
             "remove-repository unused",
         ],
     },
@@ -167,6 +169,8 @@ const SCRIPTS: &[Script] = &[
         volumes: &[],
         before: &[],
         during: &[
+            "mute-finding {finding} --for 1h",
+            "unmute-finding {finding}",
             "set-cluster --scrub-every 7d",
             "finish-upgrade",
             "enable-tls",
@@ -313,6 +317,7 @@ struct Runner {
     dev: PathBuf,
     dir: PathBuf,
     node: String,
+    finding: String,
     port: u16,
 }
 
@@ -322,12 +327,14 @@ impl Runner {
         for pool in ["pool-a", "pool-b"] {
             std::fs::create_dir_all(dir.join(pool)).unwrap();
         }
+        std::os::unix::fs::symlink(&dir, dir.join("alias")).unwrap();
         std::fs::write(dir.join("key"), [1; 32]).unwrap();
         std::fs::write(dir.join("other-key"), [2; 32]).unwrap();
         Self {
             dev: cluster.dir().to_owned(),
             dir,
             node: String::new(),
+            finding: String::new(),
             port: free_ports(11),
         }
     }
@@ -343,6 +350,7 @@ impl Runner {
                 ("{dir}", text(&self.dir)),
                 ("{dev}", text(&self.dev)),
                 ("{node}", self.node.clone()),
+                ("{finding}", self.finding.clone()),
                 ("{port}", self.port.to_string()),
                 ("{host}", HOST.to_owned()),
                 ("{token}", of_token("token")),
@@ -450,6 +458,12 @@ async fn run_without(choose: fn(&Value) -> &str) -> TestCluster {
         ..Options::new(iqn("busy"))
     };
     let _session = wait_login(cluster.portal("gateway-2"), &options).await;
+    runner.finding = wait_for("a finding about the fault", || {
+        let listed: Value = serde_json::from_str(&cluster.ok(&["list-findings", "--json"])).ok()?;
+        let mut findings = listed["findings"].as_array()?.iter();
+        let finding = findings.find(|it| it.to_string().contains(&victim))?;
+        finding["id"].as_str().map(str::to_owned)
+    });
 
     let mut failures = runner.run_all(
         &SCRIPTS
