@@ -80,7 +80,7 @@ struct Current {
     last_flush: FlushNo,
     /// The tag of the `Detach` request, once it has arrived.
     detaching: Option<u64>,
-    /// The gateway has been told of any unlisted loss (W9).
+    /// The replica has reported any unlisted loss to the gateway (W9).
     knows_unlisted_loss: bool,
 }
 

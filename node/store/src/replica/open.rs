@@ -754,7 +754,7 @@ impl Opener<'_> {
         self.map.set_versions(versions);
 
         let mut contents = lap_record::read(self.disk.format().id(), layout, |at| Some(page(at)));
-        // The page may be readable later, so nothing is given up yet (R12).
+        // The page may be readable later, so nothing counts as lost yet (R12).
         if contents.has_lost_writes && self.state.has_unread_log_page {
             return self.fail(OpenError::Disk {
                 file: FileKind::Log,

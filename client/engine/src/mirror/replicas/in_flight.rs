@@ -11,7 +11,7 @@ use crate::mirror::types::Congestion;
 
 /// A request in flight for this long at disconnect counts as hung.
 const HUNG_MS: u64 = 1_000;
-/// One that has waited for this long has stalled the volume. It is below every node timeout.
+/// A request in flight for this long has stalled the volume. This is below every node timeout.
 const STALLED_MS: u64 = 150;
 
 /// Why a request was sent. It selects the part that receives the reply.

@@ -34,7 +34,7 @@ impl Obstacle {
         match state {
             ConversionState::Impossible => Some(Self::Layout3),
             ConversionState::NotStarted => Some(Self::Queued),
-            // Whoever starts a conversion waits for it, so this one has outlasted that wait.
+            // The node awaits each conversion that it starts, so this one has timed out.
             ConversionState::Running => Some(Self::Hung),
             ConversionState::Postponed => Some(Self::WriteFailed),
             ConversionState::Done => None,
