@@ -14,6 +14,7 @@ mod publish;
 mod stage;
 mod unstage;
 mod usage;
+mod write_protection;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -5,7 +5,7 @@ use tokio::time::timeout;
 use tonic::{Code, Status};
 
 use super::mount_point::{MountPoint, PointKind, is_device_node, is_read_only, other_use};
-use super::{Node, OPTIONAL_TIMEOUT};
+use super::{Node, OPTIONAL_TIMEOUT, write_protection};
 use crate::calls::required;
 use crate::capability::{Access, Capability};
 use crate::pb::volume_capability::access_mode::Mode;
@@ -67,14 +67,13 @@ impl Node {
             );
         };
         let (transport, disk) = self.source_of(volume, &staged).ok_or_else(unstaged)?;
-        if !request.publish_context.is_empty()
-            && !transport.serves(
-                Attachment::parse(volume, &request.publish_context)?
-                    .target
-                    .id,
-            )
-        {
-            return Err(unstaged());
+        let mut gateways_refuse_writes = false;
+        if !request.publish_context.is_empty() {
+            let attachment = Attachment::parse(volume, &request.publish_context)?;
+            if !transport.serves(attachment.target.id) {
+                return Err(unstaged());
+            }
+            gateways_refuse_writes = attachment.read_only;
         }
         if let Some(how) = mismatch(&capability.access, &staged) {
             return Err(Status::failed_precondition(format!(
@@ -105,13 +104,16 @@ impl Node {
             }
         }
         if capability.mode == Mode::SingleNodeSingleWriter
-            && let Some(user) = other_use(&[disk], &[&source])?
+            && let Some(user) = other_use(std::slice::from_ref(&disk), &[&source])?
         {
             let message = format!(
                 "volume {volume} is for one pod, and is published at {}",
                 user.display()
             );
             return Err(Status::failed_precondition(message));
+        }
+        if is_block && !gateways_refuse_writes {
+            write_protection::set(volume, &disk, &source, read_only).await?;
         }
         let kind = if is_block {
             PointKind::DeviceFile

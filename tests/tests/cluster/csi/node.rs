@@ -21,6 +21,7 @@ fn volumes_are_staged_published_measured_and_removed() {
     assert_eq!(info.node_id, node_id(NODE));
     file_system_has_its_flags_and_reports_its_usage(&driver, &worker);
     raw_block_uses_its_secret_and_grows(&storage, &driver, &worker);
+    read_only_raw_block_refuses_writes(&driver, &worker);
     snapshot_of_a_mounted_claim_mounts_read_only(&driver, &worker);
     ext4_errors_are_reported_and_repaired(&driver, &worker);
     mount_that_the_host_cannot_see_is_refused(&driver, &worker);
@@ -91,6 +92,40 @@ fn file_system_has_its_flags_and_reports_its_usage(driver: &Driver, worker: &Wor
     for _ in 0..2 {
         worker.stop_pod(&claim);
     }
+}
+
+fn read_only_raw_block_refuses_writes(driver: &Driver, worker: &Worker) {
+    let writer = driver.attached(request("shown", block(Mode::SingleNodeWriter), &[]), NODE);
+    let reader = Claim {
+        is_read_only: true,
+        ..writer.clone()
+    };
+    let write_and_read = |word: &str| {
+        worker.sh(&format!(
+            r"echo {word} | dd of=pods/shown bs=4k conv=sync,nocreat oflag=direct || true
+              dd if=pods/shown bs=4k count=1 iflag=direct | tr -d '\0'"
+        ))
+    };
+    let second_pod = |claim: &Claim| {
+        let publishing = pb::NodePublishVolumeRequest {
+            target_path: worker.path("pods", claim) + "-2",
+            ..worker.publishing(claim)
+        };
+        call!(worker.driver, NodeClient.node_publish_volume(publishing))
+    };
+    worker.start_pod(&writer);
+    refused(second_pod(&reader), Code::FailedPrecondition, "writable");
+    assert_eq!(write_and_read("first"), "first");
+
+    worker.unpublish(&writer).unwrap();
+    worker.publish(&reader).unwrap();
+    refused(second_pod(&writer), Code::FailedPrecondition, "read-only");
+    assert_eq!(write_and_read("second"), "first");
+
+    worker.unpublish(&reader).unwrap();
+    worker.publish(&writer).unwrap();
+    assert_eq!(write_and_read("third"), "third");
+    worker.stop_pod(&writer);
 }
 
 fn raw_block_uses_its_secret_and_grows(storage: &Storage, driver: &Driver, worker: &Worker) {
