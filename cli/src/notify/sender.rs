@@ -8,6 +8,7 @@ use cli_base::status::{Evidence, alerts};
 use client_control::stats::Sampler;
 use node_daemon::control::driver::{self, Shown};
 use node_daemon::control::service::Services;
+use proto_base::supervisor::Supervisor;
 use proto_cluster::cluster::{
     Alert, AlertScope, ClusterStatus, ClusterView, Notifier, NotifierReport, NotifierSpec,
     NotifierTarget,
@@ -284,7 +285,10 @@ impl Sender {
             Decision::Adopt(outage) => self.set_outage(Some(outage)).await,
             Decision::Report if now_ms >= self.next_attempt_ms => {
                 let changes = Changes {
-                    raised: vec![Alert::no_quorum()],
+                    raised: vec![Alert {
+                        next: Some(Supervisor::current().start_voters()),
+                        ..Alert::no_quorum()
+                    }],
                     resolved: Vec::new(),
                 };
                 if self

@@ -7,6 +7,7 @@
 //!   control a terminal;
 //! - [`host`]: recognises this host, and derives the addresses of a host's other ports;
 //! - [`mod@file`]: atomic replacement and limited reads of files;
+//! - [`supervisor`]: the commands of systemd or Kubernetes that advice names;
 //! - [`stats`]: counters and histograms;
 //! - [`mutant`]: planted faults for the simulator.
 
@@ -21,6 +22,7 @@ pub mod pool;
 mod released;
 pub mod size;
 pub mod stats;
+pub mod supervisor;
 pub mod text;
 
 /// Values by key.

@@ -5,6 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use proto_base::supervisor::Supervisor;
 use proto_cluster::cluster::{HostReport, Principal, Reason, ReasonCode};
 use rustix::fs::Access;
 
@@ -120,7 +121,10 @@ fn judge_certificate(expires_unix_ms: u64, now_unix_ms: u64) -> Option<Reason> {
                 left_ms / DAY_MS
             ),
         )
-        .with_next("find the cause with `journalctl -g 'cannot renew'` on its host")
+        .with_next(format!(
+            "find the cause in its log with `{}`",
+            Supervisor::current().search_command("cannot renew")
+        ))
     })
 }
 

@@ -1,35 +1,38 @@
 //! The next steps that several findings share.
 
 use proto_base::id::NodeId;
+use proto_base::supervisor::Supervisor;
 use proto_cluster::cluster::*;
 
 use super::name;
 
 pub(super) fn start_member(view: &ClusterView, id: NodeId) -> String {
     let name = name(view, id);
-    match view.member(id).map(|member| member.role) {
-        Some(Role::Witness) => {
-            format!(
-                "run `systemctl start md99-witness@{name}` on its host, or `cluster check-network`"
-            )
-        }
-        _ => format!("run `systemctl start md99-node` on {name}, or `cluster check-network`"),
-    }
+    let (unit, host) = match view.member(id).map(|member| member.role) {
+        Some(Role::Witness) => (format!("md99-witness@{name}"), "its host"),
+        _ => ("md99-node".to_owned(), name.as_str()),
+    };
+    let start = Supervisor::current().start(&unit, host, Some(&name));
+    format!("{start}, or `cluster check-network`")
 }
 
 pub(super) fn node_log(view: &ClusterView, id: NodeId) -> String {
-    format!("read `journalctl -u md99-node` on {}", name(view, id))
+    Supervisor::current().read_log("md99-node", &name(view, id))
 }
 
 pub(super) fn gateway_log(gateway: &str) -> String {
     if is_library_client(gateway) {
         return format!("read the output of the program {gateway}, or end it with `kill`");
     }
-    format!("read `journalctl -u md99-gateway` on {gateway}")
+    Supervisor::current().read_log("md99-gateway", gateway)
 }
 
 pub(super) fn start_gateway(gateway: &str) -> String {
-    format!("run `systemctl start md99-gateway` on {gateway}")
+    Supervisor::current().start("md99-gateway", gateway, Some(gateway))
+}
+
+pub(super) fn start_any_gateway() -> String {
+    Supervisor::current().start("md99-gateway", "a client host", None)
 }
 
 pub(super) fn check_disk(view: &ClusterView, id: NodeId) -> String {

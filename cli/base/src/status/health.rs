@@ -3,6 +3,7 @@
 use std::fmt;
 
 pub use client_admin::admin::state::{Owner, SILENT_AFTER_MS, owner};
+use proto_base::supervisor::Supervisor;
 use proto_cluster::cluster::*;
 
 use super::finding::Origin;
@@ -119,7 +120,7 @@ fn quorum(status: &ClusterStatus, report: &mut Report) {
             Health::NoQuorum,
             ReasonCode::NoQuorum,
             format!("stale, no quorum: showing {by}'s last known state; I/O and cluster changes are blocked"),
-            "run `systemctl start md99-node` on stopped nodes, start the witnesses, and check the network",
+            Supervisor::current().start_voters(),
         );
     }
 }
@@ -162,7 +163,7 @@ fn gateways(status: &ClusterStatus, report: &mut Report) {
             Health::Degraded,
             ReasonCode::NoGateway,
             what,
-            advice::start_gateway("a client host"),
+            advice::start_any_gateway(),
         );
     }
     // A remote gateway is expected to be away much of the time.

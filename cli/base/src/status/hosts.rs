@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use proto_base::supervisor::Supervisor;
 use proto_cluster::cluster::{
     AlertSource, ClusterStatus, ClusterView, HostStatus, Principal, Reason, ReasonCode,
 };
@@ -37,8 +38,9 @@ pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
                 cause: format!("{name}: {}", reason.cause),
                 ..reason.clone()
             };
+            let log = Supervisor::current().log_command("'md99-*'");
             report
-                .relay(health, reason, "read its log with `journalctl`")
+                .relay(health, reason, format!("read its log with `{log}`"))
                 .about(host.daemon.path())
                 .resting_on([AlertSource::Host(host.daemon.clone())])
                 .counted_as("daemons");

@@ -352,7 +352,7 @@ fn obstacle(status: &ClusterStatus, volume: &VolumeInfo) -> Option<Obstacle> {
         (_, None) if status.view.gateways.iter().any(is_usable) => None,
         (_, None) => Some(Obstacle {
             cause: "no gateway is up".to_owned(),
-            next: advice::start_gateway("a client host"),
+            next: advice::start_any_gateway(),
         }),
     }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use proto_base::id::NodeId;
+use proto_base::supervisor::Supervisor;
 use proto_cluster::cluster::{self, ClusterStatus, SessionStatus};
 
 use super::observed::{Daemon, Observed};
@@ -276,8 +277,10 @@ impl Observed {
             let name = &info.name;
             let daemon = self.gateways.get(&info.name);
             let verdict = leader_verdict(status, is_current, gateway::is_up(status, name));
-            let next =
-                || format!("run `systemctl start md99-gateway` on {name}, or check its network");
+            let next = || {
+                let start = Supervisor::current().start("md99-gateway", name, Some(name));
+                format!("{start}, or check its network")
+            };
             Member {
                 name: name.clone(),
                 role: Role::Gateway,

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use proto_base::supervisor::Supervisor;
 use proto_cluster::cluster::{CaRotation, ClusterStatus, Principal};
 use proto_cluster::level::FeatureLevel;
 
@@ -73,7 +74,10 @@ impl Admin {
                     "{} did not switch to the new CA; both CAs stay valid",
                     identities.join(", ")
                 );
-                let next = "find the cause there with `journalctl -g 'cannot renew'`, then repeat `cluster rotate-ca`";
+                let search = Supervisor::current().search_command("cannot renew");
+                let next = format!(
+                    "find the cause there with `{search}`, then repeat `cluster rotate-ca`"
+                );
                 return Err(ErrorKind::TimedOut.error(message).next(next));
             }
             poller

@@ -11,6 +11,7 @@ use std::time::Duration;
 use client_backup::{Access, Error, Key, Location, Repository};
 use client_control::control::ViewReceiver;
 use client_engine::crypt::forbid_core_dumps;
+use proto_base::supervisor::Supervisor;
 use proto_cluster::check::check_name;
 use proto_cluster::cluster::{ClusterView, Reason, ReasonCode, Refused};
 use serde::{Deserialize, Serialize};
@@ -256,6 +257,9 @@ impl From<AddError> for Reason {
         match error {
             AddError::Timeout(_) => reason.with_next("check the endpoint and the network"),
             AddError::OtherKey => reason.with_next("remove it, and add it again"),
+            AddError::NotWritable { .. } if Supervisor::current() != Supervisor::Systemd => {
+                reason.with_next("use an S3 repository, which every storage pod can reach")
+            }
             AddError::NotWritable { location, .. } => reason.with_next(format!(
                 "let the gateway's user write to {location}; the packaged unit also needs \
                  `ReadWritePaths={location}` (`systemctl edit md99-gateway`)"

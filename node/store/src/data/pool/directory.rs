@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use proto_base::id::ReplicaId;
+use proto_base::supervisor::Supervisor;
 use proto_cluster::cluster::{PoolDetail, Reason, ReasonCode};
 
 use super::diagnosis::{self, CREATED, is_mount_point};
@@ -211,7 +212,8 @@ impl DirectoryPool {
                 let cause = format!(
                     "replica files were {what} under the running node in the last hour, and have been restored"
                 );
-                let next = "stop the program that did it; `journalctl -u md99-node` has the time";
+                let log = Supervisor::current().log_command("md99-node");
+                let next = format!("stop the program that did it; `{log}` has the time");
                 detail.add_note(Reason::new(ReasonCode::PoolTampered, cause).with_next(next));
             }
             detail
