@@ -66,17 +66,20 @@ pub async fn serve(config: Config, stop: impl Future<Output = ()>) -> Outcome {
         .controller
         .then(|| Arc::new(Controller::new(api.clone(), watchers)));
     let watching = Box::pin(crate::watchers::run(controller.clone(), api.clone()));
+    let node = config.node.map(|host| Arc::new(Node::new(api, host)));
     let router = Server::builder()
         .add_service(IdentityServer::new(Identity {
             name: config.driver_name,
         }))
         .add_optional_service(controller.clone().map(ControllerServer::from_arc))
         .add_optional_service(controller.map(GroupControllerServer::from_arc))
-        .add_optional_service(
-            config
-                .node
-                .map(|host| NodeServer::new(Node::new(api, host))),
-        );
+        .add_optional_service(node.clone().map(NodeServer::from_arc));
+    let keeping_paths = async {
+        match node {
+            Some(node) => node.keep_paths().await,
+            None => std::future::pending().await,
+        }
+    };
     let listener = listen(&config.socket)?;
     tracing::info!(socket = %config.socket.display(), "CSI driver started");
     tokio::select! {
@@ -84,6 +87,7 @@ pub async fn serve(config: Config, stop: impl Future<Output = ()>) -> Outcome {
             served.map_err(|error| Failure::path(&config.socket, "cannot serve", error))?;
         }
         () = watching => {}
+        never = keeping_paths => match never {},
         () = stop => {}
     }
     if timeout(SHUTDOWN_TIMEOUT, calls::finished()).await.is_err() {

@@ -60,7 +60,11 @@ fn read(file: &Path) -> Outcome<Zeroizing<String>> {
 
 /// The credentials in each of the target's records that has any.
 pub fn credentials(iqn: &str) -> Vec<Chap> {
-    files(Root::Own, iqn)
+    credentials_in(Root::Own, iqn)
+}
+
+pub(crate) fn credentials_in(root: Root, iqn: &str) -> Vec<Chap> {
+    files(root, iqn)
         .iter()
         .filter_map(|(_, file)| parse(&read(file).ok()?))
         .collect()

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use proto_cluster::cluster::Chap;
+use proto_cluster::cluster::{Chap, ChapSecret};
 use tokio::net::TcpStream;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -325,6 +325,17 @@ impl Controller {
         written.map_err(|error| Failure::path(&path, "cannot write", error))
     }
 
+    /// The secrets with which the controller authenticates. sysfs shows a missing secret as `none`.
+    pub fn credentials(&self) -> Option<Chap> {
+        let secret = |name: &str| {
+            let text = Zeroizing::new(attribute(&self.dir, name));
+            ChapSecret::new(text.as_str())
+                .ok()
+                .filter(|secret| secret.dhchap_key().is_ok())
+        };
+        Chap::dhchap(secret("dhchap_secret")?, secret("dhchap_ctrl_secret")).ok()
+    }
+
     /// Replaces the secrets that differ, and the kernel authenticates again at once. It refuses a
     /// secret that the controller was created without, so check [`Self::has_secrets`] afterwards.
     pub async fn replace_secrets(&self, chap: &Chap) {
@@ -443,6 +454,24 @@ mod tests {
                 .message
                 .contains("no valid NQN")
         );
+    }
+
+    #[test]
+    fn controller_gives_back_only_the_secrets_that_it_has() {
+        const KEY: &str = "DHHC-1:00:a2tra2tra2tra2tra2tra2tra2tra2tra2tra2tra2s/3PpT:";
+        let dir = tempfile::tempdir().unwrap();
+        let controller = Controller {
+            portal: None,
+            dir: dir.path().into(),
+        };
+        for file in ["dhchap_secret", "dhchap_ctrl_secret"] {
+            std::fs::write(dir.path().join(file), "none\n").unwrap();
+        }
+        assert_eq!(controller.credentials(), None);
+        std::fs::write(dir.path().join("dhchap_secret"), format!("{KEY}\n")).unwrap();
+        let chap = controller.credentials().unwrap();
+        assert_eq!(chap.initiator.secret.expose(), KEY);
+        assert!(chap.target.is_none());
     }
 
     #[test]

@@ -7,8 +7,8 @@
 mod contents;
 mod ext4;
 mod filesystem;
-mod late_paths;
 mod mount_point;
+mod paths;
 mod propagation;
 mod publish;
 mod stage;
@@ -16,20 +16,19 @@ mod unstage;
 mod usage;
 mod write_protection;
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cli_host::disk::Disk;
 use cli_host::mounts::MountInfo;
 use tonic::Status;
 
-use self::late_paths::LatePaths;
 use crate::api::Api;
 use crate::calls::service;
 use crate::locks::Locks;
 use crate::names::{MAX_NODE_ID_BYTES, Worker};
 use crate::transport::{self, Host, Transport};
-use crate::{Answer, pb};
+use crate::{Answer, Map, pb};
 
 /// How long a call waits for an answer of the API that it can do without.
 const OPTIONAL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -37,8 +36,9 @@ const OPTIONAL_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Node {
     api: Arc<Api>,
     host: Host,
-    locks: Arc<Locks>,
-    late_paths: LatePaths,
+    locks: Locks,
+    /// The names of connected volumes by their lower case, where the API did not know that.
+    exact_names: Mutex<Map>,
 }
 
 service!(pb::node_server::Node, Node {
@@ -57,8 +57,8 @@ impl Node {
         Self {
             api,
             host,
-            locks: Arc::default(),
-            late_paths: LatePaths::default(),
+            locks: Locks::default(),
+            exact_names: Mutex::default(),
         }
     }
 

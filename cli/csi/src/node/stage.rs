@@ -8,7 +8,6 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use super::contents::{self, Contents};
-use super::late_paths::Incomplete;
 use super::mount_point::{MountPoint, PointKind, is_read_only, other_use};
 use super::{Node, OPTIONAL_TIMEOUT, ext4, filesystem};
 use crate::calls::{internal, is_uncertain, required};
@@ -91,7 +90,6 @@ impl Node {
         let staged: Answer<_> = staged.await;
         // Kubernetes does not unstage a volume whose staging has failed.
         if staged.is_err() && other_use(&transport.disks(), &[])?.is_none() {
-            self.late_paths.stop(volume);
             let released = async {
                 self.release(&*transport, &[]).await?;
                 transport::forget_records(&self.host, volume)
@@ -209,7 +207,6 @@ impl Node {
                  md99 cluster its own IQN prefix"
             )));
         }
-        self.late_paths.stop(staging.volume);
         self.release(transport, &[]).await?;
         let target = self.current_target(staging).await?;
         let connected = transport.connect(&target, staging.chap.as_ref()).await;
@@ -220,16 +217,6 @@ impl Node {
                 volume = staging.volume,
                 "a path keeps the kernel's I/O timeout: {failure}"
             );
-        }
-        if transport.paths().all < target.portals.len() {
-            let incomplete = Incomplete {
-                volume: staging.volume.to_owned(),
-                host: self.host.clone(),
-                target,
-                chap: staging.chap.clone(),
-                io_timeout,
-            };
-            self.late_paths.start(self.locks.clone(), incomplete);
         }
         Ok(disk)
     }

@@ -29,7 +29,6 @@ impl Node {
         let points = [&device_file, &directory];
         let _lock = self.locks.take(&[volume]).await?;
 
-        self.late_paths.stop(volume);
         let mount = device_file.mount()?.or(directory.mount()?);
         let staged = mount.and_then(|mount| match self.source_of(volume, &mount) {
             Some((transport, _)) => Some(transport),

@@ -1,15 +1,19 @@
 //! iSCSI, through the host's open-iscsi and dm-multipath.
 
+use std::net::SocketAddr;
+
 use cli_host::attach::{Intent, IscsiTarget};
 use cli_host::disk::{Disk, KernelSession};
-use cli_host::iscsiadm::{Iscsiadm, Startup};
+use cli_host::iscsiadm::{Iscsiadm, Startup, TaggedPortal};
 use cli_host::tool::Tool;
 use cli_host::wait::wait_for;
 use cli_host::{Failure, Outcome, node_record};
 use proto_cluster::cluster::Chap;
 use uuid::Uuid;
 
-use super::{Host, Paths, RESIZE_TIMEOUT, Transport, resolve, warn_of_missing_paths};
+use super::{
+    Host, Paths, RESIZE_TIMEOUT, Route, Transport, all_paths, resolve, warn_of_missing_paths,
+};
 use crate::target::{Target, is_of_volume};
 
 /// The host's initiator name, or `None` without a usable open-iscsi. Such a host can still use
@@ -94,6 +98,45 @@ impl Transport for Iscsi {
                 .filter(|session| session.is_logged_in())
                 .count(),
         }
+    }
+
+    fn portals(&self) -> Vec<SocketAddr> {
+        let sessions = self.0.sessions();
+        sessions.iter().filter_map(|it| it.portal).collect()
+    }
+
+    /// A plain disk belongs to its session.
+    fn can_follow(&self) -> bool {
+        self.0.map().is_some()
+    }
+
+    async fn follow(&self, route: &Route) -> Outcome {
+        let is_multipath = route.gateways > 1;
+        let addresses = route.addresses();
+        let mut former = self.0.sessions();
+        former.retain(|session| session.portal.is_some_and(|at| !addresses.contains(&at)));
+        // open-iscsi refuses to delete the record of a session. An existing record keeps its tag.
+        let records: Vec<_> = former
+            .iter()
+            .filter_map(|session| session.portal)
+            .map(|addr| TaggedPortal { addr, tag: 1 })
+            .chain(route.usable.iter().copied())
+            .collect();
+        let chap = self.0.credentials();
+        self.0
+            .record(&records, is_multipath, Startup::Manual, chap.as_ref())
+            .await?;
+        let portals: Vec<_> = addresses.iter().map(SocketAddr::to_string).collect();
+        // Even a volume's only path must join the map that is in use.
+        let joins_map = true;
+        let attached = self.0.attach(&portals, joins_map, Some(route.id)).await?;
+        all_paths(attached.failures)?;
+        if route.is_complete() {
+            for session in former {
+                self.0.iscsiadm()?.logout(session.id).await?;
+            }
+        }
+        Ok(())
     }
 
     async fn grow(&self, min_bytes: u64) -> Outcome {

@@ -2,7 +2,10 @@
 
 mod iscsi;
 mod nvme;
+mod route;
 
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use cli_api::volumes::Limits;
@@ -17,6 +20,7 @@ use uuid::Uuid;
 use self::iscsi::Iscsi;
 pub use self::iscsi::{forget_records, initiator_name};
 use self::nvme::Nvme;
+pub use self::route::Route;
 use crate::target::{Portal, Target, is_of_volume};
 
 /// Limit for a new size to show after a rescan.
@@ -69,6 +73,16 @@ pub trait Transport {
 
     fn paths(&self) -> Paths;
 
+    /// The portals of all paths, including those that have lost their connection.
+    fn portals(&self) -> Vec<SocketAddr>;
+
+    /// Whether the device can gain and lose paths while it is in use.
+    fn can_follow(&self) -> bool;
+
+    /// Adds the route's missing paths with the secrets of the existing ones. Once the route has
+    /// all its paths, it removes the others.
+    async fn follow(&self, route: &Route) -> Outcome;
+
     /// Makes the kernel read the size again. Returns once the device and all its paths have at
     /// least `min_bytes`.
     async fn grow(&self, min_bytes: u64) -> Outcome;
@@ -96,6 +110,16 @@ pub fn io_timeout(limits: &Limits) -> Option<Duration> {
 /// Whether the worker is connected to any target.
 pub fn has_connections() -> bool {
     !KernelSession::targets().is_empty() || !cli_host::nvme::subsystems().is_empty()
+}
+
+/// The volume names with which the names of the connected targets end.
+pub fn connected_volumes() -> BTreeSet<String> {
+    KernelSession::targets()
+        .into_iter()
+        .chain(cli_host::nvme::subsystems())
+        .filter_map(|target| Some(target.rsplit_once(':')?.1.to_owned()))
+        .filter(|volume| crate::names::is_valid(volume))
+        .collect()
 }
 
 /// The transport for a target, which need not be connected.
@@ -132,7 +156,7 @@ pub fn for_empty_map(host: &Host, disk: Disk) -> Option<Box<dyn Transport>> {
 }
 
 /// The portals whose names resolve.
-async fn resolve(target: &Target) -> Outcome<Vec<TaggedPortal>> {
+pub async fn resolve(target: &Target) -> Outcome<Vec<TaggedPortal>> {
     let mut portals = Vec::new();
     for Portal { address, tag } in &target.portals {
         let found = tokio::net::lookup_host(address)
@@ -149,6 +173,11 @@ async fn resolve(target: &Target) -> Outcome<Vec<TaggedPortal>> {
     let (resolved, failures) = any_path(&target.name, portals)?;
     warn_of_missing_paths(target, &failures);
     Ok(resolved)
+}
+
+/// Fails unless every login has succeeded.
+fn all_paths(failures: Vec<Failure>) -> Outcome {
+    failures.into_iter().next().map_or(Ok(()), Err)
 }
 
 /// One path is enough, so that a volume can be staged while a gateway is down.

@@ -1,5 +1,6 @@
 //! The kernel's NVMe/TCP initiator, which joins the paths itself.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use cli_host::attach::NvmeSubsystem;
@@ -10,7 +11,9 @@ use cli_host::{Failure, Outcome};
 use proto_cluster::cluster::Chap;
 use uuid::Uuid;
 
-use super::{Host, Paths, RESIZE_TIMEOUT, Transport, resolve, warn_of_missing_paths};
+use super::{
+    Host, Paths, RESIZE_TIMEOUT, Route, Transport, all_paths, resolve, warn_of_missing_paths,
+};
 use crate::names::host_nqn;
 use crate::target::Target;
 
@@ -26,18 +29,21 @@ impl Nvme {
             subsystem: NvmeSubsystem::new(nqn),
         }
     }
+
+    fn login(&self, chap: Option<Chap>) -> Login {
+        Login {
+            subsystem: self.subsystem.nqn().to_owned(),
+            host: HostIdentity::named(host_nqn(&self.host.node)),
+            chap,
+        }
+    }
 }
 
 #[tonic::async_trait(?Send)]
 impl Transport for Nvme {
     async fn connect(&self, target: &Target, chap: Option<&Chap>) -> Outcome<Disk> {
         let fabrics = Fabrics::open(self.host.place().root()).await?;
-        let host = HostIdentity::named(host_nqn(&self.host.node));
-        let login = Login {
-            subsystem: self.subsystem.nqn().to_owned(),
-            host,
-            chap: chap.cloned(),
-        };
+        let login = self.login(chap.cloned());
         let portals: Vec<_> = resolve(target)
             .await?
             .into_iter()
@@ -52,13 +58,9 @@ impl Transport for Nvme {
     }
 
     async fn raise_io_timeout(&self, limit: Option<Duration>) -> Outcome {
-        let portals: Vec<_> = self
-            .subsystem
-            .controllers()
-            .iter()
-            .filter_map(|controller| controller.portal)
-            .collect();
-        self.subsystem.raise_io_timeout(&portals, limit).await
+        self.subsystem
+            .raise_io_timeout(&self.portals(), limit)
+            .await
     }
 
     fn disks(&self) -> Vec<Disk> {
@@ -78,6 +80,28 @@ impl Transport for Nvme {
                 .filter(|controller| controller.is_live())
                 .count(),
         }
+    }
+
+    fn portals(&self) -> Vec<SocketAddr> {
+        let controllers = self.subsystem.controllers();
+        controllers.iter().filter_map(|it| it.portal).collect()
+    }
+
+    fn can_follow(&self) -> bool {
+        true
+    }
+
+    async fn follow(&self, route: &Route) -> Outcome {
+        let fabrics = Fabrics::open(self.host.place().root()).await?;
+        let controllers = self.subsystem.controllers();
+        let login = self.login(controllers.iter().find_map(|it| it.credentials()));
+        let portals = route.addresses();
+        let current = route.is_complete().then_some(portals.as_slice());
+        let attached = self
+            .subsystem
+            .attach(&fabrics, &login, &portals, current, Some(route.id))
+            .await?;
+        all_paths(attached.failures)
     }
 
     /// A controller that is down reads the size when it reconnects, and the kernel uses no path

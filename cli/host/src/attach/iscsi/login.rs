@@ -55,6 +55,11 @@ impl IscsiTarget {
         Ok(())
     }
 
+    /// The credentials that [`Self::record`] has stored.
+    pub fn credentials(&self) -> Option<Chap> {
+        node_record::credentials_in(self.place.iscsid_root(), &self.iqn).pop()
+    }
+
     /// Logs in at `portals`, which must have node records. Existing sessions are kept.
     ///
     /// With `volume`, a disk of another volume is refused. A failure leaves the sessions to the
