@@ -4,7 +4,7 @@
 # Without names they run in this order. `deployment` and `upgrade` install what `release` has made.
 LONG_TESTS=(release deployment upgrade arm64 rolling-upgrade released-examples api aws lvm disks healing snapshots multipath
     second-gateway remote-backup shutdown recovery libvirt proxmox nvme csi kubernetes read-scaling power-cuts power-cuts-lvm
-    network chaos soak simulation backup-seeds model hostile shipped-binary)
+    kubernetes-members network chaos soak simulation backup-seeds model hostile shipped-binary)
 # The releases from which a rolling upgrade must work.
 OLD_RELEASES=(a64ec05 455397e 7c33771 a50358f)
 # One line for each run of a test: its name, result, commit and seconds, separated by tabs.
@@ -126,8 +126,15 @@ long_test() {
         kubernetes)
             provide socat:socat containerd:containerd runc:runc etcd:etcd-server zstd:zstd
             provide_helm
-            can_boot_debian "$1" sidecars kube-apiserver kubelet kubectl helm containerd runc etcd curl jq socat &&
+            can_boot_debian "$1" sidecars history kube-apiserver kubelet kubectl helm containerd runc etcd curl jq socat &&
                 step "$1" with_program tests/vm/kubernetes
+            ;;
+        kubernetes-members)
+            provide containerd:containerd runc:runc etcd:etcd-server busybox:busybox-static
+            [ -d /usr/lib/cni ] || install containernetworking-plugins || true
+            provide_helm
+            can "$1" root loop cgroup-v1 history qemu-iscsi kube-apiserver kubelet kubectl helm containerd runc etcd jq python3 &&
+                step "$1" with_program tests/kubernetes/run --seed $RANDOM
             ;;
         power-cuts) can_cut_power "$1" && step "$1" with_program tests/vm/power-cuts --cuts 20 ;;
         power-cuts-lvm) can_boot_debian "$1" && step "$1" with_program tests/vm/power-cuts --cuts 10 --pools lvm ;;

@@ -1,5 +1,6 @@
-# shellcheck shell=bash disable=SC2154 # lib.sh sets dir, binary, repo and guest_number.
+# shellcheck shell=bash disable=SC2154 # lib.sh sets dir, binary, repo and guest_number, and the test old_binary.
 # A Kubernetes for tests/vm/kubernetes: the control plane runs in the test's namespaces, and the workers are guests.
+# tests/kubernetes uses the same control plane and images.
 # It has no DNS and no kube-proxy. The API server listens on the address of its Service, and pods are routed.
 
 API_SERVER=10.96.0.1
@@ -7,6 +8,9 @@ WORKER_PROGRAMS=(kubelet containerd containerd-shim-runc-v2 ctr runc)
 CNI_PLUGINS=(/usr/lib/cni/{ptp,host-local,loopback})
 SIDECAR_NAMES=(csi-provisioner csi-attacher csi-resizer csi-node-driver-registrar)
 AWAIT_TIMEOUT_S=900
+# The release whose chart and program the tests upgrade, and further tags of the image under test.
+OLD_RELEASE=a50358f
+IMAGE_TAGS=(next later)
 
 # await COMMAND...: repeats the command until it succeeds.
 await() {
@@ -32,9 +36,14 @@ pack_image() {
 
 host_ctr() { ctr --address "$dir/containerd.sock" --namespace k8s.io "$@"; }
 
-# load_images ROOT: unpacks all images into a containerd's root, which an emulated guest would do slowly.
+version_of() { "$1" --version | cut -d' ' -f2; }
+
+# unpack_old_chart DIR
+unpack_old_chart() { mkdir -p "$1" && git -C "$repo" archive $OLD_RELEASE:deploy/helm/md99 | tar -x -m -C "$1"; }
+
+# load_images ROOT [OLD_PROGRAM]: unpacks all images into a containerd's root, which an emulated guest would do slowly.
 load_images() {
-    local root=$dir/image-root name tag containerd
+    local root=$dir/image-root name tag containerd program
     echo 'version = 2
 disabled_plugins = ["io.containerd.grpc.v1.cri", "io.containerd.internal.v1.opt"]' >"$dir/containerd.toml"
     containerd --config "$dir/containerd.toml" --root "$1" --state "$dir/containerd" --address "$dir/containerd.sock" \
@@ -50,8 +59,11 @@ disabled_plugins = ["io.containerd.grpc.v1.cri", "io.containerd.internal.v1.opt"
         install -D -t "$root/bin" "$MD99_SIDECARS/$name"
         pack_image "registry.k8s.io/sig-storage/$name:$tag" "$root" "[\"$name\"]" | host_ctr images import -
     done
-    host_ctr images import "$("$repo/deploy/build-image" --binary "$binary" --output "$dir/md99-image.tar")"
-    host_ctr images tag "localhost/md99:$("$binary" --version | cut -d' ' -f2)" localhost/md99:next
+    for program in "${@:2}" "$binary"; do
+        host_ctr images import "$("$repo/deploy/build-image" --binary "$program" --output "$dir/md99-image.tar")"
+    done
+    rm "$dir/md99-image.tar"
+    host_ctr images tag "localhost/md99:$(version_of "$binary")" "${IMAGE_TAGS[@]/#/localhost/md99:}"
     kill "$containerd"
     wait "$containerd" || true
 }
@@ -63,7 +75,7 @@ add_workers() {
     for name in "${WORKER_PROGRAMS[@]}"; do cp "$(command -v "$name")" "$files/bin"; done
     cp "${CNI_PLUGINS[@]}" "$files/cni"
     dpkg-deb --fsys-tarfile "$("$here/guest")/kernel.deb" | tar -x -O --wildcards '*/overlay.ko.xz' | xz -d >"$files/overlay.ko"
-    load_images "$files/containerd" >"$dir/images.log" 2>&1
+    load_images "$files/containerd" "$old_binary" >"$dir/images.log" 2>&1
     mkfs.ext4 -q -E lazy_itable_init=0 -d "$files" "$dir/worker.img" 8G >/dev/null
     for name; do
         add_guest "$name" $((++number)) 3072 1

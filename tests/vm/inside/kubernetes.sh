@@ -62,6 +62,15 @@ add_unit() {
         "${@:3}" >"/etc/systemd/system/$1.service"
 }
 
+# live_paths VOLUME: prints the address of each live path, and the state of any other.
+live_paths() {
+    local controller
+    for controller in /sys/class/nvme/*; do
+        grep -q ":$1$" "$controller/subsysnqn" || continue
+        grep -vx live "$controller/state" || sed 's/^traddr=\([^,]*\).*/\1/' "$controller/address"
+    done | sort
+}
+
 # Prints the memory of the processes with these names, in MiB. Pages that they share count once.
 memory_of() {
     local name pid

@@ -1,0 +1,273 @@
+# shellcheck shell=bash disable=SC2154,SC2034 # run and release.sh share their variables with these functions.
+# The scenarios. Those in one group share a cluster.
+
+SCENARIOS=(
+    'advice_names_kubectl,all_addresses_change,lost_node_needs_one_replacement,observer_notices_forced_stops'
+    'new_pool_path_is_on_the_host,reinstallation_takes_the_cluster_back'
+    'default_pool_stops_short_of_eviction,state_of_another_cluster_is_left_alone'
+    two_nodes_need_a_witness_for_a_drain
+    zone_labels_spread_replicas
+    subchart_uses_the_storage_network
+    every_node_is_replaced
+    old_release_is_upgraded_and_rolled_back
+    old_release_is_upgraded_by_apply
+    random_with_helm
+    random_with_apply
+)
+STATE=var/lib/md99/kubernetes
+
+random_with_helm() {
+    three_members
+    random_steps
+}
+
+random_with_apply() {
+    method=apply
+    members 4
+    observe 2 3
+    random_steps
+}
+
+old_release_runs() {
+    unpack_old_chart "$dir/old-chart"
+    chart=$dir/old-chart three_members
+}
+
+old_release_is_upgraded_and_rolled_back() {
+    old_release_runs
+    kubectl cordon n2
+    one_at_a_time deploy_release
+    uncordon_all
+    say 'rolling back'
+    one_at_a_time roll_back
+    say 'upgrading with --force-replace'
+    one_at_a_time deploy_release --force-replace --server-side=false
+    rollout_ends
+    cluster finish-upgrade
+    drain_two_in_turn n1 n3
+}
+
+old_release_is_upgraded_by_apply() {
+    method=apply
+    old_release_runs
+    one_at_a_time deploy_release
+    rollout_ends
+    drain_all_at_once n1 n2 n3
+}
+
+# Nothing waits for md99 between two nodes, except the drain.
+every_node_is_replaced() {
+    local node
+    three_members
+    for node in $(nodes); do
+        say "replacing $node"
+        add_next_node
+        drain "$node"
+        delete_node "$node"
+    done
+    settles
+    keeps_writing
+    status_has '([.members[].name] | sort) == ([.gateways[].name] | sort)' || die 'a gateway is left'
+}
+
+advice_names_kubectl() {
+    local advice
+    three_members
+    drain n3
+    await status_has '.why | any(contains("kubectl"))'
+    cluster status >"$dir/status" || true
+    ! grep -E 'systemctl|journalctl' "$dir/status" || die 'the advice names systemd'
+    read -ra advice < <(grep -o 'kubectl[^`]*' "$dir/status")
+    "${advice[@]}" | grep '^Name: .*n3' || die "${advice[*]} does not show the pod"
+    uncordon_all
+    settles
+}
+
+# outage COMMAND...: the test itself stops every member, so the observer does not judge the stops.
+outage() {
+    touch "$dir/outage"
+    "$@"
+    settles
+    rm "$dir/outage"
+    keeps_writing
+}
+
+# reboot_all OFFSET: adds the offset to every host number.
+reboot_all() {
+    local all node
+    all=$(nodes)
+    for node in $all; do power_off "$node"; done
+    for node in $all; do
+        echo $((${node#n} + $1)) >"$dir/nodes/$node/number"
+        power_on "$node"
+    done
+}
+
+all_addresses_change() {
+    three_members
+    outage reboot_all 100
+}
+
+# An autoscaler adds a node for each pending pod that a new node could run.
+feeds_no_autoscaler() {
+    member_pods 'all(.spec.nodeName or (.spec.affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution |
+        .nodeSelectorTerms | all(any(.matchFields[]?; .key == "metadata.name" and .operator == "In"))))' >/dev/null ||
+        die 'a pending pod fits any new node'
+}
+
+is_settled_without_autoscaler() { feeds_no_autoscaler && is_settled; }
+
+lost_node_needs_one_replacement() {
+    three_members
+    delete_node n1
+    keeps_writing
+    add_next_node
+    await is_settled_without_autoscaler
+    keeps_writing
+}
+
+has_no_members() { member_pods 'length == 0' >/dev/null; }
+
+uninstall() {
+    helm uninstall md99 --namespace md99
+    await has_no_members
+}
+
+reinstall() {
+    uninstall
+    deploy_release
+}
+
+reinstallation_takes_the_cluster_back() {
+    three_members
+    outage reinstall
+}
+
+# holders VOLUME: the nodes whose disks have records of the volume.
+holders() { "$here/observer" holders "$dir" "$1"; }
+
+# A check that cannot fail would prove nothing.
+observer_notices_forced_stops() {
+    local node
+    three_members
+    for node in $(holders copies-2); do power_off "$node"; done
+    await grep 'quorum' "$dir/violations"
+    await grep 'copy of copies-2' "$dir/violations"
+    ! grep 'copy of copies-3' "$dir/violations" || die 'the third copy was overlooked'
+    touch "$dir/outage"
+    rm "$dir/violations"
+}
+
+has_no_data_in_containers() {
+    [ -z "$(find "$top"/memory/nodes/*/containerd -name '*.replica' | tee /dev/stderr)" ] || die 'a container holds replicas'
+}
+
+new_pool_path_is_on_the_host() {
+    members 3
+    upgrade --set 'storage.pools={/mnt/disk/md99}'
+    settles
+    await status_has '.pools | length == 6'
+    ! cluster add-pool n1 /tmp || die 'a directory of the container became a pool'
+    observe 2 3
+    cluster create-volume wide --size 16M --stripes 2 --no-export
+    ls "$(root_of n1)"/{mnt/disk/md99,var/lib/md99/pool}/*.replica
+    has_no_data_in_containers
+    outage reboot_all 0
+    has_no_data_in_containers
+}
+
+free_mib() { df --output=avail -BM "$(root_of n1)" | tail -n 1 | tr -dc 0-9; }
+
+# The kubelet evicts pods below 10 % of free space.
+default_pool_stops_short_of_eviction() {
+    local size_mib
+    members 1
+    size_mib=$(df --output=size -BM "$(root_of n1)" | tail -n 1 | tr -dc 0-9)
+    ! cluster create-volume large --size $(($(free_mib) - size_mib * 9 / 100))M --replicas 1 2>"$dir/refusal" ||
+        die 'a volume may fill the root disk beyond the eviction threshold'
+    grep -iE 'room|space|capacity' "$dir/refusal"
+    cluster create-volume half --size $((size_mib / 2))M --replicas 1
+    cluster delete-volume half --yes
+}
+
+checksum_of_state() { find "$(root_of "$1")/$STATE" -type f -exec sha256sum {} + | sort | sha256sum; }
+has_warning() { kubectl get events -A --field-selector "involvedObject.name=$1,type=Warning,reason=$2" | grep "$3"; }
+
+state_of_another_cluster_is_left_alone() {
+    local before
+    [ -e "$dir/tag" ] || members 1
+    uninstall
+    kubectl delete namespace md99
+    delete_node n1
+    before=$(checksum_of_state n1)
+    add_nodes n2 n3 n4
+    deploy_release
+    settles
+    observe 2 3
+    power_on n1
+    await has_warning n1 Md99StorageWaiting 'cluster.*next: '
+    drain n2
+    ! drain n3 $ATTEMPT_S || die 'a second member was evicted'
+    keeps_writing
+    member_pods 'map(select(.spec.nodeName == "n1") | is_ready) == [false]' || die 'the foreign pod is ready'
+    [ "$(checksum_of_state n1)" = "$before" ] || die 'the foreign state has changed'
+}
+
+two_nodes_need_a_witness_for_a_drain() {
+    local node
+    members 2
+    observe 2
+    for node in n1 n2; do
+        drain $node $ATTEMPT_S || true
+        keeps_writing
+        uncordon_all
+        settles
+    done
+    add_node n3 --register-with-taints node-role.kubernetes.io/control-plane:NoSchedule
+    settles
+    status_has '[.members[] | select(.role == "witness")] | length == 1' || die 'there is no witness'
+    for node in n1 n2 n3; do
+        drain $node
+        keeps_writing
+        uncordon_all
+    done
+    settles
+}
+
+# Without zones, the first volume would be on the nodes with the most space.
+zone_labels_spread_replicas() {
+    local zone=--node-labels=topology.kubernetes.io/zone
+    add_node n1 $zone=a
+    add_node n2 $zone=a
+    add_node n3 $zone=b
+    ROOT_DISK_SIZE=4G add_node n4 $zone=c
+    deploy_release
+    settles
+    observe 3
+    [[ $(holders copies-3) = n[12]' n3 n4' ]] || die "the replicas are on $(holders copies-3)"
+}
+
+subchart_uses_the_storage_network() {
+    local parent=$dir/parent portal_subnet=$SECOND_SUBNET index
+    mkdir -p "$parent/charts"
+    cp -r "$chart" "$parent/charts"
+    echo '{apiVersion: v2, name: parent, version: 1.0.0, dependencies: [{name: md99, version: "*", condition: md99.enabled}]}' \
+        >"$parent/Chart.yaml"
+    for ((index = 1; index < ${#values[@]}; index += 2)); do values[index]=md99.${values[index]}; done
+    add_nodes n1 n2 n3
+    expect_tag "$(version_of "$binary")"
+    chart=$parent
+    deploy --set md99.enabled=true --set "md99.storage.network=$SECOND_SUBNET.0/24"
+    settles
+    await uses_subnet "$SECOND_SUBNET"
+    observe 2 3
+    one_at_a_time move_to_the_first_interface
+}
+
+uses_subnet() { status_has "[.members[] | .control_addr, .data_addr] + [.gateways[].portal] | all(startswith(\"$1.\"))"; }
+
+move_to_the_first_interface() {
+    deploy --set md99.storage.network=eth0
+    await uses_subnet "$SUBNET"
+    echo "$SUBNET" >"$dir/subnet"
+}
