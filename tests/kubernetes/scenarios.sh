@@ -205,7 +205,7 @@ state_of_another_cluster_is_left_alone() {
     settles
     observe 2 3
     power_on n1
-    await has_warning n1 Md99StorageWaiting 'cluster.*next: '
+    await has_warning n1 Md99StorageWaiting 'member of cluster.*empty storage.stateDir'
     drain n2
     ! drain n3 $ATTEMPT_S || die 'a second member was evicted'
     keeps_writing

@@ -1,12 +1,12 @@
 //! The Helm chart's storage pods, as processes on loopback addresses, with a mock of Kubernetes'
-//! API.
+//! API. The tests start the pods themselves; `tests/kubernetes` covers the manager.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Child;
+use std::process::{Child, Output};
 use std::sync::{Arc, Mutex};
 
 use base64::Engine;
@@ -19,7 +19,6 @@ use serde_json::{Value, json};
 use crate::support::*;
 
 const NODES: [&str; 3] = ["a", "b", "c"];
-const DEPLOYMENT: &str = "/apis/apps/v1/namespaces/md99/deployments/storage";
 const SECRETS: &str = "/api/v1/namespaces/md99/secrets";
 const PROBE_PORT: u16 = 9497;
 /// The mock stops after this many requests.
@@ -61,7 +60,7 @@ fn respond(objects: &mut Objects, method: &str, path: &str, mut body: Value) -> 
         objects.insert(path, body.clone());
         return (201, body);
     }
-    let Some(object) = objects.get_mut(path.trim_end_matches("/scale")) else {
+    let Some(object) = objects.get_mut(path) else {
         return (404, json!({}));
     };
     if method == "PATCH" {
@@ -114,8 +113,7 @@ impl Kubernetes {
                 json!({"metadata": {"name": name}}),
             )
         };
-        let mut objects: Objects = NODES.into_iter().map(node).collect();
-        objects.insert(DEPLOYMENT.into(), json!({"spec": {"replicas": 1}}));
+        let objects: Objects = NODES.into_iter().map(node).collect();
         let objects = Arc::new(Mutex::new(objects));
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
@@ -160,12 +158,6 @@ impl Kubernetes {
         );
     }
 
-    fn wait_scaled(&self, pods: u64) {
-        wait_for(&format!("{pods} pods"), || {
-            (self.object(DEPLOYMENT)["spec"]["replicas"] == pods).then_some(())
-        });
-    }
-
     fn file(&self, node: &str, name: &str) -> PathBuf {
         self.home.home(node).join(name)
     }
@@ -177,6 +169,7 @@ impl Kubernetes {
             "kubernetes-storage",
             "--deployment=storage",
             "--interval-ms=200",
+            "--reserve-percent=0",
         ]);
         command.args(["--node", node, "--address", &address]);
         command
@@ -224,10 +217,15 @@ impl Kubernetes {
     }
 
     /// Runs a command as `kubectl exec` would.
-    fn exec(&self, node: &str, args: &[&str]) -> String {
+    fn try_exec(&self, node: &str, args: &[&str]) -> Output {
         let mut command = program(args);
+        command.env("MD99_POD_NAMESPACE", "md99");
         command.env("MD99_CONFIG", self.file(node, "state/cluster.toml"));
-        let output = output(command);
+        output(command)
+    }
+
+    fn exec(&self, node: &str, args: &[&str]) -> String {
+        let output = self.try_exec(node, args);
         assert!(output.status.success(), "{}", stderr(&output));
         stdout(&output)
     }
@@ -273,7 +271,7 @@ impl Kubernetes {
         self.pods.remove(node);
     }
 
-    fn delete_namespace(&mut self) {
+    fn delete_pods(&mut self) {
         for (_, pod) in self.pods.values() {
             kill_process(Pid::from_child(pod), Signal::TERM).unwrap();
         }
@@ -281,6 +279,10 @@ impl Kubernetes {
             assert!(wait_child(pod, WAIT_TIMEOUT).success());
         }
         self.pods.clear();
+    }
+
+    fn delete_namespace(&mut self) {
+        self.delete_pods();
         self.objects
             .lock()
             .unwrap()
@@ -373,7 +375,6 @@ fn fourth_node_joins_and_retires(kubernetes: &mut Kubernetes) {
         });
     };
     kubernetes.apply_node("d", &json!({"metadata": {"name": "d"}}));
-    kubernetes.wait_scaled(4);
     kubernetes.start("d", 5);
     kubernetes.wait_probe("d", "200 OK");
     says(&kubernetes.exec("d", &["list-volumes"]), &["tank"]);
@@ -387,7 +388,6 @@ fn fourth_node_joins_and_retires(kubernetes: &mut Kubernetes) {
     kubernetes.delete_pod("d");
     kubernetes.exec("a", &["remove-node", "d"]);
     kubernetes.exec("a", &["remove-gateway", "d"]);
-    kubernetes.wait_scaled(3);
     wait_addresses(kubernetes, 3);
 }
 
@@ -396,7 +396,6 @@ fn storage_pods_form_one_cluster_and_take_it_back_with_a_wiped_node_and_a_moved_
     let mut kubernetes = Kubernetes::new();
     kubernetes.start("a", 1);
     kubernetes.wait_probe("a", "may hold an earlier cluster");
-    kubernetes.wait_scaled(3);
     kubernetes.start("b", 2);
     kubernetes.start("c", 3);
     kubernetes.wait_ready();
@@ -455,4 +454,41 @@ fn storage_pods_form_one_cluster_and_take_it_back_with_a_wiped_node_and_a_moved_
     );
 
     fourth_node_joins_and_retires(&mut kubernetes);
+}
+
+#[test]
+fn members_take_their_zones_and_find_each_other_after_all_addresses_change() {
+    let mut kubernetes = Kubernetes::new();
+    for (node, host) in NODES.into_iter().zip(1..) {
+        let labels = json!({"topology.kubernetes.io/zone": format!("zone-{node}")});
+        kubernetes.apply_node(node, &json!({"metadata": {"labels": labels}}));
+        kubernetes.start(node, host);
+    }
+    kubernetes.wait_ready();
+    kubernetes.delete_pods();
+    for (node, host) in NODES.into_iter().zip(11..) {
+        kubernetes.start(node, host);
+    }
+    kubernetes.wait_ready();
+    says(&kubernetes.exec("a", &["show-node", "b"]), &["zone-b"]);
+
+    kubernetes.delete_pod("c");
+    let status = wait_for("advice about the stopped member", || {
+        let status = stdout(&kubernetes.try_exec("a", &["status"]));
+        status
+            .contains("kubectl -n md99 describe pods -l md99.io/member=c")
+            .then_some(status)
+    });
+    assert!(!status.contains("systemctl"), "{status}");
+
+    // The host returns under another name.
+    std::fs::rename(kubernetes.home.home("c"), kubernetes.home.home("d")).unwrap();
+    let address = kubernetes.setting("d", "state/node.toml", "control_listen");
+    kubernetes.apply_node("d", &json!({"metadata": {"name": "d"}}));
+    kubernetes.start("d", 4);
+    kubernetes.wait_probe("d", "holds member c");
+    assert_eq!(
+        kubernetes.setting("d", "state/node.toml", "control_listen"),
+        address
+    );
 }
