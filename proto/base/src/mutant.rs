@@ -150,7 +150,10 @@ mutants! {
     LogGapIgnored: "R10", "replica/open", "a replica that has lost a durable record reports no loss (W6)";
     RetiredUnmarked: "R10", "replica/log/laps", "a lap is retired before the dirty bits of its blocks are durable (W8)";
     DeferralForgotten: "R10", "replica/deferral", "a replica that lost power while it deferred dirty bits claims to know its losses (W9)";
-    UnlistedLossServed: "R10", "mirror/take_over", "a take-over goes on without a member, although any region may lack a write (W9)";
+    UnlistedLossServed: "R10", "mirror/take_over", "a take-over goes on without a member, and serves the extents that may lack a write (W9)";
+    DeferredOutsideExtents: "R10", "replica/deferral", "a write goes ahead of its dirty bit in an extent that the superblock does not name (W9)";
+    AwaitedListIgnored: "R10", "mirror/reconcile", "blocked regions are released without comparing the awaited replica's recent blocks (W11)";
+    ParkedBlockRetired: "R10", "replica/log/laps", "a replay retires a record whose block has found no space (W5)";
     JournalNotReplayed: "R10", "replica/log/laps", "opening ignores the checksum journal (W10)";
     CutUnflushed: "R10", "mirror/cuts", "a cut is agreed before its writes are durable on every replica (W11)";
     RecentListTrusted: "R10", "mirror/cuts", "only recent blocks are compared with a replica that lacks older ones (W11)";

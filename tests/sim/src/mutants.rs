@@ -367,9 +367,13 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::RetiredUnmarked => {
             plan(DIFFER).scattered(World::retire_a_write_that_a_replica_has_missed)
         }
-        Mutant::DeferralForgotten | Mutant::UnlistedLossServed => {
+        Mutant::DeferralForgotten | Mutant::UnlistedLossServed | Mutant::AwaitedListIgnored => {
             plan(&[Register]).scattered(World::lose_a_write_without_a_trace)
         }
+        Mutant::DeferredOutsideExtents => {
+            plan(&[Register]).scattered(World::lose_a_write_outside_the_deferred_extents)
+        }
+        Mutant::ParkedBlockRetired => plan(LOST).scattered(World::replay_in_full_pools),
         Mutant::CutUnflushed | Mutant::RecentLogIgnored => {
             plan(DIFFER).scattered(World::cut_power_between_cuts)
         }

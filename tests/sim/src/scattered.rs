@@ -6,6 +6,8 @@ use crate::world::{MS, SECOND, World};
 
 /// A block in the second region.
 const FAR: u64 = 300;
+/// A block in the third region, and so in the second extent (W9).
+const OTHER_EXTENT: u64 = 600;
 
 impl Setup {
     /// Every replica has layout 7, and treats all writes as scattered.
@@ -149,30 +151,67 @@ impl World {
         self.recover_and_read();
     }
 
-    /// W9: a host reads a cached write whose dirty bit is deferred. Only node 2 keeps its cache, and
-    /// it returns last.
-    pub fn lose_a_write_without_a_trace(&mut self) {
+    /// Opens the volume with dirty bits deferred in the first extent. A host writes `block` and reads
+    /// it. Only node 2 keeps its cache, and only node 0 returns.
+    fn lose_a_cached_write(&mut self, block: u64) {
         self.open_with_data();
         self.write_and_wait(5, 1, false);
         self.until("dirty bits are deferred", |w| {
             w.replicas.iter().all(|r| r.defers_marks())
         });
         self.run_for(100 * MS);
-        self.write_and_wait(FAR + 5, 1, false);
-        self.read_and_wait(FAR + 5, 1);
+        self.write_and_wait(block, 1, false);
+        self.read_and_wait(block, 1);
         self.kill_gateway(0);
         for node in 0..3 {
             self.kill_node(node, node != 2);
         }
         self.boot(&[0]);
         self.run_for(20 * SECOND);
+    }
+
+    fn read_until_the_others_return(&mut self, block: u64) {
         if self.takes_requests(0) {
-            self.read(1, 0, FAR + 5, 1);
+            self.read(1, 0, block, 1);
         }
         self.run_for(SECOND);
         self.start_node(1);
         self.start_node(2);
         self.await_replies();
+        self.recover_and_read();
+    }
+
+    /// W9, W11: the extent of a lost write waits for the missing members, and the other is served.
+    pub fn lose_a_write_without_a_trace(&mut self) {
+        self.lose_a_cached_write(FAR + 5);
+        self.write_and_wait(OTHER_EXTENT, 1, false);
+        self.read_and_wait(OTHER_EXTENT, 1);
+        self.read_until_the_others_return(FAR + 5);
+    }
+
+    /// W9: the lost write is the first in its extent.
+    pub fn lose_a_write_outside_the_deferred_extents(&mut self) {
+        self.lose_a_cached_write(OTHER_EXTENT);
+        self.read_until_the_others_return(OTHER_EXTENT);
+    }
+
+    /// W5: every pool is full when a durable write is replayed, and the power fails again.
+    pub fn replay_in_full_pools(&mut self) {
+        self.open_with_data();
+        self.write_and_wait(FAR + 5, 2, true);
+        for _ in 0..2 {
+            self.cut_power_with_the_gateway();
+            self.boot(&[0, 1, 2]);
+            for node in &mut self.nodes {
+                node.faults.full = true;
+            }
+            self.recover_and_read();
+            self.run_for(10 * SECOND);
+        }
+        for node in &mut self.nodes {
+            node.faults.full = false;
+        }
+        self.write_and_wait(FAR + 5, 1, true);
         self.recover_and_read();
     }
 

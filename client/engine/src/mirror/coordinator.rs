@@ -514,7 +514,7 @@ impl Mirror {
         ) {
             return self.reopen(step);
         }
-        if reconciler.advance(step, replicas, set, flusher, recovery) {
+        if reconciler.advance(step, replicas, set, flusher, recovery, &self.dirty.cuts) {
             self.replay.on_reconciled();
             self.foreground.on_reconciled();
         }
@@ -956,9 +956,11 @@ impl Mirror {
         };
         match opening.poll(step.now, &self.cfg, &mut self.replicas, &self.set, session) {
             Decision::Wait => {}
+            Decision::Open(plan) if plan.must_mark_loss.is_empty() => self.take_over(step, *plan),
             Decision::Open(plan) => {
-                if !plan.needs_missing_member || self.recovery.grace_expired(step.now) {
-                    self.take_over(step, *plan);
+                for slot in plan.must_mark_loss.iter() {
+                    self.replicas.attach_mut(slot).want_loss_marked();
+                    self.replicas.request_listing(step, slot);
                 }
             }
             Decision::NoMember {

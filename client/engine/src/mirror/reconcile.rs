@@ -17,11 +17,12 @@ use proto_base::mutant::{self, Mutant};
 use proto_frame::frame::AttachInfo;
 
 use super::block_mask::{BlockMask, first_block, regions_of};
+use super::cuts::Cuts;
 use super::flush::Flusher;
 use super::in_sync::InSyncSet;
 use super::mask::Mask;
 use super::region_set::RegionSet;
-use super::replicas::{Backlog, Replicas};
+use super::replicas::{Backlog, Divergence, Replicas};
 use super::step::Step;
 use super::take_over::{ForcedRecovery, RegionPlan};
 use super::witnesses::Witnesses;
@@ -244,7 +245,7 @@ impl Reconciler {
     /// The only blocks to compare in a pending region, unless it must be compared whole.
     pub fn recent_blocks(&self, region: RegionIndex) -> Option<BlockMask> {
         let is_narrow =
-            self.recent.regions().contains(region) && self.extra_sources(region).is_empty();
+            self.recent.regions().contains(region) && self.witnesses.asked_in(region).is_empty();
         is_narrow.then(|| self.recent.blocks(region))
     }
 
@@ -316,6 +317,7 @@ impl Reconciler {
         if self.pending.remove(region) {
             self.demanded.remove(&region);
             self.blocked.insert(region);
+            self.recent.remove(region);
             self.witnesses.wait(region);
         }
     }
@@ -420,6 +422,7 @@ impl Reconciler {
         self.wait_for.insert(slot);
         for region in self.released.iter() {
             self.witnesses.stop_waiting(region);
+            self.recent.remove(region);
             if self.pending.remove(region) {
                 self.demanded.remove(&region);
                 self.blocked.insert(region);
@@ -434,6 +437,7 @@ impl Reconciler {
         step: &mut Step,
         replicas: &mut Replicas,
         recovery: &mut ForcedRecovery,
+        cuts: &Cuts,
     ) {
         let linked = self.wait_for & replicas.matching(|slot| slot.is_linked());
         let ready = listed_joiners(step, replicas, self.wait_for);
@@ -453,6 +457,7 @@ impl Reconciler {
                 self.extra_sources.insert(slot);
             }
         }
+        self.narrow_blocked(replicas, cuts);
         self.witnesses.write_off(self.wait_for - ready);
         self.witnesses.release();
         let blocked = std::mem::take(&mut self.blocked);
@@ -460,6 +465,37 @@ impl Reconciler {
         self.released.union_with(&blocked);
         self.wait_for = Mask::EMPTY;
         step.request_recheck();
+    }
+
+    /// Narrows the regions that are about to be released to the blocks in which the members and the
+    /// extra sources may differ, if their lists prove that (W11). A region without any needs only its
+    /// flush. A region in which this session has met or may have met damage stays whole.
+    fn narrow_blocked(&mut self, replicas: &Replicas, cuts: &Cuts) {
+        let differing = |slot| cuts.differing_blocks(replicas.attach(slot).recent_blocks()?);
+        let lists: Option<Vec<Backlog>> = self.extra_sources.iter().map(differing).collect();
+        let Some(lists) = lists.filter(|lists| !lists.is_empty()) else {
+            return;
+        };
+        for region in self.blocked.clone().iter() {
+            let mut attaches = replicas.slots().iter().filter_map(|slot| slot.attach());
+            if self.released.contains(region)
+                || self.witnesses.waiting().contains(region)
+                || self.undefined.contains_key(&region)
+                || attaches.any(|attach| attach.has_bad_map(region))
+            {
+                continue;
+            }
+            let mut blocks = BlockMask::default();
+            for list in &lists {
+                blocks |= list.blocks(region);
+            }
+            if blocks.is_empty() || mutant::is(Mutant::AwaitedListIgnored) {
+                self.blocked.remove(region);
+                self.equalised.waiting.insert(region);
+            } else {
+                self.recent.add(region, blocks, Divergence::MayDiffer);
+            }
+        }
     }
 
     /// Releases the regions that wait for witnesses as soon as one more is back, or an operator has
@@ -511,9 +547,10 @@ impl Reconciler {
         set: &InSyncSet,
         flusher: &mut Flusher,
         recovery: &mut ForcedRecovery,
+        cuts: &Cuts,
     ) -> bool {
         if self.blocked.len() > self.witnesses.waiting().len() {
-            self.try_release(step, replicas, recovery);
+            self.try_release(step, replicas, recovery, cuts);
         } else if !self.blocked.is_empty() {
             self.try_release_to_witnesses(step, replicas, set, recovery);
         }

@@ -213,7 +213,7 @@ mod tests {
             format: Format::V3,
             history: None,
             torn: None,
-            defers_marks: false,
+            deferred: Default::default(),
             min_dirty: 0,
         };
         let label = Label {

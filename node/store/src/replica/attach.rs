@@ -296,8 +296,8 @@ impl Attaches {
         is_new
     }
 
-    pub(super) fn report_unlisted_loss(&mut self) {
-        self.current.as_mut().expect("checked").knows_unlisted_loss = true;
+    pub(super) fn set_knows_unlisted_loss(&mut self, knows: bool) {
+        self.current.as_mut().expect("checked").knows_unlisted_loss = knows;
     }
 
     pub(super) fn knows_unlisted_loss(&self) -> bool {

@@ -134,7 +134,7 @@ impl ReplicaCore {
             format,
             history: None,
             torn: None,
-            defers_marks: false,
+            deferred: Default::default(),
             min_dirty: 0,
         };
         Self {
@@ -476,7 +476,7 @@ impl ReplicaCore {
         // The area's journal stands for the deferred dirty bits until a checkpoint drops it (W8).
         if let Some(area) = &mut self.history.area {
             area.hold_new_checkpoint(|| {
-                self.superblock.defers_marks && !self.dirty.marks_stored_or_wait(Waiter::Area)
+                self.superblock.defers_marks() && !self.dirty.marks_stored_or_wait(Waiter::Area)
             });
         }
         may_sweep
@@ -562,8 +562,9 @@ impl ReplicaCore {
         match state.take_result() {
             None => {}
             Some(Ok(report)) => {
-                if self.superblock.defers_marks {
-                    self.deferral.inherit(self.journal.was_intact_at_open());
+                if self.superblock.defers_marks() {
+                    self.deferral
+                        .inherit(self.superblock.deferred, self.journal.was_intact_at_open());
                 }
                 self.update_intact();
                 self.attaches.opened(self.superblock.epoch);

@@ -1,38 +1,58 @@
 //! Lets scattered writes go ahead of their dirty bits (W9).
 //!
-//! A power cut can take such a write without a trace, so the superblock first says that bits are
-//! deferred. A replica that finds that flag without its cache has an *unlisted loss*: any region may
-//! lack a write. The replicas that still have the write list its region (W8).
+//! A power cut can take such a write without a trace, so the superblock first names the extents in
+//! which bits are deferred. A replica that finds any without its cache has an *unlisted loss*: each
+//! of their regions may lack a write. The replicas that still have the write list its region (W8).
 
 use proto_base::mutant::{self, Mutant};
 
 use super::dirty_log::{DirtyLog, Waiter};
+use super::extents::Extents;
 use super::superblock::Superblock;
 
 /// Bits are deferred for [`WINDOW_MS`] whenever this many scattered writes have missed one within
-/// that time. An unlisted loss can hold up the whole mirror, which a lighter load is not worth.
+/// that time. An unlisted loss can block whole extents, which a lighter load is not worth.
 const MIN_MISSES: u32 = 8;
 const WINDOW_MS: u64 = 3_000;
+/// An extent is dropped after a period without a miss. A period lasts for this time, and for this
+/// many misses per extent, so that a slow but even load keeps its extents.
+const PERIOD_MS: u64 = 15_000;
+const PERIOD_MISSES_PER_EXTENT: u32 = 8;
 /// Scattered writes soon make all of a replica of up to this size dirty, so it never defers.
 const SMALL_REGIONS: u64 = 64;
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Stage {
-    #[default]
-    Off,
-    /// The superblocks are getting the flag.
-    Starting,
-    On,
-    /// The deferred bits are being stored. The flag goes after them.
-    Ending,
+/// The misses within some time.
+#[derive(Debug, Default)]
+struct Misses {
+    count: u32,
+    extents: Extents,
+    ends_ms: u64,
+}
+
+impl Misses {
+    fn until(ends_ms: u64) -> Self {
+        Self {
+            ends_ms,
+            ..Self::default()
+        }
+    }
+
+    fn add(&mut self, count: u32, extents: &Extents) {
+        self.count = self.count.saturating_add(count);
+        self.extents.merge(extents);
+    }
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Deferral {
-    stage: Stage,
+    /// Writes go ahead in these extents. Both superblocks name them.
+    active: Extents,
+    wanted: Extents,
+    /// A metadata pass is storing added extents, or the bits of dropped extents.
+    is_changing: bool,
     has_unlisted_loss: bool,
-    misses: u32,
-    window_ends_ms: u64,
+    window: Misses,
+    period: Misses,
     needed_until_ms: u64,
     /// The first miss starts it, in a replica of any size.
     is_eager: bool,
@@ -43,43 +63,61 @@ impl Deferral {
         self.is_eager = true;
     }
 
-    /// Opening has found the flag.
-    pub(super) fn inherit(&mut self, is_cache_intact: bool) {
-        self.stage = Stage::On;
+    /// Opening has found these extents.
+    pub(super) fn inherit(&mut self, extents: Extents, is_cache_intact: bool) {
+        self.active = extents;
         self.has_unlisted_loss = !is_cache_intact && !mutant::is(Mutant::DeferralForgotten);
     }
 
     pub(super) fn is_on(&self) -> bool {
-        self.stage == Stage::On
+        !self.active.is_empty()
+    }
+
+    /// Whether a write to this region may go ahead of its dirty bit.
+    pub(super) fn covers(&self, region: u64) -> bool {
+        self.active.contains(region) || self.is_on() && mutant::is(Mutant::DeferredOutsideExtents)
     }
 
     pub(super) fn has_unlisted_loss(&self) -> bool {
         self.has_unlisted_loss
     }
 
-    /// The replica has been made equal to the others, or every region has become suspect.
+    /// The replica has been made equal to the others, or the extents have become suspect.
     pub(super) fn end_unlisted_loss(&mut self) {
         self.has_unlisted_loss = false;
     }
 
-    /// A scattered write has met a region without a durable bit, in a replica of `regions`.
-    pub(super) fn on_miss(&mut self, now: u64, regions: u64) {
+    /// A scattered write has met a region without a durable bit, in a replica of `regions`. The
+    /// extents of a window's misses are added together, so that they share the superblock's syncs.
+    pub(super) fn on_miss(&mut self, now: u64, region: u64, regions: u64) {
         if regions <= SMALL_REGIONS && !self.is_eager {
             return;
         }
-        if now >= self.window_ends_ms {
-            self.misses = 0;
-            self.window_ends_ms = now + WINDOW_MS;
+        if now >= self.window.ends_ms {
+            self.window = Misses::until(now + WINDOW_MS);
         }
-        self.misses += 1;
-        if self.misses == MIN_MISSES || self.is_eager {
-            self.window_ends_ms = 0;
-            self.needed_until_ms = now + WINDOW_MS;
+        self.window.add(1, &Extents::around(region, regions));
+        if self.window.count < MIN_MISSES && !self.is_eager {
+            return;
+        }
+        let window = std::mem::take(&mut self.window);
+        self.needed_until_ms = now + WINDOW_MS;
+        if self.wanted.is_empty() {
+            self.period = Misses::until(now + PERIOD_MS);
+        }
+        self.wanted.merge(&window.extents);
+        self.period.add(window.count, &window.extents);
+        if now >= self.period.ends_ms
+            && self.period.count >= self.wanted.count() * PERIOD_MISSES_PER_EXTENT
+        {
+            self.wanted = self.period.extents;
+            self.period = Misses::until(now + PERIOD_MS);
         }
     }
 
-    /// Starts or ends the deferral if that is due. The flag outlasts an unlisted loss, so that the
-    /// next process reports that loss too.
+    /// Drops or adds extents if that is due. The superblock names an extent before a write goes
+    /// ahead there, and until its bits are durable. The extents of an unlisted loss stay, so that
+    /// the next process reports that loss too.
     pub(super) fn advance(
         &mut self,
         now: u64,
@@ -87,35 +125,56 @@ impl Deferral {
         superblock: &mut Superblock,
         dirty: &mut DirtyLog,
     ) {
-        match self.stage {
-            Stage::Off
-                if now < self.needed_until_ms && !is_stopping && dirty.dirty().ones() > 0 =>
-            {
-                self.stage = Stage::Starting;
-                superblock.defers_marks = true;
-                dirty.store_superblock(Waiter::DeferralStart);
-            }
-            Stage::On if self.has_unlisted_loss => {}
-            Stage::On if dirty.dirty().ones() == 0 => self.end(superblock, dirty),
-            Stage::On if is_stopping || now >= self.needed_until_ms => {
-                self.stage = Stage::Ending;
-                if dirty.marks_stored_or_wait(Waiter::DeferralEnd) {
-                    self.end(superblock, dirty);
-                }
-            }
-            _ => {}
+        if self.is_changing || self.has_unlisted_loss || !self.is_on() && self.wanted.is_empty() {
+            return;
+        }
+        if is_stopping || now >= self.needed_until_ms || dirty.dirty().ones() == 0 {
+            self.wanted = Extents::default();
+        }
+        if self.active == self.wanted {
+            return;
+        }
+        self.is_changing = true;
+        let kept = self.active.intersection(&self.wanted);
+        if kept == self.active {
+            superblock.deferred = self.wanted;
+            dirty.store_superblock(Waiter::DeferralStart);
+            return;
+        }
+        self.active = kept;
+        if dirty.dirty().ones() == 0 || dirty.marks_stored_or_wait(Waiter::DeferralEnd) {
+            self.end(superblock, dirty);
         }
     }
 
-    /// Both superblocks have the flag.
-    pub(super) fn started(&mut self) {
-        self.stage = Stage::On;
+    /// Both superblocks name the added extents.
+    pub(super) fn started(&mut self, superblock: &Superblock) {
+        self.is_changing = false;
+        self.active = superblock.deferred;
     }
 
-    /// Every deferred bit is durable.
+    /// Every bit of the dropped extents is durable.
     pub(super) fn end(&mut self, superblock: &mut Superblock, dirty: &mut DirtyLog) {
-        self.stage = Stage::Off;
-        superblock.defers_marks = false;
+        self.is_changing = false;
+        superblock.deferred = self.active;
         dirty.store_superblock(Waiter::Background);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_extent_is_dropped_after_a_period_without_a_miss() {
+        let mut deferral = Deferral::default();
+        deferral.on_miss(0, 1_000, 2_048);
+        for now in (100..33_000).step_by(100) {
+            deferral.on_miss(now, 0, 2_048);
+            if now == 20_000 {
+                assert!(deferral.wanted.contains(1_000));
+            }
+        }
+        assert_eq!(deferral.wanted, Extents::around(0, 2_048));
     }
 }

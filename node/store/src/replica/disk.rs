@@ -11,6 +11,7 @@ use super::history::HistoryIo;
 use super::interface::{DiskIo, FileKind, OpId, Output};
 use super::layout::Layout;
 use super::map::WriteReason;
+use super::parked::Parked;
 
 /// The purpose of a disk operation.
 #[derive(Debug)]
@@ -61,6 +62,7 @@ pub(super) struct Disk {
     codec: PageCodec,
     in_flight: ById<u64, Io>,
     last_number: u64,
+    pub(super) parked: Parked,
 }
 
 impl Disk {
@@ -70,6 +72,7 @@ impl Disk {
             codec,
             in_flight: ById::default(),
             last_number: 1,
+            parked: Parked::default(),
         }
     }
 
@@ -112,6 +115,7 @@ impl Disk {
     pub(super) fn submit(&mut self, io: Io, what: DiskIo, out: &mut Vec<Output>) {
         let op = self.number();
         self.in_flight.insert(op, io);
+        self.parked.on_submitted(OpId(op), &what);
         out.push(Output::Disk {
             op: OpId(op),
             io: what,

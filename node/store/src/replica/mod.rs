@@ -15,7 +15,8 @@
 //! | `offline` | reading the log of layout 7 without a core |
 //! | `attach` | fencing (R1) |
 //! | `dirty_log` | dirty bits, and the metadata pass that makes them durable (R5) |
-//! | `deferral` | when a write need not wait for its dirty bit (W9) |
+//! | `deferral`, `extents` | when and where a write need not wait for its dirty bit (W9) |
+//! | `parked` | logged blocks for which a replay has found no space (W5) |
 //! | `mark_count` | noticing a lost write of the dirty bitmap (W7) |
 //! | `recent` | the blocks that a recovery compares (W12) |
 //! | `changes` | when a dirty bit may be cleared (R6) |
@@ -69,6 +70,7 @@ mod coordinator;
 mod deferral;
 mod dirty_log;
 mod disk;
+mod extents;
 mod flush;
 pub mod format;
 mod growth;
@@ -87,6 +89,7 @@ pub(crate) mod offline;
 mod open;
 mod ops;
 mod page_versions;
+mod parked;
 mod phase;
 mod recent;
 mod requests;

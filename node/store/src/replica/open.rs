@@ -822,7 +822,7 @@ impl Opener<'_> {
                 for region in &loaded.dropped {
                     self.dirty.mark_dirty(*region);
                 }
-                if self.superblock.defers_marks {
+                if self.superblock.defers_marks() {
                     for region in &loaded.journaled {
                         self.dirty.mark_dirty(*region);
                     }

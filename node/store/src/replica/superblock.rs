@@ -9,6 +9,7 @@ use proto_base::limits::MAX_REPLICAS;
 use proto_frame::frame::SetView;
 use uuid::Uuid;
 
+use super::extents::{self, Extents};
 use super::format::Format;
 use super::interface::ReplicaIds;
 use super::layout::PAGE;
@@ -23,8 +24,6 @@ const FLAG_LOG: u32 = 2;
 const FLAG_CLEAN_STOP: u32 = 4;
 /// Layout 7 only: the replica has a history.
 const FLAG_HISTORY: u32 = 8;
-/// Layout 7 only: see [`Superblock::defers_marks`].
-const FLAG_DEFERS_MARKS: u32 = 16;
 const HISTORY_VERSION: u32 = 6;
 const LAPS_VERSION: u32 = 7;
 const MEMBERS: usize = 128;
@@ -32,7 +31,9 @@ const KEPT_EPOCH: usize = MEMBERS + MAX_REPLICAS * 16;
 const FORMAT_ID: usize = KEPT_EPOCH + 8;
 const HISTORY: usize = FORMAT_ID + 16;
 const MIN_DIRTY: usize = HISTORY + 40;
+const DEFERRED: usize = MIN_DIRTY + 8;
 const TORN: usize = 512;
+const _: () = assert!(DEFERRED + extents::ENCODED_BYTES <= TORN);
 const _: () = assert!(TORN + torn::MAX_ENCODED_BYTES <= 4092);
 
 /// The decoded contents of a superblock.
@@ -54,9 +55,9 @@ pub struct Superblock {
     /// Set in layout 7, which is layout 5 or 6 with another write log.
     #[doc(hidden)]
     pub torn: Option<TornBlocks>,
-    /// Writes may be acknowledged before their dirty bits are durable (W9).
+    /// Writes to these extents may be acknowledged before their dirty bits are durable (W9).
     #[doc(hidden)]
-    pub defers_marks: bool,
+    pub deferred: Extents,
     /// The dirty bitmap on the disk has at least this many bits set (W7).
     #[doc(hidden)]
     pub min_dirty: u64,
@@ -101,6 +102,12 @@ impl Superblock {
         }
     }
 
+    /// Whether dirty bits are deferred in any extent (W9).
+    #[doc(hidden)]
+    pub fn defers_marks(&self) -> bool {
+        !self.deferred.is_empty()
+    }
+
     /// Encodes one copy as a page.
     pub fn encode(&self) -> Vec<u8> {
         self.encode_with(0)
@@ -130,9 +137,6 @@ impl Superblock {
         }
         if self.torn.is_some() && self.history.is_some() {
             flags |= FLAG_HISTORY;
-        }
-        if self.defers_marks {
-            flags |= FLAG_DEFERS_MARKS;
         }
         if self.rebuilt {
             flags |= FLAG_REBUILT;
@@ -169,6 +173,7 @@ impl Superblock {
         }
         if let Some(torn) = &self.torn {
             b[MIN_DIRTY..MIN_DIRTY + 8].copy_from_slice(&self.min_dirty.to_le_bytes());
+            self.deferred.encode(&mut b[DEFERRED..]);
             torn.encode(&mut b[TORN..]);
         }
         let crc = crc32fast::hash(&b[..4092]);
@@ -243,7 +248,11 @@ impl Superblock {
             rebuilt: u32_at(12) & FLAG_REBUILT != 0,
             format,
             history,
-            defers_marks: torn.is_some() && u32_at(12) & FLAG_DEFERS_MARKS != 0,
+            deferred: if torn.is_some() {
+                Extents::decode(&b[DEFERRED..])
+            } else {
+                Extents::default()
+            },
             min_dirty: if torn.is_some() { u64_at(MIN_DIRTY) } else { 0 },
             torn,
         })

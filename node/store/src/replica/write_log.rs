@@ -56,7 +56,7 @@ const MAX_PENDING_BLOCKS: usize = 128;
 const MAX_BATCH_BLOCKS: usize = MAX_REQUEST_BLOCKS as usize;
 /// A lap ends after this time. It is shorter than the time until the gateway clears a dirty bit,
 /// which a replay would set again.
-pub(super) const MAX_LAP_MS: u64 = 2_000;
+const MAX_LAP_MS: u64 = 2_000;
 /// The pause after a failure to fill the log's pages. Writes bypass the log meanwhile.
 const FILL_RETRY_MS: u64 = 60_000;
 

@@ -25,6 +25,8 @@ const MAX_CLEAN_ENTRIES: u32 = 4096;
 const FLAG_WRITTEN: u16 = 2;
 /// Turns a [`ReaderQuery::Changes`] into a [`ReaderQuery::Mapped`].
 const FLAG_NO_ORIGIN: u16 = 2;
+/// In a `ListRecent`.
+const FLAG_MARKS_LOSS: u16 = 2;
 
 /// The kind of a request, which its reply repeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -373,9 +375,10 @@ pub enum Request {
     #[doc(hidden)]
     Cut { cut: Cut, agreed: Cut, forget: Cut },
     /// Asks a replica in layout 7 for its recent blocks. It precedes `ListRegions`, and shows that
-    /// the gateway follows W9.
+    /// the gateway follows W9. With `marks_loss`, the replica reports no unlisted loss, and lists
+    /// its deferred extents as suspect instead.
     #[doc(hidden)]
-    ListRecent,
+    ListRecent { marks_loss: bool },
 }
 
 impl Request {
@@ -395,7 +398,7 @@ impl Request {
             Self::Settle { .. } => Kind::Settle,
             Self::MarkAllDirty => Kind::MarkAllDirty,
             Self::Cut { .. } => Kind::Cut,
-            Self::ListRecent => Kind::ListRecent,
+            Self::ListRecent { .. } => Kind::ListRecent,
             Self::StoreSet { .. } => Kind::StoreSet,
             Self::Hashes { .. } => Kind::Hashes,
             Self::CopyTo { .. } => Kind::CopyTo,
@@ -675,7 +678,10 @@ impl Request {
                 agreed.put(b);
                 forget.put(b);
             }),
-            Self::ListRecent => assemble(header, none, 0, |_| ()),
+            Self::ListRecent { marks_loss } => {
+                header.flags = if *marks_loss { FLAG_MARKS_LOSS } else { 0 };
+                assemble(header, none, 0, |_| ())
+            }
             Self::Flush { flush } => {
                 header.block = flush.0;
                 assemble(header, none, 0, |_| ())
@@ -883,7 +889,9 @@ impl Request {
                 agreed: Cut::read(&mut b)?,
                 forget: Cut::read(&mut b)?,
             },
-            Kind::ListRecent => Self::ListRecent,
+            Kind::ListRecent => Self::ListRecent {
+                marks_loss: header.flags & FLAG_MARKS_LOSS != 0,
+            },
             Kind::StoreSet => Self::StoreSet {
                 accounted: b.bool()?,
                 set: read_set(&mut b)?,

@@ -733,7 +733,8 @@ fn cuts_and_recent_blocks_survive_their_encoding_within_their_limits() {
         request.clone().for_peer(Capabilities::default()).kind(),
         Kind::ListRegions
     );
-    for request in [request, Request::ListRecent] {
+    let list = |marks_loss| Request::ListRecent { marks_loss };
+    for request in [request, list(false), list(true)] {
         assert_eq!(decode_request(&request.encode(9, ATTACH, 1)), Ok(request));
     }
     let list = |ranges| {

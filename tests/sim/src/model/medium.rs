@@ -242,7 +242,12 @@ impl Replica {
         self.disk.may_have_laps()
             && self
                 .superblock(true)
-                .is_some_and(|superblock| superblock.defers_marks)
+                .is_some_and(|superblock| superblock.defers_marks())
+    }
+
+    fn defers_mark_of(&self, block: u64) -> bool {
+        self.superblock(true)
+            .is_some_and(|superblock| superblock.deferred.contains(block / REGION_BLOCKS))
     }
 
     /// Whether a durable record of the area's journal stands for the region's dirty bit (W8).
@@ -294,8 +299,7 @@ impl Model {
         let blocks = r.disk.area.blocks_of(io).into_iter();
         if let Some(block) = blocks
             .filter(|block| !r.disk.area.has_misplaced(*block))
-            .find(is_clean)
-            && !r.defers_marks()
+            .find(|block| is_clean(block) && !r.defers_mark_of(*block))
         {
             let what = format!(
                 "R5: replica {replica} writes a version of block {block} in a region that is clean"

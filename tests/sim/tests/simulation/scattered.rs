@@ -31,7 +31,17 @@ fn a_retired_record_leaves_its_region_dirty() {
 }
 
 #[test]
-fn an_unlisted_loss_waits_for_the_missing_member() {
+fn a_replay_in_full_pools_serves_reads() {
+    check(World::replay_in_full_pools);
+}
+
+#[test]
+fn a_write_outside_the_deferred_extents_leaves_its_dirty_bit() {
+    check(World::lose_a_write_outside_the_deferred_extents);
+}
+
+#[test]
+fn only_the_deferred_extents_wait_for_the_missing_member() {
     check(World::lose_a_write_without_a_trace);
 }
 

@@ -541,7 +541,13 @@ impl Replicas {
         let regions = self.regions;
         self.attach_mut(slot).start_listing(regions);
         if self.attach(slot).owes_recent() {
-            self.send(step, slot, Purpose::List, Request::ListRecent);
+            let marks_loss = self.attach(slot).marks_loss();
+            self.send(
+                step,
+                slot,
+                Purpose::List,
+                Request::ListRecent { marks_loss },
+            );
         } else {
             self.request_window(step, slot);
         }

@@ -5,8 +5,10 @@
 //! | some have no suspect region | those, and any with the cache intact | reconciled |
 //! | all have suspect regions; none missing or awaited | those with the cache intact, or else all | reconciled |
 //! | the same, but some missing or awaited | the same, after a short wait | blocked, unless the session can replay or an operator forces recovery |
-//! | the same, but a member is missing and all losses are unlisted (W9) | the same | everything waits, with the same exceptions |
 //! | none | none | everything waits, unless an operator forces recovery |
+//!
+//! Before regions are blocked for a missing member, the kept members turn their unlisted losses into
+//! suspect regions (W9).
 
 use std::cmp::Reverse;
 
@@ -94,9 +96,9 @@ pub struct Plan {
     pub report_loss: bool,
     /// The replay buffer must be rewritten before serving.
     pub replay: bool,
-    /// A missing member may hold the only copy of a write to any region, so the plan applies only
-    /// once an operator has abandoned that member (W9).
-    pub needs_missing_member: bool,
+    /// These members must first list their deferred extents as suspect, because a missing member may
+    /// hold the only copy of a write there (W9). The plan applies only if this is empty.
+    pub must_mark_loss: Mask,
 }
 
 /// What must happen before the dirty regions are served.
@@ -253,12 +255,11 @@ pub fn decide(facts: &Facts) -> Decision {
     let already_reported = facts.reports(keep).any(|report| !report.restarted);
     // A mirror with a single replica writes through (R9).
     let writes_through = facts.replicas.len() == 1;
-    // One member that has deferred no dirty bit lists every region at risk.
-    let needs_missing_member = !(wait_for & facts.members).is_empty()
-        && facts
-            .reports(keep)
-            .all(|report| report.restarted && report.has_unlisted_loss)
-        && !mutant::is(Mutant::UnlistedLossServed);
+    let awaits_member =
+        !(wait_for & facts.members).is_empty() && !mutant::is(Mutant::UnlistedLossServed);
+    let must_mark_loss = facts.select(keep, |report| {
+        awaits_member && report.restarted && report.has_unlisted_loss
+    });
     // Only blocked regions end a wait, and an unlisted loss may come without a suspect region.
     let wait_for = if lists.suspect.is_empty() {
         Mask::EMPTY
@@ -280,7 +281,7 @@ pub fn decide(facts: &Facts) -> Decision {
             .expect("a member is kept"),
         regions,
         dirty: lists.dirty,
-        needs_missing_member,
+        must_mark_loss,
         report_loss: lossless.is_empty()
             && !facts.writes_recoverable
             && !already_reported

@@ -106,7 +106,9 @@ impl Opening {
                 .is_some_and(|a| a.is_answered() && a.has_complete_listing())
         });
         let missing = (set.members() | set.awaited()) - ready;
-        let member_ready = !(set.members() & ready).is_empty();
+        // The second listing of a member does not restart the wait for the others.
+        let relisting = replicas.matching(|slot| slot.attach().is_some_and(|a| a.marks_loss()));
+        let member_ready = !(set.members() & (ready | relisting)).is_empty();
         self.member_ready_since = member_ready.then(|| self.member_ready_since.unwrap_or(now));
         let silent = now < self.since + SILENT_MS
             && missing.iter().any(|slot| !replicas[slot].is_unreachable());

@@ -24,10 +24,11 @@ impl ReplicaCore {
     pub(super) fn disk_done(
         &mut self,
         op: OpId,
-        result: Result<DiskData, DiskError>,
+        mut result: Result<DiskData, DiskError>,
         out: &mut Vec<Output>,
     ) {
         let io = self.disk.complete(op);
+        self.disk.parked.patch(op, &mut result);
         if let Phase::Faulted | Phase::OpenFailed = self.phase {
             return;
         }
@@ -277,7 +278,7 @@ impl ReplicaCore {
                         )
                         .expect("the step has succeeded");
                 }
-                Waiter::DeferralStart => self.deferral.started(),
+                Waiter::DeferralStart => self.deferral.started(&self.superblock),
                 Waiter::DeferralEnd => self.deferral.end(&mut self.superblock, &mut self.dirty),
                 Waiter::History => self
                     .history

@@ -286,7 +286,7 @@ impl ReplicaCore {
                 let mut cleaned = Vec::new();
                 let waiter = Waiter::Op(state.id);
                 let next = match request {
-                    Request::ListRecent => self.list_recent(),
+                    Request::ListRecent { marks_loss } => self.list_recent(marks_loss),
                     Request::Cut {
                         cut,
                         agreed,

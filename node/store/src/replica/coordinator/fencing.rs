@@ -32,7 +32,9 @@ impl ReplicaCore {
         // too.
         let drained =
             idle && !self.dirty.is_running() && !self.flush.is_running() && !self.flush.is_wanted();
-        if !drained || !is_journal_idle || !self.log.is_empty() || self.unflushed.is_adopting() {
+        // No change of a parked block can overtake its replay (W4).
+        let is_log_idle = self.log.is_empty() || self.log.awaits_space(&self.disk);
+        if !drained || !is_journal_idle || !is_log_idle || self.unflushed.is_adopting() {
             return;
         }
         let stored = self.superblock.epoch;

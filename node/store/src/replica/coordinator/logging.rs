@@ -1,6 +1,7 @@
 //! Runs the write log, and the parts of layout 7 that concern the superblock.
 
 use proto_base::id::FlushNo;
+use proto_frame::frame::Code;
 
 use super::ReplicaCore;
 use crate::replica::dirty_log::Waiter;
@@ -49,6 +50,16 @@ impl ReplicaCore {
         }
         self.with_log(out, |log, parts| log.advance(attach, must_empty, parts))?;
 
+        for id in self.log.take_refused() {
+            if let Some(op) = self.requests.take(id) {
+                let next = if op.state.ios > 0 {
+                    Next::Wait
+                } else {
+                    Next::Fail(Code::NoSpace, 0)
+                };
+                self.dispose(op, next, out);
+            }
+        }
         for ReadyFlush { id, flush } in self.log.take_ready_flushes() {
             // The request may have ended with its attach.
             if let Some(op) = self.requests.take(id) {

@@ -78,10 +78,10 @@ impl ReplicaCore {
         self.flushed(pass, out);
     }
 
-    pub(super) fn list_recent(&mut self) -> Next {
-        self.attaches.report_unlisted_loss();
+    pub(super) fn list_recent(&mut self, marks_loss: bool) -> Next {
+        self.attaches.set_knows_unlisted_loss(!marks_loss);
         Next::Reply(Reply::Recent {
-            has_unlisted_loss: self.deferral.has_unlisted_loss(),
+            has_unlisted_loss: self.deferral.has_unlisted_loss() && !marks_loss,
             blocks: if self.may_keep_recent() {
                 self.recent.list()
             } else {
@@ -90,8 +90,8 @@ impl ReplicaCore {
         })
     }
 
-    /// An older gateway believes that a replica lacks writes only in its suspect regions. For it, an
-    /// unlisted loss makes every region suspect.
+    /// An older gateway believes that a replica lacks writes only in its suspect regions. For it, and
+    /// for a gateway that has asked for this, an unlisted loss makes the deferred extents suspect.
     pub(super) fn begin_listing(
         &mut self,
         state: OpState,
@@ -101,7 +101,9 @@ impl ReplicaCore {
     ) {
         let mut is_ready = true;
         if self.deferral.has_unlisted_loss() && !self.attaches.knows_unlisted_loss() {
-            self.dirty.mark_suspect(0..self.disk.layout().regions);
+            let regions = 0..self.disk.layout().regions;
+            self.dirty
+                .mark_suspect(regions.filter(|it| self.superblock.deferred.contains(*it)));
             self.deferral.end_unlisted_loss();
             is_ready = self.dirty.marks_stored_or_wait(Waiter::Op(state.id));
         }

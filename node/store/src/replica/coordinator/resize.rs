@@ -34,6 +34,10 @@ impl ReplicaCore {
         let Some(growth) = &mut self.growth else {
             return false;
         };
+        if self.log.awaits_space(&self.disk) {
+            self.grown(Err(GrowError::NoRoom), out);
+            return true;
+        }
         let is_busy = !self.disk.is_quiet()
             || !self.requests.is_empty()
             || self.flush.is_due()

@@ -20,6 +20,7 @@ use proto_base::mutant::{self, Mutant};
 use proto_frame::frame::{Code, Reply};
 
 use super::checksum_journal::ChecksumJournal;
+use super::retry::Retry;
 use super::unapplied::{Held, Unapplied, Waiter};
 use super::writer::Writer;
 use super::{Parts, ReadyFlush};
@@ -32,7 +33,6 @@ use crate::replica::layout::PAGE;
 use crate::replica::log_record::LoggedBlock;
 use crate::replica::ops::Body;
 use crate::replica::requests::{Op, OpState, Owner, Requests};
-use crate::replica::write_log::MAX_LAP_MS;
 use crate::replica::{DiskError, DiskIo, FaultReason, Output};
 
 const ALL_BLOCKS: Range<u64> = 0..u64::MAX;
@@ -78,6 +78,8 @@ pub(super) struct Laps {
     checkpoint_wanted: bool,
     /// The checkpoint retires the two laps of an earlier process, so neither half is free.
     is_replaying: bool,
+    retry: Retry,
+    refused: Vec<u64>,
     ready_flushes: Vec<ReadyFlush>,
     /// Why an internal write failed.
     failure: Option<Code>,
@@ -94,6 +96,8 @@ impl Laps {
             checkpoint_waiters: Vec::new(),
             checkpoint_wanted: false,
             is_replaying: false,
+            retry: Retry::Idle { until_ms: 0 },
+            refused: Vec::new(),
             ready_flushes: Vec::new(),
             failure: None,
         }
@@ -149,6 +153,21 @@ impl Laps {
     /// Whether a replay would find nothing.
     pub(super) fn is_empty(&self) -> bool {
         self.writer.is_lap_empty() && self.checkpoint.is_none() && self.journal.is_empty()
+    }
+
+    pub(super) fn is_replaying(&self) -> bool {
+        self.is_replaying
+    }
+
+    pub(super) fn awaits_space(&self, disk: &Disk) -> bool {
+        let is_applied = |it: &Checkpoint| it.stage == Stage::Applied;
+        !disk.parked.is_empty()
+            && self.checkpoint.as_ref().is_some_and(is_applied)
+            && !mutant::is(Mutant::ParkedBlockRetired)
+    }
+
+    pub(super) fn take_refused(&mut self) -> Vec<u64> {
+        std::mem::take(&mut self.refused)
     }
 
     /// Whether this lap is retired, or no record is left.
@@ -210,8 +229,7 @@ impl Laps {
             None => {}
         }
         self.checkpoint_wanted &= self.has_records();
-        let is_old =
-            !self.writer.is_lap_empty() && parts.now >= self.writer.lap_began_ms() + MAX_LAP_MS;
+        let is_old = self.writer.is_lap_old(parts.now);
         if self.checkpoint_wanted || must_empty || is_old || self.journal.is_old(parts.now) {
             self.end_lap();
         }
@@ -224,13 +242,30 @@ impl Laps {
         self.writer.sync(&mut self.unapplied, parts);
         self.unapplied
             .apply(parts.changes, parts.requests, parts.disk);
-        self.advance_checkpoint(must_empty, parts);
+        if self.awaits_space(parts.disk) {
+            self.retry_parked(must_empty, parts);
+        } else if !self.retry.is_writing() {
+            self.advance_checkpoint(must_empty, parts);
+        }
         parts
             .recent
             .advance(self.writer.head(), parts.disk, parts.out);
         let versions = parts.map.versions().expect("layout 7 has page versions");
         versions.advance(parts.now, parts.disk, parts.out);
         Ok(())
+    }
+
+    /// Neither half is free until the parked blocks are in place. A request that needs the log
+    /// therefore causes an attempt, and is refused if that fails. No other attempt holds up a drain.
+    fn retry_parked(&mut self, is_draining: bool, parts: &mut Parts) {
+        if self.retry.take_failure(parts.now, &parts.disk.parked) {
+            self.refused.append(&mut self.checkpoint_waiters);
+            self.refused.extend(self.writer.drain_queue());
+        }
+        let is_awaited = !self.checkpoint_waiters.is_empty() || self.writer.has_queue();
+        if is_awaited || !is_draining && self.retry.is_due(parts.now) {
+            self.retry.begin(parts);
+        }
     }
 
     /// Whether another checkpoint would retire anything.
@@ -379,6 +414,10 @@ impl Laps {
     ) {
         if let Reply::Failed { code, .. } = answer {
             self.failure = Some(*code);
+            return;
+        }
+        if let Retry::Writing { block } = self.retry {
+            self.retry = Retry::Ended { block };
             return;
         }
         if let Some(checkpoint) = &mut self.checkpoint

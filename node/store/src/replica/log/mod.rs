@@ -6,6 +6,7 @@
 //! | `laps` | the log of layout 7, and its checkpoints |
 //! | `writer` | appending and syncing its records |
 //! | `unapplied` | its blocks that are not yet in place |
+//! | `retry` | the rest of a replay that has found no space |
 //! | `checksum_journal` | the checksums of retired laps, until their map pages are written |
 //! | `conversion` | the way from layout 5 to layout 7 |
 //!
@@ -14,6 +15,7 @@
 mod checksum_journal;
 mod conversion;
 mod laps;
+mod retry;
 mod unapplied;
 mod writer;
 
@@ -80,6 +82,18 @@ impl Log {
         self.laps
             .as_ref()
             .map_or(self.old.is_empty(), |laps| laps.is_empty())
+    }
+
+    /// Whether the laps of an earlier process are not retired yet.
+    pub(super) fn is_replaying(&self) -> bool {
+        self.laps.as_ref().is_some_and(|laps| laps.is_replaying())
+    }
+
+    /// Whether the replay has applied all that it can, and waits for space (W5).
+    pub(super) fn awaits_space(&self, disk: &Disk) -> bool {
+        self.laps
+            .as_ref()
+            .is_some_and(|laps| laps.awaits_space(disk))
     }
 
     /// Whether the log has data or journaled checksums of any of these blocks.
@@ -237,6 +251,13 @@ impl Log {
         self.laps
             .as_mut()
             .map_or_else(Vec::new, |laps| laps.take_ready_flushes())
+    }
+
+    /// The requests that need the log, while its replay finds no space.
+    pub(super) fn take_refused(&mut self) -> Vec<u64> {
+        self.laps
+            .as_mut()
+            .map_or_else(Vec::new, |laps| laps.take_refused())
     }
 
     pub(super) fn begin_pass(&mut self) {

@@ -21,8 +21,14 @@ use crate::replica::{DiskIo, FileKind};
 
 /// Logged blocks at which a sync begins although no request waits for it.
 const SYNC_BLOCKS: usize = 256;
-/// The time after which it begins for fewer blocks.
-const SYNC_MS: u64 = 100;
+/// The time after which it begins for fewer blocks. The gateway's own flush usually comes first (R9).
+const SYNC_MS: u64 = 600;
+/// The time without a record after which an empty one says how far the log is durable (W6).
+const VOUCH_MS: u64 = 300;
+/// A lap that is not full ends after this time without a write, or at this age. A checkpoint costs
+/// about six syncs.
+const IDLE_LAP_MS: u64 = 2_000;
+const MAX_LAP_MS: u64 = 10_000;
 /// Unapplied blocks at which further records wait (R11).
 const MAX_UNAPPLIED_BLOCKS: usize = 512;
 /// Most pages in one write of records.
@@ -84,11 +90,12 @@ pub(super) struct Writer {
     durable: Position,
     /// The end of the records that the running sync covers.
     syncing: Option<Position>,
-    /// When the oldest record without a sync was written.
-    unsynced_ms: Option<u64>,
+    /// When the records without a sync get one, at the latest.
+    sync_due_ms: Option<u64>,
     /// The length of the previous lap.
     previous_pages: u32,
     lap_began_ms: u64,
+    last_write_ms: u64,
     /// The blocks whose data the current lap has, with their newest checksums.
     named: BTreeMap<u64, u32>,
     /// FUA writes, each with the end of the records that must be durable.
@@ -132,12 +139,24 @@ impl Writer {
         self.head.page == 0
     }
 
-    pub(super) fn lap_began_ms(&self) -> u64 {
-        self.lap_began_ms
+    pub(super) fn is_lap_old(&self, now: u64) -> bool {
+        !self.is_lap_empty()
+            && (now >= self.last_write_ms + IDLE_LAP_MS || now >= self.lap_began_ms + MAX_LAP_MS)
     }
 
     pub(super) fn names(&self, blocks: Range<u64>) -> bool {
         self.named.range(blocks).next().is_some()
+    }
+
+    pub(super) fn has_queue(&self) -> bool {
+        !self.queue.is_empty()
+    }
+
+    /// Gives up the requests that wait for a record.
+    pub(super) fn drain_queue(&mut self) -> impl Iterator<Item = u64> {
+        self.queue
+            .drain(..)
+            .map(|(Queued::Data { id } | Queued::Intent { id, .. })| id)
     }
 
     pub(super) fn queue_data(&mut self, id: u64) {
@@ -229,12 +248,15 @@ impl Writer {
         }
         let room = (lap_pages as u32).saturating_sub(self.head.page);
         let mut writing = self.take_queued(room.min(MAX_WRITE_PAGES), parts);
+        if !writing.records.is_empty() {
+            self.last_write_ms = parts.now;
+        }
         // Until a record says that an overwrite is settled, damage to its blocks looks like a torn
         // write, and so does damage to a record that none calls durable (W6). An idle log therefore
         // gets an empty record.
         if self
             .unrecorded_ms
-            .is_some_and(|since| parts.now >= since + SYNC_MS)
+            .is_some_and(|since| parts.now >= since + VOUCH_MS)
         {
             writing.record_for(0, 0, room);
         }
@@ -340,6 +362,7 @@ impl Writer {
     pub(super) fn written(&mut self, unapplied: &mut Unapplied, parts: &mut Parts) -> Vec<u64> {
         let writing = self.writing.take().expect("records are in flight");
         self.written = self.head;
+        let only_vouches = writing.records.iter().all(|it| it.entries() == 0);
         for (number, block) in writing.records.into_iter().flat_map(|record| record.blocks) {
             self.data_end = self.head;
             let is_placed = writing.placed.contains(&number);
@@ -360,15 +383,17 @@ impl Writer {
         let mut done = writing.cached_writes;
         if writing.is_commit {
             done.extend(self.durable_until(end, parts));
+        } else if only_vouches {
+            self.sync_due_ms = Some(parts.now);
         } else {
-            self.unsynced_ms.get_or_insert(parts.now);
+            self.sync_due_ms.get_or_insert(parts.now + SYNC_MS);
         }
         done
     }
 
     /// Begins a sync of the written records, if one is due.
     pub(super) fn sync(&mut self, unapplied: &mut Unapplied, parts: &mut Parts) {
-        let (None, Some(since)) = (self.syncing, self.unsynced_ms) else {
+        let (None, Some(due_ms)) = (self.syncing, self.sync_due_ms) else {
             return;
         };
         let unsynced = self.durable..self.written;
@@ -379,11 +404,11 @@ impl Writer {
                 .values()
                 .flatten()
                 .any(|at| unsynced.contains(at));
-        if !is_awaited && unapplied.unsynced_blocks() < SYNC_BLOCKS && parts.now < since + SYNC_MS {
+        if !is_awaited && unapplied.unsynced_blocks() < SYNC_BLOCKS && parts.now < due_ms {
             return;
         }
         self.syncing = Some(self.written);
-        self.unsynced_ms = None;
+        self.sync_due_ms = None;
         unapplied.begin_sync();
         let sync = DiskIo::Sync {
             file: FileKind::Meta,

@@ -47,6 +47,14 @@ impl Entries {
         }
     }
 
+    /// Block `i` has data with this checksum, whatever the map says.
+    pub(in crate::replica) fn set_written(&mut self, i: usize, checksum: u32) {
+        self.allocated.set(i, true);
+        self.unverified.set(i, false);
+        self.explicit_zero.set(i, false);
+        self.checksums[i] = checksum;
+    }
+
     /// Lets a version decide block `i`.
     pub(in crate::replica) fn replace(&mut self, i: usize, version: Version) {
         let is_zero = version.slot == Version::ZERO;

@@ -297,7 +297,7 @@ impl Context<'_> {
     }
 
     /// Like [`Self::dirty_or_wait`], for a write that leaves a record wherever it survives a power
-    /// cut. While the replica defers dirty bits, it need not wait for them (W9).
+    /// cut. Where the replica defers dirty bits, it need not wait for them (W9).
     fn deferred_or_wait(&mut self, op: &OpState, pattern: Pattern) -> bool {
         if !self.log.has_laps() || op.kind != Kind::Write {
             return self.dirty_or_wait(op, pattern);
@@ -309,12 +309,15 @@ impl Context<'_> {
             .find(|region| !self.dirty.may_change(*region));
         let Some(region) = missed else { return true };
         if pattern == Pattern::Scattered {
-            self.deferral.on_miss(self.now, self.disk.layout().regions);
+            self.deferral
+                .on_miss(self.now, region, self.disk.layout().regions);
             if self.deferral.is_on() {
                 self.prepare_map_around(region / MAP_REGIONS);
             }
         }
-        self.deferral.is_on() && self.mark_in_memory(op) || self.dirty_or_wait(op, pattern)
+        let may_go_ahead = |region| self.deferral.covers(region) || self.dirty.may_change(region);
+        let is_deferred = op.changing.regions().map(u64::from).all(may_go_ahead);
+        is_deferred && self.mark_in_memory(op) || self.dirty_or_wait(op, pattern)
     }
 
     /// Makes the request's regions dirty without waiting for the disk (W8). Returns false if one
@@ -348,7 +351,11 @@ impl Context<'_> {
     }
 
     fn entries(&self, block: BlockIndex, count: u64) -> Entries {
-        self.map.entries(block, count, self.dirty)
+        let mut entries = self.map.entries(block, count, self.dirty);
+        for (parked, logged) in self.disk.parked.within(block.0..block.0 + count) {
+            entries.set_written((parked - block.0) as usize, logged.sum);
+        }
+        entries
     }
 
     /// Keeps map pages in the cache until the request ends.

@@ -318,6 +318,13 @@ impl WriteOp {
             }
             return Next::Fail(*code, self.block.0).once_idle(op);
         }
+        if op.owner == Owner::Log && cx.log.is_replaying() {
+            match error {
+                None => cx.disk.parked.remove(self.blocks()),
+                Some(DiskError::NoSpace) => return self.park(cx),
+                Some(_) => {}
+            }
+        }
         if let Some(error) = error {
             return self.fail(error, op, cx);
         }
@@ -345,6 +352,18 @@ impl WriteOp {
         } else {
             Next::Journal(fresh)
         }
+    }
+
+    /// Keeps the blocks of a replay in memory until the pool has space (W5).
+    fn park(&mut self, cx: &mut Context) -> Next {
+        if cx.disk.parked.is_empty() {
+            cx.notice(Notice::WriteFailed {
+                block: self.block,
+                error: DiskError::NoSpace,
+            });
+        }
+        cx.disk.parked.add(self.take_blocks());
+        Next::Done
     }
 
     /// The write may have partly succeeded. Unallocated blocks must stay empty on disk too (see

@@ -48,7 +48,7 @@ pub(super) fn disk_flushes(rig: &Rig) -> usize {
     rig.trace.iter().filter(flushes).count()
 }
 
-fn is_data_write(io: &DiskIo) -> bool {
+pub(super) fn is_data_write(io: &DiskIo) -> bool {
     matches!(
         io,
         DiskIo::Write {
@@ -167,8 +167,7 @@ fn damage_to_a_flushed_overwrite_is_not_taken_for_a_torn_write() {
     let mut rig = ready();
     rig.done(write(0, 32, 2));
     rig.flush(2);
-    pass_time(&mut rig, 100);
-    pass_time(&mut rig, 100);
+    pass_time(&mut rig, 300);
     rig.data.durable[B] ^= 1;
     lose_power(&mut rig);
     assert!(is_bad(&mut rig, 1));
@@ -225,8 +224,7 @@ fn damage_to_the_last_flushed_record_is_noticed_once_the_log_has_been_idle() {
     let mut rig = ready();
     rig.done(write(1, 1, 2));
     rig.flush(2);
-    pass_time(&mut rig, 100);
-    pass_time(&mut rig, 100);
+    pass_time(&mut rig, 300);
     let header = header_before(&rig, &pattern(1, 1, 2));
     rig.log.durable[header + 100] ^= 1;
     lose_power(&mut rig);

@@ -8,6 +8,7 @@ mod history;
 mod journal;
 mod layout4;
 mod layout7;
+mod parked;
 mod rig;
 mod rules;
 mod scattered;

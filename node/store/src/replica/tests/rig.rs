@@ -773,7 +773,7 @@ impl Rig {
 
     /// Whether the replica has an unlisted loss, and its recent blocks.
     pub fn recent(&mut self) -> (bool, Option<BTreeSet<u64>>) {
-        match self.ask(Request::ListRecent) {
+        match self.ask(Request::ListRecent { marks_loss: false }) {
             Reply::Recent {
                 has_unlisted_loss,
                 blocks,

@@ -59,8 +59,27 @@ fn an_older_gateway_sees_an_unlisted_loss_as_suspect_regions() {
     let mut rig = deferring();
     for _ in 0..2 {
         lose_power(&mut rig);
-        assert_eq!(rig.regions().1, 0b111_1111);
+        assert_eq!(rig.regions().1, 0b11);
     }
+}
+
+#[test]
+fn a_write_outside_the_deferred_extents_waits_for_its_dirty_bit() {
+    let mut rig = deferring();
+    let tag = rig.send(write(600, 1, 2));
+    rig.run_only(|io| !matches!(io, DiskIo::Sync { .. }));
+    assert_eq!(rig.reply(tag), None);
+}
+
+#[test]
+fn a_gateway_can_turn_an_unlisted_loss_into_suspect_regions_for_good() {
+    let mut rig = deferring();
+    lose_power(&mut rig);
+    assert_eq!((rig.recent().0, rig.regions().1), (true, 0b01));
+    rig.ask(Request::ListRecent { marks_loss: true });
+    assert_eq!(rig.regions().1, 0b11);
+    lose_power(&mut rig);
+    assert_eq!((rig.recent().0, rig.regions().1), (false, 0b11));
 }
 
 #[test]

@@ -21,7 +21,7 @@ fn superblock() -> Superblock {
     Superblock {
         history: None,
         torn: None,
-        defers_marks: false,
+        deferred: Default::default(),
         min_dirty: 0,
         generation: 9,
         ids: ids(),

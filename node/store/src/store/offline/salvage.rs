@@ -44,7 +44,7 @@ pub(super) fn stand_in(file: &File) -> Option<Superblock> {
         rebuilt: false,
         format: descriptor.format,
         history: None,
-        defers_marks: false,
+        deferred: Default::default(),
         min_dirty: 0,
         torn: Some(TornBlocks::default()),
     })

@@ -77,15 +77,17 @@ fn four_scattered_writes_a_second_await_no_sync() {
     let mut lab = Lab::new(4 * GIB);
     scatter(&mut lab, 128, 4 * GIB, 1);
     rest(&mut lab, 20);
-    let awaited = [0..8, 8..240].map(|writes| {
-        lab.awaited_syncs = 0;
-        for n in writes {
-            lab.run([write(scattered(n, 4 * GIB), 1, 2, false)]);
-            lab.pass_time(250);
-        }
-        lab.awaited_syncs
+    let [start, steady] = [0..120, 120..360].map(|writes| {
+        let counts = measure(&mut lab, |lab| {
+            for n in writes {
+                lab.run([write(scattered(n, 4 * GIB), 1, 2, false)]);
+                lab.pass_time(250);
+            }
+        });
+        (lab.awaited_syncs, counts.syncs)
     });
-    assert_eq!(awaited, [8, 0], "the first eight start the deferral");
+    // The first writes to each of the 16 extents start its deferral.
+    assert_eq!((start.0, steady), (20, (0, 1_000)));
 }
 
 #[test]
@@ -157,4 +159,21 @@ fn only_the_recent_blocks_are_compared_after_a_power_cut() {
         counts.data_blocks_read / MIB / 3
     });
     assert_eq!(mib_per_replica, [44, 89, 53, 53]);
+}
+
+/// The first half of the mirror is written, and waits for node 0.
+#[test]
+fn a_member_that_returns_late_is_compared_only_in_the_recent_blocks() {
+    const WRITES: u64 = 384;
+    let mut lab = filled(512 * MIB);
+    scatter(&mut lab, WRITES, 256 * MIB, 2);
+    lab.cut_power(&[0, 1, 2]);
+    lab.open_session();
+    lab.unlink(0);
+    rest(&mut lab, 10);
+    lab.run([write(300 * MIB, 1, 3, false)]);
+    lab.link(0);
+    let counts = measure(&mut lab, Lab::await_redundancy);
+    assert!(lab.are_equal((0..WRITES).map(|n| scattered(n, 256 * MIB))));
+    assert_eq!(counts.data_blocks_read / MIB / 3, 50);
 }
