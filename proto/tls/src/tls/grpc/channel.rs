@@ -3,15 +3,14 @@
 use std::error::Error;
 use std::sync::atomic::Ordering;
 
-use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use proto_frame::runtime::{redirect, socket};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::codegen::BoxFuture;
 use tonic::transport::{self, Channel, Endpoint, Uri};
-use tower::{Service, ServiceExt};
+use tower::Service;
 
-use super::tunnel;
+use super::{tcp, tunnel};
 use crate::tls::dial::{HANDSHAKE_TIMEOUT, ROUND_TRIP_MS};
 use crate::tls::{Dial, Expect, Stream, Tls};
 
@@ -99,14 +98,7 @@ impl Tls {
     }
 
     async fn dial(&self, addr: String, expected: &Expect, dial: Dial) -> Result<Stream, BoxError> {
-        let mut tcp = HttpConnector::new();
-        tcp.set_nodelay(true);
-        tcp.set_connect_timeout(Some(dial.connect));
-        tcp.set_tcp_user_timeout(dial.unheard);
-        tcp.set_keepalive(dial.unheard);
-        tcp.set_keepalive_interval(dial.unheard);
-        let uri: Uri = format!("http://{addr}").parse()?;
-        let tcp = tcp.oneshot(uri).await?.into_inner();
+        let tcp = tcp::connect(&addr, expected, dial).await?;
         ROUND_TRIP_MS.store(
             socket::stats(&tcp).map_or(0, |stats| stats.min_rtt_ms),
             Ordering::Relaxed,

@@ -1,6 +1,6 @@
 //! gRPC over [`Tls`](super::Tls).
 //!
-//! - `channel`: the client's connector;
+//! - `channel`: the client's connector, and `tcp`: its sockets;
 //! - `incoming`: the server's acceptor;
 //! - `guard`: authorises each call;
 //! - `calls`: the four methods that `renew` and `tunnel` call;
@@ -12,6 +12,7 @@ mod channel;
 mod guard;
 mod incoming;
 mod renew;
+mod tcp;
 pub mod tunnel;
 
 pub use self::guard::{GuardLayer, caller, denial, describe, is_removal};
