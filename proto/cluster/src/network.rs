@@ -17,7 +17,7 @@ pub enum Port {
     Data,
 }
 
-/// Why a link is unusable.
+/// What is wrong with a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum LinkFault {
@@ -31,6 +31,8 @@ pub enum LinkFault {
     Unresolved,
     /// Connections open, but packets above `passes_bytes` vanish. Both hosts allow `mtu_bytes`.
     Mtu { passes_bytes: u32, mtu_bytes: u32 },
+    /// The link works, but many of its probes need retransmissions.
+    Lossy,
     /// The probe could not run, or only a later release knows the fault.
     #[serde(other)]
     Other,
@@ -54,6 +56,9 @@ pub struct Network {
     pub reporting: Vec<Principal>,
     /// The broken links between those daemons.
     pub broken: Vec<BrokenLink>,
+    /// The links with [`LinkFault::Lossy`]. They are reported, and no decision depends on them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub lossy: Vec<BrokenLink>,
 }
 
 impl Network {
@@ -62,6 +67,27 @@ impl Network {
         self.broken
             .iter()
             .any(|link| link.from == *from && link.to == *to && link.port == port)
+    }
+
+    /// The broken links, and then the lossy ones.
+    pub fn faulty(&self) -> impl Iterator<Item = &BrokenLink> {
+        self.broken.iter().chain(&self.lossy)
+    }
+
+    /// What keeps a gateway from using a node's replicas. A probe sends its large packet one way,
+    /// so the node's probes of the gateway stand for the replies to reads.
+    pub fn data_fault(&self, gateway: &str, node: NodeId) -> Option<LinkFault> {
+        let node = Principal::Node(node);
+        let is_gateway = |it: &Principal| matches!(it, Principal::Gateway(name) if name == gateway);
+        let found = self.broken.iter().find(|link| match link.port {
+            Port::Data => is_gateway(&link.from) && link.to == node,
+            Port::Control => {
+                matches!(link.fault, LinkFault::Mtu { .. })
+                    && link.from == node
+                    && is_gateway(&link.to)
+            }
+        });
+        found.map(|link| link.fault)
     }
 
     /// The daemons that are known not to reach this port of a member.

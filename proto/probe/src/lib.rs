@@ -2,9 +2,11 @@
 //!
 //! - [`path`]: measures the path to one port;
 //! - `monitor`: repeats the cheap probes, and `reporter` sends the failures to the leader;
+//! - `loss`: decides whether a working link loses packets;
 //! - [`table`]: the leader's decision on which failures prove a broken link;
 //! - `service`: the full probes, on request.
 
+mod loss;
 mod monitor;
 pub mod path;
 mod reporter;

@@ -13,6 +13,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::Prober;
+use crate::loss::Losses;
 use crate::path::Path;
 use crate::reporter::Reporter;
 
@@ -24,9 +25,8 @@ const PORTS_PER_ROUND: usize = 16;
 const RETRY: Duration = Duration::from_secs(1);
 /// Changes within this time share a report.
 const GATHER: Duration = Duration::from_millis(50);
-/// One in this many probes of a port also sends a full-size packet.
-const SIZE_EVERY: u64 = 4;
-/// One in this many also looks up the host name again, and so does a probe after a failed connection.
+/// One in this many probes looks up the host name again, and so does a probe after a failed
+/// connection.
 const RESOLVE_EVERY: u64 = 32;
 
 #[derive(Clone, Copy)]
@@ -114,6 +114,7 @@ async fn watch_port(
     changed: Arc<Notify>,
 ) {
     let mut resolved = None;
+    let mut losses = Losses::default();
     for count in 0_u64.. {
         let before = *failure.borrow();
         let known = before.map(|failure| failure.fault);
@@ -122,18 +123,22 @@ async fn watch_port(
             resolved = None;
         }
         let fault = match Path::open(&to.addr, resolved.take()).await {
-            Ok(path) => {
+            Ok(mut path) => {
                 resolved = Some(path.peer);
-                if known.is_some() || count.is_multiple_of(SIZE_EVERY) {
-                    path.check_size(known).await.err()
-                } else {
-                    None
+                match path.check_size(known).await {
+                    Ok(_) => {
+                        losses.record(path.lost_packets());
+                        losses.is_lossy().then_some(LinkFault::Lossy)
+                    }
+                    Err(fault) => Some(fault),
                 }
             }
             Err(fault) => Some(fault),
         };
         // A lack of sockets on this host says nothing about the link.
         if fault != Some(LinkFault::Other) {
+            // The probes of a lossy link have succeeded, so they begin no series of failures.
+            let before = before.filter(|failure| failure.fault != LinkFault::Lossy);
             failure.send_replace(fault.map(|fault| Failure {
                 fault,
                 first: before.map_or(began, |failure| failure.first),

@@ -17,9 +17,9 @@ use tokio::time::{Instant, sleep, timeout};
 /// The kernel sends a connection request at least three times in this time.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(3_300);
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(11);
-/// The kernel sends a packet at least four times in this time, or twice in the shorter one. Both
+/// The kernel sends a packet at least three times in this time, or twice in the shorter one. Both
 /// grow by [`ROUND_TRIPS`].
-const PACKET_TIMEOUT: Duration = Duration::from_secs(2);
+const PACKET_TIMEOUT: Duration = Duration::from_secs(1);
 const SEARCH_TIMEOUT: Duration = Duration::from_millis(400);
 const ROUND_TRIPS: u64 = 8;
 const TICK: Duration = Duration::from_millis(100);
@@ -47,7 +47,7 @@ async fn measure(to: Endpoint) -> Measurement {
         bytes_per_second: None,
     };
     let size = async {
-        let path = Path::open(&found.to.addr, None).await?;
+        let mut path = Path::open(&found.to.addr, None).await?;
         found.round_trip_us = Some(path.facts.round_trip_us);
         path.check_size(None).await
     };
@@ -114,7 +114,7 @@ impl Path {
 
     /// Sends a packet of the largest size that TCP uses here, and returns that size. `known` is the
     /// previous result, which saves a second search.
-    pub async fn check_size(mut self, known: Option<LinkFault>) -> Result<u32, LinkFault> {
+    pub async fn check_size(&mut self, known: Option<LinkFault>) -> Result<u32, LinkFault> {
         let ip_header_bytes = if self.peer.is_ipv4() { 20 } else { 40 };
         let header_bytes = ip_header_bytes + self.facts.tcp_header_bytes;
         let full = self.facts.segment_bytes;
@@ -159,6 +159,11 @@ impl Path {
             connected?;
             sleep(ACK_POLL).await;
         }
+    }
+
+    /// The packets that this connection has had to repeat, including its connection request.
+    pub fn lost_packets(&self) -> u64 {
+        socket::stats(&self.tcp).map_or(0, |stats| stats.losses)
     }
 
     fn is_delivered(&self) -> bool {

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use proto_cluster::cluster::Principal;
-use proto_cluster::network::{BrokenLink, FailingProbe, LinkReport, Network};
+use proto_cluster::network::{BrokenLink, FailingProbe, LinkFault, LinkReport, Network};
 
 /// A report counts for this long, so that two in a row may be lost.
 pub const MAX_AGE_MS: u64 = 7_000;
@@ -24,6 +24,10 @@ impl Received {
     }
 
     fn proves(&self, probe: &FailingProbe, target: &Self) -> bool {
+        // Such a probe has had answers, so its target was running.
+        if matches!(probe.fault, LinkFault::Mtu { .. } | LinkFault::Lossy) {
+            return true;
+        }
         let start = self
             .time_of(probe.first_age_ms.min(self.report.reporting_ms))
             .max(target.time_of(target.report.reporting_ms));
@@ -46,7 +50,7 @@ impl LinkTable {
     pub fn network(&mut self, now_ms: u64) -> Network {
         self.0
             .retain(|_, it| now_ms.saturating_sub(it.at_ms) < MAX_AGE_MS);
-        let mut broken = Vec::new();
+        let mut faulty = Vec::new();
         for (from, source) in &self.0 {
             for probe in &source.report.failing {
                 if self
@@ -54,7 +58,7 @@ impl LinkTable {
                     .get(&probe.to)
                     .is_some_and(|target| source.proves(probe, target))
                 {
-                    broken.push(BrokenLink {
+                    faulty.push(BrokenLink {
                         from: from.clone(),
                         to: probe.to.clone(),
                         port: probe.port,
@@ -64,7 +68,14 @@ impl LinkTable {
             }
         }
         let reporting = self.0.keys().cloned().collect();
-        Network { reporting, broken }
+        let (lossy, broken) = faulty
+            .into_iter()
+            .partition(|link| link.fault == LinkFault::Lossy);
+        Network {
+            reporting,
+            broken,
+            lossy,
+        }
     }
 }
 
@@ -73,7 +84,7 @@ mod tests {
     use std::ops::Range;
 
     use proto_base::id::NodeId;
-    use proto_cluster::network::{LinkFault, Port};
+    use proto_cluster::network::Port;
 
     use super::*;
 

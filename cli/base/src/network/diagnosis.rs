@@ -26,8 +26,11 @@ struct Edge<'a> {
 }
 
 /// A host is at fault if it has broken links to several hosts. Otherwise the link is.
-pub(crate) fn diagnose<'a>(hosts: &'a Hosts, broken: &'a [BrokenLink]) -> Vec<Cause<'a>> {
-    let edges = broken.iter().filter_map(|link| {
+pub(crate) fn diagnose<'a>(
+    hosts: &'a Hosts,
+    faulty: impl IntoIterator<Item = &'a BrokenLink>,
+) -> Vec<Cause<'a>> {
+    let edges = faulty.into_iter().filter_map(|link| {
         Some(Edge {
             from: hosts.name_of(&link.from)?,
             to: hosts.name_of(&link.to)?,
@@ -35,16 +38,20 @@ pub(crate) fn diagnose<'a>(hosts: &'a Hosts, broken: &'a [BrokenLink]) -> Vec<Ca
             link,
         })
     });
-    let (narrow, cut): (Vec<Edge>, Vec<Edge>) =
+    let (narrow, others): (Vec<Edge>, Vec<Edge>) =
         edges.partition(|edge| matches!(edge.link.fault, LinkFault::Mtu { .. }));
+    let (lossy, cut): (Vec<Edge>, Vec<Edge>) = others
+        .into_iter()
+        .partition(|edge| edge.link.fault == LinkFault::Lossy);
     let mut causes = Vec::new();
-    for mut edges in [cut, narrow] {
+    for mut edges in [cut, narrow, lossy] {
         while let Some((host, peers)) = most_affected(&edges) {
             let own: Vec<Edge> = edges
                 .extract_if(.., |edge| edge.from == host || edge.to == host)
                 .collect();
             causes.push(Cause {
                 reason: mtu_reason(host, &peers, &own)
+                    .or_else(|| loss_reason(host, &peers, &own))
                     .unwrap_or_else(|| cut_reason(host, &peers, &own)),
                 hosts: match peers[..] {
                     [peer] => vec![host, peer],
@@ -82,16 +89,31 @@ fn mtu_reason(host: &str, peers: &[&str], edges: &[Edge]) -> Option<Reason> {
         _ => None,
     });
     let (passes_bytes, mtu_bytes) = sizes.min()?;
-    let place = match peers {
-        [] => format!("{host} drops"),
-        [peer] => format!("the link between {host} and {peer} drops"),
-        _ => format!("the links of {host} to {} drop", list(peers)),
-    };
+    let place = drops(host, peers);
     let cause =
         format!("{place} packets above {passes_bytes} bytes, but the hosts' MTU is {mtu_bytes}");
     let next =
         format!("raise the MTU of the switches, or lower that of the hosts to {passes_bytes}");
     Some(Reason::new(ReasonCode::MtuMismatch, cause).with_next(next))
+}
+
+fn loss_reason(host: &str, peers: &[&str], edges: &[Edge]) -> Option<Reason> {
+    if edges.first()?.link.fault != LinkFault::Lossy {
+        return None;
+    }
+    let cause = format!("{} many packets, which slows I/O", drops(host, peers));
+    let next =
+        "check the cables, the load, and the error counters in `ip -s link` and the switches";
+    Some(Reason::new(ReasonCode::PacketLoss, cause).with_next(next))
+}
+
+/// The subject and the verb of a sentence about dropped packets.
+fn drops(host: &str, peers: &[&str]) -> String {
+    match peers {
+        [] => format!("{host} drops"),
+        [peer] => format!("the link between {host} and {peer} drops"),
+        _ => format!("the links of {host} to {} drop", list(peers)),
+    }
 }
 
 fn cut_reason(host: &str, peers: &[&str], edges: &[Edge]) -> Reason {
@@ -135,6 +157,7 @@ pub(super) fn fault_words(fault: LinkFault) -> &'static str {
         LinkFault::NoRoute => "no-route",
         LinkFault::Unresolved => "unresolved",
         LinkFault::Mtu { .. } => "mtu",
+        LinkFault::Lossy => "lossy",
         LinkFault::Other => "failed",
     }
 }

@@ -27,7 +27,7 @@ struct MatrixHost {
 struct BrokenPair {
     from: String,
     to: String,
-    /// `timeout`, `refused`, `no-route`, `unresolved`, `mtu` or `failed`.
+    /// `timeout`, `refused`, `no-route`, `unresolved`, `mtu`, `lossy` or `failed`.
     state: &'static str,
     /// With `mtu`, the largest packet that passes.
     packet_bytes: Option<u32>,
@@ -40,7 +40,7 @@ impl Matrix {
         let hosts = Hosts::of(&status.view);
         let network = &status.network;
         let mut pairs = BTreeMap::new();
-        for link in &network.broken {
+        for link in network.faulty() {
             if let Some((from, to)) = hosts.name_of(&link.from).zip(hosts.name_of(&link.to))
                 && let Some(endpoint) = hosts.endpoint(&link.to, link.port)
             {

@@ -111,6 +111,8 @@ pub(super) fn summarise(status: &ClusterStatus, hosts: &Hosts, answers: &[Answer
     for stopped in answers.iter().filter(|it| is_stopped(it, answers)) {
         broken.retain(|link: &BrokenLink| link.to != stopped.from);
     }
+    // One probe cannot tell a lossy link, so that finding comes from the continuous ones.
+    broken.extend_from_slice(&status.network.lossy);
     for Cause {
         mut reason, links, ..
     } in diagnose(hosts, &broken)

@@ -93,6 +93,23 @@ fn a_link_that_no_volume_needs_is_only_a_warning() {
 }
 
 #[test]
+fn a_lossy_link_degrades_the_cluster_and_fails_the_check() {
+    let mut status = servers();
+    status.network.lossy.push(BrokenLink {
+        from: gateway(1),
+        to: node(2),
+        port: Port::Data,
+        fault: LinkFault::Lossy,
+    });
+    assert_eq!(judge(&status).health, Health::Degraded);
+    let found = summarise(&status, &Hosts::of(&status.view), &[]);
+    assert_eq!(
+        found.findings[0].cause,
+        "the link between s1 and s2 drops many packets, which slows I/O"
+    );
+}
+
+#[test]
 fn remote_gateways_and_other_hosts_loopback_ports_are_not_probed() {
     let mut view = servers().view;
     view.gateways[0].control_addr = "127.0.0.1:7410".into();

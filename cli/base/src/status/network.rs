@@ -11,7 +11,7 @@ use crate::network::{Hosts, Matrix, diagnose};
 pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
     report.json("network", json!(Matrix::of(status)));
     let hosts = Hosts::of(&status.view);
-    for cause in diagnose(&hosts, &status.network.broken) {
+    for cause in diagnose(&hosts, status.network.faulty()) {
         let health = if cause.links.iter().any(|link| is_needed(&status.view, link)) {
             Health::Degraded
         } else {

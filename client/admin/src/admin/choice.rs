@@ -2,13 +2,11 @@
 //! them.
 
 use proto_base::host::is_this_host;
-use proto_cluster::cluster::Principal;
 use proto_cluster::cluster::{
     ClusterStatus, ClusterView, GatewayChoice, GatewayInfo, IpNet, NextStep, Objects, Protocol,
     Reach, RefusalCode, Unreachable, VolumeInfo,
 };
 use proto_cluster::level::FeatureLevel;
-use proto_cluster::network::Port;
 
 use super::error::require_level;
 use super::state::{is_up, may_be_up};
@@ -248,10 +246,9 @@ impl<'a> Chooser<'a> {
         // A gateway behind a broken link would start the volume with fewer replicas. A loopback
         // portal is chosen for its host instead.
         let unreached = |name: &str| {
-            let gateway = Principal::Gateway(name.to_owned());
-            let broken = self.status.network.broken.iter();
-            broken
-                .filter(|link| link.from == gateway && link.port == Port::Data)
+            let nodes = view.members.iter();
+            nodes
+                .filter_map(|node| self.status.network.data_fault(name, node.id))
                 .count()
         };
         let is_exchangeable = |name: &str| {

@@ -58,6 +58,7 @@ words! {
         LinkBroken = "link-broken",
         HostUnreachable = "host-unreachable",
         MtuMismatch = "mtu-mismatch",
+        PacketLoss = "packet-loss",
 
         // A pool.
         PoolFull = "pool-full",
