@@ -4,8 +4,9 @@
 const FLAPPING_FROM: u32 = 3;
 /// How long a node must then run without an outage before it is trusted again, in milliseconds.
 pub const FIRST_HOLD_MS: u64 = 30_000;
-/// Each further outage doubles that time, at most this often.
-const MAX_DOUBLINGS: u32 = 4;
+/// Each further outage doubles that time, at most this often. A hold costs redundancy, so a node
+/// that has recovered must not stay out for long.
+const MAX_DOUBLINGS: u32 = 2;
 /// The outages are forgotten once the node has been trusted for this long.
 const FORGOTTEN_AFTER_MS: u64 = 300_000;
 
@@ -51,7 +52,7 @@ mod tests {
 
     #[test]
     fn the_hold_starts_with_the_third_outage_and_doubles_up_to_a_limit() {
-        assert_eq!(holds_in_seconds(60_000), [0, 0, 30, 60, 120, 240, 480, 480]);
+        assert_eq!(holds_in_seconds(60_000), [0, 0, 30, 60, 120, 120, 120, 120]);
     }
 
     #[test]
