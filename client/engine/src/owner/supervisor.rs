@@ -11,6 +11,9 @@ pub const CLOSE_TIMEOUT_MS: u64 = 20_000;
 const STOP_TIMEOUT_MS: u64 = 3_000;
 /// Interval between checks of an expired lease.
 const LEASE_CHECK_MS: u64 = 500;
+/// An owner with a partner keeps its hosts for this long after its lease. A partner that reaches
+/// the leader has taken over by then.
+const TAKE_OVER_MS: u64 = 1_500;
 
 /// The state of the session's surroundings.
 #[derive(Clone, Copy, Debug)]
@@ -20,6 +23,8 @@ pub struct Conditions {
     pub lease_until: u64,
     /// The cluster has a second gateway, which could have taken the volume over.
     pub has_other_gateway: bool,
+    /// The volume has a partner, to which its hosts already have a path.
+    pub has_partner: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -170,7 +175,12 @@ impl SessionSupervisor {
         if conditions.want == Want::Export {
             // An isolated gateway cannot learn that another one has taken over. If it kept
             // answering pings and path checks, multipath initiators would never fail over.
-            let cut_off_at = conditions.lease_until.max(self.opened_at) + LEASE_MS;
+            let grace_ms = if conditions.has_partner {
+                TAKE_OVER_MS
+            } else {
+                LEASE_MS
+            };
+            let cut_off_at = (conditions.lease_until + grace_ms).max(self.opened_at + LEASE_MS);
             let is_path = now < cut_off_at || !conditions.has_other_gateway;
             let was_offered = self.is_offered;
             if is_path {
@@ -231,6 +241,7 @@ mod tests {
             want,
             lease_until,
             has_other_gateway: true,
+            has_partner: false,
         })
     }
 
@@ -260,12 +271,32 @@ mod tests {
     }
 
     #[test]
+    fn isolated_owner_leaves_its_hosts_to_the_partner_soon_after_its_lease() {
+        let mut supervisor = SessionSupervisor::new(0);
+        let paired = || {
+            SupervisorInput::Observed(Conditions {
+                want: Want::Export,
+                lease_until: 20_000,
+                has_other_gateway: true,
+                has_partner: true,
+            })
+        };
+        assert_eq!(step(&mut supervisor, 21_000, paired()), "[Hosts(Offer)]");
+        assert_eq!(supervisor.wake_at(), Some(21_500));
+        assert_eq!(
+            step(&mut supervisor, 21_500, paired()),
+            "[Hosts(Withdraw), Hosts(Disconnect)]"
+        );
+    }
+
+    #[test]
     fn only_gateway_keeps_its_hosts_without_a_lease() {
         let mut supervisor = SessionSupervisor::new(0);
         let alone = Conditions {
             want: Want::Export,
             lease_until: 0,
             has_other_gateway: false,
+            has_partner: false,
         };
         assert_eq!(
             step(&mut supervisor, 60_000, SupervisorInput::Observed(alone)),

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use client_block::clock::now_ms;
 use client_control::control::ViewReceiver;
-use client_iscsi::forward::{LinkState, Observation, Standby, TakeOver, is_unheard};
+use client_iscsi::forward::{LinkState, Observation, Standby, TakeOver};
 use client_iscsi::iscsi::front::{self, FrontCommand};
 use client_session::gateway::link_listener::Ends;
 use client_session::gateway::{forwarding, tasks};
@@ -34,7 +34,7 @@ const URGENT_MS: u64 = 2_000;
 /// Deadline of one request to take over.
 const TAKE_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between questions to the leader about the owner's lease renewals.
-const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+const STATUS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The tasks that run fronts.
 #[derive(Default)]
@@ -418,6 +418,7 @@ impl Partner {
     /// Takes over from an owner that has stopped renewing its leases, even if the nodes still hear
     /// it. Never returns.
     async fn ask_the_leader(&self) {
+        let id = self.volume.to_string();
         let mut link = self.link.clone();
         loop {
             let _ = link
@@ -426,12 +427,12 @@ impl Partner {
             sleep(STATUS_INTERVAL).await;
             if !self.is_healthy()
                 && self.as_partner(&self.views.borrow()).is_some()
-                && let Ok(status) = self.shared.control.status(false).await
+                && let Ok(status) = self.shared.control.status_of(&id, false).await
                 && let Some(volume) = self.as_partner(&status.view)
                 && volume
                     .export
                     .as_ref()
-                    .is_some_and(|owner| is_unheard(&status, owner))
+                    .is_some_and(|owner| Standby::leader_misses(&status, owner))
             {
                 let observations = self.ask_the_nodes(&status.view, volume).await;
                 let verdict = self.standby().on_unheard(now_ms(), volume, &observations);

@@ -18,6 +18,8 @@ use super::LinkState;
 /// A node finds the owner gone after this much silence. An idle data connection is pinged at least
 /// every 2 s.
 const NODE_SILENT_MS: u64 = 2_200;
+/// A connected gateway finds a new leader within this time, even if two renewals time out first.
+const FINDS_LEADER_MS: u64 = 4_000;
 /// A gateway without a link stays a path for this long, unless the nodes say where the owner is.
 const HOLD_MS: u64 = 2 * LEASE_MS;
 /// A partner without a link stops being a path once the nodes have heard the owner for this long.
@@ -212,6 +214,17 @@ impl Standby {
 
 #[doc(hidden)]
 impl Standby {
+    /// Whether the owner is [unheard](is_unheard), or has had time to find a new leader and has not.
+    /// The second case keeps an election from adding to the pause.
+    pub fn leader_misses(status: &ClusterStatus, owner: &str) -> bool {
+        let mut gateways = status.gateways.iter();
+        if gateways.any(|it| it.name == owner && it.heard_unix_ms.is_some()) {
+            return is_unheard(status, owner);
+        }
+        let is_overdue = |since| status.now_unix_ms.saturating_sub(since) > FINDS_LEADER_MS;
+        !status.stale && status.leader_since_unix_ms.is_some_and(is_overdue)
+    }
+
     /// Call when the owner refuses a link although its session is open. It does so while it has no
     /// lease.
     pub fn on_owner_cut_off(&mut self, now: u64) {

@@ -119,6 +119,9 @@ impl<'a> SessionDriver<'a> {
                 want: user.want(&view),
                 lease_until: self.lease.until.load(Ordering::Acquire),
                 has_other_gateway: view.gateways.len() > 1,
+                has_partner: view
+                    .volume(self.lease.volume)
+                    .is_some_and(|it| it.partner().is_some()),
             };
             supervisor.step(
                 now_ms(),

@@ -254,14 +254,14 @@ impl World {
         let Some(session) = self.gateways[gateway].session(volume) else {
             return;
         };
-        let has_other_gateway = self.gateways[gateway]
-            .view
-            .as_ref()
-            .is_some_and(|view| view.gateways.len() > 1);
+        let view = self.gateways[gateway].view.as_ref();
         let conditions = Conditions {
             want,
             lease_until: session.lease_until,
-            has_other_gateway,
+            has_other_gateway: view.is_some_and(|view| view.gateways.len() > 1),
+            has_partner: view
+                .and_then(|view| view.volume(volume)?.partner())
+                .is_some(),
         };
         self.supervise(gateway, volume, SupervisorInput::Observed(conditions));
     }

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use client::forward::{
     Call, Forwarder, Initiator, Input, Output, Reply, Request, Return, Standby, TakeOver,
-    is_unheard,
 };
 use node::control::core::{Now, Request as ControlRequest};
 use node::metadata::Command;
@@ -29,7 +28,7 @@ const REDIAL_MS: u64 = 100;
 /// How long an owner lets a link wait for the volume before it refuses the link.
 const REFUSAL_MS: u64 = 1_000;
 /// How long a link is unhealthy before the partner asks the leader.
-const STATUS_MS: u64 = 1_000;
+const STATUS_MS: u64 = 500;
 /// Interval between two rounds of questions to the nodes.
 const ROUND_MS: u64 = 50;
 /// After this long with a working connection, a partner must know that the owner is alive. In
@@ -381,7 +380,7 @@ impl Front {
     }
 }
 
-/// Whether a leader has had no renewal from the gateway for a lease period.
+/// Whether a leader has had no renewal from the gateway for too long.
 fn leader_misses(world: &World, gateway: usize) -> bool {
     world.leaders().into_iter().any(|leader| {
         let now = Now {
@@ -390,6 +389,6 @@ fn leader_misses(world: &World, gateway: usize) -> bool {
         };
         let mut status = world.control.core(leader).expect("it leads").liveness(now);
         status.stale = false;
-        is_unheard(&status, &Gateway::name(gateway))
+        Standby::leader_misses(&status, &Gateway::name(gateway))
     })
 }

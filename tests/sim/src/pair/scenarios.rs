@@ -129,7 +129,7 @@ impl World {
         pair.expect(self, 20 * SECOND, "a host is fenced", |pair, _| {
             pair.hosts.is_fenced_for_good()
         });
-        // The hosts are dropped only a lease period after the lease.
+        // The hosts are dropped only 1.5 s after the lease.
         for gateway in 0..2 {
             pair.cut(self, Party::Gateway(gateway), Party::Control, 8 * SECOND);
         }

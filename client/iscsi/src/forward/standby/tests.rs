@@ -263,3 +263,24 @@ fn older_node_counts_as_intact_only_just_after_the_link_failed() {
         TakeOver::AwaitReplay
     );
 }
+
+#[test]
+fn a_new_leader_misses_an_owner_sooner_only_if_it_has_never_heard_it() {
+    let misses = |heard_unix_ms, now_unix_ms| {
+        let status = ClusterStatus {
+            leader_since_unix_ms: Some(0),
+            now_unix_ms,
+            gateways: vec![proto_cluster::cluster::GatewayStatus {
+                name: "a".into(),
+                heard_unix_ms,
+                software: None,
+            }],
+            ..ClusterStatus::default()
+        };
+        Standby::leader_misses(&status, "a")
+    };
+    assert!(!misses(None, 4_000));
+    assert!(misses(None, 4_001));
+    assert!(!misses(Some(0), LEASE_MS));
+    assert!(misses(Some(0), LEASE_MS + 1));
+}
