@@ -103,6 +103,10 @@ mutants! {
     StoreSetEarly: "R8", "mirror/in_sync", "members store a set version that raft has not committed";
     DeafOwnerEvicts: "R2", "session/decide", "an owner that hears nothing evicts most of its replicas";
     CutOffOwnerEvicts: "R2", "control/core/hand_over", "an owner evicts most of its replicas although its partner reaches them";
+    EvictionHeldForever: "R12", "control/core/hand_over", "the leader holds the eviction of an owner that reaches enough other replicas";
+    CutOffSuccessor: "R12", "control/isolation", "a volume is handed to a gateway whose probes of the nodes fail";
+    HandOverBeforeReplay: "R9", "control/isolation", "a volume is handed over although only its owner has some acknowledged writes";
+    HandOverExtendsLease: "R3", "control/core", "a session that is being handed over gets a lease that the leader does not record";
     OneLeftOut: "R8", "mirror/take_over/decide", "take-over drops a member that has lost nothing";
     SilentLoss: "R8", "mirror/coordinator", "the loss of every cache is not reported to initiators";
     FlushAtOnce: "R9", "replica/flush", "a flush is acknowledged without a sync";

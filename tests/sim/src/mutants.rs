@@ -39,6 +39,8 @@ pub struct Plan {
     pub story: Option<fn(&mut World)>,
     /// The scenario runs on three hosts without witnesses.
     pub three_hosts: bool,
+    /// The volume's `min-in-sync` on those hosts.
+    pub min_in_sync: usize,
     /// Members join and leave.
     pub churn: bool,
     /// Gateway 0 is remote.
@@ -63,6 +65,7 @@ impl Plan {
             often: false,
             story: None,
             three_hosts: false,
+            min_in_sync: 1,
             churn: false,
             moves: false,
             single: false,
@@ -282,6 +285,17 @@ pub fn plan(mutant: Mutant) -> Plan {
             world.survive_partition(pair::Partition::DEAF_OWNER);
         }),
         Mutant::CutOffOwnerEvicts => plan(&[Waits]).partition(|world| {
+            world.setup.pair = true;
+            world.survive_partition(pair::Partition::OWNER_WITHOUT_DATA);
+        }),
+        Mutant::EvictionHeldForever => Plan {
+            min_in_sync: 2,
+            ..plan(&[Waits]).partition(World::move_a_cut_to_another_replica)
+        },
+        Mutant::CutOffSuccessor => plan(&[Waits]).partition(World::cut_off_both_gateways),
+        Mutant::HandOverBeforeReplay => plan(&[Replay])
+            .scripted(|world| world.cut_power_under_two_gateways(Outage::OwnerFirewalled)),
+        Mutant::HandOverExtendsLease => plan(&[Leases]).partition(|world| {
             world.setup.pair = true;
             world.survive_partition(pair::Partition::OWNER_WITHOUT_DATA);
         }),
@@ -634,7 +648,7 @@ fn faults_for(plan: Plan, seed: u64, ops: u64) -> Setup {
     }
     if plan.three_hosts {
         return Setup {
-            min_in_sync: 1,
+            min_in_sync: plan.min_in_sync,
             ..Setup::three_hosts(seed)
         };
     }

@@ -2,8 +2,9 @@
 //! connected. These are pure functions; see `docs/design/partitions.md`.
 
 use proto_base::id::NodeId;
+use proto_base::mutant::{self, Mutant};
 use proto_cluster::cluster::*;
-use proto_cluster::network::{LinkFault, Network, Port};
+use proto_cluster::network::{LinkFault, Network};
 
 /// An owner reports the loss of a node up to its node timeout and this much after the last contact.
 const DETECTION_SLACK_MS: u64 = 1_000;
@@ -53,13 +54,9 @@ impl Connectivity<'_> {
 
     /// An owner notices a wrong MTU only when a large write reaches it, so the probes count too.
     pub fn is_lost(&self, mirror: &MirrorInfo, replica: &ReplicaInfo) -> bool {
-        let drops_large_packets = self.network.broken.iter().any(|link| {
-            matches!(link.fault, LinkFault::Mtu { .. })
-                && link.port == Port::Data
-                && link.to == Principal::Node(replica.node)
-                && matches!(&link.from, Principal::Gateway(name) if name == self.owner)
-        });
-        drops_large_packets || self.replica_report(mirror, replica).is_some_and(is_lost)
+        let fault = self.network.data_fault(self.owner, replica.node);
+        matches!(fault, Some(LinkFault::Mtu { .. }))
+            || self.replica_report(mirror, replica).is_some_and(is_lost)
     }
 
     /// How long ago the replica entered or left service.
@@ -86,14 +83,13 @@ impl Connectivity<'_> {
     }
 
     fn is_probe_failing(&self, gateway: &str, node: NodeId) -> bool {
-        let gateway = Principal::Gateway(gateway.to_owned());
-        self.network
-            .is_broken(&gateway, &Principal::Node(node), Port::Data)
+        self.network.data_fault(gateway, node).is_some()
     }
 
     /// Whether the node runs, and nothing shows that the gateway cannot reach it.
     pub fn may_reach(&self, gateway: &str, node: NodeId) -> bool {
-        (self.steady_ms)(node).is_some() && !self.is_probe_failing(gateway, node)
+        (self.steady_ms)(node).is_some()
+            && (!self.is_probe_failing(gateway, node) || mutant::is(Mutant::CutOffSuccessor))
     }
 
     /// Whether the replica's node has run since before the owner last used the replica. It has then
@@ -149,9 +145,9 @@ impl Connectivity<'_> {
                 it.waiting_code != Some(ReasonCode::Replaying)
                     && it.set_version == Some(mirror.in_sync.version)
             });
-            is_current
-                && !is_too_few(self.volume, mirror, usable.len())
-                && usable.iter().any(has_all_writes)
+            let needs_no_replay = is_current && usable.iter().any(has_all_writes);
+            !is_too_few(self.volume, mirror, usable.len())
+                && (needs_no_replay || mutant::is(Mutant::HandOverBeforeReplay))
         })
     }
 }

@@ -64,6 +64,16 @@ impl Partition {
         ..Self::DEAF_OWNER
     };
 
+    /// The gateway of `host` cannot reach the data port of `peer`, or of either other host.
+    fn data_from(host: usize, peer: Option<usize>) -> Self {
+        Self {
+            host,
+            peer,
+            inbound: false,
+            ..Self::OWNER_WITHOUT_DATA
+        }
+    }
+
     fn draw(rng: &mut Rng, owner: usize) -> Self {
         use Dropped::*;
         let host = rng.pick(&[owner, 0, 1, 2]);
@@ -275,7 +285,39 @@ impl World {
         site.finish();
     }
 
-    /// The same for several random partitions in turn.
+    /// The owner regains an evicted replica just as it loses another. If two must be in sync,
+    /// writes resume only if the leader permits the second eviction.
+    pub fn move_a_cut_to_another_replica(&mut self) {
+        self.setup.pair = false;
+        let mut site = Site::start(self);
+        site.inject(Partition::data_from(0, Some(2)));
+        site.world.write(0, 0, FIRST_BLOCK, 2, false);
+        site.run_for(5 * SECOND);
+        site.world.net.heal_all();
+        site.world.net.resume_delivery(&mut site.world.env);
+        site.survive(Partition::data_from(0, Some(1)));
+    }
+
+    /// The partner has long reached only its own node when the same happens to the owner. A
+    /// hand-over would only add a pause.
+    pub fn cut_off_both_gateways(&mut self) {
+        self.setup.pair = true;
+        let mut site = Site::start(self);
+        for host in [1, 0] {
+            site.inject(Partition::data_from(host, None));
+            site.run_for(RESUMES_WITHIN);
+        }
+        if site.world.counters.sessions > 1 {
+            let what = "the volume has moved to a gateway that is cut off too".to_owned();
+            site.world.env.fail(Checker::Waits, what);
+        }
+        site.world.net.heal_all();
+        site.world.net.resume_delivery(&mut site.world.env);
+        site.recover();
+        site.finish();
+    }
+
+    /// Requires that writes go on under several random partitions in turn.
     pub(crate) fn survive_partitions(&mut self) {
         let mut site = Site::start(self);
         for _ in 0..PARTITIONS_PER_SEED {

@@ -24,6 +24,20 @@ fn a_deaf_owner_leaves_the_volume_usable_on_the_other_hosts() {
 }
 
 #[test]
+fn an_owner_that_has_regained_a_replica_may_evict_another() {
+    let setup = Setup {
+        min_in_sync: 2,
+        ..Setup::three_hosts(1)
+    };
+    run(setup, World::move_a_cut_to_another_replica);
+}
+
+#[test]
+fn a_volume_stays_if_its_partner_is_cut_off_too() {
+    run(Setup::three_hosts(1), World::cut_off_both_gateways);
+}
+
+#[test]
 fn writes_resume_if_the_owner_reaches_only_its_own_node() {
     survives(Partition::OWNER_WITHOUT_DATA);
 }

@@ -19,6 +19,8 @@ use crate::healing::gateways::{can_take_hosts, hosts_can_follow, needs_its_gatew
 
 /// How long an eviction waits for the owner's report of its cause.
 const REPORT_WITHIN_MS: u64 = 2_000;
+/// How long it waits in all for a hand-over, once the owner is known to be cut off.
+const HAND_OVER_WITHIN_MS: u64 = 3_500;
 /// How long a hand-over may take to commit. After that, the owner's lease is renewed again.
 const COMMIT_WITHIN_MS: u64 = 2_000;
 /// A hand-over has helped if the new owner is not cut off this long after it.
@@ -165,7 +167,13 @@ impl ControlCore {
         let awaits_report = now.boot_ms < since + REPORT_WITHIN_MS;
         // Such an eviction lets no write complete, so it can wait for as long as the fault lasts.
         let is_unwritable = members.len() < volume.min_in_sync as usize;
-        let has_alternative = self.with_connectivity(now, volume, |facts| {
+        let awaits_hand_over = is_unwritable || now.boot_ms < since + HAND_OVER_WITHIN_MS;
+        let is_held = self.with_connectivity(now, volume, |facts| {
+            // An owner that reaches enough replicas stays, and they join only after the eviction.
+            let is_cut_off = facts.is_cut_off() || mutant::is(Mutant::EvictionHeldForever);
+            if !(awaits_report || awaits_hand_over && is_cut_off) {
+                return None;
+            }
             let may_be_healthy = |replica: &&ReplicaInfo| {
                 let report = facts.replica_report(mirror, replica);
                 members.contains(&replica.id)
@@ -184,8 +192,7 @@ impl ControlCore {
                     .any(reaches_enough),
             )
         });
-        let is_held = has_alternative == Some(true) && (awaits_report || is_unwritable);
-        if !is_held && !self.is_handed_over(now, volume) {
+        if is_held != Some(true) && !self.is_handed_over(now, volume) {
             return Ok(());
         }
         let held = HeldEviction {

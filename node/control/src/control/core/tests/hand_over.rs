@@ -132,7 +132,7 @@ fn a_node_that_has_restarted_is_no_evidence_against_the_owner() {
     rig.pass(500);
     assert!(rig.owner_reports(Some(ReasonCode::ConnectionLost)));
     assert!(!rig.evicts());
-    rig.pass(2_000);
+    rig.pass(3_500);
     assert!(rig.evicts());
 }
 
@@ -156,21 +156,36 @@ fn an_owner_that_is_still_attaching_keeps_its_volume() {
     assert_eq!(rig.volume().export.as_deref(), Some("a"));
 }
 
-#[test]
-fn an_owner_behind_a_wrong_mtu_is_replaced_before_it_notices() {
+/// `link` gives the ends and the port of the failing probe between the owner and a node.
+fn is_replaced_behind_a_wrong_mtu(link: fn(Principal, Principal) -> (Principal, Principal, Port)) {
     let mut rig = Rig::with_partner();
     for node in [1, 2] {
         assert!(rig.owner_reports(None));
+        let (from, to, port) = link(
+            Principal::Gateway("a".into()),
+            Principal::Node(NodeId(node)),
+        );
+        let fault = LinkFault::Mtu {
+            passes_bytes: 1_500,
+            mtu_bytes: 9_000,
+        };
         rig.core.network.broken.push(BrokenLink {
-            from: Principal::Gateway("a".into()),
-            to: Principal::Node(NodeId(node)),
-            port: Port::Data,
-            fault: LinkFault::Mtu {
-                passes_bytes: 1_500,
-                mtu_bytes: 9_000,
-            },
+            from,
+            to,
+            port,
+            fault,
         });
     }
     assert!(!rig.owner_reports(None));
     assert_eq!(rig.volume().export.as_deref(), Some("b"));
+}
+
+#[test]
+fn an_owner_that_sends_no_large_packets_is_replaced_before_it_notices() {
+    is_replaced_behind_a_wrong_mtu(|owner, node| (owner, node, Port::Data));
+}
+
+#[test]
+fn an_owner_that_receives_no_large_packets_is_replaced_before_it_notices() {
+    is_replaced_behind_a_wrong_mtu(|owner, node| (node, owner, Port::Control));
 }
