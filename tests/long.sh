@@ -54,7 +54,8 @@ backup_seeds() {
 }
 
 network() {
-    cargo nextest run --cargo-profile suite "${EVERYTHING[@]}" --run-ignored only --no-capture \
+    build_program || return
+    MD99_TESTS_PROGRAM=$(realpath "$program") cargo nextest run --cargo-profile suite "${EVERYTHING[@]}" --run-ignored only --no-capture \
         -E 'binary_id(tests::cluster) and test(/^(network|drill)::/)'
 }
 

@@ -104,7 +104,7 @@ impl Hosts {
             BOOT,
             "boot",
             name,
-            PROGRAM,
+            &std::env::var("MD99_TESTS_PROGRAM").unwrap_or_else(|_| PROGRAM.to_owned()),
             &format!("{TESTS}/tests/cluster/hosts/mock-systemctl"),
         ]);
         let mut host = command

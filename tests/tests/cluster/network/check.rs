@@ -59,3 +59,43 @@ fn join_and_the_check_name_a_closed_port_an_mtu_and_a_lost_host() {
         ],
     );
 }
+
+/// Drops some packets from server3 to server2, whose gateways are a volume's pair.
+fn degrades_until_mended(filter: &str, finding: &str) {
+    let Some(servers) = Servers::up() else { return };
+    servers.ok(
+        1,
+        "cluster create-volume v --size 1M --gateway server2-gw --gateway server3-gw",
+    );
+    servers.wait_healthy();
+    servers.drop_packets(3, 2, filter);
+    let finding = format!("the link between server2 and server3 {finding}");
+    wait_until(&finding, || {
+        std::thread::sleep(STATUS_PAUSE);
+        let status = servers.json(1, "status");
+        let why = status["why"].to_string();
+        if status["health"] == "DEGRADED" && why.contains(&finding) {
+            Ok(())
+        } else {
+            Err(why)
+        }
+    });
+    says(&servers.ok(1, "! cluster check-network"), &[&finding]);
+    servers.mend();
+    servers.wait_healthy();
+}
+
+#[test]
+#[ignore = "part of the long test `network`"]
+fn a_link_that_loses_a_fifth_of_its_packets_degrades_the_cluster() {
+    degrades_until_mended("numgen random mod 5 == 0", "drops many packets");
+}
+
+#[test]
+#[ignore = "part of the long test `network`"]
+fn a_wrong_mtu_between_partners_degrades_the_cluster() {
+    degrades_until_mended(
+        "tcp dport 7410 meta length > 1400",
+        "drops packets above 1400",
+    );
+}

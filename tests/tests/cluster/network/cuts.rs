@@ -12,7 +12,7 @@ use super::*;
 const MAX_STALL_MS: f64 = 10_000.0;
 /// The long test keeps each cut for longer than a lease and a stall.
 const HOLD: Duration = Duration::from_secs(18);
-/// The clusters that the long test runs side by side.
+/// The clusters that the long test runs side by side, unless `MD99_CLUSTERS` is set.
 const CLUSTERS: usize = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -21,6 +21,8 @@ enum Place {
     Link(u8, u8),
     Into(u8),
     OutOf(u8),
+    /// Both into and out of one server.
+    Around(u8),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -55,6 +57,7 @@ impl Cut {
             }
             all.push(Self(Place::Link(server, next(server)), LargePackets));
             all.push(Self(Place::Into(server), LargePackets));
+            all.push(Self(Place::Around(server), LargePackets));
         }
         all
     }
@@ -72,6 +75,10 @@ impl Cut {
             Place::Link(from, to) => vec![(from, to)],
             Place::Into(to) => vec![(next(to), to), (next(next(to)), to)],
             Place::OutOf(from) => vec![(from, next(from)), (from, next(next(from)))],
+            Place::Around(server) => {
+                Self(Place::Into(server), self.1).apply(servers);
+                return Self(Place::OutOf(server), self.1).apply(servers);
+            }
         };
         for (from, to) in directions {
             servers.drop_packets(from, to, filter);
@@ -85,7 +92,7 @@ impl Cut {
                 .into_iter()
                 .find(|it| ![from, to].contains(it))
                 .unwrap(),
-            Place::Into(server) | Place::OutOf(server) => next(server),
+            Place::Into(server) | Place::OutOf(server) | Place::Around(server) => next(server),
         }
     }
 
@@ -113,10 +120,10 @@ impl Cut {
                     from.max(to)
                 )]
             }
-            Place::Into(server) if self.1 == Traffic::LargePackets => {
+            Place::Into(server) | Place::Around(server) if self.1 == Traffic::LargePackets => {
                 vec![format!("the links of server{server} to")]
             }
-            Place::Into(server) | Place::OutOf(server) => {
+            Place::Into(server) | Place::OutOf(server) | Place::Around(server) => {
                 let mut names = vec![format!("server{server} is cut off")];
                 if self.strands(server) {
                     names.push(format!("server{server} has been down"));
@@ -155,7 +162,9 @@ async fn start_volumes(servers: &Servers, cut: Cut, owners: &[u8]) -> Vec<Volume
             let mut paths = vec![owner, next(owner)];
             if has_partner {
                 create += &format!(" --gateway server{}-gw", next(owner));
-                if cut.strands(owner) || cut == Cut(Place::Into(owner), Traffic::LargePackets) {
+                let narrow = [Place::Into(owner), Place::Around(owner)]
+                    .map(|place| Cut(place, Traffic::LargePackets));
+                if cut.strands(owner) || narrow.contains(&cut) {
                     paths.reverse();
                 }
             } else {
@@ -201,7 +210,7 @@ async fn start_volumes(servers: &Servers, cut: Cut, owners: &[u8]) -> Vec<Volume
 }
 
 /// Waits until each load has completed so many further commands that writes are among them.
-fn wait_writes(servers: &Servers, cut: Cut, volumes: &[Volume]) {
+fn wait_writes(volumes: &[Volume]) {
     let goals: Vec<u64> = volumes
         .iter()
         .map(|it| it.load.total_commands() + 10)
@@ -218,18 +227,14 @@ fn wait_writes(servers: &Servers, cut: Cut, volumes: &[Volume]) {
         if stalled.is_empty() {
             return Ok(());
         }
-        Err(format!(
-            "{stalled:?}: {:#}",
-            servers.json(cut.survivor(), "status")["why"]
-        ))
+        Err(format!("{stalled:?}"))
     });
 }
 
-/// Returns the longest stall in milliseconds of each volume that has a surviving path.
-fn rehearse(cut: Cut, owners: &[u8], hold: Duration) -> Vec<(String, f64)> {
-    let Some(servers) = Servers::up() else {
-        return Vec::new();
-    };
+/// Passes `judge` the longest stall in milliseconds of each volume that has a surviving path. If it
+/// panics, the daemons' logs are kept.
+fn rehearse(cut: Cut, owners: &[u8], hold: Duration, judge: impl FnOnce(Vec<(String, f64)>)) {
+    let Some(servers) = Servers::up() else { return };
     // Its threads inherit the client's network.
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let volumes = runtime.block_on(start_volumes(&servers, cut, owners));
@@ -247,7 +252,7 @@ fn rehearse(cut: Cut, owners: &[u8], hold: Duration) -> Vec<(String, f64)> {
     }
     servers.ok(survivor, "cluster create-volume new --size 1M");
     std::thread::sleep(hold.saturating_sub(began.elapsed()));
-    wait_writes(&servers, cut, &volumes);
+    wait_writes(&volumes);
     servers.wait_finding(survivor, &cut.names());
     let served = volumes.iter().filter(|it| !it.needs_export);
     let stalls = served
@@ -260,17 +265,27 @@ fn rehearse(cut: Cut, owners: &[u8], hold: Duration) -> Vec<(String, f64)> {
         runtime.block_on(finish(load));
         servers.ok(survivor, &format!("cluster verify-volume {name}"));
     }
-    stalls
+    judge(stalls);
 }
 
 #[test]
 fn volumes_survive_a_deaf_leader() {
-    rehearse(Cut(Place::Into(1), Traffic::Packets), &[1], Duration::ZERO);
+    rehearse(
+        Cut(Place::Into(1), Traffic::Packets),
+        &[1],
+        Duration::ZERO,
+        drop,
+    );
 }
 
 #[test]
 fn volumes_survive_a_firewalled_follower() {
-    rehearse(Cut(Place::Into(2), Traffic::AllPorts), &[1], Duration::ZERO);
+    rehearse(
+        Cut(Place::Into(2), Traffic::AllPorts),
+        &[1],
+        Duration::ZERO,
+        drop,
+    );
 }
 
 /// `MD99_CUTS` selects cuts by parts of their names, such as `Into(2);DataPort`.
@@ -291,19 +306,22 @@ fn writes_resume_within_ten_seconds_of_every_cut() {
         for cut in std::iter::from_fn(|| cuts.lock().unwrap().next()) {
             let thread = std::thread::Builder::new().name(format!("{cut:?}"));
             let case = thread.spawn(move || {
-                let mut stalls = rehearse(cut, &SERVERS, HOLD);
-                let longest_ms = stalls.iter().map(|(_, ms)| *ms).fold(0.0, f64::max);
-                eprintln!("{cut:?}: longest stall {longest_ms:.0} ms");
-                stalls.retain(|(_, ms)| *ms > MAX_STALL_MS);
-                assert!(stalls.is_empty(), "{stalls:?}");
+                rehearse(cut, &SERVERS, HOLD, |mut stalls| {
+                    let (name, ms) = stalls.iter().max_by(|a, b| a.1.total_cmp(&b.1)).unwrap();
+                    eprintln!("{cut:?}: longest stall {ms:.0} ms, of {name}");
+                    stalls.retain(|(_, ms)| *ms > MAX_STALL_MS);
+                    assert!(stalls.is_empty(), "{stalls:?}");
+                });
             });
             if case.unwrap().join().is_err() {
                 failed.lock().unwrap().push(cut);
             }
         }
     };
+    let clusters = std::env::var("MD99_CLUSTERS").map_or(CLUSTERS, |it| it.parse().unwrap());
+    assert!(clusters > 0, "MD99_CLUSTERS must be at least 1");
     std::thread::scope(|scope| {
-        for _ in 0..CLUSTERS {
+        for _ in 0..clusters {
             scope.spawn(work);
         }
     });

@@ -5,6 +5,7 @@ mod cuts;
 mod drills;
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use serde_json::Value;
 
@@ -12,6 +13,8 @@ use crate::hosts::{Hosts, tokens};
 use crate::support::*;
 
 const SERVERS: [u8; 3] = [1, 2, 3];
+/// Findings take seconds, and each `status` takes CPU time from the clusters.
+const STATUS_PAUSE: Duration = Duration::from_millis(750);
 
 /// server1 founds the cluster, and so leads it. The test's thread is on a client that no rule
 /// affects.
@@ -97,6 +100,7 @@ impl Servers {
             if phrases.iter().any(|it| why.contains(it)) {
                 Ok(())
             } else {
+                std::thread::sleep(STATUS_PAUSE);
                 Err(why)
             }
         });
@@ -113,6 +117,7 @@ impl Servers {
             {
                 Ok(())
             } else {
+                std::thread::sleep(STATUS_PAUSE);
                 Err(format!("{} {network}", status["why"]))
             }
         });
