@@ -73,6 +73,7 @@ fn section(result: &ScenarioResult) -> Value {
         victims => result.victims,
         method => result.method,
         figures => result.figures(),
+        resync_latency => result.resync_latency(),
         data => result.data(),
         data_correct => result.data_correct,
         passed => result.passed(),

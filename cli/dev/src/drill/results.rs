@@ -66,6 +66,10 @@ pub struct ScenarioResult {
     pub resync_bytes: Option<u64>,
     /// From the removal of the fault until the cluster was healthy.
     pub resync_seconds: Option<f64>,
+    /// The load before the fault.
+    pub load_before: Option<Sample>,
+    /// The load from the first command after the fault's removal until the cluster was healthy.
+    pub load_during_resync: Option<Sample>,
     /// Whether every read returned the right bytes and all replicas were equal.
     pub data_correct: Option<bool>,
     /// Why the scenario failed.
@@ -113,6 +117,8 @@ impl ScenarioResult {
             iops_after: None,
             resync_bytes: None,
             resync_seconds: None,
+            load_before: None,
+            load_during_resync: None,
             data_correct: None,
             error: None,
             events: Vec::new(),
@@ -137,6 +143,19 @@ impl ScenarioResult {
             or_dash(self.resync_bytes.map(size::show)),
             or_dash(self.resync_seconds.map(|seconds| format!("{seconds:.1} s"))),
         ]
+    }
+
+    /// What the resync did to the latency, as text.
+    pub fn resync_latency(&self) -> Option<String> {
+        let before = self.load_before?;
+        let during = self.load_during_resync?;
+        Some(format!(
+            "mean {:.1} ms ({:.1} ms before the fault), highest {} ({} before)",
+            during.mean_ms,
+            before.mean_ms,
+            milliseconds(during.max_ms),
+            milliseconds(before.max_ms)
+        ))
     }
 
     /// The verdict on the data, as text.

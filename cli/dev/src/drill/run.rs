@@ -1,5 +1,6 @@
 //! Runs scenarios: load, fault, load, repair, resync, load, verification.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -57,6 +58,12 @@ pub struct Drill {
 struct Pending {
     armed: Vec<Victim>,
     broken: Vec<Victim>,
+}
+
+/// The periods whose latencies a scenario compares, in seconds since it began.
+struct Periods {
+    before: Range<f64>,
+    resync: Range<f64>,
 }
 
 /// How the cluster sees a daemon.
@@ -129,11 +136,16 @@ impl Drill {
         let mut pending = Pending::default();
         load.set_active(QUEUE_DEPTH);
         let recorder = Recorder::start(load.clone());
-        let mut outcome = self
+        let periods = self
             .phases(load, &recorder, &mut pending, &mut result)
             .await;
         result.timeline = recorder.finish().await;
         result.longest_stall_ms = timeline::longest_stall_ms(&result.timeline);
+        if let Ok(Periods { before, resync }) = &periods {
+            result.load_before = timeline::during(&result.timeline, before.clone());
+            result.load_during_resync = timeline::during(&result.timeline, resync.clone());
+        }
+        let mut outcome = periods.map(drop);
         load.set_active(0);
         if let Err(failure) = self.restore(pending, scenario.fault()).await {
             errors.push(failure.while_doing("restoring the cluster").to_string());
@@ -152,6 +164,9 @@ impl Drill {
             result.figures()[0],
             result.data()
         ));
+        if let Some(latency) = result.resync_latency() {
+            say(format!("  latency during the resync: {latency}"));
+        }
         result
     }
 
@@ -161,10 +176,12 @@ impl Drill {
         recorder: &Recorder,
         pending: &mut Pending,
         result: &mut ScenarioResult,
-    ) -> Outcome {
+    ) -> Outcome<Periods> {
         let scenario = result.scenario;
         let fault = result.scenario.fault();
         result.iops_before = Some(self.measure(load, recorder).await?);
+        // The last sample may reach into the fault.
+        let calm = 0.0..recorder.mark().at_s * 0.8;
         let (plan, before) = self.arm(scenario, pending).await?;
         let copied_before = self
             .scratch
@@ -268,6 +285,7 @@ impl Drill {
         pending.broken.clear();
         event(mended, EventKind::Mended, "restored".into());
         self.await_io(load).await?;
+        let resumed = recorder.mark();
         self.await_healthy(&self.waiter, Some(load)).await?;
         let healthy = recorder.mark();
         event(healthy, EventKind::Healthy, "in sync".into());
@@ -290,7 +308,10 @@ impl Drill {
                 new.1
             }
         });
-        Ok(())
+        Ok(Periods {
+            before: calm,
+            resync: resumed.at_s..healthy.at_s,
+        })
     }
 
     /// Plans the scenario on the cluster as it is now, and arms its faults.

@@ -46,6 +46,17 @@ impl Sample {
     }
 }
 
+/// Merges the samples that began in a period. `None` if no command completed in them.
+pub fn during(samples: &[Sample], seconds: std::ops::Range<f64>) -> Option<Sample> {
+    let within = samples
+        .iter()
+        .filter(|sample| seconds.contains(&sample.at_s));
+    within
+        .copied()
+        .reduce(Sample::merge)
+        .filter(|sample| sample.commands > 0)
+}
+
 /// Merges each run of `factor` samples into one.
 pub fn coarsen(samples: &[Sample], factor: usize) -> Vec<Sample> {
     samples
