@@ -16,6 +16,7 @@ pub mod lease;
 mod report;
 mod scrub;
 mod snapshots;
+mod time_left;
 mod unverified;
 
 use std::collections::BTreeMap;

@@ -1,6 +1,6 @@
 //! What `status` says about rebuilds, replica moves, zones and scrubs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use client_admin::admin::state::goal_words;
@@ -64,6 +64,7 @@ pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
         "settings": view.healing.settings,
         "maintenance": view.healing.maintenance.iter().map(|node| name(view, *node)).collect::<Vec<_>>(),
         "zones": view.healing.zones.iter().map(|(node, zone)| (name(view, *node), json!(zone))).collect::<Value>(),
+        "resync": add_resync(status, &volumes, report),
         "changes": add_changes(status, &cluster, &volumes, report),
         "jobs": add_jobs(status, &cluster, report),
         "scrubs": add_scrubs(status, &volumes, report),
@@ -224,6 +225,60 @@ fn add_zones(view: &ClusterView, volume: &VolumeInfo, report: &mut Report) {
     }
 }
 
+/// The resyncs onto one pool. They share its budget, so a waiting one inherits the others' rate.
+#[derive(Default)]
+struct PoolResync {
+    regions_left: u64,
+    regions_per_ms: f64,
+}
+
+/// Sums up the replicas that catch up after an absence.
+fn add_resync(status: &ClusterStatus, volumes: &[&VolumeInfo], report: &mut Report) -> Value {
+    let mut pools = BTreeMap::<_, PoolResync>::new();
+    let mut progress = Progress::default();
+    let mut regions = 0;
+    let mut slowest_ms = 0;
+    for volume in volumes {
+        let Some(session) = status.session(volume) else {
+            continue;
+        };
+        for (mirror, reported) in volume.mirrors.iter().zip(&session.report.mirrors) {
+            for join in &reported.replicas {
+                if join.condition == ReplicaCondition::Joining
+                    && mirror.added().is_none_or(|added| added.id != join.replica)
+                    && let Some(replica) = mirror.replica(join.replica)
+                {
+                    progress.replicas_left += 1;
+                    regions += join.regions_total;
+                    let pool = pools.entry((replica.node, &replica.pool)).or_default();
+                    pool.regions_left += join.regions_todo;
+                    if let Some(eta_ms) = join.eta_ms {
+                        pool.regions_per_ms += join.regions_todo as f64 / eta_ms.max(1) as f64;
+                        // A limited volume gains nothing when the others finish.
+                        if volume.resync_limit.is_some() {
+                            slowest_ms = slowest_ms.max(eta_ms);
+                        }
+                    }
+                }
+            }
+        }
+    }
+    if regions == 0 {
+        return Value::Null;
+    }
+    pools.retain(|_, pool| pool.regions_left > 0);
+    let left: u64 = pools.values().map(|pool| pool.regions_left).sum();
+    progress.done = 1.0 - left as f64 / regions as f64;
+    if pools.values().all(|pool| pool.regions_per_ms > 0.0) {
+        let times = pools
+            .values()
+            .map(|pool| (pool.regions_left as f64 / pool.regions_per_ms).round() as u64);
+        progress.eta_ms = Some(times.fold(slowest_ms, u64::max));
+    }
+    report.line(format!("resync: {}", progress_words(&progress)));
+    with_progress(json!({}), &progress)
+}
+
 fn add_changes(
     status: &ClusterStatus,
     cluster: &ObservedCluster,
@@ -356,8 +411,18 @@ fn add_scrubs(status: &ClusterStatus, volumes: &[&VolumeInfo], report: &mut Repo
             .iter()
             .map(|mirror| mirror.size.div_ceil(REGION_SIZE))
             .sum();
-        let percent = volume.healing.scrub?.regions.min(regions) * 100 / regions.max(1);
-        Some(format!("scrubbing volume {}: {percent}%", volume.name))
+        let scrub = volume.healing.scrub?;
+        let done = scrub.regions.min(regions);
+        let left = wall_clock::age_ms(status.now_unix_ms, scrub.started_unix_ms)
+            .and_then(|elapsed_ms| elapsed_ms.saturating_mul(regions - done).checked_div(done))
+            .map_or(String::new(), |ms| {
+                format!(", {} left", span(ms.max(1_000)))
+            });
+        let percent = done * 100 / regions.max(1);
+        Some(format!(
+            "scrubbing volume {}: {percent}%{left}",
+            volume.name
+        ))
     });
     let parts: Vec<String> = running.into_iter().chain(last).collect();
     if !parts.is_empty() {

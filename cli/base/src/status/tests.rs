@@ -434,6 +434,12 @@ fn a_joining_replica_shows_progress_rate_and_time_left() {
         shown.contains("joining 25%, 10 MiB copied, 5 MiB/s, 6 s left"),
         "{shown}"
     );
+    joining.view.feature_level = proto_cluster::level::FeatureLevel::SUPPORTED;
+    let shown = text(&joining);
+    assert!(
+        shown.contains("resync: 25%, 1 replica to go, 6 s left"),
+        "{shown}"
+    );
 }
 
 /// The health, code and number of volumes of each finding in the JSON.

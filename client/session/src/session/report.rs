@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 
 use client_engine::mirror::{FaultReason, MirrorStatus, ReplicaStatus, Standing};
-use proto_base::id::{Epoch, VolumeId};
+use proto_base::id::{Epoch, ReplicaId, VolumeId};
 use proto_cluster::cluster::{
     MAX_WARNINGS, MirrorReport, Reason, ReasonCode, ReplicaCondition, ReplicaReport,
     SLOW_REQUEST_MS, SessionReport,
 };
 use proto_frame::frame::Code;
+
+use super::time_left::TimeLeft;
 
 /// What is known of a session at a renewal.
 pub(super) struct SessionSample<'a> {
@@ -34,6 +36,8 @@ pub(super) struct Reporter {
     /// Those of the previous renewal.
     held: BTreeMap<(VolumeId, Epoch), SessionReport>,
     has_omitted: bool,
+    /// By replica and by the start of its join.
+    joins: BTreeMap<(ReplicaId, u64), TimeLeft>,
 }
 
 impl Reporter {
@@ -46,6 +50,7 @@ impl Reporter {
             sent: BTreeMap::new(),
             held: BTreeMap::new(),
             has_omitted: false,
+            joins: BTreeMap::new(),
         }
     }
 
@@ -81,7 +86,7 @@ impl Reporter {
         (self.origin.unix_ms + at).saturating_sub(self.origin.monotonic_ms)
     }
 
-    fn build(&self, now: u64, sample: SessionSample<'_>) -> SessionReport {
+    fn build(&mut self, now: u64, sample: SessionSample<'_>) -> SessionReport {
         let mirrors = sample.mirrors.iter().map(|mirror| MirrorReport {
             mirror: mirror.mirror,
             replicas: mirror
@@ -137,7 +142,7 @@ impl Reporter {
         }
     }
 
-    fn replica(&self, now: u64, replica: &ReplicaStatus) -> ReplicaReport {
+    fn replica(&mut self, now: u64, replica: &ReplicaStatus) -> ReplicaReport {
         let mut report = ReplicaReport {
             replica: replica.replica,
             condition: ReplicaCondition::InSync,
@@ -182,7 +187,12 @@ impl Reporter {
                 let elapsed = now.saturating_sub(*started).max(1);
                 report.bytes_per_second = copied_bytes * 1_000 / elapsed;
                 let done = (total - todo) as u64;
-                report.eta_ms = (done > 0).then(|| elapsed * *todo as u64 / done);
+                let key = (replica.replica, *started);
+                if !self.joins.contains_key(&key) {
+                    self.joins.retain(|_, join| !join.is_abandoned(now));
+                }
+                let join = self.joins.entry(key).or_insert(TimeLeft::new(*started));
+                report.eta_ms = join.estimate(now, done, *todo as u64);
             }
         }
         report
